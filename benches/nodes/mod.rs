@@ -111,7 +111,7 @@ impl BenchCluster {
             endpoint,
             links: LINKS,
             timeouts: Timeouts { replica: TIMEOUT, hedge: TIMEOUT, ..Timeouts::default() },
-            bounds: AdmissionLimits::CLIENTS,
+            admission_limits: AdmissionLimits::CLIENTS,
             rate_limits: RateLimits::default(),
             hints_max: limits::HINTS_PER_TARGET_MAX,
             clock_drift: Duration::from_secs(60),
@@ -122,7 +122,7 @@ impl BenchCluster {
                 member,
                 self.material(&format!("dynamomini://node/{}", member.name)),
             ),
-            oversight: ProcessHost { slow: Some(TIMEOUT), ..ProcessHost::default() },
+            process: ProcessHost { slow: Some(TIMEOUT), ..ProcessHost::default() },
         };
         Node::start(parts, &env).await.unwrap()
     }

@@ -76,7 +76,8 @@ pub struct EntryCounts {
     /// The number of keys with records.
     pub keys: u64,
     /// The number of keys that existed in the previous backup and no longer exist.
-    pub gone: u64,
+    #[serde(rename = "gone")]
+    pub removed: u64,
 }
 
 /// A storage key and its encoded record. An entry without a record marks a key removed since the previous backup.

@@ -144,7 +144,7 @@ impl BackupJob {
         Ok(Self {
             metadata: manifest.metadata.clone(),
             number: Some(number),
-            parent: manifest.after,
+            parent: manifest.parent,
             resume: manifest.next.clone(),
             diff: previous.map(Diff::new),
             writer: BackupWriter::Files(Box::new(DirWriter::new(Backup::path_for(dir, number), manifest)?)),

@@ -162,7 +162,7 @@ impl DataReader {
         self.last = Some(position.clone());
         match entry.record {
             Some(_) => self.counts.keys += 1,
-            None => self.counts.gone += 1,
+            None => self.counts.removed += 1,
         }
         Ok((position, entry))
     }
@@ -171,9 +171,9 @@ impl DataReader {
         ensure!(recorded == self.counts, "the number of keys does not match the file's end marker");
         ensure!(self.blocks.read_up_to(1)?.is_empty(), "unexpected data follows the file's end marker");
         if let Some(listed) = &self.listed {
-            let EntryCounts { keys, gone } = self.counts;
+            let EntryCounts { keys, removed } = self.counts;
             let sha256 = self.blocks.digest.clone().into_hex();
-            let actual = DataFile { name: listed.name.clone(), bytes: self.blocks.bytes, sha256, keys, gone };
+            let actual = DataFile { name: listed.name.clone(), bytes: self.blocks.bytes, sha256, keys, removed };
             ensure!(actual == *listed, "the file's size, SHA-256 or number of keys does not match the manifest");
         }
         Ok(())

@@ -123,7 +123,7 @@ impl BackupDirectory {
 
     /// Returns the backup that `child` builds on, or `None` if `child` is a full backup.
     pub(super) fn parent(&self, child: &Backup) -> Result<Option<&Backup>, Corruption> {
-        let Some(number) = child.manifest.after else { return Ok(None) };
+        let Some(number) = child.manifest.parent else { return Ok(None) };
         let is_candidate = |backup: &Backup| backup.is_complete() && child.manifest.can_build_on(&backup.manifest);
         let problem = match self.backups.get(&number) {
             _ if number >= child.number => "is not an earlier backup",

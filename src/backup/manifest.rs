@@ -89,7 +89,8 @@ pub struct DataFile {
     /// The number of keys with records.
     pub keys: u64,
     /// The number of keys removed since the previous backup.
-    pub gone: u64,
+    #[serde(rename = "gone")]
+    pub removed: u64,
 }
 
 /// The position from which an incomplete backup resumes.
@@ -139,7 +140,8 @@ pub struct Manifest {
     /// The requested scope.
     pub scope: Scope,
     /// The number of the backup that this incremental backup builds on. `None` for a full backup.
-    pub after: Option<u32>,
+    #[serde(rename = "after")]
+    pub parent: Option<u32>,
     /// The completion time, in milliseconds since the Unix epoch.
     pub ended_ms: Option<u64>,
     /// The resume position while the backup is incomplete.
@@ -153,9 +155,9 @@ pub struct Manifest {
 
 impl Manifest {
     /// Creates the manifest of a new, empty backup.
-    pub fn new(metadata: BackupMetadata, scope: Scope, after: Option<u32>) -> Self {
+    pub fn new(metadata: BackupMetadata, scope: Scope, parent: Option<u32>) -> Self {
         let files = Vec::new();
-        Self { version: VERSION, metadata, scope, after, ended_ms: None, next: None, files, has_checksum: true }
+        Self { version: VERSION, metadata, scope, parent, ended_ms: None, next: None, files, has_checksum: true }
     }
 
     /// Returns whether this backup has the same cluster and scope as `earlier`.
@@ -170,7 +172,7 @@ impl Manifest {
 
     /// Returns the number of keys removed since the previous backup.
     pub fn removed(&self) -> u64 {
-        self.files.iter().map(|file| file.gone).sum()
+        self.files.iter().map(|file| file.removed).sum()
     }
 
     /// Returns the total size of the data files, in bytes.

@@ -55,7 +55,7 @@ pub(super) fn plan(
         if let Some(gap) = chain.gap {
             tracing::warn!("{gap}; will create a full backup");
         } else if chain.backups.len() < limits::BACKUP_CHAIN_MAX {
-            manifest.after = Some(parent.number);
+            manifest.parent = Some(parent.number);
             previous = Some(BackupReader::from_chain(&chain.backups));
         }
     }
@@ -73,6 +73,6 @@ fn can_resume(directory: &BackupDirectory, backup: &Backup, requested: &Manifest
         && requested.can_build_on(&backup.manifest)
         && requested.metadata.namespaces == backup.manifest.metadata.namespaces
         && requested.metadata.keyspaces == backup.manifest.metadata.keyspaces
-        && (backup.manifest.after.is_none() || !full)
+        && (backup.manifest.parent.is_none() || !full)
         && is_intact()
 }

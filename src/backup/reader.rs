@@ -176,7 +176,7 @@ impl BackupReader {
 
         // If the chain broke at a backup with an unreadable manifest, read that backup's data files anyway: each file
         // contains its own metadata. The chain ends there, because only the manifest names the parent backup.
-        let parent = chain.backups.last().and_then(|oldest| directory.unreadable.get(&oldest.manifest.after?));
+        let parent = chain.backups.last().and_then(|oldest| directory.unreadable.get(&oldest.manifest.parent?));
         match parent.map(|parent| data_files(&parent.path).map_err(|error| Corruption::new(&parent.path, error))) {
             Some(Ok(files)) => {
                 self.layers.push(Layer::new(files.into_iter().map(|file| DataReader::open(&file)), namespaces));

@@ -41,7 +41,7 @@ impl<W: Write> BlockWriter<W> {
     }
 
     fn size(&self) -> BackupSize {
-        BackupSize { keys: self.counts.keys, removed: self.counts.gone, bytes: self.bytes }
+        BackupSize { keys: self.counts.keys, removed: self.counts.removed, bytes: self.bytes }
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -58,7 +58,7 @@ impl<W: Write> BlockWriter<W> {
     fn push(&mut self, entry: Entry) -> anyhow::Result<()> {
         match entry.record {
             Some(_) => self.counts.keys += 1,
-            None => self.counts.gone += 1,
+            None => self.counts.removed += 1,
         }
         self.buffered_bytes += entry.size();
         self.entries.push(entry);
@@ -221,13 +221,13 @@ impl DirWriter {
             Ok::<_, anyhow::Error>(())
         };
         write().with_context(|| format!("failed to write {}", path.display()))?;
-        let EntryCounts { keys, gone } = current.counts;
+        let EntryCounts { keys, removed } = current.counts;
         self.manifest.files.push(DataFile {
             name,
             bytes: current.bytes,
             sha256: current.digest.into_hex(),
             keys,
-            gone,
+            removed,
         });
         Ok(())
     }

@@ -345,7 +345,7 @@ pub const GOSSIP_SENDERS_MAX: usize = 2 * MEMBERS_MAX;
 /// A gossip datagram is normally rejected as old if its process ID is lower than the last ID seen from its sender. But
 /// the sender may have restarted with its clock set back, so the lower ID is accepted once the sender has been silent
 /// for this long.
-pub const BOOT_SILENCE: Duration = Duration::from_secs(10);
+pub const PROCESS_ID_RESET_TIMEOUT: Duration = Duration::from_secs(10);
 
 // Requests, consensus, garbage collection and hints.
 

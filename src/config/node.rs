@@ -156,7 +156,7 @@ pub struct Timeouts {
     /// The minimum age at which tombstones and expired records are garbage collected. `None` keeps them forever.
     pub tombstone_gc_after: Option<Duration>,
     /// The p99 request latency above which background work slows down.
-    pub background: Duration,
+    pub background_p99: Duration,
     /// The time allowed for in-flight work to finish at shutdown.
     pub shutdown: Duration,
 }
@@ -577,7 +577,7 @@ fn timeouts(merged: &mut MergedSettings) -> Timeouts {
         hedge: millis(merged, "timeouts.hedge_ms"),
         idle: millis(merged, "timeouts.idle_ms"),
         keepalive: millis(merged, "timeouts.keepalive_ms"),
-        background: millis(merged, "timeouts.background_p99_ms"),
+        background_p99: millis(merged, "timeouts.background_p99_ms"),
         tombstone_gc_after: Some(millis(merged, "storage.reap_after_ms")).filter(|after| !after.is_zero()),
         shutdown: millis(merged, "timeouts.shutdown_ms"),
     };

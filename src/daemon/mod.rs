@@ -107,7 +107,7 @@ pub(crate) async fn serve(
     tokio::select! {
         biased;
         reason = startup.signals.shutdown_requested() => tracing::info!("{reason}"),
-        () = node.yielded() => name_conflict = true,
+        () = node.lost_name_conflict() => name_conflict = true,
         () = reloader.run(&node, &mut hangup, env) => {}
         () = update_systemd_status(&observer, env) => {}
     }
@@ -325,13 +325,13 @@ fn assemble(
         endpoint,
         links: LinkSettings { lanes, ..LinkSettings::default() },
         timeouts: parts::timeouts(config),
-        bounds: AdmissionLimits::CLIENTS,
+        admission_limits: AdmissionLimits::CLIENTS,
         rate_limits: config.rate_limits.clone(),
         hints_max: config.hints_max,
         clock_drift: CLOCK_DRIFT_MAX,
         ownership: parts::ownership(config, &gossip),
         gossip,
-        oversight: process,
+        process,
         trees: Some(config.data_dir.join(TREES_FILE)),
     }
 }

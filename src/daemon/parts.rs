@@ -27,7 +27,7 @@ pub(super) fn timeouts(config: &NodeConfig) -> Timeouts {
         replica: timeouts.replica,
         hedge: timeouts.hedge,
         reap_after: timeouts.tombstone_gc_after,
-        background: timeouts.background,
+        background_p99: timeouts.background_p99,
         shutdown: timeouts.shutdown,
     }
 }

@@ -5,13 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 use crate::config::NodeConfig;
 use crate::config::listener::RedisMode;
 use crate::config::value::HostPort;
-use crate::resp::{Mode, Redis, ScriptLimits, Settings, TransactionMode, Users};
+use crate::resp::{Mode, RespListener, ScriptLimits, Settings, TransactionMode, Users};
 
 /// Binds the Redis port, if one is configured, and loads the users file. This runs before the node starts, so that
 /// neither step can fail after the node has joined the cluster.
-pub(super) async fn bind(config: &NodeConfig) -> anyhow::Result<Option<(Redis, Settings)>> {
+pub(super) async fn bind(config: &NodeConfig) -> anyhow::Result<Option<(RespListener, Settings)>> {
     let Some(listener_config) = &config.redis else { return Ok(None) };
-    let listener = Redis::bind(listener_config.address, listener_config.tls).await?;
+    let listener = RespListener::bind(listener_config.address, listener_config.tls).await?;
 
     let derived = || derived_address(listener.local_addr(), config.advertise.quic.as_ref());
     let settings = Settings {

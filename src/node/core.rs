@@ -18,14 +18,14 @@ use crate::node::redis_meters::RedisMeters;
 use crate::node::report_cache::ReportCache;
 use crate::node::timeouts::Timeouts;
 use crate::node::watch::Watchers;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::{Coordinator, PutBatcher};
 use crate::replication::repair::Repairer;
 use crate::replication::transfer::Rebalancer;
 
 /// The shared state of a running node.
 pub(crate) struct Core {
-    pub(super) base: Base,
+    pub(super) base: NodeHandles,
     /// Coordinates client requests.
     pub(crate) coordinator: Arc<Coordinator>,
     /// Batches the puts that this node coordinates.
@@ -61,9 +61,9 @@ pub(crate) struct Core {
 }
 
 impl Deref for Core {
-    type Target = Base;
+    type Target = NodeHandles;
 
-    fn deref(&self) -> &Base {
+    fn deref(&self) -> &NodeHandles {
         &self.base
     }
 }

@@ -9,7 +9,7 @@ use futures_util::future::try_join_all;
 use crate::common::limits;
 use crate::model::record;
 use crate::model::types::{Namespace, PartitionId};
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::replica::garbage::NEVER;
 use crate::storage::StoreError;
 
@@ -61,7 +61,7 @@ impl Sample {
 
 /// Estimates the number of keys in a namespace. Returns `None` if the namespace is unknown or this node owns none of
 /// its partitions.
-pub(super) async fn estimate(base: &Base, namespace: &Namespace) -> Result<Option<KeyCount>, StoreError> {
+pub(super) async fn estimate(base: &NodeHandles, namespace: &Namespace) -> Result<Option<KeyCount>, StoreError> {
     let view = base.view();
     let Some(ring) = view.copies(namespace).and_then(|copies| view.ring(copies)) else { return Ok(None) };
     let Some(prefix) = view.keyspace(namespace).map(|keyspace| keyspace.key(&[])) else { return Ok(None) };
@@ -83,7 +83,7 @@ pub(super) async fn estimate(base: &Base, namespace: &Namespace) -> Result<Optio
     Ok(sample.extrapolate(view.partitions().count()))
 }
 
-async fn read_partition(base: &Base, partition: PartitionId, prefix: &[u8]) -> Result<Sample, StoreError> {
+async fn read_partition(base: &NodeHandles, partition: PartitionId, prefix: &[u8]) -> Result<Sample, StoreError> {
     let now_ms = base.env.wall_ms();
     let size = (limits::SCAN_PAGE_MAX, limits::TREE_PAGE_BYTES);
     let mut sample = Sample { partitions: 1, ..Sample::default() };

@@ -85,7 +85,7 @@ pub struct Resources {
 
 /// Sends requests to the node on behalf of clients. Clones share one sequence of request IDs.
 #[derive(Clone)]
-pub struct Local(Arc<Inner>);
+pub struct LocalClient(Arc<Inner>);
 
 struct Inner {
     serve: Serve,
@@ -93,13 +93,13 @@ struct Inner {
     sequence: AtomicU64,
 }
 
-impl std::fmt::Debug for Local {
+impl std::fmt::Debug for LocalClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Local").field("node", &self.core().id).finish()
+        f.debug_struct("LocalClient").field("node", &self.core().id).finish()
     }
 }
 
-impl Local {
+impl LocalClient {
     pub(crate) fn new(core: Arc<Core>) -> Self {
         let session = core.env.rng("local").next_u64();
         Self(Arc::new(Inner { serve: Serve(core), session, sequence: AtomicU64::new(0) }))
@@ -115,7 +115,7 @@ impl Local {
         RequestId { client: self.0.session, sequence }
     }
 
-    /// Returns whether the node has any rate limit. If it has none, the caller can skip [`Local::admit`].
+    /// Returns whether the node has any rate limit. If it has none, the caller can skip [`LocalClient::admit`].
     pub fn has_rate_limits(&self) -> bool {
         self.core().rate_limiter.is_enabled()
     }
@@ -162,7 +162,7 @@ impl Local {
     /// the request is a retry, `first_sent` is the time at which its first attempt was sent.
     ///
     /// # Errors
-    /// Fails in the same cases as [`Local::get`].
+    /// Fails in the same cases as [`LocalClient::get`].
     pub async fn put(
         &self,
         principal: &Principal,
@@ -202,7 +202,7 @@ impl Local {
     /// Runs a script that does not access any key, and returns its reply. The script runs on this node.
     ///
     /// # Errors
-    /// Fails in the same case as [`Local::run_scripts`].
+    /// Fails in the same case as [`LocalClient::run_scripts`].
     pub async fn execute_without_key(&self, command: Bytes, deadline: Instant) -> Result<Bytes, ServeError> {
         let (interpreter, env) = (self.interpreter()?.clone(), &self.core().env);
         let (now_ms, seed) = (env.wall_ms(), env.rng("command").next_u64());
@@ -306,19 +306,19 @@ impl Local {
             default_expiry,
         });
 
-        let (value, until) = match change {
+        let (value, expires_at) = match change {
             KeyChange::Keep => return Ok(reply),
             KeyChange::Delete => (None, None),
             KeyChange::Put { value, expiry: Expiry::NamespaceDefault } => (Some(Blob(value)), None),
             KeyChange::Put { value, expiry: Expiry::At(at) } => (Some(Blob(value)), Some(Some(at))),
             KeyChange::Put { value, expiry: Expiry::Never } => (Some(Blob(value)), Some(None)),
         };
-        let ttl = until.flatten().map(|at| Duration::from_millis(at.saturating_sub(now_ms)));
+        let ttl = expires_at.flatten().map(|at| Duration::from_millis(at.saturating_sub(now_ms)));
         let condition = Some(Condition::IfCurrent);
         let item = PutItem { key, value, context, request: self.next_request(), ttl, condition };
         let put = PutRequest { namespace, items: vec![item], w, sloppy: None, retry: false };
 
-        let outcomes = self.put(principal, put, WriteMode { replaces: false, until }, Instant::now(), deadline).await;
+        let outcomes = self.put(principal, put, WriteMode { replaces: false, expires_at }, Instant::now(), deadline).await;
         match outcomes.and_then(|mut outcomes| outcomes.pop().ok_or_else(missing)?) {
             Ok(_) => Ok(reply),
             Err(ServeError::Condition(_)) => Err(contended()),
@@ -326,11 +326,11 @@ impl Local {
         }
     }
 
-    /// Reads one page of a namespace. The page is charged to the rate limits here, because [`Local::admit`] cannot know
+    /// Reads one page of a namespace. The page is charged to the rate limits here, because [`LocalClient::admit`] cannot know
     /// in advance how many pages a command will read.
     ///
     /// # Errors
-    /// Fails in the same cases as [`Local::get`].
+    /// Fails in the same cases as [`LocalClient::get`].
     pub async fn scan(
         &self,
         principal: &Principal,
@@ -386,7 +386,7 @@ impl Local {
         self.core().exclusion.get()
     }
 
-    /// Waits until [`Local::exclusion`] differs from `known`.
+    /// Waits until [`LocalClient::exclusion`] differs from `known`.
     pub async fn exclusion_changed(&self, known: Option<Exclusion>) {
         self.core().exclusion.changed_from(known).await;
     }

@@ -9,7 +9,7 @@ use crate::model::types::TraceId;
 use crate::model::version::{Ballot, Context};
 use crate::net::Identity;
 use crate::node::request::Caller;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, dedup};
 use crate::replication::replica::{Apply, Merged};
@@ -67,7 +67,7 @@ pub(crate) async fn merge(
 
 /// Votes on the consensus proposals of a peer. Returns one vote per proposal, in order.
 pub(crate) async fn accept(
-    base: &Base,
+    base: &NodeHandles,
     caller: Caller<'_>,
     proposals: Vec<(TraceId, Accept)>,
     scope: RequestScope<'_>,

@@ -21,7 +21,7 @@ use crate::node::core::Core;
 use crate::node::rate_limit::{RateLimiter, Resource, Scope};
 use crate::node::{examine, readiness, status};
 use crate::placement::layout::Stage as LayoutStage;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::repair::gc::{self, Blocker};
 use crate::replication::stats::{Meters, RequestOutcome, Stage, StorageCall};
 use crate::storage::MemoryReport;
@@ -123,7 +123,7 @@ fn requests(meters: &Meters) -> Vec<Family> {
 }
 
 /// Returns the latency, health and size of the store. The size is omitted if measuring it times out.
-async fn storage(base: &Base) -> Vec<Family> {
+async fn storage(base: &NodeHandles) -> Vec<Family> {
     let help = "Duration of storage calls. One call can serve many requests.";
     let mut durations = Family::new("dynamomini_storage_duration_seconds", help);
     let mut errors = Family::new("dynamomini_storage_errors_total", "Failed storage calls.");
@@ -315,7 +315,7 @@ fn tombstones(core: &Core) -> Vec<Family> {
 }
 
 /// Returns the state of the connections to the other members.
-fn peers(base: &Base) -> Vec<Family> {
+fn peers(base: &NodeHandles) -> Vec<Family> {
     let view = base.view();
     let mut up = Family::new("dynamomini_peer_up", "1 when this node has a connection to the peer.");
     let mut rtt = Family::new("dynamomini_peer_rtt_seconds", "Round-trip time to a peer, while connected.");

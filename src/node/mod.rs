@@ -45,7 +45,7 @@ pub use admission::AdmissionLimits;
 pub use audit::{AUDIT_TARGET, AuditOutcome};
 pub use exclusion::Exclusion;
 pub use key_count::KeyCount;
-pub use local::{Local, Principal, RedisAddress, Resources};
+pub use local::{LocalClient, Principal, RedisAddress, Resources};
 pub use observer::{Observer, Overview, Share};
 pub use process_host::{Host, NoHost, ProcessHost};
 pub use pubsub::{Coverage, Interest, Relay, Subscribers};
@@ -79,7 +79,7 @@ use crate::node::watch::Watchers;
 use crate::placement::catalog::Catalog;
 use crate::placement::layout::Layout;
 use crate::placement::view::{ClusterView, ViewError};
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::{Coordinator, PutBatcher, ReplicaTimeouts};
 use crate::replication::repair::{self, Repairer, recovery};
 use crate::replication::replica::Replica;
@@ -115,7 +115,7 @@ pub struct Parts {
     /// The timeouts.
     pub timeouts: Timeouts,
     /// The admission limits for client requests.
-    pub bounds: AdmissionLimits,
+    pub admission_limits: AdmissionLimits,
     /// The rate limits for clients and namespaces.
     pub rate_limits: RateLimits,
     /// The maximum number of per-key hints that this node stores for any one other node. It must not exceed
@@ -130,7 +130,7 @@ pub struct Parts {
     /// The settings for ownership changes.
     pub ownership: OwnershipParts,
     /// The hooks into the enclosing process.
-    pub oversight: ProcessHost,
+    pub process: ProcessHost,
     /// The file in which the hash trees are saved at shutdown. Without it, every start rebuilds them from the store.
     pub trees: Option<PathBuf>,
 }
@@ -243,8 +243,8 @@ impl Node {
     /// # Errors
     /// Returns a [`StartError`] if the cluster description is invalid, or if saved state cannot be loaded.
     pub async fn start(parts: Parts, env: &Env) -> Result<Self, StartError> {
-        let Parts { cluster, engine, endpoint, links, timeouts, bounds, clock_drift, hints_max, .. } = parts;
-        let Parts { gossip, oversight, trees: trees_path, ownership: OwnershipParts { data_dir, joining }, .. } = parts;
+        let Parts { cluster, engine, endpoint, links, timeouts, admission_limits, clock_drift, hints_max, .. } = parts;
+        let Parts { gossip, process, trees: trees_path, ownership: OwnershipParts { data_dir, joining }, .. } = parts;
         let (ownership, saved, catalog) = Ownership::open(data_dir.as_deref(), &cluster).map_err(StartError::Layout)?;
 
         let id = ClusterHash::node_id(&cluster.node);
@@ -267,7 +267,7 @@ impl Node {
         let replica = Replica::start(engine, (locator, id), clock_drift, meters.clone(), trees, hints_max, &storage);
         peers.reconcile(&views.latest());
 
-        let base = Base {
+        let base = NodeHandles {
             id,
             locator,
             views,
@@ -276,7 +276,7 @@ impl Node {
             gossip,
             in_flight: InFlight::default(),
             layout_users: InFlight::default(),
-            pace: Arc::new(Pace::new(timeouts.background)),
+            pace: Arc::new(Pace::new(timeouts.background_p99)),
             meters,
             reap_after: timeouts.reap_after,
             env: background,
@@ -298,9 +298,9 @@ impl Node {
             exclusion: Arc::default(),
             audit: AuditLog::default(),
             rate_limiter: RateLimiter::new(parts.rate_limits),
-            client_admission: Admission::new(bounds),
+            client_admission: Admission::new(admission_limits),
             node_admission: Admission::new(AdmissionLimits::NODES),
-            process: oversight,
+            process,
             slow_log: LogLimiter::new(limits::SLOW_LOGGED_PER_SECOND, Duration::from_secs(1)),
             redis_meters: Arc::default(),
             redis_address: OnceLock::new(),
@@ -332,8 +332,8 @@ impl Node {
     }
 
     /// Returns the entry point for other listeners in this process.
-    pub fn local(&self) -> Local {
-        Local::new(self.core.clone())
+    pub fn local(&self) -> LocalClient {
+        LocalClient::new(self.core.clone())
     }
 
     /// Switches to a new cluster description: connects to new or moved members, and forgets removed ones. Requests in
@@ -396,7 +396,7 @@ impl Node {
 
     /// Waits until gossip discovers that another process, which started earlier, is running under this node's name.
     /// This process should then exit. If there is no such conflict, the future never completes.
-    pub async fn yielded(&self) {
+    pub async fn lost_name_conflict(&self) {
         self.core.gossip.lost_name_conflict.cancelled().await;
     }
 

@@ -4,7 +4,7 @@ use crate::model::types::{Consistency, NamespacePolicy, NodeId};
 use crate::net::ChainLink;
 use crate::node::core::Core;
 use crate::placement::ring::Ring;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::storage::Health;
 
 /// The maximum number of reasons that are reported.
@@ -58,7 +58,7 @@ fn certificate_problem(link: &ChainLink, wall_ms: u64) -> Option<String> {
 }
 
 /// Describes the namespaces in which some of this node's partitions cannot reach a quorum.
-fn quorum_problems(base: &Base) -> Vec<String> {
+fn quorum_problems(base: &NodeHandles) -> Vec<String> {
     let view = base.view();
     let disconnected: Vec<NodeId> = view.others().filter(|id| !base.peer(*id).is_connected()).collect();
     if disconnected.is_empty() {
@@ -90,7 +90,7 @@ fn largest_quorum(policy: &NamespacePolicy) -> usize {
 }
 
 /// Returns the number of partitions that this node owns, and how many of them cannot reach a quorum.
-fn count_partitions(base: &Base, ring: &Ring, policy: &NamespacePolicy, needed: usize) -> (usize, usize) {
+fn count_partitions(base: &NodeHandles, ring: &Ring, policy: &NamespacePolicy, needed: usize) -> (usize, usize) {
     let (mut owned, mut without_quorum) = (0, 0);
     for partition in ring.partitions().iter() {
         let owners = ring.preference_list(partition);

@@ -119,7 +119,7 @@ impl RequestTracker {
         }
 
         let awaited = traced.map_or(AwaitedBy::GarbageCollection, |traced| traced.request.properties().awaited_by);
-        let is_long_poll = awaited == AwaitedBy::Nobody;
+        let is_long_poll = awaited == AwaitedBy::Nothing;
         let work = if is_long_poll { InFlight::default().begin() } else { core.in_flight.begin() };
         let tracker = Self {
             core: core.clone(),

@@ -3,14 +3,14 @@
 use crate::model::hash::ClusterHash;
 use crate::model::types::{Namespace, NodeName};
 use crate::net::{Identity, Permission};
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::wire::consensus::Submission;
 use crate::wire::layout::{LayoutRequest, Update};
 use crate::wire::properties::Callers;
 use crate::wire::rpc::{Request, ServeError};
 
 /// Rejects a request that the caller's certificate does not allow.
-pub(crate) fn check(base: &Base, from: &Identity, request: &Request) -> Result<(), ServeError> {
+pub(crate) fn check(base: &NodeHandles, from: &Identity, request: &Request) -> Result<(), ServeError> {
     if matches!(request, Request::Log(_)) && !matches!(from, Identity::Admin(_)) {
         let text =
             format!("changing the log requires an administrator certificate, but {} is a {}", from.name(), from.role());
@@ -83,7 +83,7 @@ pub(crate) fn check_command(from: &Identity, submission: &Submission) -> Result<
 /// Rejects a node that is not a member.
 ///
 /// The error is retryable, because membership changes take time to spread and another node may accept the request.
-fn check_member(base: &Base, name: &NodeName) -> Result<(), ServeError> {
+fn check_member(base: &NodeHandles, name: &NodeName) -> Result<(), ServeError> {
     let node = ClusterHash::node_id(name);
     if base.peers.knows(node) || base.view().members().contains_key(&node) {
         return Ok(());

@@ -249,7 +249,7 @@ impl Serve {
 
     /// Checks a data request from a QUIC client against the rate limits, and charges it. Other callers are not charged
     /// here. A request from a node was already charged by the node that forwarded it, and other listeners charge whole
-    /// commands through [`Local::admit`](crate::node::Local::admit).
+    /// commands through [`LocalClient::admit`](crate::node::LocalClient::admit).
     fn check_rate_limits(&self, caller: &Caller<'_>, request: &Request) -> Result<Option<Receipt>, ServeError> {
         let limiter = &self.0.rate_limiter;
         if !limiter.is_enabled() || caller.peer.is_none() || matches!(caller.identity, Identity::Node(_)) {

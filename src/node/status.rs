@@ -6,7 +6,7 @@ use crate::membership::swim::StorageHealth;
 use crate::node::core::Core;
 use crate::node::readiness;
 use crate::placement::layout::Change;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::repair::sync;
 use crate::replication::replica::health_status;
 use crate::replication::stats::StorageCall;
@@ -50,7 +50,7 @@ pub(crate) async fn status(core: &Core) -> NodeStatus {
 }
 
 /// Returns the members as this node sees them.
-pub(crate) async fn members(base: &Base) -> Result<MembersReport, ServeError> {
+pub(crate) async fn members(base: &NodeHandles) -> Result<MembersReport, ServeError> {
     base.gossip.report().await
 }
 
@@ -80,7 +80,7 @@ fn non_empty<const N: usize>(distributions: [(&str, Distribution); N]) -> Vec<(S
 }
 
 /// Returns the storage health as one word, followed by the reason unless it is `ok`.
-pub(crate) fn health(base: &Base) -> String {
+pub(crate) fn health(base: &NodeHandles) -> String {
     let health = &base.replica.health();
     if let (StorageHealth::CatchingUp, Some(reason)) = (base.replica.health_status(), base.replica.gate().catching_up())
     {

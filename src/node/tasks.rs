@@ -11,7 +11,7 @@ use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, unexpected};
 use crate::model::types::NodeId;
 use crate::node::core::Core;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::repair::sync;
 use crate::replication::transfer::tasks;
 use crate::wire::rpc::{Reply, Request, ServeError};
@@ -50,7 +50,7 @@ pub(crate) async fn serve(
 }
 
 /// Sends the same request to all other members, and merges their reports.
-async fn broadcast(base: &Base, order: TaskOrder, timeout: Duration, report: &mut TasksReport) {
+async fn broadcast(base: &NodeHandles, order: TaskOrder, timeout: Duration, report: &mut TasksReport) {
     let view = base.view();
     let mut others: BTreeSet<NodeId> = base.peers.linked().into_iter().collect();
     others.extend(view.others());

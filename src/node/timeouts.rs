@@ -19,7 +19,7 @@ pub struct Timeouts {
     /// [`limits::REAP_AFTER_MIN`]. `None` keeps such records forever.
     pub reap_after: Option<Duration>,
     /// The target for the 99th percentile latency of puts and gets. Background work is throttled to meet it.
-    pub background: Duration,
+    pub background_p99: Duration,
     /// The timeout for shutdown, excluding its short final steps: sending the last packets and closing the store's
     /// files.
     pub shutdown: Duration,
@@ -31,7 +31,7 @@ impl Default for Timeouts {
             replica: Duration::from_secs(2),
             hedge: Duration::from_millis(50),
             reap_after: None,
-            background: Duration::from_millis(50),
+            background_p99: Duration::from_millis(50),
             shutdown: Duration::from_secs(10),
         }
     }

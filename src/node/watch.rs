@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::common::limits;
 use crate::net::{ConnectionNumber, Peer};
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::wire::rpc::{Reply, ServeError};
 
 /// The long polls that are currently waiting. Their total number is limited, and each waiting poll occupies one *slot*.
@@ -37,7 +37,7 @@ impl Watchers {
     /// closes or the node stops, or when the same connection polls again.
     pub(crate) async fn watch(
         &self,
-        base: &Base,
+        base: &NodeHandles,
         peer: &Peer,
         known: u64,
         deadline: Instant,

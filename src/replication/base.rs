@@ -19,7 +19,7 @@ use crate::replication::stats::Meters;
 
 /// A cheaply cloneable bundle of a node's shared handles.
 #[derive(Clone)]
-pub(crate) struct Base {
+pub(crate) struct NodeHandles {
     pub(crate) id: NodeId,
     pub(crate) locator: KeyLocator,
     pub(crate) views: Arc<Views>,
@@ -40,7 +40,7 @@ pub(crate) struct Base {
     pub(crate) env: Env,
 }
 
-impl Base {
+impl NodeHandles {
     /// Returns the latest cluster view.
     pub(crate) fn view(&self) -> Arc<ClusterView> {
         self.views.latest()

@@ -20,7 +20,7 @@ use crate::net::identity::{Certificate, IdentityError};
 use crate::net::tls::KeyUsage;
 use crate::net::trust::{Monitor, Verdict};
 use crate::net::{Grants, Identity};
-use crate::node::{Local, Principal};
+use crate::node::{LocalClient, Principal};
 use crate::resp::reply::CommandError;
 use crate::resp::users::{Login, Users};
 
@@ -30,7 +30,7 @@ const ANONYMOUS_NAME: &str = "redis";
 /// The state that the access checks of all connections of a listener share.
 #[derive(Debug)]
 pub(super) struct AccessControl {
-    local: Local,
+    local: LocalClient,
     users: Option<Users>,
     /// For each open connection, by connection ID, the signal that makes the connection check its access again.
     connections: Mutex<BTreeMap<u64, Arc<Signal>>>,
@@ -51,7 +51,7 @@ impl Signal {
 }
 
 impl AccessControl {
-    pub(super) fn new(local: Local, users: Option<Users>) -> Arc<Self> {
+    pub(super) fn new(local: LocalClient, users: Option<Users>) -> Arc<Self> {
         Arc::new(Self { local, users, connections: Mutex::default() })
     }
 

@@ -65,7 +65,7 @@ enum Stall {
     OutputFull,
     /// A subscribe command must wait until the other nodes have started to forward their published messages to this
     /// node.
-    NeedsCoverage,
+    AwaitingForwarding,
     /// The connection has parsed `COMMANDS_PER_TURN` commands and must yield to other tasks.
     TurnUsedUp,
 }
@@ -244,7 +244,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if !self.in_flight.is_empty() && (!self.budget.fits(claim.bytes) || conflicts()) {
             return Some(Stall::Busy);
         }
-        (command.subscribes() && !pubsub::prepare_subscription(&mut self.session)).then_some(Stall::NeedsCoverage)
+        (command.subscribes() && !pubsub::prepare_subscription(&mut self.session)).then_some(Stall::AwaitingForwarding)
     }
 
     /// Moves published messages from the subscriber's mailbox to the output, until the output reaches `output_max`
@@ -324,7 +324,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             (false, _) => (ReadMode::Paused, Some(Timeout::Login)),
             _ if self.session.closing => (ReadMode::Discard, (!self.output.is_flushed()).then_some(Timeout::Close)),
             (_, Stall::NeedsInput) => (ReadMode::Parse, None),
-            (_, Stall::NeedsCoverage) => (ReadMode::Paused, Some(Timeout::Subscribe)),
+            (_, Stall::AwaitingForwarding) => (ReadMode::Paused, Some(Timeout::Subscribe)),
             _ if !is_output_full || self.input.has_ended() => (ReadMode::Paused, None),
             _ if may_read_ahead() => (ReadMode::Ahead, None),
             _ => (ReadMode::Paused, Some(Timeout::UnreadReplies)),
@@ -651,7 +651,7 @@ async fn transfer<S: AsyncRead + AsyncWrite + Unpin>(
 /// if the connection has no subscriber.
 async fn subscriber_changed(session: &Session, stall: Stall) {
     match &session.subscriber {
-        Some(subscriber) => subscriber.changed(stall == Stall::NeedsCoverage).await,
+        Some(subscriber) => subscriber.changed(stall == Stall::AwaitingForwarding).await,
         None => pending().await,
     }
 }

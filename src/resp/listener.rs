@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::common::env::Env;
 use crate::common::limits;
-use crate::node::{DisconnectReason, Local};
+use crate::node::{DisconnectReason, LocalClient};
 use crate::resp::access::Access;
 use crate::resp::connection;
 use crate::resp::interpreter::CommandInterpreter;
@@ -46,14 +46,14 @@ pub enum RedisError {
 
 /// A Redis listener that is bound but not serving yet.
 #[derive(Debug)]
-pub struct Redis {
+pub struct RespListener {
     listener: TcpListener,
     address: SocketAddr,
     /// `None` if connections are unencrypted.
     tls: Option<Arc<TlsConfig>>,
 }
 
-impl Redis {
+impl RespListener {
     /// Binds to `address`. Connections use TLS with the node's certificates if `tls` is set.
     ///
     /// # Errors
@@ -82,7 +82,7 @@ impl Redis {
 
     /// Starts serving Redis clients on behalf of `node`. The tasks are spawned in `env`, and run until `env` is
     /// stopped.
-    pub fn serve(self, node: Local, settings: Settings, env: &Env) {
+    pub fn serve(self, node: LocalClient, settings: Settings, env: &Env) {
         let server = new_server(node, settings, self.address.port(), env);
         env.spawn("redis/accept", accept(self, server));
     }
@@ -94,7 +94,7 @@ pub struct StreamListener(Arc<Server>);
 
 impl StreamListener {
     /// Creates a listener whose connections run in the scope of `env`.
-    pub fn new(node: Local, settings: Settings, port: u16, env: &Env) -> Self {
+    pub fn new(node: LocalClient, settings: Settings, port: u16, env: &Env) -> Self {
         Self(new_server(node, settings, port, env))
     }
 
@@ -112,13 +112,13 @@ impl StreamListener {
 }
 
 /// Registers an interpreter with the node, and creates the state that the connections share.
-fn new_server(node: Local, settings: Settings, port: u16, env: &Env) -> Arc<Server> {
+fn new_server(node: LocalClient, settings: Settings, port: u16, env: &Env) -> Arc<Server> {
     let interpreter = CommandInterpreter::new(settings.scripts);
     node.set_interpreter(interpreter.clone());
     Server::new(node, interpreter.scripts.clone(), settings, port, env)
 }
 
-async fn accept(redis: Redis, server: Arc<Server>) {
+async fn accept(redis: RespListener, server: Arc<Server>) {
     let env = server.env.clone();
     loop {
         let accepted = tokio::select! {

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::common::env::Env;
 use crate::model::types::Namespace;
-use crate::node::{KeyCount, Local, Resources};
+use crate::node::{KeyCount, LocalClient, Resources};
 
 /// The minimum time for which a measurement is reused.
 const REUSE_MIN: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ struct CountState {
 
 impl Measurements {
     /// Returns the recent resource usage of the process.
-    pub(super) fn resources(&self, local: &Local) -> Resources {
+    pub(super) fn resources(&self, local: &LocalClient) -> Resources {
         let mut cached = self.resources.lock();
         let recent = cached.filter(|(measured, _)| measured.elapsed() < REUSE_MIN);
         cached.insert(recent.unwrap_or_else(|| (Instant::now(), local.resources()))).1
@@ -58,7 +58,7 @@ impl Measurements {
 
     /// Returns the recent key counts of the namespaces. If counting takes too long, returns the previous counts while
     /// counting continues in the background.
-    pub(super) async fn key_counts(&self, local: &Local, namespaces: &[Namespace], env: &Env) -> KeyCounts {
+    pub(super) async fn key_counts(&self, local: &LocalClient, namespaces: &[Namespace], env: &Env) -> KeyCounts {
         let mut counted = std::pin::pin!(self.counts.counted.notified());
         // Register before checking the state, so that no notification is missed.
         counted.as_mut().enable();
@@ -80,7 +80,7 @@ impl Measurements {
     }
 }
 
-async fn count(shared: Arc<SharedCounts>, local: Local, namespaces: Vec<Namespace>) {
+async fn count(shared: Arc<SharedCounts>, local: LocalClient, namespaces: Vec<Namespace>) {
     let started = Instant::now();
     let mut counts = KeyCounts::new();
     for namespace in namespaces {

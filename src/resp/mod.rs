@@ -9,7 +9,7 @@
 //! key. There, `interpreter` runs it on an in-memory copy of the key (see `workspace`). Scripts take the same path;
 //! start reading at `script`.
 //!
-//! This module knows nothing about replicas: it is a client of [`crate::node::Local`].
+//! This module knows nothing about replicas: it is a client of [`crate::node::LocalClient`].
 
 mod access;
 mod args;
@@ -56,7 +56,7 @@ mod users;
 mod workspace;
 
 pub use interpreter::CommandInterpreter;
-pub use listener::{Redis, RedisError, StreamListener};
+pub use listener::{RedisError, RespListener, StreamListener};
 pub use lua::ScriptLimits;
 pub use server::{Settings, TransactionMode};
 pub use topology::Mode;

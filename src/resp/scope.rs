@@ -362,12 +362,12 @@ impl CommandScope {
         deadline: Instant,
     ) -> Result<(), ServeError> {
         self.open(principal, namespace, Permission::Put).await?;
-        let until = match expiry {
+        let expires_at = match expiry {
             Expiry::NamespaceDefault => None,
             Expiry::At(expires_ms) => Some(Some(expires_ms)),
             Expiry::Never => Some(None),
         };
-        let mode = WriteMode { replaces: pending.iter().all(|item| item.condition.is_none()), until };
+        let mode = WriteMode { replaces: pending.iter().all(|item| item.condition.is_none()), expires_at };
 
         let mut any_written = false;
         // Whether a failed attempt may have been applied.
@@ -377,7 +377,7 @@ impl CommandScope {
 
         loop {
             // Send a relative TTL too, for nodes of older releases that do not understand an absolute expiry time.
-            let ttl = until.flatten().map(|expires_ms| Duration::from_millis(expires_ms.saturating_sub(self.now_ms())));
+            let ttl = expires_at.flatten().map(|expires_ms| Duration::from_millis(expires_ms.saturating_sub(self.now_ms())));
             let items = pending.iter().map(|item| PutItem { ttl, ..item.clone() }).collect();
             let put = PutRequest { namespace: namespace.clone(), items, w: self.state.w, sloppy: None, retry };
 

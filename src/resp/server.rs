@@ -13,7 +13,7 @@ use crate::common::env::Env;
 use crate::common::log_limiter::LogLimiter;
 use crate::common::meter::Gauge;
 use crate::model::types::Namespace;
-use crate::node::{DisconnectReason, Local};
+use crate::node::{DisconnectReason, LocalClient};
 use crate::resp::access::AccessControl;
 use crate::resp::databases;
 use crate::resp::lua::ScriptLimits;
@@ -86,7 +86,7 @@ impl Default for Settings {
 /// The listener's shared state.
 #[derive(Debug)]
 pub(super) struct Server {
-    pub(super) local: Local,
+    pub(super) local: LocalClient,
     /// The task scope of the connections.
     pub(super) env: Env,
     pub(super) settings: Settings,
@@ -117,7 +117,7 @@ pub(super) struct Server {
 
 impl Server {
     /// Creates the shared state. `scripts` belongs to the interpreter that is registered with the node.
-    pub(super) fn new(local: Local, scripts: Arc<ScriptState>, settings: Settings, port: u16, env: &Env) -> Arc<Self> {
+    pub(super) fn new(local: LocalClient, scripts: Arc<ScriptState>, settings: Settings, port: u16, env: &Env) -> Arc<Self> {
         let subscriptions = Registry::new(local.redis_meters().clone());
         local.pubsub().set_subscribers(subscriptions.clone());
         let access = AccessControl::new(local.clone(), settings.users.clone());

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::common::env::pause;
 use crate::model::types::{NodeId, NodeName};
-use crate::node::{Local, RedisAddress};
+use crate::node::{LocalClient, RedisAddress};
 use crate::placement::view::ClusterView;
 use crate::resp::reply::CommandError;
 
@@ -111,7 +111,7 @@ pub(super) struct Topology {
 
 impl Topology {
     /// Creates the topology, and makes the node report the listener's address to the other members.
-    pub(super) fn new(local: &Local, announced: Option<&str>, port: u16) -> Self {
+    pub(super) fn new(local: &LocalClient, announced: Option<&str>, port: u16) -> Self {
         let quic_host = || own_quic(&local.view()).map(|quic| Address { port, ..quic }).unwrap_or_default();
         let own = announced.and_then(Address::parse).unwrap_or_else(quic_host);
         local.set_redis_address(format!("{}:{}", own.host, own.port));
@@ -119,12 +119,12 @@ impl Topology {
     }
 
     /// Returns the slot map. It is never empty.
-    pub(super) async fn shards(&self, local: &Local) -> Vec<Shard> {
+    pub(super) async fn shards(&self, local: &LocalClient) -> Vec<Shard> {
         self.compute_shards(local, ADDRESS_TTL).await
     }
 
     /// Computes the slot map. A listener's address is requested again if it is older than `max_age`.
-    async fn compute_shards(&self, local: &Local, max_age: Duration) -> Vec<Shard> {
+    async fn compute_shards(&self, local: &LocalClient, max_age: Duration) -> Vec<Shard> {
         let view = local.view();
         let up: Vec<NodeId> = view.others().filter(|node| local.is_up(*node)).collect();
 
@@ -173,7 +173,7 @@ impl Topology {
     }
 
     /// Keeps track of the slot map for [`Topology::redirection`]. It never returns.
-    pub(super) async fn track_changes(&self, local: &Local) {
+    pub(super) async fn track_changes(&self, local: &LocalClient) {
         loop {
             let shards = self.compute_shards(local, Duration::MAX).await;
             if self.latest.read().0 != shards {
@@ -196,7 +196,7 @@ impl Topology {
     }
 
     /// Returns this node's slots.
-    pub(super) async fn own_slots(&self, local: &Local) -> Range<u16> {
+    pub(super) async fn own_slots(&self, local: &LocalClient) -> Range<u16> {
         let own = self.shards(local).await.into_iter().find(|shard| shard.is_self);
         own.map_or(0..0, |shard| shard.slots)
     }

@@ -43,7 +43,7 @@ pub struct RetryRequest {
     pub put: PutRequest,
     /// Whether it is a `Request::Set` rather than a `Request::Put`.
     pub replaces: bool,
-    /// The expiry as in [`WriteMode::until`].
+    /// The expiry as in [`WriteMode::expires_at`].
     pub until: Option<Option<u64>>,
     /// The time since the first attempt was sent. An owner can be sure that no earlier attempt was applied only if its
     /// deduplication history goes back at least this far.
@@ -57,7 +57,7 @@ pub struct WriteMode {
     pub replaces: bool,
     /// The absolute expiry: `Some(Some(t))` in milliseconds since the Unix epoch, `Some(None)` for no expiry, or `None`
     /// to use the TTL.
-    pub until: Option<Option<u64>>,
+    pub expires_at: Option<Option<u64>>,
 }
 
 /// The write of one key.

@@ -48,7 +48,8 @@ pub struct Hello {
     /// The cluster's name. Members of another cluster are rejected.
     pub cluster: ClusterName,
     /// The ID of the current run of the sender's process.
-    pub boot: u64,
+    #[serde(rename = "boot")]
+    pub process_id: u64,
     /// The address and port at which the sender receives gossip datagrams.
     pub gossip: String,
     /// The sender's wall clock, in milliseconds since the Unix epoch.
@@ -204,7 +205,7 @@ mod tests {
     fn handshake_encoding_is_stable() {
         let hello = Hello {
             cluster: "c".parse().unwrap(),
-            boot: 1,
+            process_id: 1,
             gossip: "g".to_owned(),
             wall_ms: 2,
             keyring: SecretBlob(Blob::copy(b"k")),

@@ -51,8 +51,8 @@ pub struct ClientWrite {
 impl Request {
     /// Converts this request to its normal form.
     pub fn normalize(self) -> Normalized {
-        let write = |put, replaces, until, age| {
-            Normalized::Write(ClientWrite { put, mode: WriteMode { replaces, until }, age })
+        let write = |put, replaces, expires_at, age| {
+            Normalized::Write(ClientWrite { put, mode: WriteMode { replaces, expires_at }, age })
         };
         let without_traces = |keys: Vec<(TraceId, StorageKeyRef)>| keys.into_iter().map(|(_, key)| key).collect();
         match self {
@@ -111,11 +111,11 @@ impl WriteMode {
     /// Wraps `put` in the request variant for this mode.
     pub fn request(self, put: PutRequest) -> Request {
         match self {
-            Self { replaces, until: Some(expires_at) } => {
+            Self { replaces, expires_at: Some(expires_at) } => {
                 Request::Until(ExpiringPutRequest { put, replaces, expires_at })
             }
-            Self { replaces: true, until: None } => Request::Set(put),
-            Self { replaces: false, until: None } => Request::Put(put),
+            Self { replaces: true, expires_at: None } => Request::Set(put),
+            Self { replaces: false, expires_at: None } => Request::Put(put),
         }
     }
 }
@@ -130,8 +130,8 @@ mod tests {
         let put =
             PutRequest { namespace: Namespace::default(), items: Vec::new(), w: None, sloppy: None, retry: false };
         for replaces in [false, true] {
-            for until in [None, Some(None), Some(Some(7))] {
-                let mode = WriteMode { replaces, until };
+            for expires_at in [None, Some(None), Some(Some(7))] {
+                let mode = WriteMode { replaces, expires_at };
                 let write = |age| Normalized::Write(ClientWrite { put: put.clone(), mode, age });
                 let request = mode.request(put.clone());
                 assert_eq!(request.as_write(), Some(&put));

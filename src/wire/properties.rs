@@ -56,7 +56,7 @@ labels! {
 pub enum AwaitedBy {
     /// Nothing waits for the request. Such a request holds no copy of a record while it is in flight. Because nothing
     /// waits for it, the request can itself wait for other requests without causing a deadlock.
-    Nobody,
+    Nothing,
     /// Garbage collection waits for the request, because the request may keep a copy of a record while in flight.
     GarbageCollection,
     /// Garbage collection and ownership changes both wait for the request, because the request keeps using the layout
@@ -96,7 +96,7 @@ pub struct RequestProperties {
 impl Request {
     /// Returns the properties of this request.
     pub fn properties(&self) -> RequestProperties {
-        use AwaitedBy::{GarbageCollection, Nobody, OwnershipChanges};
+        use AwaitedBy::{GarbageCollection, Nothing, OwnershipChanges};
         use Callers::{Admins, All, Granted, Members};
         let (protocol, kind, awaited_by, callers, cost) = match self {
             Self::Put(put) => (1, RequestKind::Put, OwnershipChanges, Granted, put.items.len().max(1)),
@@ -105,8 +105,8 @@ impl Request {
             }
             Self::Get(get) => (1, RequestKind::Get, OwnershipChanges, Granted, get.keys.len()),
             Self::Scan(_) => (1, RequestKind::Scan, OwnershipChanges, Granted, PAGE_COST),
-            Self::Changes(_) => (2, RequestKind::Watch, Nobody, Granted, 0),
-            Self::Watch { .. } => (1, RequestKind::Watch, Nobody, All, 0),
+            Self::Changes(_) => (2, RequestKind::Watch, Nothing, Granted, 0),
+            Self::Watch { .. } => (1, RequestKind::Watch, Nothing, All, 0),
             Self::View => (1, RequestKind::View, GarbageCollection, All, 0),
             Self::Members => (1, RequestKind::Members, GarbageCollection, All, 0),
             Self::Status => (1, RequestKind::Status, GarbageCollection, All, 0),
@@ -118,16 +118,16 @@ impl Request {
             Self::Keys(_) => (1, RequestKind::Keys, GarbageCollection, Admins, 0),
             Self::Repair(_) => (1, RequestKind::Repair, GarbageCollection, Admins, 0),
             Self::Backup(_) => (2, RequestKind::Backup, OwnershipChanges, Admins, PAGE_COST),
-            Self::Tasks(tasks) if tasks.order == TaskOrder::List => (1, RequestKind::Tasks, Nobody, All, 0),
-            Self::Tasks(_) => (1, RequestKind::Tasks, Nobody, Admins, 0),
-            Self::Layout(LayoutRequest::Show) => (1, RequestKind::Layout, Nobody, All, 0),
-            Self::Layout(LayoutRequest::Change(_)) => (1, RequestKind::Layout, Nobody, Admins, 0),
+            Self::Tasks(tasks) if tasks.order == TaskOrder::List => (1, RequestKind::Tasks, Nothing, All, 0),
+            Self::Tasks(_) => (1, RequestKind::Tasks, Nothing, Admins, 0),
+            Self::Layout(LayoutRequest::Show) => (1, RequestKind::Layout, Nothing, All, 0),
+            Self::Layout(LayoutRequest::Change(_)) => (1, RequestKind::Layout, Nothing, Admins, 0),
             Self::Layout(LayoutRequest::Sync(_) | LayoutRequest::AcceptWithCatalog { .. }) => {
-                (3, RequestKind::Layout, Nobody, Members, 0)
+                (3, RequestKind::Layout, Nothing, Members, 0)
             }
-            Self::Catalog(CatalogRequest::Namespaces) => (3, RequestKind::Catalog, Nobody, All, 0),
-            Self::Catalog(_) => (3, RequestKind::Catalog, Nobody, Admins, 0),
-            Self::Layout(_) => (1, RequestKind::Layout, Nobody, Members, 0),
+            Self::Catalog(CatalogRequest::Namespaces) => (3, RequestKind::Catalog, Nothing, All, 0),
+            Self::Catalog(_) => (3, RequestKind::Catalog, Nothing, Admins, 0),
+            Self::Layout(_) => (1, RequestKind::Layout, Nothing, Members, 0),
             Self::Apply(writes) => (1, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
             Self::Replace(writes) => (2, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
             Self::ReplaceBatch(writes) => (2, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
@@ -155,12 +155,12 @@ impl Request {
             Self::SyncSums(_) => (1, RequestKind::SyncSums, GarbageCollection, Members, 0),
             Self::SyncRecords(_) => (1, RequestKind::SyncRecords, GarbageCollection, Members, PAGE_COST),
             Self::Reap(_) => (1, RequestKind::Reap, GarbageCollection, Members, 0),
-            Self::Gc(_) => (3, RequestKind::Reap, Nobody, Members, 0),
-            Self::Clock => (3, RequestKind::Reap, Nobody, Members, 0),
+            Self::Gc(_) => (3, RequestKind::Reap, Nothing, Members, 0),
+            Self::Clock => (3, RequestKind::Reap, Nothing, Members, 0),
             Self::FetchLivePage(_) => (3, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),
-            Self::Pubsub(_) => (3, RequestKind::Watch, Nobody, Members, 0),
-            Self::Script(_) => (3, RequestKind::Script, Nobody, Members, 1),
-            Self::Drain => (1, RequestKind::Drain, Nobody, Members, 0),
+            Self::Pubsub(_) => (3, RequestKind::Watch, Nothing, Members, 0),
+            Self::Script(_) => (3, RequestKind::Script, Nothing, Members, 1),
+            Self::Drain => (1, RequestKind::Drain, Nothing, Members, 0),
             Self::Checkpoint(_) => (1, RequestKind::Checkpoint, GarbageCollection, Members, 0),
             Self::Dropped(_) => (1, RequestKind::Dropped, GarbageCollection, Members, 0),
         };

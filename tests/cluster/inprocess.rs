@@ -244,13 +244,13 @@ impl Cluster {
             endpoint: Endpoint::bind(bind, &env).unwrap(),
             links: link_settings(),
             timeouts: Timeouts { reap_after: self.reap_after, replica: self.replica_timeout, ..Timeouts::default() },
-            bounds: AdmissionLimits::CLIENTS,
+            admission_limits: AdmissionLimits::CLIENTS,
             rate_limits: RateLimits::default(),
             hints_max: limits::HINTS_PER_TARGET_MAX,
             clock_drift: Duration::from_secs(60),
             ownership: OwnershipParts::default(),
             gossip,
-            oversight: ProcessHost::default(),
+            process: ProcessHost::default(),
             trees: None,
         };
         member.running = Some((Node::start(parts, &env).await.unwrap(), env));

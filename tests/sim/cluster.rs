@@ -246,7 +246,7 @@ impl Cluster {
 
     /// Checks whether a node detects within `timeout` that another process has its name, and decides to exit.
     pub(crate) async fn yields_within(&self, number: usize, timeout: Duration) -> bool {
-        tokio::time::timeout(timeout, self.running[&number].node.yielded()).await.is_ok()
+        tokio::time::timeout(timeout, self.running[&number].node.lost_name_conflict()).await.is_ok()
     }
 
     /// Restarts a crashed node with the state that `Setup::survives_crash` preserves.
@@ -298,7 +298,7 @@ impl Cluster {
                 reap_after: self.setup.reap_after,
                 ..Timeouts::default()
             },
-            bounds: self
+            admission_limits: self
                 .setup
                 .node_admission_limits
                 .get(&number)
@@ -308,7 +308,7 @@ impl Cluster {
             rate_limits: self.setup.rate_limits.clone(),
             hints_max: self.setup.hints_max.unwrap_or(limits::HINTS_PER_TARGET_MAX),
             clock_drift: Duration::from_secs(60),
-            oversight: ProcessHost::default(),
+            process: ProcessHost::default(),
             trees: None,
         };
         let node = Node::start(parts, &world.env()).await.unwrap();

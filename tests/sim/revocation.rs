@@ -60,7 +60,7 @@ async fn gossip_keys(admin: &Client) -> Vec<KeyId> {
 async fn exchange_keys(cluster: &Cluster, from: usize, to: usize, keyring: &EpochKeyring) -> EpochKeyring {
     let hello = Hello {
         cluster: cluster.info.cluster.clone(),
-        boot: 1,
+        process_id: 1,
         gossip: String::new(),
         wall_ms: 0,
         keyring: SecretBlob(Blob(keyring.encode().into())),

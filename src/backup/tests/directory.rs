@@ -106,8 +106,8 @@ impl Fixture {
     fn plan(&self, requested: Manifest, full: bool) -> (u32, Option<u32>) {
         let plan =
             plan(&BackupDirectory::read(self.path()).unwrap(), requested.metadata, requested.scope, full).unwrap();
-        assert_eq!(plan.previous.is_some(), plan.manifest.after.is_some());
-        (plan.number, plan.manifest.after)
+        assert_eq!(plan.previous.is_some(), plan.manifest.parent.is_some());
+        (plan.number, plan.manifest.parent)
     }
 }
 
@@ -273,7 +273,7 @@ fn longest_series_is_followed_by_a_full_backup() {
     for (length, parent) in [(max - 1, Some(max - 1)), (max, None)] {
         let backups = (1..=length).map(backup).collect();
         let directory = BackupDirectory { path: PathBuf::new(), backups, unreadable: [].into() };
-        assert_eq!(plan(&directory, metadata(), Scope::All, false).unwrap().manifest.after, parent);
+        assert_eq!(plan(&directory, metadata(), Scope::All, false).unwrap().manifest.parent, parent);
     }
 }
 

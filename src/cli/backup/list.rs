@@ -46,7 +46,7 @@ impl Args {
 fn object(directory: &BackupDirectory, backup: &Backup) -> serde_json::Value {
     let manifest = &backup.manifest;
     json!({
-        "run": backup.number, "after": manifest.after, "complete": backup.is_complete(), "cluster": manifest.metadata.cluster,
+        "run": backup.number, "after": manifest.parent, "complete": backup.is_complete(), "cluster": manifest.metadata.cluster,
         "namespaces": manifest.metadata.namespaces, "begun_ms": manifest.metadata.begun_ms, "ended_ms": manifest.ended_ms,
         "keys": manifest.keys(), "gone": manifest.removed(), "bytes": manifest.bytes(), "files": manifest.files.len(),
         "all_namespaces": manifest.scope == Scope::All,
@@ -77,9 +77,9 @@ fn text(directory: &BackupDirectory) -> String {
 
 fn backup_row(backup: &Backup) -> Vec<String> {
     let manifest = &backup.manifest;
-    let kind = match manifest.after {
+    let kind = match manifest.parent {
         _ if !backup.is_complete() => "unfinished".to_owned(),
-        Some(after) => format!("since {after}"),
+        Some(parent) => format!("since {parent}"),
         None => "full".to_owned(),
     };
     let scope = match &manifest.scope {

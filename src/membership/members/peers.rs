@@ -381,7 +381,7 @@ impl Peers {
 
     /// Asks an owner which of the versions in `request` it has already removed from its store. The response has one
     /// entry per key.
-    pub(crate) async fn dropped(
+    pub(crate) async fn query_dropped_versions(
         &self,
         node: NodeId,
         request: DroppedRequest,

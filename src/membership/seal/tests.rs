@@ -77,10 +77,10 @@ fn earlier_process_is_rejected_until_later_one_is_silent_or_replaced() {
     opener.open(&new.seal(b"2").unwrap(), &ring, NOW).unwrap();
     let late = old.seal(b"3").unwrap();
     assert_eq!(opener.open(&late, &ring, NOW), Err(DropReason::OldBoot));
-    opener.open(&late, &ring, NOW + limits::BOOT_SILENCE).unwrap();
-    opener.open(&new.seal(b"4").unwrap(), &ring, NOW + limits::BOOT_SILENCE).unwrap();
-    opener.set_process_id(NodeId(1), ProcessId(5), NOW + limits::BOOT_SILENCE);
-    opener.open(&old.seal(b"5").unwrap(), &ring, NOW + limits::BOOT_SILENCE).unwrap();
+    opener.open(&late, &ring, NOW + limits::PROCESS_ID_RESET_TIMEOUT).unwrap();
+    opener.open(&new.seal(b"4").unwrap(), &ring, NOW + limits::PROCESS_ID_RESET_TIMEOUT).unwrap();
+    opener.set_process_id(NodeId(1), ProcessId(5), NOW + limits::PROCESS_ID_RESET_TIMEOUT);
+    opener.open(&old.seal(b"5").unwrap(), &ring, NOW + limits::PROCESS_ID_RESET_TIMEOUT).unwrap();
 }
 
 #[test]

@@ -23,7 +23,7 @@ const DEATH_CLAIM_MAX_AGE: u32 = 100;
 /// The number of members that probe a suspect immediately to confirm the suspicion. They are the members that directly
 /// precede the suspect in node ID order.
 const CONFIRMING_PREDECESSORS: usize = 3;
-/// Number of accusers that must have found the suspect's port closed for the short timeout `Config::suspicion_refused`
+/// Number of accusers that must have found the suspect's port closed for the short timeout `Config::suspicion_port_closed`
 /// to apply. Hosts rate-limit their ICMP port-unreachable errors, so not every accuser receives such an error.
 const CLOSED_PORT_ACCUSERS: usize = 2;
 /// A failed ping is remembered for this long, whether the local member sent it for its own probe or as a relay. If a
@@ -181,7 +181,7 @@ impl Swim {
         self.add_to_probe_list(node);
         let Some(member) = self.table.get_mut(node) else { return };
 
-        match member.damping(now) {
+        match member.flap_probation(now) {
             Some(wait) if refuted => {
                 member.probation = Some(now + wait);
                 self.counters.damped += 1;
@@ -311,7 +311,7 @@ impl Swim {
         if !is_accuser {
             self.config.suspicion_max + Duration::from_secs(1)
         } else if suspicion.accusers.len() >= required && closed_port_accusers >= required.min(CLOSED_PORT_ACCUSERS) {
-            self.config.suspicion_refused
+            self.config.suspicion_port_closed
         } else {
             self.config.suspicion(suspicion.accusers.len(), required)
         }

@@ -24,7 +24,7 @@ pub struct Config {
     pub suspicion_max: Duration,
     /// Suspicion timeout when the number of accusers has reached `accusers` and two of them found the suspect's gossip
     /// port closed.
-    pub suspicion_refused: Duration,
+    pub suspicion_port_closed: Duration,
     /// Number of independent accusers, including the first, at which the suspicion timeout reaches its minimum.
     pub accusers: usize,
     /// Time between gossip rounds while updates are pending.
@@ -55,7 +55,7 @@ impl Config {
             suspicion_min: Duration::from_millis(1_800),
             suspicion_max: Duration::from_millis(8_000),
             // Long enough for one gossip round and for each accuser's second ping.
-            suspicion_refused: Duration::from_millis(250),
+            suspicion_port_closed: Duration::from_millis(250),
             accusers: 3,
             gossip_interval: Duration::from_millis(200),
             fanout: 3,
@@ -87,7 +87,7 @@ impl Config {
             relay_timeout: Duration::from_millis(1_500),
             suspicion_min: Duration::from_millis(5_000),
             suspicion_max: Duration::from_millis(30_000),
-            suspicion_refused: Duration::from_millis(1_500),
+            suspicion_port_closed: Duration::from_millis(1_500),
             gossip_interval: Duration::from_millis(500),
             fanout: 4,
             sync_interval: Duration::from_secs(3),

@@ -70,7 +70,7 @@ impl Swim {
     /// Handles a peer's stream ping and returns the response. Returns `None` if the ping is invalid or needs no
     /// response.
     pub fn handle_ping(&mut self, now: Duration, bytes: &[u8]) -> Option<Vec<u8>> {
-        if self.yielded {
+        if self.lost_name_conflict {
             return None;
         }
         self.detect_pause(now);
@@ -94,7 +94,7 @@ impl Swim {
             self.on_part(now, header.from, part, &mut reply);
         }
 
-        if self.yielded {
+        if self.lost_name_conflict {
             return None;
         }
         let send_correction =

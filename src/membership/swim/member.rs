@@ -149,7 +149,7 @@ impl Member {
 
     /// Returns how long a member that comes back at `now` must still be reported as dead (its probation), or `None` if
     /// the member is not flapping.
-    pub(super) fn damping(&mut self, now: Duration) -> Option<Duration> {
+    pub(super) fn flap_probation(&mut self, now: Duration) -> Option<Duration> {
         self.deaths.retain(|at| now.saturating_sub(*at) < FLAP_WINDOW);
         let beyond = self.deaths.len().checked_sub(FLAP_THRESHOLD)?;
         let doubled = PROBATION * 2u32.saturating_pow(u32::try_from(beyond).unwrap_or(u32::MAX)).min(64);

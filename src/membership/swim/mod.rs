@@ -164,7 +164,7 @@ pub struct Swim {
     own: Signed,
     left: bool,
     /// Whether this process lost a name conflict. If so, the state machine ignores all further input.
-    yielded: bool,
+    lost_name_conflict: bool,
     table: Table,
     health: LocalHealth,
     rng: SplitMix,
@@ -220,7 +220,7 @@ impl Swim {
             me,
             own,
             left: false,
-            yielded: false,
+            lost_name_conflict: false,
             table: Table::default(),
             health: LocalHealth::default(),
             rng,
@@ -265,7 +265,7 @@ impl Swim {
 
     /// Processes an input and fires any due timers. The caller must drain effects and events afterwards.
     pub fn handle(&mut self, now: Duration, input: Input<'_>) {
-        if self.yielded {
+        if self.lost_name_conflict {
             return;
         }
         self.detect_pause(now);
@@ -329,7 +329,7 @@ impl Swim {
 
     /// Returns the time at which the driver must pass [`Input::Timer`].
     pub fn deadline(&self) -> Option<Duration> {
-        if self.yielded { None } else { self.timers.next() }
+        if self.lost_name_conflict { None } else { self.timers.next() }
     }
 
     /// Drains the effects that the driver must execute, oldest first.

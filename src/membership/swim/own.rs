@@ -132,7 +132,7 @@ impl Swim {
             // it cannot be an earlier run that ended before this process started.
             let yields = yields(own, other);
             let addresses = [own.gossip, other.gossip];
-            self.yielded = yields;
+            self.lost_name_conflict = yields;
             self.events.push(Event::Conflict { node: self.me, addresses, yields });
             if yields {
                 return;

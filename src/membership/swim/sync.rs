@@ -96,7 +96,7 @@ impl Swim {
     /// Handles a peer's sync request and returns the response. Returns `None` if the request is malformed or comes from
     /// another cluster.
     pub fn handle_sync(&mut self, now: Duration, bytes: &[u8]) -> Option<Vec<u8>> {
-        if self.yielded {
+        if self.lost_name_conflict {
             return None;
         }
         self.detect_pause(now);

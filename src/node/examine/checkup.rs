@@ -11,7 +11,7 @@ use crate::model::types::NodeId;
 use crate::net::ChainLink;
 use crate::node::core::Core;
 use crate::node::status;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::repair::{gc, sync};
 use crate::replication::transfer::tasks;
 use crate::storage::{MemoryPressure, MemoryReport};
@@ -128,7 +128,7 @@ fn certificates(chain: &[ChainLink], wall_ms: u64) -> Vec<CertificateExpiry> {
 }
 
 /// Returns the settings that must be the same on all nodes, in configuration syntax.
-fn settings(base: &Base) -> Vec<(String, String)> {
+fn settings(base: &NodeHandles) -> Vec<(String, String)> {
     let view = base.view();
     let mut settings = vec![("cluster.partitions".to_owned(), view.info().partitions.count().to_string())];
     for (name, policy) in views::shared_policies(&view).into_iter().take(limits::REPORTED_NAMESPACES_MAX) {
@@ -146,7 +146,7 @@ fn settings(base: &Base) -> Vec<(String, String)> {
 
 /// Returns the peers that have a problem. If gossip has no summary for a peer, the peer's state is derived from the
 /// connection to it.
-fn peers(base: &Base, summaries: Vec<PeerSummary>) -> Vec<PeerReport> {
+fn peers(base: &NodeHandles, summaries: Vec<PeerSummary>) -> Vec<PeerReport> {
     let view = base.view();
     let summaries: BTreeMap<NodeId, PeerSummary> =
         summaries.into_iter().map(|report_peer| (report_peer.node, report_peer)).collect();

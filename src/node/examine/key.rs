@@ -3,7 +3,7 @@
 use crate::model::record;
 use crate::model::types::Namespace;
 use crate::model::version::Version;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::coordinate;
 use crate::replication::replica::hint_record;
 use crate::replication::replica::locator::{KeyLocation, KeyLocator, Owners};
@@ -12,7 +12,7 @@ use crate::wire::examine::{KeyContent, KeyState, StoredVersion};
 use crate::wire::rpc::{self, ServeError};
 
 /// Returns the key's local record, and the owners for which this node holds a hint.
-pub(super) async fn state(base: &Base, namespace: &Namespace, key: &[u8]) -> Result<KeyState, ServeError> {
+pub(super) async fn state(base: &NodeHandles, namespace: &Namespace, key: &[u8]) -> Result<KeyState, ServeError> {
     rpc::check_key(key)?;
     let view = base.view();
     let KeyLocation { position, storage_key } = base.locator.locate(coordinate::keyspace(&view, namespace)?, key);

@@ -16,7 +16,7 @@ use crate::common::env::Env;
 use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
 use crate::model::types::NodeId;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::wire::blob::Blob;
 use crate::wire::pubsub::{Batch, Cursor, Message, PubsubReply, PubsubRequest, SubscriptionQuery};
 use crate::wire::rpc::{Reply, Request, ServeError};
@@ -85,7 +85,7 @@ struct State {
 
 /// The receiving side of a node's pub/sub service.
 pub(super) struct Following {
-    base: Base,
+    base: NodeHandles,
     env: Env,
     subscribers: RwLock<Option<Arc<dyn Subscribers>>>,
     state: Mutex<State>,
@@ -139,7 +139,7 @@ impl Drop for Interest {
 }
 
 impl Following {
-    pub(super) fn new(base: &Base) -> Arc<Self> {
+    pub(super) fn new(base: &NodeHandles) -> Arc<Self> {
         Arc::new(Self {
             base: base.clone(),
             env: base.env.child(),

@@ -28,14 +28,14 @@ use crate::model::types::NodeId;
 use crate::net::Identity;
 use crate::node::pubsub::follow::Following;
 use crate::node::pubsub::log::MessageLog;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::wire::blob::Blob;
 use crate::wire::pubsub::{Batch, Cursor, Message, PubsubReply, PubsubRequest, SubscriptionQuery};
 use crate::wire::rpc::{Reply, Request, ServeError};
 
 /// The pub/sub service of a node.
 pub struct Relay {
-    base: Base,
+    base: NodeHandles,
     log: Mutex<MessageLog>,
     /// Notified when the log gains a message or is closed.
     log_changed: Notify,
@@ -53,7 +53,7 @@ impl std::fmt::Debug for Relay {
 }
 
 impl Relay {
-    pub(super) fn new(base: &Base) -> Arc<Self> {
+    pub(super) fn new(base: &NodeHandles) -> Arc<Self> {
         Arc::new(Self {
             base: base.clone(),
             log: Mutex::new(MessageLog::new(base.env.rng("pubsub").next_u64())),

@@ -35,7 +35,7 @@ use crate::model::record;
 use crate::model::types::{Bucket, NodeId};
 use crate::model::version::Siblings;
 use crate::net::Peer;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::get::{self, ReadLevel, ReadMode};
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, keyspace, policy, records, ring};
@@ -158,7 +158,7 @@ async fn wait_for_changes(
 }
 
 /// Returns this node's current cursor.
-fn current_cursor(base: &Base) -> NodeCursor {
+fn current_cursor(base: &NodeHandles) -> NodeCursor {
     let (offset, watermark) = base.replica.changes_now();
     NodeCursor { node: base.id, watermark: Some(watermark), offset, needs_scan: false }
 }

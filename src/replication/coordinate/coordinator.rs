@@ -11,7 +11,7 @@ use tracing::Instrument;
 
 use crate::common::limits;
 use crate::model::types::NodeId;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::accepts::OutgoingAccept;
 use crate::replication::coordinate::consensus_queue::Queues;
 use crate::replication::coordinate::digests::DigestRequest;
@@ -34,7 +34,7 @@ pub(crate) struct ReplicaTimeouts {
 
 /// Runs the requests of clients against the replicas of their keys.
 pub(crate) struct Coordinator {
-    base: Base,
+    base: NodeHandles,
     pub(super) timeouts: ReplicaTimeouts,
     /// Decides when a read queries an extra replica.
     pub(super) read_hedge: ReadHedge,
@@ -52,15 +52,15 @@ pub(crate) struct Coordinator {
 }
 
 impl Deref for Coordinator {
-    type Target = Base;
+    type Target = NodeHandles;
 
-    fn deref(&self) -> &Base {
+    fn deref(&self) -> &NodeHandles {
         &self.base
     }
 }
 
 impl Coordinator {
-    pub(crate) fn new(base: Base, timeouts: ReplicaTimeouts) -> Arc<Self> {
+    pub(crate) fn new(base: NodeHandles, timeouts: ReplicaTimeouts) -> Arc<Self> {
         let background = Arc::new(Semaphore::new(limits::BACKGROUND_MAX));
         Arc::new(Self {
             replicator: Replicator::new(base.clone(), timeouts.replica, background.clone()),

@@ -18,7 +18,7 @@ use crate::membership::members::peers::{CallOptions, PeerError, Peers, empty_res
 use crate::model::types::{Copies, NodeId, PartitionId};
 use crate::model::version::Context;
 use crate::placement::view::ClusterView;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::outbox::{Outbox, OutboxItem, send_batch};
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{quorum_error, timed_out};
@@ -35,7 +35,7 @@ type ReplicaResult = Result<Option<Context>, PeerError>;
 
 /// The state shared by all replications that this node coordinates.
 pub(super) struct Replicator {
-    base: Base,
+    base: NodeHandles,
     /// The timeout for one replica's response.
     timeout: Duration,
     /// Limits the replications that continue in the background.
@@ -44,7 +44,7 @@ pub(super) struct Replicator {
 }
 
 impl Replicator {
-    pub(super) fn new(base: Base, timeout: Duration, background: Arc<Semaphore>) -> Arc<Self> {
+    pub(super) fn new(base: NodeHandles, timeout: Duration, background: Arc<Semaphore>) -> Arc<Self> {
         let outbox = Outbox::new(base.peers.clone(), base.env.clone());
         Arc::new(Self { base, timeout, background, outbox })
     }
@@ -63,7 +63,7 @@ pub(super) struct Fallbacks {
 }
 
 impl Fallbacks {
-    pub(super) fn reachable(&self, base: &Base) -> Vec<NodeId> {
+    pub(super) fn reachable(&self, base: &NodeHandles) -> Vec<NodeId> {
         let Some(copies) = self.copies else { return self.includes_self.then_some(base.id).into_iter().collect() };
         let candidates = self.view.ring(copies).map(|ring| ring.fallback_nodes(self.partition)).unwrap_or_default();
         let owners = self.view.other_owners(copies, self.partition);

@@ -71,7 +71,7 @@ impl PutContext {
         }
 
         coordinator.meters.forwarded.increment();
-        let until = self.mode.until.or_else(|| self.expires_at(&item).map(Some));
+        let expires_at = self.mode.expires_at.or_else(|| self.expires_at(&item).map(Some));
         let request = PutRequest {
             items: vec![item],
             retry: self.header.retry || coordinator.env.wall_ms() > self.settings.cutoff.until_ms,
@@ -80,13 +80,13 @@ impl PutContext {
 
         let build_request = |owner, mut put: PutRequest| {
             let is_old = coordinator.peer(owner).uses_first_protocol();
-            let until = until.filter(|_| !is_old);
+            let expires_at = expires_at.filter(|_| !is_old);
             if is_old {
                 put.items
                     .iter_mut()
                     .for_each(|item| item.context = std::mem::take(&mut item.context).without_retry_flags());
             }
-            WriteMode { replaces, until }.request(put)
+            WriteMode { replaces, expires_at }.request(put)
         };
 
         let mut failures = Vec::new();
@@ -104,28 +104,28 @@ impl PutContext {
             let response = coordinator.peers.request(owner, build_request(owner, request.clone()), options).await;
             coordinator.record_stage(scope.stages, Stage::PutForward, started);
 
-            let PeerError { reason: why, maybe_executed: maybe } = match response {
+            let PeerError { reason, maybe_executed } = match response {
                 Ok(Reply::Put(mut outcomes)) if outcomes.len() == 1 => match outcomes.remove(0) {
-                    Err(ServeError::Unavailable(why) | ServeError::Overloaded(why)) => {
-                        PeerError { reason: why, maybe_executed: false }
+                    Err(ServeError::Unavailable(reason) | ServeError::Overloaded(reason)) => {
+                        PeerError { reason, maybe_executed: false }
                     }
                     outcome => return outcome,
                 },
-                Ok(Reply::Error(ServeError::Unavailable(why) | ServeError::Overloaded(why))) => {
-                    PeerError { reason: why, maybe_executed: false }
+                Ok(Reply::Error(ServeError::Unavailable(reason) | ServeError::Overloaded(reason))) => {
+                    PeerError { reason, maybe_executed: false }
                 }
                 Ok(Reply::Error(error)) => return Err(error),
                 Ok(_) => PeerError { reason: "sent an unexpected response".to_owned(), maybe_executed: true },
                 Err(error) => error,
             };
 
-            failures.push(ReplicaFailure { node: owner, reason: why, maybe_applied: maybe });
-            if maybe {
+            failures.push(ReplicaFailure { node: owner, reason, maybe_applied: maybe_executed });
+            if maybe_executed {
                 break;
             }
         }
 
-        let maybe = failures.iter().any(|failure| failure.maybe_applied);
-        Err(quorum_error(coordinator, Verb::Write, self.settings.needed[0], [], &failures, maybe))
+        let may_appear = failures.iter().any(|failure| failure.maybe_applied);
+        Err(quorum_error(coordinator, Verb::Write, self.settings.needed[0], [], &failures, may_appear))
     }
 }

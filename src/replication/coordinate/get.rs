@@ -25,7 +25,7 @@ use crate::model::types::{ConflictPolicy, Namespace, NamespacePolicy, NodeId, Tr
 use crate::model::version::{Siblings, Version, request_ids};
 use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::consensus::{self, Availability};
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, policy, quorum_error, quorum_size, ring, timed_out};
@@ -191,7 +191,7 @@ pub(super) enum ReadMode {
 impl ReadLevel {
     /// Returns the level at which a request reads the key at `position`.
     pub(super) fn choose(
-        base: &Base,
+        base: &NodeHandles,
         view: &ClusterView,
         request: &GetRequest,
         client_kind: ClientKind,
@@ -752,7 +752,7 @@ fn single_result(mut responses: Vec<Result<Fetched, ServeError>>) -> Result<Fetc
 
 /// Reads from the local replica, if it serves reads. A full record is verified later, when it is decoded.
 async fn read_local(
-    base: &Base,
+    base: &NodeHandles,
     storage_key: StorageKey,
     fetch_options: FetchOptions,
     options: CallOptions,
@@ -774,7 +774,7 @@ async fn read_local(
 
 /// Reads and verifies local records. Returns one outcome per key.
 pub(crate) async fn fetch(
-    base: &Base,
+    base: &NodeHandles,
     storage_keys: Vec<StorageKey>,
     FetchOptions { digest_only, confirmed }: FetchOptions,
     deadline: Instant,
@@ -824,7 +824,7 @@ async fn repair(
 }
 
 async fn repair_one(
-    base: &Base,
+    base: &NodeHandles,
     node: NodeId,
     storage_key: &StorageKey,
     merged: &Bytes,

@@ -48,7 +48,7 @@ use crate::model::keyspace::Keyspace;
 use crate::model::types::{Consistency, Namespace, NamespacePolicy, NodeId};
 use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::locator::Owners;
@@ -71,7 +71,7 @@ pub(crate) fn keyspace<'a>(view: &'a ClusterView, namespace: &Namespace) -> Resu
 /// meant for the old namespace. This can happen because a duplicate of a write can wait in the network or in a paused
 /// process long after the client has received a response from another node.
 fn check_not_recreated(
-    base: &Base,
+    base: &NodeHandles,
     view: &ClusterView,
     namespace: &Namespace,
     scope: RequestScope<'_>,
@@ -163,7 +163,7 @@ fn timed_out(node: NodeId, maybe_applied: bool) -> ReplicaFailure {
 
 /// Builds the error for a quorum that was not met, and counts the failure in the metrics.
 fn quorum_error(
-    base: &Base,
+    base: &NodeHandles,
     verb: Verb,
     needed: u8,
     responded: impl IntoIterator<Item = NodeId>,

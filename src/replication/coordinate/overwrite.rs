@@ -29,7 +29,7 @@ use crate::common::limits;
 use crate::model::record;
 use crate::model::types::{Namespace, NodeId};
 use crate::model::version::Context;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, get};
 use crate::replication::replica::locator::KeyLocation;
@@ -38,7 +38,7 @@ use crate::wire::rpc::{GetRequest, PutItem, ServeError};
 
 /// Stores a minted version again, with a context that also covers `unseen`.
 pub(super) async fn supersede(
-    base: &Base,
+    base: &NodeHandles,
     location: &KeyLocation,
     minted: &Minted,
     unseen: &Context,
@@ -57,7 +57,7 @@ pub(super) async fn supersede(
 
 /// Checks whether any owner speaks only protocol version 1. Such an owner cannot report the versions that an overwrite
 /// failed to replace.
-pub(super) fn has_old_owner(base: &Base, owners: &[NodeId]) -> bool {
+pub(super) fn has_old_owner(base: &NodeHandles, owners: &[NodeId]) -> bool {
     owners.iter().any(|owner| base.peer(*owner).uses_first_protocol())
 }
 

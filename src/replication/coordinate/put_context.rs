@@ -227,7 +227,7 @@ impl PutContext {
     /// There is one exception. If the request appears to have been in transit for longer than its timeout, and this
     /// process was not paused, then the sender must have been paused. In that case, the TTL counts from now.
     pub(super) fn expires_at(&self, item: &PutItem) -> Option<u64> {
-        self.mode.until.unwrap_or_else(|| {
+        self.mode.expires_at.unwrap_or_else(|| {
             let ttl = item.ttl.or(self.settings.policy.ttl)?;
             let scope = self.scope();
             let timeout = scope.deadline.saturating_duration_since(scope.arrived);

@@ -21,7 +21,7 @@ use crate::membership::members::peers::{CallOptions, PeerError};
 use crate::model::record;
 use crate::model::types::{Copies, NodeId};
 use crate::model::version::{Dot, Siblings, Stamp};
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{has_quorums, joint_quorums, policy, quorum_error, write_quorums};
 use crate::replication::quorum::ReplicaFailure;
@@ -43,11 +43,11 @@ struct RestoredRecord {
 
 /// Merges records into their owners.
 pub(crate) async fn merge(
-    base: &Base,
+    base: &NodeHandles,
     request: MergeRequest,
     scope: RequestScope<'_>,
 ) -> Result<BackupReply, ServeError> {
-    let MergeRequest { namespace, items, w, is_same_cluster: returns } = request;
+    let MergeRequest { namespace, items, w, is_same_cluster } = request;
     if items.len() > limits::RESTORED_RECORDS_MAX {
         let text = format!("{} records in one request, the limit is {}", items.len(), limits::RESTORED_RECORDS_MAX);
         return Err(ServeError::Limit(text));
@@ -70,7 +70,7 @@ pub(crate) async fn merge(
     }
 
     let requested = records.len();
-    if returns {
+    if is_same_cluster {
         records = without_collected(base, records, scope).await?;
     }
     let left_out = u32::try_from(requested - records.len()).unwrap_or(u32::MAX);
@@ -111,7 +111,7 @@ pub(crate) async fn merge(
 }
 
 /// Verifies a record whose checksum covers the key `from`, and returns it with a checksum that covers the key `to`.
-fn rekey(base: &Base, from: &[u8], to: &[u8], encoded: Bytes) -> Result<Bytes, record::RecordError> {
+fn rekey(base: &NodeHandles, from: &[u8], to: &[u8], encoded: Bytes) -> Result<Bytes, record::RecordError> {
     let hash = base.locator.hash();
     if from == to {
         return record::check(hash, from, &encoded).map(|()| encoded);
@@ -121,7 +121,7 @@ fn rekey(base: &Base, from: &[u8], to: &[u8], encoded: Bytes) -> Result<Bytes, r
 
 /// Merges records into one owner. Returns one outcome per record, in order.
 async fn send(
-    base: &Base,
+    base: &NodeHandles,
     node: NodeId,
     records: impl Iterator<Item = &RestoredRecord>,
     options: CallOptions,
@@ -156,7 +156,7 @@ async fn send(
 /// Removes the versions that this cluster has deleted and garbage collected since the backup. A version is removed if
 /// at least one owner reports it as collected.
 async fn without_collected(
-    base: &Base,
+    base: &NodeHandles,
     records: Vec<RestoredRecord>,
     scope: RequestScope<'_>,
 ) -> Result<Vec<RestoredRecord>, ServeError> {
@@ -205,7 +205,7 @@ async fn without_collected(
 /// Asks the owners of a partition which of the versions in `keys` they have garbage collected. A majority of the owners
 /// must respond.
 async fn query_collected(
-    base: &Base,
+    base: &NodeHandles,
     tree: TreeId,
     keys: Vec<KeyVersions>,
     scope: RequestScope<'_>,
@@ -217,7 +217,7 @@ async fn query_collected(
         if *owner == base.id {
             return base.replica.dropped(&view, request).await.map_err(PeerError::from);
         }
-        base.peers.dropped(*owner, request, scope.call_options(scope.deadline)).await
+        base.peers.query_dropped_versions(*owner, request, scope.call_options(scope.deadline)).await
     });
     let responses = join_all(requests).await;
 
@@ -231,8 +231,8 @@ async fn query_collected(
                 merged.frontier = merged.frontier.max(response.frontier);
                 merged.dropped.iter_mut().zip(response.dropped).for_each(|(all, dots)| all.extend(dots));
             }
-            Err(PeerError { reason: why, .. }) => {
-                failures.push(ReplicaFailure { node: *owner, reason: why, maybe_applied: false })
+            Err(PeerError { reason, .. }) => {
+                failures.push(ReplicaFailure { node: *owner, reason, maybe_applied: false })
             }
         }
     }

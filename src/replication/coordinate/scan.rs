@@ -20,7 +20,7 @@ use crate::model::record::{self, RecordError};
 use crate::model::types::{Bucket, NodeId, PartitionId};
 use crate::model::version::Siblings;
 use crate::placement::ring::Ring;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, get, keyspace, policy, quorum_error, quorum_size, ring};
 use crate::replication::quorum::ReplicaFailure;
@@ -328,7 +328,7 @@ impl Scan<'_> {
 /// Returns a page of this node's replica with its dead records, for a coordinator of an older release. Fails if any
 /// record cannot be read.
 pub(crate) async fn page(
-    base: &Base,
+    base: &NodeHandles,
     request: &PageRequest,
     deadline: Instant,
 ) -> Result<(Vec<(Bytes, Bytes)>, bool), ServeError> {
@@ -348,7 +348,7 @@ pub(crate) async fn page(
 
 /// Returns a page of this node's replica without its dead records. Fails if any record cannot be read.
 pub(crate) async fn live_page(
-    base: &Base,
+    base: &NodeHandles,
     request: &LivePageRequest,
     deadline: Instant,
 ) -> Result<LivePage, ServeError> {
@@ -415,7 +415,7 @@ fn page_limit(request: &PageRequest) -> usize {
 
 /// Awaits a read from the store and records its duration. Fails if the store skipped a corrupt region.
 async fn read_page(
-    base: &Base,
+    base: &NodeHandles,
     partition: PartitionId,
     read: impl Future<Output = Result<ScanPage, StoreError>>,
 ) -> Result<ScanPage, ServeError> {

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 use crate::common::env::Env;
 use crate::placement::view::ClusterView;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::repair::gc::GcState;
 use crate::replication::repair::recovery::Recovery;
 use crate::replication::repair::sync::SyncState;
@@ -45,7 +45,7 @@ pub(crate) trait OwnershipChanges: Send + Sync {
 
 /// The state that the repair jobs share.
 pub(crate) struct Repairer {
-    base: Base,
+    base: NodeHandles,
     pub(crate) ownership: Arc<dyn OwnershipChanges>,
     pub(crate) sync: Arc<SyncState>,
     /// The state for detecting rolled-back stores.
@@ -59,16 +59,16 @@ pub(crate) struct Repairer {
 }
 
 impl Deref for Repairer {
-    type Target = Base;
+    type Target = NodeHandles;
 
-    fn deref(&self) -> &Base {
+    fn deref(&self) -> &NodeHandles {
         &self.base
     }
 }
 
 impl Repairer {
     pub(crate) fn new(
-        base: Base,
+        base: NodeHandles,
         ownership: Arc<dyn OwnershipChanges>,
         replica_timeout: Duration,
         env: &Env,

@@ -22,7 +22,7 @@ use crate::common::env::{millis, pause};
 use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, Peers, unexpected};
 use crate::model::types::NodeId;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::repair::sync::SyncState;
 use crate::wire::rpc::{Reply, Request};
 use crate::wire::tasks::{TaskKind, TaskOrder, TasksRequest};
@@ -36,7 +36,7 @@ const HINT_AGE: Duration = Duration::from_secs(60);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
 
 /// Runs the loop that drops request IDs.
-pub(crate) async fn run(base: Base, sync: Arc<SyncState>) {
+pub(crate) async fn run(base: NodeHandles, sync: Arc<SyncState>) {
     let dedup = base.replica.dedup();
     loop {
         let needed = dedup.lock().needed_until();
@@ -62,7 +62,7 @@ pub(crate) async fn run(base: Base, sync: Arc<SyncState>) {
 }
 
 /// Performs steps 2 to 4 of the module documentation.
-async fn rule_out_duplicates(base: &Base, sync: &SyncState) -> Result<(), String> {
+async fn rule_out_duplicates(base: &NodeHandles, sync: &SyncState) -> Result<(), String> {
     let view = base.view();
     all_have_delivered(base).await?;
     pause(limits::DEADLINE_MAX + HINT_AGE).await;
@@ -87,7 +87,7 @@ async fn rule_out_duplicates(base: &Base, sync: &SyncState) -> Result<(), String
 /// Checks that every other member responds, has delivered its hints, and has handed over the records that it no longer
 /// owns. This node need not be checked, because it has already deduplicated its own records with the request IDs that
 /// it holds.
-async fn all_have_delivered(base: &Base) -> Result<(), String> {
+async fn all_have_delivered(base: &NodeHandles) -> Result<(), String> {
     let view = base.view();
     for member in view.others() {
         has_delivered(&base.peers, member).await.map_err(|reason| format!("{}: {reason}", view.name_of(member)))?;

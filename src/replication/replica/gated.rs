@@ -52,7 +52,7 @@ impl Replica {
     /// Returns the current epoch if the records of a tree may be sent to other nodes. Sending is forbidden while the
     /// tree could hold records that the other owners have garbage collected. Call this before and after a read, and use
     /// the data only if both calls return the same epoch.
-    pub(crate) fn offer_epoch(&self, tree: TreeId) -> Option<Epoch> {
+    pub(crate) fn epoch_if_sendable(&self, tree: TreeId) -> Option<Epoch> {
         let epoch = self.epoch();
         self.gate.may_offer(tree, epoch).then_some(epoch)
     }

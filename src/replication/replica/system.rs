@@ -32,7 +32,7 @@ pub(crate) struct OwnCheckpoint {
     /// The epoch when this was written. A different epoch at startup means that the store may have lost data.
     pub(crate) epoch: Epoch,
     /// Whether the node was serving reads.
-    pub(crate) served: bool,
+    pub(crate) serving_reads: bool,
 }
 
 fn storage_key(node: NodeId, kind: &[u8], suffix: &[u8]) -> StorageKey {
@@ -196,7 +196,7 @@ mod tests {
         let own = OwnCheckpoint {
             checkpoint: Checkpoint { starts: 3, start_id: 4, sequence: 5 },
             epoch: Epoch(6),
-            served: true,
+            serving_reads: true,
         };
         let stored = encode(&hash, &own);
         assert_eq!(decode::<OwnCheckpoint>(&hash, &stored), Some(own));

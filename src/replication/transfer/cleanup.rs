@@ -17,7 +17,7 @@ use crate::common::limits;
 use crate::model::record;
 use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::repair::sync;
 use crate::replication::replica::Cleanup;
 use crate::replication::replica::locator::Owners;
@@ -112,7 +112,7 @@ async fn round(rebalancer: &Arc<Rebalancer>, view: &ClusterView) -> bool {
 }
 
 /// Returns the nonempty trees that this node holds but does not own.
-fn not_owned(base: &Base, view: &ClusterView) -> Vec<TreeId> {
+fn not_owned(base: &NodeHandles, view: &ClusterView) -> Vec<TreeId> {
     let mut trees = Vec::new();
     for (copies, ring) in view.all_copies().filter_map(|copies| Some((copies, view.ring(copies)?))) {
         for partition in ring.partitions().iter() {

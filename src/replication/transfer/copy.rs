@@ -22,7 +22,7 @@ use crate::model::types::{Copies, NodeId};
 use crate::model::version::Ballot;
 use crate::placement::layout::Stage;
 use crate::placement::view::ClusterView;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::repair::sync;
 use crate::replication::transfer::{Rebalancer, poll_interval, request_by_name, wait_for_change};
 use crate::wire::consensus::Fenced;
@@ -136,7 +136,7 @@ pub(super) struct GainedTree {
 }
 
 /// Returns the number of trees that this node gains, or 0 outside the `Spreading` and `Copying` stages.
-pub(super) fn gained_count(base: &Base) -> usize {
+pub(super) fn gained_count(base: &NodeHandles) -> usize {
     let view = base.view();
     match view.layout().stage() {
         Some(Stage::Spreading | Stage::Copying) => gained(base.id, &view).len(),
@@ -209,7 +209,7 @@ async fn confirmed_owners(rebalancer: &Rebalancer, view: &ClusterView, gained: &
 /// Returns the consensus promises that the current owners have made for undecided proposals. Removes from `owners` any
 /// owner that fails to report its promises. These are the only promises that the next owners can have missed, because
 /// every later consensus round includes the next owners.
-async fn open_promises(base: &Base, owners: &mut BTreeSet<NodeId>) -> Vec<Fenced> {
+async fn open_promises(base: &NodeHandles, owners: &mut BTreeSet<NodeId>) -> Vec<Fenced> {
     let mut promises = Vec::new();
     for owner in owners.clone() {
         match base.peers.fence(owner, Ballot::NONE, CallOptions::internal(limits::FENCE_TIMEOUT)).await {

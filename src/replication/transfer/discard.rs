@@ -14,7 +14,7 @@ use crate::model::keyspace::Keyspace;
 use crate::model::record;
 use crate::model::types::{Bucket, Epoch};
 use crate::placement::catalog::Catalog;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::replica::walk::Walk;
 use crate::replication::replica::{hint_record, storage_error, system};
 use crate::replication::transfer::{Rebalancer, orphans, poll_interval, wait_for_change};
@@ -66,7 +66,7 @@ async fn discard_all(rebalancer: &Rebalancer, catalog: &Catalog) -> Result<(), S
     Ok(())
 }
 
-async fn discard_hints(base: &Base, keyspace: &Keyspace) -> Result<(), ServeError> {
+async fn discard_hints(base: &NodeHandles, keyspace: &Keyspace) -> Result<(), ServeError> {
     let is_in_keyspace = |key: &Bytes| {
         hint_record::record_key(key).is_some_and(|hinted| record::keyspace_of(&hinted.key) == Some(keyspace.as_str()))
     };
@@ -80,7 +80,7 @@ async fn discard_hints(base: &Base, keyspace: &Keyspace) -> Result<(), ServeErro
     Ok(())
 }
 
-async fn discard_records(base: &Base, keyspace: &Keyspace) -> Result<usize, ServeError> {
+async fn discard_records(base: &NodeHandles, keyspace: &Keyspace) -> Result<usize, ServeError> {
     let prefix = keyspace.key(b"");
     let mut total = 0;
     for bucket in base.locator.buckets().buckets() {
@@ -96,7 +96,7 @@ async fn discard_records(base: &Base, keyspace: &Keyspace) -> Result<usize, Serv
 
 /// Deletes the entries of a walk that `is_dropped` selects, and returns their number.
 async fn discard(
-    base: &Base,
+    base: &NodeHandles,
     bucket: Bucket,
     walk: Walk<'_>,
     is_dropped: impl Fn(&Bytes) -> bool,

@@ -52,7 +52,7 @@ use crate::model::types::{Epoch, NodeId, NodeName};
 use crate::placement::catalog::{Catalog, Proposal};
 use crate::placement::layout::{Ballot, Layout, Obstacle, Report, VoteRejection};
 use crate::placement::view::ClusterView;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::repair::{OwnershipChanges, Repairer};
 use crate::replication::transfer::progress::ProgressTracker;
 use crate::replication::transfer::state_file::{Files, SavedLayout, SavedVote, save};
@@ -79,9 +79,9 @@ pub(crate) struct Rebalancer {
 }
 
 impl Deref for Rebalancer {
-    type Target = Base;
+    type Target = NodeHandles;
 
-    fn deref(&self) -> &Base {
+    fn deref(&self) -> &NodeHandles {
         &self.repairer
     }
 }
@@ -375,7 +375,7 @@ async fn wait_for_change(rebalancer: &Rebalancer, view: &ClusterView, timeout: D
 
 /// Sends a layout request to the named node.
 async fn request_by_name(
-    base: &Base,
+    base: &NodeHandles,
     name: &NodeName,
     request: LayoutRequest,
     timeout: Duration,

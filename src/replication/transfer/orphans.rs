@@ -6,14 +6,14 @@
 use crate::common::limits;
 use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::replica::hint_record::{self, HintRecord};
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::{RemoveHint, Replica, storage_error};
 use crate::wire::rpc::ServeError;
 
 /// Redirects all hints for removed members to the current owners. Returns `true` if all of them were redirected.
-pub(super) async fn redirect(base: &Base, view: &ClusterView) -> bool {
+pub(super) async fn redirect(base: &NodeHandles, view: &ClusterView) -> bool {
     let outcome = async {
         for target in targets(&base.replica).await? {
             if target != base.id && !view.members().contains_key(&target) {
@@ -48,7 +48,7 @@ pub(super) async fn targets(replica: &Replica) -> Result<Vec<NodeId>, ServeError
     Ok(targets)
 }
 
-async fn redirect_one(base: &Base, target: NodeId) -> Result<usize, ServeError> {
+async fn redirect_one(base: &NodeHandles, target: NodeId) -> Result<usize, ServeError> {
     let mut redirected = 0;
     let mut walk = base.replica.walk_system(&hint_record::prefix(target), limits::HINT_PAGE_MAX);
     while let Some(hints) = walk.next().await.map_err(|error| storage_error(&error))? {

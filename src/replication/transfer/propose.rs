@@ -26,7 +26,7 @@ use crate::placement::catalog::Proposal;
 use crate::placement::layout::{Ballot, Change, ChangeError, Layout, VoteRejection};
 use crate::placement::plan::{Observations, Plan, PlanError};
 use crate::placement::view::ClusterView;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::transfer::{Rebalancer, request_by_name};
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::rpc::ServeError;
@@ -100,7 +100,7 @@ pub(super) async fn change(
 
 /// Rejects a change that `Plan` considers dangerous. The command-line tool runs the same checks before it sends a
 /// request, but other clients might not.
-pub(super) fn check_safety(base: &Base, change: &Change) -> Result<(), ChangeError> {
+pub(super) fn check_safety(base: &NodeHandles, change: &Change) -> Result<(), ChangeError> {
     let view = base.view();
     let is_up = |name: &&NodeName| !base.peer(ClusterHash::node_id(name)).is_down();
     let new = match change {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::common::limits;
 use crate::model::types::NodeName;
 use crate::placement::view::ClusterView;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::transfer::state_file::save;
 use crate::storage::StateFile;
 use crate::wire::rpc::ServeError;
@@ -56,14 +56,14 @@ impl Tasks {
         self.saved().ended.iter().cloned().collect()
     }
 
-    async fn write(&self, base: &Base) -> Result<(), ServeError> {
+    async fn write(&self, base: &NodeHandles) -> Result<(), ServeError> {
         let guard = self.write_lock.clone().lock_owned().await;
         let saved = self.saved().clone();
         save(&self.file, &saved, guard, &base.env).await.map(drop)
     }
 
     /// Pauses or resumes a task. The change is durable when this returns.
-    pub(super) async fn set_paused(&self, base: &Base, id: &str, paused: bool) -> Result<(), ServeError> {
+    pub(super) async fn set_paused(&self, base: &NodeHandles, id: &str, paused: bool) -> Result<(), ServeError> {
         let set =
             |saved: &mut SavedTasks| if paused { saved.paused.insert(id.to_owned()) } else { saved.paused.remove(id) };
         let guard = self.write_lock.clone().lock_owned().await;
@@ -88,7 +88,7 @@ impl Tasks {
     }
 
     /// Adds tasks to the history of finished tasks.
-    pub(super) async fn end(&self, base: &Base, tasks: Vec<Task>) {
+    pub(super) async fn end(&self, base: &NodeHandles, tasks: Vec<Task>) {
         {
             let mut saved = self.saved();
             for task in tasks {

@@ -5,7 +5,7 @@
 
 use crate::common::env::millis;
 use crate::placement::layout::{Change, Layout, Stage};
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::transfer::progress::Progress;
 use crate::replication::transfer::task_file::{change_id, cleanup_id, copy_id};
 use crate::replication::transfer::{Rebalancer, copy};
@@ -48,7 +48,7 @@ fn obstacles(rebalancer: &Rebalancer) -> Vec<String> {
     rebalancer.ownership.state().obstacles.iter().map(ToString::to_string).collect()
 }
 
-fn task(base: &Base, id: String, kind: TaskKind, change: u64) -> Task {
+fn task(base: &NodeHandles, id: String, kind: TaskKind, change: u64) -> Task {
     Task {
         id,
         kind,

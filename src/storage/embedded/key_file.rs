@@ -11,7 +11,7 @@ use std::io;
 use crate::storage::embedded::disk::{Disk, DiskFile};
 use crate::storage::embedded::format;
 use crate::storage::embedded::format::{EntryCursor, FRAME_HEAD_LEN, FrameHead, Framing};
-use crate::storage::embedded::walk::{Chain, Reader, walk};
+use crate::storage::embedded::walk::{ExpectedFrames, Reader, walk};
 
 const OFFSET_BYTES: u64 = 8;
 const CHECKSUM_BYTES: usize = 8;
@@ -24,7 +24,7 @@ pub(super) fn name(log_name: &str) -> String {
 }
 
 /// Writes the key file of a log file, without syncing it.
-pub(super) fn write(disk: &dyn Disk, log_name: &str, file: &dyn DiskFile, chain: Chain<'_>) -> io::Result<()> {
+pub(super) fn write(disk: &dyn Disk, log_name: &str, file: &dyn DiskFile, chain: ExpectedFrames<'_>) -> io::Result<()> {
     let keys = disk.create(&name(log_name))?;
     // Allocate once. A buffer that grows gradually would fault in new pages for every file.
     let mut buffer = Vec::with_capacity(2 * BUFFER_BYTES);
@@ -57,7 +57,7 @@ pub(super) fn write(disk: &dyn Disk, log_name: &str, file: &dyn DiskFile, chain:
 pub(super) fn read(
     disk: &dyn Disk,
     log_name: &str,
-    chain: Chain<'_>,
+    chain: ExpectedFrames<'_>,
     mut on_frame: impl FnMut(u64, &FrameHead, &[u8], &[u8]),
 ) -> io::Result<bool> {
     let keys = disk.open(&name(log_name))?;
@@ -150,7 +150,7 @@ mod tests {
         let disk = Directory::open(dir.path().join("log"), PositionFile::new(dir.path().join("memo"))).unwrap();
         let file = disk.create("1.log").unwrap();
         file.write(FIRST_FRAME_OFFSET, &frame).unwrap();
-        write(&disk, "1.log", &*file, Chain { framing, follows: 3, last: Some(4), evidence: Evidence::default() })
+        write(&disk, "1.log", &*file, ExpectedFrames { framing, follows: 3, last: Some(4), evidence: Evidence::default() })
             .unwrap();
 
         let (offset, metadata) = (b"\0\x20\0\0\0\0\0\0", &frame[..FRAME_HEAD_LEN + format::ENTRY_LEN + 3]);

@@ -329,7 +329,7 @@ impl Log {
         }
 
         let length =
-            if purpose == Purpose::Records { self.covered_file_length(&index) } else { self.file_length(&index) };
+            if purpose == Purpose::Records { self.max_cleanable_file_length(&index) } else { self.file_length(&index) };
         drop(index);
         let capacity = length.max(bytes.next_multiple_of(FIRST_FRAME_OFFSET));
         let name = self.next_name();

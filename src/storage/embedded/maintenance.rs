@@ -12,7 +12,7 @@ use crate::storage::embedded::disk::{Disk, DiskFile};
 use crate::storage::embedded::index::Index;
 use crate::storage::embedded::key_file;
 use crate::storage::embedded::log::{Log, SpareFile};
-use crate::storage::embedded::walk::{Chain, Evidence};
+use crate::storage::embedded::walk::{ExpectedFrames, Evidence};
 
 /// The size of each write when a file is filled with zeros. Linux caches a file in groups of pages (folios) as large as
 /// the writes that created it, and every later write to the log processes a whole folio. With 1 MiB chunks, writing a
@@ -127,13 +127,13 @@ impl EngineCore {
         }
     }
 
-    fn next_without_key_file(&self) -> Option<(u32, String, Arc<dyn DiskFile>, Chain<'static>)> {
+    fn next_without_key_file(&self) -> Option<(u32, String, Arc<dyn DiskFile>, ExpectedFrames<'static>)> {
         let index = self.shared.read();
         let pairs = index.files.iter().zip(index.files.values().skip(1));
         let (next, (number, log_file)) =
             pairs.map(|(log_file, next)| (next, log_file)).find(|(_, (_, log_file))| !log_file.has_key_file)?;
         let evidence = Evidence::default();
-        let chain = Chain { framing: log_file.framing, follows: log_file.follows, last: Some(next.follows), evidence };
+        let chain = ExpectedFrames { framing: log_file.framing, follows: log_file.follows, last: Some(next.follows), evidence };
         Some((*number, log_file.name.clone(), log_file.file.clone(), chain))
     }
 }

@@ -50,7 +50,7 @@ use crate::storage::embedded::format::{
 };
 use crate::storage::embedded::index::{Index, LogFile, Payload, UnsyncedFrame};
 use crate::storage::embedded::log::{Cleaner, Log, SharedIndex, SpareFile};
-use crate::storage::embedded::walk::{Chain, Evidence, Reader, walk};
+use crate::storage::embedded::walk::{ExpectedFrames, Evidence, Reader, walk};
 use crate::storage::embedded::watermark::Watermark;
 use crate::storage::embedded::{format, key_file, watermark};
 use crate::storage::epoch::{BatchTrailer, SavedPosition};
@@ -129,7 +129,7 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
     let mut replay = Replay { index: &mut index, budget, trailer: None, gaps, has_unverified_tail: false };
     let mut follows = live.values().map(|live| live.head.follows).skip(1);
     for (number, OpenedFile { name, file, head }) in &live {
-        let chain = Chain { framing: head.framing, follows: head.follows, last: follows.next(), evidence };
+        let chain = ExpectedFrames { framing: head.framing, follows: head.follows, last: follows.next(), evidence };
         replay.index.files.insert(*number, LogFile::new(name.clone(), file.clone(), head));
         replay.apply_file(&*disk, *number, name, &**file, chain).map_err(failed(name))?;
     }
@@ -259,7 +259,7 @@ impl Replay<'_> {
         number: u32,
         name: &str,
         file: &dyn DiskFile,
-        chain: Chain<'_>,
+        chain: ExpectedFrames<'_>,
     ) -> io::Result<()> {
         let has_key_file = chain.last.is_some()
             && key_file::read(disk, name, chain, |offset, head, metadata, headers| {

@@ -109,7 +109,7 @@ impl Log {
     /// Returns the length of a file that is created on demand for new records. Cleaning that file later will need space
     /// in the spare files, so its length is limited by their total size. The limit is never lower than the live bytes
     /// of the fullest existing file, because the cleaner needs that much space anyway.
-    pub(super) fn covered_file_length(&self, index: &Index) -> u64 {
+    pub(super) fn max_cleanable_file_length(&self, index: &Index) -> u64 {
         let spare = self.spare_bytes();
         let covered = spare.saturating_sub(self.file_min.max(spare / 3));
         self.file_length(index).min(covered.max(self.max_live_bytes(index)))

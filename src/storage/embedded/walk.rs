@@ -14,7 +14,7 @@ const CHUNK: u64 = 256 * 1024;
 
 /// The frames that a file is expected to hold.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Chain<'a> {
+pub(super) struct ExpectedFrames<'a> {
     pub(super) framing: Framing,
     /// The number of the frame that precedes this file's first frame.
     pub(super) follows: u64,
@@ -54,7 +54,7 @@ pub(super) struct WalkOutcome {
 /// Calls `on_frame` with the offset and head of every frame in the chain. Stops early if `on_frame` returns false.
 pub(super) fn walk(
     reader: &mut Reader<'_>,
-    chain: Chain<'_>,
+    chain: ExpectedFrames<'_>,
     mut on_frame: impl FnMut(&mut Reader<'_>, u64, &FrameHead) -> io::Result<bool>,
 ) -> io::Result<WalkOutcome> {
     let mut offset = chain.framing.first_frame();
@@ -100,7 +100,7 @@ pub(super) fn walk(
 fn search(
     reader: &mut Reader<'_>,
     from: u64,
-    chain: Chain<'_>,
+    chain: ExpectedFrames<'_>,
     outcome: &WalkOutcome,
 ) -> io::Result<Option<(u64, FrameHead)>> {
     let mut offset = from.next_multiple_of(ALIGNMENT);
@@ -113,7 +113,7 @@ fn search(
     Ok(None)
 }
 
-impl Chain<'_> {
+impl ExpectedFrames<'_> {
     /// Checks whether a frame's number lies between `last` and the end of the chain.
     fn contains(&self, head: &FrameHead, last: u64) -> bool {
         head.number() > last && self.last.is_none_or(|end| head.number() <= end)

@@ -5,7 +5,7 @@ use crate::membership::seal::DropReason;
 
 #[derive(Debug, Default)]
 pub(crate) struct TrafficCounters {
-    pub(crate) opened: Counter,
+    pub(crate) decrypted: Counter,
     pub(crate) sent: Counter,
     pub(crate) sent_bytes: Counter,
     pub(crate) send_errors: Counter,
@@ -44,7 +44,7 @@ impl TrafficCounters {
     /// Returns the name and value of every counter.
     pub(crate) fn list(&self) -> Vec<(&'static str, u64)> {
         let named = [
-            ("datagrams_opened", &self.opened),
+            ("datagrams_opened", &self.decrypted),
             ("datagrams_sent", &self.sent),
             ("datagrams_sent_bytes", &self.sent_bytes),
             ("datagrams_unsent", &self.send_errors),

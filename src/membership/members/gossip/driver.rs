@@ -261,7 +261,7 @@ impl Driver {
             return;
         }
 
-        self.gossip.traffic.opened.increment();
+        self.gossip.traffic.decrypted.increment();
         let (unknown, _) = self.gossip.signer.unknown_and_added_counts();
         self.swim.handle(now, Input::Datagram { from, bytes: &opened.message });
 

@@ -63,7 +63,7 @@ impl Gossip {
 
         Hello {
             cluster: self.cluster.clone(),
-            boot: self.process_id.0,
+            process_id: self.process_id.0,
             gossip: address.map(|address| address.to_string()).unwrap_or_default(),
             wall_ms: self.env.wall_ms(),
             keyring: SecretBlob(Blob(keyring.into())),
@@ -125,7 +125,7 @@ impl Gossip {
             self.handshake_due.notify_one();
         }
 
-        self.try_send_command(DriverCommand::SetProcessId(node, ProcessId(hello.boot)));
+        self.try_send_command(DriverCommand::SetProcessId(node, ProcessId(hello.process_id)));
         if keyring_changed || !hello.credentials.is_empty() {
             self.try_send_command(DriverCommand::KeysChanged);
         }

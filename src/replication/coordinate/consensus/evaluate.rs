@@ -61,7 +61,7 @@ pub(super) fn evaluate<'a>(
 ) -> Evaluation {
     let mut evaluator = Evaluator { base, environment, written: None, requests: Vec::new(), seen: Context::new() };
     let mut outcomes = Vec::with_capacity(operations.size_hint().0);
-    // Whether the previous operation was an unconditional write whose value nobody can have read yet.
+    // Whether the previous operation was an unconditional write whose value no client can have read yet.
     let mut follows_overwrite = false;
 
     for (operation, history) in operations {

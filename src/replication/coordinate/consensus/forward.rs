@@ -55,17 +55,17 @@ pub(super) async fn forward(coordinator: &Coordinator, key: &Key, pending: &Pend
         let reply = coordinator.peers.request(node, Request::Submit(submission), options).await;
         coordinator.meters.record_stage(Stage::PutForward, started.elapsed());
 
-        let PeerError { reason: why, maybe_executed: maybe } = match reply {
+        let PeerError { reason, maybe_executed } = match reply {
             Ok(Reply::Applied(applied)) => return Forwarded::Done(Ok(applied)),
-            Ok(Reply::Error(ServeError::Unavailable(why) | ServeError::Overloaded(why))) => {
-                PeerError { reason: why, maybe_executed: false }
+            Ok(Reply::Error(ServeError::Unavailable(reason) | ServeError::Overloaded(reason))) => {
+                PeerError { reason, maybe_executed: false }
             }
             Ok(Reply::Error(error)) => return Forwarded::Done(Err(error)),
             Ok(other) => unexpected(other),
             Err(error) => error,
         };
-        failures.push(ReplicaFailure { node, reason: why, maybe_applied: maybe && !is_read });
-        if maybe && !is_read {
+        failures.push(ReplicaFailure { node, reason, maybe_applied: maybe_executed && !is_read });
+        if maybe_executed && !is_read {
             break;
         }
     }

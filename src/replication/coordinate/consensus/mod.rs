@@ -20,7 +20,7 @@ pub(super) use owners::{Availability, availability, majority};
 pub(crate) use proposer::submit;
 use tokio::sync::oneshot;
 
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::consensus_queue::{Key, Pending};
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, check_not_recreated, keyspace, policy, quorum_size};
@@ -32,7 +32,7 @@ use crate::wire::rpc::{self, ServeError, Verb};
 
 /// Converts a Redis command into an operation for consensus. Returns `None` if too many owners run a release without
 /// consensus.
-pub(crate) fn command(base: &Base, request: &CommandRequest) -> Result<Option<Submission>, ServeError> {
+pub(crate) fn command(base: &NodeHandles, request: &CommandRequest) -> Result<Option<Submission>, ServeError> {
     let CommandRequest { namespace, key, command, watch, w } = request.clone();
     let view = base.view();
     let policy = policy(&view, &namespace)?;

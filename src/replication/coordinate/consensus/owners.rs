@@ -2,7 +2,7 @@
 
 use crate::model::types::{Namespace, NamespacePolicy, NodeId};
 use crate::placement::view::ClusterView;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::{has_quorums, joint_quorums};
 use crate::replication::replica::locator::Owners;
 use crate::storage::Health;
@@ -31,7 +31,7 @@ pub(in crate::replication::coordinate) fn majority(
 }
 
 pub(in crate::replication::coordinate) fn availability(
-    base: &Base,
+    base: &NodeHandles,
     owners: Owners<'_>,
     majority: [u8; 2],
 ) -> Availability {
@@ -44,7 +44,7 @@ pub(in crate::replication::coordinate) fn availability(
     }
 }
 
-pub(super) fn can_vote(base: &Base, node: NodeId) -> bool {
+pub(super) fn can_vote(base: &NodeHandles, node: NodeId) -> bool {
     if node == base.id {
         // A node that has just started counts as a voter during its startup check. The check takes only seconds, and
         // requests wait for it to finish.
@@ -54,7 +54,7 @@ pub(super) fn can_vote(base: &Base, node: NodeId) -> bool {
 }
 
 /// Checks whether a node is a good choice as proposer: it votes, stores writes and responds promptly.
-pub(super) fn is_healthy(base: &Base, node: NodeId) -> bool {
+pub(super) fn is_healthy(base: &NodeHandles, node: NodeId) -> bool {
     if node == base.id {
         let is_writable = matches!(base.replica.health(), Health::Ok | Health::Slow { .. } | Health::LosingData { .. });
         return is_writable && can_vote(base, node);
@@ -65,6 +65,6 @@ pub(super) fn is_healthy(base: &Base, node: NodeId) -> bool {
 
 /// Checks whether the first healthy owner is a node other than this one. When a key is contended, operations are
 /// forwarded to that owner, so that only one node proposes.
-pub(super) fn prefers_another(base: &Base, owners: &[NodeId]) -> bool {
+pub(super) fn prefers_another(base: &NodeHandles, owners: &[NodeId]) -> bool {
     owners.iter().find(|node| is_healthy(base, **node)).is_some_and(|first| *first != base.id)
 }

@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use crate::membership::members::peers::PeerError;
 use crate::model::types::NodeId;
 use crate::model::version::Ballot;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::quorum::ReplicaFailure;
 use crate::storage::StorageKey;
 use crate::wire::consensus::Vote;
@@ -69,7 +69,7 @@ impl Tally {
     }
 
     /// Waits for the next vote and counts it. Returns false if no vote is outstanding.
-    pub(super) async fn count_next(&mut self, base: &Base, key: &StorageKey, ballot: Ballot) -> bool {
+    pub(super) async fn count_next(&mut self, base: &NodeHandles, key: &StorageKey, ballot: Ballot) -> bool {
         let Some((node, vote)) = self.responses.next().await else { return false };
         match vote {
             Ok(Vote::Accepted) => {
@@ -82,8 +82,8 @@ impl Tally {
                 base.replica.acceptor().observe(floor);
                 self.rejected.push(node);
             }
-            Err(PeerError { reason: why, maybe_executed: maybe }) => {
-                self.failures.push(ReplicaFailure { node, reason: why, maybe_applied: maybe })
+            Err(PeerError { reason, maybe_executed }) => {
+                self.failures.push(ReplicaFailure { node, reason, maybe_applied: maybe_executed })
             }
         }
         true

@@ -28,7 +28,7 @@ use crate::common::limits;
 use crate::model::record::{self, Lifetime};
 use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::replica::garbage::NEVER;
 use crate::replication::replica::trees::copies_of;
 use crate::storage::{StorageKey, StoreError};
@@ -70,14 +70,14 @@ struct ExpiringRecord {
 ///
 /// The headers are not verified. The write loop reads each record again before it changes the record.
 struct HeaderScan<'a> {
-    base: &'a Base,
+    base: &'a NodeHandles,
     tree: TreeId,
     after: Option<Bytes>,
     is_done: bool,
 }
 
 impl<'a> HeaderScan<'a> {
-    fn new(base: &'a Base, tree: TreeId) -> Self {
+    fn new(base: &'a NodeHandles, tree: TreeId) -> Self {
         Self { base, tree, after: None, is_done: false }
     }
 

@@ -19,7 +19,7 @@ use crate::common::env::wait_idle;
 use crate::common::limits;
 use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::hints::page::{DeliveryCounts, deliver_page};
 use crate::replication::replica::hint_record::{self, HintRecord};
@@ -72,7 +72,7 @@ pub(crate) async fn deliver(repairer: Arc<Repairer>) {
 }
 
 /// Waits for the next tick. If no hints are pending, it first waits for a new hint, a new view or a recount.
-async fn wait_for_hints(base: &Base, view: &ClusterView) {
+async fn wait_for_hints(base: &NodeHandles, view: &ClusterView) {
     if base.replica.hint_budget().is_idle() {
         let change = async {
             tokio::select! {
@@ -132,7 +132,7 @@ async fn deliver_to(repairer: &Arc<Repairer>, target: NodeId) -> bool {
 
 /// Returns whether hints can be delivered to the target now. A rolled-back store must catch up first, because it may
 /// hold records whose tombstones the other nodes have already dropped.
-fn can_deliver(base: &Base, target: NodeId) -> bool {
+fn can_deliver(base: &NodeHandles, target: NodeId) -> bool {
     base.peer(target).is_connected() && base.replica.is_caught_up()
 }
 

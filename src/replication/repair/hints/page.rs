@@ -13,7 +13,7 @@ use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, unexpected};
 use crate::model::record;
 use crate::model::types::NodeId;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::packing::pack;
 use crate::replication::replica::RemoveHint;
@@ -93,7 +93,7 @@ pub(super) async fn deliver_page(
 /// owns it, the record is left for anti-entropy to repair. If this node is only a fallback node, the corrupt record is
 /// discarded.
 async fn load_deliveries(
-    base: &Base,
+    base: &NodeHandles,
     target: NodeId,
     items: Vec<(Bytes, Bytes)>,
     may_delete: bool,
@@ -195,7 +195,7 @@ async fn digests(repairer: &Repairer, target: NodeId, hints: &[Delivery]) -> BTr
 }
 
 /// Returns the owners of a record, or `None` if this node is one of them.
-fn owners_if_fallback(base: &Base, storage_key: &StorageKey) -> Option<Vec<NodeId>> {
+fn owners_if_fallback(base: &NodeHandles, storage_key: &StorageKey) -> Option<Vec<NodeId>> {
     let view = base.view();
     let owners = Owners::of(&view, base.locator.tree_of(&view, storage_key)?).all();
     (!owners.contains(&base.id)).then_some(owners)

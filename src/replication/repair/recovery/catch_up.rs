@@ -23,7 +23,7 @@ use crate::membership::members::peers::{CallOptions, Peers};
 use crate::model::record;
 use crate::model::types::NodeId;
 use crate::model::version::Stamp;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::merkle::Leaves;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::recovery::pairs::{
@@ -83,7 +83,7 @@ async fn catch_up(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Re
 }
 
 /// Makes the other owners reject the consensus ballots on which this node may have voted before it lost data.
-async fn fence(base: &Base, began: Instant, start_id: u64) -> Result<(), String> {
+async fn fence(base: &NodeHandles, began: Instant, start_id: u64) -> Result<(), String> {
     loop {
         check_same_start(&base.replica, start_id)?;
         let is_awaited = |owner: &NodeId| base.peer(*owner).is_connected() || began.elapsed() < GRACE_PERIOD;
@@ -222,7 +222,7 @@ async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> 
 
 /// Returns the trees that have not yet been checked for garbage-collected versions. Only trees that this node owns or
 /// holds records of are considered.
-async fn unchecked(base: &Base, start_id: u64) -> Result<Vec<TreeId>, String> {
+async fn unchecked(base: &NodeHandles, start_id: u64) -> Result<Vec<TreeId>, String> {
     let view = base.view();
     let mut trees = Vec::new();
     for partition in view.partitions().iter() {
@@ -287,7 +287,7 @@ async fn discard_removed(
     }
 }
 
-async fn discard_versions(base: &Base, tree: TreeId, peer: NodeId, keys: Vec<KeyVersions>) -> Result<(), String> {
+async fn discard_versions(base: &NodeHandles, tree: TreeId, peer: NodeId, keys: Vec<KeyVersions>) -> Result<(), String> {
     if keys.is_empty() {
         return Ok(());
     }
@@ -311,5 +311,5 @@ async fn query_removed(
     keys: Vec<KeyVersions>,
 ) -> Result<DroppedReply, String> {
     let request = DroppedRequest { partition: tree.partition, copies: tree.copies, keys };
-    peers.dropped(peer, request, CallOptions::internal(REQUEST_TIMEOUT)).await.map_err(|error| error.reason)
+    peers.query_dropped_versions(peer, request, CallOptions::internal(REQUEST_TIMEOUT)).await.map_err(|error| error.reason)
 }

@@ -16,7 +16,7 @@ use crate::membership::members::peers::{CallOptions, Peers};
 use crate::model::hash::ClusterHash;
 use crate::model::types::NodeId;
 use crate::net::Identity;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::recovery::{RETRY_INTERVAL, last_seen_writes};
 use crate::replication::replica::read_gate::{GateSnapshot, RecoveryPhase};
@@ -129,7 +129,7 @@ async fn collect_observations(repairer: &Repairer) -> (Observations, bool) {
             !responses.is_empty() && 2 * responses.len() >= others.len() && began.elapsed() >= MAJORITY_TIMEOUT;
         if responses.len() >= others.len() || has_majority || began.elapsed() >= STARTUP_TIMEOUT {
             let is_complete = responses.len() >= others.len();
-            repairer.recovery.heard().extend(responses.keys());
+            repairer.recovery.reported_members().extend(responses.keys());
             return (Observations::of(responses.into_values()), is_complete);
         }
         pause(RETRY_DELAY).await;
@@ -152,7 +152,7 @@ fn catch_up_reason(
             Some(ROLLED_BACK)
         }
         Some(_) if !epoch_kept => Some("the store may have lost writes"),
-        Some(stored) => (!stored.served).then_some("the node had not caught up when it stopped"),
+        Some(stored) => (!stored.serving_reads).then_some("the node had not caught up when it stopped"),
     }
 }
 
@@ -169,7 +169,7 @@ async fn assess_store(repairer: &Repairer) {
     }
 }
 
-async fn try_assess_store(base: &Base, seen: &Observations, is_complete: bool) -> Result<(), StoreError> {
+async fn try_assess_store(base: &NodeHandles, seen: &Observations, is_complete: bool) -> Result<(), StoreError> {
     let mut epoch = base.replica.epoch();
     let stored = base.replica.own_checkpoint().await?;
     let lacks_writes = last_seen_writes::lacks_any(base, &seen.writes).await?;
@@ -189,7 +189,7 @@ async fn try_assess_store(base: &Base, seen: &Observations, is_complete: bool) -
     // member. After a crash, each member must also report at least one write that it saw in this store.
     let may_be_rolled_back =
         reason.is_some() || !is_complete || (seen.has_member_without_writes && base.replica.had_unclean_shutdown());
-    if let Some(stored) = stored.filter(|stored| may_be_rolled_back && stored.epoch == epoch && stored.served) {
+    if let Some(stored) = stored.filter(|stored| may_be_rolled_back && stored.epoch == epoch && stored.serving_reads) {
         // Write the checkpoint first to find out whether the disk is full. If starting the new epoch failed on a full
         // disk, the node could not even serve reads.
         store_startup_checkpoint(base, stored, reason.is_none()).await?;
@@ -211,7 +211,7 @@ async fn try_assess_store(base: &Base, seen: &Observations, is_complete: bool) -
 
     store_startup_checkpoint(
         base,
-        OwnCheckpoint { checkpoint: own, epoch, served: reason.is_none() },
+        OwnCheckpoint { checkpoint: own, epoch, serving_reads: reason.is_none() },
         reason.is_none(),
     )
     .await?;
@@ -231,7 +231,7 @@ async fn try_assess_store(base: &Base, seen: &Observations, is_complete: bool) -
 
 /// Stores the startup checkpoint. If that fails because the disk is full, and the store is trusted, the node serves
 /// only reads until the checkpoint can be stored.
-async fn store_startup_checkpoint(base: &Base, own: OwnCheckpoint, is_trusted: bool) -> Result<(), StoreError> {
+async fn store_startup_checkpoint(base: &NodeHandles, own: OwnCheckpoint, is_trusted: bool) -> Result<(), StoreError> {
     base.replica.write_own_checkpoint(own).await.inspect_err(|error| {
         let is_full = matches!(error, StoreError::Full(_) | StoreError::ReadOnly(_));
         if is_trusted && is_full && !base.replica.gate().is_blocked_by_full_disk() {
@@ -257,7 +257,7 @@ async fn start_catching_up(repairer: &Repairer, reason: &'static str, starts: u6
     let own =
         Checkpoint { starts: starts.saturating_add(1), start_id: repairer.env.rng("life").next_u64(), sequence: 0 };
 
-    match repairer.replica.write_own_checkpoint(OwnCheckpoint { checkpoint: own, epoch, served: false }).await {
+    match repairer.replica.write_own_checkpoint(OwnCheckpoint { checkpoint: own, epoch, serving_reads: false }).await {
         Ok(()) => {
             tracing::warn!(reason, "catching up; this node accepts writes but serves no reads until it is done");
             repairer.meters.catch_ups.increment();
@@ -275,7 +275,7 @@ pub(super) async fn caught_up(repairer: &Repairer, start_id: u64) -> Result<bool
         return Ok(false);
     }
 
-    repairer.replica.write_own_checkpoint(OwnCheckpoint { checkpoint: own, epoch, served: true }).await?;
+    repairer.replica.write_own_checkpoint(OwnCheckpoint { checkpoint: own, epoch, serving_reads: true }).await?;
     repairer.replica.gate().enter(RecoveryPhase::Serving, epoch, own);
     Ok(true)
 }
@@ -298,9 +298,9 @@ async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkp
 
     for (peer, seen) in responses {
         let Some(seen) = seen else { continue };
-        let was_heard = !repairer.recovery.heard().insert(peer);
+        let had_reported = !repairer.recovery.reported_members().insert(peer);
         if let Some(known) = seen.checkpoint.filter(|known| known.is_ahead_of(&own)) {
-            if was_heard && known.sequence != MISSED_PURGE {
+            if had_reported && known.sequence != MISSED_PURGE {
                 return supersede_checkpoint(repairer, &own, &known).await;
             }
 
@@ -323,9 +323,9 @@ async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkp
 /// of this node's checkpoint.
 async fn supersede_checkpoint(repairer: &Repairer, own: &Checkpoint, known: &Checkpoint) {
     let _guard = repairer.recovery.checkpoint_lock.lock().await;
-    let GateSnapshot { epoch, serves: served, batches_at_checkpoint, .. } = repairer.replica.gate().snapshot();
+    let GateSnapshot { epoch, serves: serving_reads, batches_at_checkpoint, .. } = repairer.replica.gate().snapshot();
     let checkpoint = Checkpoint { starts: known.starts.max(own.starts).saturating_add(1), ..*own };
-    match repairer.replica.write_own_checkpoint(OwnCheckpoint { checkpoint, epoch, served }).await {
+    match repairer.replica.write_own_checkpoint(OwnCheckpoint { checkpoint, epoch, serving_reads }).await {
         Ok(()) => repairer.replica.gate().advance(checkpoint, batches_at_checkpoint),
         Err(error) => {
             tracing::debug!(%error, "failed to supersede the checkpoint of another process with this node's name; will retry")
@@ -336,7 +336,7 @@ async fn supersede_checkpoint(repairer: &Repairer, own: &Checkpoint, known: &Che
 /// Writes a durable checkpoint if anything was written since the last one, and returns the current checkpoint.
 pub(crate) async fn write_checkpoint(repairer: &Repairer) -> Result<Checkpoint, StoreError> {
     let _guard = repairer.recovery.checkpoint_lock.lock().await;
-    let GateSnapshot { checkpoint: mut own, epoch, serves: served, batches_at_checkpoint, .. } =
+    let GateSnapshot { checkpoint: mut own, epoch, serves: serving_reads, batches_at_checkpoint, .. } =
         repairer.replica.gate().snapshot();
     let batches = repairer.meters.store_batches.get();
     if batches == batches_at_checkpoint && own.sequence > 0 {
@@ -344,7 +344,7 @@ pub(crate) async fn write_checkpoint(repairer: &Repairer) -> Result<Checkpoint, 
     }
 
     own.sequence += 1;
-    repairer.replica.write_own_checkpoint(OwnCheckpoint { checkpoint: own, epoch, served }).await?;
+    repairer.replica.write_own_checkpoint(OwnCheckpoint { checkpoint: own, epoch, serving_reads }).await?;
     repairer.replica.gate().advance(own, batches);
     Ok(own)
 }
@@ -422,7 +422,7 @@ mod tests {
     #[test]
     fn only_a_current_store_is_trusted() {
         let checkpoint = |starts, start_id, sequence| Checkpoint { starts, start_id, sequence };
-        let own = |served| OwnCheckpoint { checkpoint: checkpoint(3, 7, 5), epoch: Epoch(1), served };
+        let own = |serving_reads| OwnCheckpoint { checkpoint: checkpoint(3, 7, 5), epoch: Epoch(1), serving_reads };
         let trusted = [
             catch_up_reason(None, false, &[], false),
             catch_up_reason(Some(&own(true)), true, &[], false),

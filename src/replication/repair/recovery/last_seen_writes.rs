@@ -6,14 +6,14 @@
 
 use crate::model::types::NodeId;
 use crate::model::version::Dot;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::replica::last_seen_writes::PeerWrites;
 use crate::replication::replica::locator::{Owners, key_ref};
 use crate::storage::StoreError;
 use crate::wire::recovery::SeenWrite;
 
 /// Returns the latest writes that this node knows the given peer has stored.
-pub(super) async fn last_seen_at(base: &Base, node: NodeId) -> Result<Vec<SeenWrite>, StoreError> {
+pub(super) async fn last_seen_at(base: &NodeHandles, node: NodeId) -> Result<Vec<SeenWrite>, StoreError> {
     let PeerWrites { acknowledged, coordinated } = base.replica.last_seen_writes().get(node);
     let mut writes: Vec<SeenWrite> = acknowledged
         .into_iter()
@@ -32,7 +32,7 @@ pub(super) async fn last_seen_at(base: &Base, node: NodeId) -> Result<Vec<SeenWr
 }
 
 /// Checks whether this store lacks any of the writes that other members know it had stored.
-pub(super) async fn lacks_any(base: &Base, writes: &[SeenWrite]) -> Result<bool, StoreError> {
+pub(super) async fn lacks_any(base: &NodeHandles, writes: &[SeenWrite]) -> Result<bool, StoreError> {
     let view = base.view();
     for SeenWrite { storage_key, dots } in writes {
         let Ok(storage_key) = base.locator.storage_key_of(storage_key.clone()) else { continue };

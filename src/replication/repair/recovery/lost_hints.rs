@@ -5,7 +5,7 @@ use futures_util::future::try_join_all;
 
 use crate::common::limits;
 use crate::model::types::PartitionId;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::storage_error;
 use crate::storage::StorageKey;
@@ -13,7 +13,7 @@ use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
 
 /// Creates hints for all owners of each record that this node holds but does not own.
-pub(super) async fn recreate(base: &Base) -> Result<(), ServeError> {
+pub(super) async fn recreate(base: &NodeHandles) -> Result<(), ServeError> {
     let view = base.view();
     // Once ownership has changed, hints are not needed: the cleanup task hands over every record that this node does
     // not own. There may also be too many such records to create hints for.
@@ -42,7 +42,7 @@ pub(super) async fn recreate(base: &Base) -> Result<(), ServeError> {
     Ok(())
 }
 
-async fn is_empty(base: &Base, partition: PartitionId) -> Result<bool, ServeError> {
+async fn is_empty(base: &NodeHandles, partition: PartitionId) -> Result<bool, ServeError> {
     let page = base.replica.scan(partition, &[], None, (1, 1)).await;
     Ok(page.map_err(|error| storage_error(&error))?.items.is_empty())
 }

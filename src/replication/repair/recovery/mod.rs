@@ -33,13 +33,13 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct Recovery {
     /// The members that have told this node, since the process started, which checkpoint and writes they remember for
     /// its store.
-    heard: Mutex<BTreeSet<NodeId>>,
+    reported_members: Mutex<BTreeSet<NodeId>>,
     /// Serializes access to the stored checkpoints.
     checkpoint_lock: tokio::sync::Mutex<()>,
 }
 
 impl Recovery {
-    fn heard(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
-        self.heard.lock()
+    fn reported_members(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
+        self.reported_members.lock()
     }
 }

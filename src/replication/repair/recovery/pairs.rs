@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 
 use crate::model::types::NodeId;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::repair::{Repairer, sync};
 use crate::replication::replica::locator::Owners;
 use crate::wire::sync::TreeId;
@@ -31,7 +31,7 @@ pub(super) async fn equal_pairs(repairer: &Arc<Repairer>, pairs: &[Pair]) -> Vec
 
 /// Returns every owned tree with each of its other owners. The pairs are sorted by the owner's rank in the preference
 /// list, which spreads the work over the owners.
-pub(super) fn pairs(base: &Base) -> Vec<Pair> {
+pub(super) fn pairs(base: &NodeHandles) -> Vec<Pair> {
     let trees = owned_trees(base).into_iter();
 
     let pairs = trees.flat_map(|tree| co_owners(base, tree).into_iter().enumerate().map(move |pair| (pair, tree)));
@@ -41,18 +41,18 @@ pub(super) fn pairs(base: &Base) -> Vec<Pair> {
 }
 
 /// Returns the owners of a tree other than this node.
-pub(super) fn co_owners(base: &Base, tree: TreeId) -> Vec<NodeId> {
+pub(super) fn co_owners(base: &NodeHandles, tree: TreeId) -> Vec<NodeId> {
     let view = base.view();
     Owners::of(&view, tree).read.iter().copied().filter(|node| *node != base.id).collect()
 }
 
 /// Checks whether every tree that this node owns occurs in `pairs`.
-pub(super) fn covers_owned_trees(base: &Base, pairs: &BTreeSet<Pair>) -> bool {
+pub(super) fn covers_owned_trees(base: &NodeHandles, pairs: &BTreeSet<Pair>) -> bool {
     let covered: BTreeSet<TreeId> = pairs.iter().map(|(tree, _)| *tree).collect();
     owned_trees(base).iter().all(|tree| covered.contains(tree))
 }
 
-fn owned_trees(base: &Base) -> Vec<TreeId> {
+fn owned_trees(base: &NodeHandles) -> Vec<TreeId> {
     let view = base.view();
     let rings = view.all_copies().filter_map(|copies| Some((copies, view.ring(copies)?)));
     rings.flat_map(|(copies, ring)| ring.owned(base.id).map(move |partition| TreeId { partition, copies })).collect()

@@ -18,7 +18,7 @@ use crate::common::limits;
 use crate::membership::members::peers::CallOptions;
 use crate::model::types::NodeId;
 use crate::model::version::Ballot;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::recovery::RETRY_INTERVAL;
 use crate::replication::repair::recovery::pairs::{EXCHANGE_CONCURRENCY, equal_pairs, pairs};
@@ -89,7 +89,7 @@ async fn recover(repairer: &Arc<Repairer>, pending_recovery: &PendingRecovery) -
 
 /// Makes the other owners reject every ballot that this node may have voted on before it lost data. After that, a
 /// consensus round that is still running cannot succeed on the basis of a vote that this node has forgotten.
-pub(super) async fn fence_lost_votes(base: &Base, owners: &BTreeSet<NodeId>) -> Result<(), String> {
+pub(super) async fn fence_lost_votes(base: &NodeHandles, owners: &BTreeSet<NodeId>) -> Result<(), String> {
     let highest = fence(base, owners, Ballot::NONE).await?;
     // Add a margin for this node's own most recent ballots, which the other owners may not have seen yet.
     let highest = highest.max(base.replica.acceptor().highest()).plus(CEILING_MARGIN);
@@ -98,7 +98,7 @@ pub(super) async fn fence_lost_votes(base: &Base, owners: &BTreeSet<NodeId>) -> 
 }
 
 /// Makes `nodes` reject all ballots up to `ballot`, and returns the highest ballot that any of them knows.
-async fn fence(base: &Base, nodes: &BTreeSet<NodeId>, ballot: Ballot) -> Result<Ballot, String> {
+async fn fence(base: &NodeHandles, nodes: &BTreeSet<NodeId>, ballot: Ballot) -> Result<Ballot, String> {
     let options = CallOptions::internal(limits::FENCE_TIMEOUT);
     let replies = join_all(nodes.iter().map(|node| base.peers.fence(*node, ballot, options))).await;
     replies

@@ -19,7 +19,7 @@ use crate::common::limits;
 use crate::membership::members::peers::{PeerError, unexpected};
 use crate::model::record;
 use crate::model::types::NodeId;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::merkle::{Descent, DescentStep, Leaves};
 use crate::replication::repair::Repairer;
 use crate::replication::repair::packing::pack;
@@ -89,7 +89,7 @@ pub(crate) enum Purpose {
 
 /// Returns the priority of an exchange with `peer`. It is urgent while a replica is missing: when either node is
 /// catching up, or when the data of a dead member is being restored.
-pub(super) fn priority(base: &Base, peer: NodeId) -> Priority {
+pub(super) fn priority(base: &NodeHandles, peer: NodeId) -> Priority {
     let is_catching_up = base.replica.gate().catching_up().is_some() || base.peer(peer).is_catching_up();
     Priority::urgent_if(is_catching_up || base.view().layout().dead().next().is_some())
 }
@@ -296,11 +296,11 @@ impl Exchange<'_> {
         for found in pack(local, limits::SYNC_RECORDS_MAX, |(_, size)| *size) {
             let storage_keys: Vec<StorageKey> = found.into_iter().map(|(storage_key, _)| storage_key).collect();
             let not_offered = || SyncError::Local("this node is catching up and may hold deleted records".to_owned());
-            let epoch = self.repairer.replica.offer_epoch(tree).ok_or_else(not_offered)?;
+            let epoch = self.repairer.replica.epoch_if_sendable(tree).ok_or_else(not_offered)?;
 
             let records = self.repairer.replica.fetch(storage_keys.clone()).await;
             let records = records.map_err(|error| SyncError::Local(error.to_string()))?;
-            if self.repairer.replica.offer_epoch(tree) != Some(epoch) {
+            if self.repairer.replica.epoch_if_sendable(tree) != Some(epoch) {
                 return Err(not_offered());
             }
 

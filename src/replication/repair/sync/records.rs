@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use crate::common::limits;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::merkle::Leaves;
 use crate::storage::StoreError;
 use crate::wire::sync::TreeId;
@@ -36,7 +36,7 @@ pub(crate) struct LeafRecord {
 /// Passes each record in the range to `visit`, until `visit` returns `false` or the scan limit is reached. Returns the
 /// last key examined if the scan stopped early, or `None` at the end of the range.
 pub(crate) async fn walk(
-    base: &Base,
+    base: &NodeHandles,
     range: &LeafRange,
     mut visit: impl FnMut(LeafRecord) -> bool,
 ) -> Result<Option<Bytes>, StoreError> {

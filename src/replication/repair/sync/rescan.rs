@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::common::{env, limits};
 use crate::model::types::PartitionId;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::merkle::{PageCursor, ScanProgress, ScannedRecord};
 use crate::replication::repair::Repairer;
 use crate::replication::replica::pace::Priority;
@@ -113,7 +113,7 @@ async fn scan_partition(repairer: &Arc<Repairer>, partition: PartitionId, pause_
     }
 }
 
-async fn read_page(base: &Base, cursor: &PageCursor) -> Result<(Vec<ScannedRecord>, bool, u64), StoreError> {
+async fn read_page(base: &NodeHandles, cursor: &PageCursor) -> Result<(Vec<ScannedRecord>, bool, u64), StoreError> {
     let limit = limits::TREE_PAGE_MAX;
     let bytes = limits::TREE_PAGE_BYTES;
     let page = base.replica.scan(cursor.partition, &[], cursor.after.as_deref(), (limit, bytes)).await?;

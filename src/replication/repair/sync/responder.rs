@@ -11,7 +11,7 @@ use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::types::NodeId;
 use crate::net::Identity;
-use crate::replication::base::Base;
+use crate::replication::base::NodeHandles;
 use crate::replication::merkle::{Leaves, PeerDigests};
 use crate::replication::repair::Repairer;
 use crate::replication::repair::sync::records::{LeafRange, walk};
@@ -42,7 +42,7 @@ fn verdict(repairer: &Repairer, peer: NodeId, root: &TreeRoot) -> RootVerdict {
             RootVerdict::Equal
         }
         Some(_)
-            if repairer.replica.offer_epoch(tree).is_some()
+            if repairer.replica.epoch_if_sendable(tree).is_some()
                 && !repairer.sync.locks.is_taken(tree.partition, peer)
                 && (!repairer.replica.hint_budget().is_delivering(peer) || repairer.peer(peer).is_catching_up()) =>
         {
@@ -74,7 +74,7 @@ pub(crate) async fn records(
     let peer = peer_id(from)?;
     begin(repairer, peer, request.tree)?;
     let catching_up = || ServeError::Unavailable("this node is catching up and may hold deleted records".to_owned());
-    let epoch = repairer.replica.offer_epoch(request.tree).ok_or_else(catching_up)?;
+    let epoch = repairer.replica.epoch_if_sendable(request.tree).ok_or_else(catching_up)?;
     check_limit(request.digests.len(), limits::SYNC_DIGESTS_MAX)?;
     check_limit(request.leaves.len(), limits::SYNC_SUMS_MAX)?;
 
@@ -102,7 +102,7 @@ pub(crate) async fn records(
     });
     let covered = covered.await.map_err(|error| storage_error(&error))?;
 
-    if repairer.replica.offer_epoch(request.tree) != Some(epoch) {
+    if repairer.replica.epoch_if_sendable(request.tree) != Some(epoch) {
         return Err(catching_up());
     }
 
@@ -123,7 +123,7 @@ fn begin(repairer: &Repairer, peer: NodeId, tree: TreeId) -> Result<(), ServeErr
 
 /// Rejects a tree that this node does not own. The peer's ownership is not checked, because the peer may be a future or
 /// former owner.
-fn check_owned(base: &Base, tree: TreeId) -> Result<(), ServeError> {
+fn check_owned(base: &NodeHandles, tree: TreeId) -> Result<(), ServeError> {
     base.locator.check_partition(tree.partition)?;
     if Owners::of(&base.view(), tree).contains(base.id) {
         return Ok(());
