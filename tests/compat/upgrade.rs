@@ -92,14 +92,14 @@ async fn rolling_upgrade(release: &Release) {
     let steps = Box::pin(async {
         workload.await_increments().await;
         for node in [0, 1] {
-            workload.without(node, upgrade(&mut cluster, node)).await;
+            workload.while_out_of_service(node, upgrade(&mut cluster, node)).await;
         }
-        workload.without(1, crash(&mut cluster, 1)).await;
+        workload.while_out_of_service(1, crash(&mut cluster, 1)).await;
         for node in [1, 0] {
-            workload.without(node, roll_back(&mut cluster, node, release)).await;
+            workload.while_out_of_service(node, roll_back(&mut cluster, node, release)).await;
         }
         for node in 0..3 {
-            workload.without(node, upgrade(&mut cluster, node)).await;
+            workload.while_out_of_service(node, upgrade(&mut cluster, node)).await;
         }
         run(PROGRAM, &config, &["namespace", "create", "later"]).await;
         workload.await_increments().await;

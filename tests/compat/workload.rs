@@ -147,7 +147,7 @@ impl Workload {
 
     /// Takes a node out of service while `restart` runs, as a load balancer would. Then waits until a plain `SET` has
     /// succeeded through every node that has a Redis listener.
-    pub(crate) async fn without(&self, node: usize, restart: impl Future<Output = ()>) {
+    pub(crate) async fn while_out_of_service(&self, node: usize, restart: impl Future<Output = ()>) {
         let generation = &self.nodes[node].generation;
         generation.set(generation.get() + 1);
         restart.await;

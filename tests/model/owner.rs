@@ -50,7 +50,7 @@ pub(crate) struct Owner {
     pub(crate) fence: Ballot,
     /// The owner does not confirm proposals up to this ballot, because it may have forgotten that it promised a higher
     /// ballot. To confirm a proposal means to vouch for it as the key's current value.
-    pub(crate) doubt: Ballot,
+    pub(crate) unconfirmable_up_to: Ballot,
     /// The requests that the owner remembers as applied.
     pub(crate) applied: Set,
     /// The requests that began before the owner last restarted or lost its disk. The owner cannot tell whether these
@@ -69,7 +69,7 @@ impl Owner {
     }
 
     pub(crate) fn confirms(&self, ballot: Ballot) -> bool {
-        ballot == 0 || (self.promised <= ballot && ballot > self.doubt)
+        ballot == 0 || (self.promised <= ballot && ballot > self.unconfirmable_up_to)
     }
 
     pub(crate) fn can_promise(&self, ballot: Ballot) -> bool {
@@ -95,7 +95,7 @@ impl Owner {
         ballot > self.fence
             && self.accepted.ballot <= base
             && self.promised <= base
-            && (base == 0 || base > self.doubt)
+            && (base == 0 || base > self.unconfirmable_up_to)
             && !duplicate
             && !forgotten
     }
@@ -130,14 +130,14 @@ impl Owner {
 
     /// Drops the volatile state and rejects all ballots up to `ceiling`.
     pub(crate) fn restart(&mut self, scenario: &Scenario, ceiling: Ballot, begun: Set) {
-        let doubt = if scenario.has(Bug::NoDoubtAfterRestart) { 0 } else { ceiling };
+        let unconfirmable_up_to = if scenario.has(Bug::NoDoubtAfterRestart) { 0 } else { ceiling };
         *self = Self {
             accepted: self.accepted,
             ceiling,
             fence: if scenario.has(Bug::NoFenceAfterRestart) { 0 } else { ceiling },
-            doubt,
+            unconfirmable_up_to,
             forgotten: begun,
-            recovery: (doubt > 0).then_some(Recovery { stage: Stage::Fence, done: Set::default(), lost_disk: false }),
+            recovery: (unconfirmable_up_to > 0).then_some(Recovery { stage: Stage::Fence, done: Set::default(), lost_disk: false }),
             ..Self::default()
         };
     }

@@ -197,7 +197,7 @@ impl State {
         if let Some(request) = task.request() {
             let in_flight = |to: &usize| match request {
                 _ if task.handled.contains(*to) => false,
-                Request::Prepare(_) => scenario.unreduced,
+                Request::Prepare(_) => scenario.full_state_space,
                 Request::Accept { .. } => true,
                 Request::Fast { .. } => *to != from,
             };
@@ -274,7 +274,7 @@ impl State {
                     promises.remembered |= before.applied.contains(id);
                     promises.forgotten |= before.forgotten.contains(id);
                 }
-                if majority && !scenario.unreduced {
+                if majority && !scenario.full_state_space {
                     self.propose(scenario, client)?;
                 }
             }
@@ -390,12 +390,12 @@ impl State {
         // flight.
         let own = self.late.iter().filter(|late| late.from == owner).map(|late| late.request.ballot());
         let recovery = Some(Recovery { stage: Stage::ReadBallots, done: Set::default(), lost_disk: true });
-        self.owners[owner] = Owner { doubt: own.max().unwrap_or(0), forgotten, recovery, ..Owner::default() };
+        self.owners[owner] = Owner { unconfirmable_up_to: own.max().unwrap_or(0), forgotten, recovery, ..Owner::default() };
         self.disk_loss_left = false;
     }
 
     /// Takes one step of an owner's recovery from a restart or from disk loss. In the fence stage, the owner makes its
-    /// peers reject all ballots up to the ballot in its `doubt` field.
+    /// peers reject all ballots up to the ballot in its `unconfirmable_up_to` field.
     fn recover(&mut self, scenario: &Scenario, index: usize, peer_index: usize) -> Option<()> {
         let [owner, peer] = self.owners.get_disjoint_mut([index, peer_index]).ok()?;
         let Recovery { stage, done, lost_disk } = owner.recovery?;
@@ -403,9 +403,9 @@ impl State {
             return None;
         }
         match stage {
-            Stage::ReadBallots => owner.doubt = owner.doubt.max(peer.highest_ballot()).max(peer.ceiling),
+            Stage::ReadBallots => owner.unconfirmable_up_to = owner.unconfirmable_up_to.max(peer.highest_ballot()).max(peer.ceiling),
             Stage::Fence if lost_disk && scenario.has(Bug::NoFenceAfterDiskLoss) => {}
-            Stage::Fence => peer.raise_fence(scenario, owner.doubt),
+            Stage::Fence => peer.raise_fence(scenario, owner.unconfirmable_up_to),
             Stage::Merge => owner.merge(scenario, peer.accepted),
         }
         let begin = |stage, lost_disk| Some(Recovery { stage, done: Set::default(), lost_disk });
@@ -414,12 +414,12 @@ impl State {
             Stage::ReadBallots => begin(Stage::Fence, lost_disk),
             Stage::Fence => begin(Stage::Merge, lost_disk),
             Stage::Merge if lost_disk => {
-                (owner.fence, owner.ceiling) = (owner.doubt, owner.doubt);
+                (owner.fence, owner.ceiling) = (owner.unconfirmable_up_to, owner.unconfirmable_up_to);
                 self.milestone = Milestone(CATCH_UP);
-                begin(Stage::Fence, false).filter(|_| owner.doubt > 0)
+                begin(Stage::Fence, false).filter(|_| owner.unconfirmable_up_to > 0)
             }
             Stage::Merge => {
-                owner.doubt = 0;
+                owner.unconfirmable_up_to = 0;
                 self.milestone = Milestone(SETTLE);
                 None
             }
@@ -466,7 +466,7 @@ impl State {
         let (task, config) = (&self.tasks[client], scenario.clients[client]);
         let proposer = &self.owners[config.proposer];
         if let Some(request) = task.request() {
-            let preparing = scenario.unreduced && matches!(request, Request::Prepare(_));
+            let preparing = scenario.full_state_space && matches!(request, Request::Prepare(_));
             for to in (0..OWNERS).filter(|to| !task.handled.contains(*to)) {
                 actions.push(Action::Deliver { client, to });
                 actions.extend(preparing.then_some(Action::DeliverWithoutReply { client, to }));
@@ -486,7 +486,7 @@ impl State {
         if task.phase == Phase::Done || waits || !proposer.votes() {
             return;
         }
-        for ballot in proposer.highest_ballot() + 1..=self.highest_ballot() + 1 + u8::from(scenario.unreduced) {
+        for ballot in proposer.highest_ballot() + 1..=self.highest_ballot() + 1 + u8::from(scenario.full_state_space) {
             if task.attempt.is_none() && config.first_round != FirstRound::Full {
                 actions.push(Action::StartFast { client, ballot });
             }
@@ -523,7 +523,7 @@ impl Model for Scenario {
                 }
             }
             if state.restarts_left > 0 && owner.votes() {
-                let highest = if self.unreduced { state.highest_ballot() + 1 } else { owner.ceiling };
+                let highest = if self.full_state_space { state.highest_ballot() + 1 } else { owner.ceiling };
                 actions.extend((owner.ceiling..=highest).map(|ceiling| Action::Restart { owner: index, ceiling }));
             }
             if state.disk_loss_left {

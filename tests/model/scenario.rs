@@ -79,7 +79,7 @@ pub(crate) struct Scenario {
     /// Enables behavior that multiplies the state space: prepare requests that arrive after their round has ended or
     /// whose reply is lost, promises from all three owners instead of two, gaps between ballots, and a persisted ballot
     /// bound (`Owner::ceiling`) that exceeds the highest promise.
-    pub(crate) unreduced: bool,
+    pub(crate) full_state_space: bool,
     pub(crate) bug: Option<Bug>,
 }
 
@@ -94,7 +94,7 @@ impl Scenario {
             merges: true,
             restarts: 0,
             disk_loss: false,
-            unreduced: false,
+            full_state_space: false,
             bug: None,
         }
     }
