@@ -137,7 +137,7 @@ impl BackupDirectory {
                 if !child.manifest.has_checksum
                     && self.backups.range(number + 1..child.number).any(|(_, other)| is_candidate(other)) =>
             {
-                "is not its predecessor, so the manifest is corrupt"
+                "is not the most recent backup before it, so the manifest is corrupt"
             }
             Some(parent) => return Ok(Some(parent)),
         };

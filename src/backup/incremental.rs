@@ -145,7 +145,7 @@ impl RecordFetcher<'_> {
             let request = BackupRequest::Read(ReadRequest { namespace, keys: keys.clone(), r });
             let fetched = match waiting::explain(self.client, self.client.backup(self.node_index, &request)).await? {
                 BackupReply::Read(fetched) if !fetched.is_empty() && fetched.len() <= keys.len() => fetched,
-                _ => anyhow::bail!("a node responded for different keys; upgrade the node or this program"),
+                _ => anyhow::bail!("a node returned keys other than those requested; upgrade the node or this program"),
             };
             keys.drain(..fetched.len());
             records.extend(fetched.into_iter().map(|fetched| match fetched {

@@ -79,7 +79,10 @@ impl JsonObjects {
                 return Ok(Some(RawObject { location, text }));
             }
             if length > limits::BATCH_LINE_SKIPPED_MAX {
-                bail!("{location} has no end within {} bytes", limits::BATCH_LINE_SKIPPED_MAX);
+                bail!(
+                    "{location} is longer than the limit of {} bytes, or lacks a closing quote or bracket",
+                    limits::BATCH_LINE_SKIPPED_MAX
+                );
             }
         }
     }

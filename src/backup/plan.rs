@@ -59,7 +59,9 @@ pub(super) fn plan(
             previous = Some(BackupReader::from_chain(&chain.backups));
         }
     }
-    let number = newest.checked_add(1).with_context(|| format!("no backup number follows {newest}"))?;
+    let number = newest.checked_add(1).with_context(|| {
+        format!("cannot number the new backup: {newest} is the highest possible number; use a new directory")
+    })?;
     Ok(Plan { number, manifest, previous })
 }
 

@@ -377,7 +377,11 @@ impl<'a> Admin<'a> {
         let started = Instant::now();
         while self.require(name).await?.copies.next != n {
             if started.elapsed() >= LEARN_TIMEOUT {
-                bail!("{} has not learned of the new N; repeat the command to apply any other settings", self.node);
+                bail!(
+                    "{} has not received the new replication factor yet; repeat the command to apply any other \
+                     settings",
+                    self.node
+                );
             }
             sleep(POLL_INTERVAL).await;
         }

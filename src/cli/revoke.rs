@@ -115,7 +115,10 @@ impl Target {
     /// also fails if the target was not issued by one of this cluster's CAs.
     fn check_against(&self, own: &TlsMaterial, now_ms: u64, force: bool) -> anyhow::Result<()> {
         if own.key_hash() == Some(self.key) {
-            bail!("this command runs with the certificate to revoke; use another administrator certificate");
+            bail!(
+                "cannot revoke the certificate that this command authenticates with; use another administrator \
+                 certificate"
+            );
         }
         if force {
             return Ok(());

@@ -108,7 +108,7 @@ impl Calls {
         self.routes.meter.waits.increment();
         let waited = timeout_at(deadline, self.permits.acquire_many(units)).await;
 
-        let reason = "the limit on concurrent operations was reached until the deadline";
+        let reason = "timed out waiting to start: the client is at its limit of concurrent operations";
         let tried = || vec![("this client".to_owned(), reason.to_owned())];
         let timed_out =
             |_| ClientError::Unreachable(Unreachable { timed_out: true, maybe: false, tried: tried(), trace: None });
@@ -232,7 +232,8 @@ impl<'a> OperationDriver<'a> {
         self.call.calls.hedge_policy.record_latency(self.shape, latency);
 
         self.failures.may_have_applied |= operation.on_missing_reply();
-        let message = "the write was stored, but no quorum acknowledged its retry marker";
+        let message = "the write was stored, but no quorum confirmed the follow-up request that deduplicates its \
+            retries";
         self.failures.tried.push(("this client".to_owned(), message.to_owned()));
         self.start(operation, attempt.target, AttemptReason::RetryMarker, Instant::now());
     }

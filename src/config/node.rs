@@ -302,8 +302,8 @@ fn warn_if_few_partitions(merged: &mut MergedSettings, members: usize) {
         let count = partitions.count();
         let max_nodes = partitions.suits_nodes();
         let message = format!(
-            "{count} partitions suit up to {max_nodes} nodes, but there are {members}, so joins and leaves will move \
-             more data than necessary"
+            "{count} partitions are recommended for up to {max_nodes} nodes, but there are {members}, so joins and \
+             leaves will move more data than necessary"
         );
         let recommended = Partitions::for_nodes(members).count();
         let fix = format!(
@@ -366,7 +366,7 @@ fn members(merged: &mut MergedSettings) -> Vec<(usize, MemberConfig)> {
 
         match clash {
             Some((other, field, value)) => {
-                let message = format!("{value} is also the {field} of members[{other}]");
+                let message = format!("duplicate value {value}: members[{other}].{field} has the same value");
                 merged.report(&key(field), message, "every member needs a unique name and address");
             }
             None => members.push((index, member)),

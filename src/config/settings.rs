@@ -73,6 +73,11 @@ impl Kind {
     /// Returns the placeholder for the flag's value in `--help`.
     pub fn placeholder(&self) -> &'static str {
         match self {
+            Self::Text(_, "PREFIX=NAMESPACE, separated by commas") => "PREFIX=NAMESPACE,...",
+            Self::Text(_, "NAME=COUNT, separated by commas") => "NAME=COUNT,...",
+            Self::Text(_, "NAME=SIZE, separated by commas") => "NAME=SIZE,...",
+            Self::Text(_, "namespaces, separated by commas") => "NAMESPACE,...",
+            Self::Text(_, "level or filters") => "LEVEL|FILTERS",
             Self::Text(..) | Self::Strings => "NAME",
             Self::Choice(_) => "CHOICE",
             Self::Integer(..) | Self::Number(..) => "NUMBER",

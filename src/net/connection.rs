@@ -177,7 +177,7 @@ impl Connection {
         encode: impl FnOnce(&mut BytesMut),
     ) -> Result<Bytes, NetError> {
         let shared = &*self.0.shared;
-        let timed_out = || shared.not_sent_error("the send buffer stayed full until the deadline");
+        let timed_out = || shared.not_sent_error("timed out waiting for space in the send buffer");
         let lane = self.lane(deadline).await?;
 
         let mut ticket = shared.pending.register()?;
@@ -334,7 +334,7 @@ impl Connection {
         }
 
         let opened = Box::pin(timeout_at(deadline, lanes[index].get_or_try_init(|| self.open_lane()))).await;
-        opened.map_err(|_| self.0.shared.not_sent_error("no lane opened before the deadline"))?
+        opened.map_err(|_| self.0.shared.not_sent_error("timed out opening a QUIC stream"))?
     }
 
     /// Returns the index of the lane for the next request.
@@ -514,7 +514,7 @@ impl ConnectionShared {
 
     /// Returns the error for a request that could not be queued because its lane is closed.
     fn lane_closed_error(&self) -> NetError {
-        self.pending.end_error().unwrap_or_else(|| self.unanswered_error("the lane is closed")).before_sending()
+        self.pending.end_error().unwrap_or_else(|| self.unanswered_error("the QUIC stream is closed")).before_sending()
     }
 
     /// Converts a reply's status and body into the caller's result.

@@ -215,7 +215,8 @@ fn validate_name(label: &'static str, name: &str) -> Result<Arc<str>, Invalid> {
     if has_valid_length && name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_' | b'@')) {
         Ok(Arc::from(name))
     } else {
-        let allowed = format!("1 to {} of a-z, A-Z, 0-9, '.', '-', '_' and '@'", limits::CLIENT_NAME_MAX);
+        let allowed =
+            format!("use 1 to {} characters from a-z, A-Z, 0-9, '.', '-', '_' and '@'", limits::CLIENT_NAME_MAX);
         Err(Invalid::new(label, name, allowed))
     }
 }

@@ -274,7 +274,7 @@ impl LocalClient {
             let text = "WATCH is unavailable until the rolling upgrade has reached a majority of the key's owners";
             return Err(ServeError::Invalid(text.to_owned()));
         }
-        let missing = || ServeError::Internal("the response has no outcome".to_owned());
+        let missing = || ServeError::Internal("the response contains no result for the key".to_owned());
         let contended = || ServeError::Overloaded("other clients keep changing this key".to_owned());
         let interpreter = self.interpreter()?;
         if interpreter.is_expensive(&command) {

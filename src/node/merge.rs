@@ -52,7 +52,7 @@ pub(crate) async fn merge(
 
     let sender = if let Identity::Node(name) = from { Some(ClusterHash::node_id(name)) } else { None };
     let mut finish = |pending: PendingMerge| {
-        let missing = || ServeError::Internal("a record has no outcome".to_owned());
+        let missing = || ServeError::Internal("the replica returned no result for a merged record".to_owned());
         let Merged { unseen, deduplicated } = merged.next().ok_or_else(missing)??;
         if let Some(sender) = sender.filter(|_| !pending.is_fallback) {
             replica.last_seen_writes().record_coordinated(sender, &pending.storage_key);

@@ -143,7 +143,7 @@ async fn storage(base: &NodeHandles) -> Vec<Family> {
     let rebuilds = Family::counter("dynamomini_storage_rebuilds_total", help, 0);
     let mut families = vec![durations, errors, health, rebuilds];
 
-    let help = "1 while the store has lost records that are neither repaired nor accepted.";
+    let help = "1 from when the store loses records until they are repaired or an operator runs accept-loss.";
     families.push(Family::gauge("dynamomini_storage_records_lost", help, u64::from(base.replica.has_lost_records())));
     families.extend(base.replica.memory_report().into_iter().flat_map(memory));
 

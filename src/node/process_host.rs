@@ -45,11 +45,11 @@ impl Host for NoHost {
     }
 
     fn log_filters(&self) -> Result<String, String> {
-        Err("this node's log cannot be changed".to_owned())
+        Err("this node's log filters cannot be changed".to_owned())
     }
 
     fn set_log_filters(&self, _filters: &str) -> Result<(), String> {
-        Err("this node's log cannot be changed".to_owned())
+        Err("this node's log filters cannot be changed".to_owned())
     }
 }
 

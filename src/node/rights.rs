@@ -12,8 +12,11 @@ use crate::wire::rpc::{Request, ServeError};
 /// Rejects a request that the caller's certificate does not allow.
 pub(crate) fn check(base: &NodeHandles, from: &Identity, request: &Request) -> Result<(), ServeError> {
     if matches!(request, Request::Log(_)) && !matches!(from, Identity::Admin(_)) {
-        let text =
-            format!("changing the log requires an administrator certificate, but {} is a {}", from.name(), from.role());
+        let text = format!(
+            "changing the log filters requires an administrator certificate, but {} is a {}",
+            from.name(),
+            from.role()
+        );
         return Err(ServeError::Forbidden(text));
     }
 

@@ -345,7 +345,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 Err(io::Error::other(format!("the client did not authenticate within {seconds} s")))
             }
             Timeout::Close => {
-                Err(io::Error::other(format!("the client read none of its last replies for {seconds} s")))
+                Err(io::Error::other(format!("the client did not read its remaining replies within {seconds} s")))
             }
             Timeout::Subscribe => {
                 // Closing makes the client try again, possibly on another node.

@@ -44,9 +44,9 @@ pub(super) fn run(command: &'static Command, scope: CommandScope, args: Args) ->
             parse(&args).map(drop)?;
             scope.update(&args[1], &args).await
         }),
-        Run::Immediate(_) | Run::Transaction(_) => {
-            Box::pin(async move { Err(CommandError::err(format!("'{}' needs a connection", command.name))) })
-        }
+        Run::Immediate(_) | Run::Transaction(_) => Box::pin(async move {
+            Err(CommandError::err(format!("'{}' can only run directly on a client connection", command.name)))
+        }),
     }
 }
 

@@ -432,7 +432,7 @@ fn total_size(states: &[KeyState]) -> usize {
 }
 
 fn missing_outcome() -> ServeError {
-    ServeError::Internal("the response has fewer outcomes than the request has keys".to_owned())
+    ServeError::Internal("the response has fewer results than the request has keys".to_owned())
 }
 
 /// Splits writes into batches that stay within the limits of one request.

@@ -37,7 +37,8 @@ pub(super) const UNSUPPORTED: &[(&[&str], &str)] = &[
     ),
     (
         &["rpoplpush", "lmove", "smove"],
-        "job queues are out of scope, because an atomic change of two keys needs a leader; remove from one key and add to the other (moves within one list work)",
+        "atomic changes of several keys are not supported, because the keys have different owners; remove from one key \
+         and add to the other (moves within one list work)",
     ),
     (&["sync", "psync"], "a node has no Redis replicas; `dynamomini export dump.rdb` writes a dump"),
     (&["swapdb"], "databases map to fixed namespaces; change redis.databases in the configuration"),

@@ -73,7 +73,9 @@ pub(crate) fn decide(
     };
 
     if (position.epoch, position.opens) != (saved.position.epoch, saved.position.opens) {
-        EpochDecision::Renew("the store is not the copy that the node used last")
+        EpochDecision::Renew(
+            "the store does not match the node's position file, so it may have been replaced or restored",
+        )
     } else if position.commits < saved.position.commits {
         EpochDecision::Renew("the store was rolled back")
     } else if !is_complete {

@@ -65,9 +65,9 @@ pub enum OpenError {
     /// The stored data is unreadable. The operator must decide what to do, because the node cannot know whether other
     /// nodes have replicas of the data.
     #[error(
-        "the store in {directory} is corrupt: {reason}. If other nodes have replicas of its data, run mv \
-             '{directory}' '{directory}.damaged' and restart the node, which then refills from them. With a single \
-             node or a namespace with n = 1, this directory may be the only copy",
+        "the store in {directory} is corrupt: {reason}. If other nodes have replicas of its data, run mv '{directory}' \
+         '{directory}.damaged' and restart the node, which then recovers its data from those replicas. With a single \
+         node or a namespace with n = 1, this directory may be the only copy",
         directory = directory.display()
     )]
     Corrupt {

@@ -205,7 +205,9 @@ async fn redis_server_stops_even_without_its_guard() {
     eventually("the interrupted guard stops its server", async || !is_running(servers[0])).await;
     send_signal(guards[1], Signal::KILL);
     let is_reported = async || {
-        cluster.dev_output().contains("only its guard exited (signal 9 (SIGKILL)), and the server is still running")
+        cluster
+            .dev_output()
+            .contains("only its supervisor process exited (signal 9 (SIGKILL)), and the server is still running")
     };
     eventually("dev reports that the guard has exited", is_reported).await;
     assert!(is_running(servers[1]));

@@ -98,7 +98,7 @@ async fn mistakes_are_rejected(fixture: &Fixture, web: &TlsFiles) {
     std::fs::write(fixture.file("foreign.crt"), foreign.chain).unwrap();
     for (file, message) in [
         ("ca.crt", "is a CA certificate"),
-        ("admin.crt", "runs with the certificate to revoke"),
+        ("admin.crt", "certificate that this command authenticates with"),
         ("admin.key", "contains no certificate"),
         ("foreign.crt", "was not issued by a CA in tls.ca"),
         // n3 is down, so revoking n2 would leave only n1.

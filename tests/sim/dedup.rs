@@ -316,7 +316,7 @@ fn write_is_not_acknowledged_without_retry_marker() {
         };
 
         let error = join(write, change).await.0.unwrap_err();
-        assert!(error.may_have_applied() && error.to_string().contains("retry marker"), "{error}");
+        assert!(error.may_have_applied() && error.to_string().contains("deduplicates its retries"), "{error}");
         assert_eq!(values(&cluster.client(2).await, "key").await.unwrap(), ["value"]);
     });
 }

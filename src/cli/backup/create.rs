@@ -85,7 +85,7 @@ impl Args {
         }
         if !report.omitted.is_empty() {
             bail!(
-                "the backup lacks the namespaces that only some nodes have configured: {}; see `dynamomini doctor`",
+                "the backup omits namespaces that are not configured on every node: {}; see `dynamomini doctor`",
                 join(&report.omitted)
             );
         }

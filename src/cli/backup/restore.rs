@@ -98,7 +98,7 @@ impl Args {
             let mut text = format!("{} restored in {:.1} s\n", output::count(keys, "key"), elapsed.as_secs_f64());
             text.push_str(&describe_sources(&reader));
             if resumed {
-                text.push_str("resumed an interrupted restore, whose keys are not counted\n");
+                text.push_str("resumed an interrupted restore; the count excludes keys restored earlier\n");
             } else if keys + deleted_since == 0 && !selection.prefix.is_empty() {
                 text.push_str("no key in the backup has this prefix\n");
             }

@@ -102,9 +102,9 @@ fn text(report: &KeysReport, action: &str, now_ms: u64) -> String {
     text.push_str(&table(&rows));
     let names =
         |names: &[crate::model::types::NodeName]| names.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    text.push_str(&format!("\nheld by {}\n", names(&report.agree)));
+    text.push_str(&format!("\nmembers that have these keys: {}\n", names(&report.agree)));
     if !report.missed.is_empty() {
-        text.push_str(&format!("not yet held by {}\n", names(&report.missed)));
+        text.push_str(&format!("members whose keys are not up to date: {}\n", names(&report.missed)));
     }
     text
 }
@@ -146,7 +146,7 @@ mod tests {
         let text = text(&report, "selected for encryption", 60_000);
         assert!(text.starts_with("key 0202020202020202 selected for encryption"), "{text}");
         assert!(text.contains("0101010101010101  still in use  1m 0s"), "{text}");
-        assert!(text.contains("not yet held by n2"), "{text}");
+        assert!(text.contains("members whose keys are not up to date: n2"), "{text}");
         assert_eq!(object(&report)["keys"][2]["removed"], true);
     }
 }

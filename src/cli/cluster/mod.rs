@@ -43,12 +43,25 @@ pub(crate) struct Args {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Show whether each member is joining, active or leaving, and any ownership change in progress.
+    #[command(after_help = "During an ownership change, three more columns show each member's progress. Each is a \
+version of the layout (the cluster's members, weights, zones and replication factors).
+
+ADOPTED    the version that the member uses
+CONFIRMED  the version that the member enforces: requests under older versions have finished or are rejected
+COPIED     the version for which the member has fetched all the data that it will own")]
     Show {
         #[command(flatten)]
         connect: Connect,
     },
     /// Preview a change and check whether it is safe, without applying it.
-    #[command(after_help = "The exit status is 1 if the change would be rejected without --force.")]
+    #[command(after_help = "The plan has one row for each node.
+
+OWNS, AFTER     the number of partitions that the node owns now, and after the change
+FETCHES, BYTES  the number of partitions that the node must fetch, and their estimated size
+DROPS           the number of partitions that the node gives up
+RATIO           the node's share of the data after the change, divided by its ideal share; 1.000 is balanced
+
+The exit status is 1 if the change would be rejected without --force.")]
     Plan {
         #[command(subcommand)]
         change: command::ChangeCommand<command::PlanFlags>,

@@ -24,7 +24,8 @@ pub(super) fn text(plan: &Plan, snapshot: &ClusterSnapshot) -> String {
     for ring in &plan.rings {
         let (now, after) = ring.max_over_mean;
         text.push_str(&format!(
-            "N={}: {} replicas available now, at least {} during the change; max/mean {now:.3} now, {after:.3} afterwards\n",
+            "N={}: {} replicas available now, at least {} during the change; the fullest node has {now:.3} times its \
+             ideal share now, and {after:.3} times afterwards\n",
             ring.copies,
             ring.live_now,
             min_available(ring)
@@ -40,7 +41,7 @@ pub(super) fn text(plan: &Plan, snapshot: &ClusterSnapshot) -> String {
 fn min_available(ring: &RingPlan) -> String {
     let (current, next) = ring.min_live;
     if ring.copies.is_changing() {
-        format!("{current} of the current and {next} of the new")
+        format!("{current} of the current owners and {next} of the new owners")
     } else {
         current.min(next).to_string()
     }

@@ -401,7 +401,8 @@ impl Cluster {
         self.drain(ProcessKind::Redis, signals).await;
         for name in &self.unguarded {
             if timeout(guard::STOP_TIMEOUT, redis::shut_down(&self.paths.redis_socket(name))).await.is_err() {
-                tracing::warn!(%name, "failed to stop a redis-server that has lost its guard");
+                tracing::warn!(%name, "timed out stopping a redis-server whose supervisor process has exited; stop it \
+                    manually");
             }
         }
     }

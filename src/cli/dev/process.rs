@@ -96,7 +96,7 @@ impl Process {
         command.arg("--config").arg(paths.redis_config(name)).arg("--socket").arg(paths.redis_socket(name));
         command.stdout(Stdio::piped()).stderr(open_log(&log)?.1);
         let (mut child, _, stdin) = spawn(command)?;
-        let out = child.stdout.take().context("the guard has no output")?;
+        let out = child.stdout.take().context("failed to capture the output of the redis-server supervisor process")?;
         let mut lines = BufReader::new(out).lines();
         let first = lines.next_line().await?;
         let pid = first.as_deref().and_then(|line| line.strip_prefix("pid ")?.parse().ok());
@@ -143,7 +143,9 @@ impl Process {
         let orphaned = self.kind == ProcessKind::Redis && guard_status.is_none();
         let exit_status = match guard_status {
             Some(guard_status) => guard_status,
-            None if orphaned => format!("only its guard exited ({exit_status}), and the server is still running"),
+            None if orphaned => {
+                format!("only its supervisor process exited ({exit_status}), and the server is still running")
+            }
             None => exit_status,
         };
         Exited { name: self.name, kind: self.kind, pid: self.pid, exit_status, log: self.log, orphaned }

@@ -41,7 +41,7 @@ pub(super) async fn find() -> anyhow::Result<&'static str> {
     }
     Err(anyhow!(
         "redis-server is not installed: run `apt install redis-server` (Debian, Ubuntu), `dnf install valkey` (Fedora) \
-         or `brew install redis` (macOS), or use --storage embedded, which needs nothing"
+         or `brew install redis` (macOS), or use --storage embedded, which needs no external server"
     ))
 }
 

@@ -54,7 +54,8 @@ fn unknown_keys_get_a_suggestion() {
         (
             "u5",
             "[namespaces.\"A/B\"]\n",
-            "D/u5.toml:13: namespaces.A/B: namespace \"A/B\" is not valid: 1 to 64 of a-z, 0-9, '-' and '_'; rename the table",
+            "D/u5.toml:13: namespaces.A/B: namespace \"A/B\" is not valid: use 1 to 64 characters from a-z, 0-9, '-' \
+             and '_'; rename the table",
         ),
     ];
     for (name, added, expected) in cases {
@@ -102,7 +103,8 @@ fn invalid_values_report_allowed_range() {
         (
             "t7",
             "[namespaces.default]\nttl = \"30\"\n",
-            "D/t7.toml:14: namespaces.default.ttl: duration \"30\" is not valid: a whole number and one of ms, s, m, h, d, w, such as 30s or 7d",
+            "D/t7.toml:14: namespaces.default.ttl: duration \"30\" is not valid: use a whole number with a unit (ms, \
+             s, m, h, d or w), such as 30s or 7d",
         ),
         (
             "t8",
@@ -131,9 +133,8 @@ fn invalid_names_and_addresses_report_format() {
         "t11",
         "\"n1\"",
         "\"N1\"",
-        &[
-            "D/t11.toml:4: node.name: node name \"N1\" is not valid: 1 to 63 of a-z, 0-9 and '-', not beginning or ending with '-'",
-        ],
+        &["D/t11.toml:4: node.name: node name \"N1\" is not valid: use 1 to 63 characters from a-z, 0-9 and '-', not \
+             beginning or ending with '-'"],
     );
     check(
         "t12",
@@ -193,12 +194,14 @@ fn conflicting_values_are_reported() {
         (
             "f6",
             "[[members]]\nname = \"n1\"\nquic = \"h:1\"\n[[members]]\nname = \"n1\"\nquic = \"h:2\"\n",
-            "D/f6.toml:17: members[1].name: n1 is also the name of members[0]; every member needs a unique name and address",
+            "D/f6.toml:17: members[1].name: duplicate value n1: members[0].name has the same value; every member needs \
+             a unique name and address",
         ),
         (
             "f7",
             "[[members]]\nname = \"n1\"\nquic = \"h:1\"\n[[members]]\nname = \"n2\"\nquic = \"h:1\"\n",
-            "D/f7.toml:18: members[1].quic: h:1 is also the quic of members[0]; every member needs a unique name and address",
+            "D/f7.toml:18: members[1].quic: duplicate value h:1: members[0].quic has the same value; every member \
+             needs a unique name and address",
         ),
         ("f8", "[[members]]\nname = \"n1\"\n", "D/f8.toml:13: members[0].quic: is missing; set quic for every member"),
         (

@@ -170,7 +170,7 @@ fn warns_about_too_few_partitions() {
     let warnings: Vec<String> = validated.merged.warnings.iter().map(ToString::to_string).collect();
     assert_eq!(warnings.len(), 1, "{warnings:?}");
     assert!(
-        warnings[0].contains("1024 partitions suit up to 40 nodes") && warnings[0].contains("use 2048"),
+        warnings[0].contains("1024 partitions are recommended for up to 40 nodes") && warnings[0].contains("use 2048"),
         "{warnings:?}"
     );
 }

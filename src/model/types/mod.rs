@@ -51,8 +51,9 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, Invalid> {
     };
 
     let span = unit_ms.and_then(|unit| number.parse::<u64>().ok()?.checked_mul(unit));
-    span.map(Duration::from_millis)
-        .ok_or_else(|| Invalid::new("duration", text, "a whole number and one of ms, s, m, h, d, w, such as 30s or 7d"))
+    span.map(Duration::from_millis).ok_or_else(|| {
+        Invalid::new("duration", text, "use a whole number with a unit (ms, s, m, h, d or w), such as 30s or 7d")
+    })
 }
 
 /// Parses a number of bytes: an integer, optionally followed by one of the units B, KiB, MiB or GiB.
@@ -147,21 +148,21 @@ name!(
     NodeName,
     "node name",
     is_node_name,
-    "1 to 63 of a-z, 0-9 and '-', not beginning or ending with '-'"
+    "use 1 to 63 characters from a-z, 0-9 and '-', not beginning or ending with '-'"
 );
 name!(
     /// The name of a namespace. A namespace sets N, R, W, the conflict policy and the default TTL of its keys.
     Namespace,
     "namespace",
     is_namespace,
-    "1 to 64 of a-z, 0-9, '-' and '_'"
+    "use 1 to 64 characters from a-z, 0-9, '-' and '_'"
 );
 name!(
     /// The failure zone of a node, such as a rack, data center or region. Replicas are spread across zones.
     Zone,
     "zone",
     is_zone,
-    "1 to 64 of a-z, 0-9, '-' and '_'"
+    "use 1 to 64 characters from a-z, 0-9, '-' and '_'"
 );
 name!(
     /// The name of a cluster, fixed at its creation. Nodes and clients of another cluster are rejected, and the name
@@ -169,7 +170,7 @@ name!(
     ClusterName,
     "cluster name",
     is_cluster_name,
-    "1 to 64 of a-z, 0-9, '-' and '_'"
+    "use 1 to 64 characters from a-z, 0-9, '-' and '_'"
 );
 
 impl Namespace {
@@ -457,7 +458,7 @@ mod tests {
         }
         assert_eq!(
             Namespace::new("a/b").unwrap_err().to_string(),
-            "namespace \"a/b\" is not valid: 1 to 64 of a-z, 0-9, '-' and '_'"
+            "namespace \"a/b\" is not valid: use 1 to 64 characters from a-z, 0-9, '-' and '_'"
         );
     }
 

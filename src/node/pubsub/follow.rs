@@ -248,7 +248,7 @@ impl Following {
             match self.poll(node, cursor, receivers.clone(), deadline).await {
                 Ok(batch) => {
                     if batch.follows_gap {
-                        self.disconnect_subscribers(node, "its messages cannot be read from the last position");
+                        self.disconnect_subscribers(node, "the peer could not resume from the last message received");
                     }
                     let subscribers = self.subscribers();
                     let deliver = |message| subscribers.as_ref().map_or(0, |subscribers| subscribers.deliver(message));
@@ -277,7 +277,7 @@ impl Following {
         }
 
         if !matches!(cursor, Cursor::Start(_)) && state != SourceState::Unsupported {
-            self.disconnect_subscribers(node, "it was removed before its last messages were read");
+            self.disconnect_subscribers(node, "the peer was removed before its last messages were received");
         }
         node
     }

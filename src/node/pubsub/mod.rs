@@ -198,7 +198,7 @@ impl Relay {
         deadline: Instant,
     ) -> Result<Batch, ServeError> {
         if matches!(cursor, Cursor::Start(_)) && self.base.replica.gate().is_checking() {
-            return Err(ServeError::Unavailable("the node has not recorded its start number yet".to_owned()));
+            return Err(ServeError::Unavailable("the node is still checking its store after startup".to_owned()));
         }
         let start = self.start_number();
         let now = Instant::now();

@@ -209,7 +209,9 @@ impl Draft<'_> {
         let oldest = self.catalog.dropped_after(0).into_iter().find(|(_, keyspace)| !keyspace.is_configured());
         let oldest = oldest.map(|(_, keyspace)| keyspace.clone()).ok_or_else(|| {
             let max = limits::DROPPED_NAMESPACES_MAX;
-            CatalogError::Limit(format!("the cluster has reached the limit of {max} dropped configured namespaces"))
+            CatalogError::Limit(format!(
+                "the cluster has reached the limit of {max} dropped namespaces that were defined in configuration files"
+            ))
         })?;
         self.catalog.dropped.remove(&oldest);
         Ok(())

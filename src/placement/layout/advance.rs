@@ -42,9 +42,9 @@ pub enum Obstacle {
     /// This member is down, and so many owners of one partition appear to be down that they form a quorum under the old
     /// layout. If they are only cut off by a network partition, they may have accepted writes that no other owner has.
     #[error(
-        "{0} is down, and too many owners of a partition are down with it: they may still use the old layout and \
-         hold data that no other node has. Restart it, or run `dynamomini cluster remove {0}` if it is permanently \
-         lost"
+        "{0} is down, and a quorum of one partition's replicas is unreachable. Those replicas may still use the old \
+         layout and hold data that no other node has. Restart the node, or run `dynamomini cluster remove {0}` if it \
+         is permanently lost"
     )]
     Down(NodeName),
     /// A node that becomes an owner in this change is down and cannot fetch its data.

@@ -126,8 +126,8 @@ pub enum ChangeError {
 impl ChangeError {
     fn limit() -> Self {
         Self::Limit(format!(
-            "the layout allows at most {} members, weights up to {}, addresses up to {} bytes, and one member per \
-             seat",
+            "the layout allows at most {} members, weights up to {}, addresses up to {} bytes, and one member per ring \
+             position",
             limits::MEMBERS_MAX,
             limits::WEIGHT_MAX,
             limits::GOSSIP_ADDRESS_MAX,
@@ -140,7 +140,10 @@ impl ChangeError {
 fn check_seat(roles: &BTreeMap<NodeName, Role>, name: &NodeName) -> Result<(), ChangeError> {
     let holder = roles.iter().find(|(member, role)| role.seat == *name && *member != name);
     let taken = |(holder, _)| {
-        format!("the name {name} is still in use as the seat of its replacement, {holder}; give the node another name")
+        format!(
+            "the name {name} still identifies the ring position of the node that replaced it, {holder}; give the node \
+             another name"
+        )
     };
     holder.map_or(Ok(()), |holder| Err(ChangeError::Limit(taken(holder))))
 }

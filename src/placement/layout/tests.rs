@@ -105,7 +105,10 @@ fn replacement_takes_over_the_seat() {
     // A node cannot join under a name that another member uses as its seat.
     let completed = Layout { version: 4, current: next.placement.clone(), next: None };
     let rejected = join("a").apply(&completed).unwrap_err().to_string();
-    assert_eq!(rejected, "the name a is still in use as the seat of its replacement, d; give the node another name");
+    assert_eq!(
+        rejected,
+        "the name a still identifies the ring position of the node that replaced it, d; give the node another name"
+    );
 }
 
 #[test]

@@ -82,7 +82,7 @@ pub enum RingError {
     #[error("node {0} is listed twice; give each node a unique name")]
     DuplicateNode(NodeId),
     /// Two members have the same seat.
-    #[error("nodes {0} and {1} have the same seat in the ring")]
+    #[error("nodes {0} and {1} have the same position in the ring")]
     DuplicateSeat(NodeId, NodeId),
     /// The node to remove is not in the ring.
     #[error("node {0} is not a member of the ring: check its name")]

@@ -104,7 +104,7 @@ impl Queues {
             WorkerError::Busy => {
                 let limit = limits::SCRIPT_THREADS_MAX;
                 ServeError::Overloaded(format!(
-                    "the node was at its limit of {limit} running scripts until the deadline"
+                    "timed out waiting to start the script: the node is at its limit of {limit} running scripts"
                 ))
             }
             WorkerError::Failed => ServeError::Unavailable("the thread that ran the script has stopped".to_owned()),

@@ -369,9 +369,12 @@ async fn read_by_consensus(
     coordinator.record_stage(scope.stages, Stage::GetMerge, started);
     match applied? {
         Applied::Read(None) => Ok(Siblings::new()),
-        Applied::Read(Some(record)) => record::decode(coordinator.locator.hash(), &storage_key.key, &record.0)
-            .map_err(|error| ServeError::Unavailable(format!("the chosen record is unreadable: {error}"))),
-        _ => Err(internal("a read has a result of the wrong kind")),
+        Applied::Read(Some(record)) => {
+            record::decode(coordinator.locator.hash(), &storage_key.key, &record.0).map_err(|error| {
+                ServeError::Unavailable(format!("the record that the replicas agreed on is unreadable: {error}"))
+            })
+        }
+        _ => Err(internal("a read returned an unexpected result type")),
     }
 }
 

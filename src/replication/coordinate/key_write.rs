@@ -150,7 +150,7 @@ impl KeyWrite {
                     }
                     Ok(PutAck { context, dot: ballot.dot(), acks })
                 }
-                Ok(_) => Err(ServeError::Internal("a write has a result of the wrong kind".to_owned())),
+                Ok(_) => Err(ServeError::Internal("a write returned an unexpected result type".to_owned())),
                 Err(error) => Err(error),
             };
             self.complete(outcome);
@@ -380,7 +380,7 @@ impl KeyWrite {
         let coordinator = &self.request.coordinator;
         loop {
             let minted = timeout_at(self.scope().deadline, coordinator.replica.mint(vec![mint])).await;
-            let missing = || ServeError::Internal("a version has no outcome".to_owned());
+            let missing = || ServeError::Internal("the local replica returned no result for the write".to_owned());
             match minted.map_err(|_| slow_storage())??.pop().ok_or_else(missing)?? {
                 MintResult::Behind(stale_mint) => mint = self.refresh_from_peers(*stale_mint).await?,
                 MintResult::Done(minted) => return Ok(minted),

@@ -272,7 +272,10 @@ impl Scan<'_> {
         };
 
         if records.len() != keys.len() {
-            return Err(PeerError { reason: "responded for other keys".to_owned(), maybe_executed: false });
+            return Err(PeerError {
+                reason: "returned a different number of records than requested".to_owned(),
+                maybe_executed: false,
+            });
         }
         Ok(keys.iter().zip(records).filter_map(|(key, record)| Some((key.key.clone(), record?))).collect())
     }

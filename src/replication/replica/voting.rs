@@ -121,7 +121,9 @@ impl Replica {
     /// Votes on a proposal of this node's own proposer.
     pub(crate) async fn accept(&self, proposal: Proposal) -> Result<Vote, ServeError> {
         let vote = self.submit(|reply| Op::Accept(vec![proposal], reply)).await?.pop();
-        vote.unwrap_or_else(|| Err(ServeError::Internal("a proposal has no vote".to_owned())))
+        vote.unwrap_or_else(|| {
+            Err(ServeError::Internal("the replica returned no vote for a consensus proposal".to_owned()))
+        })
     }
 
     /// Rejects all ballots up to `ballot` from now on. Returns once all previously accepted proposals are stored.

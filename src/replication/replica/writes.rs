@@ -81,7 +81,8 @@ impl Writer {
 
         // Load the ballot ceiling before the first write, because linearizable reads need it too.
         if let Err(error) = self.load_floor_and_ceiling().await {
-            tracing::debug!(%error, "failed to read the ballot ceiling; will retry on the first write batch");
+            tracing::debug!(%error, "failed to read the stored upper bound of consensus ballots; will retry on the \
+                first write batch");
         }
 
         while let Some(first) = next(&env, &mut inbox).await {
@@ -163,7 +164,7 @@ impl Writer {
             match system::decode_floor(&self.hash, &stored) {
                 Some(floor) => self.floor.raise(floor),
                 None => {
-                    if self.renew(epoch, "the dot counter floor is corrupt").await?.is_none() {
+                    if self.renew(epoch, "the stored lower bound of the version counter is corrupt").await?.is_none() {
                         return Ok(false);
                     }
                     self.floor.raise(1);
@@ -422,7 +423,9 @@ fn send_outcomes(ops: Vec<Op>, mut plan: BatchPlan) {
             (Op::Purge(_, reply) | Op::Strip(_, _, reply) | Op::Discard(_, reply), OpOutcome::Count(count)) => {
                 drop(reply.send(Ok(count)))
             }
-            (op, _) => send_error(op, &ServeError::Internal("an operation has no outcome".to_owned())),
+            (op, _) => {
+                send_error(op, &ServeError::Internal("the write batch returned no result for an operation".to_owned()))
+            }
         }
     }
 }
@@ -430,7 +433,7 @@ fn send_outcomes(ops: Vec<Op>, mut plan: BatchPlan) {
 fn mint_result(plan: &BatchPlan, mint: Mint, planned: PlannedMint) -> Result<MintResult, ServeError> {
     let PlannedMint::Done { dot, may_replace } = planned else { return Ok(MintResult::Behind(Box::new(mint))) };
     let minted = plan.minted(&mint.storage_key, dot, may_replace).map(MintResult::Done);
-    minted.ok_or_else(|| ServeError::Internal("a minted version has no record".to_owned()))
+    minted.ok_or_else(|| ServeError::Internal("a newly written version has no record".to_owned()))
 }
 
 fn send_error(op: Op, error: &ServeError) {

@@ -77,7 +77,8 @@ async fn copy(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>) -> bool {
     let promises = open_promises(rebalancer, &mut ready).await;
     for promises in promises {
         if let Err(error) = rebalancer.replica.inherit(promises).await {
-            tracing::warn!(%error, "failed to take over the promises of a previous owner; will retry");
+            tracing::warn!(%error, "failed to import the consensus state (Paxos promises) of a previous owner; will \
+                retry");
             return false;
         }
     }
@@ -215,7 +216,8 @@ async fn open_promises(base: &NodeHandles, owners: &mut BTreeSet<NodeId>) -> Vec
         match base.peers.fence(owner, Ballot::NONE, CallOptions::internal(limits::FENCE_TIMEOUT)).await {
             Ok(fenced) => promises.push(fenced),
             Err(error) => {
-                tracing::debug!(node = %owner, error = error.reason, "an owner did not report its promises");
+                tracing::debug!(node = %owner, error = error.reason, "an owner did not report its consensus state \
+                    (Paxos promises)");
                 owners.remove(&owner);
             }
         }

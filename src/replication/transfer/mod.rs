@@ -126,7 +126,9 @@ impl Rebalancer {
     pub(crate) async fn confirm(&self, version: u64) -> Result<Report, ServeError> {
         let current = self.view().version();
         if current < version {
-            return Err(ServeError::Unavailable(format!("has only layout version {current}, not {version}")));
+            return Err(ServeError::Unavailable(format!(
+                "is still on layout version {current} and has not received version {version} yet"
+            )));
         }
 
         {

@@ -126,8 +126,8 @@ pub(super) fn abort_error(reason: Abort, limits: ScriptLimits, other_key: Option
         Abort::OtherKey => {
             let key = other_key.unwrap_or_default();
             format!(
-                "used a second key, '{}'; job queues are out of scope, and a script can use only one key (KEYS[1] inside \
-                 MULTI), because different keys have different owners",
+                "used a second key, '{}'; a script can use only one key (KEYS[1] inside MULTI), because different keys \
+                 have different owners",
                 key[..key.len().min(KEY_SHOWN)].escape_ascii()
             )
         }

@@ -109,7 +109,7 @@ pub(super) fn check_allowed(command: &Command, args: &[Bytes]) -> Result<(), Com
     if !command.run.is_pure() || splitting(command).is_none() && keys.any(|key| Some(key) != first) {
         return Err(CommandError::err(format!(
             "{} cannot be part of a transaction, because it uses several keys at once; atomic changes of several keys \
-             and job queues are out of scope",
+             are not supported",
             command.name.to_uppercase()
         )));
     }

@@ -16,7 +16,7 @@ use crate::wire::command::Watch;
 
 pub(super) const OTHER_KEY: CommandError = CommandError::from_static(
     "ERR WATCH supports one key, and its transaction can use only that key, because different keys have different \
-     owners; atomic changes of several keys and job queues are out of scope",
+     owners; atomic changes of several keys are not supported",
 );
 
 /// A key with the state in which `WATCH` found it.

@@ -212,7 +212,7 @@ fn read_file_heads(disk: &dyn Disk, owner: &str) -> Result<Inventory, RecoveryEr
             FileStart::NewerFormat(version) => return Err(RecoveryError::NewerFormat(version)),
             FileStart::Unused => spares.push(SpareFile { name, file, capacity, is_preallocated: true }),
             FileStart::Corrupt => {
-                tracing::warn!(name, "the head of a log file is corrupt; skipping the file");
+                tracing::warn!(name, "the header of a log file is corrupt; skipping the file");
                 // The file may have been part of the log. Record a gap that is identified by the number in the file's
                 // name, so that the next start does not report the same loss again.
                 gaps.push((u64::from(number), u64::MAX));
@@ -224,7 +224,7 @@ fn read_file_heads(disk: &dyn Disk, owner: &str) -> Result<Inventory, RecoveryEr
         // If nothing at all can be read, the device is more likely at fault than the files.
         return Err(match unreadable {
             Some(name) => RecoveryError::Io(name, io::Error::from_raw_os_error(EIO)),
-            None => RecoveryError::Corrupt("the heads of all log files are corrupt".to_owned()),
+            None => RecoveryError::Corrupt("the headers of all log files are corrupt".to_owned()),
         });
     }
 

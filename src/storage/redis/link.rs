@@ -431,7 +431,8 @@ pub(super) async fn claim(
     match scripts::read_reply(response, |_| Some(())) {
         Some(Reply::Done(commits, ())) => Ok(commits),
         Some(Reply::Stale) => {
-            let error = StoreError::Unavailable("the sentinel changed during the handshake".to_owned());
+            let error =
+                StoreError::Unavailable("the node's ownership marker in Redis changed during the handshake".to_owned());
             Err(Failure { error, fault: None, disconnects: true })
         }
         None => Err(Failure::malformed()),

@@ -225,7 +225,11 @@ impl Link {
             }
             self.end_session(&session);
         }
-        Err(StoreError::Unavailable("the sentinel in the Redis database keeps changing".to_owned()))
+        Err(StoreError::Unavailable(
+            "the node's ownership marker in Redis changed on every attempt; check whether another process uses or \
+             flushes this database"
+                .to_owned(),
+        ))
     }
 
     /// Runs a script that checks the sentinel, and returns its result and the session. If the session is stale, the
@@ -261,7 +265,11 @@ impl Link {
                 None => return Err(self.handle_failure(&session, Failure::malformed())),
             }
         }
-        Err(StoreError::Unavailable("the sentinel in the Redis database keeps changing".to_owned()))
+        Err(StoreError::Unavailable(
+            "the node's ownership marker in Redis changed on every attempt; check whether another process uses or \
+             flushes this database"
+                .to_owned(),
+        ))
     }
 
     fn write_rejection(&self) -> StoreError {

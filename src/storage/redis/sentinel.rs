@@ -69,7 +69,7 @@ impl Sentinel {
             return Comparison::Lost("the database was flushed, or the server restarted without its data");
         };
         let Some(found) = Self::parse(text) else {
-            return Comparison::Foreign("its sentinel has an unsupported format".to_owned());
+            return Comparison::Foreign("its ownership marker has an unsupported format".to_owned());
         };
 
         if found.identity != self.identity {

@@ -139,7 +139,7 @@ impl Evaluator<'_> {
             return Some(Outcome::Written(write.request));
         }
         if history == History::Unknown {
-            let text = "the owners have restarted and cannot tell whether an earlier copy of the write was applied";
+            let text = "the owners have restarted and cannot tell whether an earlier attempt of the write was applied";
             return Some(Outcome::Failed(ServeError::Uncertain(text.to_owned())));
         }
 

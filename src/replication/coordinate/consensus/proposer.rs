@@ -250,7 +250,7 @@ impl Batch<'_> {
                         self.forward();
                     }
                     if !std::mem::replace(&mut is_fast, false) && !self.back_off(round, &mut failures).await {
-                        let text = "other nodes kept writing the key until the deadline";
+                        let text = "timed out because of contention: other nodes are writing the same key";
                         return self.fail(&ServeError::Overloaded(text.to_owned()));
                     }
                 }
@@ -275,7 +275,7 @@ impl Batch<'_> {
         if self.exposed == 0 {
             let now = Instant::now();
             for pending in self.operations.extract_if(.., |pending| pending.deadline <= now) {
-                let text = "the deadline passed while the request waited for its key";
+                let text = "timed out waiting for earlier operations on the same key";
                 (pending.respond)(Err(ServeError::Overloaded(text.to_owned())));
             }
         }
@@ -285,7 +285,7 @@ impl Batch<'_> {
 
         let round = Round::start(coordinator, self.key, &self.operations)?;
         if round.deadline() <= Instant::now() {
-            return Err(ServeError::Overloaded("the key was not decided before the deadline".to_owned()));
+            return Err(ServeError::Overloaded("timed out waiting for consensus on the key".to_owned()));
         }
         let owners = round.owners().read;
         let is_owner = owners.contains(&coordinator.id);
@@ -564,7 +564,7 @@ impl Batch<'_> {
     fn apply(&self, base: &Siblings, ballot: Ballot, new: NewValue) -> Result<Siblings, ServeError> {
         let state = base.propose(ballot, new, self.coordinator.env.wall_ms());
         if !state.context().is_valid() {
-            return Err(ServeError::Limit("the key's causal context is beyond its limits".to_owned()));
+            return Err(ServeError::Limit("the key's causal context exceeds its limits".to_owned()));
         }
         Ok(state)
     }

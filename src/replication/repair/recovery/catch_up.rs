@@ -55,7 +55,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         let began = Instant::now();
         let start_id = repairer.replica.gate().checkpoint().start_id;
         if let Err(reason) = catch_up(repairer, began, start_id).await {
-            tracing::debug!(reason, "failed to catch up; will start again");
+            tracing::debug!(reason, "failed to catch up with the other replicas; will retry");
         }
         pause(RETRY_INTERVAL).await;
     }
@@ -92,8 +92,8 @@ async fn fence(base: &NodeHandles, began: Instant, start_id: u64) -> Result<(), 
             Ok(()) => return Ok(()),
             Err(reason) => tracing::debug!(
                 reason,
-                "failed to make the other owners reject the consensus ballots that this node may have voted on before \
-             it lost data; will retry"
+                "failed to invalidate the consensus ballots that this node may have voted on before it lost data; will \
+                 retry"
             ),
         }
         pause(RETRY_INTERVAL / 5).await;

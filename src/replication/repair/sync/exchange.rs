@@ -216,7 +216,7 @@ impl Exchange<'_> {
                 Some(DescentStep::Deeper) => {}
                 Some(DescentStep::Equal) => return Ok(None),
                 Some(DescentStep::Differ(leaves)) => return Ok(Some(leaves)),
-                None => return Err(SyncError::Peer("the peer sent the wrong number of sums".to_owned())),
+                None => return Err(SyncError::Peer("the peer sent the wrong number of hashes".to_owned())),
             }
         }
     }

@@ -94,7 +94,8 @@ pub(crate) async fn refill(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId)
     match exchange(repairer, peer, tree).await {
         Ok(_) | Err(SyncError::Records(..)) => true,
         Err(error) => {
-            tracing::debug!(%peer, partition = %tree.partition, %error, "failed to refill a partition from a peer; will retry");
+            tracing::debug!(%peer, partition = %tree.partition, %error, "failed to recover a partition from a peer; \
+                will retry");
             false
         }
     }
