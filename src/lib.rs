@@ -138,14 +138,14 @@ pub mod cluster {
     #[allow(deprecated)]
     pub use crate::wire::gossip::KeyOrder;
     #[doc(inline)]
-    pub use crate::wire::gossip::{KeyringCommand, KeyStatus, KeysReport, MemberState, MemberStatus, MembersReport};
+    pub use crate::wire::gossip::{KeyStatus, KeyringCommand, KeysReport, MemberState, MemberStatus, MembersReport};
     #[doc(inline)]
     pub use crate::wire::hints::HintsFor;
-    #[doc(inline)]
-    pub use crate::wire::layout::{LayoutReport, SafetyOverride, SafetyOverride as Force};
     /// The earlier names of [`SafetyOverride`] and [`LayoutReport`].
     #[allow(deprecated)]
     pub use crate::wire::layout::{Despite, Shown};
+    #[doc(inline)]
+    pub use crate::wire::layout::{LayoutReport, SafetyOverride, SafetyOverride as Force};
     #[doc(inline)]
     pub use crate::wire::rpc::{QuorumError, ServeError, Verb};
     #[doc(inline)]

@@ -10,7 +10,7 @@ use crate::model::types::NodeName;
 use crate::placement::layout::{Change, Layout};
 use crate::wire::examine::{ExamineReply, ExamineRequest};
 use crate::wire::gossip::{KeyringCommand, KeysReport, MembersReport};
-use crate::wire::layout::{ChangeRequest, SafetyOverride, LayoutReply, LayoutRequest, LayoutReport};
+use crate::wire::layout::{ChangeRequest, LayoutReply, LayoutReport, LayoutRequest, SafetyOverride};
 use crate::wire::rpc::{Reply, Request, ServeError};
 use crate::wire::status::NodeStatus;
 use crate::wire::sync::{RepairProgress, RepairRequest};

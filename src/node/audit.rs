@@ -19,7 +19,7 @@ use crate::wire::backup::BackupRequest;
 use crate::wire::catalog::{CatalogReply, CatalogRequest};
 use crate::wire::examine::ExamineRequest;
 use crate::wire::gossip::KeyringCommand;
-use crate::wire::layout::{ChangeRequest, SafetyOverride, LayoutReply, LayoutRequest};
+use crate::wire::layout::{ChangeRequest, LayoutReply, LayoutRequest, SafetyOverride};
 use crate::wire::properties::Callers;
 use crate::wire::rpc::{Reply, Request, ServeError};
 use crate::wire::tasks::{TaskOrder, TasksRequest};

@@ -318,7 +318,8 @@ impl LocalClient {
         let item = PutItem { key, value, context, request: self.next_request(), ttl, condition };
         let put = PutRequest { namespace, items: vec![item], w, sloppy: None, retry: false };
 
-        let outcomes = self.put(principal, put, WriteMode { replaces: false, expires_at }, Instant::now(), deadline).await;
+        let outcomes =
+            self.put(principal, put, WriteMode { replaces: false, expires_at }, Instant::now(), deadline).await;
         match outcomes.and_then(|mut outcomes| outcomes.pop().ok_or_else(missing)?) {
             Ok(_) => Ok(reply),
             Err(ServeError::Condition(_)) => Err(contended()),

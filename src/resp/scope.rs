@@ -377,7 +377,8 @@ impl CommandScope {
 
         loop {
             // Send a relative TTL too, for nodes of older releases that do not understand an absolute expiry time.
-            let ttl = expires_at.flatten().map(|expires_ms| Duration::from_millis(expires_ms.saturating_sub(self.now_ms())));
+            let ttl =
+                expires_at.flatten().map(|expires_ms| Duration::from_millis(expires_ms.saturating_sub(self.now_ms())));
             let items = pending.iter().map(|item| PutItem { ttl, ..item.clone() }).collect();
             let put = PutRequest { namespace: namespace.clone(), items, w: self.state.w, sloppy: None, retry };
 

@@ -117,7 +117,13 @@ pub(super) struct Server {
 
 impl Server {
     /// Creates the shared state. `scripts` belongs to the interpreter that is registered with the node.
-    pub(super) fn new(local: LocalClient, scripts: Arc<ScriptState>, settings: Settings, port: u16, env: &Env) -> Arc<Self> {
+    pub(super) fn new(
+        local: LocalClient,
+        scripts: Arc<ScriptState>,
+        settings: Settings,
+        port: u16,
+        env: &Env,
+    ) -> Arc<Self> {
         let subscriptions = Registry::new(local.redis_meters().clone());
         local.pubsub().set_subscribers(subscriptions.clone());
         let access = AccessControl::new(local.clone(), settings.users.clone());

@@ -152,7 +152,8 @@ mod tests {
         };
         let next = Next { since: 4, placement: placement(3), stage: Stage::Copying, dead: [name.clone()].into() };
         let layout = Layout { version: 5, current: placement(2), next: Some(next) };
-        let request = ChangeRequest { change: Change::Copies { namespace, n: 3 }, safety_override: SafetyOverride::Nothing };
+        let request =
+            ChangeRequest { change: Change::Copies { namespace, n: 3 }, safety_override: SafetyOverride::Nothing };
         let placed = |n: &str| format!("0101610171017a640161010173{n}");
         assert_eq!(hex(&layout), format!("05{}0104{}01010161", placed("028010"), placed("038010")));
         assert_eq!(hex(&LayoutRequest::Change(request)), "050701730300");

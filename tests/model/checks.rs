@@ -134,7 +134,8 @@ fn random_walks_through_large_scenario() {
         (BlindWrite(1), B, Either, 2),
         (NoOp, C, Full, 2),
     ];
-    let scenario = Scenario { readers: 2, restarts: 2, disk_loss: true, full_state_space: true, ..Scenario::new(&clients) };
+    let scenario =
+        Scenario { readers: 2, restarts: 2, disk_loss: true, full_state_space: true, ..Scenario::new(&clients) };
     // The walks are implemented here because the simulation checker of stateright 0.31 cannot reconstruct a path if
     // `next_state` rejects some actions.
     let mut steps = 0u64;

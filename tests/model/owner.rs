@@ -137,7 +137,11 @@ impl Owner {
             fence: if scenario.has(Bug::NoFenceAfterRestart) { 0 } else { ceiling },
             unconfirmable_up_to,
             forgotten: begun,
-            recovery: (unconfirmable_up_to > 0).then_some(Recovery { stage: Stage::Fence, done: Set::default(), lost_disk: false }),
+            recovery: (unconfirmable_up_to > 0).then_some(Recovery {
+                stage: Stage::Fence,
+                done: Set::default(),
+                lost_disk: false,
+            }),
             ..Self::default()
         };
     }

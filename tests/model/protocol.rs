@@ -390,7 +390,8 @@ impl State {
         // flight.
         let own = self.late.iter().filter(|late| late.from == owner).map(|late| late.request.ballot());
         let recovery = Some(Recovery { stage: Stage::ReadBallots, done: Set::default(), lost_disk: true });
-        self.owners[owner] = Owner { unconfirmable_up_to: own.max().unwrap_or(0), forgotten, recovery, ..Owner::default() };
+        self.owners[owner] =
+            Owner { unconfirmable_up_to: own.max().unwrap_or(0), forgotten, recovery, ..Owner::default() };
         self.disk_loss_left = false;
     }
 
@@ -403,7 +404,9 @@ impl State {
             return None;
         }
         match stage {
-            Stage::ReadBallots => owner.unconfirmable_up_to = owner.unconfirmable_up_to.max(peer.highest_ballot()).max(peer.ceiling),
+            Stage::ReadBallots => {
+                owner.unconfirmable_up_to = owner.unconfirmable_up_to.max(peer.highest_ballot()).max(peer.ceiling)
+            }
             Stage::Fence if lost_disk && scenario.has(Bug::NoFenceAfterDiskLoss) => {}
             Stage::Fence => peer.raise_fence(scenario, owner.unconfirmable_up_to),
             Stage::Merge => owner.merge(scenario, peer.accepted),

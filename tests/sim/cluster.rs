@@ -24,7 +24,7 @@ use dynamomini::storage::{Disk, Durability, Engine, Memory, MemorySnapshot, Stor
 use dynamomini::types::{ConflictPolicy, Consistency, Namespace, NamespacePolicy, NodeName, Partitions};
 use dynamomini::wire::blob;
 use dynamomini::wire::gossip::MemberState;
-use dynamomini::wire::layout::{ChangeRequest, SafetyOverride, LayoutReply, LayoutRequest, LayoutReport};
+use dynamomini::wire::layout::{ChangeRequest, LayoutReply, LayoutReport, LayoutRequest, SafetyOverride};
 use dynamomini::wire::rpc::{ClusterInfo, MemberInfo, Reply, Request, Traced};
 use dynamomini::wire::status::NodeStatus;
 use tempfile::TempDir;

@@ -10,7 +10,7 @@ use crate::cli::connect::Connect;
 use crate::cli::table::{row, table};
 use crate::common::meter::quantity::span;
 use crate::membership::seal::KeyId;
-use crate::wire::gossip::{KeyringCommand, KeyStatus, KeysReport};
+use crate::wire::gossip::{KeyStatus, KeyringCommand, KeysReport};
 
 /// Arguments of `cluster keys`.
 #[derive(Debug, clap::Args)]

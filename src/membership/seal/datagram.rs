@@ -303,7 +303,10 @@ impl Opener {
             }
             // A lower process ID may come from a sender that restarted with its clock set back. Accept it only after
             // the process with the higher ID has been silent for a while.
-            Some(known) if header.process_id < known.process_id && now < known.last_heard + limits::PROCESS_ID_RESET_TIMEOUT => {
+            Some(known)
+                if header.process_id < known.process_id
+                    && now < known.last_heard + limits::PROCESS_ID_RESET_TIMEOUT =>
+            {
                 return Err(DropReason::OldBoot);
             }
             _ => {}

@@ -137,7 +137,10 @@ impl Siblings {
         let Some((proposal, next)) = self.proposal().zip(successor.proposal()) else { return Vec::new() };
         let recent = proposal.own_requests().len() + limits::PROPOSAL_REQUESTS_MAX;
         let recent = proposal.supersedes.iter().rev().take(recent);
-        recent.filter(|request| !next.supersedes.contains(request)).map(|request| request.without_retry_flag()).collect()
+        recent
+            .filter(|request| !next.supersedes.contains(request))
+            .map(|request| request.without_retry_flag())
+            .collect()
     }
 
     /// Checks whether the record lists every request that was ever applied to the key.

@@ -27,7 +27,10 @@ pub fn push(ids: &mut Vec<RequestId>, id: RequestId) {
 
 /// Appends an ID, or moves it to the end if it is already listed. An existing retry flag is kept.
 pub(super) fn add(ids: &mut Vec<RequestId>, id: RequestId) {
-    let before = ids.iter().position(|listed| listed.without_retry_flag() == id.without_retry_flag()).map(|index| ids.remove(index));
+    let before = ids
+        .iter()
+        .position(|listed| listed.without_retry_flag() == id.without_retry_flag())
+        .map(|index| ids.remove(index));
     let was_retried = before.is_some_and(RequestId::is_sent_twice);
     ids.push(if was_retried { id.sent_twice() } else { id });
 }

@@ -57,7 +57,7 @@ use crate::replication::repair::{OwnershipChanges, Repairer};
 use crate::replication::transfer::progress::ProgressTracker;
 use crate::replication::transfer::state_file::{Files, SavedLayout, SavedVote, save};
 use crate::replication::transfer::task_file::Tasks;
-use crate::wire::layout::{LayoutReply, LayoutRequest, LayoutReport};
+use crate::wire::layout::{LayoutReply, LayoutReport, LayoutRequest};
 use crate::wire::rpc::{ClusterInfo, Reply, Request, ServeError};
 
 /// The time for which a node that lost its vote file abstains. Any ballot that it may have voted in is assumed to be

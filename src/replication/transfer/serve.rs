@@ -8,7 +8,7 @@ use crate::placement::catalog::Proposal;
 use crate::placement::layout::{ChangeError, Layout};
 use crate::replication::transfer::propose::ProposeError;
 use crate::replication::transfer::{Rebalancer, impose, propose};
-use crate::wire::layout::{ChangeRequest, SafetyOverride, LayoutReply, LayoutRequest};
+use crate::wire::layout::{ChangeRequest, LayoutReply, LayoutRequest, SafetyOverride};
 use crate::wire::rpc::ServeError;
 
 impl Rebalancer {

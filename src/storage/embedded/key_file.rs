@@ -150,8 +150,13 @@ mod tests {
         let disk = Directory::open(dir.path().join("log"), PositionFile::new(dir.path().join("memo"))).unwrap();
         let file = disk.create("1.log").unwrap();
         file.write(FIRST_FRAME_OFFSET, &frame).unwrap();
-        write(&disk, "1.log", &*file, ExpectedFrames { framing, follows: 3, last: Some(4), evidence: Evidence::default() })
-            .unwrap();
+        write(
+            &disk,
+            "1.log",
+            &*file,
+            ExpectedFrames { framing, follows: 3, last: Some(4), evidence: Evidence::default() },
+        )
+        .unwrap();
 
         let (offset, metadata) = (b"\0\x20\0\0\0\0\0\0", &frame[..FRAME_HEAD_LEN + format::ENTRY_LEN + 3]);
         let expected = [offset, metadata, &format::checksum(b"0123456789abcdef").to_le_bytes(), b"0123456789abcdef"];

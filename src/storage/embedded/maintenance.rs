@@ -12,7 +12,7 @@ use crate::storage::embedded::disk::{Disk, DiskFile};
 use crate::storage::embedded::index::Index;
 use crate::storage::embedded::key_file;
 use crate::storage::embedded::log::{Log, SpareFile};
-use crate::storage::embedded::walk::{ExpectedFrames, Evidence};
+use crate::storage::embedded::walk::{Evidence, ExpectedFrames};
 
 /// The size of each write when a file is filled with zeros. Linux caches a file in groups of pages (folios) as large as
 /// the writes that created it, and every later write to the log processes a whole folio. With 1 MiB chunks, writing a
@@ -133,7 +133,8 @@ impl EngineCore {
         let (next, (number, log_file)) =
             pairs.map(|(log_file, next)| (next, log_file)).find(|(_, (_, log_file))| !log_file.has_key_file)?;
         let evidence = Evidence::default();
-        let chain = ExpectedFrames { framing: log_file.framing, follows: log_file.follows, last: Some(next.follows), evidence };
+        let chain =
+            ExpectedFrames { framing: log_file.framing, follows: log_file.follows, last: Some(next.follows), evidence };
         Some((*number, log_file.name.clone(), log_file.file.clone(), chain))
     }
 }

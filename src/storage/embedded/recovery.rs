@@ -50,7 +50,7 @@ use crate::storage::embedded::format::{
 };
 use crate::storage::embedded::index::{Index, LogFile, Payload, UnsyncedFrame};
 use crate::storage::embedded::log::{Cleaner, Log, SharedIndex, SpareFile};
-use crate::storage::embedded::walk::{ExpectedFrames, Evidence, Reader, walk};
+use crate::storage::embedded::walk::{Evidence, ExpectedFrames, Reader, walk};
 use crate::storage::embedded::watermark::Watermark;
 use crate::storage::embedded::{format, key_file, watermark};
 use crate::storage::epoch::{BatchTrailer, SavedPosition};

@@ -229,7 +229,9 @@ impl Run<'_> {
             let mut rng = rng("order", 0);
             sleep(BURST_PERIOD * rng.random_range(0..count / 3)).await;
             // The faults may make the request fail. `run_seeds` prints how many runs completed their change.
-            while bursts.next(&mut rng).await && admin.change_layout(change.clone(), SafetyOverride::Danger).await.is_err() {
+            while bursts.next(&mut rng).await
+                && admin.change_layout(change.clone(), SafetyOverride::Danger).await.is_err()
+            {
                 sleep(BURST_PERIOD).await;
             }
             if plan.event == Event::CancelJoin {

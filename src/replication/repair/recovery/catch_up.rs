@@ -287,7 +287,12 @@ async fn discard_removed(
     }
 }
 
-async fn discard_versions(base: &NodeHandles, tree: TreeId, peer: NodeId, keys: Vec<KeyVersions>) -> Result<(), String> {
+async fn discard_versions(
+    base: &NodeHandles,
+    tree: TreeId,
+    peer: NodeId,
+    keys: Vec<KeyVersions>,
+) -> Result<(), String> {
     if keys.is_empty() {
         return Ok(());
     }
@@ -311,5 +316,8 @@ async fn query_removed(
     keys: Vec<KeyVersions>,
 ) -> Result<DroppedReply, String> {
     let request = DroppedRequest { partition: tree.partition, copies: tree.copies, keys };
-    peers.query_dropped_versions(peer, request, CallOptions::internal(REQUEST_TIMEOUT)).await.map_err(|error| error.reason)
+    peers
+        .query_dropped_versions(peer, request, CallOptions::internal(REQUEST_TIMEOUT))
+        .await
+        .map_err(|error| error.reason)
 }

@@ -97,8 +97,9 @@ fn track_connections(repairer: &Repairer, view: &ClusterView, connected: &mut BT
 async fn round(repairer: &Arc<Repairer>, peer: NodeId, trees: Vec<TreeId>) -> bool {
     let exchange = Exchange { repairer, peer, purpose: Purpose::Repair };
     let jitter = || repairer.sync.random(|rng| rng.random_range(RETRY_JITTER));
-    let offered =
-        |tree: TreeId| repairer.replica.current_root(tree).filter(|_| repairer.replica.epoch_if_sendable(tree).is_some());
+    let offered = |tree: TreeId| {
+        repairer.replica.current_root(tree).filter(|_| repairer.replica.epoch_if_sendable(tree).is_some())
+    };
     let root = |tree: TreeId| offered(tree).map(|root| TreeRoot { tree, root });
 
     let (known, unknown): (Vec<TreeId>, Vec<TreeId>) = trees.into_iter().partition(|tree| root(*tree).is_some());
