@@ -27,8 +27,9 @@ pub(super) struct Command {
     pub(super) access: KeyAccess,
     /// The key positions as `(first, last, step)`, where a negative `last` means the final argument.
     ///
-    /// A `step` of 0 with a positive `last` describes a command such as `ZUNIONSTORE`. Argument `last` then holds the
-    /// number of keys that follow it, and argument `first`, if nonzero, is one more key.
+    /// Commands that take a key count, such as `ZUNIONSTORE dest numkeys key...`, have a `step` of 0. `last` is then
+    /// the position of the count, and the keys follow the count. `first` is the position of the destination key, or 0
+    /// if the command has no destination.
     keys: (usize, i32, usize),
     pub(super) run: Run,
 }
@@ -49,7 +50,8 @@ pub(super) type Handler = fn(CommandScope, Args) -> BoxFuture<'static, CommandRe
 pub(super) enum Run {
     /// Runs immediately, and may change the state of the connection for later commands.
     Immediate(fn(&mut Session, &Args) -> CommandResult),
-    /// Runs at the listener, with reads and plain writes.
+    /// Runs on the node that received the command. The handler may read and overwrite keys, but cannot update a key
+    /// atomically.
     Async(Handler),
     /// Runs a Lua script atomically at an owner of the key that the script uses.
     Script,

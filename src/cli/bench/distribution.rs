@@ -78,7 +78,7 @@ impl KeyChooser {
     pub(super) fn new(distribution: KeyDistribution, keys: u64, index: u64, drivers: u64) -> Self {
         let ranks = match distribution {
             KeyDistribution::Zipf(theta) | KeyDistribution::Latest(theta) => {
-                Zipf::new(random::float(keys.max(1)), theta).ok()
+                Zipf::new(random::to_f64(keys.max(1)), theta).ok()
             }
             KeyDistribution::Uniform | KeyDistribution::Sequential => None,
         };

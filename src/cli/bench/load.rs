@@ -136,7 +136,7 @@ impl LoadReport {
     fn text(&self) -> String {
         let Self { keys, written, seconds, bytes, .. } = self;
         let size = quantity::bytes(*bytes);
-        let rate = random::float(*written) / seconds.max(1e-9);
+        let rate = random::to_f64(*written) / seconds.max(1e-9);
         let suffix = if self.interrupted { ", interrupted" } else { "" };
         format!(
             "{written} of {keys} keys written, {size}, in {seconds:.1} s ({rate:.0}/s){suffix}\n{}",

@@ -180,7 +180,7 @@ impl Timeline {
         let seconds = (now - last).as_secs_f64();
         let point = Point {
             at_s: (now - self.warmup_end).as_secs_f64(),
-            per_second: crate::cli::bench::random::float(latencies.count()) / seconds.max(1e-9),
+            per_second: crate::cli::bench::random::to_f64(latencies.count()) / seconds.max(1e-9),
             errors,
             p50_ms: latencies.quantile_ms(0.5),
             p99_ms: latencies.quantile_ms(0.99),

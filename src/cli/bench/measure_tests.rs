@@ -101,7 +101,7 @@ async fn concurrency_is_split_across_clients() {
     let targets = (0..3).map(|_| Stepped::default()).collect();
     let Measurement { total, elapsed, points, .. } =
         run(targets, closed(10, Length::Time(Duration::from_secs(10)))).await;
-    let done = crate::cli::bench::random::float(total.successful().count());
+    let done = crate::cli::bench::random::to_f64(total.successful().count());
     // Ten concurrent operations of 3.65 ms on average, plus up to 1 ms of timer rounding each.
     let expected = 10.0 * 10.0 / 3.65e-3;
     assert!((expected * 0.75..expected * 1.05).contains(&done), "{done}");

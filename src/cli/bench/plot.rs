@@ -42,7 +42,7 @@ pub(super) fn svg(title: &str, points: &[Point]) -> String {
 
 fn time_axis(end_s: f64, x: impl Fn(f64) -> f64) -> Vec<String> {
     let step = round_up(end_s / 8.0);
-    let ticks = (0..=random::floor(end_s / step)).map(|tick| random::float(tick) * step);
+    let ticks = (0..=random::floor(end_s / step)).map(|tick| random::to_f64(tick) * step);
     let mut parts: Vec<String> = ticks
         .flat_map(|at_s| {
             let x = x(at_s);
@@ -59,7 +59,7 @@ fn latencies(points: &[Point], x: impl Fn(f64) -> f64) -> Vec<String> {
     let low = values.iter().copied().fold(f64::INFINITY, f64::min).clamp(1e-3, 1e9).log10().floor();
     let high = values.iter().copied().fold(0.0, f64::max).clamp(1e-2, 1e9).log10().ceil().max(low + 1.0);
     let y = |ms: f64| LATENCY.1 - (LATENCY.1 - LATENCY.0) * (ms.max(1e-3).log10() - low) / (high - low);
-    let decades = (0..=random::floor(high - low)).map(|decade| 10_f64.powf(low + random::float(decade)));
+    let decades = (0..=random::floor(high - low)).map(|decade| 10_f64.powf(low + random::to_f64(decade)));
     let mut parts: Vec<String> = decades
         .flat_map(|ms| {
             let y = y(ms);
@@ -67,7 +67,7 @@ fn latencies(points: &[Point], x: impl Fn(f64) -> f64) -> Vec<String> {
         })
         .collect();
     for (index, (name, colour, value_of)) in CURVES.iter().enumerate() {
-        let legend_x = RIGHT - 60.0 * random::float(u64::try_from(index).unwrap_or(0)) - 20.0;
+        let legend_x = RIGHT - 60.0 * random::to_f64(u64::try_from(index).unwrap_or(0)) - 20.0;
         parts.push(format!("<g fill=\"{colour}\">{}</g>", text(legend_x, 44.0, "middle", name)));
         // Leave a gap in the curve for each interval in which no operation succeeded.
         for run in points.split(|point| value_of(point).is_none()).filter(|run| !run.is_empty()) {

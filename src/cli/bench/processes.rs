@@ -84,7 +84,7 @@ impl NodeProcess {
     pub(super) fn usage(&self) -> Option<ResourceUsage> {
         let Stat { started, ticks, .. } = stat(self.pid)?;
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()?;
-        let cpu_s = random::float(ticks) / random::float(rustix::param::clock_ticks_per_second());
+        let cpu_s = random::to_f64(ticks) / random::to_f64(rustix::param::clock_ticks_per_second());
         (started == self.started).then(|| ResourceUsage { cpu_s, rss: rss(&status) })
     }
 }

@@ -26,7 +26,7 @@ pub(super) fn scatter(number: u64) -> u64 {
 
 /// Converts a count to a float, rounding above 2^53.
 #[expect(clippy::cast_precision_loss, reason = "the results are statistics, not identifiers")]
-pub(super) fn float(count: u64) -> f64 {
+pub(super) fn to_f64(count: u64) -> f64 {
     count as f64
 }
 

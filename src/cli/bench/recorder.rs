@@ -56,7 +56,7 @@ impl Latencies {
 }
 
 fn milliseconds(micros: u64) -> f64 {
-    crate::cli::bench::random::float(micros) / 1_000.0
+    crate::cli::bench::random::to_f64(micros) / 1_000.0
 }
 
 /// The errors of one kind.

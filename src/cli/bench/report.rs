@@ -151,7 +151,7 @@ impl RunReport {
         let seconds = elapsed.as_secs_f64();
         let summary = |latencies: &Latencies| summary(latencies, seconds);
         let all = total.successful();
-        let per_1000 = |cpu_s: f64| (all.count() > 0).then(|| cpu_s * 1_000.0 / random::float(all.count()));
+        let per_1000 = |cpu_s: f64| (all.count() > 0).then(|| cpu_s * 1_000.0 / random::to_f64(all.count()));
         let processes: Vec<ProcessReport> = baseline.nodes.iter().map(usage_since).collect();
         // Report no sum if a process has exited, because a partial sum would understate the cost.
         let node_cpu_s = processes.iter().map(|process| process.cpu_s).sum::<Option<f64>>();
@@ -275,7 +275,7 @@ fn summary(latencies: &Latencies, seconds: f64) -> Option<Summary> {
     let quantile_ms = |quantile| latencies.quantile_ms(quantile);
     Some(Summary {
         operations: latencies.count(),
-        per_second: random::float(latencies.count()) / seconds.max(1e-9),
+        per_second: random::to_f64(latencies.count()) / seconds.max(1e-9),
         mean: latencies.mean_ms()?,
         min: quantile_ms(0.0)?,
         p50: quantile_ms(0.5)?,

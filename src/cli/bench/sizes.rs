@@ -31,7 +31,7 @@ impl Sizes {
             Self::Fixed(size) => size,
             Self::Uniform(low, high) => rng.random_range(low..=high),
             Self::Zipf(low, high) => {
-                let ranks = random::float(u64::try_from(high - low + 1).unwrap_or(u64::MAX));
+                let ranks = random::to_f64(u64::try_from(high - low + 1).unwrap_or(u64::MAX));
                 // `Zipf::new` cannot fail, because `ranks` is at least one and `THETA` is positive.
                 let rank = Zipf::new(ranks, THETA).map_or(1.0, |zipf| zipf.sample(rng));
                 low + usize::try_from(random::floor(rank)).unwrap_or(usize::MAX).saturating_sub(1).min(high - low)

@@ -22,8 +22,8 @@ const NO_DEADLINE: u64 = (1 << DEADLINE_BITS) - 1;
 pub(crate) struct PauseDetector {
     created: Instant,
     /// The number of past pauses, and the deadline for the next wakeup in milliseconds after `created`. A missed
-    /// deadline counts as one more pause. Both values are stored in one atomic, so that a reader never sees the
-    /// incremented number together with the old deadline and counts the same pause twice.
+    /// deadline counts as one more pause. Both values are stored in one atomic. Otherwise, a reader could see the
+    /// new number with the old deadline, and count the same pause twice.
     state: AtomicU64,
 }
 

@@ -197,7 +197,7 @@ impl Relay {
         receivers: &[u64],
         deadline: Instant,
     ) -> Result<Batch, ServeError> {
-        if matches!(cursor, Cursor::Start(_)) && self.base.replica.gate().is_checking() {
+        if matches!(cursor, Cursor::Start(_)) && self.base.replica.gate().is_startup_check_pending() {
             return Err(ServeError::Unavailable("the node is still checking its store after startup".to_owned()));
         }
         let start = self.start_number();

@@ -163,7 +163,7 @@ impl KeyWrite {
     pub(super) fn is_plain(&self, item: &PutItem) -> bool {
         let coordinator = &self.request.coordinator;
         let owners = self.owners().read;
-        let is_ready = coordinator.replica.is_caught_up() && !coordinator.replica.gate().is_checking();
+        let is_ready = coordinator.replica.is_caught_up() && !coordinator.replica.gate().is_startup_check_pending();
         let coordinates = is_ready && owners.contains(&coordinator.id) && !self.request.has_healthier_owner(owners);
         coordinates && item.condition.is_none() && !self.must_read_first(item) && !self.must_read_peers()
     }
@@ -189,8 +189,8 @@ impl KeyWrite {
         self.client_context.record_write(request_id);
 
         let owners = self.owners();
-        // During an ownership change, this node may be both a fallback node and one of the owners that do not serve
-        // reads. It needs no hint for itself.
+        // If this node does not serve reads for the key, it acts as a fallback node and stores a hint for every owner.
+        // During an ownership change, this node may itself be an old or new owner, so leave it out.
         let mut fallback_for = if owners.read.contains(&coordinator.id) { Vec::new() } else { owners.all() };
         fallback_for.retain(|node| *node != coordinator.id);
 
@@ -201,7 +201,7 @@ impl KeyWrite {
             seen: item.context.context,
             replaces_all: self.replaces,
             request: request_id,
-            after: item.context.request_ids,
+            replaced_requests: item.context.request_ids,
             expires_at,
             value: item.value.map(|value| value.0),
             was_replaced: false,

@@ -451,7 +451,7 @@ impl Planner<'_, '_> {
         let request = mint.request.without_retry_flag();
         let new = NewVersion {
             request: mint.request,
-            after: mint.after.clone(),
+            after: mint.replaced_requests.clone(),
             stamp,
             expires_at: mint.expires_at,
             value: mint.value.clone(),
@@ -500,7 +500,7 @@ impl Planner<'_, '_> {
             state.applies(request_id.without_retry_flag())
                 || self.context.dedup.was_replaced(self.context.hash, &mint.storage_key, *request_id)
         };
-        !state.context().includes(&mint.seen) || mint.after.last().is_some_and(|last| !is_known(last))
+        !state.context().includes(&mint.seen) || mint.replaced_requests.last().is_some_and(|last| !is_known(last))
     }
 
     /// Returns the fingerprint that identifies a request in the deduplication table.

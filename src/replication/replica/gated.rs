@@ -59,14 +59,14 @@ impl Replica {
 
     /// Waits until the startup check has finished and its result is stored. No dot may be assigned before then.
     pub(crate) async fn wait_for_startup_check(&self, deadline: Instant) -> Result<(), ServeError> {
-        if self.gate.is_checking() {
+        if self.gate.is_startup_check_pending() {
             self.gate.wait_for_check(deadline).await;
             if self.gate.is_blocked_by_full_disk() {
                 let text = "storage: the disk is too full to record that this node has started; writes resume when space \
                      is freed";
                 return Err(ServeError::Unavailable(text.to_owned()));
             }
-            if self.gate.is_checking() {
+            if self.gate.is_startup_check_pending() {
                 return Err(self.gate.read_rejection());
             }
         }

@@ -119,7 +119,7 @@ pub(crate) struct Mint {
     pub(crate) cutoff: OverwriteCutoff,
     pub(crate) request: RequestId,
     /// The IDs of earlier writes that this write replaces.
-    pub(crate) after: Vec<RequestId>,
+    pub(crate) replaced_requests: Vec<RequestId>,
     /// The expiry time, in milliseconds since the Unix epoch.
     pub(crate) expires_at: Option<u64>,
     /// The value, or `None` for a delete.

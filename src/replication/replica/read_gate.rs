@@ -120,7 +120,7 @@ impl ReadGate {
     }
 
     /// Checks whether the startup check is still running, or its result has not been stored yet.
-    pub(crate) fn is_checking(&self) -> bool {
+    pub(crate) fn is_startup_check_pending(&self) -> bool {
         matches!(self.state().phase, RecoveryPhase::Checking | RecoveryPhase::StartNotRecorded)
     }
 
@@ -248,7 +248,7 @@ impl ReadGate {
     /// Waits until the startup check has a result or the deadline passes.
     pub(super) async fn wait_for_check(&self, deadline: Instant) {
         // A timeout needs no handling here, because the callers check the phase afterwards.
-        drop(timeout_at(deadline, self.wait_until(|gate| !gate.is_checking() || gate.is_blocked_by_full_disk())).await);
+        drop(timeout_at(deadline, self.wait_until(|gate| !gate.is_startup_check_pending() || gate.is_blocked_by_full_disk())).await);
     }
 
     /// Waits until `condition` is true.
@@ -266,7 +266,7 @@ impl ReadGate {
 
     /// Returns the error for a read that the gate rejects.
     pub(super) fn read_rejection(&self) -> ServeError {
-        let reason = self.catching_up().unwrap_or(match self.is_checking() {
+        let reason = self.catching_up().unwrap_or(match self.is_startup_check_pending() {
             true => "the store has not yet been verified to be up to date",
             false => "the storage epoch changed during the read; please retry",
         });

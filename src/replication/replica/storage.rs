@@ -62,7 +62,7 @@ impl Replica {
     pub(crate) async fn close(&self) -> Result<(), StoreError> {
         // A store that was not closed cleanly may have been replaced by an older copy. If the startup check has not
         // finished, leave the store marked as unclean, so that the next start repeats the check.
-        let is_unverified = self.had_unclean_shutdown() && self.gate().is_checking();
+        let is_unverified = self.had_unclean_shutdown() && self.gate().is_startup_check_pending();
         self.engine.clone().close_as(!is_unverified).await
     }
 

@@ -223,7 +223,7 @@ impl TestReplica {
             replaces_all: seen.is_none(),
             seen: seen.unwrap_or_default(),
             request: RequestId { client: 1, sequence: self.sequence },
-            after: Vec::new(),
+            replaced_requests: Vec::new(),
             expires_at: None,
             value: Some(Bytes::from(self.sequence.to_string())),
             was_replaced: false,
@@ -385,7 +385,7 @@ fn lagging_replica_reads_peers_before_minting() {
     let cases: [(&str, Change); 2] = [
         ("the context has a version that the replica lacks", |mint, unknown| mint.seen = unknown.clone()),
         ("the client made a write that the replica lacks", |mint, _| {
-            mint.after = vec![RequestId { client: 9, sequence: 9 }]
+            mint.replaced_requests = vec![RequestId { client: 9, sequence: 9 }]
         }),
     ];
     for (case, change) in cases {

@@ -100,7 +100,8 @@ impl Warnings {
             if self.should_warn(record.node(), WarningKind::Settings, settings) {
                 count += 1;
                 tracing::warn!(
-                    "the settings of member {} differ: cluster.partitions and namespaces must be equal on all nodes",
+                    "member {} has different settings than this node: all nodes must have the same cluster.partitions \
+                     and the same namespace settings",
                     record.name
                 );
             }

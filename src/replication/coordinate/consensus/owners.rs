@@ -48,7 +48,7 @@ pub(super) fn can_vote(base: &NodeHandles, node: NodeId) -> bool {
     if node == base.id {
         // A node that has just started counts as a voter during its startup check. The check takes only seconds, and
         // requests wait for it to finish.
-        return base.replica.is_caught_up() || base.replica.gate().is_checking();
+        return base.replica.is_caught_up() || base.replica.gate().is_startup_check_pending();
     }
     base.peer(node).can_vote()
 }

@@ -360,7 +360,7 @@ pub(crate) async fn send_final_checkpoint(repairer: &Repairer, time_limit: Durat
         }
     };
 
-    if !repairer.replica.gate().is_checking() && timeout(time_limit, sent).await.is_err() {
+    if !repairer.replica.gate().is_startup_check_pending() && timeout(time_limit, sent).await.is_err() {
         tracing::debug!("timed out sending the final checkpoint");
     }
 }
