@@ -11,12 +11,13 @@ use crate::storage;
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "If a node finds that part of its storage log is corrupt or missing, it serves no reads until it has \
-been repaired from other replicas. If some of its data has no other replica, that repair is impossible, and the node \
-waits for you to accept the loss with this command. Afterwards, overwritten values and deleted keys may reappear, and \
-recently written keys may be missing.
+been repaired from other replicas. If some of the node's data has no other replica, that repair is impossible. The \
+node then waits until you accept the loss with this command. After you accept the loss, overwritten values and deleted \
+keys may reappear, and recently written keys may be missing.
 
-Run the command on the node's host, with the node's configuration. Add --node-data-dir if the node gets its data \
-directory from a flag or the environment, as it does under the systemd unit. The node may be running or stopped.
+Run the command on the node's host, with the node's configuration. If the node's data directory is set by a flag or an \
+environment variable, also pass --node-data-dir. You need this flag if the systemd unit runs the node. The node may be \
+running or stopped.
 
 Examples:
   dynamomini accept-loss --config node.toml

@@ -16,7 +16,8 @@ use crate::net::grants::Grant;
 /// Arguments of `certs`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example: create a CA, a node certificate, and a client certificate that can read and write one namespace
+    after_help = "Example: create a CA, a node certificate, and a certificate for a client that may read and write one \
+namespace
   dynamomini certs init --name shop
   dynamomini certs node n1 --host db1.example.org --host 10.0.0.5
   dynamomini certs client web --grant orders:get+put"
@@ -25,7 +26,7 @@ pub(crate) struct Args {
     /// The directory that contains the certificate authority (CA). New files are written there too.
     #[arg(long, global = true, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
-    /// Overwrite existing files. With `revoke`, skip the safety checks instead.
+    /// Overwrite existing files. With `revoke`, this flag skips the safety checks.
     #[arg(long, global = true)]
     force: bool,
     #[command(subcommand)]
@@ -37,7 +38,7 @@ enum Command {
     /// Create a certificate authority (CA). Distribute ca.crt to all nodes and clients, and keep ca.key secret.
     #[command(after_help = "Example:\n  dynamomini certs init --dir certs --name shop")]
     Init {
-        /// The cluster name to put in the certificate. It is informational only.
+        /// The cluster name to put in the certificate. The name is informational only.
         #[arg(long, default_value = "dynamomini")]
         name: ClusterName,
         /// Validity period in days.
@@ -131,8 +132,8 @@ enum SubjectArgs {
 struct NodeArgs {
     /// The node's name, which must match its node.name setting.
     name: NodeName,
-    /// A DNS name or IP address of the node (repeatable). Only external tools check these hosts, because nodes
-    /// authenticate each other by node name.
+    /// A DNS name or IP address of the node (repeatable). Only external tools check these names and addresses. Nodes
+    /// authenticate each other by node name instead.
     #[arg(long = "host", value_name = "DNS|IP")]
     hosts: Vec<String>,
 }
@@ -144,7 +145,7 @@ struct ClientArgs {
     /// The permissions to grant in one namespace (repeatable).
     #[arg(long = "grant", value_name = "NAMESPACE:PERMISSIONS[:PREFIX]", value_parser = parse_grant)]
     grants: Vec<Grant>,
-    /// Allow get, put, delete and scan in all namespaces, but not Lua scripts. Equivalent to --grant '*:*'.
+    /// Allow get, put, delete and scan in all namespaces. This does not allow Lua scripts. Equivalent to --grant '*:*'.
     #[arg(long, conflicts_with = "grants")]
     all: bool,
 }
@@ -158,8 +159,8 @@ struct Days {
 
 const GRANT_HELP: &str =
     "A grant has the form NAMESPACE:PERMISSIONS[:PREFIX]. PERMISSIONS lists the allowed operations, joined by +: get, \
-put, delete, scan, and script (running Lua scripts). As NAMESPACE, * means every namespace. In PERMISSIONS, * means \
-every operation except script. PREFIX restricts the grant to keys with that prefix.
+put, delete, scan, and script (running Lua scripts). A * in place of NAMESPACE means every namespace. A * in \
+PERMISSIONS means every operation except script. PREFIX restricts the grant to keys with that prefix.
 
 Examples:
   dynamomini certs client web --grant orders:get+put --grant 'settings_table:get'
@@ -167,12 +168,13 @@ Examples:
   dynamomini certs client locks --grant 'default:*+script:lock:'
   dynamomini certs client batch --all";
 
-const REQUEST_HELP: &str = "The CA must preserve the request's URI subject alternative names:
+const REQUEST_HELP: &str = "The CA must copy these subject alternative names (URIs) from the request into the \
+certificate:
   dynamomini://node/NAME  dynamomini://client/NAME  dynamomini://admin/NAME
-  dynamomini://grant/NAMESPACE-or-*/PERMISSIONS-or-*/PERCENT-ENCODED-PREFIX  (clients, one for each grant)
-  dynamomini-v2://grant/...  (the same, for a grant that includes script)
-The CA must also set the extended key usages: serverAuth and clientAuth for nodes, and only clientAuth for clients and \
-administrators. See certs/README.md.
+  dynamomini://grant/NAMESPACE-or-*/PERMISSIONS-or-*/PERCENT-ENCODED-PREFIX  (one for each grant of a client)
+  dynamomini-v2://grant/...  (used instead if the grant includes the script permission)
+The CA must also set the extended key usages. Nodes need serverAuth and clientAuth. Clients and administrators must \
+have only clientAuth. See certs/README.md.
 
 Example:
   dynamomini certs request node n1 --host db1.example.org";

@@ -17,7 +17,7 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Validate a node's configuration, including its files, certificates and ports, without starting the node.
+    /// Validate a node's configuration without starting the node. Its files, certificates and ports are checked too.
     #[command(after_help = "Example:\n  dynamomini config check --config node.toml")]
     Check {
         /// Do not check that the ports are free. Use this when the node is running.

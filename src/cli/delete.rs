@@ -12,8 +12,9 @@ use crate::model::types::Condition;
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "A delete succeeds whether or not the key had a value. Without --context, all values of the key are \
-deleted. With --context, only the values that the token identifies are deleted, so a value written after the token was \
-obtained survives. With several keys, one result line is printed per key, as with `set --batch`.
+deleted. To delete only the values that you have read, get a token with `get --context` and pass it to --context. If \
+another value is written after you get the token, that value is kept. If you give several keys, the command prints one \
+result line per key, as `set --batch` does.
 
 Examples:
   dynamomini delete cart:7
@@ -24,11 +25,11 @@ pub(crate) struct Args {
     /// The keys to delete.
     #[arg(required = true, value_name = "KEY")]
     keys: Vec<String>,
-    /// Delete only the values that an earlier `get` read or `put` wrote. TOKEN is the causal context that the earlier
-    /// command printed.
+    /// Delete only the values that were read by an earlier `get` or written by an earlier `put`. TOKEN is the causal
+    /// context (a version token) that the earlier command printed.
     #[arg(long, value_name = "TOKEN", allow_hyphen_values = true)]
     context: Option<CausalContext>,
-    /// Delete only if the key has not been written since the token in --context was obtained.
+    /// Delete only if the key has not been written since you got the --context token.
     #[arg(long, requires = "context")]
     if_current: bool,
     #[command(flatten)]

@@ -18,12 +18,12 @@ use crate::common::escape::join;
 /// Arguments of `export`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Writes one namespace as JSON lines in the format of `scan --values --json`. If FILE ends in .rdb, it \
-writes a dump that Redis can load instead. `import` reads both formats. If a key has several concurrent values \
-(siblings), a Redis dump contains only the latest. FILE is created with mode 0600.
+    after_help = "Writes one namespace as JSON lines in the format of `scan --values --json`. If FILE ends in .rdb, \
+the output is a Redis dump instead of JSON. `import` reads both formats. If a key has several concurrent values \
+(siblings), a Redis dump contains only the latest value. FILE is created with mode 0600.
 
-With --backup, the keys are read from a backup and no cluster is contacted. The export then includes keys that were \
-deleted after the backup.
+With --backup, the keys are read from a backup and no cluster is contacted. The export then contains the keys as they \
+were in the backup, even if they have since been deleted from the cluster.
 
 Examples:
   dynamomini export all.jsonl

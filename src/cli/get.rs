@@ -28,18 +28,18 @@ pub(crate) struct Args {
     /// Write the value byte for byte to this file. Use - for standard output.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// If the key has several concurrent values (siblings), select the one with this number, counting from 1.
+    /// If the key has several concurrent values (siblings), select one of them by number, counting from 1.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     sibling: Option<u32>,
     /// Make the read linearizable, so that no later read returns an older value.
     #[arg(long)]
     strict: bool,
-    /// Print the nodes that were contacted, and their response times, to standard error. Requires an administrator
+    /// Show on standard error which nodes were contacted and how long each took to respond. Requires an administrator
     /// certificate.
     #[arg(long, conflicts_with = "context")]
     explain: bool,
-    /// Print only the causal context: a token that identifies the values read, for `put --context` or `delete
-    /// --context`.
+    /// Print only the causal context, which is a token that identifies the values that were read. Pass the token to
+    /// `put --context` or `delete --context`.
     #[arg(long, conflicts_with_all = ["out", "sibling"])]
     context: bool,
     #[command(flatten)]
@@ -48,19 +48,21 @@ pub(crate) struct Args {
     connect: Connect,
 }
 
-const HELP: &str = "With one key, the value is printed byte for byte. On a terminal, a newline is added. If the key is \
+const HELP: &str =
+    "With one key, the value is printed byte for byte. On a terminal, a newline is added. If the key is \
 not found, the exit status is 1.
 
 Concurrent puts can leave a key with several values, called siblings. If standard output is a terminal, the siblings \
-are listed there. If it is a file or a pipe, the list goes to standard error instead, and the exit status is 1.
+are listed there. If standard output is a file or a pipe, the list goes to standard error instead, and the exit status \
+is 1.
 
-With several keys, each value is printed as KEY<TAB>VALUE, with unprintable bytes escaped (\\t \\n \\\\ \\u{7f} \\xff). Missing \
-keys are reported on standard error, and the exit status is 1.
+With several keys, each value is printed as KEY<TAB>VALUE, with unprintable bytes escaped (\\t \\n \\\\ \\u{7f} \
+\\xff). If a key is missing, it is reported on standard error and the exit status is 1.
 
 With --json, each key is printed on one line as {\"key\", \"found\", \"context\", \"siblings\": [{\"value\", \
-\"value_base64\", \"expires_at\", \"dot\", \"hlc\"}]}. \"value\" is present only for valid UTF-8. \"expires_at\" is a \
-Unix time in milliseconds, or null. \"dot\" is the unique ID of the write, and \"hlc\" is its timestamp (from a hybrid \
-logical clock).
+\"value_base64\", \"expires_at\", \"dot\", \"hlc\"}]}. \"value\" is present only if the value is valid UTF-8. \
+\"expires_at\" is a Unix time in milliseconds, or null. \"dot\" is the unique ID of the write, and \"hlc\" is the \
+write's timestamp (from a hybrid logical clock).
 
 Examples:
   dynamomini get cart:7

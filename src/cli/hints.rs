@@ -24,15 +24,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Arguments of `hints`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "When a replica misses a write, another node stores a hint and delivers the write once the replica is \
-back (hinted handoff).
+    after_help = "When a replica misses a write, another node stores a hint. That node delivers the write once the \
+replica is back (hinted handoff).
 
-HINTS is the number of hints that NODE stores for TARGET, and BYTES is their size, excluding the records they refer \
-to. Once NODE has storage.hints_max hints for TARGET, it stops adding hints and marks whole partitions for delivery \
-instead. MARKED is the number of such partitions. OLDEST is the age of the oldest hint or mark.
+NODE stores the hints, and TARGET is the replica that missed the writes. HINTS is the number of hints. BYTES is the \
+size of the hints themselves, not of the data to be delivered. The storage.hints_max setting limits the number of \
+hints for each TARGET. At that limit, NODE stops adding hints and instead marks whole partitions for delivery. MARKED \
+is the number of marked partitions. OLDEST is the age of the oldest hint or mark.
 
---wait returns once everything that was pending at the start has been delivered, and ignores newer hints. The exit status is 1 \
-if a node does not respond or --within expires.
+With --wait, the command waits for the delivery of the writes that were pending when it started. It does not wait for \
+newer hints. The exit status is 1 if a node does not respond, or if the wait exceeds --within.
 
 Examples:
   dynamomini hints

@@ -27,12 +27,12 @@ const CHECK_PROGRESS_KEYS: u64 = 100_000;
   * a Redis or Valkey dump (dump.rdb)
 
 The format is detected automatically. The file may be compressed with gzip, and JSON may be UTF-8 or UTF-16. The whole \
-file is checked before the import starts, so nothing is imported from a corrupt dump, JSON array or gzip file. \
+file is checked before the import starts. If a dump, a JSON array or a gzip file is corrupt, nothing is imported. \
 Standard input is not checked in advance, and is imported as it arrives.
 
 Each imported value replaces whatever its key holds. If the cluster is overloaded, writes are retried for up to a \
-minute. The command reports any data that it skips. Expiry times of individual hash fields are not imported, and the \
-affected keys are reported too. If any key cannot be imported, the exit status is 1.
+minute. The command reports any data that it skips. If fields of a Redis hash have their own expiry times, those times \
+are dropped and the command reports the key. If any key cannot be imported, the exit status is 1.
 
 Examples:
   dynamomini import all.jsonl.gz
@@ -45,8 +45,8 @@ pub(crate) struct Args {
     /// The database to import from a Redis dump.
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     database: u64,
-    /// Import every database of a Redis dump: database 0 into --namespace, and database N into the namespace redis-dbN,
-    /// which is created if necessary.
+    /// Import every database of a Redis dump. Database 0 goes into the namespace given by --namespace. Any other
+    /// database N goes into the namespace redis-dbN, which is created if necessary.
     #[arg(long, conflicts_with = "database")]
     all_databases: bool,
     #[command(flatten)]

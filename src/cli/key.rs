@@ -30,11 +30,11 @@ pub(crate) struct Args {
 enum Command {
     /// Compare what each replica stores for a key.
     #[command(
-        after_help = "Reads the key from each node's local storage, without merging or repairing. STATE is value, \
-expired, tombstone (deleted), nothing or unreadable. If a node has several rows, it stores several concurrent values \
-(siblings). HINTS lists the replicas that missed a write of this key and to which the node still has to deliver it. \
-Replicas that differ normally converge within about 30 seconds. The exit status is 1 if a node does not respond. \
-Requires an administrator certificate.
+        after_help = "Reads the key from each node's local storage, without merging or repairing. STATE is `value`, \
+`expired`, `tombstone` (deleted), `nothing` (the node does not have the key) or `unreadable`. If a node stores several \
+concurrent values (siblings), each value has its own row. HINTS lists the replicas that missed a write of this key. \
+The node in that row still has to deliver the write to them. If the replicas differ, they usually converge within \
+about 30 seconds. The exit status is 1 if a node does not respond. Requires an administrator certificate.
 
 Examples:
   dynamomini key inspect cart:7

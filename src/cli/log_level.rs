@@ -12,8 +12,9 @@ use crate::config::settings;
 /// Arguments of `log-level`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Without FILTERS, shows the current filters. Applies to all nodes unless --node is given. A change \
-lasts until the node restarts, after which its log.level setting applies again. Requires an administrator certificate.
+    after_help = "Without FILTERS, the command shows the current log filters. It applies to all nodes unless --node is \
+given. A change lasts until the node restarts. The node then uses its log.level setting again. Requires an \
+administrator certificate.
 
 Examples:
   dynamomini log-level
@@ -22,7 +23,8 @@ Examples:
   dynamomini log-level info"
 )]
 pub(crate) struct Args {
-    /// A level (error, warn, info, debug, trace), or filters such as info,dynamomini::net=debug.
+    /// A log level: error, warn, info, debug or trace. To give a module its own level, add a filter, as in
+    /// info,dynamomini::net=debug.
     filters: Option<String>,
     #[command(flatten)]
     connect: Connect,

@@ -18,12 +18,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Shows the members as one node sees them. Use --node to choose that node.
 
-STATE   alive, suspect (missed probes, and will be declared down unless it responds soon),
+STATE   alive, suspect (has not answered recent probes; will be declared down unless it responds soon),
         down (\"failed\" in JSON), or left (shut down gracefully)
 DATA    ownership state: joining (owns no data yet), active, leaving (handing its data over), or removed
 HEALTH  the health of the member's storage engine
-RTT     the round-trip time from the queried node
-CLOCK   how far the member's clock is ahead of the other members' clocks
+RTT     the round-trip time between the queried node and the member
+CLOCK   how far the member's clock is ahead of (+) or behind (-) the other members' clocks
 
 Examples:
   dynamomini members

@@ -86,11 +86,12 @@ const HELP: &str = "Examples:
 Terms used in these help texts:
   namespace         a separate set of keys with its own replication settings, like a Cassandra keyspace
   partition         a range of key hashes; the unit in which data is assigned to nodes
+  member            a node that belongs to the cluster
   owner             a node that stores a replica of a partition
   ownership change  a rebalance: partitions move between nodes, as when a node joins or leaves
-  N, R, W           the number of replicas of a key, and how many must respond to a read and to a write
-  siblings          concurrent values of one key, which are all kept until a later write replaces them
-  causal context    a token from a read or write that tells a later write which values to replace
+  N, R, W           the number of replicas of a key (N), and how many must respond to a read (R) or a write (W)
+  siblings          the values left by concurrent writes to one key; all are kept until a later write replaces them
+  causal context    a token returned by a read or write; pass it to a later write to say which values to replace
 
 Exit status: 0 on success, 1 if the operation failed or was rejected, 2 for a usage or configuration error.";
 
@@ -114,7 +115,7 @@ enum Command {
     Scan(scan::Args),
     /// Watch a key prefix, and print each change as it happens.
     Watch(watch::Args),
-    /// Write a key without overwriting concurrent writes, or only if a condition holds. For a plain overwrite, use
+    /// Write a key without overwriting concurrent writes. The write can also be conditional. For a plain overwrite, use
     /// `set`.
     Put(put::Args),
     /// Show the status of each node.
@@ -135,7 +136,7 @@ enum Command {
     Tasks(tasks::Args),
     /// Run anti-entropy now: compare replicas and repair differences.
     Repair(repair::Args),
-    /// Accept that a node has lost records that no other replica has, and let it serve reads again.
+    /// Let a node serve reads again after it has lost data that no other replica has.
     AcceptLoss(accept_loss::Args),
     /// Show the writes that are waiting for hinted handoff, or wait until they are delivered.
     Hints(hints::Args),

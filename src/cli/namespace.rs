@@ -32,8 +32,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
     after_help = "A namespace is a separate set of keys with its own replication settings, like a keyspace in Cassandra.
 
 Changes take effect on all nodes within seconds, without a restart. They require an administrator certificate, and a \
-majority of the members must be reachable. Once you create, change or drop a namespace with this command, the \
-[namespaces] tables in configuration files no longer apply to that namespace.
+majority of the members must be reachable. Namespaces can also be defined under [namespaces] in the configuration \
+files. Once you create, change or drop a namespace with this command, nodes ignore its definition in those files.
 
 Examples:
   dynamomini namespace list
@@ -56,9 +56,9 @@ enum Command {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Create an empty namespace. Settings that are not given are copied from the default namespace.
+    /// Create an empty namespace. Any setting that you omit is copied from the default namespace.
     Create(CreateArgs),
-    /// Change the settings of a namespace. Settings that are not given stay as they are.
+    /// Change the settings of a namespace. Any setting that you omit stays unchanged.
     Set(SetArgs),
     /// Drop a namespace. Its data becomes unreachable at once, and is deleted in the background.
     Drop(DropArgs),
@@ -68,7 +68,7 @@ enum Command {
 struct CreateArgs {
     /// The name of the namespace: 1 to 64 characters from a-z, 0-9, '-' and '_'.
     name: Namespace,
-    /// Copy the settings of this namespace instead of those of the default namespace.
+    /// Copy the settings from NAMESPACE instead of from the default namespace.
     #[arg(long, value_name = "NAMESPACE")]
     like: Option<Namespace>,
     /// Succeed without any change if the namespace exists.
@@ -122,8 +122,8 @@ struct DropArgs {
 /// `Connect`. Only their help texts are replaced.
 #[derive(Debug, clap::Args)]
 #[command(
-    mut_arg("r", |arg| arg.help("Number of replicas that must respond to a read by default: one, quorum, all or 1 to N").help_heading(None)),
-    mut_arg("w", |arg| arg.help("Number of replicas that must store a write by default: one, quorum, all or 1 to N").help_heading(None)),
+    mut_arg("r", |arg| arg.help("Default number of replicas that must respond to a read: one, quorum, all or 1 to N").help_heading(None)),
+    mut_arg("w", |arg| arg.help("Default number of replicas that must store a write: one, quorum, all or 1 to N").help_heading(None)),
 )]
 struct SettingFlags {
     /// Number of replicas of each key.
@@ -132,18 +132,20 @@ struct SettingFlags {
     /// How concurrent writes to a key are resolved: siblings (keep all values) or last-write-wins (keep the latest).
     #[arg(long, value_name = "POLICY")]
     conflict: Option<ConflictPolicy>,
-    /// The default TTL, for writes that do not specify one: a duration such as 30m or 7d, or `never`. Existing values
-    /// keep their expiry.
+    /// The TTL for writes that do not specify their own. Give a duration such as 30m or 7d, or `never` for no expiry.
+    /// Existing values keep their expiry.
     #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
     ttl: Option<Duration>,
-    /// Whether another node may stand in for a replica that does not respond, and count towards the quorum (a sloppy
-    /// quorum).
+    /// Whether to use sloppy quorums. If a replica does not respond, another node may then take its place and count
+    /// towards the quorum.
     #[arg(long, value_name = "BOOL", action = ArgAction::Set)]
     sloppy: Option<bool>,
-    /// The number of requests per second that each node accepts for the namespace, or `unlimited`.
+    /// The maximum number of requests per second that each node accepts for the namespace. Give a number or
+    /// `unlimited`.
     #[arg(long, value_name = "COUNT", value_parser = |text: &str| RateLimit::parse_requests(text).map(or_unlimited))]
     requests_per_second: Option<u64>,
-    /// The number of bytes per second that each node accepts for the namespace, such as 10MiB, or `unlimited`.
+    /// The maximum number of bytes per second that each node accepts for the namespace. Give a size such as 10MiB, or
+    /// `unlimited`.
     #[arg(long, value_name = "SIZE", value_parser = |text: &str| RateLimit::parse_bytes(text).map(or_unlimited))]
     bytes_per_second: Option<u64>,
     #[command(flatten)]

@@ -13,8 +13,8 @@ use crate::model::types::Condition;
 pub(crate) struct Args {
     #[command(flatten)]
     input: WriteArgs,
-    /// Replace exactly the values that an earlier `get` read or `put` wrote. TOKEN is the causal context that the
-    /// earlier command printed.
+    /// Replace exactly the values that were read by an earlier `get` or written by an earlier `put`. TOKEN is the
+    /// causal context (a version token) that the earlier command printed.
     #[arg(long, value_name = "TOKEN", allow_hyphen_values = true, conflicts_with = "batch")]
     context: Option<CausalContext>,
     #[command(flatten)]
@@ -23,18 +23,19 @@ pub(crate) struct Args {
     connect: Connect,
 }
 
-const HELP: &str = "To simply overwrite a key, use `set`. A put replaces only the values that you have already seen, \
-which you identify by passing the token from `get --context` as --context. Any other value is kept next to the new one \
-as a sibling. Without --context, a put replaces nothing and adds a sibling. A key can have up to 32 siblings. In a \
+const HELP: &str = "To simply overwrite a key, use `set`. A put replaces only the values that you have already seen. \
+First run `get --context`, which prints a token that identifies the key's current values. Then pass that token to \
+`put --context`. Any value that the token does not cover is kept next to the new value. The values of such a key are \
+called siblings. Without --context, a put replaces nothing and adds a sibling. A key can have up to 32 siblings. In a \
 last-write-wins namespace, there are no siblings and every put overwrites.
 
 --if-absent and --if-current make the write conditional. If the condition does not hold, nothing is written and the \
-exit status is 1. If several conditional writes to one key race, at most one succeeds. A conditional write needs a \
-majority of the key's replicas.
+exit status is 1. If several conditional writes to one key race, at most one succeeds. For a conditional write, a \
+majority of the key's replicas must be reachable.
 
-Prints how many replicas acknowledged the write. With -v, or if standard output is not a terminal, it also prints the \
-unique ID of the write (its dot), and a token to pass as --context to the next put. With --json, it prints {\"key\", \
-\"dot\", \"acks\", \"context\"}.
+Prints how many replicas acknowledged the write. With -v, or if standard output is not a terminal, the command also \
+prints the write's unique ID (called a dot) and a new token. You can pass that token to the next `put --context`. With \
+--json, the command prints {\"key\", \"dot\", \"acks\", \"context\"}.
 
 --batch reads one JSON object per line: {\"key\" or \"key_base64\", \"value\" or \"value_base64\", \"ttl\", \
 \"context\"}, where \"ttl\" and \"context\" are optional. It also accepts the output of `scan --values --json`. Each \
@@ -54,7 +55,7 @@ pub(crate) struct ConditionFlags {
     /// Write only if the key has no value.
     #[arg(long, conflicts_with_all = ["if_current", "context"])]
     if_absent: bool,
-    /// Write only if the key has not been written since the token in --context was obtained.
+    /// Write only if the key has not been written since you got the --context token.
     #[arg(long, requires = "context")]
     if_current: bool,
 }

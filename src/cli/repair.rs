@@ -27,17 +27,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Each node periodically compares its partitions with the other replicas and repairs the differences. \
-This command starts those comparisons now, on all nodes or only on the node given with --node. --wait returns once \
-every comparison has ended: either the replicas are equal, or they cannot be made equal because a node rejects a \
-record. That node's log gives the reason.
+This command starts those comparisons now, on all nodes or only on the node given with --node. With --wait, the \
+command returns once every comparison has ended. A comparison normally ends when the replicas are equal. It also ends \
+if a node rejects a record that it needs for the repair. In that case the replicas still differ, and that node's log \
+gives the reason.
 
-Each row describes a node and one of its peers. VERIFIED shows how many of their shared partitions have been found \
-equal or repaired since the node started. OLDEST is the longest time for which one of those partitions has not been \
-compared. RECORDS and BYTES show the data received (IN) and sent (OUT) since the node started, counting only the \
-repairs that the node initiated.
+Each row describes a node and one of its peers. A shared partition is a partition that both of them store. VERIFIED \
+shows how many shared partitions have been repaired or found to be equal since the node started. Every shared \
+partition has been compared within the time shown as OLDEST. OLDEST is \"-\" until all shared partitions have been \
+verified. RECORDS and BYTES show the data received (IN) and sent (OUT) since the node started. These columns count \
+only the repairs that the node itself initiated.
 
-The exit status is 1 if a node does not respond, a difference cannot be repaired, or --within expires. Requires an \
-administrator certificate.
+The exit status is 1 if a node does not respond, a difference cannot be repaired, or the wait exceeds --within. \
+Requires an administrator certificate.
 
 Examples:
   dynamomini repair

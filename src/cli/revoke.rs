@@ -36,11 +36,11 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "After the revocation, every node rejects the certificate and closes the connections that use it. A \
-node that is down learns of the revocation before it serves again. If you revoke the certificate of a node, the \
-cluster also replaces the key that encrypts gossip.
+node that is down learns of the revocation when it comes back, before it serves any requests. If you revoke the \
+certificate of a node, the cluster also replaces the key that encrypts gossip.
 
-The revocation is permanent and covers every certificate with the same key, including renewals. It requires an \
-administrator certificate, and a majority of the nodes that own data must be reachable.
+The revocation cannot be undone. It covers every certificate with the same key, including renewals. The command \
+requires an administrator certificate, and a majority of the nodes that own data must be reachable.
 
 The command refuses to revoke a certificate that was issued by an unknown CA. It also refuses to revoke the \
 certificate of a running node if the remaining nodes would not form a majority. --force skips both checks.
@@ -57,12 +57,13 @@ pub(super) struct Revoke {
 
 /// Arguments of `certs revocations`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Lists only the certificates revoked with `certs revoke`, not those in the revocation lists \
-(CRLs) of the tls.crl setting.
+#[command(after_help = "Lists only the certificates that were revoked with `certs revoke`. Certificates can also be \
+revoked by a certificate revocation list (CRL) in the tls.crl setting, but those are not listed.
 
-A revocation applies to every certificate with the same key, and a renewed certificate keeps its key. After --prune \
-deletes a revocation, nodes therefore accept any unexpired renewal again. To prevent that, revoke the renewed \
-certificate before pruning. The revocation then lasts until the renewed certificate expires.")]
+A revocation applies to every certificate with the same key, and a renewed certificate keeps its key. --prune deletes \
+a revocation once the revoked certificate has expired. If that certificate was renewed and the renewal is still valid, \
+nodes then accept the renewal again. To prevent that, also revoke the renewed certificate before you prune. The \
+revocation then lasts until the renewed certificate expires.")]
 pub(super) struct List {
     /// Before listing, delete the revocations of certificates that have expired.
     #[arg(long)]

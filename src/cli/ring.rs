@@ -19,13 +19,14 @@ use crate::placement::view::ClusterView;
 /// Arguments of `ring`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "With a key, shows the key's partition, the nodes that store it (its owners) in order of preference, \
-and the fallback nodes that accept its writes when owners are down. It also checks whether each of these nodes is up. \
-While the partition is moving to other nodes, its next or former owners are shown too, because they also receive \
-writes.
+    after_help = "With a key, the command shows the key's partition and owners. The owners are the nodes that store \
+the key, listed in order of preference. The fallback nodes are shown next: they accept writes for owners that are \
+down. The command checks whether each of these nodes is up. While the partition is moving to other nodes, both the old \
+and the new owners receive writes, so both are shown.
 
-Without a key, shows how many partitions each node and each zone owns, next to its ideal share. There is one table for \
-each replication factor (N) that a namespace uses.
+Without a key, the command shows how many partitions each node and each zone owns. It also shows the ideal number, \
+which depends on the node weights and the zones. If namespaces have different replication factors (N), there is one \
+table for each factor.
 
 Examples:
   dynamomini ring cart:7

@@ -20,8 +20,8 @@ snapshot: writes made during the scan may or may not appear.
 
 Each key is printed on one line, with unprintable bytes escaped (\\t \\n \\\\ \\u{7f} \\xff). With --values, each line \
 is KEY<TAB>VALUE, and a key with several concurrent values (siblings) gets one line per value. With --json, each line \
-is {\"key\"}, or {\"key_base64\"} if the key is not UTF-8. With both --values and --json, each line has the format of \
-`get --json`, which `set --batch` accepts.
+is {\"key\"}, or {\"key_base64\"} if the key is not UTF-8. With both --values and --json, each line has the same \
+format as the output of `get --json`. `set --batch` accepts that format as input.
 
 Examples:
   dynamomini scan

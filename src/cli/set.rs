@@ -16,7 +16,7 @@ pub(crate) struct Args {
     /// Write only if the key has no value.
     #[arg(long)]
     if_absent: bool,
-    /// Print the nodes that were contacted, and their response times, to standard error. Requires an administrator
+    /// Show on standard error which nodes were contacted and how long each took to respond. Requires an administrator
     /// certificate.
     #[arg(long, conflicts_with_all = ["batch", "if_absent"])]
     explain: bool,
@@ -27,9 +27,9 @@ pub(crate) struct Args {
 const HELP: &str = "Replaces whatever the key holds, like SET in Redis. If the key has several concurrent values \
 (siblings), all of them are replaced. If several clients set the key concurrently, only one value survives.
 
-Prints how many replicas acknowledged the write. The remaining replicas receive it in the background. With -v, it also \
-prints the unique ID of the write (its dot), and a token for a later `put --context`. With --json, it prints {\"key\", \
-\"dot\", \"acks\", \"context\"}.
+Prints how many replicas acknowledged the write. The remaining replicas receive the write in the background. With -v, \
+the command also prints the write's unique ID (called a dot) and a token that you can pass to a later `put --context`. \
+With --json, the command prints {\"key\", \"dot\", \"acks\", \"context\"}.
 
 --batch reads one JSON object per line: {\"key\" or \"key_base64\", \"value\" or \"value_base64\", \"ttl\"}, where \
 \"ttl\" is optional. It also accepts the output of `scan --values --json` from any cluster. Each line succeeds or \

@@ -19,10 +19,11 @@ use crate::wire::sync::SyncStatus;
 #[command(
     after_help = "Queries all nodes in parallel, waiting up to --timeout for each. The exit status is 1 if a node does not respond.
 
-STATE     up, not ready or down; reasons are printed below the table
+STATE     up, not ready or down. If a node is not up, the reason is printed below the table
 KEYS      the number of stored keys, including tombstones
-COMPARED  the longest time for which one of the node's partitions has not been compared with another replica
-          (anti-entropy), or \"-\" if some partition has not been compared yet
+COMPARED  how long ago anti-entropy last compared the node's partitions with their other replicas. Partitions are
+          compared at different times, and the oldest comparison is shown. \"-\" means that some partition has not
+          yet been compared with all of its other replicas, or that there are no other replicas
 PEERS     the number of nodes that this node is connected to, out of all other nodes
 GOSSIP    the number of live members, out of all members known to the node
 
@@ -32,7 +33,7 @@ Examples:
   dynamomini status --json | jq '.nodes[] | select(.health != \"ok\") | .id'"
 )]
 pub(crate) struct Args {
-    /// Refresh until Ctrl-C, every 2s or at the given interval.
+    /// Refresh the table until Ctrl-C. DURATION is the refresh interval, and defaults to 2s.
     #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "2s", value_parser = redraw::interval)]
     watch: Option<Duration>,
     /// With --watch, stop after this many refreshes.

@@ -23,16 +23,16 @@ const LEGEND: &str = "Latencies are p50/p99. READ and WRITE are those of the sto
 /// Arguments of `top`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "All rates and latencies are measured over the last refresh interval. Latencies are p50/p99 in \
-milliseconds. They are estimated from histogram buckets and may be off by up to 50%.
+    after_help = "All rates and latencies are measured over the last refresh interval. Latencies are shown as p50/p99, \
+in milliseconds. They are estimated from histogram buckets and may be off by up to 50%.
 
 PUT/S, GET/S       keys that clients wrote or read through the node, per second
 SCAN/S             pages of scan results returned per second
-PEER/S             requests that the node received from other nodes as a replica, per second
+PEER/S             requests that other nodes sent to this node because it is a replica, per second
 FAIL/S             requests that failed to reach a quorum, per second
 PUT MS, GET MS     request latency, measured on the node
-READ MS, WRITE MS  latency of storage engine calls, each of which may serve many requests
-CONNS, BUSY        open connections, and requests in flight
+READ MS, WRITE MS  latency of calls to the storage engine; one call may serve many requests
+CONNS, BUSY        the number of open connections (CONNS) and of requests in flight (BUSY)
 CPU                CPU usage in percent of one core
 
 Examples:

@@ -27,12 +27,14 @@ const SAVE_WHEN_IDLE: Duration = Duration::from_secs(60);
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Runs until Ctrl-C, and continues if a node goes down. Every changed key is reported at least once \
-with its latest value. Intermediate values may be skipped, a change may be reported twice, and expiry is not reported.
+with its latest value. Intermediate values may be skipped, and a change may be reported twice. Nothing is reported \
+when a key expires.
 
 Each change is printed as set<TAB>KEY or deleted<TAB>KEY, with unprintable bytes escaped. With --values, a write is \
-printed as set<TAB>KEY<TAB>VALUE, with one line per value if the key has several concurrent values (siblings). With \
---json, each line is an object as printed by `scan`, plus \"found\" (false after a delete) and \"resume\" (a token for \
---from). The first JSON line has only \"resume\", and marks the start of the watch.
+printed as set<TAB>KEY<TAB>VALUE. If the key has several concurrent values (siblings), each value gets its own line. \
+With --json, each line has the same fields as in `scan --json`, and two more. \"found\" is false if the key was \
+deleted. \"resume\" is a token that you can pass to --from. The first JSON line marks the start of the watch, and \
+contains only \"resume\".
 
 Examples:
   dynamomini watch users/
@@ -46,7 +48,8 @@ pub(crate) struct Args {
     /// Also print values.
     #[arg(long)]
     values: bool,
-    /// Resume an earlier watch from the token that it printed. The changes made since that token are printed first.
+    /// Resume an earlier watch. RESUME is the token that the earlier watch printed to mark its position. The changes
+    /// made since that position are printed first.
     #[arg(long, value_name = "RESUME", conflicts_with = "state")]
     from: Option<Resume>,
     /// Save the position of the watch in this file. If the file already exists, resume from the saved position.

@@ -65,8 +65,8 @@ pub(crate) struct QuorumFlags {
     /// Use a strict quorum: only the key's own replicas count towards the write quorum (-w).
     #[arg(long, conflicts_with = "sloppy")]
     strict: bool,
-    /// Use a sloppy quorum: other nodes may stand in for replicas that are down, and count towards the write quorum
-    /// (-w).
+    /// Use a sloppy quorum: if a replica is down, another node may accept the write in its place. That node counts
+    /// towards the write quorum (-w).
     #[arg(long)]
     sloppy: bool,
 }

@@ -20,10 +20,9 @@ use crate::common::meter::quantity;
 
 /// Arguments of `backup create`.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Saves one copy of each key, with all its concurrent values (siblings), its version metadata, any \
-tombstone and its expiry time. The cluster keeps serving, and nodes throttle the backup like their other background \
-work. A backup is not a snapshot: different keys are read at different times.
+#[command(after_help = "Saves one copy of each key. The copy includes all concurrent values (siblings), the version \
+metadata, the expiry time and any tombstone. The cluster keeps serving requests. Nodes throttle the backup, as they do \
+other background work. A backup is not a snapshot: different keys are read at different times.
 
 If DIR already contains a backup of this cluster, only the changes since that backup are saved. If the earlier backups \
 are corrupt, a full backup is created instead. An interrupted backup resumes when you repeat the command. Requires an \
@@ -32,11 +31,11 @@ administrator certificate.
 Examples:
   dynamomini backup create /mnt/backups
   dynamomini backup create /mnt/backups --full
-  dynamomini backup create - | ssh elsewhere 'cat > cluster.dmb'"
-)]
+  dynamomini backup create - | ssh elsewhere 'cat > cluster.dmb'")]
 #[command(mut_arg("namespace", |arg| arg.help("Back up only this namespace. By default, all namespaces are backed up")))]
 pub(super) struct Args {
-    /// The backup directory, which is created if necessary, or - to write a single file to standard output.
+    /// The backup directory, which is created if necessary. Use - to write the backup to standard output as a single
+    /// file.
     #[arg(value_name = "DIR")]
     path: PathBuf,
     /// Create a full backup even if an incremental one is possible.

@@ -15,9 +15,9 @@ use crate::common::meter::quantity;
 /// Arguments of `backup list`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "RUN is the number of the backup, which other commands accept as --run. KIND is `full`, `since N` (an \
-incremental backup of the changes since backup N), `unfinished`, or `corrupt` (the backup's manifest cannot be read). \
-NAMESPACES is `all`, or names the only namespace that was backed up.
+    after_help = "RUN is the backup's number. To select a backup in another command, pass this number to --run. KIND \
+is `full`, `since N` (an incremental backup of the changes since backup N), `unfinished`, or `corrupt` (the backup's \
+manifest cannot be read). NAMESPACES is either `all` or the name of the one namespace that was backed up.
 
 If a backup cannot be restored, the reason is printed below the table. This command reads only the manifests, which \
 list the files of each backup. Use `backup verify` to check the data too.

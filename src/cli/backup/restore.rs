@@ -16,16 +16,17 @@ use crate::common::env::millis;
 /// Arguments of `backup restore`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Merges the backup into a running cluster. The cluster may be in use, and its name, size and storage \
-engine may differ from those of the cluster that was backed up.
+    after_help = "Merges the backup into a running cluster. The target cluster may be serving requests. It does not \
+need the same name, size or storage engine as the cluster that was backed up.
 
-Newer data is never overwritten. If a key has one value in the backup and a concurrent value in the cluster, both are \
-kept as siblings. If you restore into the cluster that was backed up, keys that were deleted after the backup stay \
-deleted. Use `dynamomini export --backup` to recover them.
+Newer data is never overwritten. If a key's value in the backup and its value in the cluster were written \
+independently, the key keeps both values (siblings). If you restore into the cluster that was backed up, keys that \
+were deleted after the backup stay deleted. To recover those keys, pipe the output of `dynamomini export --backup DIR` \
+into `dynamomini import -`.
 
-Each namespace is restored from the newest complete backup that contains it, and the output names those backups.
+Each namespace is restored from the newest complete backup that contains it. The output shows which backups were used.
 
-An interrupted restore from a directory resumes when you repeat the command. Requires an administrator certificate.
+If a restore from a directory is interrupted, repeat the command to resume it. Requires an administrator certificate.
 
 Examples:
   dynamomini backup restore /mnt/backups
@@ -49,11 +50,13 @@ pub(super) struct Args {
     /// restored from earlier backups.
     #[arg(long)]
     force: bool,
-    /// Also restore the keys that the cluster appears to have deleted since the backup, and whose tombstones are gone.
-    /// Use this if all replicas of some keys were lost, because such keys look the same as deleted keys.
+    /// Also restore keys that appear to have been deleted since the backup. Use this if some keys were lost on all of
+    /// their replicas, because a lost key looks like a deleted key whose tombstone has been garbage-collected. A
+    /// deleted key stays deleted if it still has a tombstone, but can otherwise come back.
     #[arg(long)]
     include_deleted: bool,
-    /// Create any namespace that is in the backup but not in the cluster, using the settings saved in the backup.
+    /// Create any namespace that is in the backup but not in the cluster. The new namespace gets the settings saved in
+    /// the backup.
     #[arg(long)]
     create_namespaces: bool,
     #[command(flatten)]

@@ -12,8 +12,8 @@ use crate::cli::{AlreadyReported, Context, output};
 /// Arguments of `backup verify`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Reads every file and verifies the checksum of each block and record. In a directory, each file is also compared \
-with the SHA-256 in its manifest. No cluster is needed.
+    after_help = "Reads every file and verifies the checksum of each block and record. If you give a directory, each \
+file is also checked against the SHA-256 hash in the backup's manifest (its list of files). No cluster is needed.
 
 The exit status is 1 if there is no backup, or if a backup is corrupt, is unfinished, or depends on an earlier backup \
 that is missing.
@@ -27,7 +27,8 @@ pub(super) struct Args {
     /// A backup directory, a file written by `backup create -`, or - for standard input.
     #[arg(value_name = "DIR")]
     path: PathBuf,
-    /// Verify only the backup with this number, as shown by `backup list`, and the earlier backups that it depends on.
+    /// Verify only this backup and the earlier backups that it depends on. `backup list` shows the number of each
+    /// backup.
     #[arg(long, value_name = "NUMBER")]
     run: Option<u32>,
 }

@@ -36,22 +36,25 @@ pub(crate) struct Args {
     command: Option<Command>,
 }
 
-const HELP: &str = "--mix is put, get, mixed (half puts and half gets), a YCSB core workload from ycsb-a to ycsb-f, or \
-a list of weights such as get=90,put=10. The operations in such a list are get, put, insert, scan and rmw \
-(read-modify-write). Create the keys first with `bench load`. A scan reads up to 100 keys with a common prefix.
+const HELP: &str = "--mix accepts put, get, mixed (half puts and half gets), or a YCSB core workload from ycsb-a to \
+ycsb-f. It also accepts a list of weighted operations, such as get=90,put=10. The operations in such a list are get, \
+put, insert, scan and rmw (read-modify-write). A scan reads up to 100 keys with a common prefix. Before you run a \
+benchmark, create the keys with `bench load`.
 
 By default the load is a closed loop: each operation starts when another finishes, so a stalled cluster receives less \
-load. --rate selects an open loop: operations are scheduled at fixed times and their latency counts from the scheduled \
-time, so a stall shows in every operation that it delays. Operations that are behind schedule when the run ends may \
-still start until --timeout has passed. Any that remain are reported as not started.
+load. --rate selects an open loop, in which operations are scheduled at fixed times. Latency is then measured from the \
+scheduled time, so a stall adds to the latency of every delayed operation. When the run ends, overdue operations get \
+an extra period of --timeout in which to start. Operations that are still waiting after that period are reported as \
+not started.
 
-In a namespace that keeps concurrent values as siblings, a write replaces the old value only if it carries a causal \
-context, which is a token from an earlier read or write of the key. Each write therefore carries the last context that \
-this run saw for its key. If the mix includes put, up to a million keys are read before the run to get their contexts. \
-Concurrent writes to one key still become siblings. --blind omits both the contexts and the initial reads.
+A namespace can keep several concurrent values of a key, called siblings. In such a namespace, a write must carry a \
+causal context to replace the old value. A causal context is a token from an earlier read or write of the key. With \
+each write, the benchmark therefore sends the last context that it received for that key. If the mix includes put, up \
+to a million keys are read before the run to get their contexts. Concurrent writes to one key still become siblings. \
+--blind omits both the contexts and the initial reads.
 
-The reported latencies are those of successful operations. Failed operations are reported in a separate row, and the \
-exit status is 1 if there are any. For a `dev` cluster, the nodes' CPU time and memory are reported too. Ctrl-C ends \
+The reported latencies are those of successful operations. Failed operations are reported in a separate row. The exit \
+status is 1 if any operation failed. For a `dev` cluster, the nodes' CPU time and memory are reported too. Ctrl-C ends \
 the run early and prints the report.
 
 With --json: {\"mix\", \"distribution\", \"keys\", …, \"interrupted\", \"seconds\", \"all\": {\"operations\", \"per_second\", \
@@ -65,7 +68,7 @@ milliseconds.
 not_begun         scheduled operations that never started
 missing           reads that found no value
 siblings          reads that found siblings
-settled           writes that were preceded by a read to merge siblings
+settled           writes for which the key was read first, so that the write could replace its siblings
 contexts_refused  causal contexts that were not cached because the cache was full
 turned_away       requests that an overloaded node rejected
 *_cpu_s_per_1000  CPU seconds per 1000 successful operations, for all nodes (node_) or for the benchmark itself (own_)
@@ -93,7 +96,8 @@ struct RunArgs {
     #[command(flatten)]
     data: DataArgs,
     /// How keys are chosen: uniform, sequential, zipf (a few keys are hot) or latest (the newest keys are hot). zipf
-    /// and latest accept a skew, as in zipf:0.8. Defaults to uniform, except that a YCSB mix uses its own distribution.
+    /// and latest accept a skew, as in zipf:0.8. Defaults to uniform. With a YCSB mix, defaults to the distribution of
+    /// that workload.
     #[arg(long, value_name = "DISTRIBUTION")]
     distribution: Option<KeyDistribution>,
     /// The maximum number of concurrent operations across all clients. Defaults to 64, or to 1024 with --rate.
@@ -114,8 +118,8 @@ struct RunArgs {
     /// Start operations at this fixed rate, regardless of response times (an open loop).
     #[arg(long, value_name = "NUMBER/s", value_parser = rate)]
     rate: Option<u64>,
-    /// Write without causal contexts. In a namespace that keeps siblings, each write then adds a sibling instead of
-    /// replacing the value.
+    /// Write without causal contexts. If the namespace keeps concurrent values (siblings), each write then adds a value
+    /// instead of replacing the old value.
     #[arg(long)]
     blind: bool,
     /// Do not resend a request to another node when the first node is slow (hedging) or unresponsive (failover).

@@ -17,15 +17,16 @@ use crate::model::types::NodeName;
 /// Arguments of `bench check`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "A key is correct if it has exactly one value, written by `bench` or `bench load` with the same seed \
-and sizes. Every other key is counted as missing, as wrong (its value is corrupt or belongs to another key or data \
-set), as having siblings (several concurrent values), or as unreadable. The exit status is 1 unless all keys are \
+    after_help = "A key is correct if it has exactly one value and `bench` or `bench load` wrote that value. Pass the \
+same --seed, --key-size and --value-size that were used to write the keys. A key that is not correct is counted in one \
+of four groups: missing, wrong, siblings or unreadable. Wrong means that the value is corrupt, or belongs to another \
+key or data set. Siblings means that the key has several concurrent values. The exit status is 1 unless all keys are \
 correct.
 
 With --json: {\"keys\", \"passes\": [{\"node\", \"right\", \"missing\", \"wrong\", \"siblings\", \"unread\", \
 \"error_kinds\": {KIND: {\"count\", \"example\"}}, \"example\"}], \"interrupted\"}. \"right\" counts correct keys, and \
-\"unread\" counts unreadable keys. \"node\" is the node through which the keys were read, or null if the client was \
-free to choose.
+\"unread\" counts unreadable keys. \"node\" is the node that coordinated the reads. It is null unless --node or \
+--every-node is given.
 
 Example:
   dynamomini bench check --keys 1000000 --value-size uniform:100..2000 --seed 7 --every-node -r one"
@@ -33,10 +34,10 @@ Example:
 pub(crate) struct Args {
     #[command(flatten)]
     data: DataArgs,
-    /// Run the check once per node, sending all reads of that pass through that node.
+    /// Run the check once per node. Each time, a different node coordinates all the reads.
     #[arg(long, conflicts_with = "node")]
     every_node: bool,
-    /// The number of batches of keys that are read concurrently.
+    /// Keys are read in batches. This is the number of batches in flight at a time.
     #[arg(long, value_name = "NUMBER", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=256))]
     in_flight: u16,
     #[command(flatten)]

@@ -23,9 +23,9 @@ const WRITE: u64 = 0;
 /// Arguments of `bench load`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Each key is read first, so that the write can replace all of its current values. If the cluster is \
-overloaded, requests are retried for up to a minute. Ctrl-C stops early. The exit status is 1 unless all keys were \
-written.
+    after_help = "Each key is read first, so that the write can replace all of the key's current values. If the \
+cluster is overloaded, requests are retried for up to a minute. Ctrl-C stops the command early. The exit status is 1 \
+unless all keys were written.
 
 With --json: {\"keys\", \"written\", \"failed\", \"error_kinds\": {KIND: {\"count\", \"example\"}}, \"bytes\", \"seconds\", \
 \"interrupted\"}.
@@ -36,7 +36,7 @@ Example:
 pub(crate) struct Args {
     #[command(flatten)]
     data: DataArgs,
-    /// The number of batches of keys that are written concurrently.
+    /// Keys are written in batches. This is the number of batches in flight at a time.
     #[arg(long, value_name = "NUMBER", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=256))]
     in_flight: u16,
     #[command(flatten)]

@@ -19,21 +19,21 @@ pub(super) enum ChangeCommand<F: clap::Args> {
         #[command(flatten)]
         flags: F,
     },
-    /// Decommission a member. It keeps serving until it has handed its data over.
+    /// Decommission a member. It keeps serving requests until its data has moved to the other members.
     Leave {
         /// The name of the member to decommission.
         name: NodeName,
         #[command(flatten)]
         flags: F,
     },
-    /// Remove a member that is permanently down. The other members re-replicate its data.
+    /// Remove a member that is permanently down. The other members rebuild its replicas from the remaining copies.
     Remove {
         /// The name of the member to remove.
         name: NodeName,
         #[command(flatten)]
         flags: F,
     },
-    /// Replace a member that is permanently down with a new node. Only the partitions of the replaced member move.
+    /// Let a new node replace a member that is permanently down. Only the old member's partitions are moved.
     Replace {
         /// The member that is down.
         old: NodeName,
@@ -76,7 +76,7 @@ pub(super) enum ChangeCommand<F: clap::Args> {
         flags: F,
     },
     /// Double the number of partitions. Use this when the cluster has too many nodes for its partition count. The split
-    /// moves half of the data, but later joins and leaves move less.
+    /// moves half of the data once. Afterwards, adding or removing a node moves less data than it did before.
     Split {
         #[command(flatten)]
         flags: F,
@@ -124,9 +124,9 @@ pub(super) struct ApplyOptions {
     /// Apply the change even if the plan is unsafe.
     #[arg(long)]
     pub(super) force: bool,
-    /// Run `remove` or `replace` without the agreement of a majority, by letting one node decide. Use this only if a
-    /// majority of the members is permanently lost. Never use it during a network partition, because both sides would
-    /// continue independently. Implies --force.
+    /// Run `remove` or `replace` without the agreement of a majority. One node decides alone; choose that node with
+    /// --node. Use this flag only if a majority of the members is permanently lost. Never use it during a network
+    /// partition, because each side would accept writes that the other does not see. Implies --force.
     #[arg(long)]
     pub(super) without_majority: bool,
     #[command(flatten)]

@@ -15,15 +15,15 @@ use crate::wire::gossip::{KeyStatus, KeyringCommand, KeysReport};
 /// Arguments of `cluster keys`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Nodes generate gossip keys and exchange them over their authenticated connections, so no configuration is needed. \
-To rotate the key:
-  dynamomini cluster keys add            distribute a new key, at first used only for decryption
-  dynamomini cluster keys use ID         encrypt with the new key (each member switches 10 s after receiving it)
-  dynamomini cluster keys list           repeat until every member has the new key and it is in use
+    after_help = "Nodes generate the keys that encrypt gossip, and exchange those keys over authenticated connections. \
+No configuration is needed. To rotate the key:
+  dynamomini cluster keys add            distribute a new key; members use it only to decrypt for now
+  dynamomini cluster keys use ID         encrypt with the new key (a member switches once it has had the key for 10 s)
+  dynamomini cluster keys list           repeat until every member has the new key and the key's state is `in use`
   dynamomini cluster keys remove OLD     revoke the old key permanently
 
-`use` is rejected if a live member did not receive the key, and `remove` is rejected while the key is in use. A member \
-that was down receives the keys when it reconnects. Changes require an administrator certificate."
+`use` is rejected if a live member has not received the new key. `remove` is rejected while the old key is still in \
+use. A member that was down receives the keys when it reconnects. Changes require an administrator certificate."
 )]
 pub(super) struct Keys {
     #[command(subcommand)]
@@ -37,7 +37,7 @@ enum Command {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Generate a key and distribute it to all members, without using it yet.
+    /// Generate a key and distribute it to all members. Members do not encrypt with the key until you run `use`.
     Add {
         #[command(flatten)]
         connect: Connect,

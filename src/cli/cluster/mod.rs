@@ -21,9 +21,10 @@ use crate::cli::connect::Connect;
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Most of these subcommands start an ownership change (a rebalance), which moves data between nodes \
-while the cluster keeps serving. They first print a plan that shows how much data will move, the estimated duration, \
-how many replicas will stay available, and how evenly the data will be distributed. An unsafe plan is rejected unless \
---force is given. A change requires an administrator certificate, and a majority of the members must be reachable.
+while the cluster keeps serving requests. Each such subcommand first prints a plan. The plan shows how much data will \
+move, the estimated duration, how many replicas will stay available, and how evenly the data will be distributed. An \
+unsafe change is rejected unless --force is given. For example, a change is unsafe if it would leave a partition \
+without a quorum. A change requires an administrator certificate, and a majority of the members must be reachable.
 
 Examples:
   dynamomini cluster show
@@ -42,13 +43,15 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show whether each member is joining, active or leaving, and any ownership change in progress.
-    #[command(after_help = "During an ownership change, three more columns show each member's progress. Each is a \
-version of the layout (the cluster's members, weights, zones and replication factors).
+    /// Show whether each member is joining, active or leaving. Also show any ownership change (rebalance) in progress.
+    #[command(after_help = "The layout consists of the cluster's members, weights, zones and replication factors. \
+Every change to the layout creates a new layout version. During an ownership change, three extra columns show which \
+version each member has reached.
 
 ADOPTED    the version that the member uses
-CONFIRMED  the version that the member enforces: requests under older versions have finished or are rejected
-COPIED     the version for which the member has fetched all the data that it will own")]
+CONFIRMED  the version that the member enforces. The member has finished the requests that it started under older
+           versions, and rejects new requests that use an older version
+COPIED     the version for which copying is complete: the member has all the data that this version assigns to it")]
     Show {
         #[command(flatten)]
         connect: Connect,
@@ -56,12 +59,13 @@ COPIED     the version for which the member has fetched all the data that it wil
     /// Preview a change and check whether it is safe, without applying it.
     #[command(after_help = "The plan has one row for each node.
 
-OWNS, AFTER     the number of partitions that the node owns now, and after the change
+OWNS, AFTER     the number of partitions that the node owns now (OWNS) and will own after the change (AFTER)
 FETCHES, BYTES  the number of partitions that the node must fetch, and their estimated size
 DROPS           the number of partitions that the node gives up
-RATIO           the node's share of the data after the change, divided by its ideal share; 1.000 is balanced
+RATIO           the node's share of the data after the change, divided by its ideal share; 1.000 is balanced.
+                The ideal share depends on the node's weight and on the zones
 
-The exit status is 1 if the change would be rejected without --force.")]
+The exit status is 1 if the plan shows that the change is unsafe. Applying such a change requires --force.")]
     Plan {
         #[command(subcommand)]
         change: command::ChangeCommand<command::PlanFlags>,

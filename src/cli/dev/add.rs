@@ -34,10 +34,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Arguments of `dev add`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The new node is managed by the `dynamomini dev` process that is already running: it is stopped and \
-restarted together with the other nodes. The node joins the cluster automatically, and this command waits until the \
-node has received its share of the data. With --approve, the node gets no data until you run `dynamomini cluster join` \
-or `dynamomini cluster replace`.
+    after_help = "The `dynamomini dev` process that is already running manages the new node. The new node is stopped \
+and restarted together with the other nodes. The node joins the cluster automatically, and this command waits until \
+the node has received its share of the data. With --approve, the node gets no data until you run \
+`dynamomini cluster join` or `dynamomini cluster replace`.
 
 Examples:
   dynamomini dev add
@@ -54,7 +54,7 @@ pub(super) struct Args {
     /// The node's weight, which determines its share of the data. Defaults to 100.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::WEIGHT_MAX)))]
     weight: Option<u32>,
-    /// Start the node, but give it no data until you approve it with `cluster join` or `cluster replace`.
+    /// Start the node, but give it no data until you run `cluster join` or `cluster replace`.
     #[arg(long)]
     approve: bool,
     /// Return as soon as the node is running, without waiting for it to join.

@@ -37,18 +37,19 @@ pub(crate) struct Args {
     /// The storage engine. Defaults to embedded for a new cluster. An existing cluster keeps its engine.
     #[arg(long, value_enum)]
     storage: Option<Storage>,
-    /// The number of failure zones (simulated racks), to which nodes are assigned round-robin. Defaults to 1 for a new
-    /// cluster. An existing cluster keeps its zones.
+    /// The number of failure zones (simulated racks). Nodes are assigned to the zones round-robin. Defaults to 1 for a
+    /// new cluster. An existing cluster keeps its zones.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(1..=i64::from(limits::DEV_NODES_MAX)))]
     zones: Option<u16>,
     /// The cluster directory. If it already contains a cluster, that cluster is restarted with its data.
     #[arg(long, value_name = "DIR", default_value = ".dynamomini")]
     dir: PathBuf,
-    /// The first port of the cluster. Each node gets ten consecutive ports. Defaults to 7600, or to the next free
-    /// multiple of 100 if those ports are in use.
+    /// The first port of the cluster. Each node gets ten consecutive ports. Defaults to 7600. If that port range is
+    /// in use, `dev` tries 7700, 7800 and so on.
     #[arg(long, value_name = "PORT")]
     base_port: Option<u16>,
-    /// Flags of the `node` command to apply to every node, given after `--`. Defaults to the flags of the previous run.
+    /// Flags to pass to every node. Put them after `--`; see `dynamomini node --help` for the list. Defaults to the
+    /// flags of the previous run.
     #[arg(last = true, value_name = "NODE FLAGS")]
     settings: Vec<String>,
     #[command(subcommand)]
@@ -62,7 +63,8 @@ const HELP: &str = "Examples:
   dynamomini dev -- --redis-transactions per-key
   dynamomini dev --zones 3 -- --set storage.durability=interval --log-level debug
 
-Once all nodes are serving, a line starting with \"ready\" is printed, and DIR/cluster.json lists their addresses and files.
+Once all nodes are serving requests, the command prints a line that starts with \"ready\".
+DIR/cluster.json then lists the addresses and files of the nodes.
 A node that exits is not restarted automatically. To restart it:
   dynamomini node --config DIR/n1/node.toml";
 

@@ -25,12 +25,12 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Arguments of `doctor`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Queries all nodes in parallel, waiting up to --timeout for each. Lists the problems that it finds in \
-order of severity, each with its evidence and a remedy. It then shows how many partitions have all their replicas \
-available, how many have only a quorum, and how many have no quorum.
+    after_help = "Queries all nodes in parallel, waiting up to --timeout for each. Lists the problems in order of \
+severity, with evidence and a remedy for each. The command then counts the partitions in three groups: all replicas \
+available, only a quorum available, and no quorum available.
 
-The exit status is 0 if no problem is found, and 1 if a problem is found or no node responds. Requires an \
-administrator certificate.
+The exit status is 0 if no problem is found. It is 1 if a problem is found, or if none of the nodes responds. Requires \
+an administrator certificate.
 
 Nodes also run these checks themselves. They report the results at the HTTP path /health, in the metric \
 dynamomini_findings and on the status page.

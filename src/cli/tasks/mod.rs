@@ -31,10 +31,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
        repair: an anti-entropy run started with the `repair` command
 STATE  pending, running, paused, done, failed or cancelled
 DONE   the number of completed partitions, out of the total. If namespaces have different replication factors (N),
-       each partition is counted once per factor
+       each partition is counted once for each distinct replication factor
 
-Without a subcommand, the tasks are listed. Each node remembers its last 16 finished tasks, but only its most recent \
-repair. Pausing, resuming and cancelling require an administrator certificate.
+Without a subcommand, the tasks are listed. Each node remembers its last 16 finished tasks. Repairs are an exception: \
+a node remembers only the most recent repair. Pausing, resuming and cancelling require an administrator certificate.
 
 Examples:
   dynamomini tasks list
@@ -63,8 +63,8 @@ enum Command {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Pause a `copy` or `shed` task. Pausing a `rebalance` task pauses all of its copying. The task stays paused after
-    /// a restart.
+    /// Pause a `copy` or `shed` task. Pausing a `rebalance` task pauses the copying on all nodes. A task stays paused
+    /// even if its node restarts.
     Pause {
         /// The task ID, as shown by `list`.
         id: String,
@@ -78,8 +78,8 @@ enum Command {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Cancel a `rebalance` or `copy` task, and with it the whole ownership change. The data stays with the nodes that
-    /// owned it before the change.
+    /// Cancel a `rebalance` or `copy` task. This cancels the whole ownership change that the task belongs to. The data
+    /// stays with the nodes that owned it before the change.
     Cancel {
         /// The task ID, as shown by `list`.
         id: String,
@@ -89,7 +89,7 @@ enum Command {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Wait for a task to finish. The exit status is 1 unless it succeeded.
+    /// Wait for a task to finish. The exit status is 1 unless the task succeeded.
     Wait {
         /// The task ID, as shown by `list`.
         id: String,

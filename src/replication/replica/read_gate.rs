@@ -248,7 +248,13 @@ impl ReadGate {
     /// Waits until the startup check has a result or the deadline passes.
     pub(super) async fn wait_for_check(&self, deadline: Instant) {
         // A timeout needs no handling here, because the callers check the phase afterwards.
-        drop(timeout_at(deadline, self.wait_until(|gate| !gate.is_startup_check_pending() || gate.is_blocked_by_full_disk())).await);
+        drop(
+            timeout_at(
+                deadline,
+                self.wait_until(|gate| !gate.is_startup_check_pending() || gate.is_blocked_by_full_disk()),
+            )
+            .await,
+        );
     }
 
     /// Waits until `condition` is true.
