@@ -20,7 +20,7 @@ pub(crate) fn open_lines(file: &Path, ttl: Option<Duration>) -> anyhow::Result<J
     JsonEntries::new(Source::open(file)?, ttl)
 }
 
-/// Writes the key of every line to the cluster, and prints one result per line.
+/// Writes the key and value of each input line to the cluster, and prints one result per line.
 pub(crate) async fn run(
     context: &Context,
     client: &Client,

@@ -163,7 +163,7 @@ put, delete, scan, and script (running Lua scripts). A * in place of NAMESPACE m
 PERMISSIONS means every operation except script. PREFIX restricts the grant to keys with that prefix.
 
 Examples:
-  dynamomini certs client web --grant orders:get+put --grant 'settings_table:get'
+  dynamomini certs client web --grant orders:get+put --grant 'products:get'
   dynamomini certs client mail --grant 'users:*:mail/'
   dynamomini certs client locks --grant 'default:*+script:lock:'
   dynamomini certs client batch --all";

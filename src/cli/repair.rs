@@ -33,8 +33,8 @@ if a node rejects a record that it needs for the repair. In that case the replic
 gives the reason.
 
 Each row describes a node and one of its peers. A shared partition is a partition that both of them store. VERIFIED \
-shows how many shared partitions have been repaired or found to be equal since the node started. Every shared \
-partition has been compared within the time shown as OLDEST. OLDEST is \"-\" until all shared partitions have been \
+shows how many shared partitions have been repaired or found to be equal since the node started. OLDEST is the age \
+of the least recent verification among those partitions. OLDEST is \"-\" until all shared partitions have been \
 verified. RECORDS and BYTES show the data received (IN) and sent (OUT) since the node started. These columns count \
 only the repairs that the node itself initiated.
 

@@ -334,9 +334,8 @@ fn unmergeable_record(
 }
 
 /// Garbage collection assumes that all owners of a partition held identical data when a tombstone was removed. Here one
-/// owner has a value that the other owners cannot merge into their records. If the owners removed any tombstone in that
-/// partition, the owners without the value would later conclude that the value had been deleted and its tombstone
-/// removed.
+/// owner has a value that the other owners cannot merge into their records. No tombstone in that partition may be
+/// removed, even for another key. Otherwise, the owners that lack the value would later mistake it for a deleted value.
 #[test]
 fn nothing_is_collected_while_owners_differ() {
     simulate(970, 0.1, |simulation| async move {

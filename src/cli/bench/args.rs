@@ -43,9 +43,9 @@ benchmark, create the keys with `bench load`.
 
 By default the load is a closed loop: each operation starts when another finishes, so a stalled cluster receives less \
 load. --rate selects an open loop, in which operations are scheduled at fixed times. Latency is then measured from the \
-scheduled time, so a stall adds to the latency of every delayed operation. When the run ends, overdue operations get \
-an extra period of --timeout in which to start. Operations that are still waiting after that period are reported as \
-not started.
+scheduled time, so a stall adds to the latency of every delayed operation. After the run ends, overdue operations \
+may still start during a grace period, whose length is --timeout. Operations that are still waiting after the grace \
+period are reported as not started.
 
 A namespace can keep several concurrent values of a key, called siblings. In such a namespace, a write must carry a \
 causal context to replace the old value. A causal context is a token from an earlier read or write of the key. With \

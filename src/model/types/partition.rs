@@ -41,7 +41,7 @@ impl PartitionId {
         self.bits() > limits::PARTITIONS_MAX.trailing_zeros()
     }
 
-    /// Returns the partition that is twice as large and contains this partition, as it was before the last split.
+    /// Returns the parent partition, of which this partition is one half.
     pub fn parent(self) -> Self {
         Self(self.0 >> 1)
     }

@@ -21,7 +21,7 @@ use crate::replication::stats::Stage;
 use crate::storage::StorageKey;
 use crate::wire::rpc::{Fetched, Reply, Request};
 
-/// The read may take the time that remains until the request's deadline, divided by this number.
+/// The read may use at most `1 / TIME_DIVISOR` of the time left until the request's deadline.
 const TIME_DIVISOR: u32 = 3;
 /// After a quorum has responded, the wait for the remaining owners (stragglers) is the time that the quorum took,
 /// multiplied by this number.

@@ -41,7 +41,7 @@ pub(crate) fn retry_marker(fingerprint: Fingerprint) -> Fingerprint {
     !fingerprint
 }
 
-/// Returns the marker that records that this key's record was corrupt. While the marker is in the table, all
+/// Returns the marker for a key whose record was corrupt. While the marker is in the table, all
 /// fingerprints of the key are ignored. They claim that later versions exist, but those versions may have been lost
 /// with the record. No request has the marker as its fingerprint, because request IDs are hashed without their flag
 /// bits.
@@ -115,8 +115,8 @@ impl DedupStore {
         self.entries.len()
     }
 
-    /// Returns the number of the next entry. Passing it to `release` later frees all entries that exist now. Returns
-    /// `None` if all entries have already been released.
+    /// Returns the number of the next entry. A later call to `release` with this number frees all entries that exist
+    /// now. Returns `None` if all entries have already been released.
     pub(crate) fn needed_until(&self) -> Option<u64> {
         (self.next > self.needed_from).then_some(self.next)
     }

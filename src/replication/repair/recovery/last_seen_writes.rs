@@ -1,5 +1,6 @@
-//! Detects a rolled-back store by checking that it still contains the latest writes that other members know it has
-//! stored. Checkpoints alone would miss a rollback to a copy that was made after the last checkpoint.
+//! Detects a rolled-back store. Other members remember the latest writes that this node has stored. If the store lacks
+//! one of those writes, it was rolled back. Checkpoints alone would miss a rollback to a copy that was made after the
+//! last checkpoint.
 //!
 //! Each node remembers two writes per peer, in memory only. Losing them in a restart is acceptable, because checkpoints
 //! cover everything older.
@@ -12,7 +13,7 @@ use crate::replication::replica::locator::{Owners, key_ref};
 use crate::storage::StoreError;
 use crate::wire::recovery::SeenWrite;
 
-/// Returns the latest writes that this node knows the given peer has stored.
+/// Returns the latest writes that the given peer is known to have stored.
 pub(super) async fn last_seen_at(base: &NodeHandles, node: NodeId) -> Result<Vec<SeenWrite>, StoreError> {
     let PeerWrites { acknowledged, coordinated } = base.replica.last_seen_writes().get(node);
     let mut writes: Vec<SeenWrite> = acknowledged
@@ -31,7 +32,7 @@ pub(super) async fn last_seen_at(base: &NodeHandles, node: NodeId) -> Result<Vec
     Ok(writes)
 }
 
-/// Checks whether this store lacks any of the writes that other members know it had stored.
+/// Checks whether this store lacks any of `writes`, which other members have seen this node store.
 pub(super) async fn lacks_any(base: &NodeHandles, writes: &[SeenWrite]) -> Result<bool, StoreError> {
     let view = base.view();
     for SeenWrite { storage_key, dots } in writes {

@@ -286,7 +286,7 @@ impl World {
             seen: attempt.seen.clone(),
             replaces_all: attempt.kind == WriteKind::Overwrite,
             request: if is_marked { attempt.request.sent_twice() } else { attempt.request },
-            after: attempt.after.clone(),
+            replaced_requests: attempt.after.clone(),
             expires_at: None,
             value: Some(Bytes::from(attempt.request.sequence.to_string())),
             was_replaced: peer_result.unwrap_or_default(),
