@@ -56,7 +56,9 @@ async fn warn_periodically(client: &Client) -> Infallible {
         let nodes = unresponsive_nodes(client).await;
         let waited = quantity::span(started.elapsed());
         if nodes.is_empty() {
-            tracing::warn!("still waiting for the cluster after {waited}; all nodes respond, but may be busy or catching up");
+            tracing::warn!(
+                "still waiting for the cluster after {waited}; all nodes respond, but may be busy or catching up"
+            );
         } else {
             tracing::warn!("still waiting for a quorum after {waited}; no response from {}", join(&nodes));
         }
