@@ -9,13 +9,14 @@ use dynamomini::model::hash::ClusterHash;
 use dynamomini::model::record;
 use dynamomini::model::version::{Actor, Context, Dot, Siblings};
 use dynamomini::placement::view::ClusterView;
-use dynamomini::storage::{Engine, Mutation, StorageKey};
+use dynamomini::storage::{Durability, Engine, Mutation, StorageKey};
 use dynamomini::types::{Bucket, Consistency, Copies, Epoch, NodeId, NodeName};
 use dynamomini::wire::sync::RepairRequest;
+use futures_util::future::join_all;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Setup};
 use crate::network::Conditions;
 use crate::replicas::{converged, difference, records};
 use crate::world::{Simulation, seeds, simulate};
@@ -114,6 +115,62 @@ async fn lose_hints(cluster: &Cluster) -> bool {
     had_hints
 }
 
+/// Deletes hints until five consecutive passes find none. A hint can appear after its write was acknowledged, when the
+/// request to the last replica times out.
+async fn lose_all_hints(cluster: &Cluster) {
+    let mut quiet_for = 0;
+    while quiet_for < 5 {
+        quiet_for = if lose_hints(cluster).await { 0 } else { quiet_for + 1 };
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// Writes `count` keys of one partition on both sides of a network partition, and then lets anti-entropy repair the
+/// tree. Every third key reaches all owners, so the records that differ are mixed with records that are equal.
+async fn diverge_and_repair(simulation: Simulation, count: usize) {
+    let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
+    let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+    let hash = ClusterHash::new(&cluster.info.cluster);
+    let partition_of = |key: &str| cluster.info.partitions.of(hash.position(&Default::default(), key.as_bytes()));
+    let names = (0_u32..).map(|number| format!("key{number}"));
+    let keys: Vec<String> = names.filter(|key| partition_of(key) == partition_of("key0")).take(count).collect();
+
+    let (majority, minority) = (cluster.pinned(1, 1).await, cluster.pinned(3, 3).await);
+    let put = async |client: &Client, offset: usize, w: Consistency| {
+        let options = || PutOptions { w: Some(w), ..PutOptions::default() };
+        let puts = keys.iter().skip(offset).step_by(3).map(|key| client.put(key.clone(), key.repeat(10), options()));
+        join_all(puts).await.into_iter().for_each(|put| drop(put.unwrap()));
+    };
+    put(&majority, 0, Consistency::All).await;
+    cluster.partition(&[1, 2], &[3], true);
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    put(&majority, 1, Consistency::One).await;
+    put(&minority, 2, Consistency::One).await;
+    lose_all_hints(&cluster).await;
+    assert!(difference(&cluster).await.is_some(), "the replicas did not diverge");
+
+    cluster.partition(&[1, 2], &[3], false);
+    converged(&cluster).await;
+    assert!(sync_totals(&majority, &cluster).await.0 > 0, "the replicas converged without anti-entropy");
+    for key in &keys {
+        let one = GetOptions { r: Some(Consistency::One), ..GetOptions::default() };
+        let found = minority.get_with(key.clone(), one).await.unwrap();
+        assert_eq!(found.single().map(|value| &value[..]), Some(key.repeat(10).as_bytes()), "{key}");
+    }
+}
+
+/// Few leaves differ, so the exchange scans only the headers, and reads the values of the records in those leaves.
+#[test]
+fn small_difference_is_repaired_in_both_directions() {
+    simulate(702, 0.1, |simulation| diverge_and_repair(simulation, 12));
+}
+
+/// So many leaves differ that the exchange scans whole records, and each side lacks several pages of records.
+#[test]
+fn large_difference_is_repaired_in_both_directions() {
+    simulate(703, 0.1, |simulation| diverge_and_repair(simulation, 1_200));
+}
+
 /// All hints are lost, so only the hash trees can reveal what the node missed.
 #[test]
 fn missed_writes_are_repaired_without_hints() {
@@ -123,13 +180,7 @@ fn missed_writes_are_repaired_without_hints() {
         let client = cluster.client(1).await;
         cluster.isolate(3, true);
         write(&client, &mut rng, 150).await;
-        // A hint can appear after its write was acknowledged, when the request to the last replica times out. Keep
-        // deleting hints until five consecutive passes find none.
-        let mut quiet_for = 0;
-        while quiet_for < 5 {
-            quiet_for = if lose_hints(&cluster).await { 0 } else { quiet_for + 1 };
-            tokio::time::sleep(Duration::from_secs(1)).await;
-        }
+        lose_all_hints(&cluster).await;
         assert!(difference(&cluster).await.is_some(), "the node missed nothing");
         cluster.isolate(3, false);
         assert_quiescent(&client, &cluster).await;

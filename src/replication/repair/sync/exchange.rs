@@ -143,10 +143,15 @@ impl Exchange<'_> {
         let mut range = LeafRange { tree, leaves, after: None, until: None };
         let mut transferred = Transferred::default();
         let mut failed = Failures::default();
+        let mut local = Vec::new();
 
         loop {
-            let (local, until) = self.list_local_records(&range).await?;
-            range.until = until;
+            // A page often covers only the start of the list. The rest of the list is used for the next page, so that
+            // each local record is scanned only once.
+            if local.is_empty() {
+                range.until = None;
+                (local, range.until) = self.list_local_records(&range).await?;
+            }
             let read_time = began.elapsed();
             let page = self.request_page(&range, &local).await?;
 
@@ -158,7 +163,9 @@ impl Exchange<'_> {
                 transferred.received += received;
                 self.record_copy_progress(received, &page);
             }
-            transferred.sent += self.send(tree, &page, local, &covered, &mut failed).await?;
+            let is_covered = |record: &LocalRecord| covered.as_ref().is_none_or(|covered| record.key <= *covered);
+            let covered_records = local.drain(..local.partition_point(is_covered)).collect();
+            transferred.sent += self.send(tree, &page, covered_records, &mut failed).await?;
 
             let priority = priority(self.repairer, self.peer);
             self.repairer.pace.throttle_with(priority, &self.repairer.meters, read_time + work_started.elapsed()).await;
@@ -171,7 +178,6 @@ impl Exchange<'_> {
                 Some(_) => return Err(SyncError::Peer("the peer's response made no progress".to_owned())),
                 None => break,
             }
-            range.until = None;
 
             if self.purpose == Purpose::Copy && self.repairer.ownership.is_copy_paused(&self.repairer.view()) {
                 return Err(SyncError::Local("the copy task is paused by an administrator".to_owned()));
@@ -273,13 +279,13 @@ impl Exchange<'_> {
         received
     }
 
-    /// Sends the current state of the records that the peer asked for. Returns the number that it accepted.
+    /// Sends the current state of each record in `local` that the peer asked for. Returns the number of records that
+    /// the peer accepted.
     async fn send(
         &self,
         tree: TreeId,
         page: &RecordsPage,
         local: Vec<LocalRecord>,
-        covered: &Option<Bytes>,
         failed: &mut Failures,
     ) -> Result<u64, SyncError> {
         let wanted: std::collections::BTreeSet<u64> = page.wanted.iter().copied().collect();
@@ -287,7 +293,6 @@ impl Exchange<'_> {
             page.records.iter().map(|(key, record)| (&*key.0, record::digest(record))).collect();
 
         let local = local.into_iter().filter(|local| wanted.contains(&local.tree_key));
-        let local = local.filter(|local| covered.as_ref().is_none_or(|covered| local.key <= *covered));
         let local = local
             .filter_map(|local| Some((self.repairer.locator.storage_key_in(tree.partition, local.key)?, local.size)));
 

@@ -6,10 +6,16 @@
 use bytes::Bytes;
 
 use crate::common::limits;
+use crate::model::record;
 use crate::replication::base::NodeHandles;
 use crate::replication::merkle::Leaves;
-use crate::storage::StoreError;
+use crate::replication::repair::packing::pack;
+use crate::replication::replica::garbage::NEVER;
+use crate::storage::{ScanPage, StorageKey, StoreError};
 use crate::wire::sync::TreeId;
+
+/// A range is sparse if it selects at most one in this many leaves.
+const SPARSE_ONE_IN: usize = 8;
 
 /// The leaves and the key range to scan.
 #[derive(Debug, Clone)]
@@ -42,35 +48,75 @@ pub(crate) async fn walk(
 ) -> Result<Option<Bytes>, StoreError> {
     let shape = base.replica.trees().shape();
     let copies = base.replica.trees().copies();
-    // Read at most one message at a time, since most of the records that are read may have to be sent.
-    let page = (limits::SYNC_RECORDS_MAX, limits::SYNC_BYTES);
-    let mut pages = base.replica.walk(range.tree.partition, page).start_after(range.after.clone());
+    let mut after = range.after.clone();
     let mut scanned = 0;
 
-    while let Some(records) = pages.next().await? {
-        scanned += records.len();
-        for (key, record) in records {
-            if range.until.as_ref().is_some_and(|until| key > *until) {
-                return Ok(None);
+    loop {
+        let page = read_page(base, range, after.as_deref()).await?;
+        scanned += page.items.len();
+        after = page.items.last().filter(|_| page.more).map(|(key, _)| key.clone());
+
+        let is_in_range = |key: &Bytes| range.until.as_ref().is_none_or(|until| key <= until);
+        let tree_key = |key: &Bytes| base.locator.hash().tree_key(key);
+        let mut selected = page.items;
+        selected.retain(|(key, _)| is_in_range(key) && range.leaves.contains(shape.leaf(tree_key(key))));
+
+        for mut records in pack(selected, limits::SYNC_RECORDS_MAX, |(_, record)| value_bytes(record)) {
+            if is_sparse(base, range) {
+                records = read_values(base, range.tree, records).await?;
             }
-
-            let tree_key = base.locator.hash().tree_key(&key);
-            if !range.leaves.contains(shape.leaf(tree_key)) {
-                continue;
-            }
-
-            let item =
-                base.replica.trees().item(&copies, &key, &record).filter(|(item, _)| item.copies == range.tree.copies);
-            let Some(digest) = item.and_then(|(item, _)| item.digest) else { continue };
-
-            if !visit(LeafRecord { key: key.clone(), tree_key, digest, record }) {
-                return Ok(Some(key));
+            for (key, record) in records {
+                let item = base.replica.trees().item(&copies, &key, &record);
+                let item = item.filter(|(item, _)| item.copies == range.tree.copies);
+                let Some(digest) = item.and_then(|(item, _)| item.digest) else { continue };
+                if !visit(LeafRecord { key: key.clone(), tree_key: tree_key(&key), digest, record }) {
+                    return Ok(Some(key));
+                }
             }
         }
 
+        if !after.as_ref().is_some_and(is_in_range) {
+            return Ok(None);
+        }
         if scanned >= limits::SYNC_SCANNED_MAX {
-            return Ok(pages.cursor());
+            return Ok(after);
         }
     }
-    Ok(None)
+}
+
+/// Checks whether the range selects only a small part of the tree's leaves. That is the usual case, because two owners
+/// mostly differ in a few recent writes.
+fn is_sparse(base: &NodeHandles, range: &LeafRange) -> bool {
+    let all_leaves = base.replica.trees().shape().leaves() as usize;
+    matches!(&range.leaves, Leaves::Some(leaves) if leaves.len() * SPARSE_ONE_IN <= all_leaves)
+}
+
+/// Reads the next page of the partition. For a sparse range, the page may hold headers instead of whole records, which
+/// saves reading the values of all the records in other leaves.
+async fn read_page(base: &NodeHandles, range: &LeafRange, after: Option<&[u8]>) -> Result<ScanPage, StoreError> {
+    let partition = range.tree.partition;
+    if is_sparse(base, range) {
+        let size = (limits::SCAN_PAGE_MAX, limits::TREE_PAGE_BYTES);
+        base.replica.scan_live_values(partition, &[], after, size, NEVER).await
+    } else {
+        // Read at most one message at a time, since most of the records that are read may have to be sent.
+        base.replica.scan(partition, &[], after, (limits::SYNC_RECORDS_MAX, limits::SYNC_BYTES)).await
+    }
+}
+
+/// Returns the size of a record's values, given the record or its header.
+fn value_bytes(record: &Bytes) -> usize {
+    record::lifetime(record).map_or(0, |lifetime| lifetime.value_bytes)
+}
+
+/// Reads the whole records for the keys of `headers`. A record that was removed in the meantime is left out.
+async fn read_values(
+    base: &NodeHandles,
+    tree: TreeId,
+    headers: Vec<(Bytes, Bytes)>,
+) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    let bucket = base.locator.bucket_containing(tree.partition)?;
+    let keys: Vec<StorageKey> = headers.into_iter().map(|(key, _)| StorageKey { bucket, key }).collect();
+    let records = base.replica.fetch(keys.clone()).await.map_err(|error| StoreError::Unavailable(error.to_string()))?;
+    Ok(keys.into_iter().zip(records).filter_map(|(key, record)| Some((key.key, record?))).collect())
 }
