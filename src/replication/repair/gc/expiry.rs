@@ -15,7 +15,6 @@ use crate::common::env::{millis, pause, wait_idle};
 use crate::model::types::NodeId;
 use crate::replication::repair::Repairer;
 use crate::replication::replica::STRIPPED_KEYS_MAX;
-use crate::replication::replica::pace::Priority;
 use crate::wire::gc;
 use crate::wire::rpc::{Reply, Request};
 
@@ -48,7 +47,8 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     }
 }
 
-/// Strips the queued records that have expired by `now_ms`.
+/// Strips the queued records that have expired by `now_ms`. Stripping must keep up with the writes, so it is not
+/// throttled. Only one batch is in flight at a time, so a request waits for at most one batch.
 async fn strip(repairer: &Repairer, now_ms: u64) {
     loop {
         let keys = repairer.replica.trees().garbage(|garbage| garbage.take_expired(now_ms, STRIPPED_KEYS_MAX));
@@ -56,13 +56,11 @@ async fn strip(repairer: &Repairer, now_ms: u64) {
             return;
         }
 
-        let began = Instant::now();
         match repairer.replica.strip(keys, now_ms).await {
             Ok(stripped) => repairer.meters.values_stripped.count(stripped),
             // The next survey (the scan that looks for garbage) queues these records again.
             Err(error) => return tracing::debug!(%error, "failed to strip expired values; will retry"),
         }
-        repairer.pace.throttle_with(Priority::Urgent, &repairer.meters, began.elapsed()).await;
     }
 }
 

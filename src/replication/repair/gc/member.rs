@@ -16,12 +16,11 @@ use crate::placement::view::ClusterView;
 use crate::replication::repair::gc::{ExpiringRecord, HeaderScan, grace_period, owned_trees};
 use crate::replication::repair::{Repairer, recovery, sync};
 use crate::replication::replica::locator::Owners;
-use crate::replication::replica::pace::Priority;
 use crate::replication::replica::{PURGED_KEYS_MAX, storage_error};
 use crate::storage::Health;
 use crate::wire::gc::{GcReply, GcRequest, GcStep};
 use crate::wire::rpc::ServeError;
-use crate::wire::sync::TreeId;
+use crate::wire::sync::{RootVerdict, TreeId};
 
 /// After this time, the sync step starts no further anti-entropy exchanges. The trees that are not yet synchronized
 /// wait for the next round.
@@ -196,14 +195,19 @@ impl Member<'_> {
             }
 
             let trees: Vec<TreeId> = pending.iter().copied().collect();
-            for tree in sync::equal_trees(self.repairer, peer, &trees).await {
-                pending.remove(&tree);
+            let mut different = Vec::new();
+            for (tree, verdict) in sync::compare_roots(self.repairer, peer, &trees).await {
+                match verdict {
+                    RootVerdict::Equal => drop(pending.remove(&tree)),
+                    RootVerdict::Differs => different.push(tree),
+                    RootVerdict::NotOwner | RootVerdict::NotReady => {}
+                }
             }
             if attempt < ROOT_ONLY_ATTEMPTS {
                 continue;
             }
 
-            for tree in pending.clone() {
+            for tree in different {
                 if Instant::now() >= deadline {
                     break;
                 }
@@ -299,10 +303,9 @@ impl Member<'_> {
                 if current_session(repairer, &repairer.view(), self.session.token).is_err() {
                     return Ok(());
                 }
-                let began = Instant::now();
+                // Removal must keep up with the writes, so it is not throttled like other background work. Only one
+                // batch is in flight at a time, so a request waits for at most one batch.
                 removed += self.remove(tree, batch).await?;
-                // Removal must keep up with the writes, so it does not yield to them as other background work does.
-                repairer.pace.throttle_with(Priority::Urgent, &repairer.meters, began.elapsed()).await;
             }
             tokio::task::yield_now().await;
         }

@@ -27,7 +27,7 @@ use crate::replication::base::NodeHandles;
 use crate::replication::merkle::Leaves;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::recovery::pairs::{
-    EXCHANGE_CONCURRENCY, Pair, co_owners, covers_owned_trees, equal_pairs, pairs,
+    EXCHANGE_CONCURRENCY, Pair, co_owners, compare, covers_owned_trees, pairs,
 };
 use crate::replication::repair::recovery::{RETRY_INTERVAL, checkpoints, lost_hints, promises};
 use crate::replication::repair::sync::records::{LeafRange, LeafRecord, walk};
@@ -199,7 +199,7 @@ async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> 
             return Ok(());
         }
 
-        filled.extend(equal_pairs(repairer, &pending).await);
+        filled.extend(compare(repairer, &pending).await.equal);
         pending.retain(|pair| !filled.contains(pair));
         if std::mem::take(&mut is_first) {
             // In the first pass, synchronize each tree with only one owner. Most trees then match on the remaining

@@ -21,7 +21,7 @@ use crate::model::version::Ballot;
 use crate::replication::base::NodeHandles;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::recovery::RETRY_INTERVAL;
-use crate::replication::repair::recovery::pairs::{EXCHANGE_CONCURRENCY, equal_pairs, pairs};
+use crate::replication::repair::recovery::pairs::{Compared, EXCHANGE_CONCURRENCY, compare, pairs};
 use crate::replication::repair::sync::refill;
 use crate::replication::replica::acceptor::{CEILING_MARGIN, PendingRecovery};
 use crate::wire::consensus::Fenced;
@@ -73,11 +73,14 @@ async fn recover(repairer: &Arc<Repairer>, pending_recovery: &PendingRecovery) -
     fence(repairer, &owners, pending_recovery.ballot).await?;
 
     loop {
-        let equal: BTreeSet<_> = equal_pairs(repairer, &pending).await.into_iter().collect();
-        let different = pending.into_iter().filter(|pair| !equal.contains(pair));
+        // A pair that cannot be compared yet, for example because a tree is being built, waits for the next pass.
+        let Compared { equal, different } = compare(repairer, &pending).await;
         let fills = different
-            .map(|(tree, owner)| async move { (!refill(repairer, owner, tree).await).then_some((tree, owner)) });
-        pending = run_concurrently(fills, EXCHANGE_CONCURRENCY).filter_map(std::future::ready).collect().await;
+            .into_iter()
+            .map(|(tree, owner)| async move { refill(repairer, owner, tree).await.then_some((tree, owner)) });
+        let filled: BTreeSet<_> =
+            run_concurrently(fills, EXCHANGE_CONCURRENCY).filter_map(std::future::ready).collect().await;
+        pending.retain(|pair| !equal.contains(pair) && !filled.contains(pair));
 
         check()?;
         if pending.is_empty() {

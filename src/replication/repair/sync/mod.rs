@@ -101,20 +101,24 @@ pub(crate) async fn refill(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId)
     }
 }
 
-/// Returns those of `trees` whose roots equal the peer's. One message compares hundreds of roots.
-pub(crate) async fn equal_trees(repairer: &Arc<Repairer>, peer: NodeId, trees: &[TreeId]) -> Vec<TreeId> {
+/// Compares the roots of `trees` with the peer's, and returns the verdicts. One message compares hundreds of roots.
+/// A tree is left out if the comparison fails, or if this node has not built the tree yet.
+pub(crate) async fn compare_roots(
+    repairer: &Arc<Repairer>,
+    peer: NodeId,
+    trees: &[TreeId],
+) -> Vec<(TreeId, RootVerdict)> {
     let exchange = Exchange { repairer, peer, purpose: Purpose::Repair };
     let known =
         trees.iter().filter_map(|tree| Some(TreeRoot { tree: *tree, root: repairer.replica.current_root(*tree)? }));
     let known: Vec<TreeRoot> = known.collect();
 
-    let mut equal = Vec::new();
+    let mut compared = Vec::new();
     for chunk in known.chunks(limits::SYNC_ROOTS_MAX) {
         let Ok(verdicts) = exchange.roots(chunk.to_vec()).await else { break };
-        let same = chunk.iter().zip(verdicts).filter(|(_, verdict)| *verdict == RootVerdict::Equal);
-        equal.extend(same.map(|(root, _)| root.tree));
+        compared.extend(chunk.iter().map(|root| root.tree).zip(verdicts));
     }
-    equal
+    compared
 }
 
 /// Sends a peer the records that it is missing from a tree. On success, the peer has all of this node's records in the
