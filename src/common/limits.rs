@@ -420,7 +420,7 @@ pub const HINTS_BEFORE_SYNC_MAX: u64 = 10_000;
 /// Number of hints that are read, delivered and deleted together.
 pub const HINT_PAGE_MAX: usize = 256;
 /// Maximum number of hints in one message. A message also ends when its records reach [`SYNC_BYTES`].
-pub const HINTS_IN_MESSAGE_MAX: usize = 128;
+pub const HINTS_IN_MESSAGE_MAX: usize = 256;
 /// If a message of hinted records is larger than this, the sender first asks the target which of the records it already
 /// has.
 pub const HINTS_PROBE_BYTES: usize = 256 * 1024;

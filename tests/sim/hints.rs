@@ -11,8 +11,10 @@ use dynamomini::placement::layout::Change;
 use dynamomini::placement::view::ClusterView;
 use dynamomini::storage::{DiskFaults, Durability, Mutation, StorageKey};
 use dynamomini::types::{Bucket, Consistency, NodeName};
+use futures_util::future::join_all;
 use rand::RngExt;
 use rand::rngs::StdRng;
+use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup};
 use crate::network::Conditions;
@@ -58,7 +60,7 @@ fn hint_is_kept_until_owner_stores_record() {
         cluster.host(DOWN_NODE).disk.set_faults(DiskFaults { full: true, ..DiskFaults::default() });
         cluster.isolate(DOWN_NODE, false);
         for _ in 0..20 {
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            sleep(Duration::from_secs(1)).await;
             let (hints, arrived) = (hint_count(&cluster, &client).await, arrived(&cluster));
             assert!(hints + arrived >= KEYS, "{hints} hints are left, and {arrived} of {KEYS} records have arrived");
         }
@@ -66,7 +68,7 @@ fn hint_is_kept_until_owner_stores_record() {
         let deadline = simulation.elapsed() + Duration::from_secs(60);
         while hint_count(&cluster, &client).await > 0 || arrived(&cluster) < KEYS {
             assert!(simulation.elapsed() < deadline, "the hints were not delivered");
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            sleep(Duration::from_millis(100)).await;
         }
     });
 }
@@ -113,14 +115,14 @@ fn status_reports_marks_until_they_are_delivered() {
                 let key = format!("key{number}");
                 while client.put(key.clone(), "value", PutOptions::default()).await.is_err() {}
             }
-            tokio::time::sleep(Duration::from_secs(5)).await;
+            sleep(Duration::from_secs(5)).await;
             let (hints, marked) = hints_and_marks(&cluster, &client).await;
             assert!(hints <= 2 * hints_max && marked > 0, "{hints} hints, {marked} marks");
             cluster.isolate(DOWN_NODE, false);
             let deadline = simulation.elapsed() + Duration::from_secs(60);
             while hints_and_marks(&cluster, &client).await != (0, 0) {
                 assert!(simulation.elapsed() < deadline, "the marked partitions were not delivered");
-                tokio::time::sleep(Duration::from_millis(20)).await;
+                sleep(Duration::from_millis(20)).await;
             }
             assert_eq!(arrived(&cluster), KEYS, "records are missing although no hints or marks are left");
         });
@@ -145,7 +147,7 @@ async fn write(clients: &[Client], rng: &mut StdRng, round: u64, acknowledged: &
         while let Err(error) = client.put(key.clone(), value.clone(), options.clone()).await {
             attempts += 1;
             assert!(attempts < 30 && !error.to_string().contains("hint"), "{key}: {error}");
-            tokio::time::sleep(Duration::from_millis(500)).await;
+            sleep(Duration::from_millis(500)).await;
         }
         acknowledged.insert(key, value);
     }
@@ -158,7 +160,7 @@ async fn crash_and_restart(cluster: &mut Cluster, rng: &mut StdRng, number: usiz
     } else {
         cluster.power_cut(number);
     }
-    tokio::time::sleep(Duration::from_millis(rng.random_range(0..2_000))).await;
+    sleep(Duration::from_millis(rng.random_range(0..2_000))).await;
     cluster.restart_node(number).await;
 }
 
@@ -171,9 +173,9 @@ async fn change_owners(cluster: &Cluster) {
         layout.version > 0 && layout.next.is_none()
     };
     while !cluster.running().iter().all(is_complete) {
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        sleep(Duration::from_millis(500)).await;
     }
-    tokio::time::sleep(Duration::from_secs(30)).await;
+    sleep(Duration::from_secs(30)).await;
 }
 
 /// Waits until the replicas have converged according to the current layout.
@@ -182,7 +184,7 @@ async fn converged_by_layout(cluster: &Cluster) {
     let view = ClusterView::new(cluster.info.with_layout(cluster.layout_of(1).layout)).unwrap();
     while let Some(difference) = difference_for_view(cluster, &view).await {
         assert!(cluster.simulation.elapsed() < deadline, "no convergence after {CONVERGENCE_TIMEOUT:?}: {difference}");
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        sleep(Duration::from_secs(1)).await;
     }
 }
 
@@ -207,13 +209,13 @@ async fn overflow_scenario(simulation: Simulation) {
         change_owners(&cluster).await;
     }
     cluster.partition(&NEAR, &FAR, true);
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    sleep(Duration::from_secs(5)).await;
     let mut acknowledged = BTreeMap::new();
     for round in 0..3 {
         write(&clients, &mut rng, round, &mut acknowledged).await;
         let victim = NEAR[rng.random_range(0..NEAR.len())];
         crash_and_restart(&mut cluster, &mut rng, victim, on_disk).await;
-        tokio::time::sleep(Duration::from_secs(5)).await;
+        sleep(Duration::from_secs(5)).await;
     }
     let mut marked = 0;
     for (client, number) in clients.iter().zip(NEAR) {
@@ -226,7 +228,7 @@ async fn overflow_scenario(simulation: Simulation) {
     for reconnected in [&FAR[..1], &FAR[1..]] {
         cluster.partition(&NEAR, reconnected, false);
         for _ in 0..2 {
-            tokio::time::sleep(Duration::from_millis(rng.random_range(0..8_000))).await;
+            sleep(Duration::from_millis(rng.random_range(0..8_000))).await;
             let victim = NEAR[rng.random_range(0..NEAR.len())];
             crash_and_restart(&mut cluster, &mut rng, victim, on_disk).await;
         }
@@ -259,5 +261,39 @@ fn renewed_hints_do_not_affect_key_count() {
 
         let status = cluster.status(&client, 1).await;
         assert!(status.keys == 5 && status.hints >= 5, "{} keys, {} hints", status.keys, status.hints);
+    });
+}
+
+/// On a slow network, the latency of the writes keeps normal background work at its minimum share of the time. That
+/// share would allow one page of hints every two seconds.
+#[test]
+fn hints_are_delivered_promptly_under_load() {
+    const MISSED: u64 = 3_000;
+    simulate(9, 0.1, |simulation: Simulation| async move {
+        let conditions = Conditions { latency: Duration::from_millis(50), ..Conditions::default() };
+        let cluster = Cluster::start(simulation, conditions, 3).await;
+        let client = cluster.pinned(1, 1).await;
+        cluster.isolate(DOWN_NODE, true);
+        sleep(Duration::from_secs(20)).await;
+        for batch in 0..MISSED / 250 {
+            let put = |number| client.put(format!("missed {batch} {number}"), "value", PutOptions::default());
+            join_all((0..250).map(put)).await.into_iter().for_each(|put| drop(put.unwrap()));
+        }
+
+        cluster.isolate(DOWN_NODE, false);
+        let deadline = Instant::now() + Duration::from_secs(120);
+        let mut first_delivery = None;
+        for number in 0.. {
+            client.put(format!("load {number}"), "value", PutOptions::default()).await.unwrap();
+            let delivered = cluster.counter(1, "hints_delivered").await;
+            if delivered >= MISSED {
+                break;
+            }
+            first_delivery = first_delivery.or((delivered > 0).then(Instant::now));
+            assert!(Instant::now() < deadline, "only {delivered} hints were delivered");
+        }
+
+        let elapsed = first_delivery.unwrap().elapsed();
+        assert!(elapsed < Duration::from_secs(10), "delivering {MISSED} hints took {elapsed:?}");
     });
 }

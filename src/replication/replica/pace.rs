@@ -15,9 +15,9 @@
 //!
 //! The source and the destination of a transfer each apply their own share, so the slower node sets the pace.
 //!
-//! Restoring a missing replica is urgent, because one more failure could fail a read or lose a record. Urgent work gets
-//! at least half of the time regardless of latency. The steps of background work are small, so a request waits for at
-//! most one step.
+//! Restoring a missing replica is urgent, because one more failure could fail a read or lose a record. This includes
+//! delivering hints and building hash trees. Urgent work gets at least half of the time regardless of latency. The
+//! steps of background work are small, so a request waits for at most one step.
 
 use std::future::Future;
 use std::time::Duration;

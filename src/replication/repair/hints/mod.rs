@@ -24,6 +24,7 @@ use crate::replication::repair::Repairer;
 use crate::replication::repair::hints::page::{DeliveryCounts, deliver_page};
 use crate::replication::replica::hint_record::{self, HintRecord};
 use crate::replication::replica::hints::HintCounts;
+use crate::replication::replica::pace::Priority;
 use crate::storage::StorageKey;
 
 /// The delivery interval while hints are pending.
@@ -179,7 +180,9 @@ async fn deliver_hints(
     } else {
         DeliveryCounts::default()
     };
-    repairer.pace.throttle(&repairer.meters, began.elapsed()).await;
+    // Each delivered hint restores a missing replica. At the minimum share of normal background work, a busy node would
+    // need several times the length of an outage to deliver the hints of that outage.
+    repairer.pace.throttle_with(Priority::urgent_if(counts.delivered > 0), &repairer.meters, began.elapsed()).await;
 
     // A partly delivered page counts in full, because the outcomes of individual hints are not tracked.
     if counts.delivered < count {

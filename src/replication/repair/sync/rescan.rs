@@ -92,8 +92,8 @@ async fn scan_partition(repairer: &Arc<Repairer>, partition: PartitionId, pause_
         let progress = repairer.replica.trees().with(|forest| forest.apply_page(&cursor, items, more));
 
         let worked = began.elapsed();
-        // Catching up compares trees, so it cannot proceed until they are built.
-        let priority = Priority::urgent_if(repairer.replica.gate().catching_up().is_some());
+        // Until a partition's trees are built, the partition can be neither repaired nor garbage collected.
+        let priority = Priority::urgent_if(pause_factor == 0);
         repairer.pace.throttle_with(priority, &repairer.meters, worked).await;
         if pause_factor == 0 && progress != ScanProgress::Stale {
             // Yield instead of sleeping: a timer takes at least 1 ms, far longer than scanning an empty partition.
