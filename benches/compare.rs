@@ -87,7 +87,7 @@ impl Pair {
         Engine::open(&self.stores[index], &self.cluster.identity(index), &Env::real()).await.unwrap().0
     }
 
-    /// Returns the mutation that stores record `number` in the state that it has after being written `versions` times.
+    /// Returns a mutation that stores record `number`. The stored state is the result of `versions` successive writes.
     fn record(&self, number: usize, versions: usize) -> Mutation {
         let key = record::namespaced_key(&Namespace::default(), format!("user/{number:09}").as_bytes());
         let actor = Actor { node: NodeId(1), epoch: Epoch(1) };

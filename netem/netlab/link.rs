@@ -182,8 +182,8 @@ impl Link {
 
 /// Maps a number from 0 to 1 to an index in `0..len`.
 fn table_index(random: f64, len: usize) -> usize {
-    // Find the index by binary search instead of casting `random * len` to an integer, because rounding could then
-    // produce an index that is out of range.
+    // Find the index by binary search. Casting `random * len` to an integer could produce an index that is out of
+    // range, because of rounding.
     let (mut low, mut high, mut random) = (0, len, random);
     while high - low > 1 {
         let middle = low.midpoint(high);

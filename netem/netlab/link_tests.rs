@@ -159,7 +159,8 @@ fn reordered_packets_skip_the_delay_and_keep_their_gap() {
     let fates = run(&mut link("delay 10ms reorder 25% gap 5"), PACKETS, Duration::from_millis(1));
     let overtakes = |fate: &Fate| matches!(fate, Fate::Arrives { overtakes: true, .. });
     // After each reordered packet, `gap 5` keeps the next four packets in order. Each further packet is reordered with
-    // a probability of 25%, which takes four more packets on average. One packet in eight is therefore reordered.
+    // a probability of 25%, so on average the fourth of these is the next to be reordered. One packet in eight is
+    // therefore reordered.
     assert_near("overtaking", share(&fates, overtakes), 1.0 / 8.0, 0.01);
     let positions: Vec<usize> =
         fates.iter().enumerate().filter(|(_, one)| overtakes(&one.1)).map(|(position, _)| position).collect();

@@ -128,8 +128,8 @@ impl Net {
         addresses(node, self.moves[node])
     }
 
-    /// Gives a node's device the node's current addresses. `before` holds the node's previous addresses, which are
-    /// removed.
+    /// Assigns a node's current addresses to its network device. `before` holds the node's previous addresses, which
+    /// are removed.
     fn assign_addresses(&mut self, node: usize, before: Option<[String; 2]>) -> Result<(), String> {
         let name = groups::name(node);
         let [ipv4, ipv6] = self.addresses(node);

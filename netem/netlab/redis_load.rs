@@ -34,7 +34,7 @@ const LATENCY_MAX_US: u64 = 60_000_000;
 const DEADLINE: Duration = Duration::from_secs(5);
 
 impl Args {
-    /// Runs the load against the Redis server in this namespace, and prints the results as JSON.
+    /// Runs the load against the Redis server in the current network namespace, and prints the results as JSON.
     ///
     /// # Errors
     /// Fails if a connection cannot be established.

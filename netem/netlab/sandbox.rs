@@ -3,8 +3,8 @@
 //!
 //! The outer process runs outside the namespaces. It holds a lock file in the directory and waits, while an inner
 //! process does all the work inside the namespaces. When the outer process dies, the inner process is killed, and all
-//! of the lab's processes, devices and namespaces disappear. A killed lab leaves only its directory behind, which the
-//! next lab or the `down` subcommand removes.
+//! of the lab's processes, devices and namespaces disappear. A killed lab leaves only its directory behind. The next
+//! lab or the `down` subcommand removes that directory.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -26,7 +26,8 @@ cd "$1" && shift || exit
 [ -e "/run/netns/$1" ] || { echo "error: unknown node '$1'; the nodes are" $(ls /run/netns) >&2; exit 1; }
 exec ip netns exec "$@""#;
 
-/// A lab's directory. Its lock file stays locked until this value is dropped, which keeps other labs from using it.
+/// A lab's directory. Its lock file stays locked until this value is dropped. The lock keeps other labs from using the
+/// directory.
 pub(crate) struct Sandbox {
     dir: PathBuf,
     _lock: File,
@@ -109,7 +110,8 @@ pub(crate) fn missing_prerequisite() -> Option<String> {
     })
 }
 
-/// Returns a command that runs in new namespaces, whose processes are all killed when this process exits.
+/// Returns a command that runs in new namespaces. All processes in those namespaces are killed when the calling process
+/// exits.
 fn namespaces() -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", "unshare", "--net", "--mount", "--pid", "--fork", "--kill-child"]);

@@ -80,7 +80,8 @@ pub struct EntryCounts {
     pub removed: u64,
 }
 
-/// A storage key and its encoded record. An entry without a record marks a key removed since the previous backup.
+/// A storage key and its encoded record. An entry without a record means that the key has been removed since the
+/// previous backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// The namespace, a zero byte and the key.

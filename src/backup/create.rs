@@ -54,7 +54,8 @@ pub(crate) struct BackupReport {
     pub(crate) resumed: bool,
     /// The members that did not respond when the backup started.
     pub(crate) unresponsive: Vec<NodeName>,
-    /// The namespaces that were not backed up because only some nodes have them in their configuration files.
+    /// The namespaces that were left out of the backup because the client does not know them. Only some nodes have
+    /// these namespaces in their configuration files.
     pub(crate) omitted: BTreeSet<Namespace>,
 }
 

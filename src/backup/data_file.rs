@@ -85,7 +85,7 @@ pub(super) struct DataReader {
 }
 
 impl DataReader {
-    /// Opens a file that has no manifest, or standard input for `-`.
+    /// Opens a file that has no manifest. The path `-` means standard input.
     pub(super) fn open(path: &Path) -> Result<Self, Corruption> {
         let is_stdin = path == Path::new("-");
         let name = if is_stdin { Path::new("standard input") } else { path };

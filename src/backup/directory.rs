@@ -131,7 +131,7 @@ impl BackupDirectory {
             None => "is missing",
             Some(parent) if !is_candidate(parent) => "is unfinished or belongs to another series",
             // Earlier releases wrote no manifest checksum, and always built on the newest complete backup with the same
-            // cluster and scope. A manifest without a checksum that names an older parent must therefore be corrupt.
+            // cluster and scope. If a manifest has no checksum and names an older parent, it must therefore be corrupt.
             // Using that parent would silently omit the backups between the parent and `child`.
             Some(_)
                 if !child.manifest.has_checksum

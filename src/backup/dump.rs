@@ -122,7 +122,7 @@ mod tests {
     use super::*;
     use crate::backup::rdb::tests::{REDIS_8, VALKEY_9};
 
-    /// A time after the early expiry time and before the late expiry time that the script `rdb/fixtures/create` uses.
+    /// The script `rdb/fixtures/create` uses an early and a late expiry time. This time lies between the two.
     const NOW_MS: u64 = 4_500_000_000_000;
     const REMAINING: Option<Duration> = Some(Duration::from_millis(500_000_000_000));
 

@@ -50,7 +50,7 @@ impl<W: Write> Exporter<W> {
         Self { output, dump, buffer: Vec::new(), report: ExportReport::default() }
     }
 
-    /// Exports the keys with a prefix from the client's namespace, reading with the quorum `r`.
+    /// Scans the client's namespace with the read quorum `r`, and exports the keys that start with `prefix`.
     pub(crate) async fn add_cluster(
         &mut self,
         client: &Client,
@@ -66,7 +66,7 @@ impl<W: Write> Exporter<W> {
         Ok(())
     }
 
-    /// Exports the keys with a prefix from a backup, omitting values that have expired by `now_ms`.
+    /// Reads a backup and exports the keys that start with `prefix`. Omits values that have expired by `now_ms`.
     pub(crate) fn add_backup(&mut self, reader: &mut BackupReader, prefix: &[u8], now_ms: u64) -> anyhow::Result<()> {
         while let Some(saved) = reader.next_record(prefix)? {
             let found = live_values(&saved.state, now_ms);

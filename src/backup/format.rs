@@ -53,7 +53,7 @@ pub(super) fn json_layout(start: &[u8]) -> Result<JsonLayout, String> {
         // in such a file may themselves be JSON.
         [b'*', b'0'..=b'9', ..] | [b'#', b'T', b'S', b':', ..] => Err(APPEND_ONLY.to_owned()),
         // If a later line looks like JSON, treat the input as JSON lines. The first line may be a title or a log
-        // message, and is reported like any other invalid line without stopping the import.
+        // message. The import reports it like any other invalid line, and continues.
         _ if !start.contains(&0) && lines.any(|line| line.starts_with(b"{\"")) => Ok(JsonLayout::Lines),
         _ => Err(describe_text(first_line, start)),
     }

@@ -67,8 +67,8 @@ impl Diff {
             let current_position =
                 KeyPosition::new(&self.previous.hash, self.previous.metadata.partitions, &storage_key);
             let mut previous_digest = None;
-            // Read the previous backups up to this key. The page lists the cluster's keys in order. If the previous
-            // backups have a smaller key that the page did not list, that key no longer exists in the cluster.
+            // Read the previous backups up to this key. The page lists the cluster's keys in order. An earlier key that
+            // appears only in the previous backups therefore no longer exists in the cluster.
             while let (Some(next), Some(current)) = (self.previous.peek()?, &current_position) {
                 if next > current {
                     break;
@@ -85,8 +85,8 @@ impl Diff {
                 self.push(fetcher, Difference { key: key.0, removed: current_digest.is_none() }, writer).await?;
             }
         }
-        // The previous backups may have keys between the page's last item and the end of the page. These keys no longer
-        // exist in the cluster either.
+        // The previous backups may have keys that sort after the page's last item but are still in the key range that
+        // the page covers. These keys no longer exist in the cluster either.
         while self.previous.peek()?.is_some_and(|next| match end {
             Some(end) => end.includes(next),
             None => *next.namespace <= *name,

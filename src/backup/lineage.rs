@@ -1,7 +1,7 @@
 //! A cluster's lineage: a random ID, kept in each node's storage, that identifies the cluster regardless of its name.
 //!
-//! A backup records the lineage for two purposes. A later incremental backup checks that it comes from the same cluster
-//! as its parent. A restore checks whether its target is the cluster that was backed up.
+//! A backup records the lineage for two purposes. A later incremental backup checks that its parent backup came from
+//! the same cluster. A restore checks whether its target is the cluster that was backed up.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

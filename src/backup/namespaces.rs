@@ -16,7 +16,7 @@ use crate::placement::catalog::{CatalogChange, NamespaceSettings};
 use crate::wire::catalog::NamespacesReport;
 use crate::wire::rpc::ServeError;
 
-/// The time for which listing the namespaces is retried.
+/// The time limit for retrying the requests that list the namespaces.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -25,7 +25,7 @@ pub(crate) fn existing(client: &Client) -> Vec<Namespace> {
     client.view().namespaces().map(|(name, _)| name.clone()).collect()
 }
 
-/// Checks that a namespace that is about to be read exists.
+/// Checks that a namespace exists before it is read.
 pub(crate) fn require_source(client: &Client, name: &Namespace) -> anyhow::Result<()> {
     let existing = existing(client);
     if !existing.contains(name) {

@@ -34,8 +34,8 @@ pub(super) fn plan(
     let newest = directory.newest_number();
     let resumable = directory.backups.get(&newest).filter(|backup| can_resume(directory, backup, &manifest, full));
 
-    // Delete an unfinished backup only if the new backup includes all namespaces that the unfinished backup was meant
-    // to save. Keep the remaining unfinished backups, so that `verify` still reports them.
+    // Delete an unfinished backup only if the new backup covers its whole scope. Keep the remaining unfinished backups,
+    // so that `verify` still reports them.
     for backup in directory.backups.values().filter(|backup| !backup.is_complete()) {
         let is_covered = manifest.scope == Scope::All || manifest.scope == backup.manifest.scope;
         if is_covered && resumable.is_none_or(|resumed| resumed.number != backup.number) {

@@ -1,8 +1,8 @@
 //! Restores a backup by merging its records into a cluster, so that newer data is never overwritten.
 //!
 //! Records are sent in batches, several at a time, and their results are handled in order. The last restored key is
-//! saved periodically in a checkpoint file in the backup directory, from which an interrupted restore resumes. Merging
-//! is idempotent, so a lost checkpoint only costs time.
+//! saved periodically in a checkpoint file in the backup directory. An interrupted restore resumes after that key.
+//! Merging is idempotent, so a lost checkpoint only costs time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -50,8 +50,8 @@ pub(crate) struct Selection {
     /// matters only when restoring into the cluster that was backed up.
     #[serde(default)]
     pub(crate) include_deleted: bool,
-    /// Whether corrupt data is skipped. A restore with `force` may have skipped data, so a restore without `force` must
-    /// not resume from its checkpoint. Including the flag in the selection prevents that.
+    /// Whether corrupt data is skipped. The flag is part of the selection so that a normal restore never resumes from
+    /// the checkpoint of a forced restore. The forced restore may have skipped data.
     #[serde(default)]
     pub(crate) force: bool,
 }

@@ -19,8 +19,8 @@ pub(crate) struct VerifyReport {
     pub(crate) problems: Vec<Corruption>,
 }
 
-/// Verifies a backup directory, the subdirectory of one backup, a single backup file, or standard input for `-`. With
-/// `number`, only that backup and the backups that it builds on are verified.
+/// Verifies a backup directory, the subdirectory of one backup, or a single backup file. The path `-` means standard
+/// input. If `number` is given, verifies only the backup with that number and the backups that it builds on.
 ///
 /// # Errors
 /// Fails if there is no backup to verify.

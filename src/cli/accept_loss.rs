@@ -1,4 +1,4 @@
-//! `dynamomini accept-loss`: lets a node serve reads again after losing records that no other replica has.
+//! `dynamomini accept-loss`: lets a node serve reads again after it has lost records that no other replica holds.
 
 use anyhow::Context as _;
 use serde_json::json;
@@ -32,7 +32,7 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// Asks for confirmation, and then removes the marker that says that the store has lost records.
+    /// Asks for confirmation, and then removes the store's lost-records marker.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let config = load_node(&self.flags.inputs(), HostChecks::None, context.env.wall_ms()).into_result()?;
         let (node, store) = (&config.name, config.store_dir());

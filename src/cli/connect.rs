@@ -33,7 +33,7 @@ impl Connect {
     }
 
     /// Returns the namespace of the `--namespace` flag, ignoring the configuration file and the environment. This is
-    /// for subcommands that act on all namespaces unless the flag is given.
+    /// for subcommands whose default is to act on all namespaces.
     pub(crate) fn namespace(&self) -> Result<Option<Namespace>, Usage> {
         self.parsed_flag("namespace")
     }

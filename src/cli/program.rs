@@ -1,5 +1,5 @@
-//! Helpers for the commands that help texts and other output suggest to the user, so that those commands can be pasted
-//! into a shell.
+//! Formats suggested commands so that the user can paste them into a shell. Such commands appear in help texts and
+//! other output.
 
 use std::ffi::OsStr;
 

@@ -190,7 +190,7 @@ impl Survey {
         anyhow!("no node reported its revocations ({})", reasons.join("; "))
     }
 
-    /// Splits the members into those that are known to enforce every revocation in `keys`, and those that are not.
+    /// Splits the members into two groups: those known to enforce every revocation in `keys`, and the rest.
     fn enforcement(&self, keys: &BTreeMap<KeyHash, Revocation>) -> Enforcement {
         let enforces = |name: &NodeName| {
             self.0[name]
@@ -296,8 +296,8 @@ async fn revoke_node<'a>(
     Ok((outcome, is_shut_out.then_some(name)))
 }
 
-/// Fails if `holder`, the running node whose certificate is to be revoked, is needed for a majority of the nodes that
-/// vote on cluster changes.
+/// Fails if the nodes that vote on cluster changes would have no majority without `holder`. The holder is the running
+/// node whose certificate is to be revoked.
 fn check_majority_remains(client: &Client, survey: &Survey, holder: &NodeName) -> anyhow::Result<()> {
     let view = client.view();
     let voters: Vec<&NodeName> = view.layout().voters().collect();

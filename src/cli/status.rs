@@ -139,7 +139,7 @@ fn change_in_progress(reports: &[StatusResponse]) -> String {
     format!("ownership change in progress (layout-{since}, {stage}): {changes}; see `dynamomini tasks list`\n")
 }
 
-/// Formats the longest time for which one of the node's partitions has not been compared with a peer by anti-entropy.
+/// Formats the time since the last anti-entropy comparison, taking the maximum over the node's partitions and peers.
 /// Returns `-` if some partition has not been compared yet.
 fn oldest_comparison(sync: &SyncStatus) -> String {
     let oldest = sync.peers.iter().map(|peer| peer.oldest_ms).collect::<Option<Vec<u64>>>().unwrap_or_default();

@@ -17,8 +17,8 @@ use crate::common::escape::escape;
 use crate::common::{limits, text};
 
 /// How long after the last change the resume token is saved once more. Every replica of a key reports the same change,
-/// and the token that was saved first may not include all of those reports. The later token does, so a watch that
-/// resumes from it does not repeat the change.
+/// and the token that was saved first may not include all of those reports. The later token includes them all, so a
+/// watch that resumes from it does not repeat the change.
 const SAVE_AFTER_CHANGE: Duration = Duration::from_secs(1);
 /// How often the resume token is saved while nothing changes.
 const SAVE_WHEN_IDLE: Duration = Duration::from_secs(60);

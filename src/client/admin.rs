@@ -80,8 +80,8 @@ impl Client {
         }
     }
 
-    /// Returns a node's copy of the layout and the node's progress in applying it. If this node is the leader of an
-    /// ownership change in progress, the result also lists what the change is waiting for.
+    /// Returns a node's copy of the layout and the node's progress in applying it. If an ownership change is in
+    /// progress and `node` is its leader, the result also lists what the change is waiting for.
     ///
     /// # Errors
     /// Fails if the node is unknown or does not respond.
@@ -111,8 +111,8 @@ impl Client {
     }
 
     /// Lists, pauses or resumes background tasks on all nodes. The request goes to the pinned node or any available
-    /// node, which forwards it to the other nodes and returns the tasks that they report. Pausing and resuming require
-    /// an administrator certificate.
+    /// node. That node forwards the request to the other nodes and returns the tasks that they report. Pausing and
+    /// resuming require an administrator certificate.
     ///
     /// # Errors
     /// Fails if the node does not respond or the certificate does not permit the request.

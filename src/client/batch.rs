@@ -265,8 +265,8 @@ impl<B: Batch> Operation for BatchOperation<B> {
             }
         }
 
-        // If `retry_error` is `None`, the whole batch is complete. Every item in this reply now has a result, and the
-        // items that the request left out already had a result when it was sent.
+        // If `retry_error` is `None`, the whole batch is complete. Every item in this reply now has a result. Any other
+        // item was omitted from the request because it already had a result.
         Ok(retry_error)
     }
 

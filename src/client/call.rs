@@ -181,8 +181,8 @@ struct OperationDriver<'a> {
     /// The node to try again when the timer fires, because it reported a rate limit.
     rate_limited_by: Option<Arc<Target>>,
     round: u32,
-    /// Whether a request may have reached a node since the last time that the timer triggered an attempt. If no request
-    /// reached a node, a retry adds no load and is not charged to the retry budget.
+    /// Whether a request may have reached a node. The flag is reset whenever the timer triggers an attempt. If no
+    /// request reached a node, a retry adds no load and is not charged to the retry budget.
     may_have_reached_node: bool,
     /// The number of attempts that ended in this round, and how many of them ended because the connection was rejected
     /// during the handshake. A round is one pass through all nodes that may serve the request.
@@ -225,8 +225,8 @@ impl<'a> OperationDriver<'a> {
     /// Another attempt at the same write may be delayed at a node that is cut off from the other nodes. To discard that
     /// duplicate when it finally arrives, the owners must still know its request ID. They keep the ID for long enough
     /// only if they have received the write with the retry flag. The client therefore reports success only after an
-    /// attempt with the retry flag has been acknowledged. This may be the resent write, or an earlier attempt that
-    /// carried the flag and is still in flight.
+    /// attempt with the retry flag has been acknowledged. The acknowledgement may be for the resent write, or for an
+    /// earlier attempt that also carried the flag.
     fn send_retry_marker(&mut self, operation: &mut impl Operation, attempt: Attempt) {
         let latency = self.record_response(&attempt);
         self.call.calls.hedge_policy.record_latency(self.shape, latency);
@@ -570,8 +570,8 @@ impl<'a> OperationDriver<'a> {
     fn postpone_if_early(&mut self, now: Instant, now_us: u64) -> bool {
         let round_trips = match self.shape.kind {
             OperationKind::Read => 1.5,
-            // A second attempt at a write slows down the first attempt. Before starting one, wait for as long as the
-            // second attempt itself would take.
+            // A second attempt at a write slows down the first attempt. Estimate how long the second attempt would
+            // take, and wait that long before starting it.
             OperationKind::Write => 3.0,
             OperationKind::Other => return false,
         };

@@ -13,7 +13,8 @@ use crate::wire::rpc::{Reply, Request, ServeError};
 
 /// Namespaces.
 impl Client {
-    /// Lists the namespaces, as the pinned node or any available node knows them.
+    /// Lists the namespaces known to one node. The request goes to the pinned node if there is one, and otherwise to
+    /// any available node.
     ///
     /// # Errors
     /// Fails if no node responds, or if the node runs a release without a catalog.

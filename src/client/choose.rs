@@ -43,7 +43,7 @@ pub(crate) enum Strategy {
     Sticky,
 }
 
-/// `Strategy::First` leaves the first node only if that node's cost exceeds another node's cost by this factor.
+/// `Strategy::First` chooses another node only if the first node's cost exceeds the other node's cost by this factor.
 const SWITCH_FACTOR: u64 = 4;
 
 /// A node counts as nearby if its round-trip time is at most `NEAR_FACTOR * shortest + NEAR_US` microseconds, where

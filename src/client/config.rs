@@ -1,4 +1,4 @@
-//! Connects with the settings in `client.toml`, which `dynamomini dev` writes and the command line also reads.
+//! Connects with the settings in `client.toml`. `dynamomini dev` creates this file, and the CLI also uses it.
 //!
 //! The file is parsed by [`document`]. Unlike the command line, the library ignores environment variables.
 

@@ -91,7 +91,7 @@ pub struct Unreachable {
     pub maybe: bool,
     /// The nodes that were tried, each with its most recent error.
     pub tried: Vec<(String, String)>,
-    /// The trace ID under which any node that received the request logged it.
+    /// The request's trace ID. Use it to find the request in the nodes' logs.
     pub trace: Option<TraceId>,
 }
 
@@ -173,8 +173,8 @@ impl ClientError {
         }
     }
 
-    /// Attaches the trace ID to the error if the nodes' logs may hold more details. An error that the request itself
-    /// caused, such as an invalid argument, is returned unchanged.
+    /// Attaches the trace ID to the error if the nodes' logs may hold more details. If the request itself was at fault,
+    /// as with an invalid argument, the error is returned unchanged.
     pub(crate) fn with_trace(self, trace: TraceId) -> Self {
         match self {
             Self::Quorum(mut error) => {

@@ -2,8 +2,8 @@
 //!
 //! There are two reasons to try a second node. If the first node is alive but slow, the request is *hedged*. That adds
 //! load, so hedging is limited to a fraction of all operations (the hedge budget). If the first node has sent nothing
-//! at all, the request *fails over*. A failover moves load to another node without adding any, so it is charged to the
-//! retry budget instead.
+//! at all, the request *fails over*. A failover only moves load to another node and does not increase the total, so it
+//! is charged to the retry budget instead.
 
 use std::time::Duration;
 
@@ -37,8 +37,8 @@ pub struct Hedging {
     /// The minimum delay before a second node is tried, however low the recent latency is.
     pub min: Duration,
     /// The maximum delay before failing over from an unresponsive node, however high the recent latency is. As an
-    /// exception, the client always waits for at least two round trips to the node. This maximum does not apply to
-    /// hedging a request to a node that is alive but slow: that delay grows with the recent latency.
+    /// exception, the client always waits for at least two round trips to the node. This maximum does not limit the
+    /// hedging delay, which is used when the node is alive but slow. The hedging delay grows with the recent latency.
     pub max: Duration,
     /// The number of hedged requests allowed per 100 operations, in addition to a small burst. Failovers from
     /// unresponsive nodes do not count.
@@ -102,9 +102,9 @@ impl HedgePolicy {
         }
     }
 
-    /// Returns the delay before hedging a request to a live node, or `None` if the request is never hedged. The delay
-    /// grows with the recent latency. It has no upper bound, because when all requests are slow, another node would be
-    /// no faster, and the extra load would make things worse.
+    /// Returns how long to wait for a live but slow node before hedging, or `None` if the request is never hedged. The
+    /// delay grows with the recent latency. It has no upper bound, because when all requests are slow, another node
+    /// would be no faster, and the extra load would make things worse.
     pub(crate) fn hedge_delay(&self, shape: RequestShape) -> Option<Duration> {
         let recent = match shape.kind {
             _ if shape.exclusive || shape.bytes > limits::LANE_FRAME_MAX => return None,
@@ -144,7 +144,7 @@ impl HedgePolicy {
         self.hedges.try_spend(u64::try_from(shape.items.max(1)).unwrap_or(u64::MAX), now_us / 1_000)
     }
 
-    /// Returns a token to the retry budget after a retry succeeded, so that only failed retries use up the budget.
+    /// Puts a token back into the retry budget after a retry succeeded, so that only failed retries use up the budget.
     pub(crate) fn refund_retry(&self) {
         self.retries.refund();
     }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::common::meter::{Gauge, GaugeGuard};
 
-/// The half-life of the latency estimate without new samples, in milliseconds.
+/// The half-life of the latency estimate, in milliseconds. The estimate decays while no new samples arrive.
 const HALF_LIFE_MS: u64 = 2_000;
 /// The latency assumed before the first response, in microseconds.
 const UNKNOWN_US: u64 = 500;

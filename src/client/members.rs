@@ -51,9 +51,9 @@ async fn poll_view_forever(routes: &Routes, cluster: Option<&ClusterName>, scope
             () = until_suspect(routes, &node) => None,
         };
 
-        // Keep polling the same node unless the poll failed or immediately reported no change. Such an immediate
-        // response means that the node is shutting down or at capacity. In both cases, back off and choose a node
-        // again.
+        // If the poll failed or immediately reported no change, back off and choose a node again. An immediate "no
+        // change" means that the node is shutting down or at capacity. After any other result, keep polling the same
+        // node.
         if changed_view.is_some_and(|changed| changed || started.elapsed() > BACKOFF) {
             current = Some(node);
             backoff.reset();

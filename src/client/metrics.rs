@@ -81,8 +81,8 @@ impl ClientCounters {
     }
 }
 
-/// Metrics for one kind of operation since the client was created. A batch counts once per request that it is split
-/// into.
+/// Metrics for one kind of operation since the client was created. If a batch is split into several requests, each
+/// request is counted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OperationMetrics {
     /// Requests that completed. Individual keys in them may still have failed.

@@ -50,8 +50,8 @@ pub(crate) struct Attempt {
     pub(crate) target: Arc<Target>,
     pub(crate) reason: AttemptReason,
     pub(crate) sent: SentItems,
-    /// Whether an earlier attempt was in flight or may have been applied when this attempt started. A write carries the
-    /// retry flag in that case.
+    /// Whether, at the start of this attempt, an earlier attempt was still in flight or might already have been
+    /// applied. A write carries the retry flag in that case.
     pub(crate) is_retry: bool,
     /// The start time on the client's clock.
     pub(crate) started_us: u64,

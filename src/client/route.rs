@@ -113,8 +113,8 @@ impl Routes {
         Arc::new(Target::new(self.next_target_id.fetch_add(1, Ordering::Relaxed), label, link))
     }
 
-    /// Replaces the links to the seeds with new, unconnected links. Once the members are known, the client uses its
-    /// links to them, and connects to a seed again only if no member responds.
+    /// Replaces the links to the seeds with new, unconnected links. Once the client knows the members, it uses separate
+    /// links to those members. It reconnects to a seed only if no member responds.
     fn reset_seeds(&self) {
         let seed = |address: &String| {
             let link = Link::new(

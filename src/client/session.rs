@@ -1,5 +1,6 @@
-//! Sessions, which provide read-your-writes and monotonic reads without the application handling causal contexts. A
-//! session remembers the versions that it has seen of each key, and reads more replicas if a response is stale.
+//! Sessions, which provide read-your-writes and monotonic reads without the application handling causal contexts. For
+//! each key, a session remembers the versions that it has seen. If a response is stale, the session reads more
+//! replicas.
 
 mod reread;
 

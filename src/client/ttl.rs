@@ -1,4 +1,4 @@
-//! TTL adjustment. TTLs count from the original call, so retries and queueing in the client do not extend them.
+//! TTL adjustment. A TTL starts at the original call, so it is not extended by retries or by queueing in the client.
 
 use std::time::Duration;
 

@@ -140,7 +140,7 @@ pub struct Several {
 /// The result of an acknowledged write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Written {
-    /// The causal context for the writer's next write. The context normally covers this write, but may not if the key
+    /// The causal context for the writer's next write. The context normally covers this write, but might not if the key
     /// had concurrent versions that the writer had not seen. In that case, a later write with this context may become a
     /// sibling of this write instead of replacing it. The siblings remain until a client reads and replaces them all.
     pub context: CausalContext,
@@ -204,8 +204,8 @@ pub struct GetOptions {
     pub timeout: Option<Duration>,
     /// Whether the read is linearizable: no later read returns an older value, even if a write reached only some
     /// replicas. This guarantee requires R to be a majority of the owners, which is the default. A strict read takes
-    /// longer than a plain read only if the replicas differ. With a lower R, a strict read is not linearizable: it only
-    /// repairs the replicas that it read before it returns.
+    /// longer than a plain read only if the replicas differ. With a lower R, a strict read is not linearizable: before
+    /// returning, it merely repairs the replicas that it has read.
     pub strict: bool,
 }
 

@@ -1,8 +1,8 @@
 //! Watches: streams of changes to the keys with a prefix.
 //!
 //! 1. A new watch fetches the current cursor of every node. A resumed watch takes the cursors from its token.
-//! 2. The watch long-polls all nodes concurrently. Every owner of a key reports its changes, so no change depends on a
-//!    single node. `RecentChanges` drops the duplicates.
+//! 2. The watch long-polls all nodes concurrently. Each change is reported by every owner of its key, so the watch does
+//!    not depend on any single node. `RecentChanges` drops the duplicates.
 //! 3. Each response advances its node's cursor. The cursors of all nodes form the [`Resume`] token.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -162,8 +162,8 @@ enum QueueEntry {
 #[derive(Debug)]
 struct NodePoll {
     target: Arc<Target>,
-    /// The progress of a record scan. A node scans its stored records for changes when the watch's position is older
-    /// than the oldest entry in the node's change journal.
+    /// The progress of a record scan. If the watch's position is older than the oldest entry in a node's change
+    /// journal, the node finds the changes by scanning its stored records.
     record_scan: Option<RecordScan>,
     /// The backoff after a failed poll.
     backoff: Backoff,
@@ -289,9 +289,9 @@ impl Watch {
         }
     }
 
-    /// Waits until the watch has started, after which every write is reported. Returns the current resume token, which
-    /// is useful if the caller may be interrupted before the first change. [`Watch::next`] starts the watch
-    /// automatically.
+    /// Waits until the watch has started, after which every write is reported. Returns the current resume token. With
+    /// this token, a caller can resume even if it is interrupted before the first change arrives. [`Watch::next`]
+    /// starts the watch automatically.
     ///
     /// # Errors
     /// As [`Watch::next`].
@@ -358,8 +358,7 @@ impl Watch {
 
             match self.ready.pop_front()? {
                 QueueEntry::Change(key, found) => change = Some((key, found)),
-                // Cursor updates that are queued before the next change become part of the resume token of the change
-                // that is being returned.
+                // The returned change's resume token includes all cursor updates up to the next queued change.
                 QueueEntry::NodeCursor(node_cursor) => {
                     if let Some(state) = &mut self.returned {
                         Arc::make_mut(state).position.update(node_cursor);

@@ -66,8 +66,8 @@ impl Client {
         self.write(key.into(), None, deletes_all, options).await
     }
 
-    /// Writes a key, or deletes it if `value` is `None`. If `replaces` is set, the write overwrites all versions that a
-    /// quorum of the key's owners holds.
+    /// Writes a key, or deletes it if `value` is `None`. If `replaces` is set, the write overwrites all versions known
+    /// to a quorum of the key's owners.
     pub(super) async fn write(
         &self,
         key: Bytes,
@@ -84,8 +84,8 @@ impl Client {
         let conflict = self.view().policy(&self.namespace).map(|policy| policy.conflict);
         let send = async |context: CausalContext, replaces: bool| {
             // Send all overwrites of a key to the same coordinator. The coordinator of the previous write already knows
-            // the versions to replace. Also, timestamps from one node's clock order the writes more reliably than
-            // timestamps from several clocks.
+            // the versions to replace. Also, writes are ordered more reliably if all their timestamps come from one
+            // node's clock.
             let overwrites = replaces || conflict == Some(ConflictPolicy::LastWriteWins);
             let strategy = if overwrites { Strategy::Sticky } else { Strategy::First };
 

@@ -295,7 +295,8 @@ impl MergedSettings {
         self.problems.push(Problem { transient: true, ..problem });
     }
 
-    /// Records that the file named by a key is unusable. A missing file counts as a transient problem.
+    /// Reports an unusable file as a problem with the key that names the file. A missing file counts as a transient
+    /// problem.
     pub(crate) fn report_file(&mut self, key: &str, unusable: FileError) {
         if unusable.is_missing {
             self.report_transient(key, unusable.message, unusable.fix);

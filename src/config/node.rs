@@ -216,8 +216,8 @@ pub struct MemberConfig {
     pub weight: u32,
 }
 
-/// Builds the configuration. Returns `None` if a required value is missing, which is recorded as a problem. The caller
-/// must also check `merged.problems` before using the result.
+/// Builds the configuration. If a required value is missing, the result is `None` and `merged.problems` reports the
+/// omission. The caller must check `merged.problems` even if the result is `Some`.
 pub(crate) fn build(merged: &mut MergedSettings) -> Option<NodeConfig> {
     let mut members = members(merged);
     let own_name = merged.parsed::<NodeName>("node.name");
@@ -415,8 +415,8 @@ fn adopt_from_members(merged: &mut MergedSettings, own_name: &NodeName, members:
 }
 
 /// Warns if the node listens on a different port than the port in its member entry, because other nodes then cannot
-/// reach it. There is no warning if `advertise.quic` is set explicitly. A node behind a NAT must set it, and its ports
-/// may then differ.
+/// reach it. There is no warning if `advertise.quic` is set explicitly. A node behind a NAT needs that setting, and the
+/// two ports may then differ.
 fn warn_if_port_differs(merged: &mut MergedSettings, index: usize) {
     let key = format!("members[{index}].quic");
     let advertised_port = merged.parsed::<HostPort>(&key).map(|address| address.port());
@@ -564,8 +564,8 @@ fn consistency(merged: &MergedSettings, key: &str) -> Option<crate::model::types
     merged.parsed(key)
 }
 
-/// Returns the TLS file paths, or `None` if one of them is not set. Merging the settings has already reported a missing
-/// path.
+/// Returns the TLS file paths, or `None` if one of them is not set. Any missing path was already reported when the
+/// settings were merged.
 pub(crate) fn tls(merged: &MergedSettings) -> Option<TlsFiles> {
     Some(TlsFiles { ca: merged.path("tls.ca")?, cert: merged.path("tls.cert")?, key: merged.path("tls.key")? })
 }

@@ -5,8 +5,8 @@ use crate::config::settings::{client_bytes, client_requests, namespace_bytes, na
 use crate::model::rate_limits::{RateLimits, RateTable, Rates};
 use crate::model::types::Invalid;
 
-/// Builds the rate limits. An invalid setting is treated as unset, because merging the settings has already reported
-/// it.
+/// Builds the rate limits. An invalid setting is treated as unset, because the error was already reported when the
+/// settings were merged.
 pub(super) fn build(merged: &MergedSettings) -> RateLimits {
     let rates = |key, parse: fn(&str) -> Result<Rates, Invalid>| {
         merged.text(key).and_then(|text| parse(text).ok()).unwrap_or_default()

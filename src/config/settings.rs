@@ -191,8 +191,8 @@ const NAMESPACE: Kind = Kind::Text(validate::<Namespace, _>, "namespace");
 
 use DefaultValue::{Absent, Required, Value};
 
-/// Returns the settings in `client.toml`. The arguments are the types of the settings that [`CLIENT`] and [`LIBRARY`]
-/// validate differently: the node list, the file paths and the timeout.
+/// Returns the settings in `client.toml`. [`CLIENT`] and [`LIBRARY`] validate the node list, the file paths and the
+/// timeout differently, so the types of these settings are passed as arguments.
 #[rustfmt::skip]
 const fn client_settings(nodes: Kind, path: Kind, timeout: Kind) -> [Setting; 10] {
     [
@@ -219,8 +219,8 @@ pub static CLIENT: SettingsTable = SettingsTable {
 
 /// The settings of a client, as the client library validates them. The library is more lenient than the command line.
 /// It accepts an empty node list, because a program may add nodes later, and it caps a long timeout instead of
-/// rejecting it. Paths are plain text in this table, because the library resolves them itself. Unlike the resolution of
-/// `Kind::Path` values, the library's resolution also works in a directory whose name is not UTF-8.
+/// rejecting it. Paths are plain text in this table, because the library resolves them itself. The library can do so
+/// even in a directory whose name is not UTF-8, where a `Kind::Path` value would not resolve correctly.
 pub static LIBRARY: SettingsTable = SettingsTable {
     title: "client",
     settings: &client_settings(Kind::Strings, Kind::Text(any_text, "path"), Kind::Millis(0, u64::MAX)),

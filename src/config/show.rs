@@ -17,8 +17,8 @@ fn display_value(merged: &MergedSettings, key: &str, sourced: &SourcedValue) -> 
     }
 }
 
-/// Returns the keys of the settings table in documentation order, followed by the keys of members and of namespaces
-/// other than `default`.
+/// Returns the keys of the settings table in documentation order, followed by the keys that configure members and
+/// non-default namespaces.
 fn ordered_keys(merged: &MergedSettings) -> Vec<(String, Option<&SourcedValue>)> {
     let top_level = merged.settings_table.settings.iter().map(|setting| setting.key.to_owned());
     let mut keys: Vec<String> = top_level.collect();

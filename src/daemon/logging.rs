@@ -69,8 +69,8 @@ const MOVED_TARGETS: &[(&str, &str)] = &[
     ("transfer", "replication::transfer"),
 ];
 
-/// Keeps filters that were written for earlier releases working. For each filter that names an old module path, adds
-/// the same filter with the module's current path.
+/// Provides compatibility with filters that were written for earlier releases. For each filter that names an old module
+/// path, adds the same filter with the module's current path.
 fn with_moved_targets(filters: &str) -> String {
     let mut expanded = Vec::new();
     for filter in filters.split(',') {

@@ -62,8 +62,8 @@ pub(crate) fn open_file_limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Raises the soft open file limit towards the hard limit, which is often much higher. The command line calls this once
-/// at startup, and the limit covers both storage files and Redis connections.
+/// Raises the soft open file limit towards the hard limit, which is often much higher. The CLI calls this function once
+/// at startup. Both storage files and Redis connections count against the limit.
 pub(crate) fn raise_open_file_limit() {
     const _: () = assert!(limits::OPEN_FILES >= 2 * limits::REDIS_CONNECTIONS_MAX as u64);
 
@@ -184,7 +184,7 @@ async fn start(
         // commands to the owners of a key.
         None => node.local().set_interpreter(crate::resp::CommandInterpreter::new(redis::script_limits(config))),
     }
-    // Scripts that were written for earlier releases wait for the words "node serves".
+    // Keep the words "node serves" in this message: scripts written for earlier releases wait for them in the log.
     tracing::info!(
         node = %config.name, cluster = %config.cluster, quic = %config.listen.quic, admin = %address,
         version = env!("CARGO_PKG_VERSION"), "node started: the node serves requests"

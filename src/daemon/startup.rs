@@ -110,8 +110,8 @@ fn is_transient(error: &anyhow::Error) -> bool {
         )
     };
     match error.downcast_ref::<OpenError>() {
-        // A rejected password is also reported as `Unreachable`. It is retried because a password rotation may be in
-        // progress.
+        // A rejected password is also reported as `Unreachable`. The step is retried in that case too, because a
+        // password rotation may be in progress.
         Some(OpenError::Unreachable { .. }) => return true,
         Some(OpenError::File { error, .. }) => return is_transient_io(error),
         _ => {}

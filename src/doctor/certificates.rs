@@ -17,7 +17,7 @@ const CRITICAL_S: i64 = 2 * 86_400;
 ///
 /// The deadline is two weeks before expiry, or the start of the last quarter of the validity period, whichever is
 /// later. The second rule is for short-lived certificates, some of which are valid for only hours. Automatic renewal
-/// replaces a certificate when about a third of its validity period is left, which is before the deadline.
+/// normally meets the deadline, because it replaces a certificate when about a third of the validity period is left.
 pub fn renewal_deadline(not_before_s: i64, not_after_s: i64) -> i64 {
     let validity_s = not_after_s.saturating_sub(not_before_s);
     not_after_s.saturating_sub((validity_s / 4).clamp(0, EXPIRES_SOON_S))

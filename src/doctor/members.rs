@@ -8,7 +8,7 @@ use crate::wire::gossip::MemberState;
 
 /// A member counts as flapping if one peer has lost contact with it at least this many times in the last 30 minutes.
 const FLAP_THRESHOLD: u32 = 3;
-/// The time a peer must be unreachable before it is reported. Reconnecting after a restart takes a moment.
+/// A peer is reported as unreachable only after this much time. Reconnecting after a restart takes a moment.
 pub(super) const UNREACHABLE_MS: u64 = 10_000;
 
 /// The other members' observations of one member.
@@ -71,8 +71,8 @@ fn diagnose_member(query: &QueryResult, queries: &[QueryResult]) -> Option<Findi
     if query.report.is_err() && 2 * down_or_left.len() > observations.others {
         return Some(down(node, query.process, &down_or_left, &connect_failures));
     }
-    // A member that returned a health report is reported as cut off only under two conditions: a majority of all
-    // members has considered it down for at least `UNREACHABLE_MS`, and it has not just restarted.
+    // A member that returned a health report is reported as cut off only if two conditions hold. First, it has not just
+    // restarted. Second, a majority of all members has considered it down for at least `UNREACHABLE_MS`.
     let has_run_long = query.report.as_ref().is_ok_and(|report| report.uptime_s >= UNREACHABLE_MS / 1_000);
     let lasting =
         down_or_left.iter().filter(|(_, peer)| peer.state == MemberState::Failed && peer.since_ms >= UNREACHABLE_MS);

@@ -5,7 +5,8 @@ use crate::common::meter::quantity::bytes;
 use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
 use crate::wire::examine::{DiskSpace, NodeReport, OpenFiles, StorageAlert, StorageState};
 
-/// Low disk space is a warning below the first of these percentages of free space, and critical below the second.
+/// Thresholds for the percentage of free disk space. A finding is a warning below the first threshold, and critical
+/// below the second.
 const FREE_PERCENT_WARNING: u64 = 10;
 const FREE_PERCENT_CRITICAL: u64 = 3;
 /// The percentage of the open file limit above which usage is reported.

@@ -1,9 +1,9 @@
 //! Keyed SipHash functions for the positions of keys in the hash space, record checksums, node IDs and hash trees. No
 //! other module holds the secret keys of hash functions.
 //!
-//! The hash key is derived from the cluster name. A client can therefore compute positions before it connects, while
-//! someone who does not know the name cannot craft colliding keys. Each purpose uses a different variant of the hash
-//! key (domain separation), so the same input gives unrelated hashes for different purposes.
+//! The hash key is derived from the cluster name. A client can therefore compute positions before it connects. Someone
+//! who does not know the name cannot craft colliding keys. Each purpose uses a different variant of the hash key
+//! (domain separation), so the same input gives unrelated hashes for different purposes.
 
 use std::hash::{BuildHasherDefault, Hasher};
 

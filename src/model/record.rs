@@ -40,8 +40,8 @@ pub enum RecordError {
     Malformed,
 }
 
-/// Joins the namespace and the key with a zero byte. Backups identify records by this namespaced key. For a namespace
-/// that is defined in a configuration file, it is also the key under which the record is stored (see
+/// Joins the namespace and the key with a zero byte. Backups identify records by this namespaced key. If the namespace
+/// is defined in a configuration file, its records are also stored under their namespaced keys (see
 /// [`Keyspace`](keyspace::Keyspace)).
 pub fn namespaced_key(namespace: &Namespace, key: &[u8]) -> Bytes {
     keyspace::prefixed_key(namespace.as_str(), key)
@@ -211,7 +211,8 @@ pub(crate) fn strip(hash: &ClusterHash, namespaced_key: &[u8], record: &[u8]) ->
     let (_, header_end) = read_lifetime(record).filter(|(lifetime, _)| lifetime.value_bytes > 0)?;
     let mut bytes = Vec::with_capacity(STRIPPED_PREFIX_LEN + header_end - PREFIX_LEN);
     bytes.resize(PREFIX_LEN, 0);
-    // Copy the original's checksum, which becomes the digest of the stripped record, and the header that follows it.
+    // Copy the original's checksum and header, which are adjacent. That checksum becomes the digest of the stripped
+    // record.
     bytes.extend_from_slice(&record[1..header_end]);
     Some(seal(hash, namespaced_key, FORMAT_STRIPPED, bytes))
 }

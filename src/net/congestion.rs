@@ -26,14 +26,14 @@ use crate::net::policer::Policer;
 const QUEUE_DIVISOR: u32 = 4;
 /// Allowance for processing and scheduling delays, which increase the RTT without a queue.
 const QUEUE_SLACK: Duration = Duration::from_millis(5);
-/// A path whose RTT is at least this long counts as far. On shorter paths every loss is reported to Cubic, because
-/// there Cubic regains its window so quickly that a loss costs little throughput.
+/// A path whose RTT is at least this long counts as far. On shorter paths, every loss is reported to Cubic. Such a loss
+/// costs little throughput, because the window grows back quickly.
 const FAR_RTT: Duration = Duration::from_millis(5);
 /// The length of one RTT measurement period. Paths change, so the minimum RTT is taken over only the current and the
 /// previous period.
 const PERIOD: Duration = Duration::from_secs(10);
-/// The highest loss rate, in lost bytes per thousand bytes sent, that is hidden from Cubic when there is no sign of
-/// queueing.
+/// The highest loss rate at which losses can be hidden from Cubic, in lost bytes per thousand bytes sent. Losses are
+/// hidden only if there is no sign of queueing.
 const LOST_MAX: u64 = 100;
 /// The approximate number of recent bytes over which the loss rate is measured. When the counts of acknowledged and
 /// lost bytes add up to more than this, both are halved.

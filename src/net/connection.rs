@@ -37,8 +37,8 @@ const KEEPALIVE_PROBE: &[u8] = &[0];
 
 /// A connection for sending requests to a node. Clones share the connection.
 ///
-/// Dropping the last clone closes the connection. If the remote node also sends requests on this connection, its
-/// requests that are in flight are answered before the connection closes.
+/// Dropping the last clone closes the connection. If the remote node also sends requests on this connection, that
+/// node's in-flight requests are answered before the connection closes.
 #[derive(Clone)]
 pub struct Connection(Arc<ConnectionHandle>);
 
@@ -75,8 +75,8 @@ const RTT_CHECK_INTERVAL: usize = 64;
 /// when a reply arrives so quickly that no packet can have been retransmitted. If no reply is that quick, the peer
 /// takes the transit time of the fastest request as the normal transit time.
 const CALIBRATIONS: usize = 5;
-/// After the last lane has ended, the time allowed for reading large replies that have already arrived on their own
-/// streams.
+/// The time allowed for reading large replies after the last lane has ended. These replies have already arrived on
+/// their own streams.
 const LARGE_REPLY_GRACE: Duration = Duration::from_millis(20);
 
 /// State shared by the connection's tasks.
@@ -212,7 +212,8 @@ impl Connection {
     ///
     /// If the handshake completed so quickly that no packet can have been retransmitted, the handshake already provides
     /// the baseline. After a slower handshake, this method sends the no-op request that `encode` writes, and repeats
-    /// the request until a reply is equally quick. It sends at most `CALIBRATIONS` such requests per connection.
+    /// the request until a reply arrives quickly enough to rule out a retransmission. It sends at most `CALIBRATIONS`
+    /// such requests per connection.
     pub(crate) async fn calibrate(&self, deadline: Instant, encode: impl Fn(&mut BytesMut)) -> Result<(), NetError> {
         let remaining = &self.0.calibrations;
         if remaining.load(Ordering::Relaxed) == 0 {

@@ -33,7 +33,7 @@ impl Direction {
 
 /// Peer label for all clients and administrators.
 const CLIENTS: &str = "clients";
-/// The peer label for nodes that get no label of their own because the limit on the number of labels has been reached.
+/// The peer label that additional nodes share once the number of labels has reached its limit.
 const OTHERS: &str = "other nodes";
 
 /// The state that a lane reports to the registry.

@@ -2,8 +2,8 @@
 //!
 //! A certificate may have any key type that TLS supports, and signatures made with that key may be too long for a
 //! datagram. A node therefore derives an Ed25519 key from the certificate's private key, and signs the Ed25519 public
-//! key once with the certificate's key. That signature, the Ed25519 public key and the certificate chain form the
-//! node's credential. Anyone who has the credential and trusts the CA can verify the node's Ed25519 signatures. The
+//! key once with the certificate's key. The node's credential consists of that signature, the Ed25519 public key and
+//! the certificate chain. Anyone who has the credential and trusts the CA can verify the node's Ed25519 signatures. The
 //! derived key stays the same as long as the certificate's key does.
 //!
 //! This module does not interpret the signed messages.

@@ -36,8 +36,8 @@ pub trait Datagrams: fmt::Debug + Send + Sync + 'static {
     /// Returns socket errors. The socket may still be usable afterwards.
     fn poll_receive(&self, context: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<(usize, SocketAddr)>>;
 
-    /// Returns whether the host at `address` reports within `wait` that the port is closed. A timeout is inconclusive
-    /// and yields `false`.
+    /// Returns whether the host at `address` reports that the port is closed. If no report arrives within `wait`, the
+    /// check is inconclusive and returns `false`.
     fn is_closed(&self, address: SocketAddr, wait: Duration) -> BoxFuture<'static, bool>;
 
     /// Returns the local address of the socket.
@@ -112,8 +112,8 @@ impl Datagrams for Udp {
 /// Returns whether probes of `address` are refused. A connected socket is used because it receives ICMP "port
 /// unreachable" errors.
 ///
-/// The probe is repeated until there is a response. A host sends only about one such error per second to each peer, so
-/// the error for a single probe may be suppressed because of other traffic to closed ports.
+/// The probe is repeated until there is a response. A host sends only about one ICMP error per second to each peer.
+/// Other traffic to closed ports can use up that allowance, so a single probe may get no error.
 async fn is_refused(address: SocketAddr) -> bool {
     let any: SocketAddr = match address {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),

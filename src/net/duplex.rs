@@ -1,15 +1,15 @@
 //! Duplex connections, on which two nodes both send requests.
 //!
-//! Sharing one connection halves the number of handshakes and keepalives. It also lets a node's requests and replies
-//! share packets, which carry the acknowledgements for the other node's packets.
+//! Sharing one connection halves the number of handshakes and keepalives. It also lets a node send its requests, its
+//! replies and its QUIC acknowledgements in the same packets.
 //!
 //! 1. The initiating node proposes duplex mode in the handshake ([`tls::DUPLEX`]) and serves the peer's requests on the
 //!    resulting connection.
 //! 2. The accepting node registers the connection as an *offer*.
-//! 3. The accepting node has a link to the initiator, which normally opens its own connection. The link takes the offer
-//!    instead, but only if the offer comes from the address that the link would connect to. The address is checked
-//!    for two reasons: a certificate alone does not prove that its holder is the cluster member, and a wrongly
-//!    configured address must not go unnoticed.
+//! 3. The accepting node has a link to the initiator. Instead of opening its own connection, the link takes the offer,
+//!    but only if the offer comes from the address that the link would connect to. The address is checked for two
+//!    reasons: a certificate alone does not prove that its holder is the cluster member, and a wrongly configured
+//!    address must not go unnoticed.
 //! 4. If both nodes connect simultaneously, they keep the connection opened by the node whose name sorts first.
 //!
 //! [`tls::DUPLEX`]: crate::net::tls::DUPLEX
@@ -33,8 +33,8 @@ use crate::net::established::Established;
 use crate::net::identity::{Certificate, Identity};
 use crate::net::peer::canonical;
 
-/// How long a link waits for an incoming handshake that may yield a connection that the link can use. The time is
-/// measured from the handshake's first packet. The wait is limited because anyone can start a handshake.
+/// How long a link waits for an incoming handshake to finish, in case the link can use the resulting connection. The
+/// time is measured from the handshake's first packet. The wait is limited because anyone can start a handshake.
 const HANDSHAKE_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// A connection on which both sides send requests.

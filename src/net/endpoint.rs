@@ -215,8 +215,8 @@ impl Endpoint {
         Ok(self.open_requester(established, None, lanes))
     }
 
-    /// Like `connect`, but proposes a duplex connection. If the node agrees, its requests are served on this
-    /// connection.
+    /// Like `connect`, but proposes a duplex connection. If the remote node agrees, it can send its own requests over
+    /// the same connection, and this endpoint serves them.
     pub(super) async fn connect_duplex(
         &self,
         address: SocketAddr,
@@ -263,9 +263,9 @@ impl Endpoint {
         Ok(established)
     }
 
-    /// Creates the side of an established connection that sends requests. For a duplex connection, `serving` is the
-    /// task scope that serves the peer's requests. That scope is stopped when the last clone of the returned
-    /// `Connection` is dropped.
+    /// Creates the request-sending side of an established connection. For a duplex connection, `serving` is the task
+    /// scope that serves the peer's requests. That scope is stopped when the last clone of the returned `Connection` is
+    /// dropped.
     pub(super) fn open_requester(
         &self,
         established: Arc<Established>,

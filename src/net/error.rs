@@ -186,7 +186,8 @@ pub(crate) fn describe(error: &ConnectionError) -> String {
 pub(crate) fn connection_lost(peer: &str, error: &ConnectionError) -> NetError {
     let reason = describe(error);
     // A client may consider the connection established while the server is still verifying the client's certificate.
-    // The server executes nothing until then, so a TLS alert guarantees that no request was executed.
+    // The server executes nothing until it has accepted the certificate, so a TLS alert guarantees that no request was
+    // executed.
     let has_alert = alert(error).is_some();
 
     match error {

@@ -7,9 +7,9 @@
 //!
 //! From protocol version 2 on, the upper 32 bits of an ID hold the time at which the request was sent (see `transit`).
 //!
-//! The side that opens a stream first writes one byte that identifies the stream's kind: a lane, which carries many
-//! frames, or a bulk stream, which carries a single frame that is typically too large for a lane. The body of a bulk
-//! frame may be compressed (see `compression`).
+//! The side that opens a stream begins by writing one byte, which identifies the stream as a lane or a bulk stream. A
+//! lane carries many frames. A bulk stream carries a single frame, typically one that is too large for a lane. The body
+//! of a bulk frame may be compressed (see `compression`).
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quinn::{ReadError, RecvStream};

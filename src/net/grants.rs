@@ -11,7 +11,7 @@ use crate::model::types::{Invalid, Namespace};
 
 /// Prefix of a grant URI in a certificate.
 pub const GRANT_URI: &str = "dynamomini://grant/";
-/// Prefix of the URI of an *extended* grant, which is a grant with a permission that is not in [`Permissions::ALL`].
+/// Prefix of the URI of an *extended* grant. A grant is extended if it has a permission outside [`Permissions::ALL`].
 /// The separate URI scheme lets nodes of the older release b06a88b accept a certificate that has such grants. That
 /// release rejects a certificate with an unknown permission under [`GRANT_URI`], but ignores URIs with another scheme.
 pub const EXTENDED_GRANT_URI: &str = "dynamomini-v2://grant/";

@@ -27,8 +27,8 @@ use crate::common::limits;
 pub(crate) trait Monitored: Send + Sync {
     /// Returns whether any request is awaiting a reply.
     fn has_pending(&self) -> bool;
-    /// Returns whether this side opened the connection. Only that side sends keepalives on an idle connection, and they
-    /// keep the connection open at both ends.
+    /// Returns whether this side opened the connection. On an idle connection, only the side that opened it sends
+    /// keepalives. That is enough to keep both ends open.
     fn is_initiator(&self) -> bool;
     /// Returns the number of packets received so far.
     fn packets_received(&self) -> u64;
@@ -62,8 +62,8 @@ impl Silence {
         connection.probe();
     }
 
-    /// Keeps measuring how long the connection has been silent until another packet arrives, even if no request is
-    /// pending.
+    /// Keeps the connection monitored until another packet arrives, even if no request is pending. Any silence measured
+    /// so far still counts.
     pub(crate) fn keep_monitoring(&self, connection: &impl Monitored, now: Instant) {
         let packets_received = connection.packets_received();
         let mut state = self.lock();

@@ -107,8 +107,8 @@ impl Drop for LinkHandle {
 struct LinkCore {
     endpoint: Endpoint,
     expect: Expect,
-    /// Receives the connections that the peer opens to this node, which this link can use instead of opening its own.
-    /// `None` unless this is a duplex link.
+    /// Receives the connections that the peer opens to this node. The link can use one of them instead of opening its
+    /// own. `None` unless this is a duplex link.
     offer: Option<Arc<Offer>>,
     settings: LinkSettings,
     addresses: Mutex<Vec<String>>,

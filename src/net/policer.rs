@@ -78,8 +78,8 @@ impl Policer {
 
     /// Records the loss of bytes that were sent at `sent`.
     pub(super) fn on_loss(&mut self, sent: Instant, bytes: u64) {
-        // Ignore the loss of packets that were sent before the current ceiling was set, because it does not show
-        // whether the ceiling works.
+        // Ignore packets that were sent before the current ceiling was set. Losing them does not show whether the
+        // ceiling works.
         if self.estimate.is_none_or(|estimate| sent + CEILING_LIFETIME >= estimate.expires_at) {
             self.sample.lost += bytes;
         }

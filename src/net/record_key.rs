@@ -3,8 +3,8 @@
 
 use ring::hkdf;
 
-/// Domain separation label. It prefixes the message signed by the certificate's key, so that the signature is not valid
-/// in any other context.
+/// Domain separation label. The certificate's key signs a message to vouch for the record signing key. That message
+/// starts with this label, so that the signature is not valid in any other context.
 pub(crate) const LABEL: &[u8] = b"dynamomini record key 1\0";
 
 /// Derives the Ed25519 seed of the record signing key.

@@ -62,8 +62,8 @@ pub struct Incoming {
     pub id: u64,
 }
 
-/// Fixed cost that each request is charged in addition to its size, so that one budget limits both the number of
-/// requests and their bytes.
+/// Each request is charged this fixed cost in addition to its size. One budget thus limits both the number of requests
+/// and their total size.
 const REQUEST_COST: usize = limits::REQUEST_BYTES_PER_CONNECTION_MAX / limits::REQUESTS_PER_CONNECTION_MAX;
 /// Total budget of one connection, in bytes.
 const BUDGET: usize = limits::REQUEST_BYTES_PER_CONNECTION_MAX;
@@ -77,8 +77,8 @@ pub(crate) struct Serving<H> {
     bulk_budget: Arc<BulkBudget>,
     limits: ConnectionLimits,
     transit: Transit,
-    /// The connection stops accepting requests when this scope is stopped. The tasks that serve the requests do not run
-    /// in this scope, but in the endpoint's serving scope, which waits for them at shutdown.
+    /// The connection stops accepting requests when this scope is stopped. The tasks that serve the requests run in a
+    /// different scope: the endpoint's serving scope, which waits for them at shutdown.
     scope: Env,
 }
 
@@ -324,7 +324,8 @@ pub(crate) struct ServeContext {
 
 /// Endpoint-wide byte budgets for requests on bulk streams. Nodes and clients have separate budgets to avoid a
 /// deadlock. A client request holds its part of the budget while its coordinator waits for other nodes. With a single
-/// budget, client requests could use up the bytes that the requests between nodes need.
+/// budget, client requests could use up all of the bytes and so block the node-to-node requests that they are waiting
+/// for.
 #[derive(Debug)]
 pub(crate) struct BulkBudget {
     nodes: Semaphore,

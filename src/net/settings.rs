@@ -58,8 +58,9 @@ impl Default for TransportSettings {
     }
 }
 
-/// The keys with which an endpoint recognizes its own connections. A node persists them across restarts. It can then
-/// reset the connections of its previous run, so that its peers learn immediately that those connections are gone.
+/// The keys with which an endpoint recognizes its own connections. A node persists them across restarts. After a
+/// restart, the node can therefore reset the connections of its previous run. Its peers then learn immediately that
+/// those connections are gone.
 #[derive(Clone)]
 pub struct EndpointKeys {
     /// Key for stateless reset tokens.

@@ -11,9 +11,9 @@
 //!    baseline starts at zero, because both timestamps are zero for the first packet of the handshake.
 //!
 //! If the first packet was itself delayed, the first requests would appear less delayed than they are. Only the sender
-//! can detect this, because only the sender sees how long the whole handshake took. Before a time-sensitive request,
-//! the sender therefore makes sure that the handshake or a later request was *prompt*, which means that it completed so
-//! quickly that no packet can have been retransmitted (see `Connection::calibrate`).
+//! can detect this, because only the sender sees how long the whole handshake took. An exchange is *prompt* if it
+//! completed too quickly to include a retransmission. Before a time-sensitive request, the sender makes sure that
+//! either the handshake or a request since then was prompt (see `Connection::calibrate`).
 //!
 //! The estimate can still be too low by the transit time of the fastest request. It can be too high by the amount that
 //! the two clocks drift apart in two minutes.
@@ -45,8 +45,8 @@ pub(crate) fn request_id(sequence: u32, started: Instant) -> u64 {
     (u64::from(wrapping_ms(started.elapsed()).max(1)) << TIME_BITS) | u64::from(sequence)
 }
 
-/// Returns whether a request and its response, or a handshake, completed so quickly that no packet can have been
-/// retransmitted. A retransmission would have added at least one round trip to `elapsed`.
+/// Returns whether an exchange completed too quickly to include a retransmission. The exchange is either a handshake or
+/// a request with its response. A retransmission would have added at least one round trip to `elapsed`.
 pub(crate) fn is_prompt(elapsed: Duration, round_trip: Duration) -> bool {
     elapsed <= round_trip + round_trip / 2 + PROCESSING_ALLOWANCE
 }
@@ -93,7 +93,7 @@ impl Transit {
         let age = arrived.saturating_duration_since(baseline.since);
         if age >= WINDOW {
             // Keep the old baseline as `previous`, but raise it by the most that the clocks can have drifted apart.
-            // Even after a long silence, a delay that is larger than this drift is then still detected.
+            // This way, any delay larger than that drift is still detected after a long silence.
             let drift = wrapping_ms((age - WINDOW) / DRIFT).cast_signed();
             let previous = baseline.current.saturating_add(drift);
             *baseline = Baseline { since: arrived, current: difference, previous };

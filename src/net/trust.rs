@@ -1,9 +1,10 @@
 //! Decides whether a peer's certificate is trusted, and checks it again for as long as the peer stays connected.
 //!
 //! TLS verifies a certificate only during the handshake. Everything that outlives a handshake (a QUIC connection, a
-//! Redis connection, a gossip credential) therefore registers its certificate chain with `Trust::monitor`. The chain
-//! is verified again when the CAs, the CRLs or the revoked keys change, and when one of its certificates expires. If
-//! the verification fails, `Trust` calls the callback that was registered with the chain, which ends the peer's access.
+//! Redis connection, a gossip credential) therefore registers its certificate chain with `Trust::monitor`. The chain is
+//! verified again when the CAs, the CRLs or the revoked keys change, and when one of its certificates expires. If the
+//! verification fails, `Trust` calls the callback that was registered with the chain. The callback ends the peer's
+//! access.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -88,7 +89,7 @@ pub struct Trust {
     state: Mutex<TrustState>,
     /// Held while chains are verified again, so that an update returns only after all distrusted peers have lost access.
     revalidating: Mutex<()>,
-    /// Notified when a chain is registered that expires before the next periodic check.
+    /// Notified when a newly registered chain will expire before the next periodic check.
     expires_soon: Notify,
     /// Notifies all waiters when the policy has changed.
     changed: Notify,
@@ -213,7 +214,7 @@ impl Trust {
             || material.crl_revokes(material.chain(), &self.provider)
     }
 
-    /// Switches to new CAs and CRLs. Peers that are no longer trusted have lost access when this returns.
+    /// Switches to new CAs and CRLs. By the time this returns, all peers that are no longer trusted have lost access.
     pub(super) fn set_material(&self, material: TlsMaterial) {
         self.update(|policy| policy.material = Arc::new(material), |_| true);
     }

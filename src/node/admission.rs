@@ -147,8 +147,8 @@ impl Admission {
         }
     }
 
-    /// Returns how many requests the queue must accept even if they have more keys than the queue's limit: 1, or 0 if
-    /// queueing is disabled.
+    /// Returns 1, or 0 if queueing is disabled. The queue must have space for this many requests, even if a request has
+    /// more keys than the queue's limit.
     fn min_queued_requests(&self) -> usize {
         usize::from(self.limits.waiting > 0)
     }
@@ -161,7 +161,7 @@ impl Admission {
         Admitted { admission: self.clone(), units, bytes, started: Instant::now() }
     }
 
-    /// Estimates how long a request that joins the queue now will take to finish.
+    /// Estimates how long a request would take to finish if it joined the queue now.
     fn expected_wait(&self) -> Duration {
         let waiting = self.waiting.get() as u64;
         let work = self.limits.work.max(1) as u64;

@@ -34,9 +34,9 @@ const ALWAYS_OPEN: u32 = u32::MAX - 1;
 #[derive(Debug)]
 pub(crate) struct ClientGate {
     pauses: Arc<PauseDetector>,
-    /// Records for which pause count the node has caught up. Each catch-up reads the number of process pauses detected
-    /// so far, and stores that number here when it completes. The gate is open as long as the current number of pauses
-    /// equals this value, so a new pause closes the gate.
+    /// The number of process pauses that had been detected when the last catch-up started. It is stored when the
+    /// catch-up completes. The gate is open as long as the current number of pauses equals this value, so a new pause
+    /// closes the gate.
     open_for: AtomicU32,
     /// Notified when a request finds the gate closed.
     found_closed: Notify,

@@ -83,8 +83,8 @@ impl ExclusionState {
     pub(crate) fn refresh(&self, rebalancer: &Rebalancer) {
         let mut current = self.current.lock();
         let peers = &rebalancer.peers;
-        // The members disconnect a revoked node before it can receive the revocation. The node therefore learns that it
-        // is revoked only from the reason that peers give when they close its connections. The node considers itself
+        // The members disconnect a revoked node before it can receive the revocation. The node can therefore learn of
+        // the revocation only from the reason that peers give when closing its connections. The node considers itself
         // revoked only if no peer accepts its connections, because a single rejecting peer may just have a wrong CRL.
         let is_rejected = peers.any_reports_revocation() && !peers.any_accepts();
         let exclusion = if is_rejected || is_own_certificate_revoked(peers.endpoint().trust()) {

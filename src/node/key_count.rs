@@ -89,8 +89,8 @@ async fn read_partition(base: &NodeHandles, partition: PartitionId, prefix: &[u8
     let mut sample = Sample { partitions: 1, ..Sample::default() };
     let mut after: Option<Bytes> = None;
     loop {
-        // Only the record headers are needed. The scan may omit the values that have expired by the given time.
-        // `NEVER` is the latest possible time, so passing it lets the engine omit all values.
+        // Only the record headers are needed. The scan may omit a value that has expired by the time in its last
+        // argument. Passing `NEVER`, the latest possible time, therefore lets it omit all values.
         let mut page = base.replica.scan_live_values(partition, prefix, after.as_deref(), size, NEVER).await?;
         for lifetime in page.items.iter().filter_map(|(_, header)| record::lifetime(header)) {
             sample.records += 1;

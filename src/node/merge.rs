@@ -73,9 +73,9 @@ pub(crate) async fn accept(
     scope: RequestScope<'_>,
 ) -> Result<Vec<Result<Vote, ServeError>>, ServeError> {
     let _spans = spans(caller.label, proposals.iter().map(|(trace, _)| *trace));
-    // A proposer that skips phase 1 of Paxos builds its proposal on its own copy of the record. Such a proposal
-    // therefore proves that the proposer has stored the earlier proposal whose ballot is `accept.base`. Record that the
-    // proposer has this version. If the proposer later lacks the version, its disk must have been rolled back.
+    // A proposer that skips phase 1 of Paxos builds its proposal on its own copy of the record. The proposer must
+    // therefore have stored the version whose ballot is `accept.base`. Remember that the proposer has this version. If
+    // the proposer later lacks the version, its disk must have been rolled back.
     let last_unprepared =
         proposals.iter().rev().find(|(_, proposal)| proposal.unprepared.is_some() && proposal.base > Ballot::NONE);
     if let (Some((_, accept)), Identity::Node(name)) = (last_unprepared, caller.identity) {

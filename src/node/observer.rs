@@ -43,8 +43,8 @@ pub struct Share {
     pub node: NodeName,
     /// The number of partitions that the member owns a replica of.
     pub partitions: u32,
-    /// The ratio of `partitions` to the number of partitions that the member should own according to its weight. The
-    /// ratio is 1.0 if both numbers are zero.
+    /// The ratio of the `partitions` field to the member's ideal partition count, which is based on the member's
+    /// weight. The ratio is 1.0 if both numbers are zero.
     pub ratio: f64,
 }
 

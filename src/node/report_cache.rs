@@ -35,7 +35,7 @@ pub(crate) struct ReportCache {
     pub(super) loads: Cached<BTreeMap<NodeName, NodeLoad>>,
 }
 
-/// A cached value that one caller at a time refreshes.
+/// A cached value. Only one caller at a time can refresh it.
 #[derive(Debug, Default)]
 pub(super) struct Cached<T> {
     last: Mutex<Option<(Instant, Arc<T>)>>,

@@ -18,8 +18,8 @@ use crate::replication::stats::RequestOutcome;
 use crate::wire::properties::{AwaitedBy, RequestKind};
 use crate::wire::rpc::{Reply, Traced};
 
-/// The maximum time that a coordinator reserves for its response to reach the caller. It stops waiting for replicas at
-/// most this long before the caller's deadline.
+/// The maximum time that a coordinator reserves for its response to reach the caller. The coordinator stops waiting for
+/// replicas when only the reserved time is left before the caller's deadline.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(100);
 
 /// The caller of a request, with the request's timing and size.
@@ -62,14 +62,14 @@ impl<'a> Caller<'a> {
         if self.peer.is_some() { ClientKind::Native } else { ClientKind::SingleValue }
     }
 
-    /// Checks whether a client that has retried a write waits for the result of the retry before it reports success.
+    /// Checks whether the client, after retrying a write, waits for the retry's result before it reports success.
     /// Clients on protocol version 1 do not wait.
     pub(super) fn resolves_duplicates(&self) -> bool {
         self.peer.is_none_or(|peer| peer.protocol() > FIRST_PROTOCOL)
     }
 
-    /// Returns the deadline for this node's own work. It is slightly earlier than the caller's deadline, so that an
-    /// error that names the unresponsive replicas can still reach the caller in time.
+    /// Returns the deadline for this node's own work. It is slightly earlier than the caller's deadline. This leaves
+    /// time to send the caller an error that lists the unresponsive replicas.
     fn respond_by(&self) -> Instant {
         let timeout = self.deadline.saturating_duration_since(self.arrived);
         self.deadline - (timeout / 10).min(RESPONSE_MARGIN)

@@ -174,8 +174,8 @@ impl Serve {
             Identity::Node(_) => {
                 traced.request.namespace().is_some() && traced.layout.is_some_and(|sent| sent > core.view().version())
             }
-            // Status and member requests are not held back, because they help to diagnose why a node cannot reach its
-            // peers.
+            // `Status` and `Members` requests do not wait for this node to catch up, because they help to diagnose why
+            // a node cannot reach its peers.
             Identity::Client { .. } | Identity::Admin(_) => {
                 !core.client_gate.is_open(caller.arrived)
                     && !matches!(traced.request, Request::Status | Request::Members)
@@ -258,7 +258,7 @@ impl Serve {
 
         let properties = request.properties();
         let usage = Usage { requests: properties.cost.max(1), bytes: caller.bytes };
-        // Unknown namespaces are skipped, so that made-up names cannot fill the table of buckets.
+        // Unknown namespaces are skipped, so that made-up names cannot fill the rate limiter's table of token buckets.
         let namespace = request
             .namespace()
             .filter(|namespace| properties.callers == Callers::Granted && self.0.view().policy(namespace).is_some());

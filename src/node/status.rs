@@ -66,9 +66,9 @@ pub(crate) fn layout(core: &Core) -> LayoutStatus {
     LayoutStatus { version: view.version(), change, overruled: override_warnings(&view) }
 }
 
-/// Returns the request kind whose latencies are reported under the label of `kind`. The label `reserve` used to count a
-/// replica's part in conditional writes. It is now a deprecated alias of `apply`, kept so that existing scripts keep
-/// working.
+/// Returns the request kind whose latencies are reported under the label of `kind`. In earlier releases, the label
+/// `reserve` covered a replica's part in conditional writes. That label is now a deprecated alias of `apply`, so that
+/// existing scripts keep working.
 fn counted_as(kind: RequestKind) -> RequestKind {
     if kind == RequestKind::Reserve { RequestKind::Apply } else { kind }
 }

@@ -103,8 +103,8 @@ impl ClusterView {
         mut info: ClusterInfo,
         catalog: Arc<Catalog>,
     ) -> Result<Self, ViewError> {
-        // Remove the namespaces that the previous catalog created, so that they are not mistaken for namespaces from a
-        // configuration file.
+        // `info` may include namespaces that came from the previous catalog. Remove them, because `build` would mistake
+        // them for namespaces from a configuration file.
         info.namespaces.retain(|(name, _)| self.keyspace(name).is_none_or(Keyspace::is_configured));
         let reusable: Vec<&Ring> = self.rings.values().chain(self.other.values()).collect();
         Self::build(info, catalog, &reusable)
@@ -226,13 +226,15 @@ impl ClusterView {
         }
     }
 
-    /// Returns a namespace's policy with the replication factor that reads use, or `None` if the namespace is unknown.
+    /// Returns a namespace's policy, or `None` if the namespace is unknown. The policy has the replication factor that
+    /// is used for reads.
     pub fn policy(&self, namespace: &Namespace) -> Option<&NamespacePolicy> {
         self.namespaces.get(namespace)
     }
 
-    /// Returns a namespace's policy for the placement that receives writes but serves no reads during an ownership
-    /// change. The result differs from the usual policy only while the replication factor is being changed.
+    /// Returns a namespace's policy for the other placement. During an ownership change, that placement receives writes
+    /// but serves no reads. The result differs from the usual policy only while the replication factor is being
+    /// changed.
     pub fn other_policy(&self, namespace: &Namespace) -> Option<NamespacePolicy> {
         Some(self.policy(namespace)?.with_copies(other_factor(self.layout(), self.copies(namespace)?)))
     }
@@ -305,8 +307,8 @@ impl ClusterView {
         if self.all_copies.contains(&copies) { rings.get(&factor_of(self.layout(), copies)) } else { None }
     }
 
-    /// Returns the ring of the current placement, which has the old owners during an ownership change. It differs from
-    /// [`ClusterView::ring`] once the change has switched reads to the new owners.
+    /// Returns the ring of the current placement. During an ownership change, this is the ring of the old owners. It
+    /// differs from [`ClusterView::ring`] once the change has switched reads to the new owners.
     pub fn ring_before(&self, copies: Copies) -> Option<&Ring> {
         if self.layout().reads_next() { self.other_ring(copies) } else { self.ring(copies) }
     }
@@ -347,7 +349,7 @@ impl ClusterView {
     }
 }
 
-/// Returns the replication factor that reads use.
+/// Returns the replication factor that is used for reads.
 fn read_factor(layout: &Layout, copies: Copies) -> u8 {
     if layout.reads_next() { copies.next } else { copies.now }
 }

@@ -27,7 +27,7 @@ use crate::resp::users::{Login, Users};
 /// The identity name of clients on a listener without authentication.
 const ANONYMOUS_NAME: &str = "redis";
 
-/// The state that the access checks of all connections of a listener share.
+/// The state for access checks. All connections of a listener share it.
 #[derive(Debug)]
 pub(super) struct AccessControl {
     local: LocalClient,

@@ -1,9 +1,9 @@
 //! Memory accounting for one connection: unparsed input, in-flight commands, and unsent replies.
 //!
-//! A client may request many large values without reading any replies. If a value that was read from the store does not
-//! fit in the connection's budget, it is therefore discarded. The key is read again once all earlier commands have been
-//! answered and the output buffer has free space. That second read is subject only to the server's memory limit, not to
-//! the connection's.
+//! A client may request many large values without reading any replies. The node therefore checks each value after
+//! reading it from the store, and discards the value if it does not fit in the connection's budget. The key is read
+//! again once all earlier commands have been answered and the output buffer has free space. That second read is subject
+//! only to the server's memory limit, not to the connection's.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};

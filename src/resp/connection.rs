@@ -421,8 +421,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             Action::Submit(task, receipt) => return self.submit(claim, receipt, call, task),
         };
-        // Redirect a read only if it is not part of a pipeline, because the client's retry on another node could
-        // overtake the rest of the pipeline.
+        // Do not redirect a read that is part of a pipeline, because the client's retry on another node could overtake
+        // the rest of the pipeline.
         if matches!(command.run, Run::Read(_))
             && self.pipeline_len == 1
             && !self.session.state.is_watching
@@ -601,8 +601,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let Self { stream, input, .. } = self;
         let close = async {
             stream.shutdown().await?;
-            // Input that reaches a closed socket resets the connection. A client that is still sending, for example the
-            // rest of an oversized value, would then never read the error.
+            // Input that reaches a closed socket resets the connection. The client may still be sending data, such as
+            // the rest of an oversized value. After a reset, it would never read the error reply.
             while !input.has_ended() && !env.is_stopping() {
                 poll_fn(|context| input.poll_read(stream, ReadMode::Discard, context)).await?;
             }

@@ -1,6 +1,6 @@
 //! Maps Redis's numbered databases to namespaces.
 //!
-//! If the configuration does not list a database, its namespace is created on first use, with the policy of database 0.
+//! A database that is not listed in the configuration gets its namespace on first use, with the policy of database 0.
 //! An unused database therefore costs nothing, and nodes of older releases do not need to know about it.
 
 use crate::common::limits;

@@ -85,7 +85,7 @@ pub(super) struct ScriptedReply {
     pub(super) report: ScriptReport,
 }
 
-/// Information from a transaction's scripts that the listener acts on itself, instead of sending it to the client.
+/// Information from a transaction's scripts. The listener handles this information and does not send it to the client.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct ScriptReport {
     /// The messages to publish.

@@ -20,8 +20,8 @@ use crate::wire::blob::Blob;
 use crate::wire::command::Watch;
 use crate::wire::script::{ScriptId, ScriptRequest};
 
-/// The maximum number of times that a script is restarted because the first key that it accesses is not the expected
-/// key. More than one restart is needed only if the script derives the name of the key from the current time.
+/// The maximum number of restarts of a script. A script is restarted if it accesses an unexpected key first. More than
+/// one restart is needed only if the script derives the name of the key from the current time.
 const RESTARTS_MAX: usize = 2;
 
 const HELP: [&str; 11] = [
@@ -76,8 +76,9 @@ async fn eval_with_restarts(mut scope: CommandScope, mut args: Args, mut restart
             };
         };
         authorize(&scope, Some(&first_key))?;
-        // The connection made the script wait only for earlier commands on its declared keys. Earlier commands on
-        // `first_key` may still be in flight, so wait for them before restarting the script.
+        // So far, the script has waited only for those earlier commands of the connection that use the script's
+        // declared keys. Earlier commands on `first_key` may still be in flight, so wait for them before restarting the
+        // script.
         scope = scope.after_earlier_commands().await;
         (key, restarts) = (Some(first_key), restarts - 1);
     }

@@ -24,8 +24,9 @@ pub(super) enum ReadMode {
     Paused,
     /// The parser needs more input.
     Parse,
-    /// No command can start until the client reads replies, but the client might not read until it has sent its whole
-    /// pipeline. The connection therefore keeps reading, and stores the input in the backlog.
+    /// No further command can start until the client has read some of the pending replies. But the client might not
+    /// read until it has sent its whole pipeline. The connection therefore keeps reading, and stores the input in the
+    /// backlog.
     Ahead,
     /// The connection is closing. The input is dropped, so that the client can finish sending and read its replies.
     Discard,

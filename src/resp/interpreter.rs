@@ -23,8 +23,8 @@ const UNSUPPORTED: CommandError = CommandError::from_static(
     "ERR the node that owns this key does not support the command; it may run an older version",
 );
 
-/// The [`Interpreter`] for Redis commands. Every node needs it, with or without a listener, because a command runs at an
-/// owner of its key.
+/// The [`Interpreter`] for Redis commands. A command runs on a node that owns its key, so every node needs an
+/// interpreter, even a node that has no Redis listener.
 #[derive(Debug)]
 pub struct CommandInterpreter {
     pub(super) scripts: Arc<ScriptState>,

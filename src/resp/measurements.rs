@@ -15,8 +15,8 @@ use crate::node::{KeyCount, LocalClient, Resources};
 
 /// The minimum time for which a measurement is reused.
 const REUSE_MIN: Duration = Duration::from_secs(1);
-/// Key counts are reused for this many times as long as it took to count them. This limits the share of time that the
-/// node spends counting keys for clients that poll `INFO`.
+/// If counting the keys takes time T, the counts are reused for T multiplied by this factor. This limits the share of
+/// time that the node spends counting keys for clients that poll `INFO`.
 const REUSE_FACTOR: u32 = 20;
 /// If the cached counts have been stale for less than this time, a caller waits only [`SHORT_WAIT`] for new counts
 /// before it falls back to the cached ones.

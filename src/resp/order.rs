@@ -33,8 +33,8 @@ pub(super) struct Claim {
 }
 
 impl Claim {
-    /// A claim on no keys and no memory. It is used for a reply that is already known and only waits for earlier
-    /// replies to be sent.
+    /// A claim on no keys and no memory. It is used when a command's reply is already known but is queued behind
+    /// earlier replies.
     pub(super) const NONE: Self = Self { footprint: Footprint::Nothing, writes: false, bytes: 0 };
 
     pub(super) fn for_command(command: &Command, args: &Args) -> Self {

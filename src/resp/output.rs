@@ -11,7 +11,8 @@ use tokio::io::AsyncWrite;
 use crate::common::limits;
 use crate::resp::reply::{Reply, write_header};
 
-/// The minimum size at which a string in a pub/sub message is sent from its shared buffer instead of being copied.
+/// The size threshold for strings in pub/sub messages. A string of at least this size is sent from its shared buffer
+/// instead of being copied.
 const SHARED_MIN: usize = 16 * 1024;
 
 #[derive(Debug)]
@@ -125,7 +126,8 @@ impl Output {
         Poll::Ready(Ok(()))
     }
 
-    /// Removes bytes that were written from the first block, or from the tail if there are no blocks.
+    /// Discards the `count` bytes that were just written. They are at the start of the first block, or at the start of
+    /// the tail if there are no blocks.
     fn advance(&mut self, count: usize) {
         if self.blocks.is_empty() {
             if count == self.tail.len() {

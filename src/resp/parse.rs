@@ -149,9 +149,9 @@ impl Parser {
 
 /// Returns whether an inline command is the request line or the `Host` header of an HTTP request.
 ///
-/// Redis looks only for `POST` and `Host:`. Recognizing the request line as well stops an HTTP request at its first
-/// line. This matters if the request has no `Host` header, if other headers come before `Host`, or if the HTTP method
-/// is also a Redis command, such as `COPY`.
+/// Redis looks only for `POST` and `Host:`. This function also recognizes the request line, so an HTTP request is
+/// rejected at its first line. This matters if the request has no `Host` header, if other headers come before `Host`,
+/// or if the HTTP method is also a Redis command, such as `COPY`.
 fn is_http(line: &[u8]) -> bool {
     let mut fields = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
     let Some(first) = fields.next() else { return false };

@@ -25,7 +25,7 @@ use crate::wire::rpc::check_value;
 
 /// An empty reply, for commands that respond by queueing confirmations in the subscriber's mailbox.
 const NO_REPLY: Reply = Reply::Encoded(Bytes::new());
-/// The commands that error messages name together with their subcommand, as in `client|id`.
+/// For these commands, error messages show the subcommand as well as the command, as in `client|id`.
 const COMMANDS_WITH_SUBCOMMANDS: [&str; 10] =
     ["client", "cluster", "command", "config", "function", "memory", "object", "pubsub", "script", "slowlog"];
 
@@ -47,8 +47,8 @@ fn authorize(
 
     let is_pattern = permission == Permission::Scan;
     let prefix = if is_pattern { literal_prefix(name) } else { name };
-    // A pattern can also match channels under a longer prefix that is routed to another namespace. The client needs a
-    // grant in each of those namespaces too.
+    // A pattern can match channels in several namespaces, because a prefix that extends the pattern's literal prefix
+    // may be routed to another namespace. The client needs a grant in each of these namespaces.
     let routed = server.settings.prefixes.iter().map(|(routed, _)| routed.as_bytes());
     let routed = routed.filter(|routed| is_pattern && routed.starts_with(prefix));
     for prefix in std::iter::once(prefix).chain(routed) {
@@ -164,8 +164,8 @@ pub(super) fn publish(
     let local = &scope.server.local;
     let published = check_publish(scope, channel).and_then(|()| {
         check_value(payload.len()).map_err(CommandError::err)?;
-        // Copy the arguments: they are slices of the connection's input buffer, which the relay's message log would
-        // otherwise keep alive.
+        // Copy the arguments, because they are slices of the connection's input buffer. Without the copy, the relay's
+        // message log would keep that whole buffer alive.
         let message = Message { kind, channel: Blob::copy(channel), payload: Blob::copy(payload) };
         let receivers = local.pubsub().publish(message).map_err(|error| CommandError::from_read(&error))?;
         local.redis_meters().messages_published.increment();

@@ -1,4 +1,4 @@
-//! Charges whole commands to the node's rate limits, so that a command is never rejected halfway through.
+//! Applies the node's rate limits to each command as a whole, so that a command is never rejected halfway through.
 
 use bytes::Bytes;
 

@@ -99,7 +99,7 @@ impl CommandError {
         self.0.starts_with("UNCERTAIN ")
     }
 
-    /// Turns the error for one key into the error for a multi-key command, which is `UNCERTAIN` if the command has
+    /// Turns the error for one key into the error for a multi-key command. The result is `UNCERTAIN` if the command has
     /// changed another key or may have done so.
     pub(super) fn uncertain_if(self, changed_other_keys: bool) -> Self {
         if !changed_other_keys || self.is_uncertain() {

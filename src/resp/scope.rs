@@ -123,7 +123,7 @@ impl CommandScope {
     /// Creates the namespace of a database if this is the database's first use. If this fails, no key has been changed.
     ///
     /// This is done for reads too. Another node may already have created the namespace and written to it. This node can
-    /// find that out only by contacting a majority, which the attempt to create the namespace does.
+    /// find that out only by contacting a majority. Trying to create the namespace makes that contact.
     async fn open(&self, principal: &Principal, namespace: &Namespace, needed: Permission) -> Result<(), ServeError> {
         if !self.server.is_unused(namespace) {
             return Ok(());
@@ -143,8 +143,8 @@ impl CommandScope {
             return Ok(state);
         }
 
-        // The value does not fit in the connection's memory budget. Drop it, and read it again once it can be sent
-        // immediately.
+        // The value does not fit in the connection's memory budget. Drop the value, and read it again after all earlier
+        // commands are answered. The reply can then be sent immediately.
         drop(state);
         let state = self.after_earlier_commands().await.fetch(key).await?;
         self.budget.check_server_limit(state.size())?;

@@ -19,7 +19,7 @@ use crate::wire::blob::Blob;
 use crate::wire::pubsub::{ChannelKind, Message};
 use crate::wire::rpc::{check_key, check_value};
 
-/// The size that every published message adds to the output of a script, besides its channel and payload.
+/// A published message counts toward the script's output limit with its channel, its payload and this many extra bytes.
 const MESSAGE_OVERHEAD: usize = 1024;
 
 /// Runs the scripts of one transaction, which share the limits on time and output.

@@ -49,8 +49,8 @@ pub struct Settings {
     pub mode: Mode,
     /// The minimum duration of a command that is recorded in the `SLOWLOG`. `None` disables the log.
     pub slowlog_threshold: Option<Duration>,
-    /// The namespaces that `SELECT 0`, `SELECT 1` and so on choose. If fewer than 16 are listed, the listener adds
-    /// namespaces for the remaining database numbers.
+    /// The namespace of each Redis database, indexed by the number that `SELECT` takes. If fewer than 16 are listed,
+    /// the listener adds namespaces for the remaining database numbers.
     pub databases: Vec<Namespace>,
     /// Key prefixes that route to a fixed namespace, regardless of the selected database. The first match wins.
     pub prefixes: Vec<(String, Namespace)>,

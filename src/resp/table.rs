@@ -63,14 +63,15 @@ pub(super) enum Run {
     Read(Read),
     /// Reads all keys of the command.
     ReadAll(ReadAll),
-    /// Overwrites the first key with a collection that is computed from the other keys, and replies with its size.
+    /// Computes a collection from the source keys and overwrites the first key with it. The reply is the collection's
+    /// size.
     Store(Store),
     /// Writes the key, which is the first argument, without reading it.
     Put(ParsePut),
     /// Runs atomically at an owner of the key, which is the first argument.
     Update(ParseUpdate),
-    /// Runs the handler at the listener. The handler may send the command to the owners of its keys, one key at a time.
-    /// An owner then runs the update function, as for `Update`.
+    /// Runs the handler on the node that received the command. The handler may send the command to the owners of its
+    /// keys, one key at a time. An owner then runs the update function, as for `Update`.
     Composite(Handler, ParseUpdate),
 }
 

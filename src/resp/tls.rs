@@ -14,7 +14,8 @@ use crate::net::{Endpoint, TlsError, TlsMaterial};
 pub(super) struct TlsConfig(Mutex<Option<(Arc<TlsMaterial>, Arc<ServerConfig>)>>);
 
 impl TlsConfig {
-    /// Returns the acceptor for a new connection. It is rebuilt after the node has reloaded its certificates.
+    /// Returns the acceptor for a new connection. The cached configuration is rebuilt after the node has reloaded its
+    /// certificates.
     pub(super) fn acceptor(&self, endpoint: &Endpoint) -> Result<TlsAcceptor, TlsError> {
         let material = endpoint.trust().material();
         let mut cached = self.0.lock();

@@ -1,9 +1,9 @@
 //! The slot map that Redis Cluster clients see: the slots are divided evenly among the listeners that are up.
 //!
 //! Slots serve only to spread the load and to divide the work of a scan. Every node serves every key, so a client with
-//! an outdated map never gets an error that would make it refresh the map. If a node has come back up, such a client's
-//! scans would miss that node's slots. To prevent this, in cluster mode each open connection gets one `MOVED`
-//! redirection after the map changes, which makes the client fetch the new map.
+//! an outdated map never gets an error that would make it refresh the map. A node that has come back up may be missing
+//! from that map, and the client's scans would then skip the node's slots. To prevent this, in cluster mode each open
+//! connection gets one `MOVED` redirection after the map changes, which makes the client fetch the new map.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,9 +1,9 @@
 //! The function signatures that commands implement. Commands are pure functions, so the same code runs both against the
 //! store (`dispatch`) and against a key in memory (`workspace`).
 //!
-//! A read-modify-write command has two phases. Its [`ParseUpdate`] function validates the arguments, and the [`Update`]
-//! that it returns computes the write and the reply from the state of the key. The listener runs only the first phase,
-//! to reject bad arguments early. An owner of the key runs both, possibly several times.
+//! A read-modify-write command has two phases. First, its [`ParseUpdate`] function validates the arguments and returns
+//! an [`Update`]. Then the `Update` computes the write and the reply from the state of the key. The listener runs only
+//! the first phase, to reject bad arguments early. An owner of the key runs both, possibly several times.
 
 use bytes::Bytes;
 use rand::SeedableRng;

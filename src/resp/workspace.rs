@@ -67,7 +67,8 @@ impl Workspace {
     /// Returns an upper bound on the number of bytes that a command would scan or copy.
     pub(super) fn cost(&self, command: &Command) -> usize {
         let is_collection = self.state.value.as_ref().is_some_and(|value| value.kind() != ValueKind::String);
-        // Reading a string does not copy it. The only reads that process its bytes are `BITCOUNT`, `BITPOS` and `DUMP`.
+        // Reading a string does not copy it. Among the read commands, only `BITCOUNT`, `BITPOS` and `DUMP` scan the
+        // string's bytes.
         let scans = is_collection
             || command.access == KeyAccess::Write
             || matches!(command.name, "bitcount" | "bitpos" | "dump");

@@ -126,8 +126,8 @@ impl Cache {
 
         self.bytes += bytes.len() + OVERHEAD;
         table.insert(hash, Entry { bytes, bucket, key_end, value_end, is_valid: true, is_checked, was_read });
-        // Evict up to twice the inserted size. Writes also make the engine's index grow, and this rate lets a cache
-        // that is over its capacity free memory faster than the index consumes it.
+        // Evict up to twice the inserted size, because writes also make the engine's index grow. An overfull cache then
+        // frees memory faster than the index consumes it.
         self.evict(2 * (capacity + OVERHEAD), Some(hash));
     }
 

@@ -62,7 +62,7 @@ pub struct RedisConfig {
     pub cache_bytes: usize,
     /// The prefix of every Redis key that the node uses.
     pub key_prefix: String,
-    /// The path of the position file, in which the node records how far its store has advanced in order to detect a
+    /// The path of the position file, which records how far the store has advanced. The node uses this file to detect a
     /// rollback. The file is created if it is missing.
     pub state_file: PathBuf,
 }

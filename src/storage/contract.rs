@@ -260,8 +260,8 @@ async fn batches_are_atomic(engine: &Engine) {
             engine.write(engine.epoch(), batch).await.unwrap();
         }
     };
-    // A batch may be committed between the eight reads of one `get_many` call, so that call may see only part of it.
-    // But once a call has seen the batch for any key, the next call must see it for all keys.
+    // A `get_many` call may see only part of a batch, because the batch may be committed between the call's eight
+    // reads. But once a call has seen the batch for any key, the next call must see it for all keys.
     let reader = async {
         let mut floor = None;
         for _ in 0..60 {

@@ -59,7 +59,7 @@ pub(crate) enum EpochDecision {
 }
 
 /// Decides whether the epoch can be kept. `position` comes from the store, and `saved` from the position file.
-/// `is_complete` is true if the engine's own checks found that no data has been lost since the store was last opened.
+/// `is_complete` is true if the engine's own checks rule out any data loss since the store was last opened.
 pub(crate) fn decide(
     position: Option<&StoragePosition>,
     saved: Option<&SavedPosition>,

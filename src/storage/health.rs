@@ -55,8 +55,8 @@ pub(crate) struct HealthMonitor {
 struct State {
     average: Duration,
     in_flight: usize,
-    /// The time at which a call last finished, or at which a call started while no other call was in flight, whichever
-    /// is later. Stalls are measured from this time.
+    /// The time from which stalls are measured. It is updated whenever a call finishes, and whenever a call starts on
+    /// an idle engine.
     last_progress: Option<Instant>,
     fault: Option<Fault>,
 }

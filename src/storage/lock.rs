@@ -38,8 +38,8 @@ impl Lock {
         }
         file.set_len(0)?;
         if let Err(error) = writeln!(file, "{}", std::process::id()) {
-            // The process ID is only used in the error message of another process that finds the lock held. Failing to
-            // write it, for example on a full disk, must not prevent locking.
+            // The process ID is stored only so that other processes can report who holds the lock. Failing to write the
+            // ID, for example on a full disk, must not prevent locking.
             tracing::debug!(%error, path = %path.display(), "failed to write the process ID to the lock file");
         }
         Ok(Self(file))

@@ -21,8 +21,8 @@ const RECOVERY_PERCENT: u64 = 95;
 /// The pressure level drops only when usage is this many percentage points below the level's threshold. This keeps the
 /// level from flapping.
 const HYSTERESIS_PERCENT: u64 = 2;
-/// Memory that the index has freed counts as available, up to this percentage of the limit. This is needed because the
-/// allocator may keep freed memory resident for reuse, in which case deleting keys does not lower the measured usage.
+/// Memory freed by the index is subtracted from the measured usage, up to this percentage of the limit. The allocator
+/// may keep freed memory resident for reuse, so deleting keys does not always lower the measurement itself.
 const REUSABLE_PERCENT: u64 = 5;
 /// Memory usage is measured again whenever the index has grown by `limit / SAMPLES_PER_LIMIT` bytes.
 const SAMPLES_PER_LIMIT: u64 = 200;

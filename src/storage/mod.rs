@@ -232,8 +232,8 @@ macro_rules! dispatch {
 }
 
 impl Engine {
-    /// Opens or creates the store, and decides whether it keeps its epoch. Background tasks run in a child scope of
-    /// `env`.
+    /// Opens or creates the store, and decides whether to keep or renew the store's epoch. Background tasks run in a
+    /// child scope of `env`.
     ///
     /// # Errors
     /// [`OpenError`] describes the problem and its remedy. The store is left unchanged.
@@ -275,9 +275,9 @@ impl Engine {
         dispatch!(self, engine => engine.epoch())
     }
 
-    /// Returns a digest of the gaps in the log, or `None` if the log has no gaps. A gap is a range of lost batches that
-    /// is followed by batches that survived. The keys in the lost batches are unknown. Every other kind of data loss
-    /// removes only the most recent batches.
+    /// Returns a digest of the gaps in the log, or `None` if the log has no gaps. A gap is a range of lost batches in
+    /// the middle of the log: later batches have survived. The keys in the lost batches are unknown. Every other kind
+    /// of data loss removes only the most recent batches.
     pub(crate) fn gaps(&self) -> Option<u64> {
         if let Self::Embedded(engine) = self { engine.gaps() } else { None }
     }
@@ -378,8 +378,8 @@ impl Engine {
         Ok((self.read(storage_keys).await?, false))
     }
 
-    /// Verifies that the cached records that [`Engine::get_for_update`] returned are still valid. Call this if the
-    /// update turns out to have nothing to write.
+    /// Verifies that the cached records from [`Engine::get_for_update`] are still valid. Call this if the update turns
+    /// out to have nothing to write.
     ///
     /// # Errors
     /// See [`Engine::write`].
@@ -447,9 +447,9 @@ impl Engine {
         }
     }
 
-    /// Reads the records of a bucket that start with `prefix` and sort after the key `after`, in key order. The page
-    /// ends after `limit` records, or as soon as the total size of its keys and values reaches `bytes`. Corruption does
-    /// not fail the scan; see [`ScanPage::has_corruption`].
+    /// Reads a bucket in key order. Returns the records whose keys start with `prefix` and are greater than `after`.
+    /// The page ends after `limit` records, or as soon as the total size of its keys and values reaches `bytes`.
+    /// Corruption does not fail the scan; see [`ScanPage::has_corruption`].
     ///
     /// # Errors
     /// See [`Engine::get_many`].

@@ -96,7 +96,8 @@ impl StateFile {
         self.load_as(|body| postcard::from_bytes(body).ok())
     }
 
-    /// Returns the content, or the previous version if the file is missing or corrupt, or `None` if neither is valid.
+    /// Returns the file's content. If the file is missing or corrupt, falls back to the previous version. Returns
+    /// `None` if neither version is valid.
     pub(crate) fn load(&self) -> io::Result<Option<Vec<u8>>> {
         self.load_as(|body| Some(body.to_vec()))
     }

@@ -69,7 +69,8 @@ pub struct NamespacesReport {
 pub struct NamespaceInfo {
     /// The namespace's name.
     pub name: Namespace,
-    /// The namespace's settings. If the replication factor is being changed, they contain the new replication factor.
+    /// The namespace's settings. While the replication factor is being changed, the settings already show the new
+    /// factor.
     pub policy: NamespacePolicy,
     /// The current and the next replication factor.
     pub copies: Copies,

@@ -1,8 +1,9 @@
 //! Watch messages. A client long-polls every node for changes, and includes its current position in each request.
 //!
-//! The position is a [`WatchPosition`], which holds one watermark for each node. The client has received all writes
-//! that a node coordinated up to that node's watermark. From the watermarks alone, any replica can decide whether a
-//! record is new to the client. It does not matter when the record arrived at that replica, or how old the position is.
+//! The position is a [`WatchPosition`], which holds one watermark for each node. Of the writes that a node coordinated,
+//! the client has received all those up to the node's watermark. From the watermarks alone, any replica can decide
+//! whether a record is new to the client. It does not matter when the record arrived at that replica, or how old the
+//! position is.
 
 use serde::{Deserialize, Serialize};
 

@@ -80,8 +80,8 @@ pub trait Interpreter: Send + Sync {
     /// on a thread that serves the network.
     fn is_expensive(&self, command: &[u8]) -> bool;
 
-    /// Serves another node's request to the script cache. Returns the script's source code if the request fetches a
-    /// script that is cached.
+    /// Serves another node's request to the script cache. If the request asks for a script and the script is cached,
+    /// returns its source code.
     fn serve_script(&self, request: ScriptRequest) -> Option<Bytes>;
 }
 

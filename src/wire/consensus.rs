@@ -41,7 +41,8 @@ pub struct Promise {
     /// Whether the owner confirms that its record is current. This is true if, before this request, the owner had not
     /// promised any ballot higher than the record's ballot.
     pub confirmed: bool,
-    /// The request IDs from the [`Prepare`] that the owner remembers having applied.
+    /// The IDs of the requests that the owner remembers having applied. Only IDs listed in the [`Prepare`] are
+    /// reported.
     pub applied: Vec<RequestId>,
     /// The length of the owner's history of applied requests: the history covers the last `history_ms` milliseconds.
     pub history_ms: u64,
@@ -134,9 +135,9 @@ pub struct Write {
     pub request: RequestId,
     /// Whether the request may have been sent more than once, in which case another attempt may also be applied.
     pub retry: bool,
-    /// Whether a client that has sent a retry waits for the result of that retry, and ignores a late success response
-    /// to its first attempt. This is false for clients of protocol 1, which report success as soon as any attempt
-    /// succeeds.
+    /// Whether the client, after sending a retry, waits for the result of that retry. Such a client ignores a late
+    /// success response to its first attempt. This is false for clients of protocol 1, which report success as soon as
+    /// any attempt succeeds.
     pub resolves_duplicates: bool,
     /// The value; `None` deletes the key.
     pub value: Option<Blob>,
@@ -157,8 +158,7 @@ pub enum Applied {
     Read(Option<Blob>),
     /// The write was applied.
     Written {
-        /// The ballot of a chosen proposal that includes the write. A proposal is chosen once a majority has accepted
-        /// it.
+        /// The ballot of a proposal that includes the write and has been chosen (accepted by a majority).
         ballot: Ballot,
         /// Whether that proposal still holds the written value. It is false if a later write has replaced the value.
         is_current: bool,

@@ -24,8 +24,8 @@ pub struct PutRequest {
     pub retry: bool,
 }
 
-/// A write with an absolute expiry time, or no expiry, instead of a TTL. This keeps the expiry from drifting by the
-/// latency of each write when a value is rewritten repeatedly.
+/// A write that specifies an absolute expiry time (or no expiry) instead of a TTL. With a TTL, each rewrite of a value
+/// would move its expiry later by the latency of that write.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ExpiringPutRequest {
     /// The write. Its TTLs are a fallback for nodes that do not support this request.

@@ -54,7 +54,7 @@ pub enum ServeError {
 }
 
 impl ServeError {
-    /// Creates the error for a request that exceeds the rate limit that `limit` describes.
+    /// Creates the error for a rate-limited request. `limit` describes the limit that was exceeded.
     #[cfg(feature = "server")]
     pub(crate) fn rate_limited(limit: &str, retry_after: Duration) -> Self {
         let delay_ms = retry_after.as_nanos().div_ceil(1_000_000);

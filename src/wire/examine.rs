@@ -23,7 +23,7 @@ pub enum ExamineRequest {
     Node,
     /// Report the client traffic of the last hour.
     Hour,
-    /// Report the node's record for a key, and the owners of that key for which the node holds a hint.
+    /// Report the node's record for a key. Also report the owners for which the node holds a hint about that key.
     Key {
         /// The namespace of the key.
         namespace: Namespace,
@@ -142,9 +142,9 @@ pub struct StorageState {
     /// Records that failed their checksum in the last hour.
     #[serde(rename = "damaged")]
     pub corrupt: u64,
-    /// Problems of the engine, as pairs of a description and a remedy. The embedded engine reports a [`StorageAlert`],
-    /// which is recognized by the prefix of its description. A description without such a prefix comes from the Redis
-    /// engine, and explains how the Redis server may lose data.
+    /// Problems of the engine, as pairs of a description and a remedy. The embedded engine reports each problem as a
+    /// [`StorageAlert`], whose description starts with a known prefix. A description without such a prefix comes from
+    /// the Redis engine, and explains how the Redis server may lose data.
     pub risks: Vec<(String, String)>,
 }
 
@@ -248,8 +248,8 @@ pub struct ConnectFailure {
 /// The state of anti-entropy between a node and the other owners of its partitions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepairState {
-    /// The longest time, in milliseconds, for which any of the node's partitions has not been compared with one of its
-    /// other owners. `None` if some of these comparisons have not happened yet.
+    /// The node compares each of its partitions with every other owner. This is the age, in milliseconds, of the most
+    /// outdated of these comparisons. `None` if some of them have not happened yet.
     pub verified_ms: Option<u64>,
     /// For each peer, the number of partitions that cannot converge because one side rejects the other's records.
     #[serde(rename = "refused")]

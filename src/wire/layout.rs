@@ -13,11 +13,11 @@ use crate::placement::layout::{Ballot, Change, ChangeError, Layout, Obstacle, Pr
 pub enum LayoutRequest {
     /// Any caller: return the node's layout, and the conditions that the ownership change in progress is waiting for.
     Show,
-    /// Nodes only: announce a decided layout to a node that runs a release without a catalog. The reply is a `Report`.
+    /// Nodes only: announce a decided layout to a node whose release predates the catalog. The reply is a `Report`.
     #[serde(rename = "Tell")]
     Announce(Box<Layout>),
-    /// Nodes only: reply with a report once all work under layouts older than this version has finished. From then on,
-    /// the node rejects requests from coordinators with an older layout.
+    /// Nodes only: start rejecting requests from coordinators whose layout is older than this version. Reply with a
+    /// report once all work that began under an older layout has finished.
     Confirm(u64),
     /// Voters only: Paxos phase 1, which requests a promise for a ballot on this layout version.
     Prepare { version: u64, ballot: Ballot },
@@ -44,8 +44,8 @@ pub struct Versions {
 }
 
 impl Versions {
-    /// The highest possible versions. When an update is built for a receiver that is assumed to have these versions, it
-    /// contains neither a layout nor a catalog.
+    /// The highest possible versions. If the sender assumes that the receiver has these versions, the update contains
+    /// neither a layout nor a catalog.
     pub const LATEST: Self = Self { layout: u64::MAX, catalog: u64::MAX };
 }
 

@@ -80,7 +80,7 @@ pub enum Callers {
 /// The properties of a request.
 #[derive(Debug, Clone, Copy)]
 pub struct RequestProperties {
-    /// The earliest protocol version that supports the request. It is never sent to older nodes.
+    /// The earliest protocol version that supports the request. The request is never sent to older nodes.
     pub protocol: u8,
     pub kind: RequestKind,
     /// The background operations that wait for the request to finish.

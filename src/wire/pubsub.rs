@@ -1,4 +1,4 @@
-//! The messages with which a node reads the pub/sub log of another node, and counts its subscriptions.
+//! Requests and replies for reading another node's pub/sub log and for counting that node's subscriptions.
 
 use serde::{Deserialize, Serialize};
 

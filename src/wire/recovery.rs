@@ -9,8 +9,8 @@ use crate::model::version::{Dot, Siblings, Stamp};
 use crate::wire::blob::Blob;
 use crate::wire::replica::StorageKeyRef;
 
-/// The progress of a node's store. A store's checkpoint only advances. If a peer remembers a later checkpoint than the
-/// store's current checkpoint, the store has therefore been rolled back.
+/// The progress of a node's store. A store's checkpoint only advances. Therefore, if a peer remembers a later
+/// checkpoint than the current one, the store has been rolled back.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
     /// The number of times a node has started on this store.
@@ -38,8 +38,8 @@ pub struct LastSeen {
     /// The last checkpoint that the peer reported, if any.
     #[serde(rename = "landmark")]
     pub checkpoint: Option<Checkpoint>,
-    /// Up to two records that the peer's store was seen to hold after it reported that checkpoint. The observing node
-    /// forgets them when it restarts.
+    /// Up to two records that were seen in the peer's store after the peer reported `checkpoint`. The observing node
+    /// forgets these records when it restarts.
     #[serde(rename = "held")]
     pub writes: Vec<SeenWrite>,
 }
@@ -80,8 +80,8 @@ impl DroppedRequest {
 /// The versions that an owner has dropped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DroppedReply {
-    /// The latest timestamp of any version that the responder has dropped in the namespaces that the request covers.
-    /// Zero if the responder has dropped no version there.
+    /// The latest timestamp of any version that the responder has dropped, or zero if it has dropped none. This
+    /// considers only the namespaces that the request covers.
     pub frontier: Stamp,
     /// For each key, in order, the queried versions that were dropped.
     pub dropped: Vec<Vec<Dot>>,

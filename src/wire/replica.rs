@@ -1,4 +1,5 @@
-//! Requests from coordinators to replicas to store and return records. Records are opaque bytes at this layer.
+//! The requests with which coordinators write records to replicas and read records from them. Records are opaque bytes
+//! at this layer.
 
 use serde::{Deserialize, Serialize};
 
@@ -64,7 +65,7 @@ pub struct PageRequest {
     pub limit: u32,
 }
 
-/// A request for a page of records that omits deleted and expired records.
+/// A request for a page from which deleted and expired records are omitted.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct LivePageRequest {
     pub page: PageRequest,
@@ -74,7 +75,7 @@ pub struct LivePageRequest {
     pub with_deletes: bool,
 }
 
-/// A page of records that omits deleted and expired records.
+/// A page from which deleted and expired records are omitted.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct LivePage {
     /// The namespaced keys and their records, in order.

@@ -1,7 +1,7 @@
 //! All requests that a node serves, from clients and from peers, and their replies.
 //!
 //! Messages are encoded with postcard, which identifies variants and fields by their position and not by name. Variants
-//! and fields may therefore only be appended, and tests that compare the encoded bytes enforce that. A request's
+//! and fields may therefore only be appended. Tests enforce this rule by comparing the encoded bytes. A request's
 //! deadline is sent in the transport frame, not in the message. Payloads that belong to one subsystem are defined in
 //! the module of `wire` that is named after that subsystem.
 
@@ -141,7 +141,7 @@ pub enum Request {
     Layout(LayoutRequest),
     /// List, pause or resume long-running tasks.
     Tasks(TasksRequest),
-    /// Protocol 2: write keys of one namespace, overwriting all versions that a quorum of each key's owners holds.
+    /// Protocol 2: write keys of one namespace. Each write replaces all versions found on a quorum of the key's owners.
     Set(PutRequest),
     /// Protocol 2, peers only: merge records into this replica, and report the replica's existing versions that the new
     /// records do not supersede.
@@ -181,7 +181,7 @@ pub enum Request {
         /// Whether only the digests are wanted.
         digest_only: bool,
     },
-    /// Protocol 3, peers only: have this node run an operation on a key through consensus, as the key's proposer.
+    /// Protocol 3, peers only: run an operation on a key through consensus. The receiving node acts as the proposer.
     Submit(Submission),
     /// Protocol 3, peers only: reject all ballots up to this one.
     Fence(Ballot),

@@ -68,7 +68,7 @@ pub struct LayoutStatus {
     pub version: u64,
     /// The ownership change in progress, if any.
     pub change: Option<ChangeStatus>,
-    /// The namespaces whose replication factor in the node's configuration is overridden by the layout.
+    /// The namespaces for which the layout overrides the replication factor in the node's configuration.
     pub overruled: Vec<String>,
 }
 

@@ -60,8 +60,8 @@ pub struct RecordsRequest {
     pub after: Option<Blob>,
     /// The inclusive upper bound of the namespaced keys.
     pub until: Option<Blob>,
-    /// The records that the caller holds in these leaves and this key range. Each record is given as a pair: the hash
-    /// of its key and its digest.
+    /// The records that the caller holds in these leaves and this key range. Each record is given as a pair of key hash
+    /// and record digest.
     #[serde(rename = "held")]
     pub digests: Vec<(u64, u64)>,
 }
@@ -107,8 +107,8 @@ pub struct TreeAge {
     pub peers: u32,
     /// The number of other owners with which the tree has been compared since the repair started.
     pub done: u32,
-    /// The longest time, in milliseconds, for which the tree has not been compared with one of the other owners. `None`
-    /// if the tree has not been compared with every other owner yet.
+    /// The age, in milliseconds, of the tree's oldest comparison. Only the latest comparison with each owner counts.
+    /// `None` until the tree has been compared with all other owners.
     pub age_ms: Option<u64>,
     /// The number of other owners with which the tree cannot converge, because one side rejected records.
     pub refused: u32,
@@ -134,8 +134,8 @@ pub struct PeerSync {
     pub trees: u64,
     /// The number of shared trees that have been found to be in sync, or have been repaired, since this node started.
     pub verified: u64,
-    /// The longest time, in milliseconds, for which any shared tree has not been compared with the peer. `None` if some
-    /// tree has not been compared yet.
+    /// The age, in milliseconds, of the oldest comparison with the peer. Only the latest comparison of each shared tree
+    /// counts. `None` if some tree has not been compared yet.
     pub oldest_ms: Option<u64>,
     /// Records received from the peer.
     pub records_in: u64,

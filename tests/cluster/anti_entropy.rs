@@ -1,5 +1,5 @@
-//! Hinted handoff and anti-entropy restore a node that was down or lost its data, without any reads. The tests use real
-//! processes and every engine. `DYNAMOMINI_FULL=1` uses 100,000 keys.
+//! Hinted handoff and anti-entropy restore a node that was down or lost its data. No client has to read the keys for
+//! that to happen. The tests use real processes and every engine. `DYNAMOMINI_FULL=1` uses 100,000 keys.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -69,8 +69,8 @@ pub(crate) async fn statuses(client: &Client, cluster: &Cluster) -> Vec<NodeStat
     statuses
 }
 
-/// Waits until every node has verified all of its partitions against their other owners and has caught up. Does not
-/// read any keys.
+/// Waits until every node has caught up and has compared each of its partitions with that partition's other owners.
+/// Does not read any keys.
 pub(crate) async fn converged(client: &Client, cluster: &Cluster, label: &str) {
     let start = Instant::now();
     let mut since: BTreeMap<usize, u64> = BTreeMap::new();

@@ -325,8 +325,8 @@ async fn import_and_backup_explain_and_outlast_an_outage() {
         job.env("DYNAMOMINI_CLIENT_CONFIG", cluster.client_config()).env("DYNAMOMINI_CLIENT_TIMEOUT_MS", "1000");
         (job.stderr(fs::File::create(&log).unwrap()).spawn().unwrap(), log)
     });
-    // Each job warns about the unreachable nodes only long after its request timeout has passed. A job that is still
-    // running when it prints the warning has therefore not given up on the timeout.
+    // Each job warns about the unreachable nodes only long after its request timeout has passed. If a job is still
+    // running after the warning, the timeout did not make it give up.
     for (job, log) in &mut jobs {
         let names_nodes = async || fs::read_to_string(&log).unwrap().contains("n2, n3");
         eventually("the job names the nodes that it waits for", names_nodes).await;

@@ -161,8 +161,8 @@ async fn survives_nohup_and_binary_replacement() {
     let dir = tempfile::tempdir().unwrap();
     let (binary, out) = (dir.path().join("dynamomini"), dir.path().join("out"));
     // Copy the binary with `cp` instead of from this process. A file cannot be executed while any process has it open
-    // for writing. If this process opened the copy, a child that another test spawns at that moment would inherit the
-    // file descriptor and keep the file open.
+    // for writing. If this process opened the copy, another test could spawn a child at that moment. The child would
+    // inherit the file descriptor and keep the file open.
     assert!(std::process::Command::new("cp").arg(crate::processes::PROGRAM).arg(&binary).status().unwrap().success());
     let mut command = std::process::Command::new("nohup");
     command.arg(&binary).args(["dev", "--nodes", "1", "--storage", "memory", "--dir"]).arg(dir.path().join("c"));

@@ -229,8 +229,8 @@ async fn excess_operations_are_queued() {
     let gets = (0..count).map(|number| client.get_with(format!("k{number}"), options()));
     let found = futures_util::future::join_all(gets).await;
     assert!(found.iter().all(Result::is_ok));
-    // Up to 500 operations exceed the limit. Fewer may have had to wait, because some operations may have completed
-    // before the last ones started.
+    // The test starts 500 more operations than the limit allows. Fewer than 500 may have to wait, because early
+    // operations can complete before the last ones start.
     assert!(client.metrics().waits >= 100, "{:?}", client.metrics().waits);
 }
 

@@ -114,7 +114,7 @@ enum Fault {
     CutOutbound,
     /// Packets from the majority of the nodes to a minority are lost.
     CutInbound,
-    /// The Redis server that a node stores its data in is paused.
+    /// A node's storage backend, a Redis server, is paused.
     PauseStorage,
 }
 
@@ -148,8 +148,8 @@ impl Injector<'_> {
         let count = self.rng.random_range(1..=all.len() / 2);
         let victims: Vec<usize> = all.sample(&mut self.rng, count).copied().collect();
         let others: Vec<usize> = all.into_iter().filter(|node| !victims.contains(node)).collect();
-        // The range is chosen so that some faults end before the replica timeout and the idle connection timeout
-        // expire, and other faults last longer.
+        // With this range, some faults are shorter than both the replica timeout and the idle connection timeout. Other
+        // faults outlast these timeouts.
         let duration = Duration::from_millis(self.rng.random_range(600..2_500));
         let names: Vec<&str> = victims.iter().map(|node| self.cluster.field(*node, "id")).collect();
         self.log.push(format!("{:9.3}  {fault:?} at {names:?} for {duration:?}", self.start.elapsed().as_secs_f64()));

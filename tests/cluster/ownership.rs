@@ -12,7 +12,7 @@ use crate::steady::{self, Load};
 
 /// The number of keys in the data set.
 const KEYS: usize = 300;
-/// Few partitions keep each change short on a busy machine.
+/// A low partition count keeps each change short on a busy machine.
 const SETTINGS: [&str; 3] = ["--", "--set", "cluster.partitions=64"];
 
 /// The background load, whose results are verified. It lasts 20 s, which is longer than the ownership changes take on

@@ -20,7 +20,8 @@ fn message(payload: &str) -> Reply {
 }
 
 /// Subscribes on `node`, and waits until the subscriber receives a message from `publisher`. The first attempts may
-/// fail, because a node disconnects its subscribers when it has just connected to a peer.
+/// fail: a node that has just connected to a peer may have missed that peer's messages, so it disconnects its
+/// subscribers.
 async fn subscribe(cluster: &Cluster, node: usize, publisher: &mut Connection) -> Connection {
     let mut subscribed = None;
     eventually("a subscriber receives messages", async || {
@@ -42,8 +43,8 @@ async fn subscribers_are_served_or_disconnected() {
     let mut publisher = connect(&cluster, 1).await;
     let mut subscriber = subscribe(&cluster, 0, &mut publisher).await;
 
-    // The last message is too large for a lane (a QUIC stream that many requests share). It tests the separate code
-    // path for large messages, which sends them from their shared buffer.
+    // The last message is too large for a lane (a QUIC stream that many requests share). Its size also tests a separate
+    // output path: the node sends a large message directly from the buffer that all subscribers share.
     let payloads: Vec<String> = (0..2_000).map(|number| number.to_string()).chain(["x".repeat(1 << 20)]).collect();
     let commands: Vec<String> = payloads.iter().map(|payload| format!("PUBLISH news {payload}")).collect();
     assert!(!publisher.pipeline(&commands).await.iter().any(Reply::is_error));

@@ -14,8 +14,8 @@ const SCRIPTS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/resp");
 /// The time within which a client must make progress after a fault.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Asserts that a script succeeded. If its client is not installed, reports a skip and returns `false`, or fails if the
-/// clients are required.
+/// Asserts that a script succeeded. If the script's client is not installed, reports a skip and returns `false`. With
+/// `DYNAMOMINI_REQUIRE_REDIS_CLIENTS=1`, a missing client fails the test instead.
 fn check_script(script: &str, result: &Output) -> bool {
     const REQUIRE: &str = "DYNAMOMINI_REQUIRE_REDIS_CLIENTS";
     let printed = String::from_utf8_lossy(&result.stdout).into_owned() + &stderr(result);

@@ -27,7 +27,7 @@ async fn partitions(cluster: &Cluster) -> Value {
 }
 
 async fn split_under_load(storage: &[&str]) {
-    // With sloppy quorums, a read may legitimately miss a recent write.
+    // Disable sloppy quorums, because they allow a read to miss a recent write.
     let settings = ["--", "--set", "cluster.partitions=64", "--set", "namespaces.default.sloppy=false"];
     let arguments = [&["--nodes", "5"], storage, &settings].concat();
     let mut cluster = Cluster::start(&arguments).await;

@@ -134,9 +134,9 @@ async fn tombstones_are_kept_until_down_node_returns() {
     assert_no_resurrection(&cluster, &client).await;
 }
 
-/// Rolls a node's Redis back to a dump that was taken before the keys were deleted and their tombstones collected. If
-/// `running` is set, the node keeps running. Otherwise the node is stopped first, and its position file (`memo`) is
-/// rolled back too.
+/// Takes a dump of a node's Redis, deletes keys, waits until their tombstones are collected, and restores the dump. If
+/// `running` is set, the node keeps running during the restore. Otherwise the node is stopped first, and its position
+/// file (`memo`) is rolled back too.
 async fn rollback_scenario(running: bool) {
     if !has_redis() {
         return;

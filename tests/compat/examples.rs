@@ -33,7 +33,7 @@ async fn released_examples_run_against_current_code() {
         .iter()
         .flat_map(|release| EXAMPLES.map(|(example, _)| format!("--example={}", target_name(release, example))))
         .collect();
-    // This builds nothing when the whole test suite has been built.
+    // Build the examples. This is a no-op if they were already built along with the whole test suite.
     let build = ["build", "--locked", "--quiet", "--all-features"].into_iter();
     cargo(&build.chain(targets.iter().map(String::as_str)).collect::<Vec<&str>>(), &[]);
 

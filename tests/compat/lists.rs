@@ -28,8 +28,8 @@ pub(crate) fn read(name: &str) -> BTreeSet<String> {
     lines
 }
 
-/// Asserts that `offered` contains every line that any release has in its list file called `name`. If
-/// `DYNAMOMINI_RECORD` is set, writes `offered` to that file of the newest release instead.
+/// Reads the list file called `name` of every release, and asserts that `offered` contains all of their lines. If
+/// `DYNAMOMINI_RECORD` is set, overwrites the newest release's file with `offered` instead.
 pub(crate) fn assert_compatible(name: &str, offered: &BTreeSet<String>) {
     if recording() {
         return record(name, offered);

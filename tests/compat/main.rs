@@ -1,7 +1,8 @@
 //! Checks that the programs, scripts, configurations, data and clusters of every release in [`released::RELEASES`] keep
 //! working with the current code.
 //!
-//! Each release has a directory that lists what it offers. docs/development.md explains how to add a release.
+//! Each release has a directory with lists of the release's client API, commands, messages, outputs and settings.
+//! docs/development.md explains how to add a release.
 
 #![allow(clippy::unwrap_used, reason = "this crate is tests only")]
 

@@ -212,8 +212,8 @@ async fn released_outputs_are_still_produced() {
         record_command(&cluster, entry, &mut found);
     }
     watch(&cluster, &mut found).await;
-    // A node lists only the request kinds that it has served, and some kinds may have been sent only to n3. Record the
-    // outputs of all nodes before n3 is killed.
+    // A node's status and metrics list a request kind only after the node has served it. Some kinds may have been sent
+    // only to n3. Record the outputs of all nodes before n3 is killed.
     record_command(&cluster, "status --json", &mut found);
     (0..cluster.size()).for_each(|node| record_routes(cluster.field(node, "admin"), &mut found));
     cluster.kill(2).await;

@@ -196,8 +196,8 @@ impl<'de> de::Deserializer<'de> for &mut Source {
     ) -> Result<V::Value, Self::Error> {
         let first = variants.first().copied().unwrap_or_default();
         let variant = |number| (name, first, number);
-        // Prefer a variant that is not yet covered only half of the time. A covered variant must still be chosen
-        // sometimes, because its fields may contain enums with uncovered variants.
+        // Half of the time, choose an uncovered variant if there is one. Otherwise, choose at random. A covered variant
+        // must still be chosen sometimes, because its fields may contain enums with uncovered variants.
         let unseen = (0..variants.len()).find(|number| !self.covered.contains(&variant(*number)));
         let any = usize::try_from(self.below(variants.len() as u64)).expect("the index fits usize");
         let number = unseen.filter(|_| self.below(2) == 0).unwrap_or(any);

@@ -154,7 +154,8 @@ async fn nodes_report_their_protocols(release: &Release) {
         client.close().await;
     }
 
-    // Most nodes still run the release, which has no pub/sub. The upgraded node must not count them as unreachable.
+    // Most nodes still run the older release, which has no pub/sub. The upgraded node must not count those nodes as
+    // unreachable.
     if release.serves_redis {
         let address = cluster.field(0, "redis");
         assert_eq!(resp::call(address, "SUBSCRIBE news").await.unwrap(), "subscribe news 1");

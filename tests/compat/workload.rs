@@ -35,7 +35,7 @@ struct Node {
     redis_address: Option<String>,
     /// Incremented when the node leaves service and when it returns, so an odd value means out of service.
     generation: Cell<u32>,
-    /// Number of `SET`s through this node that a `GET` through the next node has confirmed.
+    /// Number of confirmed `SET`s through this node. Each is confirmed by a `GET` through the next node.
     plain_successes: Cell<usize>,
 }
 

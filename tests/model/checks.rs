@@ -81,8 +81,8 @@ fn late_duplicate() -> Scenario {
     Scenario { start_in_order: true, readers: 0, restarts: 1, ..Scenario::new(&clients) }
 }
 
-/// One write builds on the proposal of another write. Meanwhile, a concurrent read may propose the key's initial empty
-/// value, and the empty value may be chosen instead of the proposal that the write builds on.
+/// The second write builds on the first write's proposal. Meanwhile, a concurrent read may propose the key's initial
+/// empty value. That value may be chosen instead of the first write's proposal.
 fn competing_read() -> Scenario {
     let clients = [(Increment(1), A, Fast, 2), (Increment(2), B, Full, 1), (NoOp, C, Full, 1)];
     Scenario { start_in_order: true, readers: 0, merges: false, ..Scenario::new(&clients) }

@@ -2,9 +2,9 @@
 //!
 //! The key's value is represented as the log of all writes that were applied to the key. The result of an increment or
 //! a read is a function of that log. A history is therefore linearizable if two conditions hold. First, all logs that
-//! clients observe are prefixes of a single log that has no duplicates. Second, the log that a read observes is at
-//! least as long as the log observed by any operation that completed before the read began. A write that never
-//! completes can enter the log at any later time, but only once.
+//! clients observe are prefixes of a single log that has no duplicates. Second, if an operation completed before a read
+//! began, the read observes a log at least as long as that operation's log. A write that never completes can enter the
+//! log at any later time, but only once.
 
 use std::fmt;
 

@@ -48,8 +48,8 @@ pub(crate) struct Owner {
     pub(crate) promised: Ballot,
     /// The owner rejects all ballots up to this one.
     pub(crate) fence: Ballot,
-    /// The owner does not confirm proposals up to this ballot, because it may have forgotten that it promised a higher
-    /// ballot. To confirm a proposal means to vouch for it as the key's current value.
+    /// The owner does not confirm proposals up to this ballot, because the owner may have promised a higher ballot and
+    /// then forgotten the promise. To confirm a proposal means to vouch for it as the key's current value.
     pub(crate) unconfirmable_up_to: Ballot,
     /// The requests that the owner remembers as applied.
     pub(crate) applied: Set,

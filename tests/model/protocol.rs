@@ -57,7 +57,7 @@ impl Request {
     }
 }
 
-/// A request that is still in the network although its proposer has ended the round that sent it.
+/// A request that is still in the network after its proposer has ended the round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct LateRequest {
     from: usize,
@@ -441,8 +441,8 @@ impl State {
                 Request::Accept { base, .. } => owner.accepted.ballot > base,
                 Request::Fast { base, .. } => owner.accepted.ballot > base.ballot,
             };
-            // Drop the requests that their receiver can never grant. This relies on two facts: only disk loss lowers
-            // the accepted ballot, and only a restart or disk loss can lower the fence.
+            // Drop a request if its receiver can never grant it. This relies on two facts: only disk loss lowers the
+            // accepted ballot, and only a restart or disk loss can lower the fence.
             !(obsolete && !self.disk_loss_left || stable && late.request.ballot() <= owner.fence)
         });
         self.late.sort_unstable();

@@ -49,10 +49,11 @@ pub(crate) enum Bug {
     ProposerStoresFirst,
     NoDeduplication,
     BuildsOnUnconfirmedBase,
-    /// An owner that lost its disk does not make the other owners reject the ballots from before the loss.
+    /// After losing its disk, an owner skips a recovery step: telling the other owners to reject all ballots from
+    /// before the loss.
     NoFenceAfterDiskLoss,
-    /// The receiver of a fast round remembers the request IDs in the new proposal, but not the IDs in the earlier
-    /// proposal that it builds on.
+    /// The receiver of a fast round remembers the request IDs in the new proposal, but not the IDs in the base. The
+    /// base is the earlier proposal that the new proposal builds on.
     FastRoundOmitsBaseIds,
     /// An owner takes part in a fast round for a request that began before the owner restarted or lost its disk. The
     /// owner cannot know whether it has already applied that request.

@@ -1,6 +1,5 @@
-//! Requests succeed promptly as long as a quorum is reachable. The tests cover conditional writes while an owner is
-//! unresponsive, sessions while a node is cut off from its peers but not from clients, and requests from a former
-//! member.
+//! Requests succeed promptly as long as a quorum is reachable. The tests cover three cases: conditional writes with an
+//! unresponsive owner, sessions with a node that only clients can reach, and requests from a former member.
 
 use std::time::Duration;
 

@@ -320,9 +320,9 @@ async fn scenario(simulation: Simulation) -> u64 {
         };
         tokio::join!(work, faults);
         if injector.corrupted {
-            // Corruption is only repaired once it is detected, and a node scrubs only once a day. A read does not
-            // detect corruption while the value is cached. Therefore, first call `difference`, whose scan of the
-            // storage evicts corrupt values from the cache, and then read all keys.
+            // Corruption must be detected before it can be repaired, and a node scrubs only once a day. Reading all
+            // keys detects it sooner, but not for values that are cached. So call `difference` first: it scans the
+            // storage, which evicts corrupt values from the cache.
             difference(&cluster).await;
             read_all(&verifier).await;
         }

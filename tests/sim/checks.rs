@@ -32,7 +32,8 @@ fn contains(final_state: &FinalState, key: &str, value: &str) -> bool {
     final_state.get(key).is_some_and(|values| values.iter().any(|(stored, _)| stored == value))
 }
 
-/// An acknowledged value must survive, unless it has a TTL or another write, acknowledged or not, may have replaced it.
+/// An acknowledged value without a TTL must survive, unless another write may have replaced it. That other write need
+/// not have been acknowledged.
 fn acknowledged_writes_survive(history: &History, final_state: &FinalState, _: u64) -> Vec<String> {
     let is_overwritten = |write: &Write| {
         let others = history.writes.iter().filter(|other| other.key == write.key && other.time != write.time);

@@ -328,8 +328,8 @@ fn retried_mset_is_applied_once() {
     }
 }
 
-/// Two of five nodes are cut off from the other three. For some keys, the two nodes are not owners but only fallback
-/// nodes that have never held the key. They must not report those keys as missing.
+/// Two of five nodes are cut off from the other three. For some keys, neither of the two nodes is an owner. They are
+/// only fallback nodes and have never held those keys, so they must not report the keys as missing.
 #[test]
 fn empty_fallback_nodes_do_not_prove_absence() {
     const KEYS: u64 = 100;

@@ -1,5 +1,5 @@
-//! Delayed duplicates of a write that arrive after the key has been overwritten many times or deleted. Wherever a
-//! duplicate was delayed, it must neither resurrect a replaced or expired value nor remove a newer one.
+//! Delayed duplicates of a write that arrive after the key has been overwritten many times or deleted. No matter where
+//! a duplicate was delayed, it must neither resurrect a replaced or expired value nor remove a newer one.
 
 use std::time::Duration;
 
@@ -39,8 +39,8 @@ struct Size {
 /// A delay that just exceeds [`TTL`].
 const SHORT_DELAY: Duration = TTL.saturating_add(Duration::from_millis(300));
 
-/// The default size. A version lists only a limited number of request IDs of the writes that it replaced.
-/// `later_writes` exceeds that limit, so the first write's ID drops off the list.
+/// The default size. A version lists the request IDs of the writes that it replaced, up to a limit. `later_writes`
+/// exceeds that limit, so the first write's ID drops off the list.
 const DEFAULT_SIZE: Size =
     Size { keys: 12, later_writes: 20, warm_up_writes: 50, early_checks: 10, delay: SHORT_DELAY };
 
@@ -296,8 +296,8 @@ fn retry_marker_fails_over_to_another_node() {
 }
 
 /// Once a retried write is acknowledged, its duplicates must never resurrect the value after it is replaced. The nodes
-/// can guarantee this only if they have received the client's retry marker, a message that says that the write may have
-/// duplicates.
+/// can guarantee this only if they have received the client's retry marker. The marker tells them that the write may
+/// have duplicates.
 #[test]
 fn write_is_not_acknowledged_without_retry_marker() {
     simulate(1, 0.0, |simulation| async move {
@@ -456,7 +456,8 @@ fn concurrent_writes_share_one_timing_probe() {
     });
 }
 
-/// The scenario is short so that many seeds can run. `SIM_SEEDS` sets their number, and `SIM_FIRST` the first.
+/// The scenario is short so that many seeds can run. `SIM_SEEDS` sets the number of seeds, and `SIM_FIRST` sets the
+/// first seed.
 #[test]
 fn randomly_delayed_duplicates_have_no_effect() {
     let acknowledged = for_each_seed(seeds(10_000, 12), |seed| simulate(seed, 0.1, random_scenario));

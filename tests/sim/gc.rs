@@ -243,8 +243,8 @@ fn scan_hides_a_stale_value_behind_an_omitted_tombstone() {
         assert_eq!(redis.call("DEL deleted").await, Reply::Integer(1));
         sleep(Duration::from_secs(1)).await;
 
-        // Restore the deleted value on n1 only. The loop then covers a stale replica on the coordinator itself (n1) and
-        // on a remote node (when n2 or n3 coordinates).
+        // Restore the deleted value on n1 only. The loop then tests two cases: the stale replica is local when n1
+        // coordinates, and remote when n2 or n3 coordinates.
         engine.write(engine.epoch(), vec![Mutation::Put { slot: key, value }]).await.unwrap();
         for number in 1..=3 {
             let keys = cluster.listeners.connection(number).call("KEYS *").await;
@@ -253,8 +253,8 @@ fn scan_hides_a_stale_value_behind_an_omitted_tombstone() {
     });
 }
 
-/// The expected state of the keys in the chaos test. Each key gets one value, which is later deleted or replaced by an
-/// expiring value at most once.
+/// The expected state of the keys in the chaos test. Each key gets one value and changes at most once after that: the
+/// value is either deleted or replaced by an expiring value.
 #[derive(Default)]
 struct Keys {
     /// The keys whose value was acknowledged, with the context that deletes the value.

@@ -164,8 +164,8 @@ async fn crash_and_restart(cluster: &mut Cluster, rng: &mut StdRng, number: usiz
     cluster.restart_node(number).await;
 }
 
-/// Completes an ownership change. Afterwards, a node that holds records of a partition that it does not own must
-/// distinguish two cases: it stored them as a fallback node, or it used to own the partition.
+/// Completes an ownership change. Afterwards, a node may hold records of a partition that it does not own. The node
+/// must then determine whether it stored those records as a fallback node or as an owner.
 async fn change_owners(cluster: &Cluster) {
     cluster.change_layout(1, Change::Weight { name: "n1".parse().unwrap(), weight: 150 }).await.unwrap();
     let is_complete = |number: &usize| {

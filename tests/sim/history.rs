@@ -33,8 +33,8 @@ pub(crate) struct Write {
     pub(crate) expires: bool,
     /// The values that the write's context covers, and that it therefore replaces.
     pub(crate) seen: BTreeSet<String>,
-    /// Values that this client has written since it last read the key. This write may or may not replace them, because
-    /// the session's context may not cover an earlier write that became one of several siblings.
+    /// Values that this client has written since it last read the key. This write may or may not replace them: if an
+    /// earlier write became one of several siblings, the session's context might not cover it.
     pub(crate) unread_writes: BTreeSet<String>,
     /// Whether the write replaces all siblings, regardless of its context.
     pub(crate) replaces_all: bool,
@@ -203,8 +203,8 @@ impl Worker {
         self.finish_session_write(write, result.map(drop));
     }
 
-    /// Writes a key repeatedly. A version lists only a limited number of the writes that it replaced, and the number of
-    /// writes here exceeds that limit. Then deletes the key with a probability of one half.
+    /// Writes a key repeatedly, and then deletes it with a probability of one half. Each version has a bounded list of
+    /// the writes that it replaced. This method writes often enough to overflow that list.
     async fn rewrite(&mut self, key: String, stopped: &RefCell<bool>) {
         for _ in 0..self.rng.random_range(9..20) {
             if *stopped.borrow() {

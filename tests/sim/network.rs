@@ -42,7 +42,7 @@ pub(crate) struct Conditions {
     pub(crate) loss: f64,
     /// The probability that a packet arrives twice.
     pub(crate) duplication: f64,
-    /// The probability that later packets may overtake a packet.
+    /// The probability that a packet gets an extra delay, so that later packets can overtake it.
     pub(crate) reordering: f64,
     /// Drops all packets.
     pub(crate) blocked: bool,

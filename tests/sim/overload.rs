@@ -97,8 +97,8 @@ fn client_avoids_overloaded_node() {
         }
         let metrics = client.metrics();
         assert!(metrics.overloads > 0, "the overloaded node received no requests");
-        // The client soon avoids the overloaded node. It then sends reads to other nodes first, and sends a write to
-        // the overloaded node first only if that node is the key's first owner.
+        // The client soon avoids the overloaded node. For reads, it then tries the other nodes first. For writes, it
+        // starts with the overloaded node only if that node is the key's first owner.
         assert!(metrics.overloads < 150, "{}", metrics.overloads);
         let pinned = cluster.pinned(2, 2).await;
         let options = GetOptions { timeout: Some(Duration::from_millis(500)), ..GetOptions::default() };

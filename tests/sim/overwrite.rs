@@ -1,4 +1,5 @@
-//! Overwrites and deletes without a context replace every version that a quorum knows, through any coordinator.
+//! Tests of overwrites and deletes that carry no context. Such a write replaces every version known to a quorum,
+//! regardless of which node coordinates the write.
 
 use std::time::Duration;
 
@@ -258,8 +259,8 @@ fn pinned_session_waits_for_unreachable_owner() {
         writer.set(key.clone(), "old").await.unwrap();
         tokio::time::sleep(Duration::from_secs(1)).await;
 
-        // The owner `holder` stores a version that reaches no other node. The session then reads that version through
-        // n1, which can reach only `holder`.
+        // A new version is stored only on the owner `holder`. The session then reads that version through n1, which can
+        // reach only `holder`.
         let others: Vec<usize> = (2..=5).filter(|node| *node != holder).collect();
         cluster.partition(&[holder], &[1], true);
         cluster.partition(&[holder, 1], &others, true);

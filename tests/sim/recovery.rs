@@ -94,8 +94,8 @@ pub(crate) async fn caught_up(cluster: &Cluster, client: &Client, number: usize)
     }
 }
 
-/// Makes each running node forget the storage positions that it has recorded for its peers, and its records of which
-/// tombstones were collected. A node needs this information to detect and repair a peer's rollback.
+/// Makes each running node forget its peers' storage positions and the progress of tombstone collection. A node needs
+/// this information to detect and repair a peer's rollback.
 async fn forget_peer_progress(cluster: &mut Cluster) {
     for number in cluster.running() {
         let snapshot = cluster.snapshot(number);
@@ -272,8 +272,8 @@ fn check_detects_resurrection_when_peers_forget() {
     assert!(violations.iter().any(|text| text.contains("shows")), "no deleted value was resurrected: {violations:#?}");
 }
 
-/// No checkpoint was written and no tombstone was collected since the snapshot. The rollback can therefore be detected
-/// only because the peers remember a later position of the node's storage than the restored snapshot has.
+/// No checkpoint was written and no tombstone was collected since the snapshot. Only the storage position can therefore
+/// reveal the rollback: the peers remember a later position than the one in the snapshot.
 #[test]
 fn rollback_to_recent_snapshot_is_detected() {
     for seed in seeds(2_600, 2) {
@@ -311,8 +311,8 @@ fn rollback_to_recent_snapshot_is_detected() {
 }
 
 /// The rollback cannot be detected: no checkpoint was written since the snapshot, and the peers restart and forget the
-/// latest position of the node's storage. Even so, the node's next write must become a sibling of the write that the
-/// node lost in the rollback, instead of replacing it.
+/// latest position of the node's storage. Even so, the node's next write must not replace the write that the node lost
+/// in the rollback. The two writes must become siblings.
 #[test]
 fn undetected_rollback_does_not_replace_missed_write() {
     for restart_twice in [false, true] {
@@ -551,7 +551,8 @@ fn full_cluster_accepts_deletes_and_recovers() {
 
         for (number, context) in written.iter().enumerate() {
             let options = PutOptions { w: Some(Consistency::All), ..PutOptions::after(context) };
-            // Keep the value small, because a node that has already freed some space stores it and could fill up again.
+            // A node that has already freed some space accepts this put. Keep the value small, so that the node's disk
+            // does not fill up again.
             let other = client.put(format!("new{number}"), "x", write_all.clone());
             let (deleted, _) = tokio::join!(client.delete(format!("old{number}"), options), other);
             deleted.unwrap();

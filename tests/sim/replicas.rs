@@ -12,9 +12,9 @@ use dynamomini::types::{Bucket, NodeId, NodeName};
 
 use crate::cluster::Cluster;
 
-/// The time within which replicas must converge after all faults are healed. It allows for anti-entropy, which retries
-/// a failed comparison of two replicas within 30 seconds, and repeats a successful comparison after the configured
-/// interval plus a random delay.
+/// The time within which replicas must converge after all faults are healed. It leaves enough time for anti-entropy to
+/// compare two replicas again. A failed comparison is retried within 30 seconds. A successful comparison is repeated
+/// after the configured interval plus a random delay.
 pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(crate) type Records = BTreeMap<(Bucket, Bytes), Bytes>;

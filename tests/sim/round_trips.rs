@@ -1,4 +1,4 @@
-//! Counts the round trips between nodes that each Redis command takes. The network has a fixed latency, so the count
+//! Counts how many node-to-node round trips each Redis command takes. The network has a fixed latency, so the count
 //! follows from the elapsed virtual time. Run with `--nocapture` to see the figures.
 
 use std::time::Duration;
@@ -33,7 +33,8 @@ async fn measure(cluster: &Cluster, template: &str, expected: &Reply) -> f64 {
         let reply = cluster.listeners.connection(node).call(&template.replace('#', &key.to_string())).await;
         assert_eq!(reply, *expected, "{template}");
         total += start.elapsed();
-        // Let the messages that the nodes exchange after the reply arrive, so that they do not delay the next command.
+        // The nodes still exchange messages after the reply. Wait for those messages, so that they do not delay the
+        // next command.
         sleep(2 * ROUND_TRIP).await;
     }
     (total / KEYS).div_duration_f64(ROUND_TRIP)

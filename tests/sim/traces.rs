@@ -51,8 +51,8 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Spans {
 fn spans_share_request_id_across_nodes() {
     simulate(3, 0.0, |simulation: Simulation| async move {
         let spans = Spans::default();
-        // Register a second subscriber. With only one subscriber, `tracing` would permanently disable a span's callsite
-        // if the thread of another test, which has no subscriber, reached that callsite first.
+        // Register a second subscriber. The thread of another test has no subscriber, and may reach a span's callsite
+        // first. If only one subscriber were registered, `tracing` would then disable that callsite permanently.
         let _another = tracing::Dispatch::new(tracing_subscriber::registry());
         let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(spans.clone()));
         let cluster = Cluster::start(simulation, Conditions::default(), 3).await;

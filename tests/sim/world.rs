@@ -150,8 +150,7 @@ pub(crate) struct SimWorld {
     suspended: Suspended,
 }
 
-/// While a process is paused, holds the wakers of its tasks that have become runnable. Holds `None` while the process
-/// runs.
+/// The wakers of the tasks that have become runnable while their process is paused. `None` while the process runs.
 type Suspended = Arc<Mutex<Option<Vec<Waker>>>>;
 
 impl SimWorld {

@@ -30,7 +30,8 @@ pub(crate) struct Report {
     pub(crate) written: usize,
     /// Sorted latencies, each measured from the request's scheduled start.
     pub(crate) latencies: Vec<Duration>,
-    /// The highest latency, and the scheduled start of the request that had it, relative to the start of the load.
+    /// The latency and the scheduled start of the slowest request. The scheduled start is relative to the start of the
+    /// load.
     pub(crate) longest: (Duration, Duration),
     /// For each request, its scheduled start relative to the start of the load, and its latency.
     pub(crate) points: Vec<(Duration, Duration)>,

@@ -41,7 +41,7 @@ pub(crate) fn find(root: &str, sources: &[Source]) -> Vec<Violation> {
     graph.into_iter().map(violation).collect()
 }
 
-/// Returns the two sibling modules of which one contains `from` and the other contains `to`. Returns `None` if `from`
+/// Returns a pair of sibling modules: the first contains `from`, and the second contains `to`. Returns `None` if `from`
 /// contains `to` or vice versa.
 fn siblings<'a>(from: &'a str, to: &'a str) -> Option<(&'a str, &'a str)> {
     let ancestors = |path: &'a str| path.match_indices("::").map(move |(end, _)| &path[..end]).chain([path]);

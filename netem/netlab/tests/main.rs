@@ -196,7 +196,8 @@ fn address_change_under_load_fails_no_request() {
         "exec n1 dynamomini bench --mix mixed --keys 500 --value-size 100 --rate 100/s --duration 10s --json";
     let mut command = netlab(lab.dir.path(), &arguments.split(' ').collect::<Vec<_>>());
     let load = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    // The benchmark prints no progress to wait for, so sleep until it is about halfway through.
+    // The benchmark prints no progress that the test could wait for. Sleep until the benchmark is about halfway
+    // through.
     std::thread::sleep(Duration::from_secs(4));
     lab.run("move n2");
     let output = load.wait_with_output().unwrap();

@@ -1,5 +1,5 @@
-//! Tests that every supported JSON layout, compression and text encoding yields the same keys, that the error for an
-//! unsupported format names the format, and that no input causes a panic.
+//! Tests the parsing of import files. Every supported JSON layout, compression and text encoding must yield the same
+//! keys. An unsupported format must be identified in the error, and no input may cause a panic.
 
 use std::io::{Cursor, Read, Write};
 

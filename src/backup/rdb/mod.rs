@@ -45,7 +45,7 @@ pub enum RdbError {
     UnknownType(u8, String),
 }
 
-/// The memory that each string or member of a value is assumed to need in addition to its bytes.
+/// The assumed memory overhead, in bytes, of each string and of each member of a collection.
 const MEMBER_COST: u64 = 32;
 /// The magic bytes that precede the version digits.
 const MAGIC: &[u8; 5] = b"REDIS";

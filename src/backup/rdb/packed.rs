@@ -159,7 +159,8 @@ pub(super) fn intset(packed: &Bytes) -> Option<Vec<Bytes>> {
 
 /// Decompresses an LZF string whose uncompressed size is `length`.
 pub(super) fn decompress_lzf(packed: &[u8], length: usize) -> Option<Bytes> {
-    // LZF never expands by more than this factor, so a bogus `length` cannot force a huge allocation.
+    // The output is never more than 132 times as large as the input. Limit the capacity accordingly, so that a bogus
+    // `length` cannot force a huge allocation.
     let mut output: Vec<u8> = Vec::with_capacity(length.min(packed.len().saturating_mul(132)));
     let mut rest = packed.iter().copied();
     while let Some(head) = rest.next() {

@@ -88,7 +88,7 @@ impl Fixture {
         fs::write(&path, edit(fs::read_to_string(&path).unwrap())).unwrap();
     }
 
-    /// Rewrites a manifest as release b06a88b wrote it.
+    /// Converts a manifest to the format of release b06a88b, which had no checksum.
     fn remove_checksum(&self, number: u32) {
         self.edit_manifest(number, |text| format!("{}\n}}\n", text.split_once(",\n  \"checksum\"").unwrap().0));
     }

@@ -24,7 +24,7 @@ pub(super) struct ProgressDisplay {
     started: Instant,
     last_shown: Instant,
     /// The completed fraction of the job at the first update. A resumed job does not start at 0, so the estimate of the
-    /// remaining time counts only the progress made since then.
+    /// remaining time counts only the progress made since the first update.
     initial_fraction: Option<f64>,
 }
 

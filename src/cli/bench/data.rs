@@ -17,8 +17,8 @@ const KEY_PREFIX: &str = "key:";
 /// The number of digits in a key's number.
 const KEY_DIGITS: usize = 12;
 const KEY_SIZE_MIN: usize = KEY_PREFIX.len() + KEY_DIGITS;
-/// The number of trailing digits of a key's number that a scan prefix omits. A scan therefore matches the keys that
-/// differ only in these digits.
+/// A scan prefix omits this many digits from the end of a key's number. A scan therefore matches the keys that differ
+/// only in these digits.
 const NEIGHBOUR_DIGITS: usize = 2;
 /// The maximum number of keys that a scan reads.
 pub(super) const SCAN_LENGTH_MAX: u64 = 10_u64.pow(2);

@@ -90,7 +90,8 @@ async fn percentiles_match_the_target() {
     {
         assert!(is_about(all.quantile_ms(quantile), expected), "{quantile}: {:?}", all.quantile_ms(quantile));
     }
-    // The expected total is 10 × (900 × 2 + 95 × 10 + 4 × 100 + 500) ms. Timer rounding adds up to 1 ms per operation.
+    // The expected total is 10 × (900 × 2 + 95 × 10 + 4 × 100 + 500) ms. Timer rounding adds at most 1 ms per
+    // operation.
     let expected = 36.5;
     assert!((expected..expected + 10.0).contains(&elapsed.as_secs_f64()), "{elapsed:?}");
     assert!(is_about(all.mean_ms(), 3.65), "{:?}", all.mean_ms());

@@ -15,8 +15,8 @@ use crate::cli::bench::mix::{Mix, OperationKind};
 use crate::cli::bench::random;
 use crate::cli::bench::random::Stream;
 
-/// A constant that is mixed into the seed from which a driver draws its operations. It keeps those random numbers
-/// independent of the ones that generate keys and values.
+/// A constant that is mixed into each driver's seed. It makes the random choice of operations independent of the random
+/// numbers that generate keys and values.
 const OPERATION_STREAM: u64 = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -36,8 +36,8 @@ pub(super) fn text(plan: &Plan, snapshot: &ClusterSnapshot) -> String {
     text
 }
 
-/// Formats the smallest number of owners that any partition has available during the change. If the replica count
-/// changes, the result has two numbers: one for the current owners and one for the new owners.
+/// Formats the minimum number of available owners per partition during the change. If the replica count changes, the
+/// result has two numbers: one for the current owners and one for the new owners.
 fn min_available(ring: &RingPlan) -> String {
     let (current, next) = ring.min_live;
     if ring.copies.is_changing() {

@@ -16,7 +16,8 @@ use crate::wire::gossip::{MemberState, MemberStatus};
 use crate::wire::tasks::{Task, TaskKind, TaskOrder};
 
 /// The transfer rate per node, in bytes per second, that is assumed until the cluster has measured a real transfer. The
-/// value comes from debug builds that shared two busy cores, and transferred 1 KiB records at 2 to 5 MiB/s.
+/// value is based on a measurement in which debug builds on two busy, shared cores transferred 1 KiB records at 2 to 5
+/// MiB/s.
 const ASSUMED_RATE: u64 = 4 << 20;
 /// Past transfers of fewer bytes than this are ignored when the transfer rate is estimated.
 const MIN_MEASURED_BYTES: u64 = 4 << 20;

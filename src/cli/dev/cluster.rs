@@ -418,8 +418,8 @@ impl Cluster {
                     let Exited { name, kind, exit_status: how, .. } = exited;
                     self.events.emit(&Event::Stopped { id: name, process: process_name(kind), how });
                 }
-                // A second signal during shutdown kills the nodes, but not the redis-servers. `dev` could kill only a
-                // server's guard process, which would leave the server itself running.
+                // A second signal during shutdown kills the nodes, but not the redis-servers. For a redis-server, the
+                // kill would reach only the guard process and leave the server itself running.
                 _ = signals.next() => if kind == ProcessKind::Node { self.stop_nodes.kill.cancel() },
                 _ = progress.tick() => {
                     let remaining: Vec<&str> = self.names.iter().filter(|(remaining, _)| *remaining == kind).map(|(_, name)| name.as_str()).collect();

@@ -1,5 +1,5 @@
-//! The directory of a dev cluster. It contains a lock file and the cluster's spec: the saved parameters, such as the
-//! number of nodes, with which later runs restart the cluster.
+//! The directory of a dev cluster. It contains a lock file and the cluster's spec. The spec holds parameters such as
+//! the number of nodes, and later runs use it to restart the cluster.
 
 use std::fs;
 use std::fs::File;

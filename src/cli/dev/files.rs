@@ -52,7 +52,8 @@ fn shared_machine_defaults(nodes: u16) -> [(&'static str, u64); 5] {
     ]
 }
 
-/// All caches together use at most the available memory divided by this number.
+/// Limits the total size of all caches to `1 / CACHE_MEMORY_DIVISOR` of the available memory. The minimum in
+/// `CACHE_MIB` takes precedence over this limit.
 const CACHE_MEMORY_DIVISOR: u64 = 4;
 /// The minimum and maximum size of one node's cache.
 const CACHE_MIB: (u64, u64) = (64, 512);

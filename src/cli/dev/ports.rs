@@ -50,7 +50,7 @@ pub(super) struct NodePorts {
     pub(super) redis: u16,
 }
 
-/// A range of ports that no other `dev` takes until this value is dropped.
+/// A claimed range of ports. No other `dev` process can claim these ports until this value is dropped.
 #[derive(Debug)]
 pub(super) struct Ports {
     pub(super) base: u16,

@@ -102,7 +102,7 @@ pub(super) async fn wait_until_idle(socket: &Path) {
 }
 
 /// Stops a server whose wrapper process (see the `guard` module) has exited, and waits until the server exits. Sends
-/// `SHUTDOWN` over the socket instead of a signal, because the process ID may have been reused.
+/// `SHUTDOWN` over the socket. A signal would be unsafe, because the process ID may have been reused.
 pub(super) async fn shut_down(socket: &Path) {
     while is_listening(socket).await {
         // The server exits instead of replying, so an error is expected.

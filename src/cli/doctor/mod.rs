@@ -19,7 +19,8 @@ use crate::placement::view::ClusterView;
 use crate::wire::examine::{ExamineReply, ExamineRequest, NodeReport};
 use crate::wire::rpc::ServeError;
 
-/// The timeout for connecting to an unresponsive node's admin listener, and again for its response.
+/// The timeout for probing the admin listener of an unresponsive node. It applies separately to connecting and to
+/// waiting for the response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Arguments of `doctor`.

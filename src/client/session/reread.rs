@@ -31,8 +31,8 @@ pub(super) enum Reread {
 
 /// Reads from more replicas until the result covers `min_context` or no replica is left.
 ///
-/// If the consistency level `r` requires only one replica, the first response that covers `min_context` on its own is
-/// returned unchanged, without being merged with the other responses.
+/// If the consistency level `r` requires only one replica, a single response may cover `min_context` on its own. The
+/// first such response is returned without being merged with the others.
 pub(super) async fn reread(
     client: &Client,
     key: &Bytes,
@@ -117,8 +117,8 @@ async fn read_from(
 /// unless the other result's context covers it, which means that it was overwritten.
 fn join(left: Found, right: Found, last_wins: bool) -> Found {
     // A retried write that two nodes coordinated has two dots, and only its request ID shows that both dots belong to
-    // the same write. If one result contains all request IDs of the other result, then the siblings of the other result
-    // are duplicates or were superseded, so they are ignored.
+    // the same write. If result A contains all request IDs of result B, then each sibling in B is a duplicate or was
+    // superseded. B's siblings are therefore ignored.
     let has_all_request_ids = |left: &Found, right: &Found| {
         let (left, right) = (&left.context.0.request_ids, &right.context.0.request_ids);
         !right.is_empty() && right.iter().all(|write| left.contains(write))

@@ -1,5 +1,5 @@
-//! Exponential backoff with jitter, so that callers that lost the same peer or contend for the same key do not all
-//! retry at the same time.
+//! Exponential backoff with jitter. When several callers lose the same peer or contend for the same key, the jitter
+//! keeps them from all retrying at the same time.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ impl Backoff {
     }
 
     /// Records a failure and returns a random delay. The delay is at least a quarter of `min`, and its upper bound
-    /// doubles with each failure from `min` to `max`.
+    /// starts at `min` and doubles with each failure, up to `max`.
     pub(crate) fn next(&mut self, rng: &mut StdRng) -> Duration {
         let ceiling = self.max_delay();
         self.failures = self.failures.saturating_add(1);

@@ -2,9 +2,9 @@
 //! due.
 //!
 //! In an idle process, the main cost of polling is waking up and loading the code into the CPU's caches. The polling
-//! tasks (pollers) therefore have no wakeup schedule of their own. A scheduler lets one poller run at a time (grants it
-//! a turn) when the process has already woken up for another reason. After a period without activity the process is
-//! *idle*, and polling becomes less frequent.
+//! tasks (pollers) therefore have no wakeup schedule of their own. Instead, a scheduler waits until the process wakes
+//! up for another reason, and then lets one poller run. This is called granting a *turn*. After a period without
+//! activity the process is *idle*, and polling becomes less frequent.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,7 +29,7 @@ pub(super) struct PollState {
 }
 
 impl PollState {
-    /// Waits until the scheduler grants this poller a turn to poll. If no turn is granted, returns anyway two polling
+    /// Waits until the scheduler grants this poller a turn to poll. If no turn is granted, the wait ends two polling
     /// intervals after `due`.
     pub(super) async fn wait(&self, due: Instant, interval: Duration) {
         // Register for the notification before reading the idle flag, so that the end of an idle period cannot be

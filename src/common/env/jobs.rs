@@ -74,7 +74,8 @@ impl Jobs {
     }
 }
 
-/// Guard that adds `delta`, which may be negative, to a job's count of busy parts until it is dropped.
+/// A guard that adds `delta`, which may be negative, to a job's count of busy parts. Dropping the guard undoes the
+/// change.
 struct BusyGuard {
     job: Arc<Job>,
     delta: i32,

@@ -121,8 +121,8 @@ impl Workers {
         Ticket { state: &self.state, id }
     }
 
-    /// Starts another thread if job `id` is still queued and the thread limit allows it. If a running thread is likely
-    /// to take the job soon, a thread is started only if `is_overdue` is set.
+    /// Starts another thread if job `id` is still queued, the thread limit is not reached, and no running thread is
+    /// likely to take the job soon. If `is_overdue` is set, the last condition is ignored.
     fn start_thread(&self, id: u64, is_overdue: bool) {
         let mut state = self.state.lock();
         let is_progressing = state.last_start.is_some_and(|started| started.elapsed() < SLOW);

@@ -1,5 +1,5 @@
 //! A token bucket that limits the extra requests, such as retries and hedges, that a client or coordinator may send.
-//! Operations and elapsed time earn tokens, and extra requests spend them.
+//! Tokens are added with each operation and as time passes. Extra requests spend them.
 //!
 //! The current time is passed in as an argument. The caller decides which requests cost a token, and what happens when
 //! no token is left.

@@ -62,8 +62,8 @@ impl Gauge {
 pub struct GaugeGuard<'a>(&'a Gauge, usize);
 
 impl GaugeGuard<'_> {
-    /// Consumes the guard without subtracting its amount. The caller must later call [`Gauge::release`]. This is for
-    /// callers that cannot store the guard because it borrows the gauge.
+    /// Consumes the guard without subtracting its amount. The caller must later call [`Gauge::release`]. Use this when
+    /// the guard's borrow of the gauge makes the guard impossible to store.
     pub fn keep(self) {
         std::mem::forget(self);
     }

@@ -1,6 +1,6 @@
-//! Records which peers a request calls and how long each call takes. Recording happens only for an explained request,
-//! which is a request for which the client asked for a step-by-step trace. While no request is being explained, the
-//! recorder adds only one atomic load to each call.
+//! Records which peers a request calls and how long each call takes. Only *explained* requests are recorded. A request
+//! is explained if its client asked for a step-by-step trace. While no request is being explained, the recorder adds
+//! only one atomic load to each call.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -41,7 +41,7 @@ pub(crate) struct MemberHealth {
     /// The member's liveness status.
     pub(crate) liveness: Liveness,
     pub(crate) storage: StorageHealth,
-    /// The ID of the member's process that this information describes. The ID changes on every restart.
+    /// The ID of the process that this information describes. A member gets a new process ID on every restart.
     pub(crate) process_id: u64,
 }
 

@@ -104,7 +104,7 @@ pub(crate) struct Peers {
     settings: LinkSettings,
     env: Env,
     table: RwLock<PeerTable>,
-    /// Records the peer calls of each request for which the client asked for an explanation (a step-by-step trace).
+    /// Records a request's peer calls if the client asked for an explanation (a step-by-step trace).
     call_recorder: CallRecorder,
     /// Notified when a peer's message shows that the local layout or catalog is outdated, for example when the peer
     /// rejects a request because of an old layout.
@@ -287,8 +287,7 @@ impl Peers {
         Some(ConnectFailure { address, error: PeerError::from(error).reason, duration_ms: millis(since.elapsed()) })
     }
 
-    /// Returns the recorder that collects the peer calls of requests for which the client asked for a step-by-step
-    /// trace.
+    /// Returns the call recorder. It collects a request's peer calls if the client asked for a step-by-step trace.
     pub(crate) fn call_recorder(&self) -> &CallRecorder {
         &self.call_recorder
     }
@@ -436,8 +435,8 @@ impl Peers {
         })?;
         match reply {
             Reply::Error(ServeError::OldLayout(_)) => self.outdated.notify_one(),
-            // `Forbidden` here means that the peer denied access to this node, not to the client. Convert it to
-            // `Unavailable`, because another node may be able to serve the client.
+            // `Forbidden` here means that the peer considers this node unauthorized. The client is not at fault.
+            // Convert the error to `Unavailable`, because another node may be able to serve the client.
             Reply::Error(ServeError::Forbidden(reason)) => return Ok(Reply::Error(ServeError::Unavailable(reason))),
             _ => {}
         }

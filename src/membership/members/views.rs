@@ -27,8 +27,8 @@ pub(crate) struct Views {
     /// The catalog listeners. The lock also serializes updates: it is held while a view is computed and published.
     changing: Mutex<Vec<CatalogListener>>,
     changed: Notify,
-    /// For each namespace that was dropped and then created again, the time at which this node learned that it had been
-    /// created again.
+    /// The namespaces that were dropped and then recreated, each with the time at which this node learned of the new
+    /// namespace.
     recreated: RwLock<BTreeMap<Namespace, Instant>>,
     peers: Arc<Peers>,
     listener: ViewListener,

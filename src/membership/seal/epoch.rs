@@ -1,10 +1,11 @@
 //! Replaces the gossip keyring whenever a node is revoked, in such a way that the revoked node never learns a new key.
 //!
 //! The *epoch* of a keyring is the number of node revocations in the cluster catalog. It is unrelated to storage
-//! epochs. A node discards all keys when its epoch changes, and merges only keyrings of its own epoch. A node therefore
-//! holds the keys of an epoch only after it has disconnected all nodes that were revoked up to that epoch. A member
-//! that has missed a revocation is still in an older epoch. It cannot obtain the new keys and pass them to the revoked
-//! node, and it cannot reintroduce the old keys, which the revoked node knows.
+//! epochs. Before a node enters an epoch, it disconnects all nodes that were revoked up to that epoch. It then discards
+//! all of its keys, and merges only keyrings of the new epoch. A node that holds the keys of an epoch has therefore
+//! already disconnected those revoked nodes. A member that has missed a revocation is still in an older epoch. It
+//! cannot obtain the new keys and pass them to the revoked node, and it cannot reintroduce the old keys, which the
+//! revoked node knows.
 
 use std::sync::Arc;
 

@@ -183,8 +183,8 @@ impl Keyring {
     }
 
     /// Returns the key that all nodes should encrypt with: the most recently activated key, or the oldest key if no key
-    /// was ever activated. If a node starts alone and generates its own key, it therefore switches to the cluster's
-    /// older key when it joins.
+    /// was ever activated. A node may start alone and generate its own key. Because the oldest key wins, that node
+    /// switches to the cluster's older key when it joins.
     pub fn preferred(&self) -> Option<KeyId> {
         let usable = self.0.iter().filter(|(_, entry)| entry.key.is_some());
         usable.max_by_key(|(id, entry)| (entry.used, Reverse(entry.made_ms), **id)).map(|(id, _)| *id)

@@ -15,7 +15,7 @@ pub(crate) struct ReplayWindow {
 }
 
 impl ReplayWindow {
-    /// Returns whether `counter` has not been received and is not older than the window.
+    /// Returns `true` unless `counter` was already received or is older than the window.
     pub(crate) fn is_fresh(&self, counter: u64) -> bool {
         if counter >= self.next {
             return true;

@@ -117,8 +117,8 @@ impl Swim {
             if writer.remaining() < UPDATE_SIZE_MIN {
                 return;
             }
-            // Skip the update about the receiver itself, because the header already tells the receiver which state the
-            // local member believes it to be in.
+            // Skip the update about the receiver itself. The header already carries the local member's view of the
+            // receiver's state.
             if node == to {
                 continue;
             }

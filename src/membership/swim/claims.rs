@@ -23,8 +23,8 @@ const DEATH_CLAIM_MAX_AGE: u32 = 100;
 /// The number of members that probe a suspect immediately to confirm the suspicion. They are the members that directly
 /// precede the suspect in node ID order.
 const CONFIRMING_PREDECESSORS: usize = 3;
-/// Number of accusers that must have found the suspect's port closed for the short timeout `Config::suspicion_port_closed`
-/// to apply. Hosts rate-limit their ICMP port-unreachable errors, so not every accuser receives such an error.
+/// The short timeout `Config::suspicion_port_closed` requires this many accusers to have found the suspect's port
+/// closed. Hosts rate-limit their ICMP port-unreachable errors, so not every accuser receives such an error.
 const CLOSED_PORT_ACCUSERS: usize = 2;
 /// A failed ping is remembered for this long, whether the local member sent it for its own probe or as a relay. If a
 /// peer accuses the ping's target within this time, the local member probes the target again immediately.
@@ -419,7 +419,8 @@ impl Swim {
         }
     }
 
-    /// Declares a member dead that was restored from the saved membership and has not responded since startup.
+    /// Declares an unverified member dead. Such a member was restored from the saved membership and has not responded
+    /// since startup.
     pub(super) fn expire_unverified(&mut self, now: Duration, node: NodeId) {
         self.declare_dead(now, node, vec![Accuser { node: self.me, port_closed: false }]);
         self.events.push(Event::Dead(node));

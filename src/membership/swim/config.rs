@@ -36,8 +36,8 @@ pub struct Config {
     pub retransmit: u32,
     /// Minimum time between two full state syncs that one member initiates.
     pub sync_interval: Duration,
-    /// Initial backoff before a dead member is pinged again. The maximum backoff grows with the cluster size. Once it
-    /// is reached, a dead member receives at most about two pings per `retry_interval` from the whole cluster.
+    /// Initial backoff before a dead member is pinged again. The maximum backoff grows with the cluster size. At the
+    /// maximum backoff, a dead member receives at most about two pings per `retry_interval` from the whole cluster.
     pub retry_interval: Duration,
     /// Maximum datagram size in bytes, before encryption.
     pub datagram_max: usize,

@@ -27,7 +27,8 @@ pub struct Counters {
     pub syncs: u64,
     /// Pauses detected in the local process.
     pub pauses: u64,
-    /// Times that a member came back after failing repeatedly, and was still reported as dead for a while (probation).
+    /// Times that a flapping member came back and was put on probation. During probation, the member is still reported
+    /// as dead.
     pub damped: u64,
     /// Datagrams rejected for exceeding the size limit.
     pub oversized: u64,

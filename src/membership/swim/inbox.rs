@@ -34,8 +34,8 @@ struct PendingReply {
     want: Vec<NodeId>,
     /// Whether to include the local record, ahead of any other records.
     send_local_record: bool,
-    /// Whether to send the reply even if it has no messages. The reply's header tells the sender which state the local
-    /// member believes it to be in. If that belief is wrong, the sender can then correct it.
+    /// Whether to send the reply even if it has no messages. The reply's header carries the local member's belief about
+    /// the sender's state. If that belief is wrong, the sender can then correct it.
     needs_correction: bool,
 }
 
@@ -272,7 +272,7 @@ impl Swim {
         }
     }
 
-    /// Marks a restored member as up after the first datagram from it.
+    /// Marks a member from the saved membership as up. Called when the first datagram from that member arrives.
     fn mark_verified(&mut self, now: Duration, node: NodeId) {
         self.table.change(node, |member| {
             member.state = State::Up;

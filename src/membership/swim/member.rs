@@ -69,8 +69,8 @@ pub(super) struct Member {
     pub(super) failed_probe: Option<(Duration, bool)>,
     /// Sequence number and start time of a failed probe whose ack may still arrive.
     pub(super) timed_out_probe: Option<(u32, Duration)>,
-    /// Time of the last port-unreachable error for the member's address. This is not updated for errors that arrive too
-    /// soon after the previous error to trigger a probe.
+    /// Time of the last port-unreachable error for the member's address. These errors trigger probes, which are
+    /// rate-limited. An error that hits the rate limit does not update this time.
     pub(super) port_closed_at: Option<Duration>,
     /// Number of consecutive pings over a QUIC stream that the member answered although its gossip port was closed.
     /// Such answers indicate that the member advertises the wrong gossip address.

@@ -198,8 +198,8 @@ pub(super) struct MemberDigest {
     pub(super) dead: bool,
 }
 
-/// A sync request: a summary of the sender's whole view, its own record, and the records that the peer requested in the
-/// previous round.
+/// A sync request. It holds the sender's own record, the records that the peer requested in the previous round, and a
+/// summary of the sender's whole view.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SyncRequest<'a> {
     pub(super) version: u8,

@@ -43,13 +43,13 @@
 //! # Differences from the papers
 //!
 //! - *Only an accuser declares a member dead.* A member that only heard of a suspicion through gossip never declares
-//!   the suspect dead when the timeout expires. To confirm a suspicion, some members probe the suspect immediately:
-//!   the three members that precede it in ID order, and any relay that failed to ping it. Accusers keep probing until
-//!   the suspicion ends, and withdraw their accusation after a single ack. A message that declares a member dead (a
-//!   death claim) is accepted only if it lists enough accusers. With too few accusers, it is treated as a suspicion.
-//! - *Every datagram says which state the sender believes the receiver to be in.* From any datagram, a member
-//!   therefore learns that it is wrongly suspected or considered dead, or that the sender has an outdated record of it.
-//!   The member then replies with its current record.
+//!   the suspect dead, even after the timeout. To confirm a suspicion, some members probe the suspect immediately: the
+//!   three members that precede it in ID order, and any relay that failed to ping it. Accusers keep probing until the
+//!   suspicion ends, and withdraw their accusation after a single ack. A message that declares a member dead (a death
+//!   claim) is accepted only if it lists enough accusers. With too few accusers, it is treated as a suspicion.
+//! - *Every datagram carries the sender's view of the receiver's state.* Any datagram can therefore tell a member that
+//!   it is wrongly suspected or considered dead, or that the sender has an outdated record of it. The member then
+//!   replies with its current record.
 //! - *Every datagram carries a digest of the sender's membership view.* Members sync over QUIC only when their digests
 //!   keep differing.
 //! - *Three out of four probes target the sender's successor in ID order*, at regular intervals. Every member is
@@ -181,8 +181,8 @@ pub struct Swim {
     seeds: Seeds,
     /// Time of the next scan for dead members to retry.
     retries_due: Option<Duration>,
-    /// Time at which a correction (an unrequested datagram that updates the receiver's view) was last sent to any
-    /// unknown member. Used for rate limiting.
+    /// Time at which a correction was last sent to any unknown member, for rate limiting. A correction is an
+    /// unrequested datagram that updates the receiver's view.
     last_unknown_correction: Option<Duration>,
     counters: Counters,
     effects: Vec<Effect>,

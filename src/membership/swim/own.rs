@@ -79,11 +79,11 @@ impl Swim {
         self.broadcast(now, self.me);
     }
 
-    /// Processes the state that a peer believes the local member to be in, and refutes it if necessary. Returns two
-    /// flags: whether to send the local record to the peer, and whether to request the peer's copy of that record.
+    /// Handles a peer's belief about the local member's state, and refutes that belief if necessary. Returns two flags:
+    /// whether to send the local record to the peer, and whether to request the peer's copy of that record.
     ///
-    /// The peer's copy is needed when the peer claims to know an incarnation of the local member that is higher than
-    /// the local member's current incarnation. The claim is not signed, so only the signed record can prove it.
+    /// The peer's copy is needed when the peer claims a higher incarnation for the local member than the local record
+    /// has. The claim is not signed, so only the signed record can prove it.
     pub(super) fn on_belief(&mut self, now: Duration, belief: Belief) -> (bool, bool) {
         let incarnation = self.own.record().incarnation;
         match belief {

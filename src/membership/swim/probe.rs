@@ -21,10 +21,10 @@ use crate::membership::swim::message::{Accusation, Part, Writer, decode};
 use crate::membership::swim::timers::Timer;
 use crate::model::types::NodeId;
 
-/// Minimum time between probes of one member that are triggered by port-unreachable errors.
+/// Port-unreachable errors trigger at most one probe of a member in this interval.
 const CLOSED_PORT_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Time for which a locally observed port-unreachable error counts as evidence that the member has failed.
+/// A locally observed port-unreachable error counts as evidence of the member's failure for this long.
 pub(super) const CLOSED_PORT_TTL: Duration = Duration::from_secs(2);
 
 /// If a member answers this many consecutive stream pings although its gossip port is closed, it advertises the wrong
@@ -35,8 +35,8 @@ const WRONG_ADDRESS_ACKS: u32 = 3;
 const OVERDUE_TRIPS: u32 = 8;
 const OVERDUE_MIN: Duration = Duration::from_millis(30);
 
-/// In every protocol period, the local member probes its successor in node ID order. Once in this many periods, it also
-/// probes a second member, taken from a shuffled list of all members.
+/// In every protocol period, the local member probes its successor in node ID order. Every `RANDOM_PROBE_PERIODS`
+/// periods, it also probes a second member, taken from a shuffled list of all members.
 const RANDOM_PROBE_PERIODS: u32 = 3;
 
 /// The next step of a probe.
@@ -241,8 +241,8 @@ impl Swim {
         let usable = |node: NodeId| node != target && table.get(node).is_some_and(|member| member.is_up());
         let relays = self.rng.sample(table.reachable(), self.config.relays, usable);
 
-        // If the target is suspect, include the suspicion. The relay then passes it on with its ping, which lets the
-        // target refute it.
+        // If the target is suspect, include the suspicion. The relay then attaches the suspicion to its own ping, so
+        // that the target can refute the suspicion.
         let accusation = self.accusation(target);
         for relay in &relays {
             let mut parts = vec![Part::Relay { seq, target, incarnation: known_incarnation }];
@@ -304,8 +304,8 @@ impl Swim {
         let (before, indirect_acks) = before;
         member.indirect_acks = indirect_acks.saturating_add(u32::from(in_time));
 
-        // ICMP errors are rate-limited, so the absence of a recent error does not prove that the port is open. In that
-        // case, keep the count instead of resetting it.
+        // ICMP errors are rate-limited, so the absence of a recent error does not prove that the port is open. If there
+        // was no recent error, keep `closed_port_acks` instead of resetting it.
         let port_closed = member.port_closed_at.is_some_and(|at| now.saturating_sub(at) < CLOSED_PORT_TTL);
         member.closed_port_acks = before.saturating_add(u32::from(port_closed));
         if port_closed && member.closed_port_acks == WRONG_ADDRESS_ACKS {
@@ -504,8 +504,8 @@ impl Swim {
     pub(super) fn postpone_probes(&mut self, late: Duration) {
         for (seq, probe) in &mut self.probes {
             probe.due += late;
-            // Count an extra ping. This keeps `succeed` from using a delay that includes the pause as a round-trip
-            // sample.
+            // Count an extra ping, so that the pause is not mistaken for network latency. `succeed` never takes a long
+            // round-trip sample from a probe with several pings.
             probe.pings += 1;
             self.timers.schedule(probe.due, Timer::Probe(*seq));
         }

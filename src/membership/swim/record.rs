@@ -1,7 +1,7 @@
 //! Member records: the metadata that each member publishes about itself, and the signature over that metadata.
 //!
-//! The [`Signer`] implements the signature scheme, and checks that a signing key belongs to the member that a record
-//! names.
+//! The [`Signer`] implements the signature scheme, and checks that a record's signing key belongs to the member named
+//! in the record.
 
 use core::net::SocketAddr;
 use std::sync::Arc;
@@ -96,15 +96,15 @@ pub struct Record {
     /// The member's name.
     pub name: NodeName,
     /// The ID of the member's process. It is generated on every start, with the start time in the high bits. If two
-    /// live processes share a name, the process with the higher ID exits. As an exception, if the store of exactly one
-    /// process is catching up, that process exits.
+    /// live processes share a name, the process with the higher ID exits. However, if only one of the two has a store
+    /// that is catching up, that process exits regardless of its ID.
     #[serde(with = "postcard::fixint::le")]
     pub process_id: u64,
     /// Incremented on every change to the record and on every refutation.
     pub incarnation: u64,
-    /// The ID of another process that has published a record under the same name. This process has superseded that
-    /// record by publishing a higher incarnation. If two processes name each other as rivals, they are running at the
-    /// same time, which is a name conflict. Set by the state machine.
+    /// The ID of a rival: another process that has published a record under the same name. The present record has a
+    /// higher incarnation and supersedes the rival's record. If two processes name each other as rivals, they are
+    /// running at the same time, which is a name conflict. Set by the state machine.
     pub rival: Option<u64>,
     /// Whether the member has left voluntarily. Set by the state machine.
     pub left: bool,

@@ -17,8 +17,8 @@ use crate::membership::swim::message::{Accusation, Belief, MemberDigest, SyncRep
 use crate::membership::swim::record::{RecordVersion, Signed};
 use crate::model::types::NodeId;
 
-/// Time for which the views of two members may differ before a sync starts. Differences that gossip is about to resolve
-/// disappear within this time.
+/// Time for which the views of two members may differ before a sync starts. This gives gossip time to resolve recent
+/// differences without a sync.
 const MISMATCH_GRACE_PERIOD: Duration = Duration::from_millis(700);
 /// Timeout for a sync response.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(6);

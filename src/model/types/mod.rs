@@ -165,8 +165,8 @@ name!(
     "use 1 to 64 characters from a-z, 0-9, '-' and '_'"
 );
 name!(
-    /// The name of a cluster, fixed at its creation. Nodes and clients of another cluster are rejected, and the name
-    /// seeds the hash that places keys.
+    /// The name of a cluster, fixed at its creation. Nodes and clients of another cluster are rejected. The name is
+    /// also the seed of the hash function for key placement.
     ClusterName,
     "cluster name",
     is_cluster_name,
@@ -181,8 +181,8 @@ impl Namespace {
     #[cfg(feature = "cli")]
     pub(crate) const REDIS_DATABASE_PREFIX: &'static str = "redis-db";
 
-    /// Returns the namespace for the Redis database `number`. It is used when the `redis.databases` setting does not
-    /// map that number to a namespace.
+    /// Returns the namespace to use for Redis database `number` when the `redis.databases` setting has no entry for
+    /// that database.
     #[cfg(feature = "cli")]
     pub(crate) fn of_redis_database(number: u64) -> Self {
         Self(Arc::from(format!("{}{number}", Self::REDIS_DATABASE_PREFIX)))
@@ -285,7 +285,7 @@ impl Consistency {
         }
     }
 
-    /// Returns this level with an explicit count capped at `n`.
+    /// Caps an explicit count at `n`. Any other level is returned unchanged.
     #[must_use]
     pub fn within(self, n: u8) -> Self {
         if let Self::Count(count) = self { Self::Count(count.min(n)) } else { self }

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::types::{Epoch, NodeId};
 
-/// An issuer of dots: a node in one epoch of its store. The epoch changes whenever the store may have lost writes, so a
-/// counter that restarts never reuses a dot.
+/// An issuer of dots: a node in one epoch of its store. The epoch changes whenever the store may have lost writes, so
+/// no dot is reused even if a counter starts again from 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Actor {
     /// The node that coordinated the write.

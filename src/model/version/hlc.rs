@@ -59,8 +59,8 @@ impl Clock {
         self.last = self.last.max(stamp);
     }
 
-    /// Observes a timestamp from another node. Returns `false` and ignores it if it exceeds the drift limit, so that
-    /// one wrong clock cannot drag all other clocks into the future.
+    /// Observes a timestamp from another node. If the timestamp exceeds the drift limit, ignores it and returns
+    /// `false`. This prevents one wrong clock from dragging all other clocks into the future.
     pub fn observe(&mut self, stamp: Stamp, wall_ms: u64) -> bool {
         let is_plausible = stamp.wall_ms() <= wall_ms.saturating_add(self.drift_ms);
         if is_plausible {

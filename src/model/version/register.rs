@@ -69,8 +69,8 @@ pub struct NewValue {
     /// The IDs of the requests that the proposal applies, at most [`limits::PROPOSAL_REQUESTS_MAX`]. The last ID is
     /// treated as the request that wrote the value.
     pub requests: Vec<RequestId>,
-    /// A causal context that covers the versions that the clients read before they sent `requests`. The proposal
-    /// replaces those versions, and also all versions of the record that the proposal is based on.
+    /// A causal context that covers the versions read by the clients before they sent `requests`. The proposal replaces
+    /// those versions, and also all versions of the record that the proposal is based on.
     pub seen: Context,
 }
 
@@ -101,9 +101,9 @@ impl Siblings {
         seen.merge(self.context());
         seen.add(ballot.dot());
 
-        // Build the new proposal's list of request IDs. The list is trimmed from the front, so the requests that the
-        // previous proposal applied go after all older requests. This guarantees that each request is listed by at
-        // least one later proposal, which is how the owners learn that the request was applied.
+        // Build the new proposal's list of request IDs. The list is trimmed from the front, so put the previous
+        // proposal's own requests after all older requests. This guarantees that each request is listed by at least one
+        // later proposal, which is how the owners learn that the request was applied.
         let mut supersedes = Vec::with_capacity(limits::SUPERSEDED_MAX + requests.len());
         for version in self.versions().iter().rev() {
             supersedes.extend_from_slice(&version.supersedes);
@@ -167,9 +167,9 @@ impl Siblings {
 
         let mut versions = self.versions().to_vec();
         if let Some(proposal) = versions.first_mut().filter(|version| version.is_proposal()) {
-            // The version keeps the proposal's `request` field, which includes the ballot. If the other cluster
-            // proposes the same value again under a higher ballot, importing that proposal is therefore not mistaken
-            // for a duplicate of this import.
+            // The version keeps the proposal's `request` field, which includes the ballot. The other cluster may
+            // propose the same value again under a higher ballot. That proposal has a different `request`, so a later
+            // import does not mistake it for a duplicate of this version.
             proposal.dot = dot;
             proposal.supersedes.clear();
         }

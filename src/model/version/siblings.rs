@@ -24,9 +24,8 @@ pub struct Version {
     /// The value; `None` is a tombstone.
     pub value: Option<Bytes>,
     /// The IDs of the requests that this version superseded, oldest first and at most [`limits::SUPERSEDED_MAX`]. They
-    /// are used to recognize delayed duplicates of those requests (see [`request_ids`]). If the coordinator knew that
-    /// the request that wrote this version was a retry, the list also contains that request's ID, with the retry flag
-    /// set.
+    /// are used to recognize delayed duplicates of those requests (see [`request_ids`]). The list also contains this
+    /// version's own request ID, with the retry flag set, if the coordinator knew that the request was a retry.
     pub supersedes: Vec<RequestId>,
 }
 
@@ -36,7 +35,8 @@ impl Version {
         self.value.is_some() && self.expires_at.is_none_or(|at| wall_ms < at)
     }
 
-    /// Checks whether the version was written through consensus. `version::register` describes its fields.
+    /// Checks whether the version was written through consensus. The module `version::register` describes the fields of
+    /// such a version.
     pub fn is_proposal(&self) -> bool {
         self.dot.actor == Actor::REGISTER
     }
@@ -407,8 +407,8 @@ impl Siblings {
         self.versions.len() < before
     }
 
-    /// Returns the IDs of the requests whose versions are known to have been superseded between the earlier state
-    /// `before` and this state.
+    /// Compares this state with the earlier state `before`. Returns the IDs of the requests that are known to have been
+    /// superseded in the meantime.
     pub fn replaced_since(&self, before: Option<&Self>) -> Vec<RequestId> {
         let old = before.map_or(&[][..], |before| &before.versions);
         let is_in = |versions: &[Version], dot| versions.binary_search_by_key(&dot, |version| version.dot).is_ok();

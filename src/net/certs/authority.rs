@@ -1,5 +1,5 @@
-//! The certificate authority (CA). It issues and renews certificates. It also signs certificate signing requests, in
-//! which case the requester keeps the private key and the CA never sees it.
+//! The certificate authority (CA). It issues and renews certificates. It can also issue a certificate from a
+//! certificate signing request, without ever seeing the requester's private key.
 
 use std::path::Path;
 

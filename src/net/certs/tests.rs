@@ -17,7 +17,7 @@ use crate::net::certs::subject::parse_grant;
 use crate::net::certs::verify::ExpectedIdentity;
 use crate::net::certs::{Authority, CertsError, Subject, authority, store, verify};
 
-/// Returns an environment whose clock is fixed at the time of the first call, shared by all tests.
+/// Returns an environment with a frozen clock. All tests see the same time: that of the first call to this function.
 fn now() -> Env {
     static NOW_MS: LazyLock<u64> = LazyLock::new(|| Env::real().wall_ms());
     at(*NOW_MS)

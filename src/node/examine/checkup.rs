@@ -22,7 +22,7 @@ use crate::wire::gossip::MemberState;
 use crate::wire::tasks::Task;
 
 /// The number of consecutive indirect gossip probes at which a member is reported as having a problem. A probe is
-/// indirect if the member did not respond with a direct datagram, but only through another member or a QUIC stream.
+/// indirect if the response arrived only through another member or over a QUIC stream, instead of in a direct datagram.
 const INDIRECT_PROBES_MIN: u32 = 3;
 
 /// Builds this node's health report.

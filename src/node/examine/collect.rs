@@ -21,8 +21,8 @@ use crate::wire::rpc::{Reply, Request};
 const HEALTH_MAX_AGE: Duration = Duration::from_secs(4);
 /// How long activity reports are cached. They change only every 30 seconds.
 const ACTIVITY_MAX_AGE: Duration = Duration::from_secs(15);
-/// The age at which the cached health findings are refreshed when Prometheus scrapes the metrics. Refreshes must be
-/// rare, because every node is scraped and each refresh queries all other nodes.
+/// A Prometheus scrape triggers a refresh of the cached health findings if they are at least this old. Refreshes must
+/// be rare, because every node is scraped and each refresh queries all other nodes.
 const SCRAPE_MAX_AGE: Duration = Duration::from_secs(30);
 /// The timeout for one member's report. It is longer than the member's own timeout for querying its store, so a member
 /// with a stalled store can still respond.

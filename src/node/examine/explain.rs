@@ -12,7 +12,7 @@ use crate::replication::coordinate::scope::StageTimings;
 use crate::wire::examine::{ExamineReply, ExamineRequest, Explained, PeerCall};
 use crate::wire::rpc::{Reply, Request, Traced};
 
-/// A guard that records the calls that one request makes to peers. Recording stops when the guard is dropped.
+/// A guard that records one request's calls to peers. Recording stops when the guard is dropped.
 pub(crate) struct ExplainGuard<'a> {
     core: &'a Core,
     trace: TraceId,

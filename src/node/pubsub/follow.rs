@@ -26,8 +26,8 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay after a failed poll.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The time for which a node keeps reading its peers' logs after its last subscriber has left. Clients of distributed
-/// lock libraries subscribe briefly and often. Without this delay, each subscription would have to wait for a first
-/// poll of every peer.
+/// lock libraries subscribe briefly and often. If reading stopped immediately, each subscription would have to wait for
+/// a first poll of every peer.
 const LINGER: Duration = Duration::from_secs(30);
 
 /// The subscribers that are connected to this node. No method may block.
@@ -180,8 +180,7 @@ impl Following {
         while !self.env.is_stopping() {
             self.env.until_stopped(self.follow_all()).await;
             self.state.lock().sources = None;
-            // Normally no subscribers are left at this point. The exception is a shutdown, so disconnect any that
-            // remain.
+            // Disconnect any remaining subscribers. There are normally none, unless the node is shutting down.
             if let Some(subscribers) = self.subscribers() {
                 subscribers.disconnect_all();
             }
@@ -200,8 +199,8 @@ impl Following {
     /// Follows every peer until the node has had no subscribers for a while.
     async fn follow_all(&self) {
         let mut followed = FuturesUnordered::new();
-        // For the peers that are known at the beginning, read only the messages that are published from now on. A
-        // member that appears later is assumed to be running for the first time, so read its log from the beginning
+        // For the peers that are already known, read only the messages that are published from now on. A member that
+        // appears later is assumed to be running for the first time, so read its log from the beginning
         // (`Cursor::Start(1)`, where 1 is the number of times that the member has started). If the member has in fact
         // run before, it reports that messages may have been missed.
         let mut initial = (SourceState::Attaching, Cursor::Unknown);

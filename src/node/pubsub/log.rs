@@ -3,8 +3,8 @@
 //!
 //! The log performs no I/O, and takes the time as an argument. Whether a follower has missed a message is determined
 //! only from the cursor that the follower sends. The table of followers only determines how long a publisher waits. A
-//! delayed or repeated poll can therefore make the number of receivers that is reported to a publisher inexact. It can
-//! never cause a missed message to go undetected.
+//! delayed or repeated poll can therefore cause a publisher to get an inexact receiver count. Such a poll can never
+//! cause a missed message to go undetected.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -54,8 +54,8 @@ pub(super) struct MessageLog {
     /// The sequence number of the first message whose publisher is still waiting.
     unanswered: u64,
     followers: BTreeMap<NodeId, Follower>,
-    /// The cursor at which followers continue after this node restarts: the beginning of the log of the node's next
-    /// run. `None` until this log is closed.
+    /// The cursor at which followers continue after this node restarts. It points to the beginning of the new log that
+    /// the restarted node creates. `None` until this log is closed.
     successor: Option<Cursor>,
 }
 
@@ -165,8 +165,8 @@ impl MessageLog {
         self.unanswered = self.unanswered.max(acknowledged);
     }
 
-    /// Rejects further messages. A follower that has read the whole log then gets a cursor that points to the beginning
-    /// of the log of this node's next run. `start` is the number of times that this node has started.
+    /// Rejects further messages. From now on, a follower gets the `successor` cursor once it has read the whole log.
+    /// `start` is the number of times that this node has started.
     pub(super) fn close(&mut self, start: u64) {
         self.successor = Some(Cursor::Start(start.saturating_add(1)));
     }

@@ -109,8 +109,8 @@ impl Relay {
         })
     }
 
-    /// Fails if more than half of the members are down. Most subscribers would then miss a message, and the error lets
-    /// the publisher move to another node.
+    /// Fails if more than half of the members are down. A message published here would then miss most subscribers. The
+    /// error lets the publisher move to another node.
     fn check_not_isolated(&self) -> Result<(), ServeError> {
         let view = self.base.view();
         let members = view.members().len();

@@ -138,8 +138,9 @@ impl RateLimiter {
         self.is_enabled.load(Ordering::Relaxed)
     }
 
-    /// Admits a client's request and charges its usage in each namespace of `demands`. The returned receipt charges the
-    /// response to the client and to the first of these namespaces.
+    /// Admits a client's request and charges its usage in each namespace of `demands`. The caller later uses the
+    /// returned receipt to charge the size of the response. That size counts against the limits of the client and of
+    /// the first namespace in `demands`.
     ///
     /// # Errors
     /// Fails without charging anything if the client or one of the namespaces has no tokens left.

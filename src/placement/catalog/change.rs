@@ -50,7 +50,7 @@ pub enum CatalogChange {
 
 impl CatalogChange {
     /// Returns the proposal for the next layout version, with this change applied to `catalog`. `cluster.namespaces`
-    /// must already reflect `catalog`, which means that it must be the result of [`Catalog::resolve`].
+    /// must be the result of [`Catalog::resolve`], so that the namespaces already reflect `catalog`.
     ///
     /// If an ownership change is in progress, the proposal leaves its stage unchanged.
     ///

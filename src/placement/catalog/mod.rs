@@ -124,7 +124,8 @@ impl Catalog {
         namespaces
     }
 
-    /// Returns the keyspaces that were dropped after a version, each with the version that dropped it, oldest first.
+    /// Returns the keyspaces that were dropped after `version`, in the order in which they were dropped. Each keyspace
+    /// is paired with the version that dropped it.
     pub fn dropped_after(&self, version: u64) -> Vec<(u64, &Keyspace)> {
         let later = self.dropped.iter().filter(|(_, dropped_in)| **dropped_in > version);
         let mut later: Vec<_> = later.map(|(keyspace, dropped_in)| (*dropped_in, keyspace)).collect();
@@ -132,8 +133,8 @@ impl Catalog {
         later
     }
 
-    /// Returns a copy of this catalog to which the unexpired revocations of `previous` have been added. Returns `None`
-    /// if this catalog already has all those revocations, with the same or a later expiry.
+    /// Copies this catalog, adds the unexpired revocations of `previous` to the copy, and returns the copy. Returns
+    /// `None` if this catalog already has all those revocations, with the same or a later expiry.
     ///
     /// If the combined catalog would exceed the size limit, the revocations of `previous` take priority, and some of
     /// this catalog's own revocations are left out.

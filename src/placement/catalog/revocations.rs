@@ -18,7 +18,7 @@ const NODE_ROLE: &str = "node";
 pub struct Revocations {
     /// The revocations, indexed by the SHA-256 hash of the revoked public key.
     pub keys: BTreeMap<[u8; 32], Revocation>,
-    /// Increases whenever a node's key is revoked. Members replace all gossip keys when it changes.
+    /// Increases whenever a node's key is revoked. Members replace all gossip keys when this epoch changes.
     pub gossip_epoch: u64,
 }
 

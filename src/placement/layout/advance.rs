@@ -39,8 +39,9 @@ pub enum Obstacle {
     /// A member has not adopted the layout, or has not finished operations started under an earlier layout.
     #[error("{0} has not adopted the layout yet; if this persists, check `dynamomini members`")]
     Behind(NodeName),
-    /// This member is down, and so many owners of one partition appear to be down that they form a quorum under the old
-    /// layout. If they are only cut off by a network partition, they may have accepted writes that no other owner has.
+    /// This member is down. Together, the members that appear to be down form a quorum for some partition under the old
+    /// layout. If they are still running but cut off from the other members, they may have accepted writes that no
+    /// other owner has.
     #[error(
         "{0} is down, and a quorum of one partition's replicas is unreachable. Those replicas may still use the old \
          layout and hold data that no other node has. Restart the node, or run `dynamomini cluster remove {0}` if it \

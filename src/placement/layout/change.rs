@@ -245,8 +245,8 @@ impl Change {
         Some(layout.followed_by(next)).filter(Layout::is_sound).ok_or_else(ChangeError::limit)
     }
 
-    /// Returns the next layout version, in which the member that this change removes or replaces is marked as dead.
-    /// Nothing else changes.
+    /// Returns the next layout version, with one member marked as dead: the member that this change removes or
+    /// replaces. The rest of the layout stays the same.
     ///
     /// While an earlier ownership change is in its final stage, `apply` rejects every new change. This method is then
     /// the only way to declare a member dead. Without it, the earlier change could wait for the lost member forever.

@@ -118,8 +118,8 @@ impl Layout {
         if self.reads_next() { self.last_placement() } else { &self.current }
     }
 
-    /// During an ownership change, returns the placement that reads do not use. Writes must reach this placement as
-    /// well as the read placement. Returns `None` if no change is in progress.
+    /// During an ownership change, returns the placement that reads do not use. Writes must reach the owners in both
+    /// placements. Returns `None` if no change is in progress.
     pub fn other_placement(&self) -> Option<&Placement> {
         self.next.as_ref().map(|next| if self.reads_next() { &self.current } else { &next.placement })
     }

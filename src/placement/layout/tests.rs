@@ -72,7 +72,7 @@ fn second_change_is_merged_and_restarts() {
     assert_eq!((both.version, both.stage()), (3, Some(Stage::Spreading)));
     assert_eq!(both.other_placement(), Some(&placement_of(&["a", "b", "c", "d", "e"])));
     assert_eq!(both.current, placement_of(&["a", "b", "c"]));
-    // A change that reverts the change in progress leaves nothing to do.
+    // If the second change reverts the first, nothing is left to do.
     let back = Change::Leave { name: name("d") }.apply(&join("d").apply(&founded(&["a"])).unwrap()).unwrap();
     assert_eq!((back.version, back.next), (2, None));
     assert_eq!(Change::Cancel.apply(&both).unwrap().next, None);
@@ -102,7 +102,7 @@ fn replacement_takes_over_the_seat() {
     let mut leader_view = all_at(&replaced);
     leader_view.reports.remove(&name("a"));
     assert!(matches!(advance(&replaced, &leader_view, |_| false), Progress::Advance(_)));
-    // A node cannot join under a name that another member uses as its seat.
+    // `d` took over the seat (ring position) of `a`, so no node can join under the name `a`.
     let completed = Layout { version: 4, current: next.placement.clone(), next: None };
     let rejected = join("a").apply(&completed).unwrap_err().to_string();
     assert_eq!(

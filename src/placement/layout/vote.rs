@@ -35,8 +35,8 @@ impl Ballot {
 /// A voter's promise in response to a prepare request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prepared {
-    /// The proposal that the voter last accepted, if any. A proposer that receives such proposals from the voters must
-    /// abandon its own layout, and propose the reported layout that has the highest ballot.
+    /// The proposal that the voter last accepted, if any. If any voter reports an accepted proposal, the proposer must
+    /// abandon its own layout. It must instead propose the reported layout with the highest ballot.
     pub accepted: Option<(Ballot, Layout)>,
 }
 
@@ -53,8 +53,8 @@ pub enum VoteRejection {
     Behind(u64),
 }
 
-/// One member's Paxos acceptor state. It applies to the vote on the next layout version, the version after the latest
-/// layout that the member knows.
+/// One member's Paxos acceptor state. It applies to one layout version: the successor of the latest version that the
+/// member knows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {
     /// The version being voted on.

@@ -9,7 +9,7 @@ use crate::placement::view::ClusterView;
 const IMBALANCE_THRESHOLD: f64 = 1.05;
 
 /// Fills in the plan's dangers and notes. `view` is the cluster view with the change applied. `current` is the layout
-/// before the change, whose members vote on the change.
+/// before the change. The members of `current` vote on the change.
 pub(super) fn assess(
     plan: &mut Plan,
     view: &ClusterView,

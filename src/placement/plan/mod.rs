@@ -43,8 +43,8 @@ pub struct Plan {
     pub zones: Vec<ZonePlan>,
     /// The number of partition replicas that must be transferred to a new owner.
     pub copies: u64,
-    /// The theoretical minimum for `copies`. No placement that gives each node as many partitions as this plan does
-    /// could transfer fewer replicas.
+    /// The theoretical minimum for `copies`. It assumes that each node must end up with as many partitions as in this
+    /// plan.
     pub min_copies: u64,
     /// The estimated bytes to move, assuming equally large partitions. `None` if no node reported its storage size.
     pub bytes: Option<u64>,
@@ -61,7 +61,7 @@ pub struct Plan {
 pub struct RingPlan {
     /// The replica count before and after the change.
     pub copies: Copies,
-    /// The number of live owners of the partition that has the fewest live owners, before the change begins.
+    /// The minimum number of live owners of any partition before the change begins.
     pub live_now: usize,
     /// The minimum number of live owners of any partition during the change. The first value counts the current owners,
     /// and the second counts the next owners.

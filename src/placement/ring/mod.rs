@@ -8,7 +8,7 @@
 //! The ring is computed in four steps:
 //!
 //! 1. `share` computes each node's ideal number of partitions from the weights and zone constraints. A node's capacity
-//!    is 5% or one partition above its ideal, whichever is more.
+//!    is that number plus a margin of up to 5% or one partition, whichever is more.
 //! 2. `score` scores every (partition, node) pair, as in weighted rendezvous hashing.
 //! 3. `place` matches partitions to nodes by deferred acceptance (the Gale-Shapley algorithm): partitions propose to
 //!    nodes in score order, and a full node keeps its best-scoring partitions. The result is independent of the order
@@ -25,13 +25,13 @@
 //!   64 nodes, 4096 for 101 nodes, 8192 for 161 nodes and 16384 for 256 nodes. The factor rises from 1.3 to 1.4 if
 //!   there are slightly more zones than replicas.
 //! - With fewer partitions, the nodes have less spare capacity, and more data moves. At Q = 1024, the movement is about
-//!   2 times the minimum for 100 nodes and 1.5 to 5 times for 200 nodes. It is highest when the change takes a node's
-//!   ideal number of partitions past a whole number. The ring depends only on the current members, so it cannot
-//!   remember which nodes were above their ideal load before. It therefore keeps the load balanced at the cost of extra
-//!   movement. With more partitions, the load is balanced and little data moves.
+//!   2 times the minimum for 100 nodes and 1.5 to 5 times for 200 nodes. A node's ideal number of partitions is
+//!   fractional, and the most data moves when a join or leave changes its integer part. The ring depends only on the
+//!   current members, so it cannot remember which nodes were above their ideal load before. It therefore keeps the load
+//!   balanced at the cost of extra movement. With more partitions, the load is balanced and little data moves.
 //! - Each replica count has an independent ring. The list for three replicas need not be a prefix of the list for five.
-//!   Guaranteeing that would require a separate capacity for each list position, which would leave the nodes less spare
-//!   capacity.
+//!   To guarantee a prefix, a node would need a separate capacity for each list position, and would have less capacity
+//!   to spare.
 //!
 //! A ring with no members, or with only members of weight 0, is valid and has empty lists.
 //!

@@ -1,5 +1,5 @@
-//! Orders each partition's owners. Each node comes first in its fair share of the lists, and the remaining owners are
-//! shuffled per partition.
+//! Orders each partition's owners. Each node is the first owner of a fair share of the partitions. The remaining owners
+//! are shuffled per partition.
 //!
 //! The order only affects request routing, so changing it moves no data.
 

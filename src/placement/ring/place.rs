@@ -76,8 +76,8 @@ impl<'a> Matching<'a> {
             self.select(partition);
             while self.owners_of(partition).len() < self.shares.width {
                 let Some(node) = self.best(partition, |this, node| this.accepts(node, partition)) else {
-                    // The same partition can end up here more than once, so its missing owners are only assigned at the
-                    // end, by `force`.
+                    // The same partition can end up here more than once, so do not assign its missing owners yet.
+                    // `force` assigns them at the end.
                     unplaced.push(partition);
                     break;
                 };

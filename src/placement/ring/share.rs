@@ -13,7 +13,7 @@ use crate::placement::ring::{RingMember, score};
 const SLACK: f64 = 0.05;
 /// The number of partitions by which a node may exceed its ideal load, if that is more than `SLACK` allows.
 const SLACK_PARTITIONS: f64 = 1.0;
-/// The minimum headroom above the ideal load, in partitions, that remains after `dither` lowers a capacity. With less
+/// When `dither` lowers a capacity, it leaves at least this many partitions of headroom above the ideal load. With less
 /// headroom, evictions cascade through many nodes.
 const SLACK_KEPT: f64 = 0.75;
 
@@ -74,8 +74,8 @@ pub(super) fn max_load(ideal: f64) -> f64 {
 }
 
 /// Returns a pseudorandom amount, fixed for each node, to subtract from the node's capacity before rounding down.
-/// Capacities shrink as nodes join. Without this amount, a single join would lower the rounded capacity of all nodes of
-/// equal weight, and every full node would have to hand over a partition at the same time.
+/// Capacities shrink as nodes join. Without this amount, nodes of equal weight would all cross a rounding boundary in
+/// the same join. Every full node would then have to hand over a partition at the same time.
 fn dither(hash: &ClusterHash, member: &RingMember, ideal: f64) -> f64 {
     score::rounding(hash, member.seat) * (max_load(ideal) - ideal - SLACK_KEPT).clamp(0.0, 1.0)
 }
@@ -90,8 +90,7 @@ pub(super) fn floor(x: f64) -> usize {
 }
 
 /// Returns each node's capacity. Normally this is the node's entry in `dithered`, which `dither` has lowered slightly.
-/// If these entries add up to less than the ideal load of a zone, the nodes of that zone get their full `limit`
-/// instead.
+/// If the entries of a zone add up to less than its ideal load, the nodes of that zone get their full `limit` instead.
 fn adjust_capacities(
     zone_of: &[usize],
     zones: usize,

@@ -25,7 +25,7 @@ fn ring(partitions: u32, replicas: u8, members: &[RingMember]) -> Ring {
     split_ring(partitions, partitions, replicas, members)
 }
 
-/// Builds the ring of a cluster whose partitions were split from `founded` to `placed`.
+/// Builds the ring of a cluster that was created with `founded` partitions and, after splits, has `placed` partitions.
 fn split_ring(founded: u32, placed: u32, replicas: u8, members: &[RingMember]) -> Ring {
     let counts =
         PartitionCounts { founded: Partitions::new(founded).unwrap(), placed: Partitions::new(placed).unwrap() };

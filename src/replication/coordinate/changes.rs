@@ -3,10 +3,10 @@
 //! A client polls every node, and each node reports the changes in its own store. A change is therefore reported by the
 //! first owner that stores it. If that owner goes down, another owner reports the change.
 //!
-//! The client keeps one *watermark* per coordinating node: the timestamp up to which it has seen that node's writes. A
-//! version is new to the client if it is later than the watermark of the node that coordinated it, regardless of when
-//! it arrived here. A version that arrives late (by a hint, anti-entropy or an ownership change) is therefore still
-//! reported.
+//! The client keeps one *watermark* per coordinating node: the timestamp up to which it has seen that node's writes.
+//! Each version is compared with the watermark for the node that coordinated the write. If the version is later, it is
+//! new to the client. The time at which the version arrived on this node does not matter. A version that arrives late
+//! (by a hint, anti-entropy or an ownership change) is therefore still reported.
 //!
 //! A node normally finds changes in its *journal*, a list of the recently changed keys. If the client's offset is no
 //! longer in the journal, the node scans its records instead, so a resume token never expires. A response carries the
@@ -212,8 +212,8 @@ impl WatchPoll<'_> {
     }
 
     /// Tells the client to start a scan. The reply includes the journal offset from which to continue after the scan,
-    /// and the client saves this offset before the scan reports any record. If a record is overwritten after it was
-    /// scanned, that write is therefore reported later, even if the scan is interrupted and restarted.
+    /// and the client saves this offset before the scan reports any record. A write to an already scanned record is
+    /// therefore reported later from the journal. This holds even if the scan is interrupted and restarted.
     fn begin_scan(&self, node_cursor: Option<&NodeCursor>) -> ChangesReply {
         let then = current_cursor(self.coordinator);
         let scan_start = node_cursor.filter(|node_cursor| node_cursor.needs_scan).map(|node_cursor| node_cursor.offset);

@@ -130,7 +130,7 @@ impl Queues {
         }
     }
 
-    /// Puts operations that did not fit into a round back at the front of the queue.
+    /// Puts operations back at the front of the queue. Used for the operations that did not fit into a round.
     pub(super) fn push_front(&self, key: &Key, operations: Vec<Pending>) {
         if !operations.is_empty()
             && let Some(queue) = self.waiting().get_mut(&key.location.storage_key)

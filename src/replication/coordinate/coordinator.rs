@@ -41,7 +41,8 @@ pub(crate) struct Coordinator {
     pub(super) replicator: Arc<Replicator>,
     /// Outgoing digest requests.
     digest_requests: Arc<Outbox<DigestRequest>>,
-    /// Outgoing digest requests that also ask the peer to confirm that it knows of no newer consensus proposal.
+    /// Outgoing digest requests that need confirmation: the peer must also confirm that it knows of no newer consensus
+    /// proposal.
     confirmations: Arc<Outbox<DigestRequest>>,
     /// Outgoing proposals.
     pub(super) accepts: Arc<Outbox<OutgoingAccept>>,

@@ -29,7 +29,7 @@ impl DigestResponse {
     }
 }
 
-/// A callback that handles the digest response for a fast-path read, which does not run in a task of its own.
+/// A callback that handles the digest response for a fast-path read. Such a read has no task of its own.
 pub(super) type DigestCallback = Box<dyn FnOnce(DigestResponse) + Send + Sync>;
 
 /// The receiver of a digest response.

@@ -78,8 +78,8 @@ impl Fallbacks {
 pub(super) struct ReplicationOptions {
     /// The other owners that have stored the record already.
     pub(super) holders: Vec<NodeId>,
-    /// Whether the write is an overwrite. If so, each replica must report any versions that it holds and that the
-    /// record does not supersede.
+    /// Whether the write is an overwrite. If so, each replica must report which of its versions the record does not
+    /// supersede.
     pub(super) replaces: bool,
 }
 
@@ -104,7 +104,7 @@ pub(super) struct ReplicationState {
     pub(super) step: PutStep,
     /// The number of outstanding responses.
     outstanding: usize,
-    /// The versions that the replicas reported because the replicated record does not supersede them.
+    /// The versions that the replicated record does not supersede, as reported by the replicas.
     missed: Context,
     /// The waker of the request, while it waits.
     waker: Option<Waker>,

@@ -65,8 +65,8 @@ struct LocalRead {
 }
 
 impl LocalRead {
-    /// Returns `None` if the fast path does not apply. That includes invalid requests, for which [`get::get`] returns
-    /// the error.
+    /// Returns `None` if the fast path does not apply. An invalid request also gives `None`, and [`get::get`] then
+    /// returns the error.
     fn try_new(coordinator: &Coordinator, request: &GetRequest) -> Option<Self> {
         let [key] = &request.keys[..] else { return None };
         rpc::check_key(key).ok()?;

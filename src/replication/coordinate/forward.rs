@@ -12,8 +12,8 @@ use crate::storage::Health;
 use crate::wire::rpc::{PutAck, PutItem, PutRequest, Reply, ServeError, Verb, WriteMode};
 
 impl PutContext {
-    /// Checks whether another node should coordinate the write. A result of `false` is returned only after the startup
-    /// check of the local store has finished, so the caller can then coordinate the write immediately.
+    /// Checks whether another node should coordinate the write. Before it returns `false`, this function waits for the
+    /// startup check of the local store. The caller can then coordinate the write immediately.
     pub(super) async fn should_forward(&self, owners: &[NodeId]) -> Result<bool, ServeError> {
         let coordinator = &self.coordinator;
         if owners.contains(&coordinator.id) {

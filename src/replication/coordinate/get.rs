@@ -2,9 +2,9 @@
 //! replicas. If the responses differ, it fetches and merges the full records, and writes the result back to the stale
 //! replicas (read repair).
 //!
-//! A linearizable read also needs each replica to confirm its record, that is, to report that it has not promised a
-//! consensus ballot higher than the record's. If the replicas differ or do not confirm, the read is submitted to
-//! [`consensus`] instead.
+//! A linearizable read also needs each replica to confirm its record. By confirming, a replica reports that it has not
+//! promised a consensus ballot higher than the record's ballot. If the replicas differ or do not confirm, the read is
+//! submitted to [`consensus`] instead.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -471,8 +471,8 @@ struct QuorumRead<'a> {
 }
 
 impl<'a> QuorumRead<'a> {
-    /// Queries the first `needed` candidates. If `full` is set, all send records; otherwise all but the first send
-    /// digests.
+    /// Queries the first `needed` candidates. If `full` is set, each candidate returns its record. Otherwise, the first
+    /// candidate returns its record and the others return digests.
     fn start(
         coordinator: &'a Arc<Coordinator>,
         storage_key: &'a StorageKey,
@@ -545,8 +545,8 @@ impl<'a> QuorumRead<'a> {
         Err(quorum_error(self.coordinator, Verb::Read, self.level.needed, [], &failures, false))
     }
 
-    /// Waits until the quorum is met, can no longer be met, or the deadline passes. Hedges to another replica whenever
-    /// the hedge delay passes without a response.
+    /// Waits until the quorum is met, the quorum becomes impossible, or the deadline passes. Hedges to another replica
+    /// whenever the hedge delay passes without a response.
     async fn decide(&mut self) -> GetStep {
         let deadline = self.scope.deadline;
         let hedge = &self.coordinator.read_hedge;
@@ -789,8 +789,8 @@ pub(crate) async fn fetch(
         Err(error) => return storage_keys.iter().map(|_| Err(error.clone())).collect(),
     };
 
-    // Read the catalog after the records, to detect whether the records were deleted because their namespace was
-    // dropped.
+    // Read the catalog after the records. If records were deleted because their namespace was dropped, the catalog then
+    // shows the drop.
     let catalog = base.views.catalog();
     let to_fetched = |(storage_key, stored): (&StorageKey, StoredValue)| {
         let ticket = tickets.next();

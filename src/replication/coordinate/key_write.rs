@@ -319,7 +319,7 @@ impl KeyWrite {
         self.finish(replication).await
     }
 
-    /// Forwards a conditional write to the owners that run a release without consensus. As long as those owners are a
+    /// Forwards a conditional write to the owners whose release predates consensus. As long as those owners are a
     /// majority, they can decide the write among themselves.
     async fn forward_to_old_owner(&self, item: PutItem) -> Result<PutAck, ServeError> {
         let mut owners = self.owners().read.to_vec();
@@ -327,9 +327,9 @@ impl KeyWrite {
         self.request.forward(item, false, &owners).await
     }
 
-    /// Prepares an overwrite for owners on an old release, which cannot report the versions that a write failed to
-    /// replace. If there are such owners, reads the key and adds its current versions to the write's context. Returns
-    /// whether the write must still replace all versions, rather than only those in its context.
+    /// Prepares an overwrite if any owner runs an old release. Such an owner cannot report the versions that a write
+    /// failed to replace, so this method reads the key and adds the key's current versions to the write's context.
+    /// Returns whether the write must still replace all versions, rather than only those in its context.
     async fn read_first(&mut self, item: &mut PutItem) -> bool {
         if !self.must_read_first(item) {
             return replaces_all(self.request.mode, item);

@@ -54,7 +54,7 @@ use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::locator::Owners;
 use crate::wire::rpc::{QuorumError, ServeError, Verb};
 
-/// The maximum number of existing namespaces that the error for an unknown namespace lists.
+/// The error for an unknown namespace lists at most this many existing namespaces.
 const LISTED_NAMESPACES_MAX: usize = 20;
 
 /// Returns the policy of a namespace.
@@ -68,8 +68,8 @@ pub(crate) fn keyspace<'a>(view: &'a ClusterView, namespace: &Namespace) -> Resu
 }
 
 /// Rejects a request if its namespace was dropped and created again after the request was sent. Such a request was
-/// meant for the old namespace. This can happen because a duplicate of a write can wait in the network or in a paused
-/// process long after the client has received a response from another node.
+/// meant for the old namespace. For example, a duplicate of a write can be delayed in the network or in a paused
+/// process. The duplicate may then arrive long after the client has received a response from another node.
 fn check_not_recreated(
     base: &NodeHandles,
     view: &ClusterView,

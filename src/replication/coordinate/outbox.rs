@@ -73,8 +73,8 @@ impl<P: OutboxItem> Outbox<P> {
     }
 }
 
-/// The task that sends the queued items for one peer. If the task is dropped before it runs, it discards the items,
-/// because they hold references that would keep the node alive.
+/// The task that sends the queued items for one peer. If the task is dropped before it runs, its `Drop` implementation
+/// discards the items. They hold references that would otherwise keep the local node alive.
 struct Delivery<P: OutboxItem>(Option<Arc<Outbox<P>>>, NodeId);
 
 impl<P: OutboxItem> Delivery<P> {
@@ -120,8 +120,8 @@ async fn yield_once() {
 }
 
 /// Splits items into messages. All items of a message have the same layout version, and a message has at most
-/// `max_items` items. A new message is also started if the next item would exceed `BYTES_MAX`, because a message that
-/// is too large for a lane would queue behind bulk traffic.
+/// `max_items` items. A new message is also started if the next item would make the current message exceed `BYTES_MAX`.
+/// A message that is too large for a lane would queue behind bulk traffic.
 fn messages<P: OutboxItem>(items: Vec<P>, max_items: usize) -> Vec<Vec<P>> {
     let mut messages: Vec<Vec<P>> = Vec::with_capacity(1);
     let mut bytes = 0;

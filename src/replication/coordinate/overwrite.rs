@@ -3,10 +3,10 @@
 //! holds, and is eventually consistent.
 //!
 //! The coordinator replaces the versions in its local replica and replicates the record like any other write. Each
-//! replica responds with any earlier versions that it holds and that the new record does not supersede. Usually there
-//! are no such versions, and the overwrite costs the same as a put. If there are some, the coordinator adds them to the
-//! record's context and writes the record again. It does so only once, because any version that appears later is
-//! concurrent and stays as a sibling.
+//! replica reports which of its earlier versions the new record does not supersede. Usually there are no such versions,
+//! and the overwrite costs the same as a put. If there are some, the coordinator adds them to the record's context and
+//! writes the record again. It does so only once, because any version that appears later is concurrent and stays as a
+//! sibling.
 //!
 //! Of two concurrent overwrites, only the one with the later stamp replaces the other. If each replaced the other, the
 //! key would be left without a value. A write must therefore never have an earlier stamp than a version that it
@@ -14,14 +14,14 @@
 //! tell that its clock is behind until it hears from a member whose clock is ahead. Until then, the old and the new
 //! value both remain as siblings.
 //!
-//! A delayed duplicate of a request must not replace versions that were written after the request completed on another
-//! node. Requests therefore carry their send time, and a request that arrives late replaces only the versions that
-//! existed when it was sent (see `OverwriteCutoff`).
+//! A delayed duplicate of a request may arrive after a retry has completed on another node. The duplicate must not
+//! replace versions that were written since then. Requests therefore carry their send time, and a request that arrives
+//! late replaces only the versions that existed when it was sent (see `OverwriteCutoff`).
 //!
 //! When the coordinator writes the record a second time, it keeps the dot and stamp of the first write. Minting a new
 //! version with a later stamp would not work. If the new version kept the request ID, two such writes could each mark
-//! the other as replaced, leaving no value. If it had a new request ID, a delayed duplicate could also leave the key
-//! without a value, and deduplication would not recognize the duplicate.
+//! the other as replaced, leaving no value. If the new version had a new request ID, deduplication would not recognize
+//! a delayed duplicate. That duplicate could also leave the key without a value.
 
 use std::sync::Arc;
 

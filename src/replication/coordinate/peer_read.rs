@@ -23,14 +23,14 @@ use crate::wire::rpc::{Fetched, Reply, Request};
 
 /// The read may use at most `1 / TIME_DIVISOR` of the time left until the request's deadline.
 const TIME_DIVISOR: u32 = 3;
-/// After a quorum has responded, the wait for the remaining owners (stragglers) is the time that the quorum took,
-/// multiplied by this number.
+/// After a quorum has responded, the read waits for the remaining owners (stragglers). The wait is `STRAGGLER_FACTOR`
+/// times the quorum's response time.
 const STRAGGLER_FACTOR: u32 = 3;
 /// The minimum wait for stragglers. The maximum is the hedge delay of reads.
 const STRAGGLER_GRACE: Duration = Duration::from_millis(5);
 
-/// Reads the key from the other owners, and merges the records that arrive in time into the local replica. Returns
-/// whether any owner reports that the write with the ID `request` has already been replaced by a later write. If
+/// Reads the key from the other owners, and merges the records that arrive in time into the local replica. `request` is
+/// the ID of the write. Returns `true` if, according to any owner, a later write has already replaced this write. If
 /// `request` has the retry flag, the owners also store a retry marker, which records that duplicates of the write may
 /// exist.
 pub(super) async fn read_peers(
@@ -41,8 +41,8 @@ pub(super) async fn read_peers(
     needed: [u8; 2],
     scope: RequestScope<'_>,
 ) -> bool {
-    // Limit the wait. The write may be a retry because an owner is unresponsive, and waiting for that owner must not
-    // use up the time for the write itself.
+    // Limit the wait. An unresponsive owner may have caused the client to retry this write. Waiting for that owner must
+    // not use up the time for the write itself.
     let started = Instant::now();
     let timeout =
         (scope.deadline.saturating_duration_since(started) / TIME_DIVISOR).min(coordinator.timeouts.replica / 2);

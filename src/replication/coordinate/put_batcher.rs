@@ -20,8 +20,8 @@ use crate::replication::coordinate::key_write::{KeyWrite, WriteStep, slow_storag
 use crate::replication::replica::{Mint, MintResult, OpCapacity, Replica};
 use crate::wire::rpc::ServeError;
 
-/// The deadlines in a batch may differ by at most the request timeout divided by this number. The batch's timer uses
-/// the earliest deadline.
+/// Dividing the request timeout by this number gives the maximum difference between the deadlines in a batch. The
+/// batch's timer uses the earliest deadline.
 const DEADLINE_SLACK_DIVISOR: u32 = 64;
 /// The number of recent batches that a write tries to join. The limit matters if all clients have different deadlines.
 const BATCHES_SEARCHED: usize = 8;
@@ -63,7 +63,7 @@ impl<'a> BatcherGuard<'a> {
         // Unlock first. A runtime that is shutting down drops the new task immediately, and its `Drop` takes the lock.
         drop(self.batches);
         if needs_task {
-            // The task runs once the current task has read all the requests that have arrived.
+            // The new task starts only after the current task has read all the requests received so far.
             self.batcher.coordinator.env.spawn("puts", BatchRunner(Some(self.batcher.clone())).run());
         }
     }
@@ -151,7 +151,7 @@ impl PutBatch {
             Err(error) => return writes.into_iter().for_each(|write| write.complete(Err(error.clone()))),
         };
 
-        // One peer response covers many writes, so polling all of them on each wakeup is cheap.
+        // Polling every write on each wakeup is cheap, because a single response from a peer covers many writes.
         let all_decided = poll_fn(|context| {
             let decided = sent.extract_if(.., |(_, replication)| replication.poll_decision(context).is_ready());
             decided.for_each(|(write, replication)| write.on_decided(replication));

@@ -1,5 +1,5 @@
-//! The state that the keys of one put request share at its coordinator: the validated settings and the pending
-//! response.
+//! The coordinator's state for one put request: the validated settings and the pending response. All keys of the
+//! request share this state.
 //!
 //! The last [`KeyWrite`](super::key_write::KeyWrite) to finish sends the response, so no task has to wait for the keys.
 
@@ -20,7 +20,7 @@ use crate::replication::coordinate::{ClientKind, Coordinator, policy, quorum_siz
 use crate::replication::replica::OverwriteCutoff;
 use crate::wire::rpc::{PutAck, PutItem, PutRequest, ServeError, Verb, WriteMode};
 
-/// The maximum number of keys of one request that are read from the other owners at the same time.
+/// The maximum number of keys that one request reads from the other owners at the same time.
 const PEER_READ_CONCURRENCY: usize = 16;
 
 /// One outcome for each item, in order.
@@ -48,11 +48,12 @@ pub(crate) struct ClientPut {
 pub(super) struct PutSettings {
     pub(super) view: Arc<ClusterView>,
     pub(super) copies: Copies,
-    /// The write quorum among the current owners, and among the other owners during an ownership change.
+    /// Two write quorums. The first applies to the owners that serve reads. The second applies to the other set of
+    /// owners during an ownership change.
     pub(super) needed: [u8; 2],
     pub(super) sloppy: bool,
     pub(super) policy: NamespacePolicy,
-    /// The time limit that keeps a delayed overwrite from replacing versions that were written after it was sent.
+    /// The time limit that keeps a delayed overwrite from replacing versions written after the overwrite was sent.
     pub(super) cutoff: OverwriteCutoff,
 }
 
@@ -122,9 +123,10 @@ fn overwrite_cutoff(env: &Env, scope: RequestScope<'_>, max_delay: Duration) -> 
     OverwriteCutoff { until_ms, arrived_late: scope.arrived.saturating_duration_since(sent) > max_delay }
 }
 
-/// Returns how long an overwrite may be delayed and still replace all versions. The limit protects newer values from a
-/// delayed first attempt: it is meant to be too short for a client to complete a retry on another node and then write
-/// the key again. A client retries after 15 to 60 ms, or after a second for a large request.
+/// Returns how long an overwrite may be delayed and still replace all versions. A client may complete a retry on
+/// another node and then write the key again. The limit is meant to expire before that later write, so that a delayed
+/// first attempt cannot replace the newer value. A client retries after 15 to 60 ms, or after a second for a large
+/// request.
 fn max_overwrite_delay(items: usize, bytes: usize) -> Duration {
     let base = if bytes > limits::LANE_FRAME_MAX { Duration::from_secs(1) } else { Duration::from_millis(100) };
     let scaled = |count: usize, each: Duration| each * u32::try_from(count).unwrap_or(u32::MAX);

@@ -57,7 +57,8 @@ pub(crate) async fn page(
     let ring = ring(&view, &namespace)?;
     let needed = backup_quorum(&view, &namespace, r)?;
     let keyspace = keyspace(&view, &namespace)?;
-    // A backup keeps explicit deletes, so that restoring it applies them. It omits expired records.
+    // A backup includes the tombstones of explicit deletes, so that a restore applies those deletes. Expired records
+    // are omitted.
     let wall_ms = coordinator.env.wall_ms();
     let scan = Scan {
         coordinator,

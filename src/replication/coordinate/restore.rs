@@ -1,5 +1,5 @@
-//! Restores records from a backup by merging them into their owners, so that version vectors decide which versions are
-//! newer.
+//! Restores records from a backup by merging them with the records that their owners hold. Version vectors decide which
+//! versions are newer.
 //!
 //! Restored versions keep their dots. A dot includes a storage epoch, which is derived from the clock. A version from
 //! another cluster is therefore never mistaken for a version of this cluster, even if the node names are the same.

@@ -1,9 +1,9 @@
 //! Coordinates a scan. Buckets are read in order, each from R replicas of its partitions, and the pages are merged.
 //!
 //! A replica omits its dead (deleted or expired) records, so that they cost neither network traffic nor a merge. An
-//! omitted tombstone may supersede a value that another replica has returned. If a key appears in only some of the
-//! pages, the coordinator therefore fetches it from the replicas that omitted records. A page ends early after a fixed
-//! number of dead records, which bounds its cost.
+//! omitted tombstone may supersede a value that another replica has returned. If a replica omitted records, the
+//! coordinator therefore queries that replica for any key that appears only in the other replicas' pages. A page ends
+//! early after a fixed number of dead records, which bounds its cost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -111,10 +111,11 @@ fn horizon<'a>(pages: impl Iterator<Item = &'a Page>) -> Option<Bytes> {
 }
 
 impl Scan<'_> {
-    /// Reads one response's worth of keys from a cursor, and returns them with the next cursor.
+    /// Reads the keys for one response, starting at the cursor `from`. Returns them with the next cursor.
     ///
     /// `to_item` receives the namespaced key, the user's key and the record, and returns the item with its size, or
-    /// `None` to skip it. Cursors refer to buckets, because partitions may be split between two responses.
+    /// `None` to skip it. Cursors refer to buckets rather than partitions, because the cluster may split its partitions
+    /// while a scan is in progress.
     pub(super) async fn read<T>(
         &self,
         from: Option<ScanCursor>,
@@ -328,8 +329,8 @@ impl Scan<'_> {
     }
 }
 
-/// Returns a page of this node's replica with its dead records, for a coordinator of an older release. Fails if any
-/// record cannot be read.
+/// Returns a page of this node's replica, including dead records. Coordinators on an older release request such pages.
+/// Fails if any record cannot be read.
 pub(crate) async fn page(
     base: &NodeHandles,
     request: &PageRequest,

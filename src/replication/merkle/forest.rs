@@ -45,8 +45,8 @@ pub(crate) struct Rescan {
     /// The last key that the new trees cover.
     pub(super) covered: Option<Bytes>,
     pub(super) trees: PartitionTrees,
-    /// The replica count and digest of each key after `covered` that was written while the current page was being read.
-    /// These entries override the contents of the page. `None` while no page is being read.
+    /// The keys written while the current page was being read, each with its replica count and digest. Only keys after
+    /// `covered` are included. These entries override the contents of the page. `None` while no page is being read.
     pub(super) written: Option<BTreeMap<Bytes, (Copies, Option<u64>)>>,
 }
 
@@ -60,7 +60,7 @@ impl Rescan {
         }
     }
 
-    /// Notes a stored write. Returns the new trees if the scan has already passed the key, so that the caller can
+    /// Notes a stored write. If the scan has already passed the key, returns the new trees so that the caller can
     /// update them.
     pub(super) fn stored(&mut self, change: &TreeChange) -> Option<&mut PartitionTrees> {
         if self.is_ahead(change) {
@@ -186,8 +186,8 @@ impl Forest {
 
     /// Reports that a batch was definitely not stored.
     pub fn rejected(&mut self, handle: &PendingBatch) {
-        // If the forest was cleared after the batch was announced, a rescan may have used the batch's digests, which
-        // may be out of date. `clear` marks such changes as unreadable, so invalidate their partitions.
+        // If the forest was cleared after the batch was announced, a rescan may have used outdated digests from the
+        // batch. `clear` marks the changes of such a batch as unreadable. Invalidate the partitions of those changes.
         let changes = self.pending.remove(&handle.0).into_iter().flatten();
         changes
             .filter(|change| !change.readable)

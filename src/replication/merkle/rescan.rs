@@ -2,8 +2,8 @@
 //!
 //! No lock is held while a page is read, so the page may show a record before or after a concurrent write. If a key is
 //! written during the read, the scan ignores the page's entry and uses the digest that the write loop reported to the
-//! [`Forest`]. Each page therefore matches the store at the moment it is applied. If a key is written after the scan
-//! has passed it, the write is applied to the new trees as well.
+//! [`Forest`]. Each page therefore matches the store at the moment when the page is added to the new trees. If a key is
+//! written after the scan has passed it, the write is applied to the new trees as well.
 
 use std::collections::BTreeMap;
 

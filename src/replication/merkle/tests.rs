@@ -303,8 +303,8 @@ fn only_a_newer_epoch_discards_the_trees() {
     forest.stored(&handle);
 }
 
-/// A batch that is in flight when the forest is cleared must invalidate its partition once it is stored. If it did not,
-/// the forest would trust a tree built from a page that was read before the batch was stored.
+/// The forest is cleared while a batch is in flight, and the tree is rebuilt from a page that lacks the batch. Storing
+/// the batch must then invalidate its partition. Otherwise the forest would trust the outdated tree.
 #[test]
 fn batch_in_flight_during_clear_invalidates_its_partition() {
     let mut forest = Forest::new(hash(), partitions(1024), Epoch(1));

@@ -37,7 +37,7 @@ pub struct PutQuorum {
     failures: Vec<ReplicaFailure>,
     /// The owners that missed the write and for which no fallback node was available.
     uncovered: Vec<NodeId>,
-    /// The quorum size and the members of each of the two owner sets of an ownership change. Empty if the owners are
+    /// The two owner sets of an ownership change, each as a quorum size and a list of members. Empty if the owners are
     /// not changing.
     groups: Vec<(usize, Vec<NodeId>)>,
     decided: bool,
@@ -153,8 +153,8 @@ impl PutQuorum {
         !self.acked.is_empty() || !self.waiting.is_empty() || self.failures.iter().any(|failure| failure.maybe_applied)
     }
 
-    /// Returns the owners that missed the write and that no fallback node covers. Once no request is outstanding, a
-    /// node that has the record must store hints for them.
+    /// Returns the owners that missed the write and have no fallback node. Once no request is outstanding, a node that
+    /// has the record must store hints for them.
     pub fn uncovered(&self) -> &[NodeId] {
         &self.uncovered
     }
@@ -304,8 +304,8 @@ mod tests {
         }
     }
 
-    /// A fallback node's acknowledgement counts towards every owner set that contains the owner for which it stores the
-    /// write.
+    /// A fallback node stores the write on behalf of one owner. The fallback node's acknowledgement counts towards
+    /// every owner set to which that owner belongs.
     #[test]
     fn joint_quorum_needs_both_owner_sets() {
         let others = [NodeId(2), NodeId(3), NodeId(4)];

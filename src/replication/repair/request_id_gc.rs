@@ -1,15 +1,15 @@
 //! Drops the request IDs of retried writes (`replica::dedup`) once no duplicate of those writes can exist.
 //!
-//! A duplicate is either a request in flight, or a version that is stored only on another node. Each pass drops the IDs
-//! that existed when the pass began, after these steps:
+//! A duplicate is either a request in flight, or a version that is stored only on another node. Each pass takes the
+//! steps below, and then drops the IDs that existed when the pass began:
 //!
 //! 1. Wait for the longest request deadline, after which no client retries.
 //! 2. Check that every member responds, which shows that no member is stalled with a duplicate in its queue. Then wait
 //!    for the longest deadline again. Every duplicate has now been stored as a version or discarded.
-//! 3. Check that no member still holds hints that are this old, or records that it no longer owns. Every version has
-//!    now reached an owner.
-//! 4. Wait until this node has received all records of the other owners. Merging discards the duplicates, and from then
-//!    on the records themselves show that the duplicates are superseded.
+//! 3. Check that every member has delivered the hints from before the second wait, and has handed over any records it
+//!    no longer owns. Every version has now reached an owner.
+//! 4. Wait until this node has received every record that the other owners held after step 3. Merging discards the
+//!    duplicates, and from then on the records themselves show that the duplicates are superseded.
 //!
 //! A single member that is down blocks this process, just as it blocks garbage collection.
 

@@ -214,9 +214,9 @@ impl Acceptor {
         ballot: Ballot,
     ) -> Result<(), Ballot> {
         let mut state = self.state();
-        // Classic Paxos would ignore the base. Here, a stored proposal with a ballot between `base` and `ballot` causes
-        // a rejection, because a reader may already have seen that proposal confirmed. That can happen if the proposer
-        // of `ballot` crashed and forgot its own promise.
+        // Classic Paxos would ignore the base. Here, the new proposal is rejected if the stored proposal has a ballot
+        // between `base` and `ballot`. The reason is that an owner may already have confirmed the stored proposal to
+        // a reader. That can happen if the proposer of `ballot` crashed and forgot its own promise.
         let follows = accepted <= base || accepted == ballot;
         if !follows || ballot < state.promised(key) || ballot <= state.fence {
             return Err(state.floor(key, accepted));
@@ -278,8 +278,8 @@ impl Acceptor {
         let mut state = self.state();
         if state.corrupt.len() < limits::PROMISES_MAX {
             state.corrupt.insert(key.detached());
-            // Promise a new ballot. Otherwise a delayed proposal that is older than the lost proposal could be
-            // accepted, which would remove the key from `corrupt`.
+            // Promise a new ballot. Otherwise this node could accept a delayed proposal that is older than the lost
+            // one. Accepting it would remove the key from `corrupt`.
             let ballot = state.highest.plus(1);
             state.promise(key, ballot);
         }

@@ -1,8 +1,9 @@
 //! Plans one write batch in memory. Planning takes the stored records and the operations, and returns the mutations to
 //! store and the outcome of each operation.
 //!
-//! Planning is synchronous and does no I/O. Operations on the same key see each other's effects in order. Each outcome
-//! carries the record as it is after the whole batch, which includes the effect of that operation.
+//! Planning is synchronous and does no I/O. Operations on the same key see each other's effects in order. An
+//! operation's outcome carries the record's final state after the whole batch. That state includes the operation's own
+//! effect.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -106,8 +107,8 @@ pub(crate) struct BatchPlan {
     pub(crate) mutations: Vec<Mutation>,
     /// The length of the record header in each mutation, or 0 if the mutation does not store a record.
     pub(crate) headers: Vec<usize>,
-    /// The keys for which only the record header was read, although planning needs the values too. If there are any,
-    /// the rest of the plan is invalid, and the batch must be planned again with their full records.
+    /// The keys for which only the record header was read, although planning needs the values too. If this list is not
+    /// empty, the rest of the plan is invalid. The caller must then read the full records and plan the batch again.
     pub(crate) needs_full_records: Vec<StorageKey>,
     /// One outcome for each operation, in order.
     pub(crate) outcomes: Vec<OpOutcome>,
@@ -168,7 +169,7 @@ impl BatchEntry {
         self.state.as_ref().and(self.record.as_deref()).and_then(record::digest)
     }
 
-    /// Checks whether the batch only removes expired values from the record, which is invisible to readers.
+    /// Checks whether the batch only removes expired values from the record. Such a change is invisible to readers.
     fn is_only_stripped(&self) -> bool {
         let is_same = self.digest().is_some_and(|digest| self.before == PreviousRecord::Digest(digest));
         is_same && self.record.as_deref().is_some_and(record::is_stripped)
@@ -231,7 +232,8 @@ pub(crate) fn plan(
 
     let Planner { mut entries, context, writes_floor, replaced, mut retried, many_siblings, promised } = batch;
     let needs_full_records = header_only.needed(|storage_key| {
-        // A strip or purge that leaves a record unchanged neither stores nor returns its values.
+        // If a strip or purge operation leaves a record unchanged, it does not need the record's values: it neither
+        // stores nor returns them.
         let is_written = || ops.iter().flat_map(Op::records_with_hints).any(|(written, _)| written == storage_key);
         entries.get(storage_key)?.written_versions().or_else(|| (!is_written()).then_some(&[]))
     });
@@ -246,8 +248,8 @@ pub(crate) fn plan(
     renew_hints(ops, &mut entries, context.wall_ms);
 
     let mut mutations = Vec::with_capacity(entries.len());
-    // Write the floor for dot counters even if it is unchanged, because a store that was wiped while the node was
-    // running has lost it.
+    // Write the floor for dot counters even if it is unchanged. The stored floor is missing if the store was wiped
+    // while the node was running.
     if writes_floor {
         let value = system::encode_floor(context.hash, context.floor.get());
         mutations.push(Mutation::Put { slot: system::floor_key(context.node), value });
@@ -259,7 +261,7 @@ pub(crate) fn plan(
         mutations.push(Mutation::Put { slot: system::ceiling_key(context.node), value });
     }
 
-    // A delete-only batch must stay delete-only, because a full disk accepts no other batch.
+    // A delete-only batch must stay delete-only, because the store accepts only such batches when the disk is full.
     let stores_records = ops.iter().flat_map(Op::records_with_hints).next().is_some();
     let dedup_update =
         if stores_records { context.dedup.plan_update(replaced, retried) } else { DedupUpdate::default() };
@@ -305,8 +307,8 @@ fn renew_hints(ops: &[Op], entries: &mut BTreeMap<StorageKey, BatchEntry>, wall_
         let Some(entry) = entries.get_mut(storage_key).filter(|_| !hints.is_empty()) else { continue };
         let Some(digest) = entry.record.as_deref().and_then(record::digest) else { continue };
 
-        // The new hint needs the record. If this batch also removes the record's previous last hint, cancel the
-        // resulting deletion of the record.
+        // The new hint needs the record. This batch may have marked the record for deletion when it removed the last of
+        // the older hints, so cancel that deletion.
         entry.drop = false;
         for hint in hints {
             let entry = entries.entry(hint.clone()).or_default();
@@ -418,8 +420,9 @@ impl Planner<'_, '_> {
             });
         }
 
-        // The stamps of the versions come from the hybrid clock, which runs ahead of the local wall clock if another
-        // node's clock does. Move the cutoff forward by the same amount, so that the two remain comparable.
+        // The stamps of the versions come from the hybrid clock. If another node's clock is ahead, the hybrid clock
+        // also runs ahead of the local wall clock. Move the cutoff forward by the hybrid clock's lead, so that the
+        // cutoff can be compared with the stamps.
         let ahead_ms = stamp.wall_ms().saturating_sub(self.context.wall_ms);
         let until = Stamp::at(mint.cutoff.until_ms.saturating_add(ahead_ms));
         let is_late = mint.replaces_all && stamp > until;
@@ -429,9 +432,9 @@ impl Planner<'_, '_> {
 
         let mut seen = Cow::Borrowed(&mint.seen);
         if Ballot::of(&seen) > state.ballot() {
-            // Only consensus may raise a key's ballot, and a client could put any ballot into its context, so cap the
-            // ballot at the stored one. The write still replaces the proposal that the client has read, because `after`
-            // lists that proposal's request ID.
+            // Only consensus may raise a key's ballot, but a client could put any ballot into its context. Lower the
+            // context's ballot to the stored ballot. The write still replaces the proposal that the client has read,
+            // because `NewVersion::after` lists that proposal's request ID.
             seen.to_mut().limit(Actor::REGISTER, state.ballot().0);
         }
         if is_late {
@@ -492,9 +495,9 @@ impl Planner<'_, '_> {
         Ok(PlannedMint::Done { dot, may_replace })
     }
 
-    /// Checks whether the client has seen a version that this replica lacks. The request identifies such versions
-    /// through its causal context or by their request IDs. This matters because the new version's stamp must be later
-    /// than the stamps of all versions that the client has seen.
+    /// Checks whether the client has seen a version that this replica lacks. The request identifies the versions that
+    /// the client has seen, either in its causal context or by their request IDs. A missing version matters because the
+    /// new version's stamp must be later than the stamps of all versions that the client has seen.
     fn is_behind(&self, mint: &Mint, state: &Siblings) -> bool {
         let is_known = |request_id: &RequestId| {
             state.applies(request_id.without_retry_flag())
@@ -519,8 +522,8 @@ impl Planner<'_, '_> {
         Actor { node: self.context.node, epoch: self.context.epoch }
     }
 
-    /// Raises the counter floor to `count`, the highest counter that this node assigned in a record that is being
-    /// deleted, so that the record's dots are never assigned again.
+    /// Raises the counter floor when a record is deleted, so that the record's dots are never assigned again. `count`
+    /// is the highest counter that this node assigned in that record.
     fn raise_floor(&mut self, count: u64) {
         self.context.floor.raise(count);
         self.writes_floor = true;
@@ -593,15 +596,15 @@ impl Planner<'_, '_> {
             }
         };
         match vote {
-            // If the merge fails, tell the acceptor that the batch stores the previously accepted ballot instead of the
-            // new one. The end of the batch then does not clear the promise.
+            // If the merge fails, the batch does not store the new ballot. Report the previously accepted ballot to the
+            // acceptor instead, so that the acceptor keeps its promise when the batch ends.
             Ok(()) => {
                 let merged = self.merge_decoded(apply, state.clone());
                 merged.inspect_err(|_| acceptor.merging(key, accepted))?;
                 self.entry(key)?.is_accepted = true;
                 // This vote does not need a higher ballot ceiling (the persisted upper bound on promised ballots).
-                // Raising the ceiling now lets this node propose later without first storing a new ceiling, which would
-                // fail if its disk were full by then.
+                // Raise the ceiling anyway, so that this node can later propose without first storing a new ceiling.
+                // That later write would fail if the disk were full by then.
                 self.promised = self.promised.max(ballot);
                 let displaced = unprepared.iter().flat_map(|unprepared| &unprepared.displaced);
                 self.replaced.extend(displaced.map(|request| dedup_store::fingerprint(hash, key, *request)));
@@ -662,8 +665,8 @@ impl Planner<'_, '_> {
         };
         let is_intact = entry.before != PreviousRecord::Unreadable;
         // Only a version with an unknown dot can be a delayed duplicate. A version with a known dot must not be
-        // removed: if it was replaced earlier and now returns, then consensus did not choose the proposal that replaced
-        // it.
+        // removed, even if a proposal replaced it earlier. If such a version reappears, consensus did not choose that
+        // proposal.
         let is_new = |version: &Version| entry.state.as_ref().is_none_or(|local| !local.context().covers(version.dot));
         let deduplicated = state.forget_replaced(|version| {
             is_intact && is_new(version) && dedup.was_replaced(hash, &apply.storage_key, version.request)
@@ -755,8 +758,8 @@ impl Planner<'_, '_> {
             }
             let Some(state) = self.remove(storage_key, *digest) else { continue };
 
-            // Reject all ballots up to the tombstone's from now on. Another owner may still hold the tombstone, which
-            // would win over a new proposal with a lower ballot.
+            // From now on, reject all ballots up to the tombstone's ballot. Another owner may still hold the tombstone,
+            // which would win over a new proposal with a lower ballot.
             self.context.acceptor.fence(state.ballot());
             self.promised = self.promised.max(state.ballot());
             self.advance_frontier(purge.frontier.clone(), state.latest_stamp().unwrap_or_default());

@@ -4,16 +4,17 @@
 //! A retried request can be coordinated twice, which creates two versions of the same write. One version can arrive at
 //! a replica long after a later write has replaced the other version. Most such duplicates are recognized from the
 //! record alone, because a record lists its recent request IDs. This table holds the IDs that no longer fit into the
-//! record. A version whose ID is in the table is dropped from the record while its dot stays in the context, which
-//! removes the version from every replica. If a coordinator receives a write whose ID is in the table, it reports the
-//! write as already applied.
+//! record. A version whose ID is in the table is dropped from the record, but its dot stays in the context. Every
+//! replica that merges this record then drops the version too. If a coordinator receives a write whose ID is in the
+//! table, it reports the write as already applied.
 //!
 //! # Why every duplicate is caught
 //!
 //! 1. Only a retried request has duplicates. Every attempt but the first carries a retry flag, and the coordinator of a
-//!    flagged attempt informs the other owners before it writes. If the first attempt succeeds after a retry was sent,
-//!    the client sends another attempt, and reports success only after a flagged attempt succeeds. The coordinator of
-//!    an acknowledged write therefore knows about the retry, and so does every owner that responded to it.
+//!    flagged attempt informs the other owners before it writes. Once the client has sent a retry, it reports success
+//!    only after a flagged attempt succeeds. If the first attempt succeeds instead, the client sends another attempt.
+//!    The coordinator of an acknowledged write therefore knows about the retry, and so does every owner that responded
+//!    to it.
 //! 2. Those owners store a *retry marker*, which records that the request was retried. The marker is stored no later
 //!    than the write itself ([`DedupTable::plan_update`]).
 //! 3. Those owners also store the write, so they notice when a later write replaces it. The batch that replaces the
@@ -28,8 +29,9 @@
 //!
 //! # Why no write is lost
 //!
-//! A write's ID is in the table only if the version that replaced the write was stored here in the current epoch. That
-//! version supersedes the write on every replica that it reaches, whether or not the replica has the duplicate.
+//! A write's ID is in the table only if a later version replaced the write and was stored here in the current epoch. On
+//! every replica that receives the later version, the write is superseded, whether or not the replica has the
+//! duplicate.
 //!
 //! - If the store may have lost data, its epoch changes. The table then keeps only the IDs that are still in the store.
 //! - A corrupt record may have held the only copy of the replacing version. The batch that overwrites the corrupt
@@ -193,7 +195,7 @@ impl DedupTable {
     }
 
     /// Allows the removal of the persisted entries below a bound that [`Self::needed_until`] returned earlier. Call
-    /// this once no duplicate of their requests can exist.
+    /// this only when the requests in those entries can no longer have duplicates.
     pub(crate) fn release(&mut self, (epoch, until): (Epoch, u64)) {
         if epoch == self.epoch {
             self.persisted.release(until);

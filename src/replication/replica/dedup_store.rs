@@ -41,10 +41,10 @@ pub(crate) fn retry_marker(fingerprint: Fingerprint) -> Fingerprint {
     !fingerprint
 }
 
-/// Returns the marker for a key whose record was corrupt. While the marker is in the table, all
-/// fingerprints of the key are ignored. They claim that later versions exist, but those versions may have been lost
-/// with the record. No request has the marker as its fingerprint, because request IDs are hashed without their flag
-/// bits.
+/// Returns the marker for a key whose record was corrupt. While the marker is in the table, all fingerprints of the key
+/// are ignored. Those fingerprints claim that later versions exist, but the versions may have been lost with the
+/// record. The marker cannot be mistaken for a request's fingerprint: it hashes an ID whose retry flag is set, and
+/// `fingerprint` always clears that flag.
 pub(crate) fn corruption_marker(hash: &ClusterHash, storage_key: &StorageKey) -> Fingerprint {
     hash.request_fingerprint(&storage_key.key, u64::MAX, u64::MAX)
 }

@@ -6,10 +6,10 @@
 //! had therefore received every version with a stamp up to the frontier. If such a version is now neither stored here
 //! nor covered by a stored context, all owners have collected it.
 //!
-//! Versions after the frontier are never reported, because they may be acknowledged writes that other owners have lost.
-//! The frontier is kept in the store that it describes, so a rolled-back or wiped store reports fewer versions, but
-//! never a wrong one. A store that has lost records to corruption may still have its frontiers, so it reports no
-//! versions until it is repaired.
+//! A version with a stamp later than the frontier is never reported as collected, because it may be an acknowledged
+//! write that other owners have lost. The frontier is kept in the store that it describes, so a rolled-back or wiped
+//! store reports fewer versions, but never a wrong one. A store that has lost records to corruption may still have its
+//! frontiers, so it reports no versions until it is repaired.
 
 use std::collections::BTreeMap;
 use std::iter::successors;
@@ -62,8 +62,9 @@ impl Replica {
         let storage_keys =
             storage_keys.ok_or_else(|| ServeError::Invalid(format!("some keys are not in partition {partition}")))?;
 
-        // Read the records after the frontiers. A record that is collected between the two reads is then missing, but
-        // its stamp is later than the frontier that was read, so it is not reported.
+        // The frontiers must be read before the records. If a record is collected between the two reads, the second
+        // read does not find it. But the record's stamp is later than the frontier from the first read, so the record
+        // is not reported.
         let records = self.fetch(storage_keys.clone()).await?;
         let local = storage_keys.iter().zip(records).map(|(storage_key, record)| match record {
             None => Some(Siblings::new()),

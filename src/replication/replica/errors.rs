@@ -33,8 +33,8 @@ pub(crate) fn stopped_midway() -> ServeError {
     ServeError::Uncertain("the node stopped while the write was in progress".to_owned())
 }
 
-/// Rejects a key whose keyspace was dropped or is not known yet. If a coordinator has not yet learned that a namespace
-/// was dropped, this keeps it from getting a quorum from the replicas that have.
+/// Rejects a key whose keyspace was dropped or is not known yet. A coordinator may not know yet that a namespace was
+/// dropped. Because of this check, that coordinator cannot get a quorum from replicas that already know.
 pub(crate) fn check_keyspace(catalog: &Catalog, key: &[u8]) -> Result<(), ServeError> {
     if record::keyspace_of(key).is_none_or(|keyspace| catalog.accepts(keyspace)) {
         return Ok(());

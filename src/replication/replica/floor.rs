@@ -14,8 +14,8 @@ use crate::common::limits;
 #[derive(Debug, Default)]
 pub(crate) struct DotFloor {
     floor: u64,
-    /// The highest counter that this process has assigned. The counters of earlier processes are all below the separate
-    /// floor that is set at each process start.
+    /// The highest counter that this process has assigned. Counters from before a restart need no tracking here: each
+    /// process sets a separate `start_floor` above them when it starts.
     assigned: u64,
     catalog_version: u64,
 }
@@ -26,7 +26,7 @@ impl DotFloor {
         self.floor
     }
 
-    /// Records the removal of a record with this counter.
+    /// Raises the floor when a record is removed. `counter` is this node's highest counter in that record.
     pub(crate) fn raise(&mut self, counter: u64) {
         self.floor = self.floor.max(counter).max(1);
     }

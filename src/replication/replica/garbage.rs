@@ -20,7 +20,7 @@ use crate::wire::sync::TreeId;
 
 /// The time of an event that never happens.
 pub(crate) const NEVER: u64 = u64::MAX;
-/// The memory of a queue entry in addition to its key.
+/// The memory that a queue entry occupies, excluding the bytes of its key.
 const ENTRY_BYTES: usize = 96;
 
 /// The bookkeeping of one node.
@@ -49,7 +49,8 @@ pub(crate) struct Tally {
     pub(crate) dead: u64,
     /// The earliest time of death of any record. It may be in the future.
     pub(crate) oldest: u64,
-    /// The earliest time of death among the records that are still live or still have values to strip.
+    /// The earliest time of death among the records that are still live or still have values to strip. Stripping
+    /// rewrites an expired record without its values.
     pub(crate) next: u64,
 }
 
@@ -111,7 +112,8 @@ impl Garbage {
         self.window.as_ref().filter(|window| window.token == token)
     }
 
-    /// Records a change to a record. It must be called before the change can be read from the store.
+    /// Notes in the window that a record of `tree` is changing. Call this before the change becomes readable from the
+    /// store.
     pub(crate) fn announce(&mut self, tree: TreeId, dead_at: u64) {
         if let Some(window) = &mut self.window {
             let earliest = window.written.entry(tree).or_insert(NEVER);
@@ -123,9 +125,9 @@ impl Garbage {
     /// its watermark.
     ///
     /// On an owner, every record that died before the returned watermark is unchanged since the window opened. A
-    /// non-owner has no tombstones, so it cannot tell whether a record that it stored has already been deleted on the
-    /// owners. If a non-owner has written any record of the tree, the result is therefore 0, which vetoes collection of
-    /// the whole tree.
+    /// non-owner has no tombstones. When it stores a record, it cannot tell whether the owners have already deleted
+    /// that record. If a non-owner has written any record of the tree, the result is therefore 0, which vetoes
+    /// collection of the whole tree.
     pub(crate) fn watermark(&self, token: u64, tree: TreeId, is_owner: bool) -> u64 {
         match self.window(token).map(|window| window.written.get(&tree)) {
             Some(None) => NEVER,
@@ -173,7 +175,8 @@ impl Garbage {
         }
     }
 
-    /// Records that `count` records that died before `watermark` were removed, and requests a new survey of the tree.
+    /// Updates the tree's tally after a purge, and requests a new survey of the tree. The purge removed `count`
+    /// records, all of which died before `watermark`.
     pub(crate) fn purged(&mut self, tree: TreeId, watermark: u64, count: u64) {
         if let Some(tally) = &mut self.summary(tree).tally {
             *tally = Tally { dead: tally.dead.saturating_sub(count), oldest: tally.oldest.max(watermark), next: 0 };

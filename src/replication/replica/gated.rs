@@ -41,8 +41,8 @@ impl Replica {
         self.check_still_readable(epoch).ok().and(stored)
     }
 
-    /// Reads records in order to send them to other nodes. Fails while this node is catching up, because it may still
-    /// hold records that the other owners have garbage collected.
+    /// Reads records that will be sent to other nodes. Fails while this node is catching up, because it may still hold
+    /// records that the other owners have garbage collected.
     pub(crate) async fn fetch_for_peer(&self, storage_keys: Vec<StorageKey>) -> Result<Vec<Option<Bytes>>, ServeError> {
         let epoch = self.epoch();
         let records = self.fetch(storage_keys).await?;

@@ -18,7 +18,8 @@ const PREFIX_LEN: usize = 8 + 4;
 /// The stored value of a hint or bucket hint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HintRecord {
-    /// Changes when the hint is renewed. For a hint it is the record's digest; for a bucket hint, a renewal counter.
+    /// A value that changes when another write renews the hint. An individual hint stores the record's digest here, and
+    /// a bucket hint stores a renewal counter.
     pub(crate) digest: u64,
     /// The creation time in milliseconds since the Unix epoch. Renewals do not change it.
     pub(crate) created_ms: u64,

@@ -52,7 +52,8 @@ impl HintCounts {
     }
 }
 
-/// The hint counts and limits of all targets. A renewed hint counts twice until the next recount.
+/// The hint counts and limits of all targets. If a new write renews an existing hint, that hint is counted twice until
+/// the next recount.
 #[derive(Debug)]
 pub(crate) struct HintBudget {
     /// The maximum number of hints per target. Further hints collapse into bucket hints.
@@ -70,7 +71,7 @@ pub(crate) struct HintBudget {
     delivering: Mutex<BTreeSet<NodeId>>,
 }
 
-/// Marks a delivery to one target as in progress until it is dropped.
+/// Marks a delivery to one target as in progress. Dropping the guard removes the mark.
 #[derive(Debug)]
 pub(crate) struct DeliveryGuard<'a>(&'a HintBudget, NodeId);
 

@@ -21,7 +21,7 @@ use crate::wire::changes::{JournalOffset, Watermark};
 
 /// How long the journal is kept after the last poll. A watcher that returns within this time needs no scan.
 const RETENTION: Duration = Duration::from_secs(600);
-/// How long a batch with an unknown outcome may still appear in the store.
+/// A batch with an unknown outcome may still reach the store until this much time has passed.
 const UNCERTAIN_BATCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// The memory used by an entry in addition to its key.
 const ENTRY_OVERHEAD: usize = 96;
@@ -120,7 +120,8 @@ impl Journal {
     /// Announces a batch. Must be called before any of its dots are assigned.
     pub(crate) fn begin(&self, epoch: Epoch, floor: u64, wall_ms: impl FnOnce() -> u64) -> JournalBatch<'_> {
         let mut state = self.lock();
-        // Read the clock under the lock, so that no later poll returns a watermark that covers this batch.
+        // Read the clock and set `in_flight` under the same lock. Otherwise a poll between the two steps could return a
+        // watermark that covers this unwritten batch.
         let wall_ms = wall_ms();
         state.in_flight = Some(watermark_before(epoch, floor, wall_ms));
         JournalBatch { journal: self, wall_ms, max_watermark: state.max_watermark }
@@ -183,8 +184,9 @@ impl JournalState {
     fn mark_watched(&mut self) {
         let now = Instant::now();
         if self.uncertain.is_some_and(|(_, until)| until <= now) {
-            // The batch with the unknown outcome may have been stored after watchers read its keys, so force them to
-            // scan. The scan finds its versions, because their stamps are later than every watermark that was issued.
+            // The batch with the unknown outcome may have been stored after watchers read its keys, so force the
+            // watchers to scan. The scan finds the batch's versions, because their stamps are later than every
+            // watermark that was issued.
             self.uncertain = None;
             self.reset();
         }
@@ -222,8 +224,8 @@ impl JournalState {
 }
 
 impl JournalBatch<'_> {
-    /// Ends the batch, given the result of storing it and the keys that it wrote. Each key has a flag that is set if
-    /// the key had a record before.
+    /// Ends the batch. `written` is the result of the write to the store. `storage_keys` lists the batch's keys, each
+    /// with a flag that is set if the key had a record before.
     pub(crate) fn end<'s>(
         self,
         written: &Result<(), StoreError>,

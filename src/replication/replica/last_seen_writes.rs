@@ -1,4 +1,5 @@
-//! The latest writes that each peer is known to have stored. A peer asks for them after a restart, to detect data loss.
+//! The latest writes that each peer is known to have stored. After a peer restarts, it asks this node for these writes
+//! to check whether it has lost data.
 //!
 //! For each peer, this node keeps in memory only one write that the peer acknowledged and one write that the peer sent.
 //! Tracking therefore adds almost no cost to a write.
@@ -47,7 +48,8 @@ impl LastSeenWrites {
         self.update(node, |writes| writes.acknowledged = Some((storage_key.detached(), dot)));
     }
 
-    /// Records that this node stored a record that the owner `node` sent. That owner may have coordinated the write.
+    /// Remembers the key of a record that this node has stored after receiving it from the owner `node`. That owner may
+    /// have coordinated the write.
     pub(crate) fn record_coordinated(&self, node: NodeId, storage_key: &StorageKey) {
         self.update(node, |writes| writes.coordinated = Some(storage_key.detached()));
     }

@@ -198,9 +198,9 @@ impl Replica {
         [length(self.writes.capacity()), length(self.reads.capacity())]
     }
 
-    /// Assigns dots to new versions and stores them. A version is not stored if this replica lacks a version that the
-    /// client has seen. The versions must fit into one operation (see [`OpCapacity`]). Returns one outcome per version,
-    /// in order.
+    /// Assigns dots to new versions and stores them. A new version is not stored if its client has seen a version that
+    /// this replica lacks. The new versions must fit into one operation (see [`OpCapacity`]). Returns one outcome per
+    /// version, in order.
     pub(crate) async fn mint(&self, mints: Vec<Mint>) -> Result<Vec<Result<MintResult, ServeError>>, ServeError> {
         self.submit(|reply| Op::Mint(mints, reply)).await
     }
@@ -260,7 +260,7 @@ impl Replica {
         targets.iter().map(hint_key).collect()
     }
 
-    /// Stores a hint for each target, to record that the target lacks this local record.
+    /// Stores a hint for each target. The hint indicates that the target lacks this local record.
     pub(crate) async fn store_hints(&self, storage_key: StorageKey, targets: &[NodeId]) -> Result<(), ServeError> {
         let hint_keys = self.hint_keys(&storage_key, targets);
         self.write_hints(storage_key, hint_keys).await

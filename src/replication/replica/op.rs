@@ -129,8 +129,8 @@ pub(crate) struct Mint {
     pub(crate) was_replaced: bool,
     /// Whether the other owners' records were read and merged first.
     pub(crate) has_read_peers: bool,
-    /// Whether to reject the write if the store has lost data by the time the write loop processes the write. The local
-    /// record may then be stale, and replicating it could resurrect versions that the other owners have
+    /// If set, the write loop rejects this write when it finds that the store has lost data. After such a loss the
+    /// local record may be stale, and replicating it could resurrect versions that the other owners have
     /// garbage-collected.
     pub(crate) needs_caught_up: bool,
     /// The keys of the hints to store for the owners. Empty unless this node coordinates the write as a fallback node.

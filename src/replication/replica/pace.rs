@@ -1,23 +1,23 @@
 //! Throttles background work: partition transfer and cleanup, anti-entropy, hinted handoff and hash tree builds.
 //!
-//! All background tasks together may use a certain fraction of the time, called the share, however many tasks run at
-//! once. After each step, a task sleeps in proportion to the time that the step took. The share adapts to foreground
-//! latency (Dynamo §6.5) every half second, or every few seconds if there are few requests:
+//! Background work may use a certain fraction of the time, called the share. All tasks draw on the same share, no
+//! matter how many run at once. After each step, a task sleeps in proportion to the time that the step took. The share
+//! adapts to foreground latency (Dynamo §6.5) every half second, or every few seconds if there are few requests:
 //!
 //! 1. While there are no requests, the share doubles until it is 100%.
 //! 2. When requests appear, or background work starts on a busy node, the share drops to its minimum (the floor). The
 //!    floor is above zero, so background work still makes progress.
 //! 3. While background work is negligible or at the floor, the 99th percentile latency of each request kind over the
 //!    last five to ten seconds is recorded as the baseline.
-//! 4. A request is slow if its latency exceeds the baseline by a quarter, or exceeds the configured target. If more
-//!    than 1% of the requests are slow, and at least two are, the share is halved.
+//! 4. A request is slow if its latency exceeds the baseline by a quarter, or exceeds the configured target. The share
+//!    is halved if the slow requests number at least two and make up more than 1% of the requests.
 //! 5. If fewer requests are slow, the share grows by a quarter.
 //!
 //! The source and the destination of a transfer each apply their own share, so the slower node sets the pace.
 //!
-//! Restoring a missing replica is urgent, because one more failure could fail a read or lose a record. This includes
-//! delivering hints and building hash trees. Urgent work gets at least half of the time regardless of latency. The
-//! steps of background work are small, so a request waits for at most one step.
+//! Restoring a missing replica is urgent, because one more failure could make a record unreadable or lose it. Hint
+//! delivery and hash tree builds count as urgent for the same reason. Urgent work gets at least half of the time
+//! regardless of latency. The steps of background work are small, so a request waits for at most one step.
 
 use std::future::Future;
 use std::time::Duration;
@@ -46,7 +46,7 @@ const WINDOW_MAX: Duration = Duration::from_secs(2);
 const SAMPLES_MIN: u64 = 100;
 /// The latency is acceptable if no more than 1 in `SLOW_ONE_IN` requests is slow.
 const SLOW_ONE_IN: u64 = 100;
-/// Background work is negligible if it takes less than the elapsed time divided by this number.
+/// Background work is negligible if it takes less than `1 / NEGLIGIBLE_ONE_IN` of the elapsed time.
 const NEGLIGIBLE_ONE_IN: u32 = 100;
 /// The age at which baseline samples start to expire.
 const BASELINE_AGE: Duration = Duration::from_secs(5);
@@ -134,8 +134,8 @@ impl Pace {
         self.state().adjust(Instant::now(), MONITORED.map(|kind| meters.requests(kind).read()), self.target);
     }
 
-    /// Sleeps after a step of background work that took the time `worked`. The sleeps of different tasks do not
-    /// overlap: each starts when the previously queued sleep ends.
+    /// Sleeps after a step of background work. `worked` is the duration of that step. The sleeps of different tasks do
+    /// not overlap: each starts when the previously queued sleep ends.
     pub(crate) async fn throttle(&self, meters: &Meters, worked: Duration) {
         self.throttle_with(Priority::Normal, meters, worked).await;
     }

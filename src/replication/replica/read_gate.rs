@@ -27,7 +27,7 @@ pub(crate) enum RecoveryPhase {
     /// store.
     Checking,
     /// The node serves only reads. The store is up to date, but the disk is too full to record that this process has
-    /// started. Without that record, dots assigned now could be assigned again after a restart.
+    /// started. Until the start is recorded, any dot that the node assigned could be assigned again after a restart.
     StartNotRecorded,
     /// The node serves all requests.
     Serving,
@@ -60,8 +60,8 @@ struct GateState {
     checkpoint: Checkpoint,
     /// The number of batches written at the last checkpoint.
     batches_at_checkpoint: u64,
-    /// The trees that are known to hold no records that other owners have garbage collected. The set stays valid until
-    /// the store loses data, and survives an epoch renewal that this node started.
+    /// The trees that were checked and are free of records that other owners have garbage collected. The set stays
+    /// valid until the store loses data, and survives an epoch renewal that this node started.
     checked: BTreeSet<TreeId>,
 }
 
@@ -173,7 +173,7 @@ impl ReadGate {
         }
     }
 
-    /// Returns those of `trees` that may hold records that other owners have garbage collected.
+    /// Returns the unchecked trees among `trees`. They may still hold records that other owners have garbage collected.
     pub(crate) fn unchecked(&self, mut trees: Vec<TreeId>) -> Vec<TreeId> {
         let state = self.state();
         trees.retain(|tree| !state.checked.contains(tree));

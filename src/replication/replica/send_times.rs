@@ -1,9 +1,10 @@
 //! The send times of the writes that this node coordinated most recently.
 //!
 //! An overwrite that first reads from the other owners can be overtaken by writes that were sent later. The overwrite
-//! must not replace those writes, because the client may have sent them after another coordinator acknowledged a retry
-//! of the overwrite. The overwrite must, however, replace the writes that were queued ahead of it. The versions'
-//! timestamps cannot distinguish these two kinds of writes, but their send times can.
+//! must not replace those writes: another coordinator may already have acknowledged a retry of the overwrite, and the
+//! client may have sent the writes after that acknowledgement. The overwrite must, however, replace the writes that
+//! were queued ahead of it. The versions' timestamps cannot distinguish these two kinds of writes, but their send times
+//! can.
 
 use std::collections::VecDeque;
 

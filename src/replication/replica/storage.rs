@@ -48,7 +48,7 @@ impl Replica {
         self.engine.has_lost_records()
     }
 
-    /// Records that every partition has been repaired from another replica.
+    /// Marks the store as repaired, once every partition has been repaired from another replica.
     pub(crate) async fn mark_repaired(&self) -> Result<(), StoreError> {
         self.engine.mark_repaired().await
     }

@@ -36,8 +36,8 @@ pub(crate) struct StoredRecord {
 pub(crate) struct HeaderOnlyRecords(Vec<(StorageKey, Vec<Dot>)>);
 
 impl HeaderOnlyRecords {
-    /// Checks whether a batch may be planned from headers. Such a batch may have to be planned again, so planning it
-    /// must have no lasting side effects.
+    /// Checks whether a batch may be planned from record headers alone. If the plan turns out to need a value, the
+    /// batch is planned again with the full record. Planning must therefore have no lasting side effects.
     pub(crate) fn is_allowed(ops: &[Op]) -> bool {
         ops.iter().all(|op| matches!(op, Op::Mint(..) | Op::Apply(..) | Op::Accept(..) | Op::Purge(..) | Op::Strip(..)))
     }

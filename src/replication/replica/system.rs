@@ -70,8 +70,8 @@ pub(super) fn peer_of_checkpoint_key(key: &[u8]) -> Option<NodeId> {
 }
 
 /// Returns the key of a keyspace's garbage collection frontier in a partition. The frontier is the latest stamp of any
-/// record that was collected there. Frontiers are per keyspace rather than per hash tree, because a change of its
-/// replica count can later move another namespace into the same tree.
+/// record that was collected there. Frontiers are per keyspace rather than per hash tree, because another namespace can
+/// later move into the same tree if that namespace's replica count changes.
 pub(crate) fn frontier_key(node: NodeId, partition: PartitionId, keyspace: &str) -> StorageKey {
     storage_key(node, FRONTIER_TAG, &[&partition.0.to_be_bytes()[..], keyspace.as_bytes()].concat())
 }

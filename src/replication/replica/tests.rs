@@ -46,7 +46,7 @@ pub(crate) struct TestReplica {
     pub(crate) dedup: DedupTable,
     /// Whether the deduplication table is updated.
     pub(crate) deduplicates: bool,
-    /// Whether the last operation of a removing kind, such as a purge or strip, actually removed anything.
+    /// Whether the last removal operation, such as a purge or a strip, actually removed anything.
     pub(crate) removed: bool,
     /// The result of the last single merge.
     pub(crate) merged: Merged,
@@ -521,8 +521,8 @@ fn oversized_context_is_rejected() {
     }
 }
 
-/// One batch both removes a record's last hint from a fallback node and stores the same record with a hint for another
-/// owner.
+/// A fallback node runs two operations in one batch. One removes a record's last hint, and the other stores the same
+/// record with a hint for another owner.
 #[test]
 fn new_hint_keeps_record_when_old_hint_is_removed() {
     let (mut owner, mut replica) = (TestReplica::new(1), TestReplica::new(9));

@@ -35,7 +35,7 @@ use crate::wire::sync::TreeId;
 /// The minimum time between two rebuilds of a partition's trees after corruption is found. It gives the previous
 /// rebuild, and the repair that follows it, time to finish.
 const REBUILD_INTERVAL_MIN: Duration = Duration::from_secs(60);
-/// The time for which a batch with an unknown outcome is assumed to be able to still take effect.
+/// After this timeout, the node assumes that a batch with an unknown outcome can no longer take effect.
 const UNKNOWN_OUTCOME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The hash trees of this node.
@@ -154,8 +154,8 @@ impl Trees {
         can_open
     }
 
-    /// Queues each of these records whose values are large and expire soon. Garbage collection frees (strips) the
-    /// values of a queued record once they have expired.
+    /// Adds each record to the expiry queue if its values are large and expire soon. Garbage collection frees (strips)
+    /// the values of a queued record once they have expired.
     pub(crate) fn queue_expiries<'a>(&self, records: impl Iterator<Item = (&'a StorageKey, Lifetime)>, now_ms: u64) {
         let mut state = self.state.lock();
         for (key, lifetime) in records {

@@ -1,5 +1,6 @@
-//! The replica's side of per-key consensus. Votes go through the write loop. Confirmations bypass the loop: they only
-//! check that this replica has not promised a ballot higher than the ballot of the stored record.
+//! The replica's side of per-key consensus. Votes go through the write loop. Confirming a read bypasses the loop,
+//! because it is only a check: this replica must not have promised a ballot higher than the ballot of the stored
+//! record.
 
 use std::time::Duration;
 

@@ -215,9 +215,9 @@ impl Writer {
         }
     }
 
-    /// Makes one attempt to plan and store a batch. The records in `full_records` are read completely; for all other
-    /// records, only the header may be read. If the plan turns out to need more values, it is returned without being
-    /// stored.
+    /// Makes one attempt to plan and store a batch. The records in `full_records` are read completely; for other
+    /// records, the read may return just the header. If the plan turns out to need more full records, it is returned
+    /// without being stored.
     async fn try_write(&mut self, ops: &[Op], full_records: &[StorageKey]) -> Result<Option<BatchPlan>, ServeError> {
         if !self.floor_known && !self.load_floor_and_ceiling().await? {
             return Ok(None);
@@ -250,8 +250,8 @@ impl Writer {
 
         let start_floor = self.gate.start_floor();
         let batch = self.journal.begin(epoch, start_floor, || self.env.wall_ms());
-        // Watchers have been told that they have seen every write up to a timestamp, the watermark. Advance the clock
-        // past the watermark, so that watchers cannot miss the new writes.
+        // The watermark is the timestamp up to which watchers believe that they have seen every write. Advance the
+        // clock past the watermark, so that watchers cannot miss the new writes.
         self.clock.advance_to(batch.max_watermark);
 
         let catalog = self.trees.catalog();

@@ -118,7 +118,7 @@ pub(crate) struct Meters {
     pub(crate) trees_corrected: Counter,
     /// Deleted and expired records that garbage collection removed from this node.
     pub(crate) gc_removed: Counter,
-    /// Expired records whose values this node has freed while keeping their metadata.
+    /// Expired records from which this node removed the values, keeping only the metadata.
     pub(crate) values_stripped: Counter,
     /// Hash trees that a round of garbage collection skipped.
     pub(crate) gc_trees_skipped: Counter,

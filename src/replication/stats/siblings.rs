@@ -1,5 +1,5 @@
-//! Tracks the recently written key with the most siblings. Many siblings indicate that clients write without reading
-//! first.
+//! Tracks the highest sibling count among recently written keys. A high count indicates that clients write without
+//! reading first.
 
 use std::time::Duration;
 

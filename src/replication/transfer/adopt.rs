@@ -81,8 +81,7 @@ impl Rebalancer {
 
     /// Returns the received catalog, extended with any unexpired revocations that are in `previous` but missing from
     /// the received catalog. Revocations can be missing if a node whose clock is ahead pruned them too early, or if a
-    /// member was removed without a majority. The received catalog is not rejected, because this node would then stay
-    /// out of date.
+    /// member was removed without a majority. Rejecting such a catalog instead would leave this node out of date.
     fn keep_revocations(&self, previous: &Catalog, received: Arc<Catalog>) -> Result<Arc<Catalog>, ServeError> {
         let Some(merged) = received.with_revocations_of(previous, self.env.wall_ms()) else { return Ok(received) };
         check_soundness(None, Some(&merged))?;
@@ -108,8 +107,8 @@ impl Rebalancer {
                 layout.members().contains_key(&own_name) || previous_view.layout().members().contains_key(&own_name);
             // A node that receives its first layout may have lost its disk, including a vote that it had cast on the
             // next layout version. Such a node must abstain from voting for a while. There is no such risk if the node
-            // is only now joining, or if the layout is version 1 and the node had already been running for
-            // `ABSTAIN_PERIOD` when it arrived.
+            // is only now joining. Nor is there a risk if the layout is version 1 and arrives at least `ABSTAIN_PERIOD`
+            // after the node started.
             let is_late = layout.version > 1 || self.repairer.started.elapsed() < ABSTAIN_PERIOD;
             let may_have_voted = layout.current.has(&own_name);
             if previous_view.version() == 0 && state.vote == SavedVote::default() && is_late && may_have_voted {

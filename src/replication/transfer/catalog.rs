@@ -32,8 +32,8 @@ impl Rejection for CatalogError {
 }
 
 impl Rebalancer {
-    /// Changes the catalog. On success, a majority of the voters and every other member that responded enforce the
-    /// change. The inner error is the reason why the change is not possible.
+    /// Changes the catalog. On success, the change is in effect on a majority of the voters, and also on every other
+    /// member that responded. The inner error is the reason why the change is not possible.
     pub(crate) async fn change_catalog(
         self: &Arc<Self>,
         change: &CatalogChange,
@@ -126,7 +126,7 @@ impl Rebalancer {
     /// Sends the catalog to the connected members, and returns the members that have not adopted it.
     ///
     /// Fails unless a majority of the voters has adopted the catalog. A lagging node catches up by asking a majority of
-    /// the voters, so it is certain to learn the new catalog only once a majority has adopted it.
+    /// the voters. Until a majority has the new catalog, that node might ask only voters that lack it.
     async fn send_to_members(&self, deadline: Instant) -> Result<Vec<NodeName>, ServeError> {
         let view = self.view();
         let layout = view.layout();

@@ -24,9 +24,9 @@ use crate::replication::replica::locator::Owners;
 use crate::replication::transfer::{Rebalancer, orphans, poll_interval, tasks, wait_for_change};
 use crate::wire::sync::TreeId;
 
-/// The delay after a round that deleted at least one tree. It is short because the remaining trees were usually only
-/// waiting for another anti-entropy exchange to finish. After each round that deletes nothing, the delay doubles, up to
-/// the polling interval.
+/// The delay after a round that deleted at least one tree. The delay is short because the remaining trees can usually
+/// be deleted as soon as another anti-entropy exchange has finished. After each round that deletes nothing, the delay
+/// doubles, up to the polling interval.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The grace period between the end of an ownership change and the first deletion. During this period, coordinators
 /// that have not learned the new layout yet still find the data on the previous owners.
@@ -55,8 +55,8 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
             pause = RETRY_DELAY;
         }
 
-        // Confirm the layout. This node then rejects new requests that use an earlier layout, and waits for such
-        // requests that are already in flight.
+        // Confirm the layout. From now on, this node rejects requests that use an earlier layout. The call also waits
+        // for the requests that are already in flight.
         if let Err(error) = rebalancer.confirm(view.version()).await {
             tracing::debug!(%error, "failed to confirm the layout; postponing cleanup");
             continue;

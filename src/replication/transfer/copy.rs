@@ -131,8 +131,8 @@ pub(super) struct GainedTree {
     tree: TreeId,
     /// The current owners, excluding this node and members that were declared dead.
     owners: Vec<NodeId>,
-    /// The number of owners to synchronize with. It is large enough that every write quorum includes one of those
-    /// owners, or this node itself.
+    /// The number of owners to synchronize with. It is large enough that every write quorum includes either this node
+    /// or one of the synchronized owners.
     sources_needed: usize,
 }
 
@@ -207,9 +207,9 @@ async fn confirmed_owners(rebalancer: &Rebalancer, view: &ClusterView, gained: &
     ready
 }
 
-/// Returns the consensus promises that the current owners have made for undecided proposals. Removes from `owners` any
-/// owner that fails to report its promises. These are the only promises that the next owners can have missed, because
-/// every later consensus round includes the next owners.
+/// Returns the consensus promises that the current owners have made for undecided proposals. The next owners cannot
+/// miss any later promise, because they take part in every later consensus round. An owner that fails to report its
+/// promises is removed from `owners`.
 async fn open_promises(base: &NodeHandles, owners: &mut BTreeSet<NodeId>) -> Vec<Fenced> {
     let mut promises = Vec::new();
     for owner in owners.clone() {

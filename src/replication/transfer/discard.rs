@@ -2,8 +2,9 @@
 //! has progressed (frontiers).
 //!
 //! Each replica does this on its own. No coordination is needed, because the write loop rejects writes to a dropped
-//! keyspace and no request reads from a dropped keyspace. The node records in its store which dropped namespace it
-//! deleted last. It therefore resumes after a restart, and repeats the deletion if the store was rolled back.
+//! keyspace and no request reads from a dropped keyspace. After deleting a namespace's data, the node saves its
+//! progress in its store. The node therefore resumes after a restart, and repeats the deletion if the store was rolled
+//! back.
 
 use std::sync::Arc;
 
@@ -70,7 +71,7 @@ async fn discard_hints(base: &NodeHandles, keyspace: &Keyspace) -> Result<(), Se
     let is_in_keyspace = |key: &Bytes| {
         hint_record::record_key(key).is_some_and(|hinted| record::keyspace_of(&hinted.key) == Some(keyspace.as_str()))
     };
-    // The entries under this node's own ID are its system records.
+    // Skip this node's own ID, because the entries under that ID are system records, not hints.
     for target in orphans::targets(&base.replica).await?.into_iter().filter(|target| *target != base.id) {
         let hints = base.replica.walk_system(&hint_record::prefix(target), limits::BACKGROUND_DROP_STEP);
         if discard(base, Bucket::SYSTEM, hints, is_in_keyspace).await? > 0 {

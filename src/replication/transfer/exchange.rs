@@ -30,8 +30,8 @@ const OFFER_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 impl Rebalancer {
-    /// Returns an update for a peer that has these versions. It contains the layout and the catalog only where the
-    /// local version is newer.
+    /// Returns an update for a peer that has these versions. The update contains the local layout only if it is newer
+    /// than the peer's. The same applies to the catalog.
     pub(super) fn update_for(&self, peer: Versions) -> Update {
         let view = self.view();
         let versions = Versions { layout: view.version(), catalog: view.catalog().version };
@@ -145,8 +145,8 @@ impl Rebalancer {
         timeout_at(deadline, rounds).await.is_ok()
     }
 
-    /// Fetches the layout and catalog from a peer whose request uses layout `version`, unless this node already has
-    /// that version.
+    /// Fetches the layout and catalog from a peer that has sent a request with layout `version`. Does nothing if this
+    /// node already has that version.
     pub(crate) async fn learn_from(&self, node: NodeId, version: u64, deadline: Instant) -> Result<(), ServeError> {
         let learned = timeout_at(deadline, async {
             // Many requests notice a new version at once, and one exchange is enough for all of them.

@@ -5,8 +5,8 @@
 //! majority is reachable.
 //!
 //! If the majority was in fact still running, both sides of the network partition accept writes until they reconnect.
-//! All nodes then adopt the imposed layout, because its version is higher ([`Layout::imposed_by`]). The members that
-//! this layout removes then send any data that only they have to the current owners, as every removed member does when
+//! All nodes then adopt the imposed layout, because its version is higher ([`Layout::imposed_by`]). The removed members
+//! may hold data that no other node has. They send this data to the current owners, as every removed member does when
 //! it reconnects.
 
 use std::collections::BTreeSet;

@@ -12,7 +12,7 @@ use crate::replication::transfer::{Rebalancer, propose};
 
 /// The initial and maximum backoff between attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
-/// The timeout for one attempt to have a majority of the voters accept the join.
+/// The timeout of one join attempt, which needs the approval of a majority of the voters.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The role that a node requests when it joins.

@@ -1,8 +1,8 @@
 //! Drives an ownership change through its stages.
 //!
 //! The leader is the connected voter with the lowest node ID. It sends the layout to all members, collects their
-//! reports, asks them to confirm it, and proposes the next stage once nothing blocks it. Concurrent leaders are
-//! harmless, because every stage is decided by a vote.
+//! reports, and asks the members to confirm the layout. Once nothing blocks the change, the leader proposes the next
+//! stage. Concurrent leaders are harmless, because every stage is decided by a vote.
 //!
 //! Every node also polls a peer periodically for a newer layout.
 
@@ -72,9 +72,9 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
     }
 }
 
-/// Returns the peers to poll: the newly connected peers, or all connected peers if none is new. Newly connected peers
-/// are preferred because the peers that stayed connected were on this node's side of any network partition, and may be
-/// as out of date as this node.
+/// Returns the peers to poll: the newly connected peers, or all connected peers if none is new. The peers that stayed
+/// connected are the second choice: they were on this node's side of any network partition, so they may be just as out
+/// of date.
 fn refresh_candidates(linked: &[NodeId], before: &[NodeId]) -> Vec<NodeId> {
     let reconnected: Vec<NodeId> = linked.iter().filter(|node| !before.contains(node)).copied().collect();
     if reconnected.is_empty() { linked.to_vec() } else { reconnected }

@@ -60,7 +60,7 @@ use crate::replication::transfer::task_file::Tasks;
 use crate::wire::layout::{LayoutReply, LayoutReport, LayoutRequest};
 use crate::wire::rpc::{ClusterInfo, Reply, Request, ServeError};
 
-/// The time for which a node that lost its vote file abstains. Any ballot that it may have voted in is assumed to be
+/// After losing its vote file, a node abstains for this long. Any ballot in which it may have voted is assumed to be
 /// decided or abandoned by then.
 const ABSTAIN_PERIOD: Duration = Duration::from_secs(30);
 /// The minimum interval between warnings about a layout that cannot be saved.
@@ -143,8 +143,8 @@ impl Rebalancer {
         Ok(self.report())
     }
 
-    /// Durably records that this node has fetched all the data that layout version `copied` newly assigns to it. The
-    /// record is valid only while the store's epoch is `epoch`.
+    /// Durably records that this node has fetched all of its newly assigned data for layout version `copied`. This
+    /// saved progress is valid only while the store's epoch is `epoch`.
     async fn record_copied(&self, copied: u64, epoch: Epoch) -> Result<(), ServeError> {
         let copied_in = Some(epoch);
         let guard = self.ownership.write_lock.clone().lock_owned().await;
@@ -238,7 +238,8 @@ pub(crate) struct Ownership {
     files: Files,
     /// Serializes writes of the vote and layout files, so that they reach the disk in order.
     write_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Limits the warnings about a layout that cannot be saved, because peers keep sending it.
+    /// Rate-limits the warnings about failures to save a layout. The failures repeat because peers keep sending the
+    /// layout.
     save_failures: LogLimiter,
     /// Held while a newer layout is fetched on behalf of a request.
     learning: tokio::sync::Mutex<()>,
@@ -319,7 +320,7 @@ impl Ownership {
         self.state.lock()
     }
 
-    /// Wakes the job that polls for layouts, because a peer uses a newer layout.
+    /// Wakes the job that polls for layouts. Call this when a peer is found to use a newer layout.
     pub(crate) fn notify_newer_layout(&self) {
         self.layout_changed.notify_one();
     }

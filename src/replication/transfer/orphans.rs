@@ -59,9 +59,9 @@ async fn redirect_one(base: &NodeHandles, target: NodeId) -> Result<usize, Serve
             // If a later ownership change adds more owners, they will copy the record from the owners chosen here.
             let owners = tree.map(|tree| Owners::of(&view, tree).read).unwrap_or_default();
 
-            // If this node is an owner, it needs no new hints, because anti-entropy replicates the record. A hint that
-            // covers a whole bucket instead of one record needs no replacement either: before cleanup deletes records
-            // that this node does not own, it synchronizes them with their owners.
+            // If this node is an owner, it needs no new hints, because anti-entropy replicates the record. A hint for a
+            // whole bucket needs no replacement either. If this node does not own a record, the cleanup task
+            // synchronizes the record with its owners before deleting it.
             if !owners.contains(&base.id) && !owners.is_empty() {
                 base.replica.store_hints(storage_key.clone(), owners).await?;
             }

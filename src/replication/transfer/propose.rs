@@ -3,10 +3,10 @@
 //!
 //! 1. The proposer derives the desired layout from the latest layout that it knows.
 //! 2. It collects promises from a majority of that layout's voters.
-//! 3. It asks those voters to accept the desired layout. If any of them has already accepted a layout, it proposes the
-//!    accepted layout with the highest ballot instead.
-//! 4. Once a majority accepts, it adopts the layout and sends it to the members. If another proposer's layout won, it
-//!    starts over from that layout.
+//! 3. It asks those voters to accept the desired layout. If any voter has already accepted a layout, the proposer
+//!    instead proposes the accepted layout with the highest ballot.
+//! 4. Once a majority accepts, the proposer adopts the layout and sends it to the members. If that layout came from
+//!    another proposer, this proposer starts over from step 1.
 //!
 //! A layout may come with a new catalog. The two are then accepted and decided as one value.
 
@@ -71,8 +71,8 @@ pub(super) async fn join(
 }
 
 /// Proposes a change, and retries for as long as the previous change is still in its final stage. A dead member could
-/// block the previous change forever. If the new change declares a member dead, this function therefore first proposes
-/// only that declaration.
+/// block the previous change forever. So if the new change has to wait and it declares a member dead, this function
+/// proposes that declaration separately before it retries.
 pub(super) async fn change(
     rebalancer: &Arc<Rebalancer>,
     requested: &Change,
@@ -127,8 +127,8 @@ pub(super) async fn decide(
     agree(rebalancer, |view| make(view.layout()).map(Proposal::from), deadline).await
 }
 
-/// Runs ballots until the proposal that `make` derives from the latest view is decided, or the deadline passes. Returns
-/// the decided layout.
+/// Derives a proposal from the latest view with `make`, and runs a ballot for it. Repeats both steps until the proposal
+/// is decided or the deadline passes. Returns the decided layout.
 pub(super) async fn agree<E: Rejection>(
     rebalancer: &Arc<Rebalancer>,
     make: impl Fn(&ClusterView) -> Result<Proposal, E>,
@@ -213,8 +213,8 @@ impl Attempt<'_> {
         for (name, reply) in self.request_all(&LayoutRequest::Prepare { version, ballot }, is_promise).await {
             let (prepared, catalog) = match reply {
                 LayoutReply::Prepared(prepared) => (prepared, None),
-                // The voter has a newer catalog, which happens if this node got its layout from a seed without the
-                // catalog. This node's proposal would undo earlier catalog changes, so fetch the catalog first.
+                // The voter has a newer catalog. This happens if a seed sent this node the layout but not the catalog.
+                // This node's proposal would undo earlier catalog changes, so fetch the catalog first.
                 LayoutReply::PreparedWithCatalog { adopted, .. } if adopted > self.view.catalog().version => {
                     self.pull(&name).await;
                     return None;

@@ -25,7 +25,7 @@ pub(super) struct SavedLayout {
     pub(super) layout: Layout,
     /// Whether this node has ever had a role.
     pub(super) was_member: bool,
-    /// The layout version for which this node has copied all data that it gains.
+    /// The last layout version for which this node has finished copying the data of its newly assigned partitions.
     pub(super) copied: u64,
     /// The store epoch for which `copied` is valid.
     pub(super) copied_in: Option<Epoch>,
@@ -60,7 +60,7 @@ fn decode_with_trailer<T: DeserializeOwned, U: DeserializeOwned + Default>(body:
     Some((value, if trailer.is_empty() { U::default() } else { postcard::from_bytes(trailer).ok()? }))
 }
 
-/// The guard of the write lock. Each file write takes ownership of the guard and holds it until the write finishes,
+/// The guard of the write lock. `save` takes ownership of the guard, and the lock stays held until the file is written,
 /// even if the caller is cancelled. If the lock were released earlier, an older vote could overwrite a newer vote on
 /// disk and break a Paxos promise.
 pub(super) type WriteGuard = tokio::sync::OwnedMutexGuard<()>;

@@ -198,7 +198,8 @@ pub(crate) async fn set_paused(rebalancer: &Rebalancer, id: &str, paused: bool) 
             rebalancer.ownership.pause_changed.notify_waiters();
             Ok(true)
         }
-        // A node with nothing to fetch has nothing to pause, but the request succeeds if it knows the change.
+        // A node with nothing to fetch has nothing to pause. The request still succeeds if `id` names an ownership
+        // change that this node knows.
         None => Ok(list(rebalancer).iter().any(|task| task.id == id && task.kind == TaskKind::Rebalance)),
     }
 }

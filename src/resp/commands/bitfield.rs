@@ -136,8 +136,7 @@ fn parse_operations(mut args: &[Bytes]) -> Result<Vec<(Field, Operation)>, Comma
     }
 }
 
-/// Returns the minimum string length that contains every field that the operations write. Returns `None` if all
-/// operations are reads.
+/// Returns how long the string must be to hold every written field. Returns `None` if all operations are reads.
 fn written_length(operations: &[(Field, Operation)]) -> Option<usize> {
     let writes = operations.iter().filter(|(_, operation)| !matches!(operation, Operation::Get));
     writes.map(|(field, _)| (field.offset + field.width).div_ceil(8)).max()

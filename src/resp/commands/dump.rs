@@ -1,4 +1,4 @@
-//! `DUMP` and `RESTORE`. The payload is DynamoMini's stored encoding plus a checksum, which Redis cannot read.
+//! `DUMP` and `RESTORE`. The payload is DynamoMini's stored encoding plus a checksum. Redis cannot read this format.
 
 use bytes::Bytes;
 use ring::digest;

@@ -48,8 +48,8 @@ pub(in crate::resp) async fn del(scope: CommandScope, args: Args) -> CommandResu
                 Err(error) => errors.push(error),
             }
         }
-        // If any key was deleted or may have been deleted, the error must report an uncertain outcome. The deletes of a
-        // batch run concurrently, so this includes the keys that come after the failed key.
+        // If any key was deleted or may have been deleted, the error must report an uncertain outcome. Keys that come
+        // after the failed key count too, because the deletes of a batch run concurrently.
         if let Some(error) = errors.into_iter().max_by_key(CommandError::is_uncertain) {
             return Err(error.uncertain_if(deleted > 0));
         }

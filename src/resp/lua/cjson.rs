@@ -22,8 +22,8 @@ pub(super) struct Options {
     keeps_buffer: bool,
     /// Whether an excessively sparse array is encoded as an object. Otherwise it is an error.
     converts_sparse: bool,
-    /// An array is excessively sparse if its highest index exceeds both `sparse_safe` and `sparse_ratio` times its
-    /// number of entries.
+    /// An array is excessively sparse if its highest index exceeds both `sparse_ratio * entries` and `sparse_safe`,
+    /// where `entries` is the array's number of entries.
     sparse_ratio: usize,
     sparse_safe: usize,
 }

@@ -74,8 +74,8 @@ pub(super) fn is_out_of_memory(error: &Error) -> bool {
     matches!(root_cause(error), Error::MemoryError(_))
 }
 
-/// Checks whether the script may catch `error`. Fails if the script has been aborted, for example for exceeding a
-/// limit, because an abort must not be caught.
+/// Checks whether the script may catch `error`. A script must not catch an abort, so this fails if the script has been
+/// aborted, for example for exceeding a limit.
 pub(super) fn check_catchable(budget: &Budget, error: &Value) -> mlua::Result<()> {
     match error {
         Value::String(text) if *text.as_bytes() == *OUT_OF_MEMORY => Err(budget.abort(Abort::Memory)),

@@ -27,7 +27,8 @@ impl<'a> Library<'a> {
         Ok(Self { lua, table, budget })
     }
 
-    /// Adds a function. An [`Error::RuntimeError`] that the function returns is prefixed with the line of the call.
+    /// Adds a function. If the function returns an [`Error::RuntimeError`], the message is prefixed with the line
+    /// number of the call in the script.
     pub(super) fn define<R: IntoLuaMulti>(
         &self,
         name: &'static str,

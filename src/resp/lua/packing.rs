@@ -147,7 +147,7 @@ fn encode_number(number: f64, kind: Kind, size: usize) -> Vec<u8> {
     let mut bytes = match kind {
         Kind::Float if size == 4 => to_single(number).to_le_bytes().to_vec(),
         Kind::Float => number.to_le_bytes().to_vec(),
-        // An unsigned value above `i64::MAX` has the same bits as the negative value 2^64 below it.
+        // An unsigned value above `i64::MAX` has the same bits as the signed value `number - 2^64`.
         _ if number >= TWO_TO_THE_63 => truncate(number - 2.0 * TWO_TO_THE_63).to_le_bytes().to_vec(),
         _ => truncate(number).to_le_bytes().to_vec(),
     };

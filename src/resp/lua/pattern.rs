@@ -62,7 +62,7 @@ impl<'a> Matcher<'a> {
         matched
     }
 
-    /// Matches the items of a pattern in turn. Only items that may need backtracking recurse.
+    /// Matches the items of a pattern in turn. Recurses only for items that may need backtracking.
     fn sequence(&mut self, mut offset: usize, mut pattern: &[u8]) -> Matched {
         loop {
             self.budget.spend(1)?;
@@ -171,9 +171,9 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    /// Matches a frontier pattern, `%f[set]`. `pattern` starts just after the `%f`. Returns `offset` if the frontier
-    /// matches there, together with the rest of the pattern. The positions before the start and after the end of the
-    /// text are treated as zero bytes.
+    /// Matches a frontier pattern, `%f[set]`. `pattern` starts just after the `%f`. Returns a pair: `offset` (or `None`
+    /// if the frontier does not match there) and the rest of the pattern. The positions before the start and after the
+    /// end of the text are treated as zero bytes.
     fn frontier<'p>(&self, offset: usize, pattern: &'p [u8]) -> mlua::Result<(Option<usize>, &'p [u8])> {
         if pattern.first() != Some(&b'[') {
             return Err(Error::runtime("missing '[' after '%f' in pattern"));

@@ -218,8 +218,8 @@ impl Sandbox {
 fn define_host_functions(host: &Library<'_>) -> mlua::Result<()> {
     host.define("check_limits", |call| call.budget.check())?;
     // `caught` converts an error before a script sees it. Errors from Rust are userdata, which scripts must not see, so
-    // they become strings or tables. Line numbers in `sandbox.lua` are removed, because they mean nothing to the
-    // script's author.
+    // they become strings or tables. References to lines of `sandbox.lua` are removed from the message, because they
+    // mean nothing to the script's author.
     host.define("caught", |call| {
         let error = call.value(1);
         errors::check_catchable(call.budget, &error)?;

@@ -159,7 +159,7 @@ impl Mailbox {
         self.queue.lock().closed
     }
 
-    /// Waits until a frame is added while the mailbox is empty, or until the mailbox is closed.
+    /// Waits until the mailbox goes from empty to nonempty, or is closed.
     pub(in crate::resp) async fn changed(&self) {
         self.changed.notified().await;
     }

@@ -160,9 +160,9 @@ pub(in crate::resp) struct SubscriptionCounts {
     pub(in crate::resp) subscribers: usize,
 }
 
-/// The subscriptions of a node. The same lock is held while confirmations and messages are added to mailboxes. A
-/// subscriber therefore receives a channel's messages only after the confirmation of its subscribe command, and before
-/// the confirmation of its unsubscribe command.
+/// The subscriptions of a node. Confirmations and messages are both added to mailboxes under the `tables` lock. A
+/// subscriber therefore receives a channel's messages only between the subscribe confirmation and the unsubscribe
+/// confirmation.
 #[derive(Debug)]
 pub(in crate::resp) struct Registry {
     tables: Mutex<Tables>,

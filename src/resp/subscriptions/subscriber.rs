@@ -16,8 +16,8 @@ pub(in crate::resp) struct Subscriber {
     /// The connection ID.
     id: u64,
     pub(in crate::resp) mailbox: Arc<Mailbox>,
-    /// While this handle exists, the node receives the messages published on other nodes. It is created on the first
-    /// attempt to subscribe.
+    /// While this handle exists, the node receives the messages published on other nodes. The handle is created on the
+    /// first attempt to subscribe.
     interest: Option<Interest>,
 }
 

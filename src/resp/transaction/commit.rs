@@ -30,7 +30,7 @@ type UnitReplies = Vec<vec::IntoIter<Reply>>;
 pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<Reply>, CommandError> {
     authorize(scope, &plan).map_err(|error| aborted(&error))?;
     for step in &mut plan.steps {
-        // `SCRIPT` runs first, because an `EVALSHA` of the transaction may need the script that it loads.
+        // `SCRIPT` runs first, because it may load a script that is needed by an `EVALSHA` in the same transaction.
         if let Step::Deferred(command, args, state) = step
             && command.name == "script"
         {
@@ -89,8 +89,8 @@ fn scope_for(scope: &CommandScope, state: &Arc<ConnectionState>) -> CommandScope
     CommandScope { state, deadline, ..scope.clone() }
 }
 
-/// Validates all keys and channels before anything is written, and checks the client's grants for them. A grant that is
-/// needed only for some values of a key is checked later, by the key's owner.
+/// Validates all keys and channels before anything is written, and checks the client's grants for them. Whether a
+/// command needs a particular grant can depend on the key's value. The key's owner checks such grants later.
 fn authorize(scope: &CommandScope, plan: &Plan) -> Result<(), CommandError> {
     for Unit { state, key, may_write, has_script, .. } in &plan.units {
         let scope = scope_for(scope, state);

@@ -54,8 +54,8 @@ pub(super) struct Transaction {
     undo: Option<Undo>,
 }
 
-/// A saved copy of the connection state. It is kept when the commands of a transaction, such as `SELECT`, change that
-/// state, and it is restored if the transaction does not commit.
+/// A saved copy of the connection state. The copy is made if a transaction contains a command that changes the state,
+/// such as `SELECT`. It is restored if the transaction does not commit.
 #[derive(Debug)]
 struct Undo {
     state: Arc<ConnectionState>,
@@ -186,7 +186,7 @@ fn aborted(reason: &CommandError) -> CommandError {
 /// The commands that a connection has sent since `MULTI`.
 #[derive(Debug)]
 struct Queue {
-    /// The commands, or the error that `EXEC` returns once a command has been rejected.
+    /// The queued commands. After a command is rejected, this field instead holds the error that `EXEC` will return.
     commands: Result<Vec<(&'static Command, Args)>, CommandError>,
     /// The memory that the commands take, which is charged to `budget`.
     bytes: usize,

@@ -36,8 +36,8 @@ pub(super) struct Watched {
 pub(super) enum WatchState {
     #[default]
     Nothing,
-    /// `WATCH` has started, and stores the result of its read in the cell. Later commands wait for `WATCH` to finish,
-    /// so they find the cell empty only if the read has failed.
+    /// `WATCH` has started. It fills the cell when its read succeeds. Later commands wait for `WATCH` to finish, so
+    /// they find the cell empty only if the read has failed.
     Started(Arc<OnceLock<Watched>>),
     /// `WATCH` was given a second key.
     SeveralKeys,
@@ -72,9 +72,9 @@ impl WatchState {
                 let started = Instant::now();
                 let watch = scope.watch(&key).await?;
                 // If the key has no record, it could be created and deleted again before `EXEC`. Once its tombstone has
-                // been garbage collected, the key would look unchanged. A watch on such a key therefore expires after a
-                // limited time. This is safe because tombstones are kept for at least the garbage collection grace
-                // period.
+                // been garbage collected, the key would look unchanged. A watch on such a key therefore expires before
+                // that can happen: tombstones are kept for at least the garbage collection grace period, which is
+                // longer than the watch's lifetime.
                 let valid_until =
                     watch.context.request_ids.is_empty().then(|| started + limits::REDIS_WATCH_ABSENT_MAX);
                 cell.get_or_init(|| Watched { state: scope.state, key, watch, valid_until });
@@ -84,8 +84,8 @@ impl WatchState {
         Action::Submit(task, receipt)
     }
 
-    /// Returns the watched key, if any. Fails if `WATCH` has failed: a client that pipelines its commands sends `EXEC`
-    /// before it sees that error, and its transaction must not run without the condition.
+    /// Returns the watched key, if any. Fails if `WATCH` has failed, because the transaction must not run unguarded. A
+    /// pipelining client sends `EXEC` before it sees the error from `WATCH`.
     pub(super) fn into_watched(self) -> Result<Option<Watched>, CommandError> {
         let failed = CommandError::from_static("ERR the preceding WATCH failed");
         match self {

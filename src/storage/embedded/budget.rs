@@ -98,9 +98,9 @@ fn log_pressure(pressure: MemoryPressure, usage: MemoryUsage, index_bytes: u64) 
 
 /// Keeps recovery within the memory limit.
 ///
-/// If the index does not fit in memory, the store cannot be opened. Recovery then continues anyway, but indexes only a
-/// sample of the buckets, to estimate how much memory the whole index needs. The estimate is good because keys are
-/// spread evenly over the buckets.
+/// If the index does not fit in memory, opening the store fails. Before reporting the failure, recovery runs to the end
+/// with only a sample of the buckets in the index. From that sample, it estimates how much memory the whole index
+/// needs. The estimate is good because keys are spread evenly over the buckets.
 pub(super) struct RecoveryBudget {
     probe: Option<MemoryProbe>,
     next_sample: u64,

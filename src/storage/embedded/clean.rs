@@ -19,7 +19,7 @@ use crate::storage::embedded::table::Key;
 
 /// The size of the first read of a frame. It covers the head and usually all entries.
 const READ_AHEAD: u64 = 4096;
-/// The number of index rows that one step of `collect_remaining` visits while it searches for leftover live records.
+/// `collect_remaining` searches the index for leftover live records. Each step visits this many index rows.
 const SEARCH_ROWS: usize = 16_384;
 
 /// A live record that is to be copied to the newest log file. Its value is `None` if the value could not be read.
@@ -108,7 +108,8 @@ impl Log {
 
 impl Cleaner {
     /// Searches the index for live records that are still in the oldest file, and collects up to `bytes` of them. The
-    /// scan of the file's frames leaves records behind if a frame is corrupt or if writing their copies failed.
+    /// earlier scan of the file's frames can leave records behind: a frame may be corrupt, or the write that carried
+    /// the copied records may have failed.
     fn collect_remaining(&mut self, shared: &SharedIndex, bytes: u64, batch: &mut CleanBatch) {
         if self.missed.is_empty() {
             self.missed = shared.read().keys_in(self.file, &mut self.search, SEARCH_ROWS);
@@ -142,7 +143,8 @@ impl Cleaner {
     fn next_frame(&mut self, disk_file: &dyn DiskFile, framing: Framing, end: u64) -> io::Result<()> {
         self.frame.resize(usize::try_from(READ_AHEAD.min(end - self.offset)).unwrap_or(FRAME_HEAD_LEN), 0);
         disk_file.read(self.offset, &mut self.frame)?;
-        // Skip the rest of the file after a corrupt frame. `collect_remaining` finds its records through the index.
+        // Skip the rest of the file after a corrupt frame. `collect_remaining` finds the skipped records through the
+        // index.
         let head = framing.frame_head(&self.frame).filter(|head| self.offset + head.length() <= end);
         let Some(head) = head else {
             self.offset = end;
@@ -168,7 +170,7 @@ impl Cleaner {
     }
 
     /// Handles a failed read of a frame. If the error persists, the rest of the file is skipped, and
-    /// `collect_remaining` finds its records through the index.
+    /// `collect_remaining` finds the skipped records through the index.
     fn on_read_error(&mut self, end: u64, error: &io::Error) {
         self.failures += 1;
         if is_media_error(error) || self.failures > limits::STORE_READ_TRIES {
@@ -219,8 +221,8 @@ fn read_for_relocation(
         Lookup::Absent => return Ok(None),
         Lookup::InMemory(value, _) => Ok(Some(value)),
         Lookup::Lost => Ok(None),
-        // `read_strictly` returns a media error instead of treating the value as corrupt, so that the read is retried.
-        // Unlike in a normal read, giving up here would lose the value permanently.
+        // After a media error, a normal read treats the value as corrupt. Doing so here would lose the value
+        // permanently. `read_strictly` returns the error instead, so that the read is retried.
         Lookup::OnDisk(location, file) => location.read_strictly(&*file),
     };
 

@@ -168,10 +168,9 @@ impl EngineCore {
         }
     }
 
-    /// Handles a corrupt record by removing the key file (the saved copy of keys and headers) of the record's log file.
-    /// Maintenance then rebuilds the key file. The old key file still contains the record's header. If it were kept,
-    /// the next start would load that header and treat the record as intact, although the hash trees count the record
-    /// as unreadable.
+    /// Removes the key file (the saved copy of keys and headers) of a log file that contains a corrupt record.
+    /// Maintenance then rebuilds the key file. If the old key file were kept, the next start would load the record's
+    /// header from it. The store would then treat the record as intact, although the hash trees count it as unreadable.
     fn remove_key_file(&self, number: u32) {
         let mut index = self.shared.write();
         let Some(log_file) = index.files.get_mut(&number).filter(|log_file| log_file.has_key_file) else { return };
@@ -385,8 +384,8 @@ impl EngineCore {
         self.has_lost_records.load(Ordering::Acquire)
     }
 
-    /// Removes the loss marker, the file that shows that records were lost. Call this after those records have been
-    /// repaired.
+    /// Removes the loss marker, a file that exists while the store is missing records. Call this after the lost records
+    /// have been repaired.
     pub(super) fn mark_repaired(&self) -> Result<(), StoreError> {
         // The repairs must be durable before the marker is gone.
         self.flush()?;
@@ -452,7 +451,7 @@ impl EngineCore {
     }
 
     /// Reports a write error to the health monitor and converts it to a `StoreError`. It is called for errors that
-    /// starting a new log file did not resolve.
+    /// could not be resolved by starting a new log file.
     pub(super) fn report_write_error(&self, error: &io::Error) -> StoreError {
         if error.kind() == ErrorKind::InvalidInput {
             return StoreError::Misuse(error.to_string());

@@ -73,8 +73,8 @@ pub(crate) fn read_with_retries(file: &dyn DiskFile, offset: u64, buffer: &mut [
     file.read(offset, buffer)
 }
 
-/// Reads a range and fills unreadable blocks with zeros, so that only the checksums that cover those blocks fail.
-/// Returns the number of unreadable blocks.
+/// Reads a range and fills unreadable blocks with zeros. A checksum then fails only if it covers such a block. Returns
+/// the number of unreadable blocks.
 pub(crate) fn read_salvaging(file: &dyn DiskFile, mut offset: u64, mut buffer: &mut [u8]) -> io::Result<usize> {
     match file.read(offset, buffer) {
         Err(error) if is_media_error(&error) => {}

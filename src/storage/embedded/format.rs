@@ -43,8 +43,8 @@ const GAP_LEN: usize = 16;
 const FLAG_CLEAN: u32 = 1;
 const FLAG_SYNCED: u32 = 2;
 
-/// A range of missing frames, given as the numbers of the frames before and after it. With both numbers, recovery can
-/// detect that more frames have gone missing next to a gap that it already knows.
+/// A range of missing frames, given as the numbers of the frames before and after it. Both numbers are kept so that
+/// recovery can detect when a known gap has grown.
 pub(crate) type Gap = (u64, u64);
 
 /// A random secret that is generated for each new log file. It never leaves the node.
@@ -295,8 +295,8 @@ pub(crate) struct Entry<'a> {
     pub(crate) header: HeaderLength,
 }
 
-/// The length of a value's *header*. The header is the prefix of the value that holds all the metadata that is needed
-/// to overwrite the record.
+/// The length of a value's *header*. The header is a prefix of the value. It holds all the metadata needed to overwrite
+/// the record.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct HeaderLength(u8);
 
@@ -357,8 +357,8 @@ pub(crate) fn length<'a>(entries: impl Iterator<Item = Entry<'a>>) -> u64 {
     FRAME_HEAD_LEN as u64 + bytes + ALIGNMENT
 }
 
-/// Encodes a frame of at most [`FRAME_MAX`] bytes, which consists of the head, the entries and the values. The frame is
-/// not valid until it has been passed to [`Framing::seal`].
+/// Encodes a frame: the head, the entries and the values. Its length must not exceed [`FRAME_MAX`]. The frame is not
+/// valid until it has been passed to [`Framing::seal`].
 pub(crate) fn frame<'a>(
     trailer: &BatchTrailer,
     previous: u64,

@@ -29,7 +29,8 @@ pub(crate) struct Location {
     pub(super) checksum: u64,
 }
 
-/// The data that is available for a frame, in addition to its head and entries, when the frame is applied to the index.
+/// The record data that is available when a frame is applied to the index. The frame's head and entries are always
+/// available.
 #[derive(Clone, Copy)]
 pub(super) enum Payload<'a> {
     /// The frame includes its values. See [`StoredValue`] for `is_checked`.
@@ -109,7 +110,7 @@ impl LogFile {
         self.live_bytes
     }
 
-    /// Returns the bytes of the file's frames that are not live records.
+    /// Returns the total size of the file's frames, minus the size of its live records.
     pub(super) fn garbage_bytes(&self) -> u64 {
         (self.end - self.framing.first_frame()).saturating_sub(self.live_bytes)
     }

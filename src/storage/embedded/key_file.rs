@@ -3,8 +3,8 @@
 //! that is missing, stale or corrupt.
 //!
 //! For each frame, a key file holds the frame's offset (8 bytes), its head and its entries. If any of the frame's
-//! values has a header, these are followed by a checksum (8 bytes) and the headers. If any value that has a header was
-//! corrupt, zeros are written in place of the checksum and of all the frame's headers.
+//! values has a header, the entries are followed by a checksum (8 bytes) and the headers. If any value that has a
+//! header was corrupt, zeros are written in place of the checksum and of all the frame's headers.
 
 use std::io;
 

@@ -79,7 +79,8 @@ pub(crate) struct Log {
     /// Whether the [loss marker](super::loss) has yet to be created.
     pub(super) must_mark_loss: bool,
     /// The salt of the next file. It changes only after a file has been started successfully. A failed attempt may have
-    /// left its file head on disk, and the frames that a retry writes to the same file must be valid under that head.
+    /// left a file head with this salt on disk. If a retry writes frames to the same file, they must use the salt in
+    /// that head.
     pub(super) next_salt: Salt,
     pub(super) rng: StdRng,
 }
@@ -95,8 +96,8 @@ pub(super) struct Cleaner {
     pub(super) entries: Option<EntryCursor>,
     /// The number of consecutive failed reads.
     pub(super) failures: u32,
-    /// Live records that are still in the file after the scan of its frames, because their frame is corrupt or because
-    /// writing their copies failed. They have yet to be copied to the newest file.
+    /// Live records that the scan of the file's frames left behind. Either their frame is corrupt, or copying them
+    /// failed. They have yet to be copied to the newest file.
     pub(super) missed: Vec<(Bucket, Key)>,
     /// The cursor of the index scan that finds the records for `missed`.
     pub(super) search: IndexCursor,

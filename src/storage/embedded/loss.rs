@@ -13,8 +13,8 @@ use crate::storage::files::remove_file;
 
 pub(crate) const FILE_NAME: &str = "lost.mark";
 
-/// Checks whether the embedded store in `directory` has lost records, and that loss has been neither repaired nor
-/// accepted by an operator.
+/// Checks whether the embedded store in `directory` has lost records. A loss no longer counts once the node has
+/// repaired it or an operator has accepted it.
 ///
 /// # Errors
 /// Fails if there is no store in `directory`, or if it cannot be read.

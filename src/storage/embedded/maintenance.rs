@@ -14,9 +14,9 @@ use crate::storage::embedded::key_file;
 use crate::storage::embedded::log::{Log, SpareFile};
 use crate::storage::embedded::walk::{Evidence, ExpectedFrames};
 
-/// The size of each write when a file is filled with zeros. Linux caches a file in groups of pages (folios) as large as
-/// the writes that created it, and every later write to the log processes a whole folio. With 1 MiB chunks, writing a
-/// batch takes a sixth more CPU time.
+/// The size of each write when a file is filled with zeros. Linux caches a file in groups of pages called folios. Each
+/// folio is as large as the write that created it, and the kernel processes a whole folio for every later write to the
+/// log. With 1 MiB chunks, writing a batch takes a sixth more CPU time.
 const ZERO_FILL_CHUNK: usize = 128 * 1024;
 
 impl EngineCore {
@@ -84,7 +84,7 @@ impl EngineCore {
     }
 
     /// Truncates sealed files (all log files except the newest) that are less than half full. Every restart leaves such
-    /// a file, which would keep its full size until it is cleaned if it were not truncated.
+    /// a file. Without truncation, the file would keep its full size until it is cleaned.
     pub(super) fn trim(&self) -> io::Result<()> {
         let sealed: Vec<u32> = self.shared.read().files.keys().rev().skip(1).copied().collect();
         for number in sealed {

@@ -71,8 +71,8 @@ const LOG_DIRECTORY: &str = "log";
 pub struct EmbeddedOptions {
     /// The sync policy.
     pub durability: Durability,
-    /// The capacity of the value cache, in bytes. This excludes the index, and up to
-    /// [`limits::STORE_UNSYNCED_BYTES_MAX`] of unsynced frames.
+    /// The capacity of the value cache, in bytes. This excludes the index and the unsynced frames. Those frames occupy
+    /// at most [`limits::STORE_UNSYNCED_BYTES_MAX`] bytes.
     pub cache_bytes: usize,
     /// The source of memory measurements. Without one, no memory limit is enforced.
     pub memory_probe: Option<MemoryProbe>,
@@ -175,8 +175,8 @@ impl Embedded {
         self.run(move |core| core.get_many(&storage_keys)).await
     }
 
-    /// Reads records for a read-modify-write. A record is read from disk only if it is not cached and its header, which
-    /// the index holds, is not enough for the caller.
+    /// Reads records for a read-modify-write. The index holds each record's header. A record is therefore read from
+    /// disk only if it is not cached and the caller needs more than the header.
     pub(super) async fn get_for_update(
         &self,
         storage_keys: &[StorageKey],

@@ -57,8 +57,8 @@ use crate::storage::epoch::{BatchTrailer, SavedPosition};
 use crate::storage::memory_limit::MemoryProbe;
 
 /// The count of file numbers to skip when a file's head cannot be read. That file may be the newest one, so its number
-/// may be higher than all known numbers. Skipping ensures that no new file has the same number if the file becomes
-/// readable again.
+/// may be higher than all known numbers. The file may also become readable again later. Skipping ensures that no new
+/// file has taken its number by then.
 const SKIPPED_NUMBERS: u32 = 1024;
 
 /// The state that recovery has rebuilt from the log.
@@ -213,8 +213,8 @@ fn read_file_heads(disk: &dyn Disk, owner: &str) -> Result<Inventory, RecoveryEr
             FileStart::Unused => spares.push(SpareFile { name, file, capacity, is_preallocated: true }),
             FileStart::Corrupt => {
                 tracing::warn!(name, "the header of a log file is corrupt; skipping the file");
-                // The file may have been part of the log. Record a gap that is identified by the number in the file's
-                // name, so that the next start does not report the same loss again.
+                // The file may have been part of the log. Record a gap, so that the next start does not report the same
+                // loss again. The number in the file's name identifies the gap.
                 gaps.push((u64::from(number), u64::MAX));
             }
         }
@@ -278,8 +278,8 @@ impl Replay<'_> {
 
         let mut reader = Reader::salvaging(file)?;
         // Find the number of the last frame that is known to have been synced. A sealed file was synced completely
-        // before its successor was started. In the newest file, each frame records the last frame that had been synced
-        // when it was written, so an extra pass over the file finds the highest of these numbers.
+        // before its successor was started. For the newest file, an extra pass is needed. Each frame records how far
+        // the log had been synced when that frame was written, and the pass finds the highest of these frame numbers.
         let mut durable = chain.last.unwrap_or(chain.follows.max(chain.evidence.watermark));
         if chain.last.is_none() {
             walk(&mut reader, chain, |_, _, head| {

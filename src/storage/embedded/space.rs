@@ -1,6 +1,6 @@
 //! The disk space policy: when to clean, how many spare files to keep, and which batches a full disk still accepts.
 //!
-//! Freeing disk space itself needs free space: a delete appends a tombstone, and the cleaner copies the live records of
+//! It takes free space to reclaim disk space: a delete appends a tombstone, and the cleaner copies the live records of
 //! the oldest file before it can release that file. Writes of new records therefore may not use the *reserve*, a set of
 //! preallocated spare files. The reserve covers the cleaner's needs plus some *headroom* for deletes. Once the disk is
 //! full, the reserve is divided as follows:
@@ -107,8 +107,8 @@ impl Log {
     }
 
     /// Returns the length of a file that is created on demand for new records. Cleaning that file later will need space
-    /// in the spare files, so its length is limited by their total size. The limit is never lower than the live bytes
-    /// of the fullest existing file, because the cleaner needs that much space anyway.
+    /// in the spare files, so the file's length is limited by the total size of the spare files. The limit is never
+    /// lower than the live bytes of the fullest existing file, because the cleaner needs that much space anyway.
     pub(super) fn max_cleanable_file_length(&self, index: &Index) -> u64 {
         let spare = self.spare_bytes();
         let covered = spare.saturating_sub(self.file_min.max(spare / 3));

@@ -1,8 +1,8 @@
 //! A compact ordered map from keys to record locations and headers: the index of one bucket.
 //!
 //! Rows are packed in key order into small pages, and each page is one allocation of exactly its size. A B-tree finds
-//! the page and a linear scan finds the row. Compared with a B-tree entry per key, this saves the unused slots of tree
-//! nodes, and the pointers and allocations for each key and header.
+//! the page and a linear scan finds the row. One B-tree entry per key would take more memory: tree nodes have unused
+//! slots, and each key and header would need its own pointer and allocation.
 //!
 //! A row holds the key's length (2 bytes), the header's length (2 bytes), the key, the location and the header.
 

@@ -89,7 +89,7 @@ async fn value_read_from_disk_is_unchecked() {
     }
 }
 
-/// The values are too large for the cache, and fill enough files for key files to be written.
+/// The values are too large for the cache. They also fill several log files, so the engine writes key files.
 #[tokio::test]
 async fn headers_survive_restart_but_not_corruption() {
     let dir = tempfile::tempdir().unwrap();

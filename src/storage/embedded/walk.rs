@@ -83,8 +83,9 @@ pub(super) fn walk(
         offset += head.length();
 
         // A frame that records a clean shutdown normally ends the log. The exception is a copy of such a frame at the
-        // start of a new file, which later frames may follow. The original of a copy was written before this file was
-        // started, so a copy is recognized by a `durable` number of at most `chain.follows`.
+        // start of a new file, which later frames may follow. A copy keeps the `durable` number of the original frame,
+        // which was written before this file was started. A frame is therefore a copy if `durable` is at most
+        // `chain.follows`.
         if chain.last.is_none() && head.trailer.clean && head.durable > chain.follows {
             break;
         }

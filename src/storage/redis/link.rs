@@ -2,7 +2,7 @@
 //!
 //! A session starts with a handshake:
 //!
-//! 1. Read the server's information and the [sentinel](super::sentinel), a value in the database that identifies its
+//! 1. Read the server's information and the [sentinel](super::sentinel), a stored value that identifies the database's
 //!    owner and epoch.
 //! 2. Compare the sentinel and the write count with the expected ones, and renew the epoch if data was lost.
 //! 3. Rewrite the sentinel with a higher fencing token, which invalidates all commands of earlier sessions.
@@ -130,7 +130,7 @@ pub(super) enum Watch {
     Unavailable,
 }
 
-/// A connection, and the sentinel that the database must hold for the connection's commands to be valid.
+/// A connection and its sentinel. The connection's commands are valid only while the database holds that sentinel.
 #[derive(Clone)]
 pub(super) struct Session {
     pub(super) connection: MultiplexedConnection,
@@ -140,8 +140,8 @@ pub(super) struct Session {
     /// The encoded sentinel.
     sentinel: Arc<str>,
     fencing_token: u64,
-    /// The highest write count seen in any response. The write count is a counter in the database that every write
-    /// increments, so a lower value reveals a rollback.
+    /// The highest write count seen in any response. Every write increments the write count in the database, so a lower
+    /// count reveals a rollback.
     highest_commits: Arc<AtomicU64>,
     /// The values that this session has written.
     pub(super) cache: Arc<Mutex<WriteCache>>,
@@ -370,7 +370,8 @@ impl Link {
 
         if let Some(reason) = renewal_reason {
             state.sentinel.epoch = new.epoch;
-            // Late responses from the old session may carry higher write counts, which must not affect the new one.
+            // Late responses from the old session may carry higher write counts. Those counts must not affect the new
+            // session.
             state.highest_commits = Arc::default();
             self.epoch.store(new.epoch.0, Ordering::Release);
             tracing::warn!(epoch = %new.epoch, reason, "renewed the storage epoch");
@@ -379,7 +380,8 @@ impl Link {
         state.highest_commits.fetch_max(commits, Ordering::AcqRel);
         state.server = server;
         if let Err(error) = self.save_position(state, false).await {
-            // The next open then finds a mismatch and renews the epoch, which is unnecessary but safe.
+            // The next time the store is opened, the outdated file causes an epoch renewal. That renewal is unnecessary
+            // but safe.
             tracing::warn!(%error, path = %self.position_file.path().display(), "failed to write the position file; will retry");
         }
 

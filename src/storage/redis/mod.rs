@@ -1,9 +1,9 @@
 //! The Redis engine, for a dedicated Redis (6.0 or later) or Valkey server.
 //!
-//! Each call is one pipeline or script that also checks the *sentinel*: a value in the database that identifies its
-//! owner and epoch, and is unrelated to Redis Sentinel. A flushed, replaced or rolled-back database therefore never
-//! looks like missing keys: the engine renews the epoch and the caller retries. Durability depends on the server's
-//! configuration.
+//! Each call is one pipeline or script that also checks the *sentinel* (unrelated to Redis Sentinel). The sentinel is a
+//! stored value that identifies the database's owner and epoch. A flushed, replaced or rolled-back database therefore
+//! never looks like missing keys: the engine renews the epoch and the caller retries. Durability depends on the
+//! server's configuration.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -50,7 +50,7 @@ use crate::storage::{
     StoredValue, Warning, WriteOptions,
 };
 
-/// The time that closing waits for the monitoring task to finish.
+/// The maximum time that `close` waits for the monitoring task to finish.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time that [`Redis::risks`] waits for a handshake in progress.
 const RISKS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -280,7 +280,8 @@ impl Link {
         }
     }
 
-    /// Checks that the database is reachable and still belongs to this node, and whether it accepts writes again.
+    /// Checks that the database is reachable and still belongs to this node. After a fault, also checks whether the
+    /// database accepts writes again.
     async fn check_health(&self) {
         let fault = match self.get_many(&[]).await {
             Ok(_) => self.monitor.fault(),

@@ -24,7 +24,7 @@ use crate::storage::{OpenError, RedisConfig, StoreIdentity, Warning, epoch};
 /// The maximum length of the key prefix.
 const PREFIX_MAX: usize = 64;
 
-/// Opens the node's database. The first session starts with the first call.
+/// Opens the node's database. No session is started until the engine is first used.
 pub(super) async fn open(
     config: &RedisConfig,
     identity: &StoreIdentity,

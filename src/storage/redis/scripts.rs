@@ -279,8 +279,9 @@ pub(super) fn read_meta(value: Value) -> Option<Meta> {
     Some(Meta { sentinel, commits: read_number(&commits)?, keys: read_number(&keys)? })
 }
 
-/// Parses the response to [`Scripts::transaction`]. Returns one flag per command, which is true if the command added a
-/// new field, and the content of the meta hash. The list of flags is `None` if the transaction was aborted.
+/// Parses the response to [`Scripts::transaction`]. Returns a list with one flag per command, and the content of the
+/// meta hash. A flag is true if its command added a new field. The list of flags is `None` if the transaction was
+/// aborted.
 pub(super) fn read_transaction(mut responses: Vec<Value>) -> Option<(Option<Vec<bool>>, Meta)> {
     let meta = read_meta(responses.pop()?)?;
     let _watched = responses.pop()?;

@@ -2,8 +2,8 @@
 //!
 //! Every read and write is conditional on the sentinel that the engine last wrote. The sentinel contains the owner and
 //! the epoch, which reveal a flushed or replaced database. It also contains a fencing token that increases with each
-//! connection. The token keeps the server from applying a delayed write from an abandoned connection after newer
-//! writes.
+//! connection. A delayed write from an abandoned connection carries an old token, so the server cannot apply it after
+//! newer writes.
 
 use std::fmt;
 
@@ -62,8 +62,8 @@ impl Sentinel {
         })
     }
 
-    /// Compares the stored sentinel `found` and write count `commits` with this sentinel and with `min_commits`, the
-    /// highest write count that the engine has observed.
+    /// Compares the stored sentinel `found` with this sentinel. Also compares the stored write count `commits` with
+    /// `min_commits`, the highest count that the engine has observed.
     pub(super) fn compare(&self, found: Option<&[u8]>, commits: u64, min_commits: u64) -> Comparison {
         let Some(text) = found else {
             return Comparison::Lost("the database was flushed, or the server restarted without its data");

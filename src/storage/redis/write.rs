@@ -103,8 +103,8 @@ impl Link {
             self.transact(&mut session, replacing).await.map_err(|failure| self.handle_failure(&session, failure))?;
         let Some(added) = added else { return Ok(false) };
 
-        // If `HSET` added a new field, another Redis client had removed the record. Its entry in the sorted set may be
-        // gone too, so it must be reinserted.
+        // If `HSET` added a new field, another Redis client must have removed the record. The record's entry in the
+        // sorted set may be gone too, so reinsert the record.
         let missed: Vec<(&StorageKey, &Bytes)> =
             puts.zip(added).filter_map(|(put, is_new)| is_new.then_some(put)).collect();
         if !missed.is_empty() {

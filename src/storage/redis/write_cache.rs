@@ -1,7 +1,7 @@
 //! A cache of the values that a session has written. It avoids reading a record from Redis before overwriting it.
 //!
-//! A value enters the cache when the server acknowledges its write, and leaves it when the next write of its key
-//! starts. A write that gets no response therefore leaves no stale entry.
+//! A value is cached once the server has acknowledged the write. The value is invalidated as soon as the next write to
+//! the same key starts. A write that gets no response therefore leaves no stale entry.
 
 use crate::storage::cache::Cache;
 use crate::storage::{Mutation, StorageKey, StoredValue};

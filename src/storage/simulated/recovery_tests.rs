@@ -1,4 +1,4 @@
-//! Recovery from logs that contain forged frames, are in format 2, or have corrupt or unreadable parts.
+//! Tests of recovery from logs with forged frames, logs in format 2, and logs with corrupt or unreadable parts.
 
 use super::tests::open;
 use super::*;
@@ -17,8 +17,8 @@ fn trailer(epoch: Epoch, number: u64, clean: bool) -> BatchTrailer {
     BatchTrailer { position: StoragePosition { epoch, opens: 1, commits: number }, clean, synced: true }
 }
 
-/// Encodes a frame that stores one value in bucket 1 and marks the previous frame as synced. The caller must still seal
-/// the frame, which sets its checksum.
+/// Encodes a frame that stores one value in bucket 1. The frame records that the previous frame was synced. The caller
+/// must still call `seal` to set the frame's checksum.
 fn frame(trailer: BatchTrailer, key: &str, value: &[u8]) -> Vec<u8> {
     let entry =
         Entry { bucket: Bucket(1), key: key.as_bytes(), content: Content::Value(value), header: HeaderLength::NONE };

@@ -88,8 +88,8 @@ async fn full_disk_rejects_everything_but_deletes() {
     write_tombstones(&engine, &[0, count]).await.unwrap();
 }
 
-// When tombstones are larger than the values that they replace, deletes consume disk space. They must leave enough
-// space to garbage-collect the tombstones.
+// When tombstones are larger than the values that they replace, deletes consume disk space. The deletes must leave
+// enough free space for garbage collection to remove the tombstones.
 #[tokio::test(start_paused = true)]
 async fn growing_tombstones_leave_room_for_collection() {
     let (_disk, engine, count) = full_store(SYNCED, 10).await;

@@ -152,8 +152,8 @@ async fn restored_or_erased_disk_renews_epoch() {
     assert_ne!(engine.epoch(), before);
 }
 
-/// A write that is acknowledged while syncs are failing, or afterwards, must survive a power cut as soon as a later
-/// sync has succeeded.
+/// Writes are acknowledged during and after a period of failing syncs. Once a later sync has succeeded, all of these
+/// writes must survive a power cut.
 #[tokio::test(start_paused = true)]
 async fn writes_survive_failed_syncs() {
     for durability in DURABILITIES {
@@ -344,8 +344,8 @@ struct Model {
     engine: Engine,
     /// The expected contents.
     current: Contents,
-    /// The states that a power cut may leave: the last synced state and all later ones, including those that failed
-    /// batches would have produced.
+    /// The states that a power cut may leave: the last synced state and all later ones. This includes the state that
+    /// each failed batch would have produced.
     possible_states: Vec<Contents>,
     /// Every value that each key has ever had, and every epoch so far.
     history: BTreeMap<(u32, Bytes), BTreeSet<Bytes>>,

@@ -16,12 +16,13 @@ use crate::processes::{PROGRAM, command, eventually, has_redis, output, report_s
 const SHOWN_BASE_PORT: u64 = 7600;
 /// The number of ports that the examples can refer to: ten for each of four nodes.
 const PORTS: u64 = 40;
-/// The directory that recorded output shows in place of the temporary one.
+/// The working directory as the manual shows it. It replaces the path of the temporary directory in command output.
 const SHOWN_DIRECTORY: &str = "~/demo";
 const DEV: &str = "dynamomini dev";
-/// The maximum time for which a command that shows cluster state is repeated while waiting for the expected output.
+/// A command that shows cluster state is repeated until it prints the expected output, for at most this long.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Replaces [`CONVERGENCE_TIMEOUT`] when recording, because the expected output may be out of date and never appear.
+/// Replaces [`CONVERGENCE_TIMEOUT`] when the tests record their output into the manual. The expected output may then be
+/// out of date, so the command may never print it.
 const RECORDING_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The part of a command's output that must match the manual.

@@ -24,7 +24,7 @@ const BURST: usize = 50;
 /// The maximum number of messages that a member may send in response to one message. It allows for a reply, a round of
 /// gossip, and a few direct and indirect probes.
 const SENT_MAX: usize = 40;
-/// The number of bursts that are injected into one cluster before the test checks that the cluster recovers.
+/// The number of bursts to inject into each cluster. After the last burst, the test checks that the cluster recovers.
 const ROUNDS: usize = 60;
 
 /// Returns a function that reports whether the time for fuzzing is over. Each test measures its own time, and the tests

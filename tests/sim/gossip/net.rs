@@ -113,7 +113,8 @@ pub(crate) struct Net {
     queue: BTreeMap<(Duration, u64), SimEvent>,
     sequence: u64,
     by_address: BTreeMap<SocketAddr, usize>,
-    /// Addresses on which no process listens but which a member may still advertise, each with the index of its host.
+    /// The addresses of closed ports, each with the index of its host. A member may advertise such an address even
+    /// though no process listens on it.
     closed: BTreeMap<SocketAddr, usize>,
     by_id: BTreeMap<NodeId, usize>,
     rng: StdRng,

@@ -1,5 +1,5 @@
-//! The timing presets `local`, `lan` and `wan`, each on the kind of network that it is meant for. `figures` prints the
-//! documented figures.
+//! The timing presets `local`, `lan` and `wan`, each on the kind of network that it is meant for. The ignored test
+//! `figures` prints the measurements that the documentation quotes.
 
 use std::time::Duration;
 

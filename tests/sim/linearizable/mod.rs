@@ -1,6 +1,6 @@
-//! Redis clients and native clients, which use the Rust library, contend for a few keys while faults are injected.
-//! Every key's history must be linearizable. For most operations, the client must learn whether they were applied (a
-//! definite outcome). Every command must succeed once the faults heal.
+//! Redis clients and native (Rust library) clients contend for a few keys while faults are injected. Every key's
+//! history must be linearizable. For most operations, the client must learn whether they were applied (a definite
+//! outcome). Every command must succeed once the faults heal.
 //!
 //! Clients send their requests in bursts, and faults begin and end in the middle of a burst. Contention is therefore
 //! high whenever a fault begins or ends. The pauses between bursts let a run last for many timeout periods with only a
@@ -42,7 +42,7 @@ const LEAVING_NODE: usize = 3;
 const BURST_PERIOD: Duration = Duration::from_millis(250);
 /// The number of bursts in a run.
 const BURSTS: u32 = 24;
-/// The number of bursts at the start of a phase during which no fault is injected.
+/// The number of fault-free bursts at the start of each phase.
 const HEALTHY_BURSTS: u32 = 2;
 /// The maximum number of extra bursts that a run adds while it waits for an ownership change to finish.
 const EXTRA_BURSTS_MAX: u32 = 16;

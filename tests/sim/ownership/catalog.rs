@@ -96,8 +96,8 @@ async fn stored_keyspaces(cluster: &Cluster) -> BTreeSet<String> {
     keyspaces
 }
 
-/// Returns the number of entries in the nodes' system buckets whose key mentions a keyspace. Such entries are hints and
-/// records of garbage collection progress.
+/// Counts the keys that contain `keyspace` in the nodes' system buckets. Such keys store hints or the progress of
+/// garbage collection.
 async fn system_entries(cluster: &Cluster, keyspace: &str) -> usize {
     let mut count = 0;
     for engine in cluster.engines().values() {

@@ -12,7 +12,7 @@ use crate::replicas::difference_for_view;
 
 /// The time within which an unblocked change must finish.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(180);
-/// The time after a change within which owners must converge and former owners must drop their data.
+/// After a change has finished, owners must converge and former owners must drop their data within this time.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The factor by which a node's number of partitions may exceed its ideal share. One extra partition is always allowed.
 const TOLERANCE: f64 = 1.05;

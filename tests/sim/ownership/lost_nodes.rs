@@ -1,5 +1,6 @@
 //! Nodes are lost permanently during an ownership change. The change continues without the lost nodes if that is safe.
-//! If it is not safe, the cluster suggests commands to the operator, and each of them must unblock the change.
+//! If it is not safe, the cluster suggests commands to the operator, and any one of those commands must be enough to
+//! unblock the change.
 
 use std::time::Duration;
 

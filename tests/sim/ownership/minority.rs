@@ -1,6 +1,6 @@
 //! A majority of the members is lost, so an administrator forces the layout change through one node. All data on the
-//! surviving nodes is kept. If the majority was only cut off by a network partition, the writes that it acknowledged
-//! are kept too.
+//! surviving nodes is kept. If the majority was still running behind a network partition, the writes that the majority
+//! acknowledged are kept too.
 
 use std::time::Duration;
 

@@ -280,8 +280,8 @@ impl Scenario {
     }
 }
 
-/// Repeatedly requests a change through node `via`, until the change is committed or no longer applies to that node's
-/// layout, which means that it was already made.
+/// Requests a change through node `via`, and retries until the change is committed. Also stops if the change no longer
+/// applies to that node's layout, because the change was then already made.
 async fn commit_change(cluster: &Cluster, via: usize, change: Change) {
     let start = Instant::now();
     while let Err(error) = cluster.change_layout(via, change.clone()).await {

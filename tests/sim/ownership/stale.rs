@@ -151,8 +151,8 @@ fn former_owner_drops_records_only_when_owners_have_them() {
 }
 
 /// A value is overwritten many times. A delayed duplicate of the original write then reaches a current owner, which has
-/// restarted and therefore does not recognize it as a duplicate. Next, the duplicate reaches a future owner, a node
-/// that is gaining the partition and receives writes but serves no reads yet. The future owner recognizes the duplicate
+/// restarted and therefore does not recognize it as a duplicate. Next, the duplicate reaches a future owner. Such a
+/// node is gaining the partition: it receives writes but serves no reads yet. The future owner recognizes the duplicate
 /// and must notify the current owner.
 async fn duplicate_of_replaced_write(simulation: Simulation) {
     let mut cluster = start_cluster(&simulation, 3, false).await;

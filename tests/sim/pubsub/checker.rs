@@ -18,8 +18,8 @@ pub(super) enum Outcome {
 pub(super) struct Publication {
     pub(super) sent_at: Duration,
     pub(super) outcome: Outcome,
-    /// Whether the `SET` that precedes the message in its pipeline succeeded. That `SET` stores the number of the
-    /// pipeline's last message in the publisher's key.
+    /// Whether the pipeline's `SET` succeeded. That `SET` precedes the message, and sets the publisher's key to the
+    /// number of the pipeline's last message.
     pub(super) is_written: bool,
 }
 

@@ -132,8 +132,8 @@ struct Search<'a> {
     /// For each operation, 1 if it is listed in `required` and has been linearized, and 0 if not. The flags are bytes
     /// because bytes compare faster than booleans.
     linearized: Vec<u8>,
-    /// The configurations visited so far. The key is the value of `linearized` and the state of the model. The value
-    /// has one bit set per visit, which records the writes in `optional` that had been applied.
+    /// The configurations visited so far. The map's key is a pair: a copy of `linearized` and the state of the model.
+    /// The map's value holds one bitmask per visit. Each bitmask shows which writes in `optional` had been applied.
     visited: BTreeMap<(Vec<u8>, State), Vec<u64>>,
     configurations: usize,
     /// The length of the longest prefix of `required` that could be linearized.

@@ -75,11 +75,12 @@ pub(crate) enum Command {
     Get { context: Option<u64> },
     /// A native `put` with the if-absent condition.
     PutIfAbsent(String),
-    /// A native `put`, or `delete` if there is no value, with the if-current condition.
+    /// A native `put` with the if-current condition. If `value` is `None`, the operation is a `delete` with the same
+    /// condition.
     PutIfCurrent {
         context: u64,
         value: Option<String>,
-        /// Whether the read that returned the context found no value, and the cluster may remove tombstones. In that
+        /// Set if the cluster may remove tombstones and the context comes from a read that found no value. In that
         /// case, as long as the key has no value, the store cannot tell whether the key was written since the read. The
         /// write may then succeed or fail.
         tombstone_removable: bool,

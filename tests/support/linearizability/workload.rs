@@ -384,8 +384,8 @@ fn random_family(rng: &mut StdRng) -> Templates {
 fn redis_outcome(command: &Command, reply: &Reply, position: usize, keys: usize) -> Outcome {
     match (command.normalize(reply), reply) {
         (None, Reply::Error(text)) if text.starts_with("UNCERTAIN") => Outcome::Indeterminate(text.clone()),
-        // A failed write may take effect only if its error is `UNCERTAIN`. Every other error promises that it had no
-        // effect.
+        // A failed write may take effect only if its error is `UNCERTAIN`. Every other error guarantees that the write
+        // had no effect.
         (None, _) => Outcome::NotApplied(reply.to_string()),
         (Some(Reply::Array(values)), _) if keys > 1 && values.len() == keys => Outcome::Reply(values[position].clone()),
         (Some(Reply::Integer(deleted)), _) if keys > 1 => match usize::try_from(deleted) {

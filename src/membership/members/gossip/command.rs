@@ -38,7 +38,7 @@ pub(crate) enum DriverCommand {
     Snapshot(oneshot::Sender<MembershipSnapshot>),
     /// Return the ID of the key in use for encryption.
     ActiveKey(oneshot::Sender<Option<KeyId>>),
-    /// Leave the cluster. Gossip should keep running until the announcement has spread, and the reply is that time, on
-    /// the state machine's clock.
+    /// Leave the cluster. The reply is a time on the state machine's clock. Gossip should keep running until then, so
+    /// that the announcement can spread.
     Leave(oneshot::Sender<Duration>),
 }

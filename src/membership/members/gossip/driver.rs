@@ -80,9 +80,9 @@ pub(crate) async fn run(local_state: Arc<dyn LocalState>, gossip: Arc<Gossip>, p
 async fn claim_name(local_state: &dyn LocalState, gossip: &Gossip, quic: &str) -> bool {
     let Some(other) = name_conflict::find(local_state, gossip, quic).await else {
         gossip.name_checked.cancel();
-        // If a name conflict is discovered later, the storage health in the two processes' member records decides which
-        // process exits. Wait for the storage check, so that this process's first record already has the correct
-        // health.
+        // A name conflict may still be discovered later. Which process exits then depends on the storage health in each
+        // process's member record. Wait for the storage check, so that this process's first record already has the
+        // correct health.
         local_state.wait_for_storage_check(Instant::now() + STORAGE_CHECK_TIMEOUT).await;
         return true;
     };

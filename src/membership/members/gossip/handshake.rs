@@ -40,15 +40,15 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between periodic handshakes, each of which goes to only one member. Also the interval at which a reachable
 /// seed is checked again.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-/// A node may be connected to the member behind a seed address through a different address. The seed address is then
-/// skipped for this long. After this time it is contacted again, because another node may have taken over the address.
+/// Time for which a seed address is skipped while the member behind it is connected through a different address.
+/// After this time the seed address is contacted again, because another node may have taken it over.
 ///
 /// This is also the retry interval for an unreachable seed while other members are connected.
 const SEED_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// Initial and maximum backoff for reaching a seed.
 const SEED_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
-/// The number of handshakes after startup that request all certificates that the peer knows. Handshakes that are still
-/// in flight count towards this number. Later handshakes request only the missing certificates.
+/// After startup, this many handshakes ask the peer for every certificate it knows. Handshakes that are still in flight
+/// count towards this number. Later handshakes request only the missing certificates.
 const FULL_HANDSHAKES: u64 = 3;
 
 impl Gossip {
@@ -276,8 +276,8 @@ pub(crate) async fn run(gossip: Arc<Gossip>) {
             gossip.env.clone().spawn("gossip/hello", async move {
                 let responded = gossip.handshake_with(node, want_all).await;
                 in_flight.lock().remove(&node);
-                // Wake the loop, because more handshakes may be pending. Skip this after a periodic handshake, which is
-                // no sign of further work.
+                // Wake the loop, because more handshakes may be pending. A periodic handshake does not indicate a
+                // backlog, so it does not wake the loop.
                 if responded && periodic != Some(node) {
                     gossip.handshake_due.notify_one();
                 }

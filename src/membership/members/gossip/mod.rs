@@ -64,7 +64,7 @@ use crate::net::tls::TlsError;
 use crate::net::{Datagrams, TlsMaterial};
 use crate::storage::StateFile;
 
-/// A wakeup that is this late indicates that the process was paused or severely starved.
+/// If a wakeup is late by at least this much, the process was paused or severely starved of CPU time.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(1);
 /// How long `recently_paused` stays set after a pause. This gives the node time to process the input that queued up
 /// during the pause.
@@ -73,8 +73,8 @@ const PAUSE_DRAIN_TIME: Duration = Duration::from_secs(5);
 /// If a member's clock is ahead of the local clock by at most this much, the flag `Gossip::clock_behind` is not set.
 /// Small offsets are ignored because each overwrite needs an extra read while the flag is set.
 const CLOCK_TOLERANCE_MS: i64 = 100;
-/// How long `clock_behind` stays set after this node was last connected to a member whose clock is ahead. After this
-/// time, the writes that carry that member's timestamps have been replicated.
+/// How long `clock_behind` stays set once this node is no longer connected to any member whose clock is ahead. This is
+/// long enough for the writes with such a member's timestamps to be replicated.
 const CLOCK_SKEW_TTL: Duration = Duration::from_secs(600);
 
 /// The configuration and resources that gossip needs.
@@ -115,7 +115,7 @@ pub enum GossipError {
     Certificate(#[from] TlsError),
 }
 
-/// Access to the local node state that gossip publishes but has no way to observe on its own.
+/// Gives gossip access to the state of the local node. Gossip publishes this state, but cannot observe it directly.
 pub(crate) trait LocalState: Send + Sync {
     /// Returns the node's data ownership phase: joining, active, leaving or removed.
     fn ownership_phase(&self) -> ClusterState;
@@ -167,7 +167,7 @@ pub(crate) struct Gossip {
     /// Set for a short time after the process resumes from a pause. Requests that queued up during the pause may be
     /// stale, and their senders may already have retried them on another node.
     pub(crate) recently_paused: ExpiringFlag,
-    /// Counts the pauses of the process that were long enough for this node to have missed a change to the catalog.
+    /// Counts long pauses of the process. A pause is long if this node could have missed a catalog change during it.
     pub(crate) pauses: Arc<PauseDetector>,
     /// Set while some member's clock is ahead of the local clock. An earlier write that was coordinated by that member
     /// may then have a later timestamp than a new local write.

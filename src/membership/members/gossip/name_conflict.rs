@@ -37,8 +37,8 @@ const MEMBERS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) async fn find(local_state: &dyn LocalState, gossip: &Gossip, quic: &str) -> Option<String> {
     let previous_address = last_address(gossip).await.filter(|previous_address| previous_address != quic)?;
     let reason = match timeout(REQUEST_TIMEOUT, uptime(gossip, &previous_address)).await {
-        // The previous address may be a second address of this same process. Report a conflict only if the process at
-        // that address reports an uptime that is clearly longer than the local uptime.
+        // The previous address may be a second address of this same process. There is a conflict only if the process at
+        // that address has clearly been running longer than this process.
         Ok(Ok(uptime)) => return (uptime > local_state.uptime() + REQUEST_TIMEOUT).then_some(previous_address),
         Ok(Err(reason)) => reason,
         Err(_) => "request timed out".to_owned(),

@@ -54,7 +54,7 @@ fn phase_name(state: ClusterState) -> &'static str {
 }
 
 /// Returns a node's data ownership phase (joining, active, leaving or removed) according to the layout. If the layout
-/// does not include the node, the result is based on the phase that the node reported itself.
+/// does not include the node, the result is based on the node's self-reported phase.
 pub(crate) fn ownership_phase(layout: &Layout, name: &NodeName, reported: ClusterState) -> ClusterState {
     let next = layout.next.as_ref().map(|next| next.placement.has(name));
     match (layout.current.has(name), next) {

@@ -81,8 +81,8 @@ fn undistributed_key_message(missed: &[NodeName]) -> String {
     )
 }
 
-/// Sends the keyring to all reachable members. Returns two lists. The first holds the local node and the members that
-/// confirmed that they have the same keyring. The second holds the remaining reachable members.
+/// Sends the keyring to all reachable members. Returns two lists. The first holds the local node and every member that
+/// confirmed having the same keyring. The second holds the remaining reachable members.
 async fn distribute_keyring(gossip: &Gossip) -> (Vec<NodeName>, Vec<NodeName>) {
     let reachable: Vec<NodeId> = gossip.peers.in_contact();
     let digest = gossip.keys.digest();

@@ -1,9 +1,9 @@
 //! Signs the local member's records, and verifies the records of peers against their certificates.
 //!
 //! Certificates are too large for datagrams, so they are exchanged in handshakes over QUIC. A record whose certificate
-//! has not arrived yet is rejected, and the certificate is marked as missing so that a handshake can request it. A
-//! certificate chain in the form in which it is exchanged is called a credential.
-//! Records are also rejected once their certificate is no longer trusted.
+//! has not arrived yet is rejected, and the certificate is marked as missing so that a handshake can request it.
+//! Records are also rejected once their certificate is no longer trusted. A *credential* is a certificate chain in the
+//! format that handshakes carry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -69,7 +69,7 @@ impl CachedCredential {
 #[derive(Default)]
 struct CredentialCache {
     verified: BTreeMap<Fingerprint, CachedCredential>,
-    /// Fingerprints of the certificates that records referenced, but that have not arrived.
+    /// Fingerprints that appeared in member records, but whose certificates have not arrived.
     missing: BTreeSet<Fingerprint>,
     /// Incremented whenever a credential is added.
     generation: u64,
@@ -258,7 +258,7 @@ impl swim::Signer for CertificateSigner {
         let Some(cached) = cache.verified.get(&fingerprint) else {
             self.unknown.increment();
             if cache.missing.len() >= limits::CREDENTIALS_WANTED_MAX {
-                // No peer can supply a certificate for a bogus fingerprint, so it would stay in the set forever. Clear
+                // A bogus fingerprint would stay in the set forever, because no peer can supply its certificate. Clear
                 // the set when it is full, so that bogus fingerprints cannot crowd out real ones.
                 cache.missing.clear();
             }

@@ -19,7 +19,7 @@ use crate::placement::view::ClusterView;
 
 /// Interval between storage checks, and between checks for an empty keyring.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Time for which an improvement in storage health must last before it is published.
+/// An improvement in storage health is published only after it has lasted this long.
 const RECOVERY_DELAY: Duration = Duration::from_secs(3);
 /// A new clock offset is published only if it differs from the published offset by at least this much.
 const CLOCK_STEP_MS: i32 = 100;
@@ -37,8 +37,8 @@ const KEY_RANKS: usize = 30;
 pub(crate) async fn generate_first_key(gossip: Arc<Gossip>, no_seeds: bool) {
     let mut after_revocation = false;
     loop {
-        // Start the delay only if the keyring is empty. The delay is chosen when it starts, so a delay that had started
-        // before a revocation would not be the shorter delay that applies after a revocation.
+        // Start the delay only if the keyring is empty. A revocation calls for a shorter delay, but a delay that is
+        // already running cannot be shortened.
         if gossip.keys.ring().is_empty() {
             if let Some(delay) = key_delay(&gossip, no_seeds, after_revocation) {
                 pause(delay).await;

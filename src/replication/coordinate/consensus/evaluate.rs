@@ -86,8 +86,8 @@ pub(super) fn evaluate<'a>(
                         // This write replaces the previous write before anything has read its value, so the previous
                         // request ID need not be recorded. Without the ID, a delayed duplicate of the previous write
                         // may be applied later. That is harmless: its value was never visible, so it looks as if the
-                        // write was applied only once, at that later time. A proposal holds only a few IDs, so omitting
-                        // these IDs lets any number of overwrites share a consensus round.
+                        // write was applied only once, at that later time. Omitting the ID lets any number of
+                        // overwrites share a consensus round, although a proposal holds only a few IDs.
                         evaluator.requests.pop();
                     } else if evaluator.requests.len() + 1 == limits::PROPOSAL_REQUESTS_MAX {
                         break;

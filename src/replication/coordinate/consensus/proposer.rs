@@ -29,8 +29,8 @@ use crate::wire::blob::Blob;
 use crate::wire::consensus::{Applied, Operation, Unprepared, Write};
 use crate::wire::rpc::ServeError;
 
-/// The maximum number of retries for a fast round that stopped before sending a proposal, because another write to the
-/// key was in progress.
+/// The maximum number of times that a fast round is retried after finding another write to the key in progress. Such a
+/// round has sent no proposal.
 const FAST_RETRIES: u32 = 2;
 /// The lower and upper limit for the backoff between rounds. Within these limits, the backoff is proportional to the
 /// duration of a round.
@@ -213,8 +213,8 @@ enum Progress {
     Busy,
     /// The batch needs phase 1.
     NeedsFullRound,
-    /// The round only made a majority accept the key's existing value again, to ensure that this value is chosen. The
-    /// batch itself still has to be proposed.
+    /// The round proposed only the key's existing value, to ensure that this value is chosen. A majority accepted it.
+    /// The batch itself still has to be proposed.
     Repaired,
 }
 
@@ -393,7 +393,7 @@ impl Batch<'_> {
         operations: Vec<(Operation, History)>,
     ) -> Result<Evaluation, ServeError> {
         let (coordinator, policy, deadline) = (self.coordinator.clone(), round.policy.clone(), round.deadline());
-        // Scripts normally stop being evaluated after `SCRIPT_BATCH_TIME`, and the rest move to a later batch.
+        // Evaluation normally stops after `SCRIPT_BATCH_TIME`, and the remaining operations move to a later batch.
         // Operations that were part of an earlier proposal must be evaluated even after that time, because only this
         // batch tracks the earlier proposals.
         let required = self.exposed.max(1);

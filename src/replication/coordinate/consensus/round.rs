@@ -52,8 +52,8 @@ pub(super) struct Round {
     view: Arc<ClusterView>,
     tree: TreeId,
     pub(super) policy: NamespacePolicy,
-    /// The size of a majority among the owners that serve reads, and among the other set of owners during an ownership
-    /// change.
+    /// The size of a majority in each set of owners. The first set serves reads. The second set exists only during an
+    /// ownership change.
     majority: [u8; 2],
     /// The number of replicas that must hold the result, at least a majority.
     needed: [u8; 2],
@@ -86,8 +86,8 @@ pub(super) struct Proposed {
 impl Round {
     /// Starts a round for a batch, which must not be empty.
     pub(super) fn start(coordinator: &Arc<Coordinator>, key: &Arc<Key>, batch: &[Pending]) -> Result<Self, ServeError> {
-        // Read the view only after registering this round. An ownership change that waits for all work under an earlier
-        // layout to finish then cannot miss the round.
+        // Read the view only after registering this round. An ownership change waits for all work that uses an earlier
+        // layout, and this order ensures that it cannot miss the round.
         let (work, layout_guard) = (coordinator.in_flight.begin(), coordinator.layout_users.begin());
         let view = coordinator.view();
         let policy = policy(&view, &key.namespace)?.clone();
@@ -316,9 +316,9 @@ impl Round {
         let apply = Apply { storage_key: key.clone(), record: record.clone(), hints: Vec::new(), unsynced: false };
         let local = Some(Proposal { apply, state, base, unprepared: None });
         let mut proposed = Proposed { ballot, record, origin, tally, local };
-        // If phase 1 was skipped, the proposal may be based on a stale local record, and must then not be stored
-        // anywhere. This node therefore delays its vote until another owner has accepted the proposal. It votes
-        // immediately only if phase 1 was run, or if its own vote is a majority.
+        // If phase 1 was skipped, the proposal may be based on a stale local record. A proposal with a stale base must
+        // not be stored anywhere. This node therefore delays its vote until another owner has accepted the proposal. It
+        // votes immediately only if phase 1 was run, or if its own vote is a majority.
         if is_prepared || self.is_majority(|node| node == coordinator.id) {
             self.vote_locally(&mut proposed);
         }

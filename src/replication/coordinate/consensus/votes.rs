@@ -21,8 +21,8 @@ impl<T> Responses<T> {
         Self(Vec::with_capacity(3))
     }
 
-    /// Adds a request. It is polled before all requests that were added earlier, so the next call of [`Self::next`]
-    /// starts it even if an earlier request already has a response.
+    /// Adds a request. A request starts when it is first polled, and [`Self::next`] polls the newest request first.
+    /// Calling `next` therefore starts this request, even if an earlier request already has a response.
     pub(super) fn add(&mut self, node: NodeId, response: impl Future<Output = Result<T, PeerError>> + Send + 'static) {
         self.0.insert(0, (node, Box::pin(response)));
     }

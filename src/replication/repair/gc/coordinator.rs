@@ -1,4 +1,4 @@
-//! Runs the rounds of garbage collection on the member with the lowest ID.
+//! Coordinates the rounds of garbage collection. The coordinator is the member with the lowest ID.
 //!
 //! A round needs every member to be up anyway, so using a fixed coordinator does not reduce availability, and it avoids
 //! an election. If two members coordinate at once because their views differ, both rounds are rejected.

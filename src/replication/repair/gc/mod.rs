@@ -43,8 +43,8 @@ pub(super) struct GcState {
     rounds: u64,
     /// The error that ended the latest round, if this node coordinated it.
     last_error: Option<String>,
-    /// The time since which every survey has found overdue tombstones, that is, tombstones that a round should already
-    /// have removed. `None` if the latest survey found no overdue tombstones.
+    /// The time at which a survey first found overdue tombstones. A tombstone is overdue if a round should already have
+    /// removed it. This field is reset to `None` whenever a survey finds no overdue tombstones.
     overdue_since: Option<Instant>,
 }
 
@@ -81,8 +81,8 @@ impl<'a> HeaderScan<'a> {
         Self { base, tree, after: None, is_done: false }
     }
 
-    /// Reads the next page, and returns its records whose deletion or expiry time is before `limit_ms`. Returns `None`
-    /// at the end of the tree.
+    /// Reads the next page, and returns only the records whose deletion or expiry time is before `limit_ms`. Returns
+    /// `None` at the end of the tree.
     async fn next(&mut self, limit_ms: u64) -> Result<Option<Vec<ExpiringRecord>>, StoreError> {
         if self.is_done {
             return Ok(None);

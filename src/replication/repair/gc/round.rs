@@ -31,8 +31,8 @@ use crate::model::types::NodeId;
 use crate::wire::gc::{GcReply, GcRequest, GcStep};
 use crate::wire::sync::TreeId;
 
-/// The member count is divided by this number to get the number of trees that are purged concurrently. The value is
-/// chosen so that a member rarely purges two trees at once.
+/// A round purges trees concurrently, one tree for every `MEMBERS_PER_PURGE` members. The value is chosen so that a
+/// member rarely purges two trees at once.
 const MEMBERS_PER_PURGE: usize = 3;
 
 /// The members of a cluster.
@@ -68,8 +68,9 @@ pub(super) async fn run(members: &impl Members) -> Result<Completed, String> {
         return Ok(Completed { due: due.len(), purged: 0 });
     }
 
-    // The second drain proves that every member is running halfway through the grace period. If a member was suspended
-    // until then, it still has the second half of the period to process its queued messages.
+    // The grace period is the wait in step 4. The second drain happens halfway through that period, and proves that
+    // every member is running at that moment. If a member was suspended until then, it still has the second half of the
+    // period to process its queued messages.
     for _ in 0..2 {
         round.broadcast(GcStep::Drain).await?;
         members.wait().await;

@@ -27,7 +27,8 @@ labels! {
 pub(crate) struct GcStatus {
     /// The number of deleted and expired records, as last counted.
     pub(crate) tombstones: u64,
-    /// The obstacle and its description, if some tombstones are old enough to be collected but collection is blocked.
+    /// The obstacle that blocks collection, and its description. `None` if there is no obstacle, or if no tombstone is
+    /// old enough to be collected.
     pub(crate) blocked: Option<(Blocker, String)>,
 }
 

@@ -22,8 +22,8 @@ const START_DELAY: Duration = Duration::from_secs(10);
 const WORK_SLICE: Duration = Duration::from_millis(2);
 /// The length of a sleep, as a multiple of the work before it.
 const SLEEP_FACTOR: u32 = 9;
-/// The longest sleep. The limit is needed because the measured work time is arbitrarily long if the process was
-/// suspended while it read a page.
+/// The longest sleep. If the process is suspended while it reads a page, the suspension counts as work. Without this
+/// limit, the next sleep could then be arbitrarily long.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// Runs the survey loop.
@@ -83,7 +83,8 @@ async fn survey(repairer: &Repairer, tree: TreeId, worked: &mut Duration) -> Res
     Ok(())
 }
 
-/// Tracks for how long this node has held tombstones that are well past their minimum age.
+/// Tracks how long tombstone collection has been overdue on this node. Collection is overdue while the oldest tombstone
+/// is well past the age at which it may be removed.
 fn update_overdue(repairer: &Repairer) {
     let Some(reap_after) = repairer.reap_after else { return };
     let oldest = repairer.replica.trees().garbage(|garbage| garbage.total().oldest);

@@ -34,7 +34,7 @@ const OWNERS: std::ops::Range<usize> = 0..3;
 const FALLBACK: usize = 3;
 /// The number of random histories (simulated sequences of events), all of which must pass.
 const SEEDS: u64 = 1_000;
-/// The number of histories within which an omitted part of the protocol must cause a failure.
+/// The maximum number of histories to run for each omitted part of the protocol. At least one history must fail.
 const OMISSION_SEEDS: u64 = 4_000;
 /// The maximum weight of each kind of event. Each history draws its own weights, because some bugs appear only when few
 /// other events occur.
@@ -374,8 +374,8 @@ impl World {
         }
     }
 
-    /// Restarts a node, which keeps its store but loses its memory and connections. Records that other nodes have not
-    /// sent yet survive.
+    /// Restarts a node, which keeps its store but loses its memory and connections. A message to this node survives
+    /// only if its sender has not sent it yet.
     fn restart(&mut self, node_index: usize) {
         self.nodes[node_index].restart();
         if self.omission == Omission::RestartCheck {
@@ -579,7 +579,8 @@ fn run_history(seed: u64, omission: Omission) -> (bool, usize) {
         let mut world = model.0.borrow_mut();
         world.begin();
         drop(world);
-        // The sync step of the first round may copy the tombstone, which only the next round can then remove.
+        // The sync step of the first round may copy the tombstone to an owner. In that case, removing the tombstone
+        // takes a second round.
         if model.round() && model.0.borrow_mut().rng.random_bool(0.5) {
             model.round();
         }

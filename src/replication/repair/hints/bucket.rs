@@ -1,5 +1,5 @@
-//! Delivers bucket hints. A bucket hint records that its target (the owner that missed writes) may lack any of the
-//! records that this node holds in that bucket.
+//! Delivers bucket hints. The target of a hint is an owner that missed writes. A bucket hint means that the target may
+//! lack any of this node's records in that bucket.
 //!
 //! If this node and the target both own a partition, they compare its hash tree and only the missing records are sent.
 //! Records that this node holds as a fallback node are delivered as if each had its own hint. The bucket hint is
@@ -57,9 +57,9 @@ pub(super) async fn deliver(
     repairer.replica.remove_hint(removal).await.map_err(|error| error.to_string())
 }
 
-/// Delivers the records that this node holds for a tree that it does not own. Delivered records are deleted only if the
-/// cleanup after the last ownership change has finished. Until then, the records may be left over from a time when this
-/// node owned the tree, and must first be synchronized with all owners.
+/// Delivers this node's records of a tree when this node is not one of the tree's owners. Delivered records are deleted
+/// only if the cleanup after the last ownership change has finished. Until then, the records may be left over from a
+/// time when this node owned the tree, and must first be synchronized with all owners.
 async fn deliver_unowned(
     repairer: &Arc<Repairer>,
     view: &ClusterView,

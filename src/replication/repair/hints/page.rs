@@ -179,7 +179,8 @@ async fn deliver_message(
     join_all(removals).await
 }
 
-/// Returns whether the records are large enough to justify first asking which of them the target already has.
+/// Returns whether the records are large enough to justify an extra request, which asks the target for its digests.
+/// Records that the target already has are then not sent.
 fn is_large(hints: &[Delivery]) -> bool {
     hints.iter().filter_map(|hint| hint.record.as_ref()).map(Bytes::len).sum::<usize>() >= limits::HINTS_PROBE_BYTES
 }

@@ -1,6 +1,6 @@
-//! Decides at startup whether the store can be trusted, by comparing it with the checkpoint and writes that the other
-//! members remember for this node. Afterwards, this node sends its checkpoints to the other members and stores their
-//! checkpoints.
+//! Decides at startup whether the store can be trusted, by comparing it with the checkpoint and the writes that the
+//! other members remember for this node. Afterwards, this node sends its checkpoints to the other members and stores
+//! their checkpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,7 +42,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 const ROLLED_BACK: &str = "the store was rolled back to an older copy";
 /// The reason for catching up after the storage engine has detected missing records.
 const LOST_RECORDS: &str = "the store has lost records; if no other replica has them, run `dynamomini accept-loss`";
-/// The checkpoint sequence number that is stored for a former member that missed a purge of tombstones. If that node
+/// A special checkpoint sequence number. It marks a former member that missed a purge of tombstones. If that node
 /// rejoins, its store counts as rolled back, whatever it contains.
 const MISSED_PURGE: u64 = u64::MAX;
 
@@ -79,7 +79,8 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     }
 }
 
-/// Sends `checkpoint` to a member. Returns this node's latest checkpoint and writes as that member remembers them.
+/// Sends `checkpoint` to a member. Returns the latest checkpoint and the latest writes that the member remembers for
+/// this node.
 async fn exchange_checkpoint(peers: &Peers, peer: NodeId, checkpoint: Option<Checkpoint>) -> Option<LastSeen> {
     match peers.request(peer, Request::Checkpoint(checkpoint), CallOptions::internal(REQUEST_TIMEOUT)).await {
         Ok(Reply::Checkpoint(seen)) => Some(seen),
@@ -190,8 +191,8 @@ async fn try_assess_store(base: &NodeHandles, seen: &Observations, is_complete: 
     let may_be_rolled_back =
         reason.is_some() || !is_complete || (seen.has_member_without_writes && base.replica.had_unclean_shutdown());
     if let Some(stored) = stored.filter(|stored| may_be_rolled_back && stored.epoch == epoch && stored.serving_reads) {
-        // Write the checkpoint first to find out whether the disk is full. If starting the new epoch failed on a full
-        // disk, the node could not even serve reads.
+        // Write the checkpoint first to find out whether the disk is full. Starting the new epoch on a full disk could
+        // fail, and would then leave the node unable even to serve reads.
         store_startup_checkpoint(base, stored, reason.is_none()).await?;
         let renewal_reason = reason.unwrap_or("not every member could confirm that the store is current");
         epoch = base.replica.renew(epoch, renewal_reason).await?;
@@ -281,8 +282,9 @@ pub(super) async fn caught_up(repairer: &Repairer, start_id: u64) -> Result<bool
 }
 
 /// Sends the current checkpoint to the members that lack it. Each member responds with the checkpoint that it had for
-/// this node, which is checked for evidence of a rollback. Nothing is sent until gossip has confirmed that no other
-/// process uses this node's name, because the members' checkpoints could otherwise describe the other process's store.
+/// this node. The responses are checked for evidence of a rollback. Nothing is sent until gossip has confirmed that no
+/// other process uses this node's name, because the members' checkpoints could otherwise describe the other process's
+/// store.
 async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkpoint>) {
     if !repairer.gossip.owns_name() {
         return;

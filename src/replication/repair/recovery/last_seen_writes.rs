@@ -32,7 +32,8 @@ pub(super) async fn last_seen_at(base: &NodeHandles, node: NodeId) -> Result<Vec
     Ok(writes)
 }
 
-/// Checks whether this store lacks any of `writes`, which other members have seen this node store.
+/// Checks whether any of `writes` is missing from the local store. Other members have reported that this node once
+/// stored these writes.
 pub(super) async fn lacks_any(base: &NodeHandles, writes: &[SeenWrite]) -> Result<bool, StoreError> {
     let view = base.view();
     for SeenWrite { storage_key, dots } in writes {

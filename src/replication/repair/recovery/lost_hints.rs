@@ -12,7 +12,7 @@ use crate::storage::StorageKey;
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
 
-/// Creates hints for all owners of each record that this node holds but does not own.
+/// Finds the records that this node holds but does not own, and creates a hint for each of their owners.
 pub(super) async fn recreate(base: &NodeHandles) -> Result<(), ServeError> {
     let view = base.view();
     // Once ownership has changed, hints are not needed: the cleanup task hands over every record that this node does

@@ -2,9 +2,9 @@
 //! deleted keys and reuse the dots of lost writes.
 //!
 //! An older copy is intact, so checksums cannot reveal it. Instead, each node sends a checkpoint of its store to the
-//! other members. They persist the checkpoint, and also remember the latest writes that they know the node has stored
-//! ([`last_seen_writes`]). A starting node compares its store with these checkpoints and writes before it serves reads
-//! or assigns dots ([`checkpoints`]).
+//! other members. Those members persist the checkpoint. They also remember the latest writes that the node is known to
+//! have stored ([`last_seen_writes`]). Before a starting node serves reads or assigns dots, it compares its store with
+//! the remembered checkpoints and writes ([`checkpoints`]).
 //!
 //! A store that is behind, or that may have lost writes, gets a new epoch and *catches up* ([`catch_up`]). The node
 //! discards the versions that the other owners have garbage collected, keeps any other versions that those owners lack,
@@ -31,8 +31,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The state for exchanging checkpoints.
 #[derive(Debug, Default)]
 pub(crate) struct Recovery {
-    /// The members that have told this node, since the process started, which checkpoint and writes they remember for
-    /// its store.
+    /// The members that have reported to this node since the process started. A report lists the checkpoint and the
+    /// writes that the member remembers for this node's store.
     reported_members: Mutex<BTreeSet<NodeId>>,
     /// Serializes access to the stored checkpoints.
     checkpoint_lock: tokio::sync::Mutex<()>,

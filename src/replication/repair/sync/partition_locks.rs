@@ -1,8 +1,9 @@
 //! Tracks the partitions with an exchange in progress. A partition is synchronized with only one peer at a time,
 //! because two peers would send the same records.
 //!
-//! An exchange that this node starts holds the partition until the exchange ends. An exchange that a peer starts gets a
-//! lease on the partition. The lease ends when the peer compares root hashes again, or sends no request for too long.
+//! If this node starts the exchange, it locks the partition until the exchange ends. If a peer starts the exchange, the
+//! peer gets a lease on the partition. The lease ends when the peer compares root hashes again, or sends no request for
+//! too long.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

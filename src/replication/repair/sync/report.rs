@@ -62,8 +62,8 @@ pub(crate) fn repair(repairer: &Repairer, request: RepairRequest) -> Result<Repa
 
     let now = Instant::now();
     let running_ms = millis(now - repairer.started);
-    // The start time counts from the start of the process. A time in the future must therefore date from before a
-    // restart, so the repair starts again.
+    // `since_ms` is the process's uptime when the repair started. If it exceeds the current uptime, the node has
+    // restarted since then, so start the repair again.
     let since_ms = request.since_ms.filter(|since| *since <= running_ms).unwrap_or_else(|| {
         // Clear the list of trees with rejected records, because this repair tries to merge those records again.
         repairer.sync.clear_rejections(request.partition);

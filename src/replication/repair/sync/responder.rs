@@ -1,5 +1,5 @@
-//! The responder side of an anti-entropy exchange. All input from the peer is bounded and validated. The only state of
-//! an exchange on this side is the lease on the partition.
+//! The responder side of an anti-entropy exchange. All input from the peer is bounded and validated. The responder
+//! keeps no state for an exchange, except for the peer's lease on the partition.
 
 use std::sync::Arc;
 

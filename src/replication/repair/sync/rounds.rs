@@ -18,12 +18,12 @@ use crate::replication::repair::sync::exchange::{Exchange, Purpose, SyncError, p
 use crate::replication::repair::sync::{JITTER, SyncState};
 use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
 
-/// The delay between a peer connecting and the first comparison. It lets hinted handoff go first, which delivers most
-/// missed writes more cheaply.
+/// The delay between a peer connecting and the first comparison. Hinted handoff runs during this delay, and delivers
+/// most missed writes more cheaply than anti-entropy would.
 const CONNECT_DELAY: Duration = Duration::from_secs(2);
-/// The pause after a round without differences, as a multiple of its duration.
+/// The pause after a round without differences, as a multiple of the round's duration.
 const PAUSE_EQUAL: u32 = 9;
-/// The pause after an exchange that left the trees different, as a multiple of its duration.
+/// The pause after an exchange that left the trees different, as a multiple of the exchange's duration.
 const PAUSE_DIFFERENT: u32 = 1;
 /// The maximum pause.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -44,8 +44,8 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         }
         track_connections(repairer, &view, &mut connected);
 
-        // Skip scheduled comparisons while either node is catching up. That node already synchronizes with every other
-        // owner, so comparing would duplicate the work.
+        // Skip scheduled comparisons while this node or the peer is catching up. During catch-up, a node synchronizes
+        // with every other owner anyway, so comparing would duplicate the work.
         let is_catching_up = repairer.replica.gate().catching_up().is_some();
         let usable = |peer: NodeId| {
             let is_past_connect_delay = connected.get(&peer).is_some_and(|since| since.elapsed() >= CONNECT_DELAY);

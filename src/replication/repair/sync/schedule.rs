@@ -1,5 +1,5 @@
-//! Schedules tree comparisons. The (peer, tree) pair that was least recently found equal goes first, unless other pairs
-//! have been expedited.
+//! Schedules tree comparisons. Expedited comparisons are due immediately. Otherwise, the (peer, tree) pair with the
+//! oldest successful comparison goes first.
 //!
 //! This module is pure. The caller supplies the time, the results of comparisons and the reachability of peers.
 
@@ -16,7 +16,7 @@ use crate::wire::sync::TreeId;
 const NOT_READY_DELAY: Duration = Duration::from_secs(1);
 /// The initial backoff after a comparison that did not end with equal trees. It doubles with each further failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
-/// The time by which a comparison may run early to share a message with others.
+/// A comparison may run up to this long before it is due, so that it can share a message with other comparisons.
 const EARLY: Duration = Duration::from_secs(8);
 /// The number of consecutive failures at which a comparison is reported as stuck.
 const STUCK_FAILURES: u32 = 24;
@@ -27,7 +27,7 @@ const BACKOFF_DOUBLINGS_MAX: u32 = 6;
 #[derive(Debug, Clone, Copy)]
 struct Comparison {
     verified: Option<Instant>,
-    /// A time at which the peer held no record that this node has not since received. It is tracked separately from
+    /// This node has received every record that the peer held at this time. The time is tracked separately from
     /// `verified`, because a tree with a constantly written key may never be found equal.
     received_at: Option<Instant>,
     /// The root when the trees were last equal. `None` forces a comparison even if the local tree is unchanged.
@@ -132,7 +132,7 @@ impl Schedule {
         self.change(peer, tree, |comparison| *comparison = verified);
     }
 
-    /// Records that an exchange that started at `began` received everything that the peer held.
+    /// Records that an exchange received all of the peer's records in `tree`. `began` is the exchange's start time.
     pub(crate) fn record_received(&mut self, peer: NodeId, tree: TreeId, began: Instant) {
         self.change(peer, tree, |comparison| comparison.received_at = Some(began));
     }
@@ -194,7 +194,8 @@ impl Schedule {
         Some((peer, self.peers.get(&peer)?.due_trees(now)))
     }
 
-    /// Counts the stuck comparisons per peer. With the backoff, they have been failing for about ten minutes or more.
+    /// Counts the stuck comparisons per peer. Given the backoff between retries, a stuck comparison has been failing
+    /// for about ten minutes or more.
     pub(crate) fn stuck(&self) -> BTreeMap<NodeId, u64> {
         let count = |peer_schedule: &PeerSchedule| {
             peer_schedule.comparisons.values().filter(|comparison| comparison.failures >= STUCK_FAILURES).count() as u64

@@ -29,7 +29,7 @@ pub(crate) struct SyncState {
     pub(super) traffic: Mutex<BTreeMap<NodeId, SyncTraffic>>,
     /// The repair that an administrator requested most recently.
     pub(super) repair: Mutex<Option<RequestedRepair>>,
-    /// The (peer, tree) pairs that remain different because one side rejected records during an exchange.
+    /// The trees that still differ from a peer's copy because one side rejected records during an exchange.
     pub(super) rejected: Mutex<BTreeSet<(NodeId, TreeId)>>,
     rng: Mutex<StdRng>,
 }
@@ -95,7 +95,7 @@ impl SyncState {
         self.rejected.lock().retain(|(_, tree)| keep(tree));
     }
 
-    /// Returns the number of peers with which the tree remains different because of rejected records.
+    /// Returns the number of peers whose copy of the tree still differs from this node's because records were rejected.
     pub(super) fn rejected(&self, tree: TreeId) -> u32 {
         let count = self.rejected.lock().iter().filter(|(_, rejected_tree)| *rejected_tree == tree).count();
         u32::try_from(count).unwrap_or(u32::MAX)
@@ -106,8 +106,8 @@ impl SyncState {
         self.schedule().has_received_all_since(since)
     }
 
-    /// Records whether an exchange had rejected records. Returns `true` only for the first rejection of this peer and
-    /// tree since the pair was last cleared. The caller uses the result to warn once instead of on every retry.
+    /// Sets or clears the mark that records were rejected for this peer and tree. Returns `true` only if the mark is
+    /// newly set. The caller uses the result to warn once instead of on every retry.
     pub(super) fn record_rejection(&self, peer: NodeId, tree: TreeId, rejected: bool) -> bool {
         let mut pairs = self.rejected.lock();
         if rejected {

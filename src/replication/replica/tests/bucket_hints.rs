@@ -243,8 +243,8 @@ impl World {
         }
     }
 
-    /// Checks that every version that an owner must receive was delivered, or is still stored on the fallback node with
-    /// a hint.
+    /// Checks every version that an owner must receive. Either the owner already has the version, or the fallback node
+    /// still stores both the version and a hint.
     fn check(&self) {
         for (to, storage_key, dot) in &self.owed {
             let has = |replica: &TestReplica| {

@@ -23,7 +23,7 @@ const NODES: usize = 3;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Bug {
     None,
-    /// Coordinators do not record retry markers, which tell a replica that a request was sent more than once.
+    /// Coordinators do not record retry markers. A retry marker tells a replica that a request was sent more than once.
     NoRetryMarkers,
     /// Replicas often clear their deduplication table, and therefore remember only the most recently overwritten
     /// writes.
@@ -37,8 +37,8 @@ enum Bug {
     NoMergeOfMissed,
     /// The persisted deduplication entries are lost in a restart.
     NoPersistence,
-    /// A client sends a write twice, and the first attempt succeeds. The client then omits the final attempt with the
-    /// retry flag, which tells the replicas that a duplicate may still arrive.
+    /// A client sends a write twice, and the first attempt succeeds. The client should then send a final attempt with
+    /// the retry flag, to warn the replicas that a duplicate may still arrive. With this bug, it does not.
     NoFinalRetry,
     /// Deduplication entries are dropped while duplicates may still arrive, as would happen in a table of bounded size.
     EarlyRelease,
@@ -78,9 +78,8 @@ struct World {
     has_send_times: bool,
     /// Whether nodes restart and lose their in-memory state.
     restarts: bool,
-    /// Whether the history is restricted in two ways: few enough requests are retried that a record can list all of
-    /// their IDs, and the second attempt of a request always succeeds. Under these conditions, no read may ever return
-    /// an overwritten value.
+    /// Whether the history is restricted in two ways: the IDs of all retried requests fit in one record, and the second
+    /// attempt of a request always succeeds. Under these conditions, no read may ever return an overwritten value.
     few_retries: bool,
     retries: usize,
     /// The delayed attempts, each with the index of the node that will receive it.
@@ -95,8 +94,8 @@ struct World {
     replaced: BTreeSet<u64>,
     /// Whether a read returned a replaced write.
     saw_replaced: bool,
-    /// Whether one of two violations occurred: a read missed a write in `live`, or a coordinator stored an already
-    /// overwritten write again even though it had read from all peers.
+    /// Whether one of two violations occurred. Either a read missed a write in `live`, or a coordinator read from all
+    /// peers and still brought back an overwritten value.
     has_violation: bool,
     /// The history, which is printed on failure.
     log: Vec<String>,

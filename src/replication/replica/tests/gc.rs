@@ -184,8 +184,8 @@ fn dots_are_not_reused_after_a_purge_and_a_restart() {
     assert!(one.purge(&storage_key));
     one.restart();
     // A client that read the key before the delete now writes to the second owner. Replication recreates the key on the
-    // first owner. The context of the recreated record covers only counter 2 of the first owner, although that owner
-    // has already used higher counters.
+    // first owner. The recreated record's context covers the first owner's dots only up to counter 2, although that
+    // owner has already used higher counters.
     let op = two.mint_op(&storage_key, Some(stale), &[]);
     let record = two.run(&[op]).pop().unwrap().unwrap().unwrap().record;
     one.apply(&storage_key, &record, &[]).unwrap();
@@ -194,8 +194,8 @@ fn dots_are_not_reused_after_a_purge_and_a_restart() {
     assert!(dots[4..].iter().all(|dot| dot.counter > 5), "{dots:?}");
 }
 
-/// A client may put any counter into a context. Purging a record raises the floor, from which the dot counters of all
-/// keys start. A record with an implausibly high counter must therefore not be purged.
+/// A client may put any counter into a context. The dot counters of all keys start from a shared floor, and purging a
+/// record raises that floor. A record with an implausibly high counter must therefore not be purged.
 #[test]
 fn record_with_an_absurd_count_is_kept() {
     let mut replica = TestReplica::new(1);

@@ -74,8 +74,7 @@ proptest! {
                     std::mem::swap(&mut one, &mut other);
                 }
                 // A batch that turns out to need values is planned twice, which advances the HLC further than planning
-                // it once. Advance the wall clock by more than that difference, so that it does not affect the next
-                // batch.
+                // it once. Move the wall clock past the HLC, so that the extra advance does not affect the next batch.
                 one.wall_ms = 10 * number;
                 let ops = action.iter().filter_map(|(is_a, action)| op(&mut one, &other, &key(if *is_a { "a" } else { "b" }), *action));
                 let ops: Vec<Op> = ops.collect();

@@ -62,7 +62,8 @@ pub(crate) fn save(path: &Path, hash: &ClusterHash, trees: &Trees) -> io::Result
 /// Loads the saved trees, if any, and removes the file. Returns the number of partitions that were restored.
 ///
 /// # Errors
-/// Fails if the file can be neither truncated nor removed, because a later start would trust its stale contents.
+/// Fails if the file can be neither truncated nor removed. If the node continued, the file would become stale, and a
+/// later start would still trust it.
 pub(crate) fn load(path: &Path, hash: &ClusterHash, trees: &Trees) -> io::Result<usize> {
     let read = storage::read_file(path, limits::TREE_FILE_MAX);
     invalidate(path)?;

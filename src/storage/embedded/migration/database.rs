@@ -25,7 +25,7 @@ const BUCKET_BYTES: usize = size_of::<u32>();
 pub(super) struct FjallStore {
     database: Database,
     records: Keyspace,
-    /// Whether no complete batch was lost from the newest journal. A single torn batch at its end is not a loss.
+    /// Whether the newest journal still has all of its complete batches. A single torn batch at its end is not a loss.
     pub(super) intact: bool,
 }
 
@@ -41,8 +41,7 @@ pub(super) type Record = (Bucket, Vec<u8>, fjall::UserValue);
 
 impl From<io::Error> for ReadError {
     fn from(error: io::Error) -> Self {
-        // `InvalidInput` counts as corruption because a truncated file makes fjall seek to before the start of the
-        // file.
+        // `InvalidInput` counts as corruption because fjall seeks to a negative offset when a file is truncated.
         use ErrorKind::{AlreadyExists, InvalidData, InvalidInput, NotFound, UnexpectedEof};
 
         match error.kind() {

@@ -1,8 +1,8 @@
 //! Validation of fjall's journals before the database is opened.
 //!
 //! fjall refuses to open if a power cut left holes in the last batch, and silently discards everything after a corrupt
-//! region. This module therefore truncates the newest journal after its last complete batch, and reports whether that
-//! removed more than one batch.
+//! region. This module therefore truncates the newest journal after its last complete batch, and reports whether the
+//! truncation removed more than one batch.
 //!
 //! In the format of fjall 3, a batch is a start tag with an item count and a sequence number, the items, and an end tag
 //! with a checksum of the items. Numbers are little-endian.

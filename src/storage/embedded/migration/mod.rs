@@ -1,9 +1,9 @@
 //! Migrates a fjall store of release d87af99 to the log format, at the first start after an upgrade.
 //!
-//! The records are copied to `log.new`, read back and compared. Only then is that directory renamed to `log` and the
-//! database removed. A small *guard* database takes its place in `db`. The guard holds a mismatched store identity, so
-//! the old release refuses to start instead of creating an empty store. An interrupted migration resumes at the next
-//! start:
+//! The records are copied to `log.new`, read back and compared. Only then does the migration rename `log.new` to `log`
+//! and remove the old database. A small *guard* database replaces the old one in `db`. The guard holds a mismatched
+//! store identity, so the old release refuses to start instead of creating an empty store. An interrupted migration
+//! resumes at the next start:
 //!
 //! | first of these directories that exists | state | action |
 //! |---|---|---|
@@ -109,7 +109,7 @@ impl Migration<'_> {
         let (copied, corrupt_regions) = match copied {
             Ok(copied) => copied,
             Err(error) => {
-                // Remove the partial copy, because the operator may go back to the old release, which may need the disk
+                // Remove the partial copy. If the operator goes back to the old release, that release may need the disk
                 // space.
                 self.discard("log.new")?;
                 return Err(self.copy_error(&error));
@@ -285,8 +285,8 @@ impl Migration<'_> {
     }
 }
 
-/// Converts a record to a log entry. The write path trusts a header in the index without validating the record, so the
-/// entry gets a header only if the record is valid.
+/// Converts a record to a log entry. The entry gets a header only if the record is valid, because the write path trusts
+/// any header in the index and does not validate the record.
 fn entry<'a>(hash: &ClusterHash, (bucket, key, value): &'a Record) -> Entry<'a> {
     let state = (*bucket != Bucket::SYSTEM)
         .then(|| record::decode(hash, key, &Bytes::from_owner(value.clone())).ok())
