@@ -29,12 +29,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
     after_help = "Each node periodically compares its partitions with the other replicas and repairs the differences. \
 This command starts those comparisons now, on all nodes or only on the node given with --node. With --wait, the \
 command returns once every comparison has ended. A comparison normally ends when the replicas are equal. It also ends \
-if a node rejects a record that it needs for the repair. In that case the replicas still differ, and that node's log \
+if a node refuses to store a record from another replica. In that case the replicas still differ, and that node's log \
 gives the reason.
 
 Each row describes a node and one of its peers. A shared partition is a partition that both of them store. VERIFIED \
-shows how many shared partitions have been repaired or found to be equal since the node started. OLDEST is the age \
-of the least recent verification among those partitions. OLDEST is \"-\" until all shared partitions have been \
+shows how many shared partitions have been repaired or found to be equal since the node started. OLDEST is the \
+longest time since any shared partition was last verified. OLDEST is \"-\" until all shared partitions have been \
 verified. RECORDS and BYTES show the data received (IN) and sent (OUT) since the node started. These columns count \
 only the repairs that the node itself initiated.
 

@@ -155,7 +155,12 @@ impl RejectionLog {
 
         if is_new {
             self.counters.rejections_logged.increment();
-            tracing::warn!(%address, kind = kind.label(), reason, "rejected a peer; further rejections for this address and reason are only counted");
+            tracing::warn!(
+                %address,
+                kind = kind.label(),
+                reason,
+                "rejected a peer; further rejections of this address for the same reason will be counted but not logged"
+            );
         }
     }
 }

@@ -52,7 +52,7 @@ pub(super) struct Args {
     force: bool,
     /// Also restore keys that appear to have been deleted since the backup. Use this if some keys were lost on all of
     /// their replicas, because a lost key looks like a deleted key whose tombstone has been garbage-collected. A
-    /// deleted key stays deleted if it still has a tombstone, but can otherwise come back.
+    /// deleted key stays deleted if it still has a tombstone. Without a tombstone, the key can come back.
     #[arg(long)]
     include_deleted: bool,
     /// Create any namespace that is in the backup but not in the cluster. The new namespace gets the settings saved in

@@ -87,8 +87,8 @@ impl Rebalancer {
         check_soundness(None, Some(&merged))?;
         tracing::warn!(
             version = merged.version,
-            "the new catalog omits unexpired revocations, which this node keeps; check the other members with \
-             `dynamomini certs revocations`"
+            "the new catalog omits some certificate revocations that have not expired; this node still enforces them; \
+             check the other members with `dynamomini certs revocations`"
         );
         Ok(Arc::new(merged))
     }

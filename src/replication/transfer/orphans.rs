@@ -18,7 +18,12 @@ pub(super) async fn redirect(base: &NodeHandles, view: &ClusterView) -> bool {
         for target in targets(&base.replica).await? {
             if target != base.id && !view.members().contains_key(&target) {
                 let redirected = redirect_one(base, target).await?;
-                tracing::info!(%target, redirected, "redirected the hints for a removed member to the current owners or to anti-entropy");
+                tracing::info!(
+                    %target,
+                    redirected,
+                    "redirected a removed member's hints; the current owners will get those writes by hinted handoff \
+                     or anti-entropy"
+                );
             }
         }
         Ok::<(), ServeError>(())

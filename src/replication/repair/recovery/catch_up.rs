@@ -189,7 +189,7 @@ async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> 
             if !std::mem::replace(&mut has_warned, true) {
                 tracing::error!(
                     "records were lost and no other replica is available to repair them; this node serves no reads \
-                     until one is, or until an operator runs `dynamomini accept-loss`"
+                     until a replica becomes available or an operator runs `dynamomini accept-loss`"
                 );
             }
             pause(RETRY_INTERVAL).await;

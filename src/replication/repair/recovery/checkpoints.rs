@@ -236,7 +236,10 @@ async fn store_startup_checkpoint(base: &NodeHandles, own: OwnCheckpoint, is_tru
     base.replica.write_own_checkpoint(own).await.inspect_err(|error| {
         let is_full = matches!(error, StoreError::Full(_) | StoreError::ReadOnly(_));
         if is_trusted && is_full && !base.replica.gate().is_blocked_by_full_disk() {
-            tracing::warn!(%error, "failed to write the startup checkpoint; serving reads only until the store accepts writes");
+            tracing::warn!(
+                %error,
+                "failed to write the startup checkpoint; this node is read-only until the store accepts writes"
+            );
             base.replica.gate().enter(RecoveryPhase::StartNotRecorded, own.epoch, Checkpoint::default());
         }
     })
