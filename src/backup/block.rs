@@ -137,7 +137,8 @@ pub fn file_header() -> [u8; FILE_HEADER_LEN] {
 /// Validates a file header.
 ///
 /// # Errors
-/// [`FormatError::NotABackup`] if it is not a backup header, or [`FormatError::NewerVersion`] if its format version is newer.
+/// [`FormatError::NotABackup`] if it is not a backup header, or [`FormatError::NewerVersion`] if its format version is
+/// newer.
 pub fn check_file_header(header: &[u8; FILE_HEADER_LEN]) -> Result<(), FormatError> {
     let version = header.strip_prefix(MAGIC).and_then(|version| version.try_into().ok()).map(u32::from_le_bytes);
     match version {

@@ -1,4 +1,5 @@
-//! `dynamomini certs`: creates a CA, issues, renews and revokes certificates, creates signing requests and inspects PEM files.
+//! `dynamomini certs`: creates a CA, issues, renews and revokes certificates, creates signing requests and inspects PEM
+//! files.
 
 use std::path::{Path, PathBuf};
 

@@ -8,8 +8,8 @@
 //!    starts after a backoff.
 //! 5. A node that reports a rate limit is healthy, so the same node is tried again after the delay that it returned.
 //!
-//! The [`Operation`] decides what to send and when the replies are sufficient, and `NodeOrder` supplies the nodes. Dropping
-//! the future cancels all attempts and discards their replies.
+//! The [`Operation`] decides what to send and when the replies are sufficient, and `NodeOrder` supplies the nodes.
+//! Dropping the future cancels all attempts and discards their replies.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -205,8 +205,8 @@ impl Endpoint {
         self.0.serving.spawn("net/accept", accept::accept(sources, handler, context));
     }
 
-    /// Connects to a node. `lanes` is capped at [`crate::common::limits::LANES_MAX`]; 0 chooses the number of lanes according
-    /// to the path's latency. Cancel-safe.
+    /// Connects to a node. `lanes` is capped at [`crate::common::limits::LANES_MAX`]; 0 chooses the number of lanes
+    /// according to the path's latency. Cancel-safe.
     ///
     /// # Errors
     /// Returns `NotSent` if the node does not respond, and `Refused` if either side rejects the other.

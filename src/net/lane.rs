@@ -135,8 +135,8 @@ impl Lane {
         Some(batch)
     }
 
-    /// Writes batches to the stream until the lane is closed and drained, then waits up to `write_timeout` for the peer to
-    /// acknowledge all data.
+    /// Writes batches to the stream until the lane is closed and drained, then waits up to `write_timeout` for the peer
+    /// to acknowledge all data.
     pub(crate) async fn write(&self, mut stream: SendStream, write_timeout: Duration) -> Result<(), WriteFailed> {
         let result = self.write_batches(&mut stream, write_timeout).await;
         if result.is_err() {

@@ -87,7 +87,8 @@ impl Verdict {
 /// The trusted CAs and the revocations of one endpoint, and the certificate chains that are checked against them.
 pub struct Trust {
     state: Mutex<TrustState>,
-    /// Held while chains are verified again, so that an update returns only after all distrusted peers have lost access.
+    /// Held while chains are verified again, so that an update returns only after all distrusted peers have lost
+    /// access.
     revalidating: Mutex<()>,
     /// Notified when a newly registered chain will expire before the next periodic check.
     expires_soon: Notify,

@@ -327,8 +327,8 @@ impl LocalClient {
         }
     }
 
-    /// Reads one page of a namespace. The page is charged to the rate limits here, because [`LocalClient::admit`] cannot know
-    /// in advance how many pages a command will read.
+    /// Reads one page of a namespace. The page is charged to the rate limits here, because [`LocalClient::admit`]
+    /// cannot know in advance how many pages a command will read.
     ///
     /// # Errors
     /// Fails in the same cases as [`LocalClient::get`].

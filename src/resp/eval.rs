@@ -151,7 +151,8 @@ fn parse_id(text: &[u8]) -> Option<ScriptId> {
     Some(id)
 }
 
-/// Runs commands at an owner of `key`, or on this node if there is no key. Returns `None` if the watched key has changed.
+/// Runs commands at an owner of `key`, or on this node if there is no key. Returns `None` if the watched key has
+/// changed.
 async fn submit(
     scope: &CommandScope,
     key: Option<&Bytes>,

@@ -226,7 +226,8 @@ impl CommandScope {
         Ok(Watch { existed: !found.siblings.is_empty(), context: found.context })
     }
 
-    /// Runs commands atomically at an owner of `key` and returns their replies, or `None` if the watched key has changed.
+    /// Runs commands atomically at an owner of `key` and returns their replies, or `None` if the watched key has
+    /// changed.
     pub(super) async fn transact(
         &self,
         key: &Bytes,

@@ -281,7 +281,8 @@ fn client_info(session: &Session) -> String {
     )
 }
 
-/// Runs `FUNCTION`. Functions are unsupported, but `FLUSH` and `LIST` succeed because some clients send them at startup.
+/// Runs `FUNCTION`. Functions are unsupported, but `FLUSH` and `LIST` succeed because some clients send them at
+/// startup.
 pub(super) fn function(_: &mut Session, args: &Args) -> CommandResult {
     match &args[1..] {
         [subcommand, ..] if is(subcommand, "flush") => Ok(Reply::OK),

@@ -1,7 +1,7 @@
 //! Maps the request variants of all protocol versions to one form per operation.
 //!
-//! Each protocol version added variants for client writes, replica writes and replica reads, and nodes must still decode
-//! the older ones. Handlers only see the forms defined here.
+//! Each protocol version added variants for client writes, replica writes and replica reads, and nodes must still
+//! decode the older ones. Handlers only see the forms defined here.
 
 use std::time::Duration;
 

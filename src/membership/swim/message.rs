@@ -89,8 +89,8 @@ pub(super) enum Part<'a> {
     },
     /// Acknowledges a `Ping`, or reports the success of a `Relay`.
     Ack { seq: u32 },
-    /// Requests an indirect ping of `target` (SWIM's `ping-req`). `incarnation` is the target's incarnation as known to the
-    /// sender.
+    /// Requests an indirect ping of `target` (SWIM's `ping-req`). `incarnation` is the target's incarnation as known to
+    /// the sender.
     Relay {
         seq: u32,
         #[serde(with = "id")]

@@ -8,8 +8,8 @@
 //!
 //! A name in parentheses at the end of a sentence is the submodule that implements that step.
 //!
-//! 1. Each member describes itself in a signed [`Record`]. Records of one member are ordered by their `RecordVersion`: the
-//!    incarnation number, then the process ID.
+//! 1. Each member describes itself in a signed [`Record`]. Records of one member are ordered by their `RecordVersion`:
+//!    the incarnation number, then the process ID.
 //! 2. Each member periodically probes others: first with direct pings, then through other members that act as relays
 //!    (SWIM's `ping-req`) and over a QUIC stream (`probe`).
 //! 3. A member whose probe fails marks the target as suspect and gossips the suspicion. That member is an *accuser*.

@@ -100,8 +100,8 @@ impl Partitions {
     }
 
     /// Returns the largest recommended number of equally weighted nodes for this count. Up to that size, load stays
-    /// balanced and a join or leave moves little more data than necessary (see [`crate::placement::ring`] for measurements).
-    /// Larger clusters work, but move more data.
+    /// balanced and a join or leave moves little more data than necessary (see [`crate::placement::ring`] for
+    /// measurements). Larger clusters work, but move more data.
     pub fn suits_nodes(self) -> usize {
         // Checks that partitions >= 4 * nodes^1.5. Both sides are squared, which avoids floating-point arithmetic.
         let enough = |nodes: &usize| 16 * (*nodes as u64).pow(3) <= u64::from(self.0).pow(2);

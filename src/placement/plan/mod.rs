@@ -1,8 +1,8 @@
 //! Dry runs of ownership changes. A plan predicts the data movement, its duration, the number of live replicas during
 //! the change, the final balance and the risks.
 //!
-//! This module is pure: liveness, data sizes and the transfer rate are arguments. It depends only on [`crate::placement::layout`],
-//! not on the code that executes a change.
+//! This module is pure: liveness, data sizes and the transfer rate are arguments. It depends only on
+//! [`crate::placement::layout`], not on the code that executes a change.
 
 mod dangers;
 #[cfg(test)]

@@ -8,8 +8,8 @@
 //! 3. `lead` drives the change through its stages, while `copy` fetches data on the next owners.
 //! 4. `cleanup` deletes the data from the previous owners.
 //!
-//! A change of the catalog starts in `catalog` and takes the same path through `propose` and `adopt`. `exchange` carries
-//! decided layouts and catalogs between nodes, and `discard` deletes the data of dropped namespaces.
+//! A change of the catalog starts in `catalog` and takes the same path through `propose` and `adopt`. `exchange`
+//! carries decided layouts and catalogs between nodes, and `discard` deletes the data of dropped namespaces.
 //!
 //! [`crate::placement::layout`] defines layouts and the conditions for advancing a change.
 

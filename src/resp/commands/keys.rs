@@ -177,7 +177,8 @@ pub(in crate::resp) fn page_reply(next: u32, found: Vec<Bytes>) -> Reply {
     Reply::Array(vec![Reply::bulk_str(&next.to_string()), Reply::bulk_array(found)])
 }
 
-/// Counts the keys. Beyond [`DBSIZE_SAMPLE`] keys, the total is extrapolated from the share of the hash space scanned so far.
+/// Counts the keys. Beyond [`DBSIZE_SAMPLE`] keys, the total is extrapolated from the share of the hash space scanned
+/// so far.
 pub(in crate::resp) async fn dbsize(scope: CommandScope, _: Args) -> CommandResult {
     let (keys, next) = Pages::with_prefix(&scope, &[], None).read_to_bucket_boundary(DBSIZE_SAMPLE).await?;
     let buckets = scope.server.local.buckets();

@@ -1,9 +1,10 @@
 //! A sandboxed Lua 5.1 with the libraries and type conversions of Redis. This module knows nothing about keys or
 //! commands. Scripts run commands through a [`Host`], which the caller provides.
 //!
-//! `sandbox` creates and reuses Lua states, `sandbox.lua` builds the read-only globals, and `budget` enforces the limits
-//! on time and memory. Lua's own pattern matcher can neither be interrupted nor limited in depth, so `strings` replaces
-//! it. `redis`, `cjson`, `cmsgpack`, `packing` (the `struct` library) and `bit` are the libraries that Redis adds.
+//! `sandbox` creates and reuses Lua states, `sandbox.lua` builds the read-only globals, and `budget` enforces the
+//! limits on time and memory. Lua's own pattern matcher can neither be interrupted nor limited in depth, so `strings`
+//! replaces it. `redis`, `cjson`, `cmsgpack`, `packing` (the `struct` library) and `bit` are the libraries that Redis
+//! adds.
 
 mod bit;
 mod budget;

@@ -1,6 +1,7 @@
 //! The gossip service: runs the SWIM state machine and connects it to the network, the disk and the rest of the node.
 //!
-//! - `driver` is the single task that owns the state machine and the socket. Other tasks send it commands (`DriverCommand`).
+//! - `driver` is the single task that owns the state machine and the socket. Other tasks send it commands
+//!   (`DriverCommand`).
 //! - `handshake` exchanges keys and certificates over QUIC connections.
 //! - `upkeep` keeps the local member's record up to date.
 //! - `report` describes the membership for status requests.

@@ -1,5 +1,5 @@
-//! Runs complete rounds of garbage collection against a model cluster. The model uses the real replica logic, and randomly
-//! interleaves writes, in-flight records, restarts and store rollbacks with the steps of a round.
+//! Runs complete rounds of garbage collection against a model cluster. The model uses the real replica logic, and
+//! randomly interleaves writes, in-flight records, restarts and store rollbacks with the steps of a round.
 //!
 //! No deleted value may ever reappear, and no live value may be discarded in the mistaken belief that it was garbage
 //! collected. A second test omits each part of the protocol in turn, and checks that the model detects the resulting

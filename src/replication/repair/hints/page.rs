@@ -44,8 +44,8 @@ struct Delivery {
     deletable_owners: Option<Vec<NodeId>>,
 }
 
-/// Delivers one page in one or more messages. If `may_delete` is set, a fallback node deletes each delivered record that has
-/// no other hint.
+/// Delivers one page in one or more messages. If `may_delete` is set, a fallback node deletes each delivered record
+/// that has no other hint.
 pub(super) async fn deliver_page(
     repairer: &Arc<Repairer>,
     target: NodeId,

@@ -2,7 +2,8 @@
 //! immediately. All other partitions are rescanned slowly and continuously, to detect incorrect trees and corrupt
 //! records.
 //!
-//! This module reads the pages, paces the scan and reports the results. [`crate::replication::merkle`] interprets the pages.
+//! This module reads the pages, paces the scan and reports the results. [`crate::replication::merkle`] interprets the
+//! pages.
 
 use std::sync::Arc;
 use std::time::Duration;
