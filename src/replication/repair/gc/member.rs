@@ -30,8 +30,8 @@ const SYNC_ATTEMPTS: u32 = 5;
 /// The number of initial attempts that compare only the roots, because a difference is usually a write that is still in
 /// flight.
 const ROOT_ONLY_ATTEMPTS: u32 = 2;
-/// The longest random delay between attempts. The delay keeps two owners from repeatedly starting their exchanges at
-/// the same time.
+/// The longest random delay before the second attempt. The delay keeps two owners from repeatedly starting their
+/// exchanges at the same time. It doubles with each further attempt, which gives a busy peer time to become ready.
 const SYNC_JITTER: Duration = Duration::from_millis(200);
 
 /// This node's state when it joined a round.
@@ -191,7 +191,8 @@ impl Member<'_> {
                 break;
             }
             if attempt > 0 {
-                sleep(self.repairer.env.rng("gc").random_range(Duration::ZERO..SYNC_JITTER)).await;
+                let max_delay = SYNC_JITTER * (1 << (attempt - 1));
+                sleep(self.repairer.env.rng("gc").random_range(Duration::ZERO..max_delay)).await;
             }
 
             let trees: Vec<TreeId> = pending.iter().copied().collect();
