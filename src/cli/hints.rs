@@ -27,10 +27,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
     after_help = "When a replica misses a write, another node stores a hint. That node delivers the write once the \
 replica is back (hinted handoff).
 
-NODE stores the hints, and TARGET is the replica that missed the writes. HINTS is the number of hints. BYTES is the \
-size of the hints themselves, not of the data to be delivered. The storage.hints_max setting limits the number of \
-hints for each TARGET. At that limit, NODE stops adding hints and instead marks whole partitions for delivery. MARKED \
-is the number of marked partitions. OLDEST is the age of the oldest hint or mark.
+In the table, NODE is the node that stores the hints, and TARGET is the replica that missed the writes. HINTS is the \
+number of hints. BYTES is the size of the hints themselves, not of the data to be delivered. The storage.hints_max \
+setting limits the number of hints for each TARGET. At that limit, NODE stops adding hints and instead marks whole \
+partitions for delivery. MARKED is the number of marked partitions. OLDEST is the age of the oldest hint or mark.
 
 With --wait, the command waits for the delivery of the writes that were pending when it started. It does not wait for \
 newer hints. The exit status is 1 if a node does not respond, or if the wait exceeds --within.

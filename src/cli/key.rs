@@ -32,9 +32,9 @@ enum Command {
     #[command(
         after_help = "Reads the key from each node's local storage, without merging or repairing. STATE is `value`, \
 `expired`, `tombstone` (deleted), `nothing` (the node does not have the key) or `unreadable`. If a node stores several \
-concurrent values (siblings), each value has its own row. HINTS lists the replicas that missed a write of this key. \
-The node in that row still has to deliver the write to them. If the replicas differ, they usually converge within \
-about 30 seconds. The exit status is 1 if a node does not respond. Requires an administrator certificate.
+concurrent values (siblings), each value has its own row. HINTS lists the replicas that missed a write of this key and \
+are waiting for NODE to deliver it. If the replicas differ, they usually converge within about 30 seconds. The exit \
+status is 1 if a node does not respond. Requires an administrator certificate.
 
 Examples:
   dynamomini key inspect cart:7

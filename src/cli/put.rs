@@ -25,9 +25,9 @@ pub(crate) struct Args {
 
 const HELP: &str = "To simply overwrite a key, use `set`. A put replaces only the values that you have already seen. \
 First run `get --context`, which prints a token that identifies the key's current values. Then pass that token to \
-`put --context`. Any value that the token does not cover is kept next to the new value. The values of such a key are \
-called siblings. Without --context, a put replaces nothing and adds a sibling. A key can have up to 32 siblings. In a \
-last-write-wins namespace, there are no siblings and every put overwrites.
+`put --context`. Any value that the token does not cover is kept next to the new value. The key then has several \
+values, which are called siblings. Without --context, a put replaces nothing and adds a sibling. A key can have up to \
+32 siblings. In a last-write-wins namespace, there are no siblings and every put overwrites.
 
 --if-absent and --if-current make the write conditional. If the condition does not hold, nothing is written and the \
 exit status is 1. If several conditional writes to one key race, at most one succeeds. For a conditional write, a \

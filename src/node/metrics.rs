@@ -101,7 +101,8 @@ async fn findings(core: &Arc<Core>) -> Family {
 /// Returns the request counts and latencies. Every label combination is exported from the start, with a value of zero,
 /// because Prometheus's `rate()` misses the first increase of a series that appears later.
 fn requests(meters: &Meters) -> Vec<Family> {
-    let help = "Completed requests, by kind and outcome. A multi-key request counts as its first failure.";
+    let help = "Completed requests, by kind and outcome. A request with several keys is counted once, with the outcome \
+        of its first failed key if there is one.";
     let mut completed = Family::new("dynamomini_requests_total", help);
     let help = "Time from a request's arrival to its response.";
     let mut durations = Family::new("dynamomini_request_duration_seconds", help);
@@ -143,7 +144,7 @@ async fn storage(base: &NodeHandles) -> Vec<Family> {
     let rebuilds = Family::counter("dynamomini_storage_rebuilds_total", help, 0);
     let mut families = vec![durations, errors, health, rebuilds];
 
-    let help = "1 from when the store loses records until they are repaired or an operator runs accept-loss.";
+    let help = "1 if the store has lost records. Returns to 0 once they are repaired or an operator runs accept-loss.";
     families.push(Family::gauge("dynamomini_storage_records_lost", help, u64::from(base.replica.has_lost_records())));
     families.extend(base.replica.memory_report().into_iter().flat_map(memory));
 

@@ -199,10 +199,10 @@ impl Following {
     /// Follows every peer until the node has had no subscribers for a while.
     async fn follow_all(&self) {
         let mut followed = FuturesUnordered::new();
-        // For the peers that are already known, read only the messages that are published from now on. A member that
-        // appears later is assumed to be running for the first time, so read its log from the beginning
-        // (`Cursor::Start(1)`, where 1 is the number of times that the member has started). If the member has in fact
-        // run before, it reports that messages may have been missed.
+        // For the peers that are already known, read only the messages that are published from now on. If a member
+        // appears later, assume that it is running for the first time, and read its whole log. A member creates a new
+        // log at each start, and `Cursor::Start(1)` is the beginning of its first log. If the member has in fact run
+        // before, it reports that messages may have been missed.
         let mut initial = (SourceState::Attaching, Cursor::Unknown);
         loop {
             let peers = self.base.peers.nodes();

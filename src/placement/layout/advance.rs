@@ -43,9 +43,9 @@ pub enum Obstacle {
     /// layout. If they are still running but cut off from the other members, they may have accepted writes that no
     /// other owner has.
     #[error(
-        "{0} is down, and a quorum of one partition's replicas is unreachable. Those replicas may still use the old \
-         layout and hold data that no other node has. Restart the node, or run `dynamomini cluster remove {0}` if it \
-         is permanently lost"
+        "{0} is down. For some partition, the unreachable replicas could form a quorum on their own. Those replicas \
+         may still use the old layout and hold data that no other node has. Restart the node, or run `dynamomini \
+         cluster remove {0}` if it is permanently lost"
     )]
     Down(NodeName),
     /// A node that becomes an owner in this change is down and cannot fetch its data.

@@ -7,10 +7,10 @@
 //! 1. While there are no requests, the share doubles until it is 100%.
 //! 2. When requests appear, or background work starts on a busy node, the share drops to its minimum (the floor). The
 //!    floor is above zero, so background work still makes progress.
-//! 3. While background work is negligible or at the floor, the 99th percentile latency of each request kind over the
-//!    last five to ten seconds is recorded as the baseline.
+//! 3. The baseline is the 99th percentile latency of each request kind. It is measured over five to ten seconds, and is
+//!    updated only while background work is negligible or the share is at the floor.
 //! 4. A request is slow if its latency exceeds the baseline by a quarter, or exceeds the configured target. The share
-//!    is halved if the slow requests number at least two and make up more than 1% of the requests.
+//!    is halved if more than 1% of the requests are slow. A single slow request never halves it.
 //! 5. If fewer requests are slow, the share grows by a quarter.
 //!
 //! The source and the destination of a transfer each apply their own share, so the slower node sets the pace.

@@ -475,8 +475,8 @@ impl Driver {
                 Event::Forgotten(node) => self.forget(node),
                 Event::Updated(record) => self.apply_record(&record),
                 Event::WrongGossipAddress(record) => tracing::warn!(
-                    "member {} responds at {}, but nothing is listening at its gossip address {}: correct \
-                     advertise.gossip on that node",
+                    "member {} responds at {}, but nothing is listening at its gossip address {}; fix the \
+                     advertise.gossip setting on that node",
                     record.name,
                     record.quic,
                     record.gossip
