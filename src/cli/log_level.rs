@@ -12,9 +12,9 @@ use crate::config::settings;
 /// Arguments of `log-level`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Without FILTERS, the command shows the current log filters. It applies to all nodes unless --node is \
-given. A change lasts until the node restarts. The node then uses its log.level setting again. Requires an \
-administrator certificate.
+    after_help = "With FILTERS, the command changes the log filters. Without FILTERS, it shows the current filters. \
+The command acts on all nodes unless --node is given. A change lasts until the node restarts. The node then uses its \
+log.level setting again. Requires an administrator certificate.
 
 Examples:
   dynamomini log-level

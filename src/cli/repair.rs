@@ -33,10 +33,10 @@ if a node refuses to store a record from another replica. In that case the repli
 gives the reason.
 
 Each row describes a node and one of its peers. A shared partition is a partition that both of them store. VERIFIED \
-shows how many shared partitions have been repaired or found to be equal since the node started. OLDEST is the \
-longest time since any shared partition was last verified. OLDEST is \"-\" until all shared partitions have been \
-verified. RECORDS and BYTES show the data received (IN) and sent (OUT) since the node started. These columns count \
-only the repairs that the node itself initiated.
+shows how many shared partitions have been repaired or found to be equal since the node started. Each shared \
+partition has a last verification time, and OLDEST shows how long ago the earliest of these times was. OLDEST is \
+\"-\" until all shared partitions have been verified. RECORDS and BYTES show the data received (IN) and sent (OUT) \
+since the node started. These columns count only the repairs that the node itself initiated.
 
 The exit status is 1 if a node does not respond, a difference cannot be repaired, or the wait exceeds --within. \
 Requires an administrator certificate.

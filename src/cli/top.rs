@@ -28,7 +28,7 @@ in milliseconds. They are estimated from histogram buckets and may be off by up 
 
 PUT/S, GET/S       keys that clients wrote or read through the node, per second
 SCAN/S             pages of scan results returned per second
-PEER/S             requests that other nodes sent to this node because it is a replica, per second
+PEER/S             replica requests received from other nodes per second
 FAIL/S             requests that failed to reach a quorum, per second
 PUT MS, GET MS     request latency, measured on the node
 READ MS, WRITE MS  latency of calls to the storage engine; one call may serve many requests

@@ -458,8 +458,8 @@ fn merge(accusers: &mut Vec<Accuser>, others: &[Accuser]) -> bool {
     changed
 }
 
-/// Returns whether the ID `one` precedes the ID `end` more closely than the ID `other` does. IDs are treated as a
-/// circle, so the highest ID precedes the lowest.
+/// Returns whether the distance from `one` to `end` is shorter than the distance from `other` to `end`. Distances are
+/// measured in ascending ID order, and wrap around from the highest ID to the lowest.
 fn closer(one: NodeId, other: NodeId, end: NodeId) -> bool {
     end.0.wrapping_sub(one.0) < end.0.wrapping_sub(other.0)
 }
