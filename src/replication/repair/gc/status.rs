@@ -73,8 +73,9 @@ fn obstacle(repairer: &Repairer) -> Option<(Blocker, String)> {
         .or_else(|| stalled(repairer))
 }
 
+/// Checks whether a store can take part in a round. A read-only store can, because the purge frees space.
 fn is_healthy(health: StorageHealth) -> bool {
-    matches!(health, StorageHealth::Ok | StorageHealth::Slow)
+    matches!(health, StorageHealth::Ok | StorageHealth::Slow | StorageHealth::ReadOnly)
 }
 
 fn stalled(repairer: &Repairer) -> Option<(Blocker, String)> {
