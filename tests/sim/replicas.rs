@@ -23,9 +23,15 @@ pub(crate) type Records = BTreeMap<(Bucket, Bytes), Bytes>;
 pub(crate) async fn records(engine: &Engine, buckets: impl Iterator<Item = Bucket>) -> Records {
     let mut records = Records::new();
     for bucket in buckets {
-        let page = engine.scan(bucket, b"", None, 1_000, usize::MAX).await.unwrap();
-        assert!(!page.more, "the bucket exceeds one page");
-        records.extend(page.items.into_iter().map(|(key, record)| ((bucket, key), record)));
+        let mut after: Option<Bytes> = None;
+        loop {
+            let page = engine.scan(bucket, b"", after.as_deref(), 1_000, usize::MAX).await.unwrap();
+            after = page.items.last().map(|(key, _)| key.clone());
+            records.extend(page.items.into_iter().map(|(key, record)| ((bucket, key), record)));
+            if !page.more {
+                break;
+            }
+        }
     }
     records
 }
