@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use dynamomini::client::{CausalContext, Client, PutOptions, SetOptions, Written};
+use dynamomini::client::{CausalContext, Client, GetOptions, PutOptions, SetOptions, Written};
 use dynamomini::storage::Durability;
-use dynamomini::types::{Condition, Copies, Namespace};
+use dynamomini::types::{Condition, Consistency, Copies, Namespace};
 use futures_util::future::{join, join_all};
 use rand::RngExt;
 use tokio::time::Instant;
@@ -194,6 +194,40 @@ fn hinted_duplicate_has_no_effect() {
 #[test]
 fn forwarded_duplicate_has_no_effect() {
     test_delay_point(DelayPoint::Forwarded);
+}
+
+/// An isolated node holds the duplicates of some puts. The keys are then overwritten so often that their records no
+/// longer list the request IDs of those puts. Reads that reach the node before any repair must not return a duplicate.
+#[test]
+fn read_hides_duplicate_before_repair() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
+        let (client, reader) = (cluster.client(1).await, cluster.pinned(2, 1).await);
+        join_all((0..DEFAULT_SIZE.warm_up_writes).map(|number| client.set(format!("warm {number}"), "w"))).await;
+
+        cluster.isolate(2, true);
+        let keys: Vec<String> = (0..DEFAULT_SIZE.keys).map(|number| format!("key {number}")).collect();
+        for written in join_all(keys.iter().map(|key| client.put(key.clone(), "first", PutOptions::default()))).await {
+            written.unwrap();
+        }
+        for round in 0..DEFAULT_SIZE.later_writes {
+            for written in join_all(keys.iter().map(|key| reader.set(key.clone(), format!("later {round}")))).await {
+                written.unwrap();
+            }
+        }
+
+        cluster.isolate(2, false);
+        let read_all = async |key: &String| loop {
+            let options = GetOptions { r: Some(Consistency::All), ..GetOptions::default() };
+            match reader.get_with(key.clone(), options).await {
+                Ok(found) => return found.siblings.into_iter().map(|sibling| sibling.value).collect::<Vec<_>>(),
+                Err(_) => tokio::time::sleep(Duration::from_millis(1)).await,
+            }
+        };
+        for values in join_all(keys.iter().map(read_all)).await {
+            assert_eq!(values, [format!("later {}", DEFAULT_SIZE.later_writes - 1)]);
+        }
+    });
 }
 
 /// The response to a write's first attempt is slow, so the client retries on an isolated node. That node stores the

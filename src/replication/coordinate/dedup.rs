@@ -1,14 +1,75 @@
-//! Propagates the result of deduplication. When a replica removes a duplicate write from an incoming record, it sends
-//! the resulting record to the other owners, because at least one of them has stored the duplicate.
+//! The coordinator's part in deduplication (see [`crate::replication::replica::dedup`]).
+//!
+//! A replica detects a delayed duplicate of a write when it merges a record. It then [`propagate`]s the result to the
+//! other owners. A read can encounter the duplicate before that, and removes it with [`drop_duplicates`].
 
 use std::sync::Arc;
 
-use crate::membership::members::peers::CallOptions;
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use crate::membership::members::peers::{CallOptions, Peers};
+use crate::model::types::NodeId;
+use crate::model::version::{Dot, RequestId, Siblings};
 use crate::replication::coordinate::Coordinator;
+use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::replica::locator::{Owners, key_ref};
 use crate::storage::StorageKey;
 use crate::wire::blob::Blob;
-use crate::wire::rpc::ReplicaWrite;
+use crate::wire::rpc::{ReplicaWrite, Reply, Request};
+
+/// Removes delayed duplicates from `merged`, the result of a read. `records` are the owners' records that went into it.
+///
+/// The owner that holds a duplicate may have been cut off while the write was replaced. Only the other owners then know
+/// that the write is obsolete. Each owner is therefore asked about the versions that it has not seen yet.
+pub(super) async fn drop_duplicates(
+    coordinator: &Coordinator,
+    storage_key: &StorageKey,
+    merged: &mut Siblings,
+    records: Vec<(NodeId, &Siblings)>,
+    scope: RequestScope<'_>,
+) {
+    let mut unseen: Vec<(NodeId, Dot, RequestId)> = Vec::new();
+    for version in merged.versions().iter().filter(|version| !version.is_proposal()) {
+        let owners = records.iter().filter(|(_, record)| !record.context().covers(version.dot));
+        unseen.extend(owners.map(|(owner, _)| (*owner, version.dot, version.request)));
+    }
+
+    // The read succeeds without these responses, so it spends at most half of its remaining time on them.
+    let now = Instant::now();
+    let timeout = (scope.deadline.saturating_duration_since(now) / 2).min(coordinator.timeouts.replica);
+    let options = scope.call_options(now + timeout);
+    let if_duplicate = async |(owner, dot, request): (NodeId, Dot, RequestId)| {
+        let is_duplicate = if owner == coordinator.id {
+            coordinator.replica.was_replaced(storage_key, request).ok()
+        } else {
+            was_replaced(&coordinator.peers, owner, storage_key, request, options).await
+        };
+        is_duplicate?.then_some(dot)
+    };
+    let duplicates: Vec<Dot> = join_all(unseen.into_iter().map(if_duplicate)).await.into_iter().flatten().collect();
+    merged.forget(&duplicates);
+}
+
+/// Asks an owner whether the write with this request ID was stored and has since been overwritten. Returns `None` if
+/// the query fails. An owner on protocol version 1 does not track overwritten writes, so it is not asked and the result
+/// is `Some(false)`.
+pub(super) async fn was_replaced(
+    peers: &Peers,
+    node: NodeId,
+    storage_key: &StorageKey,
+    request: RequestId,
+    options: CallOptions,
+) -> Option<bool> {
+    if peers.state(node).uses_first_protocol() {
+        return Some(false);
+    }
+    let message = Request::WasReplaced { storage_key: key_ref(storage_key), request };
+    match peers.request(node, message, options).await {
+        Ok(Reply::WasReplaced(was_replaced)) => Some(was_replaced),
+        _ => None,
+    }
+}
 
 /// Sends the local record of a key to its other owners in the background. If the limit on background work is reached,
 /// nothing is sent, and anti-entropy repairs the owners later.

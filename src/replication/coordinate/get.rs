@@ -28,7 +28,7 @@ use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::consensus::{self, Availability};
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, policy, quorum_error, quorum_size, ring, timed_out};
+use crate::replication::coordinate::{Coordinator, dedup, policy, quorum_error, quorum_size, ring, timed_out};
 use crate::replication::quorum::{GetQuorum, GetStep, ReplicaFailure, Role};
 use crate::replication::replica::locator::{KeyLocation, Owners, key_ref};
 use crate::replication::replica::stored::decode_one;
@@ -524,7 +524,11 @@ impl<'a> QuorumRead<'a> {
             GetStep::Wait | GetStep::GiveUp => return Err(self.error(level.needed)),
         }
 
-        let state = self.unless_only_fallbacks(owners, self.merged())?;
+        let mut state = self.unless_only_fallbacks(owners, self.merged())?;
+        if state.versions().len() > 1 {
+            let records = self.owner_records(owners);
+            dedup::drop_duplicates(self.coordinator, self.storage_key, &mut state, records, self.scope).await;
+        }
         if level.mode == ReadMode::Repairing {
             self.repair_now(owners, &state, level.needed).await?;
         } else {
@@ -650,6 +654,13 @@ impl<'a> QuorumRead<'a> {
         let mut merged = states.next().cloned().unwrap_or_default();
         states.for_each(|state| merged.merge(state));
         merged
+    }
+
+    /// Returns the record of each owner that has sent one.
+    fn owner_records(&self, owners: &[NodeId]) -> Vec<(NodeId, &Siblings)> {
+        let record_of = |digest: u64| self.records.iter().find(|(other, _)| *other == digest).map(|(_, state)| state);
+        let replies = self.quorum.replies().iter().filter(|(node, _)| owners.contains(node));
+        replies.filter_map(|(node, digest)| Some((*node, record_of((*digest)?)?))).collect()
     }
 
     /// Returns the merged record and the owners whose response differed from it. Fallback nodes are not repaired.

@@ -10,16 +10,15 @@ use futures_util::future::join;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout_at};
 
-use crate::membership::members::peers::{CallOptions, Peers};
 use crate::model::types::NodeId;
 use crate::model::version::RequestId;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, FetchOptions, get, has_quorums};
+use crate::replication::coordinate::{Coordinator, FetchOptions, dedup, get, has_quorums};
 use crate::replication::replica::Apply;
-use crate::replication::replica::locator::{Owners, key_ref};
+use crate::replication::replica::locator::Owners;
 use crate::replication::stats::Stage;
 use crate::storage::StorageKey;
-use crate::wire::rpc::{Fetched, Reply, Request};
+use crate::wire::rpc::Fetched;
 
 /// The read may use at most `1 / TIME_DIVISOR` of the time left until the request's deadline.
 const TIME_DIVISOR: u32 = 3;
@@ -51,7 +50,11 @@ pub(super) async fn read_peers(
     let is_reachable_peer = |node: &NodeId| *node != coordinator.id && coordinator.peer(*node).is_connected();
     let requests = owners.all().into_iter().filter(is_reachable_peer).map(async |node| {
         let record = get::read_replica(coordinator.clone(), node, storage_key.clone(), FetchOptions::RECORD, options);
-        join(record, was_replaced(&coordinator.peers, node, storage_key, request, options)).await
+        let was_replaced = async {
+            let Some(request) = request else { return Some(false) };
+            dedup::was_replaced(&coordinator.peers, node, storage_key, request, options).await
+        };
+        join(record, was_replaced).await
     });
     let mut responses: FuturesUnordered<_> = requests.collect();
 
@@ -90,22 +93,4 @@ pub(super) async fn read_peers(
 
     coordinator.record_stage(scope.stages, Stage::PutLearn, started);
     is_replaced
-}
-
-/// Asks an owner whether the write with this request ID was stored and has since been overwritten. Returns `None` if
-/// the query fails. An owner on protocol version 1 does not track overwritten writes, so it is not asked and the result
-/// is `Some(false)`.
-async fn was_replaced(
-    peers: &Peers,
-    node: NodeId,
-    storage_key: &StorageKey,
-    request: Option<RequestId>,
-    options: CallOptions,
-) -> Option<bool> {
-    let Some(request) = request.filter(|_| !peers.state(node).uses_first_protocol()) else { return Some(false) };
-    let message = Request::WasReplaced { storage_key: key_ref(storage_key), request };
-    match peers.request(node, message, options).await {
-        Ok(Reply::WasReplaced(was_replaced)) => Some(was_replaced),
-        _ => None,
-    }
 }
