@@ -297,7 +297,10 @@ impl Client {
 
         let mut group_max = limits::BATCH_KEYS_MAX;
         while !remaining.is_empty() {
-            let groups = self.group_by_owner(remaining.drain(..).map(|index| (index, &keys[index], 0)), group_max);
+            // Use each key's first owner even if another owner is nearer. A coordinator reads only a few keys of a
+            // request at a time, so a large batch finishes sooner if it is spread over the nodes.
+            let items = remaining.drain(..).map(|index| (index, &keys[index], 0));
+            let groups = self.group_by_owner(items, Strategy::Sticky, group_max);
             let requests = groups.into_iter().map(|group| async move {
                 let gets =
                     Gets { namespace: self.namespace.clone(), r: options.r.or(self.inner.r), strict: options.strict };
@@ -357,11 +360,12 @@ impl Client {
     pub(super) fn group_by_owner<'a>(
         &self,
         keys: impl Iterator<Item = (usize, &'a Bytes, usize)>,
+        strategy: Strategy,
         group_max: usize,
     ) -> Vec<Vec<usize>> {
         let mut groups: BTreeMap<Option<u64>, Vec<(usize, Vec<usize>)>> = BTreeMap::new();
         for (index, key, bytes) in keys {
-            let owner = self.order(key, Strategy::Sticky).next().map(|target| target.id);
+            let owner = self.order(key, strategy).next().map(|target| target.id);
             let owner_groups = groups.entry(owner).or_default();
             let bytes = bytes + ITEM_OVERHEAD;
 

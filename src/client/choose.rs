@@ -38,6 +38,10 @@ pub(crate) enum Strategy {
     /// Prefers the first nearby node in the key's list of owners, so that all writes of a key use the same coordinator.
     /// Another node is chosen only if its expected wait is much shorter.
     First,
+    /// Takes the first nearby node, regardless of zone and load. This is for overwrites that consensus orders. Any
+    /// owner can coordinate them, but clients in the same place should use the same owner, because competing proposers
+    /// are slow.
+    Nearest,
     /// Takes the first of the nodes with the best connection state, regardless of distance and load. This is for writes
     /// whose result depends on the data that the coordinator itself stores.
     Sticky,
@@ -61,13 +65,17 @@ pub(crate) fn choose(candidates: &[Option<Candidate>], strategy: Strategy, rando
         return best().next().map(|(first, _)| first);
     }
 
-    let any_in_zone = best().any(|(_, candidate)| candidate.in_zone);
+    let any_in_zone = strategy != Strategy::Nearest && best().any(|(_, candidate)| candidate.in_zone);
     let preferred = || best().filter(|(_, candidate)| candidate.in_zone || !any_in_zone);
     let nearest = preferred().map(|(_, candidate)| candidate.rtt_us).min()?;
     let far_us = nearest.saturating_mul(NEAR_FACTOR).saturating_add(NEAR_US);
     let nearby = || preferred().filter(|(_, candidate)| candidate.rtt_us <= far_us);
 
     let (first, first_candidate) = nearby().next()?;
+    if strategy == Strategy::Nearest {
+        return Some(first);
+    }
+
     let count = nearby().count() as u64;
     let nth_nearby = |skip: u64| nearby().nth(usize::try_from(skip).unwrap_or(0));
     let a = nth_nearby(random % count)?;
@@ -132,6 +140,15 @@ mod tests {
         assert_eq!(chosen(&[with_rtt(50_000), None, None], Strategy::Cheapest), [0]);
         assert_eq!(chosen(&[with_rtt(50_000), with_rtt(4_000), with_rtt(300)], Strategy::First), [1]);
         assert_eq!(chosen(&[with_rtt(50_000), with_rtt(4_000), with_rtt(300)], Strategy::Sticky), [0]);
+    }
+
+    #[test]
+    fn nearest_takes_first_nearby_node() {
+        assert_eq!(chosen(&[with_rtt(50_000), with_rtt(4_000), with_rtt(300)], Strategy::Nearest), [1]);
+        assert_eq!(chosen(&[with_rtt(60_000), with_rtt(50_000)], Strategy::Nearest), [0]);
+        let busy_in_other_zone = [candidate(NodeState::Ready, false, 1_000), candidate(NodeState::Ready, true, 1)];
+        assert_eq!(chosen(&busy_in_other_zone, Strategy::Nearest), [0]);
+        assert_eq!(chosen(&[candidate(NodeState::Suspect, true, 1), with_rtt(50_000)], Strategy::Nearest), [1]);
     }
 
     #[test]

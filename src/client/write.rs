@@ -83,11 +83,8 @@ impl Client {
         let deadline = self.deadline(timeout);
         let conflict = self.view().policy(&self.namespace).map(|policy| policy.conflict);
         let send = async |context: CausalContext, replaces: bool| {
-            // Send all overwrites of a key to the same coordinator. The coordinator of the previous write already knows
-            // the versions to replace. Also, writes are ordered more reliably if all their timestamps come from one
-            // node's clock.
             let overwrites = replaces || conflict == Some(ConflictPolicy::LastWriteWins);
-            let strategy = if overwrites { Strategy::Sticky } else { Strategy::First };
+            let strategy = if overwrites { self.overwrite_strategy(w) } else { Strategy::First };
 
             let put = BatchPut { key: key.clone(), value: value.clone(), context, ttl, condition };
             let puts = Puts { namespace: self.namespace.clone(), w: w.or(self.inner.w), sloppy, replaces };
@@ -111,6 +108,18 @@ impl Client {
         let read = GetOptions { timeout: Some(remaining), ..GetOptions::default() };
         context.merge(self.get_with(key.clone(), read).await?.context);
         send(context, false).await
+    }
+
+    /// Returns the strategy that chooses the coordinator of an overwrite.
+    ///
+    /// Consensus orders an overwrite that needs a majority, so the nearest owner can coordinate it. With a smaller W,
+    /// all overwrites of a key go to the same coordinator. The coordinator of the previous write already knows the
+    /// versions to replace, and timestamps from one node's clock order the writes more reliably.
+    fn overwrite_strategy(&self, w: Option<Consistency>) -> Strategy {
+        let needs_majority = self.view().policy(&self.namespace).is_some_and(|policy| {
+            w.or(self.inner.w).unwrap_or(policy.w).needed(policy.n).is_ok_and(|needed| needed > policy.n / 2)
+        });
+        if needs_majority { Strategy::Nearest } else { Strategy::Sticky }
     }
 
     /// Writes several keys, grouped by owner into as few requests as the size limits allow. Returns one result per
@@ -198,12 +207,13 @@ impl Client {
         }
 
         let w = w.or(self.inner.w);
-        let groups = self.group_by_owner(sendable.into_iter(), limits::BATCH_KEYS_MAX);
+        let strategy = if replaces { self.overwrite_strategy(w) } else { Strategy::Sticky };
+        let groups = self.group_by_owner(sendable.into_iter(), strategy, limits::BATCH_KEYS_MAX);
         let requests = groups.into_iter().map(|group| async move {
             let batch = Puts { namespace: self.namespace.clone(), w, sloppy, replaces };
             let operation =
                 BatchOperation::new(batch, group.iter().map(|index| self.new_put_item(puts[*index].clone())));
-            let written = self.run_batch(operation, &puts[group[0]].key, Strategy::Sticky, deadline).await;
+            let written = self.run_batch(operation, &puts[group[0]].key, strategy, deadline).await;
             group.into_iter().zip(written)
         });
 

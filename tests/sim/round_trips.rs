@@ -1,12 +1,14 @@
-//! Counts how many node-to-node round trips each Redis command takes. The network has a fixed latency, so the count
-//! follows from the elapsed virtual time. Run with `--nocapture` to see the figures.
+//! Counts how many round trips between distant hosts each Redis command and client request takes. The network has a
+//! fixed latency, so the count follows from the elapsed virtual time. Run with `--nocapture` to see the figures.
 
 use std::time::Duration;
 
+use dynamomini::client::{Client, SetOptions};
+use dynamomini::types::Consistency;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{Cluster, Setup};
+use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
 use crate::resp_client::Reply;
 use crate::world::{Simulation, simulate};
@@ -87,5 +89,90 @@ fn hot_counter_is_fast() {
         counts.sort();
         assert!(counts.iter().zip(1..).all(|(count, expected)| *count == Reply::Integer(expected)), "{counts:?}");
         assert!(rate >= 100.0, "{rate:.1} increments per second are too few");
+    });
+}
+
+/// The node next to which [`nearby_client`] runs.
+const NEARBY_NODE: usize = 2;
+
+/// Returns a client that is next to one node and far from the others, and has measured its distance to all of them.
+async fn nearby_client(cluster: &Cluster) -> Client {
+    let (client_host, node_host) = (address(101).ip(), address(NEARBY_NODE).ip());
+    cluster.network.set_both(client_host, node_host, |link| link.latency = Duration::ZERO);
+    let client = cluster.client(1).await;
+    for key in 0..KEYS {
+        client.set(format!("warm-up{key}"), "1").await.unwrap();
+    }
+    client
+}
+
+/// Runs a request `count` times in sequence, and returns the numbers of round trips in ascending order.
+async fn sample(count: usize, request: impl AsyncFn(usize)) -> Vec<f64> {
+    let mut round_trips = Vec::new();
+    for index in 0..count {
+        let start = Instant::now();
+        request(index).await;
+        round_trips.push(start.elapsed().div_duration_f64(ROUND_TRIP));
+        sleep(2 * ROUND_TRIP).await;
+    }
+    round_trips.sort_by(f64::total_cmp);
+    round_trips
+}
+
+#[test]
+fn set_next_to_an_owner_takes_one_round_trip() {
+    const SAMPLES: usize = 1_000;
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation).await;
+        let client = nearby_client(&cluster).await;
+        for (loss, p99_max) in [(0.0, 1.15), (0.03, 2.3)] {
+            for (one, other) in [(1, 2), (1, 3), (2, 3), (101, 1), (101, 3)] {
+                cluster.network.set_both(address(one).ip(), address(other).ip(), |link| link.loss = loss);
+            }
+            let set = async |index| drop(client.set(format!("k{}", index % 100), "1").await.unwrap());
+            let round_trips = sample(SAMPLES, set).await;
+
+            let (median, p99) = (round_trips[SAMPLES / 2], round_trips[SAMPLES * 99 / 100]);
+            println!("set next to an owner, loss {loss}: median {median:.2}, p99 {p99:.2} round trips");
+            assert!(median <= 1.15 && p99 <= p99_max);
+        }
+    });
+}
+
+#[test]
+fn multi_set_uses_the_nearest_owner() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation).await;
+        let client = nearby_client(&cluster).await;
+        let set_all = async |_| {
+            let outcomes = client.multi_set((0..KEYS).map(|key| (format!("k{key}"), "1"))).await;
+            assert!(outcomes.iter().all(Result::is_ok));
+        };
+        let round_trips = sample(9, set_all).await;
+        assert!(round_trips[4] <= 1.15, "{round_trips:?}");
+    });
+}
+
+// Consensus does not order overwrites with W = 1. If two distant clients each used their nearest owner, the second
+// overwrite would not see the first, and both values would remain as siblings.
+#[test]
+fn overwrites_below_a_majority_share_a_coordinator() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation).await;
+        let first = nearby_client(&cluster).await;
+        cluster.network.set_both(address(102).ip(), address(3).ip(), |link| link.latency = Duration::ZERO);
+        let second = cluster.client(2).await;
+        for key in 0..KEYS {
+            second.set(format!("warm-up{key}"), "2").await.unwrap();
+        }
+
+        for key in (0..KEYS).map(|key| format!("k{key}")) {
+            for (client, value) in [(&first, "old"), (&second, "new")] {
+                client.set_with(key.clone(), value, SetOptions::default().w(Consistency::One)).await.unwrap();
+            }
+            sleep(2 * ROUND_TRIP).await;
+            let found = first.get(key).await.unwrap();
+            assert_eq!(found.siblings.iter().map(|sibling| &sibling.value[..]).collect::<Vec<_>>(), [b"new"]);
+        }
     });
 }
