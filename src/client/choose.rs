@@ -3,7 +3,8 @@
 //! Three filters narrow the candidates, in this order: the best connection state, the client's zone, and a round-trip
 //! time close to the shortest round-trip time of any candidate. Two of the remaining candidates are then picked at
 //! random, and the one with the lower cost (expected wait) wins. This "power of two choices" spreads load without
-//! sending all clients to the same node, and never picks the most expensive candidate.
+//! sending all clients to the same node, and never picks the most expensive candidate. Writes skip some of these
+//! steps: see [`Strategy`].
 
 /// The connection state of a node, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
