@@ -230,6 +230,35 @@ fn read_hides_duplicate_before_repair() {
     });
 }
 
+/// Several writers increment their own entries in one value, and merge the siblings that they read. A write is often
+/// replaced while a read that found it is still in progress. That read must not mistake the write for a duplicate.
+#[test]
+fn concurrent_read_modify_writes_lose_nothing() {
+    const WRITERS: usize = 4;
+    const INCREMENTS: u8 = 100;
+    for_each_seed(seeds(1, 4), |seed| {
+        simulate(seed, 0.1, |simulation| async move {
+            let conditions = Conditions { jitter: Duration::from_millis(4), ..Conditions::default() };
+            let cluster = Cluster::start(simulation, conditions, 3).await;
+            // A write reaches the third owner late, after its writer has begun to read there.
+            cluster.network.set_both(address(1).ip(), address(3).ip(), |link| link.latency *= 20);
+            join_all((0..WRITERS).map(async |writer| {
+                let client = cluster.pinned(2 * writer + 1, 1 + writer % 3).await;
+                let reader = cluster.pinned(2 * writer + 2, 3 - writer % 3).await;
+                for count in 0..INCREMENTS {
+                    let found = reader.get("counts").await.unwrap();
+                    let latest = |index| found.siblings.iter().map(|sibling| sibling.value[index]).max().unwrap_or(0);
+                    let mut counts: Vec<u8> = (0..WRITERS).map(latest).collect();
+                    assert_eq!(counts[writer], count, "writer {writer} read a stale count");
+                    counts[writer] += 1;
+                    client.put("counts", counts, PutOptions::after(&found.context)).await.unwrap();
+                }
+            }))
+            .await;
+        });
+    });
+}
+
 /// The response to a write's first attempt is slow, so the client retries on an isolated node. That node stores the
 /// duplicate and then stays down for a long time. Another client replaces the value, and the remaining nodes restart.
 /// When the node returns, its duplicate must have no effect, and the nodes must then forget the write's request ID.

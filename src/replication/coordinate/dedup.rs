@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::membership::members::peers::{CallOptions, Peers};
+use crate::model::record;
 use crate::model::types::NodeId;
 use crate::model::version::{Dot, RequestId, Siblings};
 use crate::replication::coordinate::Coordinator;
@@ -16,7 +17,7 @@ use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::replica::locator::{Owners, key_ref};
 use crate::storage::StorageKey;
 use crate::wire::blob::Blob;
-use crate::wire::rpc::{ReplicaWrite, Reply, Request};
+use crate::wire::rpc::{Fetched, ReplicaWrite, Reply, Request};
 
 /// Removes delayed duplicates from `merged`, the result of a read. `records` are the owners' records that went into it.
 ///
@@ -39,16 +40,41 @@ pub(super) async fn drop_duplicates(
     let now = Instant::now();
     let timeout = (scope.deadline.saturating_duration_since(now) / 2).min(coordinator.timeouts.replica);
     let options = scope.call_options(now + timeout);
-    let if_duplicate = async |(owner, dot, request): (NodeId, Dot, RequestId)| {
-        let is_duplicate = if owner == coordinator.id {
+    let if_replaced = async |(owner, dot, request): (NodeId, Dot, RequestId)| {
+        let is_replaced = if owner == coordinator.id {
             coordinator.replica.was_replaced(storage_key, request).ok()
         } else {
             was_replaced(&coordinator.peers, owner, storage_key, request, options).await
         };
-        is_duplicate?.then_some(dot)
+        is_replaced.filter(|is_replaced| *is_replaced)?;
+        // The owner may have stored the replacing write only after it sent its record. Read the record again, because
+        // a result with neither the version nor its replacement would hide an acknowledged write.
+        Some((dot, current_state(coordinator, owner, storage_key, options).await?))
     };
-    let duplicates: Vec<Dot> = join_all(unseen.into_iter().map(if_duplicate)).await.into_iter().flatten().collect();
-    merged.forget(&duplicates);
+    for (dot, current) in join_all(unseen.into_iter().map(if_replaced)).await.into_iter().flatten() {
+        merged.merge(&current);
+        merged.forget(&[dot]);
+    }
+}
+
+/// Reads an owner's record of a key. Returns `None` if the read fails.
+async fn current_state(
+    coordinator: &Coordinator,
+    owner: NodeId,
+    storage_key: &StorageKey,
+    options: CallOptions,
+) -> Option<Siblings> {
+    let record = if owner == coordinator.id {
+        coordinator.replica.fetch_for_peer(vec![storage_key.clone()]).await.ok()?.pop()?
+    } else {
+        match coordinator.peers.fetch(owner, vec![key_ref(storage_key)], false, options).await.ok()?.pop()?.ok()? {
+            Fetched::Record(record) => Some(record.0),
+            Fetched::Missing => None,
+            Fetched::Digest(_) | Fetched::Unconfirmed => return None,
+        }
+    };
+    let decode = |record| record::decode(coordinator.locator.hash(), &storage_key.key, &record).ok();
+    record.map_or_else(|| Some(Siblings::new()), decode)
 }
 
 /// Asks an owner whether the write with this request ID was stored and has since been overwritten. Returns `None` if
