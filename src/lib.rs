@@ -129,7 +129,9 @@ pub mod cluster {
     #[doc(inline)]
     pub use crate::placement::layout::{Change, ChangeError, Layout, Next, Obstacle, Placement, Report, Role, Stage};
     #[doc(inline)]
-    pub use crate::placement::ring::{Balance, NodeLoad, Ring};
+    pub use crate::placement::ring::{Balance, NodeLoad, Ring, SiteSpan};
+    #[doc(inline)]
+    pub use crate::placement::site_copies::SiteCopies;
     #[doc(inline)]
     pub use crate::placement::view::{ClusterView, ViewError};
     #[doc(inline)]

@@ -33,7 +33,7 @@ impl CommonArgs {
         let program = self.program.clone().or_else(sibling).filter(|path| path.exists());
         let program = program.ok_or("the dynamomini binary was not found: run `cargo build`, or pass --program")?;
         let program = program.canonicalize().map_err(|error| error.to_string())?;
-        let cluster = ClusterConfig { nodes, storage, program, settings: self.settings.clone() };
+        let cluster = ClusterConfig { nodes, storage, program, settings: self.settings.clone(), sites: Vec::new() };
         Ok(LabConfig { cluster, backend: self.links, seed: self.seed, ipv6: self.ipv6, bare: false })
     }
 }

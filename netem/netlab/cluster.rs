@@ -46,6 +46,13 @@ pub(crate) struct ClusterConfig {
     pub(crate) program: PathBuf,
     /// `KEY=VALUE` settings that apply to all nodes.
     pub(crate) settings: Vec<String>,
+    /// The site of each node, or nothing if the cluster has one site.
+    pub(crate) sites: Vec<String>,
+}
+
+/// Returns the name of the configuration file for clients next to a node. It exists only in a lab with sites.
+pub(crate) fn site_client_file(node: &str) -> String {
+    format!("{node}-client.toml")
 }
 
 /// A cluster of node processes.
@@ -75,7 +82,10 @@ impl Cluster {
             std::fs::create_dir_all(&path).map_err(|error| format!("{}: {error}", path.display()))?;
             cluster.write(&format!("{}.toml", groups::name(node)), &cluster.node_toml(node))?;
         }
-        cluster.write("client.toml", &cluster.client_toml())?;
+        cluster.write("client.toml", &cluster.client_toml(None))?;
+        for (node, site) in cluster.config.sites.iter().enumerate() {
+            cluster.write(&site_client_file(&groups::name(node)), &cluster.client_toml(Some(site)))?;
+        }
         Ok(cluster)
     }
 
@@ -113,19 +123,24 @@ impl Cluster {
             self.config.nodes.min(3),
             self.tls_section(&name)
         );
-        for other in (0..self.config.nodes).map(groups::name) {
+        for index in 0..self.config.nodes {
+            let other = groups::name(index);
+            let site = self.config.sites.get(index).map(|site| format!("site = \"{site}\"\n")).unwrap_or_default();
             // Writing to a String does not fail.
-            let _ =
-                write!(text, "[[members]]\nname = \"{other}\"\nquic = \"{other}:7400\"\ngossip = \"{other}:7401\"\n");
+            let _ = write!(
+                text,
+                "[[members]]\nname = \"{other}\"\nquic = \"{other}:7400\"\ngossip = \"{other}:7401\"\n{site}"
+            );
         }
         text
     }
 
-    fn client_toml(&self) -> String {
-        let nodes: Vec<String> =
-            (0..self.config.nodes).map(|node| format!("\"{}:7400\"", groups::name(node))).collect();
-        let nodes = nodes.join(", ");
-        format!("nodes = [{nodes}]\n[cluster]\nname = \"lab\"\n{}", self.tls_section(ADMIN))
+    /// Returns the configuration of a client that uses all nodes, or only those of one site.
+    fn client_toml(&self, site: Option<&String>) -> String {
+        let nodes = (0..self.config.nodes).filter(|node| site.is_none() || self.config.sites.get(*node) == site);
+        let nodes: Vec<String> = nodes.map(|node| format!("\"{}:7400\"", groups::name(node))).collect();
+        let site = site.map(|site| format!("site = \"{site}\"\n")).unwrap_or_default();
+        format!("nodes = [{}]\n{site}[cluster]\nname = \"lab\"\n{}", nodes.join(", "), self.tls_section(ADMIN))
     }
 
     /// Returns the path of the client configuration.

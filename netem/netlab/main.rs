@@ -48,6 +48,10 @@ use crate::sandbox::Sandbox;
 /// Timeout for a request to a running lab.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The settings of a lab with sites. `--set` overrides them.
+const SITE_SETTINGS: [&str; 3] =
+    ["namespaces.default.r=local-quorum", "namespaces.default.w=local-quorum", "gossip.preset=wan"];
+
 /// Runs nodes in network namespaces on this machine, with impaired links between them.
 #[derive(Debug, clap::Parser)]
 #[command(name = "netem/lab", after_help = HELP)]
@@ -115,14 +119,17 @@ enum LabCommand {
 /// Arguments of `up` and `play`.
 #[derive(Debug, Clone, clap::Args)]
 struct UpArgs {
-    /// Number of nodes.
-    #[arg(default_value_t = 3)]
-    nodes: usize,
+    /// Number of nodes. By default, 3 in each site.
+    nodes: Option<usize>,
     #[command(flatten)]
     common: CommonArgs,
-    /// Initial impairment of all links: a profile, `none`, `regions` or netem parameters.
-    #[arg(long, value_name = "SPEC", default_value = "none")]
-    apply: String,
+    /// Initial impairment of all links: a profile, `none`, `regions` or netem parameters. By default, `regions` in
+    /// a lab with sites, and otherwise `none`.
+    #[arg(long, value_name = "SPEC")]
+    apply: Option<String>,
+    /// Divide the nodes into sites in these regions, such as virginia,ireland. Reads and writes then use local-quorum.
+    #[arg(long, value_delimiter = ',', value_name = "REGIONS", conflicts_with = "regions")]
+    sites: Vec<String>,
     /// The nodes' regions for `apply regions`, repeated as needed. By default, all regions in regions.tsv.
     #[arg(long, value_delimiter = ',')]
     regions: Vec<String>,
@@ -136,11 +143,28 @@ struct UpArgs {
 
 impl UpArgs {
     fn run(&self, dir: &Path, scenario: Option<&Path>) -> Result<(), String> {
-        let mut config = self.common.lab_config(self.nodes, self.storage)?;
+        let nodes = self.nodes.unwrap_or(3 * self.sites.len().max(1));
+        let mut config = self.common.lab_config(nodes, self.storage)?;
         config.bare = self.bare;
+        if !self.sites.is_empty() {
+            if nodes < self.sites.len() {
+                return Err(format!("{} sites need at least as many nodes", self.sites.len()));
+            }
+            config.cluster.sites = (0..nodes).map(|node| self.sites[node * self.sites.len() / nodes].clone()).collect();
+            let defaults = SITE_SETTINGS.map(str::to_owned);
+            config.cluster.settings.splice(..0, defaults);
+            return serve::run(
+                &config,
+                dir,
+                self.apply.as_deref().unwrap_or("regions"),
+                &config.cluster.sites,
+                scenario,
+            );
+        }
+
         let all = || actions::regions().into_iter().map(str::to_owned).collect();
         let node_regions: Vec<String> = if self.regions.is_empty() { all() } else { self.regions.clone() };
-        serve::run(&config, dir, &self.apply, &node_regions, scenario)
+        serve::run(&config, dir, self.apply.as_deref().unwrap_or("none"), &node_regions, scenario)
     }
 }
 
@@ -208,7 +232,8 @@ fn send_request(dir: &Path, request: &str) -> Result<ExitCode, String> {
 fn exec(dir: &Path, node: &str, program: &[String]) -> Result<ExitCode, String> {
     let mut command = sandbox::command(dir, node, program)?;
     let dir = dir.canonicalize().map_err(|error| error.to_string())?;
-    command.env("DYNAMOMINI_CLIENT_CONFIG", dir.join("client.toml"));
+    let site_file = Some(dir.join(cluster::site_client_file(node))).filter(|file| file.exists());
+    command.env("DYNAMOMINI_CLIENT_CONFIG", site_file.unwrap_or_else(|| dir.join("client.toml")));
     let path = std::env::var("PATH").unwrap_or_default();
     command.env("PATH", format!("{}:{path}", lab::bin_dir(&dir).display()));
     let status = command.status().map_err(|error| format!("nsenter: {error}"))?;

@@ -123,6 +123,7 @@ impl Connector {
             .cluster(self.config.cluster.clone())
             .namespace(self.config.namespace.clone())
             .timeout(self.config.timeout);
+        builder = self.config.site.iter().fold(builder, |builder, site| builder.site(site.clone()));
         builder = self.config.zone.iter().fold(builder, |builder, zone| builder.zone(zone.clone()));
         builder = self.config.nodes.iter().fold(builder, |builder, node| builder.node(node.to_string()));
         builder = self.node.iter().fold(builder, |builder, node| builder.pin(node.clone()));

@@ -122,11 +122,11 @@ struct DropArgs {
 /// `Connect`. Only their help texts are replaced.
 #[derive(Debug, clap::Args)]
 #[command(
-    mut_arg("r", |arg| arg.help("Default number of replicas that must respond to a read: one, quorum, all or 1 to N").help_heading(None)),
-    mut_arg("w", |arg| arg.help("Default number of replicas that must store a write: one, quorum, all or 1 to N").help_heading(None)),
+    mut_arg("r", |arg| arg.help("Default number of replicas that must respond to a read: one, quorum, local-quorum, each-quorum, all or 1 to N").help_heading(None)),
+    mut_arg("w", |arg| arg.help("Default number of replicas that must store a write: one, quorum, local-quorum, each-quorum, all or 1 to N").help_heading(None)),
 )]
 struct SettingFlags {
-    /// Number of replicas of each key.
+    /// Number of replicas of each key in each site.
     #[arg(short = 'n', long = "copies", value_name = "N")]
     n: Option<u8>,
     /// How concurrent writes to a key are resolved: siblings (keep all values) or last-write-wins (keep the latest).
@@ -405,7 +405,7 @@ fn object(info: &NamespaceInfo) -> Value {
         "name": info.name, "n": n, "r": r.to_string(), "w": w.to_string(), "conflict": conflict.to_string(),
         "sloppy": sloppy, "ttl_ms": ttl.map(millis), "requests_per_second": info.rate_limit.requests,
         "bytes_per_second": info.rate_limit.bytes, "previous_n": info.copies.is_changing().then_some(info.copies.now),
-        "source": source(info),
+        "source": source(info), "site_copies": info.site_copies,
     })
 }
 
@@ -421,7 +421,7 @@ fn text(namespaces: &[NamespaceInfo]) -> String {
         let rates = rates.into_iter().flatten().reduce(|one, other| format!("{one}, {other}"));
         row([
             info.name.as_str(),
-            &info.copies.to_string(),
+            &info.site_copies.iter().fold(info.copies.to_string(), |text, (site, n)| format!("{text}, {n} in {site}")),
             &r.to_string(),
             &w.to_string(),
             &conflict.to_string(),

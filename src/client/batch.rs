@@ -15,7 +15,8 @@ use crate::client::order::{NodeOrder, Targets};
 use crate::client::race::SentItems;
 use crate::client::{CausalContext, Client, ClientError, Found, GetOptions, Unreachable, Written, resolve};
 use crate::common::limits;
-use crate::model::types::{Condition, Consistency, Namespace};
+use crate::model::types::{Condition, Consistency, Namespace, NamespacePolicy};
+use crate::placement::view::ClusterView;
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{self, GetRequest, PutItem, PutRequest, Reply, Request, ServeError};
 
@@ -55,6 +56,9 @@ pub(crate) trait Batch {
     /// Builds the request for `items`. `retry` is set if an earlier attempt may already have executed some of the
     /// items.
     fn request(&self, items: Vec<Self::Item>, retry: bool) -> Request;
+    /// Returns the consistency level of the operation in a namespace with this policy.
+    fn level(&self, policy: &NamespacePolicy) -> Consistency;
+
     /// Returns the size of an item in bytes.
     fn size_of_item(item: &Self::Item) -> usize;
     /// Returns whether a request with this item must not be hedged.
@@ -89,6 +93,10 @@ impl Batch for Puts {
         let Self { namespace, w, sloppy, replaces } = self;
         let put = PutRequest { namespace: namespace.clone(), items, w: *w, sloppy: *sloppy, retry };
         if *replaces { Request::Set(put) } else { Request::Put(put) }
+    }
+
+    fn level(&self, policy: &NamespacePolicy) -> Consistency {
+        self.w.unwrap_or(policy.w)
     }
 
     fn size_of_item(item: &PutItem) -> usize {
@@ -134,6 +142,10 @@ impl Batch for Gets {
         Request::Get(GetRequest { namespace: self.namespace.clone(), keys, r: self.r, strict: self.strict })
     }
 
+    fn level(&self, policy: &NamespacePolicy) -> Consistency {
+        self.r.unwrap_or(policy.r)
+    }
+
     fn size_of_item(key: &Blob) -> usize {
         key.len()
     }
@@ -173,6 +185,15 @@ impl<B: Batch> BatchOperation<B> {
             item.result.unwrap_or_else(|| Err(item_error(&error, item.last_error, item.may_have_applied)))
         };
         self.items.into_iter().map(outcome).collect()
+    }
+
+    /// Checks whether the coordinator must wait for another site.
+    fn crosses_sites(&self, view: &ClusterView) -> bool {
+        let namespace = self.batch.namespace();
+        let is_local = |policy| matches!(self.batch.level(policy), Consistency::One | Consistency::LOCAL_QUORUM);
+        let is_conditional = || self.items.iter().any(|item| B::is_exclusive(&item.request));
+        view.ring_of(namespace).is_some_and(|ring| ring.spans_sites())
+            && (!view.policy(namespace).is_some_and(is_local) || is_conditional())
     }
 
     fn pending(&mut self) -> impl Iterator<Item = &mut ItemState<B>> {
@@ -340,12 +361,22 @@ impl Client {
     /// Runs a batch, routed by `key`, and returns one outcome per item, in order.
     pub(crate) async fn run_batch<B: Batch>(
         &self,
-        mut operation: BatchOperation<B>,
+        operation: BatchOperation<B>,
         key: &[u8],
         strategy: Strategy,
         deadline: Instant,
     ) -> Vec<Result<B::Output, ClientError>> {
-        let order = self.order(key, strategy);
+        self.run_in_order(operation, self.order(key, strategy), deadline).await
+    }
+
+    /// Like [`Self::run_batch`], with a given order of nodes.
+    pub(super) async fn run_in_order<B: Batch>(
+        &self,
+        mut operation: BatchOperation<B>,
+        mut order: NodeOrder<'_>,
+        deadline: Instant,
+    ) -> Vec<Result<B::Output, ClientError>> {
+        order.crosses_sites = order.view().is_some_and(|view| operation.crosses_sites(view));
         let call = self.call(deadline);
         let result = call.run(order, &mut operation).await;
         operation

@@ -1,5 +1,6 @@
 //! Client settings and the initial connection.
 
+use std::collections::BTreeSet;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -9,13 +10,16 @@ use futures_util::future::BoxFuture;
 use rand::Rng;
 
 use crate::client::call::Calls;
+use crate::client::direct::ReadRoutes;
 use crate::client::hedge::HedgePolicy;
 use crate::client::route::Routes;
+use crate::client::table::Location;
 use crate::client::{Client, ClientError, Hedging, Inner, members};
 use crate::common::env::Env;
-use crate::model::types::{ClusterName, Consistency, Namespace, NodeName, Zone};
+use crate::model::types::{ClusterName, Consistency, Namespace, NodeName, Site, Zone};
 use crate::net::link::LinkSettings;
 use crate::net::{BindConfig, Endpoint, EndpointKeys, Socket, TlsMaterial, TransportSettings, tls};
+use crate::placement::view::ClusterView;
 
 /// The default operation timeout.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,7 +35,8 @@ pub struct ClientBuilder {
     w: Option<Consistency>,
     pinned: Option<NodeName>,
     cluster: Option<ClusterName>,
-    zone: Option<Zone>,
+    location: Location,
+    direct_reads: bool,
     hedging: Option<Hedging>,
     links: LinkSettings,
     transport: TransportSettings,
@@ -49,7 +54,8 @@ impl ClientBuilder {
             w: None,
             pinned: None,
             cluster: None,
-            zone: None,
+            location: Location::default(),
+            direct_reads: true,
             hedging: Some(Hedging::default()),
             links: LinkSettings::default(),
             transport: TransportSettings::default(),
@@ -110,7 +116,23 @@ impl ClientBuilder {
     /// Sets the client's zone. Nodes in the same zone are preferred.
     #[must_use]
     pub fn zone(mut self, zone: Zone) -> Self {
-        self.zone = Some(zone);
+        self.location.zone = Some(zone);
+        self
+    }
+
+    /// Sets the client's site. Only nodes in that site then coordinate the client's reads and writes, so that
+    /// [`Consistency::LOCAL_QUORUM`] always refers to the same site. By default, the client uses the nearest nodes.
+    #[must_use]
+    pub fn site(mut self, site: Site) -> Self {
+        self.location.site = Some(site);
+        self
+    }
+
+    /// Sets whether a client that is far from all nodes may read from the owners of a key directly. This saves a round
+    /// trip, but sends R + 1 requests instead of one. Defaults to `true`.
+    #[must_use]
+    pub fn direct_reads(mut self, direct_reads: bool) -> Self {
+        self.direct_reads = direct_reads;
         self
     }
 
@@ -157,8 +179,22 @@ impl ClientBuilder {
     }
 
     async fn connect_inner(self) -> Result<Client, ClientError> {
-        let Self { tls, seeds, namespace, timeout, r, w, pinned, cluster, zone, hedging, links, transport, external } =
-            self;
+        let Self {
+            tls,
+            seeds,
+            namespace,
+            timeout,
+            r,
+            w,
+            pinned,
+            cluster,
+            location,
+            direct_reads,
+            hedging,
+            links,
+            transport,
+            external,
+        } = self;
         if seeds.is_empty() {
             return Err(ClientError::Config("no seed nodes configured; add at least one address".to_owned()));
         }
@@ -173,10 +209,12 @@ impl ClientBuilder {
 
         let scope = env.child();
         let client_id = env.rng("client-session").next_u64();
-        let routes = Arc::new(Routes::new(endpoint, seeds, zone, links, &scope));
+        let site = location.site.clone();
+        let routes = Arc::new(Routes::new(endpoint, seeds, location, links, &scope));
 
         let inner = Inner {
             calls: Calls::new(routes.clone(), HedgePolicy::new(hedging), scope.clone()),
+            read_routes: ReadRoutes::new(direct_reads),
             env,
             scope: scope.clone(),
             client_id,
@@ -202,8 +240,21 @@ impl ClientBuilder {
             let message = format!("unknown node {name}; the cluster's members are {}", member_names.join(", "));
             return Err(ClientError::Config(message));
         }
+        if let Some(site) = site {
+            check_site(&client.view(), &site)?;
+        }
         Ok(client)
     }
+}
+
+/// Rejects a site that has no members, because its name is probably mistyped.
+fn check_site(view: &ClusterView, site: &Site) -> Result<(), ClientError> {
+    let sites: BTreeSet<Site> = view.members().values().map(|member| member.zone.site()).collect();
+    if sites.contains(site) {
+        return Ok(());
+    }
+    let names: Vec<&str> = sites.iter().map(Site::as_str).collect();
+    Err(ClientError::Config(format!("unknown site {site}; the cluster's sites are {}", names.join(", "))))
 }
 
 /// Binds the client's QUIC endpoint to an ephemeral port, dual-stack if possible.

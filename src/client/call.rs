@@ -98,7 +98,7 @@ impl Calls {
     }
 
     /// Acquires concurrency permits in proportion to the request's size, waiting until the deadline if necessary.
-    async fn acquire(&self, bytes: usize, deadline: Instant) -> Result<SemaphorePermit<'_>, ClientError> {
+    pub(super) async fn acquire(&self, bytes: usize, deadline: Instant) -> Result<SemaphorePermit<'_>, ClientError> {
         let units = 1 + (bytes / limits::CLIENT_OPERATION_BYTES).min(limits::CLIENT_OPERATIONS_MAX - 1);
         let units = u32::try_from(units).unwrap_or(u32::MAX);
         if let Ok(permit) = self.permits.try_acquire_many(units) {

@@ -65,6 +65,9 @@ impl ClientBuilder {
         if let Some(namespace) = get_string("namespace") {
             builder = builder.namespace(namespace.parse()?);
         }
+        if let Some(site) = get_string("site") {
+            builder = builder.site(site.parse()?);
+        }
         if let Some(zone) = get_string("zone") {
             builder = builder.zone(zone.parse()?);
         }

@@ -6,7 +6,7 @@ use crate::client::batch::{Batch, BatchOperation, BatchPut, Gets, Puts};
 use crate::client::call::unexpected;
 use crate::client::choose::Strategy;
 use crate::client::{CausalContext, Client, ClientError, Found, GetOptions, SetOptions, Written};
-use crate::model::types::Namespace;
+use crate::model::types::{Consistency, Namespace, NamespacePolicy};
 use crate::wire::blob::Blob;
 use crate::wire::examine::{ExamineReply, ExamineRequest, ExplainableRequest, Explained, ExplainedOutcome};
 use crate::wire::rpc::{self, Reply, Request, ServeError};
@@ -47,6 +47,10 @@ impl<B: Batch> Batch for Explaining<B> {
             other => return other,
         };
         Request::Examine(ExamineRequest::Explain(explainable))
+    }
+
+    fn level(&self, policy: &NamespacePolicy) -> Consistency {
+        self.0.level(policy)
     }
 
     fn size_of_item(item: &B::Item) -> usize {

@@ -79,6 +79,7 @@ mod call;
 mod catalog;
 mod choose;
 mod config;
+mod direct;
 mod error;
 mod explain;
 mod hedge;
@@ -126,9 +127,10 @@ use tokio::time::Instant;
 pub use value::{CausalContext, Found, GetOptions, PutOptions, Several, Sibling, Written};
 pub use watch::{Change, Resume, Watch, WatchOptions};
 
-use crate::client::batch::{BatchOperation, Gets};
+use crate::client::batch::Gets;
 use crate::client::call::{Call, Calls, unexpected};
 use crate::client::choose::Strategy;
+use crate::client::direct::ReadRoutes;
 use crate::client::order::{NodeOrder, Targets};
 use crate::client::route::Routes;
 use crate::common::env::Env;
@@ -137,7 +139,6 @@ use crate::model::types::{ClusterName, Consistency, Namespace, NodeName, TraceId
 use crate::net::TlsMaterial;
 use crate::net::tls::TlsError;
 use crate::placement::view::ClusterView;
-use crate::wire::blob::Blob;
 use crate::wire::rpc::{self, Reply, Request};
 
 /// Timeout for each step of stopping the background tasks when the client closes.
@@ -154,6 +155,7 @@ pub struct Client {
 #[derive(Debug)]
 struct Inner {
     calls: Calls,
+    read_routes: ReadRoutes,
     /// The environment that runs the endpoint's tasks.
     pub(crate) env: Env,
     /// The scope of this client's own background tasks.
@@ -286,9 +288,8 @@ impl Client {
         let key = key.into();
         rpc::check_key(&key)?;
         let gets = Gets { namespace: self.namespace.clone(), r: options.r.or(self.inner.r), strict: options.strict };
-        let operation = BatchOperation::new(gets, [Blob(key.clone())]);
-        let found = self.run_batch(operation, &key, Strategy::Cheapest, self.deadline(options.timeout)).await.pop();
-        found.unwrap_or_else(|| Err(unexpected())).map(|found| resolve::apply(self.resolver.as_deref(), &key, found))
+        let found = self.read(&key, gets, self.deadline(options.timeout)).await?;
+        Ok(resolve::apply(self.resolver.as_deref(), &key, found))
     }
 
     /// Reads all keys with a prefix, page by page.

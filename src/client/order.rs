@@ -11,7 +11,11 @@ use crate::client::target::Target;
 use crate::common::limits;
 use crate::model::types::{Namespace, NodeName, PartitionId};
 use crate::net::link::{Link, LinkState};
+use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
+
+/// The minimum round-trip time that is assumed between sites. A client may have no connection on which to measure it.
+const BETWEEN_SITES_RTT: Duration = Duration::from_millis(150);
 
 /// The set of nodes that may serve a request.
 #[derive(Debug, Clone, Copy)]
@@ -35,25 +39,41 @@ pub(crate) struct NodeOrder<'a> {
     returned: u32,
     /// The nodes to try after the owners, in reverse order. Computed on first use.
     non_owners: Option<Vec<Arc<Target>>>,
+    /// A node to try before all others.
+    first: Option<Arc<Target>>,
+    /// Whether the coordinator must wait for another site, and therefore takes longer to respond.
+    pub(super) crosses_sites: bool,
 }
 
 impl<'a> NodeOrder<'a> {
     pub(crate) fn new(routes: &'a Routes, targets: Targets<'a>, strategy: Strategy) -> Self {
-        Self { routes, targets, strategy, table: routes.table(), returned: 0, non_owners: None }
+        Self::with_table(routes, routes.table(), targets, strategy)
+    }
+
+    fn with_table(
+        routes: &'a Routes,
+        table: Option<Arc<RoutingTable>>,
+        targets: Targets<'a>,
+        strategy: Strategy,
+    ) -> Self {
+        Self { routes, targets, strategy, table, returned: 0, non_owners: None, first: None, crosses_sites: false }
     }
 
     /// Creates the order for a key's owners, or for any node if the cluster view is not known yet.
     pub(crate) fn for_key(routes: &'a Routes, namespace: &'a Namespace, key: &[u8], strategy: Strategy) -> Self {
         let table = routes.table();
         let owners = |table: &RoutingTable| Targets::Owners(namespace, table.view.place(namespace, key).1);
-        Self {
-            routes,
-            targets: table.as_deref().map_or(Targets::Any, owners),
-            strategy,
-            table,
-            returned: 0,
-            non_owners: None,
-        }
+        let targets = table.as_deref().map_or(Targets::Any, owners);
+        // The first owner of every key is in the same site, which may be far away.
+        let spans_sites =
+            || table.as_ref().and_then(|table| table.view.ring_of(namespace)).is_some_and(Ring::spans_sites);
+        let strategy = if strategy == Strategy::Sticky && spans_sites() { Strategy::Nearest } else { strategy };
+        Self::with_table(routes, table, targets, strategy)
+    }
+
+    /// Puts a node, if one is given, before all others in the first round.
+    pub(crate) fn starting_with(self, first: Option<Arc<Target>>) -> Self {
+        Self { first, ..self }
     }
 
     /// Returns the cluster view of the current round.
@@ -63,7 +83,7 @@ impl<'a> NodeOrder<'a> {
 
     /// Starts a new round.
     pub(crate) fn next_round(&mut self) {
-        *self = Self::new(self.routes, self.targets, self.strategy);
+        *self = Self { crosses_sites: self.crosses_sites, ..Self::new(self.routes, self.targets, self.strategy) };
     }
 
     /// Returns whether there is only one node to try.
@@ -77,7 +97,7 @@ impl<'a> NodeOrder<'a> {
 
     /// Returns the best node that has not been returned in this round.
     pub(crate) fn next(&mut self) -> Option<Arc<Target>> {
-        if let Some(owner) = self.next_owner() {
+        if let Some(owner) = self.first.take().or_else(|| self.next_owner()) {
             return Some(owner);
         }
         if self.non_owners.is_none() {
@@ -88,7 +108,7 @@ impl<'a> NodeOrder<'a> {
 
     /// Returns the round-trip time to the nearest owner that has not been tried in this round, or zero if no such owner
     /// is reachable. Starts connecting to the untried owners. Returns `None` if a handshake is in progress and no
-    /// round-trip time is known yet.
+    /// round-trip time is known yet. For a request that crosses sites, the result is at least `BETWEEN_SITES_RTT`.
     pub(crate) fn nearest_rtt(&self) -> Option<Duration> {
         let (Targets::Owners(namespace, partition), Some(table)) = (self.targets, &self.table) else {
             return Some(Duration::ZERO);
@@ -99,7 +119,8 @@ impl<'a> NodeOrder<'a> {
 
         links.clone().for_each(Link::start);
         let is_connecting = links.clone().any(|link| matches!(link.state(), LinkState::Connecting));
-        links.filter_map(Link::rtt).min().or((!is_connecting).then_some(Duration::ZERO))
+        let rtt = links.filter_map(Link::rtt).min().or((!is_connecting).then_some(Duration::ZERO))?;
+        Some(if self.crosses_sites { rtt.max(BETWEEN_SITES_RTT) } else { rtt })
     }
 
     fn next_owner(&mut self) -> Option<Arc<Target>> {
@@ -137,8 +158,8 @@ impl<'a> NodeOrder<'a> {
         };
 
         let now_ms = self.routes.now_us() / 1_000;
-        let indices =
-            (0..table.targets.len()).filter(|index| !owners.iter().any(|owner| usize::from(*owner) == *index));
+        let is_owner = |index: usize| owners.iter().any(|owner| usize::from(*owner) == index);
+        let indices = (0..table.targets.len()).filter(|index| table.in_site[*index] && !is_owner(*index));
         let mut order: Vec<(NodeState, bool, u64, u64, usize)> = indices
             .map(|index| {
                 let candidate = candidate(table, index, now_ms);

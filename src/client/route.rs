@@ -13,11 +13,11 @@ use tokio::time::Instant;
 
 use crate::client::ClientError;
 use crate::client::metrics::ClientCounters;
-use crate::client::table::RoutingTable;
+use crate::client::table::{Location, RoutingTable};
 use crate::client::target::Target;
 use crate::common::env::Env;
 use crate::common::meter::micros;
-use crate::model::types::{Namespace, NodeName, Zone};
+use crate::model::types::{Namespace, NodeName};
 use crate::net::link::{Link, LinkSettings};
 use crate::net::pool::Pool;
 use crate::net::{Endpoint, Expect, FIRST_PROTOCOL};
@@ -36,7 +36,7 @@ pub(crate) struct Routes {
     /// The scope of this client's background tasks.
     scope: Env,
     seed_addresses: Vec<String>,
-    zone: Option<Zone>,
+    location: Location,
     seeds: Mutex<Vec<Arc<Target>>>,
     table: RwLock<Option<Arc<RoutingTable>>>,
     /// Notified when the cluster view changes, or when a node becomes suspect or recovers.
@@ -51,7 +51,7 @@ impl Routes {
     pub(crate) fn new(
         endpoint: Endpoint,
         seed_addresses: Vec<String>,
-        zone: Option<Zone>,
+        location: Location,
         link_settings: LinkSettings,
         scope: &Env,
     ) -> Self {
@@ -61,7 +61,7 @@ impl Routes {
             link_settings,
             scope: scope.clone(),
             seed_addresses,
-            zone,
+            location,
             seeds: Mutex::default(),
             table: RwLock::default(),
             changed: Notify::new(),
@@ -153,7 +153,7 @@ impl Routes {
             view.members().values().map(|member| (&member.name, &member.quic)).collect();
         self.pool.retain(|name| members.contains_key(name));
 
-        let table = RoutingTable::new(view.clone(), self.zone.as_ref(), |name| {
+        let table = RoutingTable::new(view.clone(), &self.location, |name| {
             let addresses: Vec<String> = members.get(name).map(|address| (*address).clone()).into_iter().collect();
             // This also updates the address of an existing link.
             let link = self.pool.link(name, &addresses);

@@ -4,8 +4,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::client::target::Target;
-use crate::model::types::{Copies, Namespace, NodeId, NodeName, PartitionId, Zone};
+use crate::model::types::{Copies, Namespace, NodeId, NodeName, PartitionId, Site, Zone};
 use crate::placement::view::ClusterView;
+
+/// The place where a client runs.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Location {
+    /// The site whose nodes coordinate all requests for keys.
+    pub(crate) site: Option<Site>,
+    /// The zone whose nodes are preferred.
+    pub(crate) zone: Option<Zone>,
+}
 
 /// The nodes of one cluster view, and the owners of each partition as indices into `targets`.
 #[derive(Debug)]
@@ -15,6 +24,9 @@ pub(crate) struct RoutingTable {
     pub(crate) targets: Vec<Arc<Target>>,
     /// Whether each member is in the client's zone. All entries are true if the client has no zone.
     pub(crate) in_zone: Vec<bool>,
+    /// Whether each member is in the client's site. All entries are true if the client has no site, or if its site has
+    /// no members left.
+    pub(crate) in_site: Vec<bool>,
     member_index: MemberIndex,
 }
 
@@ -34,16 +46,20 @@ struct Owners {
 }
 
 impl MemberIndex {
-    fn new(view: &ClusterView) -> Self {
+    /// Builds the index. Only the members that `in_site` marks are listed as owners.
+    fn new(view: &ClusterView, in_site: &[bool]) -> Self {
         // The indices fit in a `u16`: see `limits::MEMBERS_MAX`.
         let member_index: BTreeMap<NodeId, u16> = view.members().keys().copied().zip(0_u16..).collect();
         let names = view.members().values().map(|member| member.name.clone()).zip(0_u16..).collect();
 
         let mut owners = BTreeMap::new();
         for (copies, ring) in view.all_copies().filter_map(|copies| Some((copies, view.ring(copies)?))) {
-            let lists = view.partitions().iter().map(|partition| ring.preference_list(partition));
-            let width = ring.preference_list(view.partitions().nth(0)).len();
-            let list = lists.flatten().filter_map(|node| member_index.get(node).copied()).collect();
+            let list_of = |partition| {
+                let indices = ring.preference_list(partition).iter().filter_map(|node| member_index.get(node).copied());
+                indices.filter(|index| in_site[usize::from(*index)])
+            };
+            let width = list_of(view.partitions().nth(0)).count();
+            let list = view.partitions().iter().flat_map(list_of).collect();
             owners.insert(copies, Owners { width, list });
         }
         Self { names, owners }
@@ -59,12 +75,17 @@ impl MemberIndex {
 
 impl RoutingTable {
     /// Builds the table. `target` is called for each member, in node ID order.
-    pub(crate) fn new(view: Arc<ClusterView>, zone: Option<&Zone>, target: impl Fn(&NodeName) -> Arc<Target>) -> Self {
+    pub(crate) fn new(view: Arc<ClusterView>, location: &Location, target: impl Fn(&NodeName) -> Arc<Target>) -> Self {
         let members = view.members();
         let targets = members.values().map(|member| target(&member.name)).collect();
-        let in_zone = members.values().map(|member| zone.is_none_or(|zone| *zone == member.zone)).collect();
-        let member_index = MemberIndex::new(&view);
-        Self { view, targets, in_zone, member_index }
+        let zones = || members.values().map(|member| &member.zone);
+        let is_in_zone =
+            |zone: &Zone| location.zone.as_ref().is_none_or(|own| own == zone || own.as_str() == zone.without_site());
+        let in_zone = zones().map(is_in_zone).collect();
+        let site = location.site.as_ref().filter(|site| zones().any(|zone| zone.site() == **site));
+        let in_site: Vec<bool> = zones().map(|zone| site.is_none_or(|site| zone.site() == *site)).collect();
+        let member_index = MemberIndex::new(&view, &in_site);
+        Self { view, targets, in_zone, in_site, member_index }
     }
 
     /// Returns the indices of a partition's owners in preference order, or an empty slice for an unknown namespace.
@@ -107,7 +128,7 @@ mod tests {
         }
         .with_initial_layout();
         let view = ClusterView::new(info).unwrap();
-        let member_index = MemberIndex::new(&view);
+        let member_index = MemberIndex::new(&view, &vec![true; view.members().len()]);
         let ids: Vec<NodeId> = view.members().keys().copied().collect();
         let replica_counts = [3, 1].map(Copies::settled);
         for ((index, partition), copies) in

@@ -30,15 +30,21 @@ pub const NAMESPACE_NAME_MAX: usize = 64;
 pub const KEYSPACE_MAX: usize = NAMESPACE_NAME_MAX + 1 + 20;
 /// Maximum length of a node name, which must be a DNS label.
 pub const NODE_NAME_MAX: usize = 63;
-/// Maximum length of a zone name.
+/// Maximum length of a zone name, including the prefix that names its site.
 pub const ZONE_NAME_MAX: usize = 64;
+/// Maximum length of a site name.
+pub const SITE_NAME_MAX: usize = 32;
 /// Maximum length of a cluster name.
 pub const CLUSTER_NAME_MAX: usize = 64;
 
 // Placement and ownership changes.
 
-/// Maximum replication factor.
+/// Maximum replication factor, summed over all sites.
 pub const REPLICAS_MAX: usize = 16;
+/// Maximum number of sites in a cluster.
+pub const SITES_MAX: usize = 8;
+/// Maximum number of replica counts that apply to a single site, summed over all namespaces.
+pub const SITE_COPIES_MAX: usize = 64;
 /// Number of hash trees whose data a node copies or drops concurrently during an ownership change.
 pub const CONCURRENT_COPIES_MAX: usize = 4;
 
@@ -354,6 +360,14 @@ pub const DEADLINE_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of writes and read repairs that a node completes in the background after it has replied to the
 /// client. At this limit, a request waits for its slow replicas instead of leaving that work to the background.
 pub const BACKGROUND_MAX: usize = 4 * 1024;
+/// Maximum number of writes that a node sends to another site in the background at one time. Further writes are
+/// delivered by hinted handoff.
+pub const SITE_TRANSIT_WRITES_MAX: usize = 8 * 1024;
+/// Maximum total size of the writes that a node sends to another site in the background at one time.
+pub const SITE_TRANSIT_BYTES_MAX: usize = 32 << 20;
+/// Maximum size of a record whose value every owner returns in a direct read. Only the nearest owner returns a larger
+/// value.
+pub const DIRECT_READ_BYTES_MAX: usize = 4 << 10;
 /// Maximum number of open Paxos promises on one node. Beyond this, the node discards all promises, just as it does when
 /// it restarts.
 pub const PROMISES_MAX: usize = 64 * 1024;

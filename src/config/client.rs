@@ -7,7 +7,7 @@ use crate::config::merge::{ENV_CLIENT_CONFIG, Inputs, MergedSettings};
 use crate::config::node;
 use crate::config::problem::ConfigError;
 use crate::config::value::{HostPort, Value};
-use crate::model::types::{ClusterName, Consistency, Namespace, Zone};
+use crate::model::types::{ClusterName, Consistency, Namespace, Site, Zone};
 use crate::net::TlsFiles;
 
 /// The complete configuration of a client.
@@ -21,6 +21,8 @@ pub struct ClientConfig {
     pub tls: TlsFiles,
     /// The namespace that requests use.
     pub namespace: Namespace,
+    /// The site whose nodes coordinate all reads and writes.
+    pub site: Option<Site>,
     /// The preferred zone, whose nodes are tried first.
     pub zone: Option<Zone>,
     /// The timeout of one request.
@@ -82,6 +84,7 @@ pub(crate) fn build(merged: &MergedSettings) -> Option<ClientConfig> {
         nodes,
         tls: node::tls(merged)?,
         namespace: merged.parsed("namespace")?,
+        site: merged.parsed("site"),
         zone: merged.parsed("zone"),
         timeout: Duration::from_millis(merged.number("timeout_ms")),
         r: merged.parsed("r"),

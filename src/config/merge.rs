@@ -203,7 +203,8 @@ impl MergedSettings {
                         self.apply_text(&format!("members[{index}].{}", field.trim()), value.trim(), source.clone());
                     }
                     None => {
-                        let fix = "write name=n1,quic=host:port, optionally followed by gossip=, zone= and weight=";
+                        let fix =
+                            "write name=n1,quic=host:port, optionally followed by gossip=, site=, zone= and weight=";
                         self.problems.push(Problem::new(source, "", format!("{part:?} has no '='"), fix));
                     }
                 }

@@ -19,6 +19,7 @@ use crate::model::types::{
     ClusterName, ConflictPolicy, Namespace, NamespacePolicy, NodeName, Partitions, Zone, parse_duration,
 };
 use crate::net::TlsFiles;
+use crate::placement::layout::{Placement, Role};
 
 /// The complete configuration of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,7 +29,7 @@ pub struct NodeConfig {
     /// The number of partitions when the cluster is founded.
     pub partitions: Partitions,
     pub name: NodeName,
-    /// The node's failure zone. Replicas are distributed across zones.
+    /// The node's failure zone, which also names its site.
     pub zone: Zone,
     /// The node's share of the data, relative to the weights of other nodes.
     pub weight: u32,
@@ -210,7 +211,7 @@ pub struct MemberConfig {
     pub quic: HostPort,
     /// The member's gossip address.
     pub gossip: Option<HostPort>,
-    /// The member's failure zone. Replicas are distributed across zones.
+    /// The member's failure zone, which also names its site.
     pub zone: Zone,
     /// The member's share of the data, relative to the weights of other nodes.
     pub weight: u32,
@@ -235,6 +236,7 @@ pub(crate) fn build(merged: &mut MergedSettings) -> Option<NodeConfig> {
     let timeouts = timeouts(merged);
     let gossip = gossip(merged);
     let namespaces = namespaces(merged);
+    check_sites(merged, &members, &namespaces);
     let storage = storage(merged);
     let listen = listen(merged);
     let redis = listener::build(merged);
@@ -242,7 +244,7 @@ pub(crate) fn build(merged: &mut MergedSettings) -> Option<NodeConfig> {
     let tls = tls(merged);
 
     let name = own_name?;
-    let zone: Zone = merged.parsed("node.zone")?;
+    let zone = zone_in_site(merged, "node")?;
     let weight = to_u32(merged.number("node.weight"));
     let seeds = match merged.get("cluster.seeds").map(|sourced| &sourced.value) {
         Some(Value::List(texts)) => texts.iter().filter_map(|text| text.parse().ok()).collect(),
@@ -291,6 +293,36 @@ pub(crate) fn build(merged: &mut MergedSettings) -> Option<NodeConfig> {
         auto_join: merged.text("cluster.join") != Some("approve"),
         members,
     })
+}
+
+/// Combines the `site` and `zone` settings of a table.
+fn zone_in_site(merged: &mut MergedSettings, table: &str) -> Option<Zone> {
+    let key = format!("{table}.zone");
+    let zone = merged.parsed::<Zone>(&key)?.in_site(&merged.parsed(&format!("{table}.site"))?);
+    if zone.is_err() {
+        let message = format!("the site and zone names together exceed {} characters", limits::ZONE_NAME_MAX - 1);
+        merged.report(&key, message, "shorten one of them");
+    }
+    zone.ok()
+}
+
+/// Reports founding members whose sites exceed a limit.
+fn check_sites(
+    merged: &mut MergedSettings,
+    members: &[(usize, MemberConfig)],
+    namespaces: &BTreeMap<Namespace, NamespacePolicy>,
+) {
+    let role = |(_, member): &(usize, MemberConfig)| {
+        let MemberConfig { name, zone, weight, .. } = member.clone();
+        (name.clone(), Role { quic: String::new(), zone, weight, seat: name })
+    };
+    let copies = namespaces.iter().map(|(name, policy)| (name.clone(), policy.n)).collect();
+    let placement = Placement { roles: members.iter().map(role).collect(), copies, ..Placement::default() };
+    if placement.sites().len() > 1
+        && let Err(message) = placement.check_sites()
+    {
+        merged.report("members", message, "use fewer sites, or a lower n");
+    }
 }
 
 /// Warns if there are too few partitions for the number of members. Until the partitions are split, every join moves
@@ -350,9 +382,11 @@ fn members(merged: &mut MergedSettings) -> Vec<(usize, MemberConfig)> {
 
     for index in 0..merged.members.len() {
         let key = |field: &str| format!("members[{index}].{field}");
-        let (Some(name), Some(quic), Some(zone)) =
-            (merged.parsed::<NodeName>(&key("name")), merged.parsed(&key("quic")), merged.parsed(&key("zone")))
-        else {
+        let (Some(name), Some(quic), Some(zone)) = (
+            merged.parsed::<NodeName>(&key("name")),
+            merged.parsed(&key("quic")),
+            zone_in_site(merged, &format!("members[{index}]")),
+        ) else {
             continue;
         };
 
@@ -377,7 +411,7 @@ fn members(merged: &mut MergedSettings) -> Vec<(usize, MemberConfig)> {
 }
 
 /// Fills unset settings from this node's entry in the member list, and reports settings that contradict the entry. All
-/// nodes must agree on each node's zone, weight and address, because nodes that disagree would compute different rings.
+/// nodes must agree on each node's site, zone, weight and address, because they would otherwise compute different rings.
 fn adopt_from_members(merged: &mut MergedSettings, own_name: &NodeName, members: &[(usize, MemberConfig)]) {
     if members.is_empty() {
         return;
@@ -394,9 +428,13 @@ fn adopt_from_members(merged: &mut MergedSettings, own_name: &NodeName, members:
         return;
     };
 
-    for (field, key) in
-        [("zone", "node.zone"), ("weight", "node.weight"), ("quic", "advertise.quic"), ("gossip", "advertise.gossip")]
-    {
+    for (field, key) in [
+        ("site", "node.site"),
+        ("zone", "node.zone"),
+        ("weight", "node.weight"),
+        ("quic", "advertise.quic"),
+        ("gossip", "advertise.gossip"),
+    ] {
         let member_key = format!("members[{index}].{field}");
         let Some(member_value) = merged.get(&member_key).cloned() else { continue };
         match merged.get(key).filter(|sourced| sourced.source != Source::Default) {

@@ -15,7 +15,7 @@ pub use node::{NODE, log_level};
 pub(crate) use node::{client_bytes, client_requests, databases, namespace_bytes, namespace_requests, prefixes};
 
 use crate::common::limits;
-use crate::model::types::{ClusterName, Namespace, Zone};
+use crate::model::types::{ClusterName, Namespace, Site, Zone};
 
 /// The type of a setting and its allowed values.
 #[derive(Debug, Clone, Copy)]
@@ -38,7 +38,7 @@ pub enum Kind {
     Path,
     /// A string that is masked in output.
     Secret,
-    /// `one`, `quorum`, `all`, or a number of replicas.
+    /// `one`, `quorum`, `local-quorum`, `each-quorum`, `all`, or a number of replicas.
     Consistency,
     /// An IP address and port to listen on. Port 0 lets the operating system choose.
     Listen,
@@ -62,7 +62,9 @@ impl Kind {
             Self::Span => "duration such as 30s, 12h, 7d, or never".to_owned(),
             Self::Path => "path".to_owned(),
             Self::Secret => "text, masked in output".to_owned(),
-            Self::Consistency => format!("one \\| quorum \\| all \\| 1 to {}", limits::REPLICAS_MAX),
+            Self::Consistency => {
+                format!("one \\| quorum \\| local-quorum \\| each-quorum \\| all \\| 1 to {}", limits::REPLICAS_MAX)
+            }
             Self::Listen => "address:port".to_owned(),
             Self::HostPort => "host:port".to_owned(),
             Self::HostPorts => "list of host:port".to_owned(),
@@ -186,6 +188,7 @@ fn any_text(_: &str) -> Result<(), String> {
 }
 
 const CLUSTER: Kind = Kind::Text(validate::<ClusterName, _>, "cluster name");
+const SITE: Kind = Kind::Text(validate::<Site, _>, "site name");
 const ZONE: Kind = Kind::Text(validate::<Zone, _>, "zone name");
 const NAMESPACE: Kind = Kind::Text(validate::<Namespace, _>, "namespace");
 
@@ -194,7 +197,7 @@ use DefaultValue::{Absent, Required, Value};
 /// Returns the settings in `client.toml`. [`CLIENT`] and [`LIBRARY`] validate the node list, the file paths and the
 /// timeout differently, so the types of these settings are passed as arguments.
 #[rustfmt::skip]
-const fn client_settings(nodes: Kind, path: Kind, timeout: Kind) -> [Setting; 10] {
+const fn client_settings(nodes: Kind, path: Kind, timeout: Kind) -> [Setting; 11] {
     [
         Setting::new("cluster.name", CLUSTER, Required, "Name of the cluster to connect to."),
         Setting::new("nodes", nodes, Required, "Nodes to contact first. The client discovers the other nodes through them."),
@@ -202,6 +205,7 @@ const fn client_settings(nodes: Kind, path: Kind, timeout: Kind) -> [Setting; 10
         Setting::new("tls.cert", path, Required, "This client's certificate (PEM)."),
         Setting::new("tls.key", path, Required, "Private key for tls.cert (PEM, unencrypted). Must be readable only by its owner."),
         Setting::new("namespace", NAMESPACE, Value("default"), "Namespace that requests use."),
+        Setting::new("site", SITE, Absent, "Site whose nodes coordinate all reads and writes, and to which local-quorum refers. By default, the client uses the nearest nodes.").with_flag("client-site"),
         Setting::new("zone", ZONE, Absent, "Zone whose nodes are preferred. By default, the client prefers the nodes with the lowest latency.").with_flag("client-zone"),
         Setting::new("timeout_ms", timeout, Value("5000"), "Timeout of one request.").with_flag("timeout"),
         Setting::new("r", Kind::Consistency, Absent, "Number of replicas that must respond to a read. Defaults to the namespace's setting."),

@@ -6,7 +6,7 @@ use std::fmt;
 use crate::doctor::format::{list, names, verb};
 use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
 use crate::model::hash::ClusterHash;
-use crate::model::types::{Namespace, NodeId, NodeName};
+use crate::model::types::{Namespace, NodeId, NodeName, Site};
 use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 
@@ -85,11 +85,13 @@ pub(super) fn unavailable_members(queries: &[QueryResult], findings: &[Finding])
 /// Returns one entry for each replication factor, in ascending order.
 pub(super) fn count(view: &ClusterView, unavailable: &BTreeSet<NodeName>) -> Vec<Availability> {
     let unavailable = unavailable.iter().map(ClusterHash::node_id).collect();
-    let mut by_factor: BTreeMap<u8, Availability> = BTreeMap::new();
+    let mut by_factor: BTreeMap<(u8, Vec<(&Site, usize)>), Availability> = BTreeMap::new();
     for (namespace, policy) in view.namespaces() {
-        if let Some(ring) = view.copies(namespace).and_then(|copies| view.ring(copies)) {
-            let entry =
-                by_factor.entry(policy.n).or_insert_with(|| Availability::of_ring(ring, policy.n, &unavailable));
+        if let Some(ring) = view.ring_of(namespace) {
+            let sites = ring.sites().iter().map(|span| (&span.site, span.positions.len())).collect();
+            let entry = by_factor
+                .entry((policy.n, sites))
+                .or_insert_with(|| Availability::of_ring(ring, policy.n, &unavailable));
             entry.namespaces.push(namespace.clone());
         }
     }

@@ -60,11 +60,13 @@ pub enum Kind {
     TooManySiblings,
     /// A process's open file limit is too low or almost reached.
     OpenFileLimit,
+    /// The loss of one site would stop conditional writes or layout changes.
+    SiteHoldsMajority,
 }
 
 impl Kind {
     /// All kinds, in reporting order.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::NoQuorum,
         Self::MemberDown,
         Self::MemberFlaps,
@@ -84,6 +86,7 @@ impl Kind {
         Self::SettingsDiffer,
         Self::TooManySiblings,
         Self::OpenFileLimit,
+        Self::SiteHoldsMajority,
     ];
 
     /// Returns the machine-readable name.
@@ -108,6 +111,7 @@ impl Kind {
             Self::SettingsDiffer => "settings_differ",
             Self::TooManySiblings => "siblings_pile_up",
             Self::OpenFileLimit => "few_open_files",
+            Self::SiteHoldsMajority => "site_holds_majority",
         }
     }
 }

@@ -12,6 +12,7 @@ mod members;
 mod paths;
 mod replicas;
 mod settings;
+mod sites;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -66,7 +67,11 @@ pub fn diagnose(view: &ClusterView, queries: &[QueryResult]) -> Diagnosis {
     let findings = examine(queries);
     let unavailable = availability::unavailable_members(queries, &findings);
     let availability = availability::count(view, &unavailable);
-    let findings = availability::no_quorum(&availability, &unavailable).into_iter().chain(findings).collect();
+    let findings = availability::no_quorum(&availability, &unavailable)
+        .into_iter()
+        .chain(findings)
+        .chain(sites::find(view))
+        .collect();
     Diagnosis { findings, availability }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use crate::model::types::{Copies, Namespace, NamespacePolicy};
+use crate::model::types::{Namespace, NamespacePolicy};
 use crate::net::Identity;
 use crate::node::core::Core;
 use crate::placement::catalog::CatalogChange;
@@ -52,11 +52,12 @@ fn namespaces(core: &Core) -> NamespacesReport {
     let view = core.view();
     let catalog = view.catalog();
     let describe = |(name, policy): &(Namespace, NamespacePolicy)| {
-        let copies = view.copies(name).unwrap_or(Copies::settled(policy.n));
+        let copies = view.layout().copies(name, policy.n);
         NamespaceInfo {
             name: name.clone(),
             policy: policy.with_copies(copies.next),
             copies,
+            site_copies: view.layout().last_placement().site_copies(name, policy.n).overrides,
             rate_limit: catalog.rate_limit(name),
             is_in_catalog: catalog.namespaces.contains_key(name),
             keyspace: catalog.keyspace(name),

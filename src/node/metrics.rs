@@ -45,6 +45,7 @@ pub(crate) async fn read(core: &Arc<Core>) -> Vec<Family> {
     families.extend(jobs(&core.env));
     families.extend(layout(core));
     families.extend(tombstones(core));
+    families.extend(site_lag(core));
     families.extend(core.redis_meters.families());
     families.extend(core.pubsub.families());
     families.extend(peers(core));
@@ -202,6 +203,20 @@ fn layout(core: &Core) -> Vec<Family> {
             copies_left,
         ),
     ]
+}
+
+/// Returns how far each other site is behind this node, or nothing in a cluster with one site.
+fn site_lag(core: &Core) -> impl Iterator<Item = Family> {
+    let mut writes =
+        Family::new("dynamomini_site_lag_writes", "Writes that this node has not yet delivered to another site.");
+    let help = "Age of the oldest write that this node has not yet delivered to another site, or 0 if there is none.";
+    let mut seconds = Family::new("dynamomini_site_lag_seconds", help);
+    for lag in core.coordinator.site_lag() {
+        let labels = [("site", lag.site.as_str())];
+        writes = writes.with(labels, Value::Gauge(lag.writes as f64));
+        seconds = seconds.with(labels, Value::Gauge(lag.oldest_ms as f64 / 1e3));
+    }
+    [writes, seconds].into_iter().filter(|family| !family.samples.is_empty())
 }
 
 /// Returns the activity of the background jobs.

@@ -89,7 +89,7 @@ impl Observer {
 
         let view = core.view();
         // If namespaces have different replica counts, the ring with the most replicas is the most informative.
-        let balance = view.rings().last().map(crate::placement::ring::Ring::balance);
+        let balance = view.rings().max_by_key(|ring| ring.replicas()).map(crate::placement::ring::Ring::balance);
         let shares = balance.iter().flat_map(|balance| &balance.nodes).map(|load| Share {
             node: view.name_of(load.node),
             partitions: load.owned,

@@ -1,9 +1,11 @@
 //! Determines whether this node is ready, and if not, why.
 
-use crate::model::types::{Consistency, NamespacePolicy, NodeId};
+use crate::model::types::NodeId;
 use crate::net::ChainLink;
 use crate::node::core::Core;
+use crate::placement::quorum::Quorum;
 use crate::placement::ring::Ring;
+use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::storage::Health;
 
@@ -73,8 +75,12 @@ fn quorum_problems(base: &NodeHandles) -> Vec<String> {
     let disconnected = names.join(", ") + &cause.unwrap_or_default();
 
     let problems = view.namespaces().filter_map(|(name, policy)| {
-        let needed = largest_quorum(policy);
-        let (owned, without_quorum) = count_partitions(base, view.ring(view.copies(name)?)?, policy, needed);
+        let ring = view.ring_of(name)?;
+        // A quorum above N was already rejected when the view was built.
+        let quorum = |level| Quorum::of_level(ring, level, view.local_site()).ok();
+        let quorum = quorum(policy.r)?.and(quorum(policy.w)?);
+        let (owned, without_quorum) = count_partitions(base, &view, ring, policy.sloppy, quorum);
+        let needed = quorum.size();
         (without_quorum > 0).then(|| {
             format!("namespace {name}: {without_quorum} of this node's {owned} partitions lack a quorum of {needed}: not connected to {disconnected}")
         })
@@ -82,29 +88,28 @@ fn quorum_problems(base: &NodeHandles) -> Vec<String> {
     problems.collect()
 }
 
-/// Returns the larger of a namespace's default read and write quorums.
-fn largest_quorum(policy: &NamespacePolicy) -> usize {
-    // A quorum above N was already rejected when the view was built.
-    let size = |size: Consistency| size.needed(policy.n).unwrap_or(policy.n);
-    usize::from(size(policy.r).max(size(policy.w)))
-}
-
 /// Returns the number of partitions that this node owns, and how many of them cannot reach a quorum.
-fn count_partitions(base: &NodeHandles, ring: &Ring, policy: &NamespacePolicy, needed: usize) -> (usize, usize) {
+fn count_partitions(
+    base: &NodeHandles,
+    view: &ClusterView,
+    ring: &Ring,
+    sloppy: bool,
+    quorum: Quorum,
+) -> (usize, usize) {
+    let is_connected = |node: &NodeId| base.peer(*node).is_connected();
     let (mut owned, mut without_quorum) = (0, 0);
-    for partition in ring.partitions().iter() {
-        let owners = ring.preference_list(partition);
-        if !owners.contains(&base.id) {
-            continue;
-        }
-
+    for partition in ring.owned(base.id) {
         owned += 1;
-        let mut reachable = owners.iter().filter(|node| base.peer(**node).is_connected()).count();
-        if reachable < needed && policy.sloppy {
-            reachable +=
-                ring.fallback_nodes(partition).into_iter().filter(|node| base.peer(*node).is_connected()).count();
+        let owners = ring.preference_list(partition);
+        let mut has_quorum = quorum.is_met(owners, is_connected);
+        if !has_quorum && sloppy {
+            let fallbacks = ring.fallback_nodes(partition).into_iter();
+            let fallbacks = fallbacks.filter(|node| is_connected(node) && !view.is_remote(*node)).count();
+            let coverable = owners.iter().filter(|owner| !is_connected(owner) && !view.is_remote(**owner));
+            let covered: Vec<&NodeId> = coverable.take(fallbacks).collect();
+            has_quorum = quorum.is_met(owners, |owner| is_connected(owner) || covered.contains(&owner));
         }
-        without_quorum += usize::from(reachable < needed);
+        without_quorum += usize::from(!has_quorum || owners.len() < usize::from(quorum.size()));
     }
     (owned, without_quorum)
 }

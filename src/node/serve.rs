@@ -19,7 +19,7 @@ use crate::node::core::Core;
 use crate::node::examine::{self, ExplainGuard};
 use crate::node::rate_limit::{Receipt, Usage};
 use crate::node::request::{Caller, RequestTracker};
-use crate::node::{backup, catalog, merge, rights, status, tasks};
+use crate::node::{backup, catalog, merge, rights, status, tasks, watch};
 use crate::replication::coordinate::scope::{RequestScope, StageTimings};
 use crate::replication::coordinate::{self, ClientKind, ClientPut, FetchOptions, PutOutcomes, consensus};
 use crate::replication::repair::{gc, recovery, sync};
@@ -289,7 +289,13 @@ impl Serve {
         match request {
             Request::Get(get) => self.get(get, caller.client_kind(), scope).await,
             Request::Scan(scan) => self.scan(scan, scope).await,
-            Request::View => Ok(Reply::View(core.view().info().clone())),
+            Request::DirectGet(get) => {
+                Box::pin(coordinate::direct_get(&core.coordinator, get, scope)).await.map(Reply::DirectRead)
+            }
+            Request::Relay(relay) => {
+                Box::pin(coordinate::pass_on(&core.coordinator, relay, scope)).await.map(Reply::Relayed)
+            }
+            Request::View => Ok(Reply::View(watch::view_for(caller.peer, core.view()).info().clone())),
             Request::Watch { digest: known } => match caller.peer {
                 Some(peer) => Box::pin(core.watchers.watch(&core.base, peer, known, scope.deadline)).await,
                 None => Err(ServeError::Invalid("watching the cluster view requires a QUIC connection".to_owned())),
@@ -300,8 +306,8 @@ impl Serve {
                 core.replica.was_replaced(&core.locator.storage_key_of(storage_key)?, request).map(Reply::WasReplaced)
             }
             Request::Submit(submission) => {
-                let is_forwarded = caller.peer.is_some();
-                Box::pin(consensus::run(&core.coordinator, submission, is_forwarded, scope)).await.map(Reply::Applied)
+                let sender = if let Identity::Node(name) = from { Some(ClusterHash::node_id(name)) } else { None };
+                Box::pin(consensus::run(&core.coordinator, submission, sender, scope)).await.map(Reply::Applied)
             }
             Request::Prepare(prepare) => {
                 Box::pin(core.replica.prepare(prepare, scope.deadline)).await.map(Reply::Prepared)

@@ -1,6 +1,7 @@
 //! Long polls through which clients learn of changes to the cluster view. The view does not include which nodes are up.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
@@ -8,8 +9,27 @@ use tokio_util::sync::CancellationToken;
 
 use crate::common::limits;
 use crate::net::{ConnectionNumber, Peer};
+use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
+use crate::wire::relay;
 use crate::wire::rpc::{Reply, ServeError};
+
+/// Returns the form of a view that the caller's release can decode.
+pub(crate) fn view_for(caller: Option<&Peer>, view: Arc<ClusterView>) -> Arc<ClusterView> {
+    if caller.is_some_and(|peer| peer.protocol() < relay::PROTOCOL) { view.without_sites() } else { view }
+}
+
+/// Waits until the caller's form of the view has a digest other than `known`.
+async fn changed_view(base: &NodeHandles, caller: &Peer, known: u64) -> Arc<ClusterView> {
+    let mut view = base.view();
+    loop {
+        let visible = view_for(Some(caller), view.clone());
+        if visible.digest() != known {
+            return visible;
+        }
+        view = base.views.wait_for_change(view.digest()).await;
+    }
+}
 
 /// The long polls that are currently waiting. Their total number is limited, and each waiting poll occupies one *slot*.
 /// A connection can occupy only one slot, so that a single client cannot take all of them.
@@ -52,7 +72,7 @@ impl Watchers {
             () = base.env.stopped() => Ok(Reply::Unchanged),
             () = peer.closed() => Ok(Reply::Unchanged),
             () = slot.replaced.cancelled() => Ok(Reply::Unchanged),
-            view = base.views.wait_for_change(known) => Ok(Reply::View(view.info().clone())),
+            view = changed_view(base, peer, known) => Ok(Reply::View(view.info().clone())),
             () = sleep_until(deadline.min(Instant::now() + limits::WATCH_MAX)) => Ok(Reply::Unchanged),
         }
     }

@@ -4,16 +4,19 @@
 //! ownership only, not liveness.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::keyspace::Keyspace;
-use crate::model::types::{Copies, Invalid, Namespace, NamespacePolicy, NodeId, NodeName, PartitionId, Partitions};
+use crate::model::types::{
+    Consistency, Copies, Invalid, Namespace, NamespacePolicy, NodeId, NodeName, PartitionId, Partitions, Site,
+};
 use crate::placement::catalog::Catalog;
 use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
 use crate::placement::layout::{Change, ChangeError, Layout, Placement, Role};
 use crate::placement::ring::{PartitionCounts, Ring, RingError, RingMember};
+use crate::placement::site_copies::{SiteCopies, ring_ids};
 
 /// The error for an inconsistent cluster description.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -67,6 +70,12 @@ pub struct ClusterView {
     /// The rings of the *other* placement. During an ownership change, both the old and the new placement receive
     /// writes, but only one serves reads. The other placement is the one that does not serve reads.
     other: BTreeMap<u8, Ring>,
+    /// The site of the node that supplied the description, if that node is a member.
+    local_site: Option<Site>,
+    /// The members outside `local_site`, with their sites.
+    remote: BTreeMap<NodeId, Site>,
+    /// The cached result of [`ClusterView::without_sites`], or `None` inside if that is this view itself.
+    without_sites: OnceLock<Option<Arc<Self>>>,
     digest: u64,
 }
 
@@ -138,39 +147,84 @@ impl ClusterView {
         }
 
         let hash = ClusterHash::new(&info.cluster);
-        let mut namespaces = BTreeMap::new();
-        let mut copies = BTreeMap::new();
-        for (name, policy) in &info.namespaces {
-            policy.check().map_err(|invalid| ViewError::Namespace(name.clone(), invalid))?;
-            let factors = info.layout.copies(name, policy.n);
-            namespaces.insert(name.clone(), policy.with_copies(read_factor(&info.layout, factors)));
-            copies.insert(name.clone(), factors);
-        }
-
+        let (copies, site_copies) = ring_ids_by_namespace(&hash, &info)?;
         let all_copies: BTreeSet<Copies> = copies.values().copied().collect();
         let rings = |placement: &Placement, factor_of: fn(&Layout, Copies) -> u8| -> Result<_, RingError> {
-            let counts: BTreeSet<u8> = all_copies.iter().map(|copies| factor_of(&info.layout, *copies)).collect();
-            let partition_counts = PartitionCounts { founded: info.partitions, placed: placement.partitions };
+            let ids: BTreeSet<u8> = all_copies.iter().map(|copies| factor_of(&info.layout, *copies)).collect();
+            let counts = PartitionCounts { founded: info.partitions, placed: placement.partitions };
             let members: Vec<RingMember> = placement.roles.iter().map(ring_member).collect();
-            let ring = |n: u8| {
+            let ring = |id: u8| {
+                let copies = &site_copies[&id];
                 let same = |ring: &&&Ring| {
-                    ring.partitions() == partitions && ring.was_built_from(&hash, partition_counts, n, &members)
+                    ring.partitions() == partitions && ring.was_built_from(&hash, counts, copies, &members)
                 };
                 let ring = match reusable.iter().find(same) {
                     Some(ring) => Ring::clone(ring),
-                    None => Ring::new(hash, partition_counts, n, members.iter().cloned())?.cut_into(partitions),
+                    None => Ring::with_site_copies(hash, counts, copies.clone(), members.clone())?.cut_into(partitions),
                 };
-                Ok((n, ring))
+                Ok((id, ring))
             };
-            counts.into_iter().map(ring).collect()
+            ids.into_iter().map(ring).collect()
         };
-
         let other = info.layout.other_placement().map(|other| rings(other, other_factor));
         let other = other.transpose()?.unwrap_or_default();
-        let rings = rings(info.layout.read_placement(), read_factor)?;
-        let digest = digest(&hash, &info, &members, &namespaces);
-        let keyspaces = namespaces.keys().map(|name| (name.clone(), catalog.keyspace(name))).collect();
-        Ok(Self { info, catalog, hash, members, namespaces, keyspaces, copies, all_copies, rings, other, digest })
+        let rings: BTreeMap<u8, Ring> = rings(info.layout.read_placement(), read_factor)?;
+
+        let with_total = |(name, policy): &(Namespace, NamespacePolicy)| {
+            (name.clone(), policy.with_copies(rings[&read_factor(&info.layout, copies[name])].replicas()))
+        };
+        let namespaces: BTreeMap<Namespace, NamespacePolicy> = info.namespaces.iter().map(with_total).collect();
+        let local_site = members.get(&ClusterHash::node_id(&info.node)).map(|member| member.zone.site());
+        let sites = members.iter().map(|(node, member)| (*node, member.zone.site()));
+        Ok(Self {
+            digest: digest(&hash, &info, &members, &namespaces),
+            keyspaces: namespaces.keys().map(|name| (name.clone(), catalog.keyspace(name))).collect(),
+            remote: sites.filter(|(_, site)| local_site.as_ref().is_some_and(|local| local != site)).collect(),
+            without_sites: OnceLock::new(),
+            local_site,
+            info,
+            catalog,
+            hash,
+            members,
+            namespaces,
+            copies,
+            all_copies,
+            rings,
+            other,
+        })
+    }
+
+    /// Returns the site of the node that supplied the description, or `None` if that node is not a member.
+    #[doc(hidden)]
+    pub fn local_site(&self) -> Option<&Site> {
+        self.local_site.as_ref()
+    }
+
+    /// Returns the site of a member, unless it is the [local site](Self::local_site).
+    #[doc(hidden)]
+    pub fn remote_site(&self, node: NodeId) -> Option<&Site> {
+        self.remote.get(&node)
+    }
+
+    /// Returns whether a member is outside the [local site](Self::local_site).
+    #[doc(hidden)]
+    pub fn is_remote(&self, node: NodeId) -> bool {
+        self.remote.contains_key(&node)
+    }
+
+    /// Returns the view to send to a client or node whose release has no sites. The receiver computes other owners than
+    /// the real ones, so some of its requests are forwarded.
+    #[doc(hidden)]
+    pub fn without_sites(self: &Arc<Self>) -> Arc<Self> {
+        let translate = || {
+            let mut info = self.info.clone();
+            info.layout.placements_mut().for_each(Placement::remove_sites);
+            info.members.iter_mut().for_each(|member| member.zone = member.zone.flattened());
+            let levels = info.namespaces.iter_mut().flat_map(|(_, policy)| [&mut policy.r, &mut policy.w]);
+            levels.filter(|level| level.is_per_site()).for_each(|level| *level = Consistency::Quorum);
+            (info != self.info).then(|| Arc::new(Self::new(info).expect("removing sites keeps a description valid")))
+        };
+        self.without_sites.get_or_init(translate).as_ref().unwrap_or(self).clone()
     }
 
     /// Returns the catalog. It is empty in a client's view.
@@ -227,7 +281,7 @@ impl ClusterView {
     }
 
     /// Returns a namespace's policy, or `None` if the namespace is unknown. The policy has the replication factor that
-    /// is used for reads.
+    /// is used for reads, summed over all sites.
     pub fn policy(&self, namespace: &Namespace) -> Option<&NamespacePolicy> {
         self.namespaces.get(namespace)
     }
@@ -236,7 +290,8 @@ impl ClusterView {
     /// but serves no reads. The result differs from the usual policy only while the replication factor is being
     /// changed.
     pub fn other_policy(&self, namespace: &Namespace) -> Option<NamespacePolicy> {
-        Some(self.policy(namespace)?.with_copies(other_factor(self.layout(), self.copies(namespace)?)))
+        let policy = self.policy(namespace)?;
+        Some(policy.with_copies(self.other_ring(self.copies(namespace)?).map_or(policy.n, Ring::replicas)))
     }
 
     /// Iterates over all namespaces in name order.
@@ -263,7 +318,7 @@ impl ClusterView {
     /// the configured factor and the layout's factor.
     pub fn overruled(&self) -> impl Iterator<Item = (&Namespace, u8, u8)> {
         self.info.namespaces.iter().filter_map(|(name, policy)| {
-            let next = self.copies(name)?.next;
+            let next = self.layout().copies(name, policy.n).next;
             (next != policy.n).then_some((name, policy.n, next))
         })
     }
@@ -275,11 +330,12 @@ impl ClusterView {
     /// namespace's R or W.
     pub fn check_change(&self, change: &Change) -> Result<(), ChangeError> {
         let Change::Copies { namespace, n } = change else { return Ok(()) };
-        let configured = self.info.namespaces.iter().find(|(name, _)| name == namespace);
+        let (namespace, site) = namespace.split_site();
+        let configured = self.info.namespaces.iter().find(|(name, _)| *name == namespace);
         let (_, policy) = configured.ok_or_else(|| ChangeError::NotANamespace(namespace.clone()))?;
 
         for (letter, level) in [('R', policy.r), ('W', policy.w)] {
-            if level.within(*n) != level {
+            if site.is_none() && level.within(*n) != level {
                 return Err(ChangeError::Above { namespace: namespace.clone(), letter, level, n: *n });
             }
         }
@@ -305,6 +361,11 @@ impl ClusterView {
         factor_of: fn(&Layout, Copies) -> u8,
     ) -> Option<&'a Ring> {
         if self.all_copies.contains(&copies) { rings.get(&factor_of(self.layout(), copies)) } else { None }
+    }
+
+    /// Returns the ring that serves the reads of a namespace, or `None` if the namespace is unknown.
+    pub fn ring_of(&self, namespace: &Namespace) -> Option<&Ring> {
+        self.ring(self.copies(namespace)?)
     }
 
     /// Returns the ring of the current placement. During an ownership change, this is the ring of the old owners. It
@@ -347,6 +408,23 @@ impl ClusterView {
         let position = self.hash.position(namespace, key);
         (position, self.partitions().of(position))
     }
+}
+
+/// The current and next ring ID of each namespace, and the replica counts that each ID stands for.
+type RingIds = (BTreeMap<Namespace, Copies>, BTreeMap<u8, SiteCopies>);
+
+/// Validates the namespaces and assigns their ring IDs.
+fn ring_ids_by_namespace(hash: &ClusterHash, info: &ClusterInfo) -> Result<RingIds, ViewError> {
+    let mut counts = BTreeMap::new();
+    for (name, policy) in &info.namespaces {
+        policy.check().map_err(|invalid| ViewError::Namespace(name.clone(), invalid))?;
+        let placements = [&info.layout.current, info.layout.last_placement()];
+        counts.insert(name.clone(), placements.map(|placement| placement.site_copies(name, policy.n)));
+    }
+
+    let ids = ring_ids(hash, counts.values().flatten().cloned().collect());
+    let copies = counts.into_iter().map(|(name, [now, next])| (name, Copies { now: ids[&now], next: ids[&next] }));
+    Ok((copies.collect(), ids.into_iter().map(|(counts, id)| (id, counts)).collect()))
 }
 
 /// Returns the replication factor that is used for reads.

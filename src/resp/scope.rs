@@ -19,6 +19,7 @@ use crate::model::collection::Value;
 use crate::model::types::{Condition, Consistency, Namespace};
 use crate::net::{Identity, Permission};
 use crate::node::{AuditOutcome, Principal};
+use crate::placement::quorum::Quorum;
 use crate::resp::budget::MemoryBudget;
 use crate::resp::envelope;
 use crate::resp::envelope::{Caller, TransactionReply};
@@ -84,6 +85,24 @@ impl CommandScope {
 
     pub(super) fn namespace(&self, key: &[u8]) -> &Namespace {
         self.server.namespace(self.state.database, key)
+    }
+
+    /// Returns the connection's write quorum in a namespace, or `None` if there is no such quorum.
+    pub(super) fn write_quorum(&self, namespace: &Namespace) -> Option<Quorum> {
+        let view = self.server.local.view();
+        Quorum::of_level(view.ring_of(namespace)?, self.state.w.unwrap_or(view.policy(namespace)?.w), view.local_site())
+            .ok()
+    }
+
+    /// Checks whether the connection's writes of a key are acknowledged without waiting for the other sites.
+    pub(super) fn writes_locally(&self, key: &[u8]) -> bool {
+        let (view, namespace) = (self.server.local.view(), self.namespace(key));
+        // An overwrite without an explicit W also waits for the namespace's R.
+        let reads_locally = || {
+            view.policy(namespace)
+                .is_some_and(|policy| matches!(policy.r, Consistency::LOCAL_QUORUM | Consistency::One))
+        };
+        self.write_quorum(namespace).is_some_and(Quorum::is_local) && (self.state.w.is_some() || reads_locally())
     }
 
     /// Checks that the client has a permission for every key that starts with `prefix`.

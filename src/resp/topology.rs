@@ -1,4 +1,4 @@
-//! The slot map that Redis Cluster clients see: the slots are divided evenly among the listeners that are up.
+//! The slot map that Redis Cluster clients see: the slots are divided evenly among the site's listeners that are up.
 //!
 //! Slots serve only to spread the load and to divide the work of a scan. Every node serves every key, so a client with
 //! an outdated map never gets an error that would make it refresh the map. A node that has come back up may be missing
@@ -126,7 +126,7 @@ impl Topology {
     /// Computes the slot map. A listener's address is requested again if it is older than `max_age`.
     async fn compute_shards(&self, local: &LocalClient, max_age: Duration) -> Vec<Shard> {
         let view = local.view();
-        let up: Vec<NodeId> = view.others().filter(|node| local.is_up(*node)).collect();
+        let up: Vec<NodeId> = view.others().filter(|node| local.is_up(*node) && !view.is_remote(*node)).collect();
 
         let mut reported = self.reported.lock().await;
         // A node that is down may come back with another address.

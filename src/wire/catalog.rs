@@ -1,12 +1,13 @@
 //! Messages with which clients inspect and change the catalog. Nodes agree on the catalog among themselves with the
 //! messages in [`layout`](crate::wire::layout).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::model::keyspace::Keyspace;
-use crate::model::types::{Copies, Namespace, NamespacePolicy, NodeName, RateLimit};
+use crate::model::types::{Copies, Namespace, NamespacePolicy, NodeName, RateLimit, Site};
 use crate::placement::catalog::{Catalog, CatalogChange, CatalogError};
 
 /// The first protocol version with a catalog.
@@ -72,8 +73,10 @@ pub struct NamespaceInfo {
     /// The namespace's settings. While the replication factor is being changed, the settings already show the new
     /// factor.
     pub policy: NamespacePolicy,
-    /// The current and the next replication factor.
+    /// The current and the next replication factor in each site.
     pub copies: Copies,
+    /// The sites that have their own replication factor.
+    pub site_copies: BTreeMap<Site, u8>,
     /// The rate limit that each node applies to the namespace's traffic.
     pub rate_limit: RateLimit,
     /// Whether the settings come from the catalog, and not from the node's configuration.

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::types::{Condition, Namespace};
 use crate::model::version::{Ballot, RequestId};
+use crate::placement::quorum::SiteMajorities;
 use crate::wire::blob::Blob;
 use crate::wire::command::Watch;
 use crate::wire::data::KeyContext;
@@ -22,6 +23,8 @@ pub struct Prepare {
     /// The IDs of client requests that an earlier attempt may already have applied. The owner reports which of these
     /// requests it remembers having applied.
     pub requests: Vec<RequestId>,
+    /// The digest of a record that the proposer has. An owner that holds the same record does not send it.
+    pub known: Option<u64>,
 }
 
 /// An owner's reply to [`Prepare`].
@@ -31,6 +34,8 @@ pub enum Prepared {
     Promised(Promise),
     /// The owner has rejected the ballot. It will only promise a ballot that is higher than the ballot in this reply.
     Rejected(Ballot),
+    /// The owner has promised the ballot. The promise omits the record, because the proposer has the same one.
+    PromisedKnown(Promise),
 }
 
 /// An owner's state at the moment of its promise.
@@ -102,6 +107,8 @@ pub struct Submission {
     pub operation: Operation,
     /// The number of replicas that must hold the result, if the client asked for more than a majority. Otherwise 0.
     pub replicas: u8,
+    /// The sites in which a majority of the owners must take part, in addition to a majority of all owners.
+    pub sites: SiteMajorities,
     /// Whether fallback nodes may store the result for owners that are down. They never count towards the majority.
     pub sloppy: bool,
     /// The time since the client first sent the request.

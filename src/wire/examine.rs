@@ -14,6 +14,7 @@ use crate::wire::data::{GetRequest, KeyRead, PutAck, PutRequest};
 use crate::wire::error::ServeError;
 use crate::wire::gc::GcReport;
 use crate::wire::gossip::MemberState;
+use crate::wire::relay::SiteLag;
 use crate::wire::tasks::Task;
 
 /// A request for diagnostics.
@@ -79,6 +80,8 @@ pub struct NodeLoad {
     pub memory_limit: Option<u64>,
     /// The traffic of the last 30 to 60 seconds.
     pub traffic: TrafficInterval,
+    /// The writes that the node has not yet delivered to each other site.
+    pub site_lag: Vec<SiteLag>,
 }
 
 /// A node's state and its view of its peers.

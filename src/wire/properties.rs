@@ -104,6 +104,7 @@ impl Request {
                 (2, RequestKind::Put, OwnershipChanges, Granted, put.items.len().max(1))
             }
             Self::Get(get) => (1, RequestKind::Get, OwnershipChanges, Granted, get.keys.len()),
+            Self::DirectGet(_) => (3, RequestKind::Get, OwnershipChanges, Granted, 1),
             Self::Scan(_) => (1, RequestKind::Scan, OwnershipChanges, Granted, PAGE_COST),
             Self::Changes(_) => (2, RequestKind::Watch, Nothing, Granted, 0),
             Self::Watch { .. } => (1, RequestKind::Watch, Nothing, All, 0),
@@ -149,6 +150,7 @@ impl Request {
             Self::Prepare(_) => (3, RequestKind::Prepare, OwnershipChanges, Members, 1),
             Self::Accept(proposals) => (3, RequestKind::Apply, OwnershipChanges, Members, proposals.len().max(1)),
             Self::Confirm { keys, .. } => (3, RequestKind::Fetch, GarbageCollection, Members, keys.len().max(1)),
+            Self::Relay(relay) => (3, RequestKind::Apply, OwnershipChanges, Members, relay.items.len().max(1)),
             Self::Fence(_) => (3, RequestKind::Fence, GarbageCollection, Members, 0),
             Self::Gossip(_) => (1, RequestKind::Gossip, GarbageCollection, Members, 0),
             Self::SyncRoots(_) => (1, RequestKind::SyncRoots, GarbageCollection, Members, 0),
@@ -182,6 +184,7 @@ impl Request {
         match self {
             Self::Submit(submission) => Some(&submission.namespace),
             Self::Get(get) => Some(&get.namespace),
+            Self::DirectGet(get) => Some(&get.namespace),
             Self::Scan(scan) => Some(&scan.namespace),
             Self::Changes(changes) => Some(&changes.namespace),
             _ => self.as_write().map(|put| &put.namespace),
@@ -215,6 +218,7 @@ impl Reply {
             Self::Fetch(outcomes) => first(outcomes),
             Self::Replaced(outcomes) => first(outcomes),
             Self::Votes(votes) => first(votes),
+            Self::Relayed(outcomes) => first(outcomes),
             // No wildcard, so that a new reply with per-key outcomes is not silently treated as a success.
             Self::Scan(_)
             | Self::View(_)
@@ -246,6 +250,7 @@ impl Reply {
             | Self::Fenced(_)
             | Self::Script(_)
             | Self::FetchPage { .. }
+            | Self::DirectRead(_)
             | Self::Pubsub(_)
             | Self::Done
             | Self::Unchanged => None,

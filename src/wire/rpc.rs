@@ -19,6 +19,7 @@ pub use crate::wire::data::{
     ExpiringPutRequest, GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest, RetryRequest, ScanCursor,
     ScanReply, ScanRequest, SiblingInfo, WriteMode,
 };
+use crate::wire::direct::{DirectGet, DirectRead};
 pub use crate::wire::error::{QuorumError, ServeError, Verb, check_key, check_value};
 use crate::wire::examine::{ExamineReply, ExamineRequest, ExplainableRequest, ExplainedOutcome};
 use crate::wire::gc::{GcReply, GcRequest};
@@ -27,6 +28,7 @@ use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::pubsub::{PubsubReply, PubsubRequest};
 use crate::wire::reap::{ReapReply, ReapRequest};
 use crate::wire::recovery::{Checkpoint, DroppedReply, DroppedRequest, LastSeen};
+use crate::wire::relay::{Receipts, RelayRequest};
 pub use crate::wire::replica::{
     Fetched, LivePage, LivePageRequest, PageRequest, ReplicaWrite, ReserveRequest, StorageKeyRef,
 };
@@ -199,6 +201,10 @@ pub enum Request {
     Catalog(CatalogRequest),
     /// Protocol 3, peers only: read or change the cache of Redis scripts.
     Script(ScriptRequest),
+    /// Protocol 3, peers only: store records, and pass them on to other owners in the same site.
+    Relay(RelayRequest),
+    /// Protocol 3: return this owner's state of a key, without asking the other owners.
+    DirectGet(DirectGet),
 }
 
 /// A node's reply to a request.
@@ -290,6 +296,10 @@ pub enum Reply {
     Catalog(CatalogReply),
     /// The response to [`Request::Script`]: the source code, if it was requested and is cached.
     Script(Option<Blob>),
+    /// The receipts for each relayed record, in order.
+    Relayed(Vec<Result<Receipts, ServeError>>),
+    /// The reply to [`Request::DirectGet`].
+    DirectRead(DirectRead),
 }
 
 impl From<ExplainableRequest> for Request {

@@ -288,10 +288,18 @@ fn random_setup(rng: &mut StdRng) -> (Conditions, Setup, Durability) {
 }
 
 /// Runs the rounds with concurrent clients and checks the invariants after each. Returns the trace hash.
-async fn scenario(simulation: Simulation) -> u64 {
+async fn scenario(simulation: Simulation, has_sites: bool) -> u64 {
     let mut rng = simulation.rng("storms");
     let (conditions, mut setup, durability) = random_setup(&mut rng);
     setup.cache_bytes = [0, 2_000, 1 << 20][simulation.rng("cache").random_range(0..3)];
+    if has_sites {
+        let level =
+            *[Consistency::LOCAL_QUORUM, Consistency::LOCAL_QUORUM, Consistency::EACH_QUORUM, Consistency::Quorum]
+                .choose(&mut rng)
+                .unwrap();
+        let nodes = rng.random_range(6..=8);
+        setup = Setup { nodes, site_size: Some(nodes.div_ceil(2)), level: Some(level), ..setup };
+    }
     let last_write_wins = setup.last_write_wins;
     let mut cluster = Cluster::start_with(simulation.clone(), conditions, setup).await;
     let network = cluster.network.clone();
@@ -345,13 +353,18 @@ async fn scenario(simulation: Simulation) -> u64 {
 
 /// Runs one seed and returns its trace hash.
 pub(crate) fn run(seed: u64) -> u64 {
-    simulate(seed, 0.1, scenario)
+    simulate(seed, 0.1, |simulation| scenario(simulation, false))
 }
 
 /// `SIM_SEEDS` sets the number of seeds.
 #[test]
 fn invariants_hold_and_replicas_converge() {
     for_each_seed(seeds(2_000, 6), run);
+}
+
+#[test]
+fn invariants_hold_across_sites() {
+    for_each_seed(seeds(3_000, 4), |seed| simulate(seed, 0.1, |simulation| scenario(simulation, true)));
 }
 
 #[test]

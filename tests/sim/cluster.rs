@@ -21,7 +21,7 @@ use dynamomini::node::{AdmissionLimits, Node, OwnershipParts, Parts, ProcessHost
 use dynamomini::placement::layout::{Change, Layout};
 use dynamomini::replication::transfer::JoinRole;
 use dynamomini::storage::{Disk, Durability, Engine, Memory, MemorySnapshot, StoreConfig, StoreIdentity};
-use dynamomini::types::{ConflictPolicy, Consistency, Namespace, NamespacePolicy, NodeName, Partitions};
+use dynamomini::types::{ConflictPolicy, Consistency, Namespace, NamespacePolicy, NodeName, Partitions, Site, Zone};
 use dynamomini::wire::blob;
 use dynamomini::wire::gossip::MemberState;
 use dynamomini::wire::layout::{ChangeRequest, LayoutReply, LayoutReport, LayoutRequest, SafetyOverride};
@@ -35,7 +35,7 @@ use crate::network::{Conditions, Network};
 use crate::provider::provider;
 use crate::world::{SimWorld, Simulation};
 
-/// The highest node number.
+/// The highest node number in tests that isolate nodes.
 pub(crate) const NODES_MAX: usize = 9;
 
 fn settings() -> TransportSettings {
@@ -76,6 +76,23 @@ pub(crate) struct Setup {
     /// Overrides the replication factor of the default namespace. Setting it also adds a second namespace with three
     /// replicas.
     pub(crate) copies: Option<u8>,
+    /// Divides the nodes into sites of this size, in the order of their numbers. The first is the default site.
+    pub(crate) site_size: Option<usize>,
+    /// Overrides R and W.
+    pub(crate) level: Option<Consistency>,
+}
+
+impl Setup {
+    /// Returns the zone of a node, which includes its site.
+    pub(crate) fn zone(&self, number: usize) -> Zone {
+        let index = self.site_size.map_or(0, |size| (number - 1) / size);
+        Zone::new("default").unwrap().in_site(&site(index)).unwrap()
+    }
+}
+
+/// Returns the name of a site. Sites are numbered from zero.
+pub(crate) fn site(index: usize) -> Site {
+    if index == 0 { Site::default() } else { format!("site{index}").parse().unwrap() }
 }
 
 /// The state that survives a crash if [`Setup::survives_crash`] is set.
@@ -144,7 +161,7 @@ impl Cluster {
     /// Starts a cluster.
     pub(crate) async fn start_with(simulation: Simulation, conditions: Conditions, setup: Setup) -> Self {
         let nodes = setup.nodes;
-        let quorum = if setup.quorum_of_one { Consistency::One } else { Consistency::Quorum };
+        let quorum = if setup.quorum_of_one { Consistency::One } else { setup.level.unwrap_or(Consistency::Quorum) };
         let conflict = if setup.last_write_wins { ConflictPolicy::LastWriteWins } else { ConflictPolicy::default() };
         let policy =
             NamespacePolicy { sloppy: !setup.strict, r: quorum, w: quorum, conflict, ..NamespacePolicy::default() };
@@ -152,7 +169,7 @@ impl Cluster {
         let member = |number| MemberInfo {
             name: NodeName::new(format!("n{number}")).unwrap(),
             quic: address(number).to_string(),
-            zone: "default".parse().unwrap(),
+            zone: setup.zone(number),
             weight: 100,
         };
         let info = ClusterInfo {
@@ -269,7 +286,7 @@ impl Cluster {
             self.setup.survives_crash.then(|| self.surviving.entry(number).or_insert_with(SurvivingState::empty));
         let (surviving, data_dir) =
             surviving.map(|surviving| (surviving.engine.clone(), surviving.directory.path().to_owned())).unzip();
-        let zone = "default".parse().unwrap();
+        let zone = self.setup.zone(name_number);
         let joining = joins.then(|| JoinRole { quic: address(number).to_string(), zone, weight: 100 });
         let name = format!("n{name_number}");
         let world = self.simulation.world(&name, self.incarnations);
@@ -373,7 +390,7 @@ impl Cluster {
             quic: address(number).to_string(),
             gossip: gossip_address(number).to_string(),
             admin: None,
-            zone: "default".parse().unwrap(),
+            zone: self.setup.zone(name_number),
             weight: 100,
             material: self.material(&uri),
             provider: provider(self.simulation.derive(&format!("{uri}/{}/gossip", self.incarnations))),
@@ -439,6 +456,12 @@ impl Cluster {
     pub(crate) async fn gossip_counter(&self, number: usize, name: &str) -> u64 {
         let report = self.running[&number].node.members().await.unwrap();
         report.counters.iter().find(|(counter, _)| counter == name).unwrap_or_else(|| panic!("no {name}")).1
+    }
+
+    /// Returns the change that makes a node an owner in its site.
+    pub(crate) fn join(&self, number: usize) -> Change {
+        let name = NodeName::new(format!("n{number}")).unwrap();
+        Change::Join { name, quic: address(number).to_string(), zone: self.setup.zone(number), weight: 100 }
     }
 
     /// Returns a running node.
@@ -545,12 +568,14 @@ impl Cluster {
         self.builder(number).pin(format!("n{node}").parse().unwrap()).connect().await.unwrap()
     }
 
-    fn builder(&self, number: usize) -> ClientBuilder {
+    /// Returns the builder of a client on host `100 + number`.
+    pub(crate) fn builder(&self, number: usize) -> ClientBuilder {
         let uri = format!("dynamomini://admin/c{number}");
         let env = self.simulation.world(&uri, 1).env();
         let endpoint = self.endpoint(&env, &uri, address(100 + number));
         let builder = Client::builder(self.material(&uri)).on(endpoint, env);
-        (1..=self.info.members.len()).fold(builder, |builder, number| builder.node(address(number).to_string()))
+        let seeds = (1..=self.info.members.len()).step_by(self.info.members.len().div_ceil(NODES_MAX));
+        seeds.fold(builder, |builder, number| builder.node(address(number).to_string()))
     }
 
     /// Returns the number of requests that are running or queued on a node.

@@ -53,6 +53,7 @@ mod refill;
 mod revocation;
 mod round_trips;
 mod scripts;
+mod sites;
 mod tombstones;
 mod traces;
 mod transactions;

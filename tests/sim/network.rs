@@ -221,6 +221,11 @@ impl Network {
             .sum()
     }
 
+    /// Returns the bytes that one host has sent to another, including headers.
+    pub(crate) fn sent_between(&self, from: IpAddr, to: IpAddr) -> u64 {
+        self.lock().stats.get(&(from, to)).map_or(0, |stats| stats.bytes)
+    }
+
     /// Adds an application event to the trace.
     pub(crate) fn event(&self, description: &str) {
         self.lock().record(&self.0.simulation, description, None);

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
+use crate::replicas::records;
 use crate::resp_client::Reply;
 use crate::world::{Simulation, simulate};
 
@@ -174,5 +175,66 @@ fn overwrites_below_a_majority_share_a_coordinator() {
             let found = first.get(key).await.unwrap();
             assert_eq!(found.siblings.iter().map(|sibling| &sibling.value[..]).collect::<Vec<_>>(), [b"new"]);
         }
+    });
+}
+
+/// Sets the packet loss between all nodes and the first client.
+fn set_loss(cluster: &Cluster, loss: f64) {
+    for (one, other) in [(1, 2), (1, 3), (2, 3), (101, 1), (101, 2), (101, 3)] {
+        cluster.network.set_both(address(one).ip(), address(other).ip(), |link| link.loss = loss);
+    }
+}
+
+/// Returns a client that is far from all nodes, and has read often enough to prefer direct reads.
+async fn distant_client(cluster: &Cluster) -> Client {
+    let client = cluster.client(1).await;
+    for key in 0..KEYS {
+        client.set(format!("k{key}"), "1").await.unwrap();
+        client.get(format!("k{key}")).await.unwrap();
+    }
+    client
+}
+
+#[test]
+fn distant_client_reads_in_one_round_trip() {
+    const SAMPLES: usize = 1_000;
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation).await;
+        let client = distant_client(&cluster).await;
+        for (loss, p99_max) in [(0.0, 1.15), (0.03, 2.3)] {
+            set_loss(&cluster, loss);
+            let get = async |index| {
+                let found = client.get(format!("k{}", index % KEYS as usize)).await.unwrap();
+                assert_eq!(found.siblings[0].value, "1");
+            };
+            let round_trips = sample(SAMPLES, get).await;
+            let (median, p99) = (round_trips[SAMPLES / 2], round_trips[SAMPLES * 99 / 100]);
+            println!("get from a distant client, loss {loss}: median {median:.2}, p99 {p99:.2} round trips");
+            assert!(median <= 1.15 && p99 <= p99_max);
+        }
+    });
+}
+
+#[test]
+fn direct_reads_never_return_a_stale_copy() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation).await;
+        let client = distant_client(&cluster).await;
+        // The stale owner is the nearest one, so its response always arrives first.
+        cluster.network.set_both(address(101).ip(), address(3).ip(), |link| link.latency = ROUND_TRIP / 3);
+        let writer = cluster.pinned(2, 1).await;
+        // Node 1 stays cut off from node 3, so that it cannot deliver its hint.
+        cluster.partition(&[1], &[3], true);
+        writer.set("k0", "2").await.unwrap();
+        let engines = cluster.engines();
+        let stored = async |node| records(&engines[&node], cluster.info.partitions.buckets()).await;
+        assert_ne!(stored(3).await, stored(2).await);
+
+        let direct_before = cluster.metric(3, "dynamomini_direct_gets_total").await;
+        let found = client.get("k0").await.unwrap();
+        assert_eq!(found.siblings.iter().map(|sibling| &sibling.value[..]).collect::<Vec<_>>(), [b"2"]);
+        assert!(cluster.metric(3, "dynamomini_direct_gets_total").await > direct_before);
+        sleep(8 * ROUND_TRIP).await;
+        assert!(stored(3).await == stored(2).await, "read repair must update the stale owner");
     });
 }

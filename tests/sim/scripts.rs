@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use dynamomini::placement::quorum::SiteMajorities;
 use dynamomini::resp::Settings;
 use dynamomini::types::Namespace;
 use dynamomini::wire::blob::Blob;
@@ -155,7 +156,15 @@ fn native_clients_cannot_send_scripts() {
         let cluster = start(simulation, 3).await;
         let operation = Operation::Command(KeyCommand { encoded: Blob::default(), watch: None });
         let (namespace, key) = (Namespace::default(), Blob::copy(b"k"));
-        let submit = Request::Submit(Submission { namespace, key, operation, replicas: 0, sloppy: false, age_ms: 0 });
+        let submit = Request::Submit(Submission {
+            namespace,
+            key,
+            operation,
+            replicas: 0,
+            sites: SiteMajorities::None,
+            sloppy: false,
+            age_ms: 0,
+        });
         for request in [submit, Request::Script(ScriptRequest::Flush)] {
             let reply = cluster.request_as("admin/c1", 1, request).await.unwrap();
             assert!(matches!(reply, rpc::Reply::Error(ServeError::Forbidden(_))), "{reply:?}");

@@ -4,7 +4,7 @@ use clap::Subcommand;
 
 use crate::cli::connect::Connect;
 use crate::cli::waiting::WaitFlags;
-use crate::model::types::{Namespace, NodeName, Zone};
+use crate::model::types::{Namespace, NodeName, Site, Zone};
 use crate::wire::layout::SafetyOverride;
 
 /// An ownership change with the flags `F`.
@@ -53,7 +53,7 @@ pub(super) enum ChangeCommand<F: clap::Args> {
         #[command(flatten)]
         flags: F,
     },
-    /// Move a member to another failure zone.
+    /// Move a member to another failure zone in its site.
     Zone {
         /// The name of the member.
         name: NodeName,
@@ -69,9 +69,12 @@ pub(super) enum ChangeCommand<F: clap::Args> {
         /// The namespace.
         #[arg(id = "target-namespace", value_name = "NAMESPACE")]
         namespace: Namespace,
-        /// The new number of replicas of each key.
+        /// The new number of replicas of each key in each site.
         #[arg(value_name = "N")]
         n: u8,
+        /// Change the number only in this site. N may then be 0, which keeps the namespace out of the site.
+        #[arg(long = "site", id = "target-site", value_name = "SITE")]
+        site: Option<Site>,
         #[command(flatten)]
         flags: F,
     },
@@ -168,7 +171,10 @@ impl<F: clap::Args> ChangeCommand<F> {
             Self::Replace { old, new, flags } => (ChangeRequest::Replace(old, new), flags),
             Self::Weight { name, weight, flags } => (ChangeRequest::Weight(name, weight), flags),
             Self::Zone { name, zone, flags } => (ChangeRequest::Zone(name, zone), flags),
-            Self::Copies { namespace, n, flags } => (ChangeRequest::Copies(namespace, n), flags),
+            Self::Copies { namespace, n, site, flags } => {
+                let namespace = site.map(|site| namespace.in_site(&site)).unwrap_or(namespace);
+                (ChangeRequest::Copies(namespace, n), flags)
+            }
             Self::Split { flags } => (ChangeRequest::Split, flags),
             Self::Cancel { flags } => (ChangeRequest::Cancel, flags),
         }

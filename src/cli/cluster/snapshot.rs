@@ -8,7 +8,7 @@ use anyhow::anyhow;
 use crate::cli::cluster::command::ChangeRequest;
 use crate::cli::redraw;
 use crate::client::Client;
-use crate::model::types::NodeName;
+use crate::model::types::{Invalid, NodeName, Zone};
 use crate::placement::layout::Change;
 use crate::placement::plan::Observations;
 use crate::placement::view::ClusterView;
@@ -63,7 +63,8 @@ impl ClusterSnapshot {
         Ok(match request.clone() {
             ChangeRequest::Join(name, overrides) => {
                 let member = self.member(&name)?;
-                let zone = overrides.zone.map_or_else(|| member.zone.parse(), Ok)?;
+                let announced: Zone = member.zone.parse()?;
+                let zone = overrides.zone.map_or_else(|| Ok(announced.clone()), |zone| in_site_of(zone, &announced))?;
                 Change::Join {
                     quic: member.quic.clone(),
                     zone,
@@ -71,11 +72,22 @@ impl ClusterSnapshot {
                     name,
                 }
             }
-            ChangeRequest::Replace(old, new) => Change::Replace { quic: self.member(&new)?.quic.clone(), old, new },
+            ChangeRequest::Replace(old, new) => {
+                let member = self.member(&new)?;
+                let site = member.zone.parse::<Zone>()?.site();
+                let old_site = self.view.layout().members().get(&old).map(|role| role.zone.site());
+                if let Some(old_site) = old_site.filter(|old_site| *old_site != site) {
+                    anyhow::bail!("{new} is in site {site} and cannot replace {old} in site {old_site}");
+                }
+                Change::Replace { quic: member.quic.clone(), old, new }
+            }
             ChangeRequest::Leave(name) => Change::Leave { name },
             ChangeRequest::Remove(name) => Change::Remove { name },
             ChangeRequest::Weight(name, weight) => Change::Weight { name, weight },
-            ChangeRequest::Zone(name, zone) => Change::Zone { name, zone },
+            ChangeRequest::Zone(name, zone) => match self.view.layout().members().get(&name) {
+                Some(role) => Change::Zone { zone: in_site_of(zone, &role.zone)?, name },
+                None => Change::Zone { name, zone },
+            },
             ChangeRequest::Copies(namespace, n) => Change::Copies { namespace, n },
             ChangeRequest::Split => {
                 let before = self.view.layout().last_placement().partitions;
@@ -93,6 +105,11 @@ impl ClusterSnapshot {
             )
         })
     }
+}
+
+/// Puts a zone from the command line into the same site as `current`, unless it names a site itself.
+fn in_site_of(zone: Zone, current: &Zone) -> Result<Zone, Invalid> {
+    if zone.names_site() { Ok(zone) } else { zone.in_site(&current.site()) }
 }
 
 /// Returns the rate, in bytes per second, of the most recent transfer of at least `MIN_MEASURED_BYTES`.

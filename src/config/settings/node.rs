@@ -3,10 +3,10 @@
 use crate::common::limits;
 use crate::config::settings::DefaultValue::{Absent, Required, Value};
 use crate::config::settings::{
-    CLUSTER, ENV_PREFIX, Kind, Setting, SettingsTable, ZONE, any_text, validate, validation_result,
+    CLUSTER, ENV_PREFIX, Kind, SITE, Setting, SettingsTable, any_text, validate, validation_result,
 };
 use crate::model::rate_limits::Rates;
-use crate::model::types::{Invalid, Namespace, NodeName, RateLimit};
+use crate::model::types::{Invalid, Namespace, NodeName, RateLimit, Zone};
 use crate::net::{Grants, Identity};
 
 /// The settings of a node.
@@ -23,7 +23,8 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("cluster.partitions", Kind::Number(partitions, "power of two, 16 to 65536"), Value("1024"), "Initial number of partitions (ranges of key hashes). Choose the number for the largest cluster that you expect: 1024 for up to 40 nodes, 4096 for about 100 nodes, 16384 for about 250 nodes, or 65536 for about 640 nodes. Do not change this setting later, even after `cluster split`. If a node's configuration has no [[members]] list, the node learns the number from its seeds."),
     Setting::new("cluster.join", Kind::Choice(&["auto", "approve"]), Value("auto"), "Whether a new node takes over its share of the data automatically, or waits for `dynamomini cluster join`."),
     Setting::new("node.name", NODE_NAME, Required, "Name of the node: a DNS label that is unique in the cluster and matches the node's certificate."),
-    Setting::new("node.zone", ZONE, Value("default"), "Failure zone, such as a rack or a region. Replicas are distributed across zones. If the [[members]] list has an entry for this node, the default comes from that entry."),
+    Setting::new("node.site", SITE, Value("default"), "Site, such as a data center. Each site holds its own copies of the data. It applies when the node joins. If the [[members]] list has an entry for this node, the default comes from that entry."),
+    Setting::new("node.zone", ZONE_IN_SITE, Value("default"), "Failure zone, such as a rack. The replicas in a site are distributed across its zones. If the [[members]] list has an entry for this node, the default comes from that entry."),
     Setting::new("node.weight", WEIGHT, Value("100"), "The node's share of the data, relative to other nodes. If the [[members]] list has an entry for this node, the default comes from that entry."),
     Setting::new("node.data_dir", Kind::Path, Value("data"), "Directory for all of the node's state. If the directory does not exist, the node creates it with owner-only permissions."),
     Setting::new("listen.quic", Kind::Listen, Value("0.0.0.0:7400"), "UDP address for nodes and clients (QUIC)."),
@@ -51,7 +52,7 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("storage.redis.connect_timeout_ms", Kind::Millis(10, 60_000), Value("1000"), "Timeout for connecting to Redis."),
     Setting::new("storage.redis.response_timeout_ms", Kind::Millis(10, 60_000), Value("2000"), "Timeout for a response from Redis."),
     Setting::new("storage.redis.prefix", Kind::Text(any_text, "text"), Value("dm:"), "Prefix of all keys that the node stores in Redis."),
-    Setting::new("namespaces.default.n", Kind::Integer(1, limits::REPLICAS_MAX as u64), Value("3"), "Initial number of replicas of each key. Use `cluster copies` to change it later."),
+    Setting::new("namespaces.default.n", Kind::Integer(1, limits::REPLICAS_MAX as u64), Value("3"), "Initial number of replicas of each key in each site. Use `cluster copies` to change it later."),
     Setting::new("namespaces.default.r", Kind::Consistency, Value("quorum"), "Number of replicas that must respond to a read; at most N."),
     Setting::new("namespaces.default.w", Kind::Consistency, Value("quorum"), "Number of replicas that must store a write before it is acknowledged; at most N."),
     Setting::new("namespaces.default.conflict", Kind::Choice(&["siblings", "last-write-wins"]), Value("siblings"), "How concurrent writes to a key are resolved: siblings (keep all values) or last-write-wins (keep the latest)."),
@@ -101,9 +102,19 @@ const MEMBER_SETTINGS: &[Setting] = &[
     Setting::new("name", NODE_NAME, Required, "The member's node.name."),
     Setting::new("quic", Kind::HostPort, Required, "The member's QUIC address."),
     Setting::new("gossip", Kind::HostPort, Absent, "The member's gossip address."),
-    Setting::new("zone", ZONE, Value("default"), "The member's failure zone."),
+    Setting::new("site", SITE, Value("default"), "The member's site."),
+    Setting::new("zone", ZONE_IN_SITE, Value("default"), "The member's failure zone."),
     Setting::new("weight", WEIGHT, Value("100"), "The member's share of the data, relative to other nodes."),
 ];
+
+const ZONE_IN_SITE: Kind = Kind::Text(zone_in_site, "zone name");
+
+fn zone_in_site(text: &str) -> Result<(), String> {
+    match text.parse::<Zone>().map_err(|invalid| invalid.to_string())? {
+        zone if zone.names_site() => Err(format!("zone {text:?} contains '/': name the site in its own setting")),
+        _ => Ok(()),
+    }
+}
 
 fn partitions(text: &str) -> Result<(), String> {
     let count = text.parse::<u32>().map_err(|_| format!("{text:?} is not an integer"))?;

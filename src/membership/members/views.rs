@@ -192,9 +192,8 @@ pub(crate) fn override_warnings(view: &ClusterView) -> Vec<String> {
 pub(crate) fn shared_policies(view: &ClusterView) -> Vec<(&Namespace, NamespacePolicy)> {
     // The replication factor in the layout takes precedence. The configured factor applies only if the layout has no
     // factor for the namespace.
-    let from_layout = |name| view.copies(name).map(|copies| copies.next);
     let namespaces = view.info().namespaces.iter();
-    namespaces.map(|(name, policy)| (name, policy.with_copies(from_layout(name).unwrap_or(policy.n)))).collect()
+    namespaces.map(|(name, policy)| (name, policy.with_copies(view.layout().copies(name, policy.n).next))).collect()
 }
 
 /// Returns a hash of the settings that must be identical on all nodes.

@@ -4,6 +4,7 @@
 
 mod partition;
 mod rate_limit;
+mod site;
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -14,6 +15,7 @@ use std::time::Duration;
 pub use partition::{Bucket, PartitionId, Partitions};
 pub use rate_limit::RateLimit;
 use serde::{Deserialize, Deserializer, Serialize};
+pub(crate) use site::site_qualified;
 
 use crate::common::limits;
 
@@ -135,8 +137,17 @@ fn is_namespace(text: &str) -> bool {
     is_label(text, limits::NAMESPACE_NAME_MAX)
 }
 
+fn is_site(text: &str) -> bool {
+    is_label(text, limits::SITE_NAME_MAX)
+}
+
 fn is_zone(text: &str) -> bool {
-    is_label(text, limits::ZONE_NAME_MAX)
+    let is_valid = match text.split_once('/') {
+        // The default site has no prefix, so that each zone has only one spelling.
+        Some((site, zone)) => is_site(site) && site != Site::DEFAULT && is_label(zone, limits::ZONE_NAME_MAX),
+        None => is_label(text, limits::ZONE_NAME_MAX),
+    };
+    is_valid && text.len() <= limits::ZONE_NAME_MAX
 }
 
 fn is_cluster_name(text: &str) -> bool {
@@ -158,7 +169,15 @@ name!(
     "use 1 to 64 characters from a-z, 0-9, '-' and '_'"
 );
 name!(
-    /// The failure zone of a node, such as a rack, data center or region. Replicas are spread across zones.
+    /// The name of a site, such as a data center. Each site holds its own copies of the data.
+    Site,
+    "site",
+    is_site,
+    "use 1 to 32 characters from a-z, 0-9, '-' and '_'"
+);
+name!(
+    /// The failure zone of a node, such as a rack. The copies in a site are spread across its zones. A zone outside the
+    /// default site is written `SITE/ZONE`.
     Zone,
     "zone",
     is_zone,
@@ -264,19 +283,30 @@ pub enum Consistency {
     Quorum,
     /// All N replicas.
     All,
-    /// An explicit number of replicas.
+    /// An explicit number of replicas. The two highest numbers are reserved for [`Consistency::LOCAL_QUORUM`] and
+    /// [`Consistency::EACH_QUORUM`].
     Count(u8),
 }
 
 impl Consistency {
-    /// Returns the number of replicas required out of `n`.
+    /// More than half of the replicas in the coordinator's site.
+    pub const LOCAL_QUORUM: Self = Self::Count(u8::MAX);
+    /// More than half of the replicas in each site.
+    pub const EACH_QUORUM: Self = Self::Count(u8::MAX - 1);
+
+    /// Returns whether this is [`Self::LOCAL_QUORUM`] or [`Self::EACH_QUORUM`].
+    pub fn is_per_site(self) -> bool {
+        matches!(self, Self::LOCAL_QUORUM | Self::EACH_QUORUM)
+    }
+
+    /// Returns the number of replicas required out of `n`. For the per-site levels, `n` is the number in one site.
     ///
     /// # Errors
     /// Fails if an explicit count is zero or greater than `n`.
     pub fn needed(self, n: u8) -> Result<u8, Invalid> {
         match self {
             Self::One => Ok(1),
-            Self::Quorum => Ok(n / 2 + 1),
+            Self::Quorum | Self::LOCAL_QUORUM | Self::EACH_QUORUM => Ok(n / 2 + 1),
             Self::All => Ok(n),
             Self::Count(count) if count >= 1 && count <= n => Ok(count),
             Self::Count(count) => {
@@ -288,7 +318,10 @@ impl Consistency {
     /// Caps an explicit count at `n`. Any other level is returned unchanged.
     #[must_use]
     pub fn within(self, n: u8) -> Self {
-        if let Self::Count(count) = self { Self::Count(count.min(n)) } else { self }
+        match self {
+            Self::Count(count) if !self.is_per_site() => Self::Count(count.min(n)),
+            level => level,
+        }
     }
 }
 
@@ -299,12 +332,17 @@ impl FromStr for Consistency {
             "one" => Ok(Self::One),
             "quorum" => Ok(Self::Quorum),
             "all" => Ok(Self::All),
+            "local-quorum" => Ok(Self::LOCAL_QUORUM),
+            "each-quorum" => Ok(Self::EACH_QUORUM),
             number => match number.parse::<u8>() {
                 Ok(count) if count > 0 && usize::from(count) <= limits::REPLICAS_MAX => Ok(Self::Count(count)),
                 _ => Err(Invalid::new(
                     "consistency",
                     text,
-                    format!("one, quorum, all, or a number from 1 to {}", limits::REPLICAS_MAX),
+                    format!(
+                        "one, quorum, local-quorum, each-quorum, all, or a number from 1 to {}",
+                        limits::REPLICAS_MAX
+                    ),
                 )),
             },
         }
@@ -313,10 +351,12 @@ impl FromStr for Consistency {
 
 impl fmt::Display for Consistency {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
+        match *self {
             Self::One => f.write_str("one"),
             Self::Quorum => f.write_str("quorum"),
             Self::All => f.write_str("all"),
+            Self::LOCAL_QUORUM => f.write_str("local-quorum"),
+            Self::EACH_QUORUM => f.write_str("each-quorum"),
             Self::Count(count) => write!(f, "{count}"),
         }
     }
@@ -366,6 +406,9 @@ impl fmt::Display for ConflictPolicy {
 /// The replication factor of a namespace before and after an ownership change. The two numbers differ only while the
 /// factor is being changed. If two namespaces have equal `Copies`, each partition has the same owners in both
 /// namespaces, before and after the change.
+///
+/// In a cluster with several sites, the numbers apply to each site. If a namespace has different factors in different
+/// sites, a number from 128 upwards identifies that combination of factors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Copies {
     /// The replication factor in the current placement.
@@ -398,7 +441,8 @@ impl fmt::Display for Copies {
 /// The replication, conflict and expiry settings of a namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamespacePolicy {
-    /// The replication factor: the number of copies of each key.
+    /// The replication factor: the number of copies of each key. A configuration gives the number for each site, and a
+    /// cluster view reports the total over all sites.
     pub n: u8,
     /// The default number of replicas that must respond to a read.
     pub r: Consistency,

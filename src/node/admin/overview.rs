@@ -6,11 +6,11 @@ use serde_json::{Value, json};
 
 use crate::common::env::millis;
 use crate::doctor::QueryResult;
-use crate::model::types::{Namespace, NamespacePolicy, RateLimit};
+use crate::model::types::{Namespace, NamespacePolicy, NodeName, RateLimit, Site, Zone};
 use crate::node::admin::report;
 use crate::node::{Overview, Share};
 use crate::wire::examine::{NodeLoad, NodeReport, TrafficInterval};
-use crate::wire::gossip::MemberStatus;
+use crate::wire::gossip::{MemberStatus, MembersReport};
 use crate::wire::tasks::{Task, TaskKind};
 
 /// Builds the JSON object with all data that the page displays.
@@ -32,10 +32,25 @@ pub(crate) fn object(overview: &Overview) -> Value {
         "findings": health["findings"],
         "availability": health["availability"],
         "namespaces": namespaces.iter().map(namespace).collect::<Vec<_>>(),
+        "site_lag": site_lag(members, loads),
         "members": members.members.iter().map(member).collect::<Vec<_>>(),
         "tasks": tasks(&examination.reports),
         "hour": activity.intervals.iter().map(interval).collect::<Vec<_>>(),
     })
+}
+
+/// Sums the lag that the nodes of each site report for each other site.
+fn site_lag(members: &MembersReport, loads: &BTreeMap<NodeName, NodeLoad>) -> Vec<Value> {
+    let mut lags: BTreeMap<(&Site, Site), (u64, u64)> = BTreeMap::new();
+    for member in &members.members {
+        let (Ok(zone), Some(load)) = (member.zone.parse::<Zone>(), loads.get(&member.name)) else { continue };
+        for lag in &load.site_lag {
+            let (writes, oldest_ms) = lags.entry((&lag.site, zone.site())).or_default();
+            (*writes, *oldest_ms) = (writes.saturating_add(lag.writes), lag.oldest_ms.max(*oldest_ms));
+        }
+    }
+    let object = |((site, behind), (writes, oldest_ms))| json!({"site": site, "behind": behind, "writes": writes, "oldest_ms": oldest_ms});
+    lags.into_iter().map(object).collect()
 }
 
 fn namespace((name, policy, rate_limit): &(Namespace, NamespacePolicy, RateLimit)) -> Value {

@@ -68,6 +68,7 @@ pub(super) fn load(core: &Core) -> NodeLoad {
         memory: usage.map(|usage| usage.used).or_else(|| Some(core.process.host.usage()?.resident)),
         memory_limit: usage.map(|usage| usage.limit),
         traffic: core.activity.recent(&core.meters),
+        site_lag: core.coordinator.site_lag(),
     }
 }
 

@@ -97,6 +97,7 @@ impl Receipt {
         let items = |items: &[(Blob, KeyRead)]| items.iter().map(|(key, read)| key.len() + values(read)).sum();
         self.charge_bytes(match reply {
             Reply::Get(outcomes) => outcomes.iter().flatten().map(values).sum(),
+            Reply::DirectRead(direct) => direct.read.as_ref().map_or(0, values),
             Reply::Scan(page) => items(&page.items),
             Reply::Changes(changes) => items(&changes.items),
             _ => 0,

@@ -23,7 +23,7 @@ pub enum CatalogChange {
         namespace: Namespace,
         /// The namespace whose settings are copied, or `None` for the default namespace.
         like: Option<Namespace>,
-        /// The replication factor, if it differs from that of `like`.
+        /// The replication factor in every site. `None` copies the factors of `like`, including those for single sites.
         n: Option<u8>,
         /// The settings that differ from those of `like`.
         settings: NamespaceSettings,
@@ -147,7 +147,13 @@ impl Draft<'_> {
 
         // The namespace is empty, so its replication factor can be set in both the current and the next placement
         // without moving any data.
-        self.set_copies(namespace, Some(policy.n));
+        self.remove_copies(namespace);
+        for placement in self.layout.placements_mut() {
+            let overrides = placement.site_copies(like, policy.n).overrides.into_iter().filter(|_| n.is_none());
+            placement.copies.extend(overrides.map(|(site, n)| (namespace.in_site(&site), n)));
+            placement.copies.insert(namespace.clone(), policy.n);
+            placement.check_sites().map_err(CatalogError::Limit)?;
+        }
         if self.cluster.namespaces.len() >= limits::NAMESPACES_MAX || !self.layout.is_sound() {
             let max = limits::NAMESPACES_MAX;
             return Err(CatalogError::Limit(format!("the cluster has reached the limit of {max} namespaces")));
@@ -196,7 +202,7 @@ impl Draft<'_> {
         if self.catalog.dropped.len() >= limits::DROPPED_NAMESPACES_MAX {
             self.forget_oldest_drop()?;
         }
-        self.set_copies(namespace, None);
+        self.remove_copies(namespace);
         self.catalog.namespaces.remove(namespace);
         self.catalog.dropped.insert(keyspace, self.catalog.version);
         Ok(())
@@ -217,13 +223,10 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Sets or removes the replication factor of a namespace in both placements.
-    fn set_copies(&mut self, namespace: &Namespace, n: Option<u8>) {
+    /// Removes all replica counts of a namespace from both placements.
+    fn remove_copies(&mut self, namespace: &Namespace) {
         for placement in self.layout.placements_mut() {
-            match n {
-                Some(n) => placement.copies.insert(namespace.clone(), n),
-                None => placement.copies.remove(namespace),
-            };
+            placement.copies.retain(|name, _| name.split_site().0 != *namespace);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::common::limits;
-use crate::model::types::{Consistency, Namespace, NodeName, Partitions, Zone};
+use crate::model::types::{Consistency, Namespace, NodeName, Partitions, Zone, site_qualified};
 use crate::placement::layout::{Layout, Next, Placement, Role, Stage};
 
 /// A requested ownership change.
@@ -53,16 +53,17 @@ pub enum Change {
     Zone {
         /// The member.
         name: NodeName,
-        /// The new zone.
+        /// The new zone, which must be in the same site.
         zone: Zone,
     },
     /// Cancels the change in progress and keeps the current owners.
     Cancel,
     /// Changes the replica count of a namespace.
     Copies {
-        /// The namespace.
+        /// The namespace, or [`Namespace::in_site`] to change the count in only one site.
+        #[serde(deserialize_with = "site_qualified::name")]
         namespace: Namespace,
-        /// The new replica count.
+        /// The new replica count in each site. The count for one site may be zero.
         n: u8,
     },
     /// Splits every partition in two and assigns owners to each half.
@@ -148,11 +149,32 @@ fn check_seat(roles: &BTreeMap<NodeName, Role>, name: &NodeName) -> Result<(), C
     holder.map_or(Ok(()), |holder| Err(ChangeError::Limit(taken(holder))))
 }
 
-fn check_copies(n: u8) -> Result<(), ChangeError> {
-    if (1..=limits::REPLICAS_MAX).contains(&usize::from(n)) {
-        return Ok(());
+fn set_copies(placement: &mut Placement, name: &Namespace, n: u8) -> Result<(), ChangeError> {
+    let (namespace, site) = name.split_site();
+    let min = usize::from(site.is_none());
+    if !(min..=limits::REPLICAS_MAX).contains(&usize::from(n)) {
+        let max = limits::REPLICAS_MAX;
+        return Err(ChangeError::Limit(format!("invalid replication factor {n}: choose {min} to {max}")));
     }
-    Err(ChangeError::Limit(format!("invalid replication factor {n}: choose 1 to {}", limits::REPLICAS_MAX)))
+
+    // A site that is given the namespace's general count follows that count from then on.
+    if site.is_some() && placement.copies.get(&namespace) == Some(&n) {
+        placement.copies.remove(name);
+    } else {
+        placement.copies.insert(name.clone(), n);
+    }
+    Ok(())
+}
+
+/// Rejects a zone in another site for a member that still has a role. Coordinators find an owner's site by its name,
+/// so the site must be the same in both placements.
+fn check_same_site(layout: &Layout, name: &NodeName, zone: &Zone) -> Result<(), ChangeError> {
+    match layout.members().get(name).map(|role| role.zone.site()) {
+        Some(site) if site != zone.site() => Err(ChangeError::Limit(format!(
+            "{name} is in site {site} and cannot move to another site; let it leave, and then join it again"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// Doubles the partition count. Does nothing if there are already at least `partitions` partitions.
@@ -194,6 +216,7 @@ impl Change {
                 if roles.insert(name.clone(), role).is_some() {
                     return Err(ChangeError::Member(name.clone()));
                 }
+                check_same_site(layout, name, zone)?;
                 dead.remove(name);
             }
             // The member was already leaving and went down before it finished.
@@ -228,18 +251,17 @@ impl Change {
             }
             Self::Zone { name, zone } => {
                 let role = roles.get_mut(name).ok_or_else(|| ChangeError::NotAMember(name.clone()))?;
+                check_same_site(layout, name, zone)?;
                 role.zone = zone.clone();
             }
-            Self::Copies { namespace, n } => {
-                check_copies(*n)?;
-                placement.copies.insert(namespace.clone(), *n);
-            }
+            Self::Copies { namespace, n } => set_copies(&mut placement, namespace, *n)?,
             Self::Split { partitions } => split(&mut placement, *partitions)?,
             Self::Cancel => {}
         }
         if placement == *layout.last_placement() && layout.next.as_ref().is_none_or(|next| dead == next.dead) {
             return Err(ChangeError::Nothing("the layout already has this state".to_owned()));
         }
+        placement.check_sites().map_err(ChangeError::Limit)?;
         let since = layout.next.as_ref().map_or(layout.version + 1, |next| next.since);
         let next = (placement != layout.current).then_some(Next { since, placement, stage: Stage::Spreading, dead });
         Some(layout.followed_by(next)).filter(Layout::is_sound).ok_or_else(ChangeError::limit)
@@ -286,6 +308,16 @@ impl Change {
         }
     }
 
+    /// Returns whether the change names a site, so that releases without sites cannot decode its result.
+    #[cfg(feature = "server")]
+    pub(crate) fn names_site(&self) -> bool {
+        match self {
+            Self::Join { zone, .. } | Self::Zone { zone, .. } => zone.names_site(),
+            Self::Copies { namespace, .. } => namespace.split_site().1.is_some(),
+            _ => false,
+        }
+    }
+
     /// Returns a short description for task lists and logs.
     pub fn describe(&self) -> String {
         match self {
@@ -295,8 +327,12 @@ impl Change {
             Self::Replace { old, new, .. } => format!("{new} replaces {old}"),
             Self::Weight { name, weight } => format!("{name} gets weight {weight}"),
             Self::Zone { name, zone } => format!("{name} is in zone {zone}"),
-            Self::Copies { namespace, n: 1 } => format!("namespace {namespace} gets 1 copy of each key"),
-            Self::Copies { namespace, n } => format!("namespace {namespace} gets {n} copies of each key"),
+            Self::Copies { namespace, n } => {
+                let (namespace, site) = namespace.split_site();
+                let noun = if *n == 1 { "copy" } else { "copies" };
+                let site = site.map(|site| format!(" in site {site}")).unwrap_or_default();
+                format!("namespace {namespace} gets {n} {noun} of each key{site}")
+            }
             Self::Split { partitions } => format!("partitions are split into {}", partitions.count()),
             Self::Cancel => "the change in progress is cancelled".to_owned(),
         }

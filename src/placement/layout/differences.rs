@@ -24,6 +24,11 @@ fn differences(before: &Placement, after: &Placement, dead: &BTreeSet<NodeName>)
     let is_changed = |(namespace, n): &(&Namespace, &u8)| before.copies.get(*namespace) != Some(*n);
     let copies = after.copies.iter().filter(is_changed);
     changes.extend(copies.map(|(namespace, n)| Change::Copies { namespace: namespace.clone(), n: *n }));
+    // A site whose own count was removed follows the namespace's general count again.
+    for namespace in before.copies.keys().filter(|namespace| !after.copies.contains_key(*namespace)) {
+        let general = after.copies.get(&namespace.split_site().0);
+        changes.extend(general.map(|n| Change::Copies { namespace: namespace.clone(), n: *n }));
+    }
     changes
 }
 

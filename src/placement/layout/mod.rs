@@ -139,11 +139,16 @@ impl Layout {
         self.current.partitions.max(self.last_placement().partitions)
     }
 
-    /// Returns the current and next replica counts of a namespace. `configured` applies if a placement does not list
-    /// the namespace.
+    /// Returns the current and next replica counts of a namespace, ignoring the counts for single sites. `configured`
+    /// applies if a placement does not list the namespace.
     pub fn copies(&self, namespace: &Namespace, configured: u8) -> Copies {
         let factor_in = |placement: &Placement| placement.copies.get(namespace).copied().unwrap_or(configured);
         Copies { now: factor_in(&self.current), next: factor_in(self.last_placement()) }
+    }
+
+    /// Returns whether either placement names a site.
+    pub(crate) fn names_sites(&self) -> bool {
+        self.current.names_sites() || self.last_placement().names_sites()
     }
 
     /// Returns all members that have a role in the current or the next placement.

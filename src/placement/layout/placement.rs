@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::common::limits;
-use crate::model::types::{Namespace, NodeName, Partitions, Zone};
+use crate::model::types::{Namespace, NodeName, Partitions, Site, Zone, site_qualified};
+use crate::placement::site_copies::SiteCopies;
 
 /// A member's entry in a placement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,7 +14,7 @@ pub struct Role {
     /// The host and port of the member's QUIC listener at the time when it received the role. If the address changes
     /// later, the new address is spread by gossip.
     pub quic: String,
-    /// The member's failure zone.
+    /// The member's failure zone, which also names its site.
     pub zone: Zone,
     /// The member's relative weight. A member of weight 0 owns nothing.
     pub weight: u32,
@@ -32,6 +33,9 @@ pub struct Placement {
     pub roles: Roles,
     /// The replica count of each namespace. A namespace that was added to the configuration files after the cluster was
     /// created may be absent, and then uses the count from those files.
+    ///
+    /// A count applies to each site. An entry under [`Namespace::in_site`] overrides it for one site.
+    #[serde(deserialize_with = "site_qualified::keys")]
     pub copies: BTreeMap<Namespace, u8>,
     /// The number of partitions. Each partition has its own list of owners.
     pub partitions: Partitions,
@@ -49,6 +53,71 @@ impl Placement {
         self.roles == other.roles && self.partitions == other.partitions && self.copies.iter().all(agrees)
     }
 
+    /// Returns the replica counts of a namespace in all sites. `configured` applies if the namespace is not listed.
+    pub fn site_copies(&self, namespace: &Namespace, configured: u8) -> SiteCopies {
+        let later = self.copies.range::<Namespace, _>(namespace..);
+        let similar = later.take_while(|(name, _)| name.as_str().starts_with(namespace.as_str()));
+        let overrides = similar.filter_map(|(name, n)| match name.split_site() {
+            (name, Some(site)) if name == *namespace => Some((site, *n)),
+            _ => None,
+        });
+        SiteCopies {
+            default: self.copies.get(namespace).copied().unwrap_or(configured),
+            overrides: overrides.collect(),
+        }
+    }
+
+    /// Returns the sites that have members, each with its number of members that own data.
+    pub fn sites(&self) -> BTreeMap<Site, usize> {
+        let mut sites = BTreeMap::new();
+        for role in self.roles.values() {
+            *sites.entry(role.zone.site()).or_default() += usize::from(role.weight > 0);
+        }
+        sites
+    }
+
+    /// Returns whether the placement names any site, so that releases without sites cannot decode it.
+    pub(crate) fn names_sites(&self) -> bool {
+        self.site_counts() > 0 || self.roles.values().any(|role| role.zone.names_site())
+    }
+
+    /// Removes all site names.
+    pub(crate) fn remove_sites(&mut self) {
+        self.copies.retain(|name, _| name.split_site().1.is_none());
+        self.roles.values_mut().for_each(|role| role.zone = role.zone.flattened());
+    }
+
+    /// Returns the number of replica counts that apply to a single site.
+    fn site_counts(&self) -> usize {
+        self.copies.keys().filter(|name| name.split_site().1.is_some()).count()
+    }
+
+    /// Checks the limits on sites, and that every namespace has a copy in some site. The error describes the violation.
+    pub(crate) fn check_sites(&self) -> Result<(), String> {
+        let sites = self.sites();
+        if sites.len() > limits::SITES_MAX {
+            return Err(format!("a cluster has at most {} sites", limits::SITES_MAX));
+        }
+        if self.site_counts() > limits::SITE_COPIES_MAX {
+            return Err(format!("at most {} replica counts can be set for single sites", limits::SITE_COPIES_MAX));
+        }
+
+        for (namespace, _) in self.copies.keys().map(Namespace::split_site) {
+            // An unlisted namespace has at least one copy in each site without an override.
+            let total: usize = self.site_copies(&namespace, 1).held(&sites).iter().map(|(_, copies)| copies).sum();
+            if total == 0 && !self.is_ownerless() {
+                return Err(format!("no site would hold a copy of namespace {namespace}"));
+            }
+            if total > limits::REPLICAS_MAX {
+                return Err(format!(
+                    "namespace {namespace} would have {total} copies in all sites together, the limit is {}",
+                    limits::REPLICAS_MAX
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns whether no member has a nonzero weight.
     pub(super) fn is_ownerless(&self) -> bool {
         self.roles.values().all(|role| role.weight == 0)
@@ -60,12 +129,16 @@ impl Placement {
         let seats: BTreeSet<&NodeName> = roles.values().map(|role| &role.seat).collect();
         let is_valid_role =
             |role: &Role| role.weight <= limits::WEIGHT_MAX && role.quic.len() <= limits::GOSSIP_ADDRESS_MAX;
-        let is_valid_factor = |copies: &u8| (1..=limits::REPLICAS_MAX).contains(&usize::from(*copies));
+        let is_valid_factor = |(name, copies): (&Namespace, &u8)| {
+            usize::from(*copies) <= limits::REPLICAS_MAX && (*copies > 0 || name.split_site().1.is_some())
+        };
         !roles.is_empty()
             && roles.len() <= limits::MEMBERS_MAX
             && seats.len() == roles.len()
             && roles.values().all(is_valid_role)
-            && self.copies.len() <= limits::NAMESPACES_MAX
-            && self.copies.values().all(is_valid_factor)
+            && self.sites().len() <= limits::SITES_MAX
+            && self.site_counts() <= limits::SITE_COPIES_MAX
+            && self.copies.len() - self.site_counts() <= limits::NAMESPACES_MAX
+            && self.copies.iter().all(is_valid_factor)
     }
 }

@@ -1,8 +1,12 @@
 //! Safety checks that find out whether a change would endanger data or availability, or might never complete.
 
-use crate::model::types::{Consistency, Copies, Namespace, NamespacePolicy, NodeName};
+use std::collections::BTreeSet;
+
+use crate::model::types::{Consistency, Copies, Namespace, NamespacePolicy, NodeId, NodeName};
 use crate::placement::layout::{Change, Layout};
 use crate::placement::plan::{NodePlan, Observations, Plan, ZonePlan};
+use crate::placement::quorum::Quorum;
+use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 
 /// The ratio of actual to ideal load above which a plan gets a note about imbalance.
@@ -21,11 +25,23 @@ pub(super) fn assess(
         return;
     }
     let mut dangers = check_liveness(change, observations);
-    dangers.extend(check_quorums(plan, view));
+    dangers.extend(check_quorums(view, observations));
     dangers.extend(check_node_counts(plan, view));
     dangers.extend(check_members(plan, view, observations, current));
     if let Change::Copies { namespace, .. } = change {
-        dangers.extend(check_new_factor(view, namespace));
+        let (namespace, site) = namespace.split_site();
+        dangers.extend(check_new_factor(view, &namespace));
+        let unknown = site.filter(|site| !view.layout().last_placement().sites().contains_key(site));
+        plan.notes
+            .extend(unknown.map(|site| format!("site {site} has no members; the count applies once a node joins it")));
+    }
+    if !matches!(change, Change::Copies { .. })
+        && [current.last_placement(), view.layout().last_placement()]
+            .iter()
+            .any(|placement| placement.sites().len() > 1)
+    {
+        // With several sites, a node that joins or leaves can change the total number of copies.
+        dangers.extend(view.namespaces().flat_map(|(namespace, _)| check_new_factor(view, namespace)));
     }
     plan.dangers = dangers;
     for ring in plan.rings.iter().filter(|ring| ring.max_over_mean.1 > IMBALANCE_THRESHOLD) {
@@ -85,17 +101,39 @@ fn check_liveness(change: &Change, observations: &Observations) -> Vec<String> {
 }
 
 /// Checks that every partition has enough live owners for its quorums during the change.
-fn check_quorums(plan: &Plan, view: &ClusterView) -> Vec<String> {
-    let shortfalls = view.namespaces().filter_map(|(name, policy)| {
-        let copies = view.copies(name)?;
-        let ring = plan.rings.iter().find(|ring| ring.copies == copies)?;
-        let sides = [(copies.now, ring.min_live.0), (copies.next, ring.min_live.1)];
-        let needs = sides.map(|(n, live)| (quorum_sizes(policy, n), live));
-        let (r, w, live) = needs.into_iter().find_map(|((r, w), live)| (live < r.max(w)).then_some((r, w, live)))?;
+fn check_quorums(view: &ClusterView, observations: &Observations) -> Vec<String> {
+    let is_live = |node: &NodeId| {
+        let name = view.name_of(*node);
+        observations.alive.contains(&name) && !view.layout().is_dead(&name)
+    };
+    let live: BTreeSet<NodeId> = view.members().keys().copied().filter(is_live).collect();
+
+    let shortfall = |name: &Namespace, policy: &NamespacePolicy, ring: &Ring| {
+        let mut quorums = [policy.r, policy.w].into_iter().flat_map(|level| Quorum::in_every_site(ring, level));
+        let (quorum, live) = quorums.find_map(|quorum| {
+            let lists = ring.partitions().iter().map(|partition| ring.preference_list(partition));
+            let count_live = |owners| quorum.eligible(owners).iter().filter(|owner| live.contains(owner)).count();
+            let is_short = |owners: &&[NodeId]| {
+                owners.len() < usize::from(quorum.size()) || !quorum.is_met(owners, |owner| live.contains(owner))
+            };
+            Some((quorum, lists.filter(is_short).map(count_live).min()?))
+        })?;
+        let show = |level: Consistency| match level.within(ring.replicas()).needed(ring.replicas()) {
+            Ok(count) if !level.is_per_site() => count.to_string(),
+            _ => level.to_string(),
+        };
+        let (r, w, scope) = (show(policy.r), show(policy.w), if quorum.is_local() { " in one site" } else { "" });
         Some(format!(
             "namespace {name} needs R={r} and W={w}, but during the change some partition would have only {live} live \
-         owners"
+             owners{scope}"
         ))
+    };
+    let shortfalls = view.namespaces().filter_map(|(name, policy)| {
+        let copies = view.copies(name)?;
+        [view.ring(copies), view.other_ring(copies)]
+            .into_iter()
+            .flatten()
+            .find_map(|ring| shortfall(name, policy, ring))
     });
     shortfalls.collect()
 }
@@ -109,6 +147,8 @@ fn quorum_sizes(policy: &NamespacePolicy, n: u8) -> (usize, usize) {
 /// Checks whether a new replica count reduces durability, fault tolerance or quorum overlap.
 fn check_new_factor(view: &ClusterView, namespace: &Namespace) -> Vec<String> {
     let (Some(policy), Some(copies)) = (view.policy(namespace), view.copies(namespace)) else { return Vec::new() };
+    let (Some(current), Some(next)) = (view.ring(copies), view.other_ring(copies)) else { return Vec::new() };
+    let copies = Copies { now: current.replicas(), next: next.replicas() };
     let quorums_for = |n: u8| {
         let (r, w) = quorum_sizes(policy, n);
         (r, w, usize::from(n) - r.max(w), r + w > usize::from(n))
@@ -137,7 +177,11 @@ fn check_new_factor(view: &ClusterView, namespace: &Namespace) -> Vec<String> {
 
 /// Checks whether the change leaves too few nodes or zones for the replica count.
 fn check_node_counts(plan: &Plan, view: &ClusterView) -> Vec<String> {
-    let max_factor = |of: fn(Copies) -> u8| view.all_copies().map(of).max().map_or(1, usize::from);
+    if view.layout().current.sites().len() > 1 {
+        return check_site_sizes(view);
+    }
+
+    let max_factor = |of: fn(Copies) -> u8| plan.rings.iter().map(|ring| of(ring.copies)).max().map_or(1, usize::from);
     let factor_before = max_factor(|copies| copies.now);
     let factor_after = max_factor(|copies| copies.next);
     let owners = |after: bool| {
@@ -159,6 +203,26 @@ fn check_node_counts(plan: &Plan, view: &ClusterView) -> Vec<String> {
             lost.join(", "),
             before.min(factor_after)
         ));
+    }
+    dangers
+}
+
+/// Checks whether the change leaves a site with too few nodes for its replica counts.
+fn check_site_sizes(view: &ClusterView) -> Vec<String> {
+    let (current, next) = (&view.layout().current, view.layout().last_placement());
+    let sizes = next.sites();
+    let mut dangers = Vec::new();
+    for (site, before) in current.sites() {
+        let after = sizes.get(&site).copied().unwrap_or(0);
+        for (name, policy) in &view.info().namespaces {
+            let [now, wanted] = [current, next].map(|placement| placement.site_copies(name, policy.n).of(&site));
+            if after < usize::from(wanted) && (after < before || wanted > now) {
+                dangers.push(format!(
+                    "site {site} would have {after} nodes for {wanted} copies of namespace {name}; to shrink or remove \
+                     the site, first lower that number with `cluster copies {name} N --site {site}`"
+                ));
+            }
+        }
     }
     dangers
 }

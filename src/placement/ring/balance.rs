@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::model::types::NodeId;
 use crate::placement::ring::share::Shares;
-use crate::placement::ring::{Ring, RingMember};
+use crate::placement::ring::{Ring, SiteSpan, weighted_by_site};
 
 /// The actual and ideal load of one node.
 #[derive(Debug, Clone, PartialEq)]
@@ -13,7 +13,7 @@ pub struct NodeLoad {
     pub weight: u32,
     /// The number of partitions that the node owns, at any position in the preference list.
     pub owned: u32,
-    /// The number of partitions for which the node is the first owner.
+    /// The number of partitions for which the node is the first owner in its site.
     pub first: u32,
     /// The node's ideal number of partitions. It is proportional to the node's weight, within two limits: the zone
     /// constraints must hold, and a node stores at most one replica of each partition.
@@ -35,12 +35,18 @@ pub struct Balance {
 
 impl Balance {
     pub(super) fn of(ring: &Ring) -> Self {
-        let usable: Vec<&RingMember> = ring.members.iter().filter(|member| member.weight > 0).collect();
-        let shares = Shares::new(&ring.hash, ring.partitions, ring.width, &usable);
-        let ideals: BTreeMap<NodeId, f64> = usable.iter().map(|member| member.id).zip(shares.ideal).collect();
-        let owned = count(ring.owners.iter());
-        let first = count(ring.owners.chunks(ring.width.max(1)).filter_map(|list| list.first()));
+        let by_site = weighted_by_site(&ring.members);
+        let (mut ideals, mut first_ideals, mut first) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        for SiteSpan { site, positions } in &ring.sites {
+            let shares = Shares::new(&ring.hash, ring.partitions, positions.len(), &by_site[site]);
+            for (member, ideal) in by_site[site].iter().zip(shares.ideal) {
+                ideals.insert(member.id, ideal);
+                first_ideals.insert(member.id, ideal / positions.len() as f64);
+            }
+            first.extend(count(ring.owners.chunks(ring.width).map(|list| &list[positions.start])));
+        }
 
+        let owned = count(ring.owners.iter());
         let nodes: Vec<NodeLoad> = ring
             .members
             .iter()
@@ -55,7 +61,8 @@ impl Balance {
 
         let greatest = |of: &dyn Fn(&NodeLoad) -> f64| nodes.iter().map(of).reduce(f64::max).unwrap_or(1.0);
         let max_over_mean = greatest(&|load| load.ratio);
-        let first_max_over_mean = greatest(&|load| ratio(load.first, load.ideal / ring.width.max(1) as f64));
+        let first_max_over_mean =
+            greatest(&|load| ratio(load.first, first_ideals.get(&load.node).copied().unwrap_or(0.0)));
         Self { nodes, max_over_mean, first_max_over_mean }
     }
 }

@@ -35,6 +35,12 @@
 //!
 //! A ring with no members, or with only members of weight 0, is valid and has empty lists.
 //!
+//! # Sites
+//!
+//! Each site is placed on its own, as if it were a cluster, and a preference list is the concatenation of the sites'
+//! lists in the order of the site names. The guarantees above hold within each site. A change in one site therefore
+//! moves no data in the others.
+//!
 //! # Splitting partitions
 //!
 //! Q can be doubled ([`PartitionCounts`]), which splits every partition in two. The resulting ring gives the same
@@ -53,13 +59,15 @@ mod share;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 pub use balance::{Balance, Moves, NodeLoad};
 
 use crate::common::limits;
 use crate::model::hash::ClusterHash;
-use crate::model::types::{Namespace, NodeId, PartitionId, Partitions, Zone};
+use crate::model::types::{Namespace, NodeId, PartitionId, Partitions, Site, Zone};
+use crate::placement::site_copies::SiteCopies;
 
 /// The properties of a member that affect placement.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -125,6 +133,15 @@ impl PartitionCounts {
     }
 }
 
+/// The part of every preference list that belongs to one site.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SiteSpan {
+    /// The site.
+    pub site: Site,
+    /// The positions of the site's owners. The range is never empty.
+    pub positions: Range<usize>,
+}
+
 /// The owners of every partition for one set of members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ring {
@@ -132,7 +149,9 @@ pub struct Ring {
     counts: PartitionCounts,
     /// The partition count. It exceeds `counts.placed` if partitions were split but still have their parents' owners.
     partitions: Partitions,
+    copies: SiteCopies,
     replicas: u8,
+    sites: Vec<SiteSpan>,
     members: Vec<RingMember>,
     /// Length of every preference list.
     width: usize,
@@ -141,7 +160,7 @@ pub struct Ring {
 }
 
 impl Ring {
-    /// Computes the ring for a set of members, given in any order.
+    /// Computes the ring for a set of members, given in any order, with `replicas` copies in each site.
     ///
     /// # Errors
     /// Fails if a node or seat occurs twice, a weight or the number of members is above its limit, or `replicas` is not
@@ -153,18 +172,45 @@ impl Ring {
         replicas: u8,
         members: impl IntoIterator<Item = RingMember>,
     ) -> Result<Self, RingError> {
+        Self::with_site_copies(hash, counts, SiteCopies::uniform(replicas), members)
+    }
+
+    /// Like [`Ring::new`], with a replica count for each site.
+    pub(crate) fn with_site_copies(
+        hash: ClusterHash,
+        counts: PartitionCounts,
+        copies: SiteCopies,
+        members: impl IntoIterator<Item = RingMember>,
+    ) -> Result<Self, RingError> {
         // Taking one member more than the limit is enough to detect an excess.
         let mut members: Vec<RingMember> = members.into_iter().take(limits::MEMBERS_MAX + 1).collect();
         members.sort_by_key(|member| member.seat);
-        check(replicas, &members)?;
+        check(copies.default, &members)?;
 
-        let weighted: Vec<&RingMember> = members.iter().filter(|member| member.weight > 0).collect();
-        let width = weighted.len().min(usize::from(replicas));
-        let shares = share::Shares::new(&hash, counts.placed, width, &weighted);
-        let sets = place::place(&hash, counts, &weighted, &shares);
-        let lists = order::order(&hash, counts, &weighted, &shares, sets);
-        let owners = lists.into_iter().flatten().map(|node| weighted[node].id).collect();
-        Ok(Self { hash, counts, partitions: counts.placed, replicas, members, width, owners })
+        let by_site = weighted_by_site(&members);
+        let nodes = by_site.iter().map(|(site, members)| (site.clone(), members.len())).collect();
+        let mut lists: Vec<Vec<NodeId>> = counts.placed.iter().map(|_| Vec::new()).collect();
+        let (mut sites, mut width) = (Vec::new(), 0);
+        for (site, site_width) in copies.placed(&nodes) {
+            let weighted = &by_site[&site];
+            let shares = share::Shares::new(&hash, counts.placed, site_width, weighted);
+            let sets = place::place(&hash, counts, weighted, &shares);
+            for (list, owners) in lists.iter_mut().zip(order::order(&hash, counts, weighted, &shares, sets)) {
+                list.extend(owners.into_iter().map(|node| weighted[node].id));
+            }
+            sites.push(SiteSpan { site, positions: width..width + site_width });
+            width += site_width;
+        }
+
+        // With several sites, only the copies that exist are counted. Otherwise the first node of a new site would
+        // raise every majority by the copies that the site cannot hold yet.
+        let replicas = match &sites[..] {
+            [] => copies.default,
+            [only] => copies.of(&only.site),
+            _ => u8::try_from(width).unwrap_or(u8::MAX),
+        };
+        let owners = lists.concat();
+        Ok(Self { hash, counts, partitions: counts.placed, copies, replicas, sites, members, width, owners })
     }
 
     /// Checks whether this ring was computed from these arguments, ignoring later calls to `cut_into`.
@@ -172,10 +218,10 @@ impl Ring {
         &self,
         hash: &ClusterHash,
         counts: PartitionCounts,
-        replicas: u8,
+        copies: &SiteCopies,
         members: &[RingMember],
     ) -> bool {
-        (self.hash, self.counts, self.replicas) == (*hash, counts, replicas)
+        (self.hash, self.counts, &self.copies) == (*hash, counts, copies)
             && self.members.len() == members.len()
             && members.iter().all(|member| self.members.contains(member))
     }
@@ -211,7 +257,7 @@ impl Ring {
     }
 
     fn with_members(&self, members: impl IntoIterator<Item = RingMember>) -> Result<Self, RingError> {
-        Ok(Self::new(self.hash, self.counts, self.replicas, members)?.cut_into(self.partitions))
+        Ok(Self::with_site_copies(self.hash, self.counts, self.copies.clone(), members)?.cut_into(self.partitions))
     }
 
     /// Returns the partition count.
@@ -219,7 +265,23 @@ impl Ring {
         self.partitions
     }
 
-    /// Returns the requested replica count. Preference lists are shorter if fewer members have a nonzero weight.
+    /// Returns the sites that hold copies, in the order in which their owners appear in a preference list.
+    pub fn sites(&self) -> &[SiteSpan] {
+        &self.sites
+    }
+
+    /// Returns whether more than one site holds copies.
+    pub fn spans_sites(&self) -> bool {
+        self.sites.len() > 1
+    }
+
+    /// Returns whether a site holds copies.
+    pub fn has_copies_in(&self, site: &Site) -> bool {
+        self.sites.iter().any(|span| span.site == *site)
+    }
+
+    /// Returns the replica count, summed over all sites. In a single site, preference lists are shorter if fewer
+    /// members have a nonzero weight.
     pub fn replicas(&self) -> u8 {
         self.replicas
     }
@@ -246,7 +308,7 @@ impl Ring {
     }
 
     /// Returns the fallback nodes for a partition in order of preference: all members with a nonzero weight that do not
-    /// own it.
+    /// own it, except those in sites without copies.
     ///
     /// Members in zones that have no owner of the partition come first, followed by the remaining members. Within each
     /// group, the order is pseudorandom per partition and respects weights, so that all members share the load of a
@@ -259,7 +321,7 @@ impl Ring {
         let mut others: Vec<(bool, u64, NodeId, NodeId)> = self
             .members
             .iter()
-            .filter(|m| m.weight > 0 && !owners.contains(&m.id))
+            .filter(|m| m.weight > 0 && !owners.contains(&m.id) && self.has_copies_in(&m.zone.site()))
             .map(|m| (zones.contains(&&m.zone), score::fallback_score(&self.hash, placed, m), m.seat, m.id))
             .collect();
         others.sort_unstable();
@@ -286,6 +348,15 @@ impl Ring {
     pub fn moves_to(&self, next: &Self) -> Moves {
         Moves::between(self, next)
     }
+}
+
+/// Groups the members with a nonzero weight by site, and keeps their order.
+fn weighted_by_site(members: &[RingMember]) -> BTreeMap<Site, Vec<&RingMember>> {
+    let mut by_site: BTreeMap<Site, Vec<&RingMember>> = BTreeMap::new();
+    for member in members.iter().filter(|member| member.weight > 0) {
+        by_site.entry(member.zone.site()).or_default().push(member);
+    }
+    by_site
 }
 
 /// Validates the arguments of a ring. `members` must be sorted by seat.

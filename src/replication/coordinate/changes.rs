@@ -336,7 +336,7 @@ impl WatchPoll<'_> {
         let namespace = &self.request.namespace;
         let ring = ring(&view, namespace)?;
         let policy = policy(&view, namespace)?;
-        let level = ReadLevel { needed: records::backup_quorum(&view, namespace, None)?, mode: ReadMode::Plain };
+        let level = ReadLevel { needed: records::watch_quorum(&view, namespace)?, mode: ReadMode::Plain };
 
         let stored = coordinator
             .replica

@@ -139,17 +139,18 @@ impl Queues {
         }
     }
 
-    /// Takes the next batch from the key's queue. All operations in a batch need the same number of replicas. If the
+    /// Takes the next batch from the key's queue. All operations in a batch need the same quorum. If the
     /// queue is empty, removes the queue and returns `None`. The proposer must then stop.
     pub(super) fn take_batch(&self, key: &Key) -> Option<Vec<Pending>> {
         let mut waiting = self.waiting();
         let queue = waiting.get_mut(&key.location.storage_key)?;
-        let Some(replicas) = queue.front().map(|first| first.submission.replicas) else {
+        let Some(first) = queue.front().map(|first| &first.submission) else {
             waiting.remove(&key.location.storage_key);
             return None;
         };
         let candidates = queue.iter().take(limits::ROUND_OPERATIONS_MAX);
-        let count = candidates.take_while(|pending| pending.submission.replicas == replicas).count();
+        let has_same_quorum = |other: &Submission| (other.replicas, &other.sites) == (first.replicas, &first.sites);
+        let count = candidates.take_while(|pending| has_same_quorum(&pending.submission)).count();
         Some(queue.drain(..count).collect())
     }
 

@@ -22,6 +22,7 @@ use crate::replication::coordinate::scope::StageTimings;
 use crate::replication::replica::health_status;
 use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::stats::Stage;
+use crate::wire::relay::SiteLag;
 
 /// The timeouts for requests to replicas.
 #[derive(Debug, Clone, Copy)]
@@ -64,7 +65,7 @@ impl Coordinator {
     pub(crate) fn new(base: NodeHandles, timeouts: ReplicaTimeouts) -> Arc<Self> {
         let background = Arc::new(Semaphore::new(limits::BACKGROUND_MAX));
         Arc::new(Self {
-            replicator: Replicator::new(base.clone(), timeouts.replica, background.clone()),
+            replicator: Replicator::new(base.clone(), timeouts.replica, timeouts.hedge, background.clone()),
             digest_requests: Outbox::new(base.peers.clone(), base.env.clone()),
             confirmations: Outbox::new(base.peers.clone(), base.env.clone()),
             accepts: Outbox::new(base.peers.clone(), base.env.clone()),
@@ -74,6 +75,11 @@ impl Coordinator {
             read_hedge: ReadHedge::new(timeouts.hedge),
             background,
         })
+    }
+
+    /// Returns the writes that this node has not yet delivered to each other site.
+    pub(crate) fn site_lag(&self) -> Vec<SiteLag> {
+        self.replicator.transit.lag(&self.base)
     }
 
     /// Returns the outbox for digest requests. Requests that need confirmation have a separate outbox, because they

@@ -2,7 +2,10 @@
 //!
 //! A [`Replication`] has no task of its own. The client gets its response once the quorum is decided. Responses from
 //! slower replicas still update the shared state, which is dropped after the last response. A task is spawned only to
-//! store hints, which is rare.
+//! store hints, which is rare, and for each other site, which receives the version through a [relay](super::relay).
+//!
+//! Backpressure never waits for another site, so that a slow link does not slow down `local-quorum` writes. If too many
+//! writes are in transit to a site, further writes are stored as hints instead.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -15,18 +18,23 @@ use tokio::time::{Instant, timeout_at};
 use tracing::{Id, Instrument, Span};
 
 use crate::membership::members::peers::{CallOptions, PeerError, Peers, empty_response, unexpected};
-use crate::model::types::{Copies, NodeId, PartitionId};
+use crate::model::types::{Copies, NodeId, PartitionId, Site};
 use crate::model::version::Context;
+use crate::placement::quorum::Quorum;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::outbox::{Outbox, OutboxItem, send_batch};
+use crate::replication::coordinate::relay::{self, Relays, SiteDelivery};
 use crate::replication::coordinate::scope::RequestScope;
+use crate::replication::coordinate::transit::Transit;
 use crate::replication::coordinate::{quorum_error, timed_out};
 use crate::replication::quorum::{PutQuorum, PutStep, SendTo};
 use crate::replication::replica::Minted;
 use crate::replication::replica::in_flight::WorkGuard;
-use crate::replication::replica::locator::{KeyLocation, key_ref};
+use crate::replication::replica::locator::key_ref;
+use crate::storage::StorageKey;
 use crate::wire::blob::Blob;
+use crate::wire::relay::{Payload, Receipt, RelayItem, RelayedWrite};
 use crate::wire::rpc::{ReplicaWrite, Reply, Request, ServeError, Verb};
 
 /// A peer's response to a replicated record. If the peer holds earlier versions that the record does not supersede, the
@@ -41,12 +49,21 @@ pub(super) struct Replicator {
     /// Limits the replications that continue in the background.
     background: Arc<Semaphore>,
     outbox: Arc<Outbox<OutgoingWrite>>,
+    pub(super) relays: Relays,
+    pub(super) transit: Arc<Transit>,
 }
 
 impl Replicator {
-    pub(super) fn new(base: NodeHandles, timeout: Duration, background: Arc<Semaphore>) -> Arc<Self> {
+    /// Creates the state. `relay_grace` is the time for which a relay waits for the other owners in its site.
+    pub(super) fn new(
+        base: NodeHandles,
+        timeout: Duration,
+        relay_grace: Duration,
+        background: Arc<Semaphore>,
+    ) -> Arc<Self> {
         let outbox = Outbox::new(base.peers.clone(), base.env.clone());
-        Arc::new(Self { base, timeout, background, outbox })
+        let relays = Relays::new(base.clone(), timeout, relay_grace);
+        Arc::new(Self { base, timeout, background, outbox, relays, transit: Arc::default() })
     }
 }
 
@@ -63,12 +80,17 @@ pub(super) struct Fallbacks {
 }
 
 impl Fallbacks {
+    /// Returns the fallback nodes in this site that accept writes, in order of preference.
     pub(super) fn reachable(&self, base: &NodeHandles) -> Vec<NodeId> {
         let Some(copies) = self.copies else { return self.includes_self.then_some(base.id).into_iter().collect() };
         let candidates = self.view.ring(copies).map(|ring| ring.fallback_nodes(self.partition)).unwrap_or_default();
         let owners = self.view.other_owners(copies, self.partition);
-        let is_available =
-            |node: &NodeId| *node != base.id && !owners.contains(node) && base.peer(*node).accepts_writes();
+        let is_available = |node: &NodeId| {
+            *node != base.id
+                && !owners.contains(node)
+                && !self.view.is_remote(*node)
+                && base.peer(*node).accepts_writes()
+        };
         let others = candidates.into_iter().filter(is_available);
         self.includes_self.then_some(base.id).into_iter().chain(others).collect()
     }
@@ -81,6 +103,8 @@ pub(super) struct ReplicationOptions {
     /// Whether the write is an overwrite. If so, each replica must report which of its versions the record does not
     /// supersede.
     pub(super) replaces: bool,
+    /// Whether the quorum may need acknowledgements from other sites.
+    pub(super) needs_other_sites: bool,
 }
 
 /// The replication of one version.
@@ -88,7 +112,7 @@ pub(super) struct Replication {
     replicator: Arc<Replicator>,
     options: CallOptions,
     pub(super) minted: Minted,
-    location: KeyLocation,
+    storage_key: StorageKey,
     settings: ReplicationOptions,
     fallbacks: Fallbacks,
     /// The span of the request.
@@ -102,10 +126,12 @@ pub(super) struct Replication {
 pub(super) struct ReplicationState {
     pub(super) quorum: PutQuorum,
     pub(super) step: PutStep,
-    /// The number of outstanding responses.
+    /// The number of outstanding responses from this site.
     outstanding: usize,
+    /// The number of outstanding responses from other sites.
+    outstanding_remote: usize,
     /// The versions that the replicated record does not supersede, as reported by the replicas.
-    missed: Context,
+    pub(super) missed: Context,
     /// The waker of the request, while it waits.
     waker: Option<Waker>,
     /// The permit for background work. It is set once the request stops waiting for the remaining replicas.
@@ -117,7 +143,7 @@ impl Replication {
     pub(super) fn start(
         replicator: &Arc<Replicator>,
         scope: RequestScope<'_>,
-        location: &KeyLocation,
+        storage_key: &StorageKey,
         minted: Minted,
         settings: ReplicationOptions,
         fallbacks: Fallbacks,
@@ -127,6 +153,7 @@ impl Replication {
             quorum,
             step: PutStep::Wait,
             outstanding: 0,
+            outstanding_remote: 0,
             missed: Context::new(),
             waker: None,
             background_permit: None,
@@ -135,7 +162,7 @@ impl Replication {
             replicator: replicator.clone(),
             options: scope.call_options(scope.deadline),
             minted,
-            location: location.clone(),
+            storage_key: storage_key.clone(),
             settings,
             fallbacks,
             span: Span::current(),
@@ -144,10 +171,75 @@ impl Replication {
         });
 
         let mut state = replication.state();
-        sends.into_iter().for_each(|send| replication.send(&mut state, send));
+        let is_relayed = |send: &SendTo| state.quorum.remote().contains(&send.to) && !replication.is_holder(send.to);
+        let (remote, local): (Vec<SendTo>, Vec<SendTo>) = sends.into_iter().partition(is_relayed);
+        state.outstanding_remote = remote.len();
+        local.into_iter().for_each(|send| replication.send(&mut state, send));
         state.give_up_if_all_responded();
+        let remote_owners = state.quorum.remote().to_vec();
         drop(state);
+
+        for (site, owners) in relay::by_site(&replication.fallbacks.view, remote_owners) {
+            let reachable = remote.iter().map(|send| send.to).filter(|owner| owners.contains(owner)).collect();
+            replication.clone().send_to_site(site, owners, reachable);
+        }
         replication
+    }
+
+    fn is_holder(&self, node: NodeId) -> bool {
+        node == self.replicator.base.id || self.settings.holders.contains(&node)
+    }
+
+    /// Sends the version to the owners in another site. If none of them receives it, stores a hint for one of them,
+    /// which later passes the record on.
+    fn send_to_site(self: Arc<Self>, site: &Site, mut targets: Vec<NodeId>, reachable: Vec<NodeId>) {
+        targets.retain(|owner| !self.is_holder(*owner));
+        let Some(hint_target) = reachable.first().or(targets.first()).copied() else { return };
+        let payload = Payload::Write(RelayedWrite {
+            key: key_ref(&self.storage_key),
+            record: Blob(self.minted.record.clone()),
+            dot: self.minted.dot,
+            replaces: self.settings.replaces,
+            sloppy: self.fallbacks.copies.is_some(),
+        });
+        let transit = self.replicator.transit.begin(site, payload.size(), self.settings.needs_other_sites);
+        let delivery = SiteDelivery { item: RelayItem { payload, targets }, reachable, options: self.options };
+
+        let (env, span) = (self.replicator.base.env.clone(), self.span.clone());
+        let task = async move {
+            let is_delivered = if transit.exceeds_limit {
+                let error = PeerError {
+                    reason: "too many writes are in transit to its site".to_owned(),
+                    maybe_executed: false,
+                };
+                delivery.reachable.into_iter().for_each(|owner| self.on_receipt(owner, Err(error.clone())));
+                false
+            } else {
+                let is_awaited = || self.settings.needs_other_sites && self.state().step == PutStep::Wait;
+                self.replicator
+                    .relays
+                    .deliver(delivery, is_awaited, |owner, receipt| self.on_receipt(owner, receipt))
+                    .await
+            };
+            if !is_delivered {
+                self.replicator.base.replica.store_hints_or_log(self.storage_key.clone(), vec![hint_target]).await;
+            }
+            drop(transit);
+        };
+        env.spawn("relay", task.instrument(span));
+    }
+
+    /// Records the response of an owner in another site.
+    fn on_receipt(self: &Arc<Self>, owner: NodeId, receipt: Result<Receipt, PeerError>) {
+        let (result, is_fallback) = match receipt {
+            Ok(Receipt::Stored(missed)) => (Ok(missed), false),
+            Ok(Receipt::StoredByFallback) => (Ok(None), true),
+            Ok(Receipt::Rejected(_)) => (Err(empty_response()), false),
+            Err(error) => (Err(error), false),
+        };
+        let mut state = self.state();
+        state.outstanding_remote -= 1;
+        self.count_response(state, owner, is_fallback, result);
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, ReplicationState> {
@@ -156,8 +248,7 @@ impl Replication {
 
     fn send(self: &Arc<Self>, state: &mut ReplicationState, send: SendTo) {
         let base = &self.replicator.base;
-        if send.to == base.id || self.settings.holders.contains(&send.to) {
-            // The node has the record already.
+        if self.is_holder(send.to) {
             let step = state.quorum.ack(send.to);
             state.decide(step);
             return;
@@ -198,7 +289,7 @@ impl Replication {
     }
 
     /// Returns the number of replicas that have stored the version, or an error if the quorum is not met yet.
-    pub(super) fn acks(&self, needed: u8) -> Result<u8, ServeError> {
+    pub(super) fn acks(&self, needed: Quorum) -> Result<u8, ServeError> {
         let state = self.state();
         let quorum = &state.quorum;
         if state.step == PutStep::Succeed {
@@ -235,12 +326,13 @@ impl Replication {
     /// returning. This applies backpressure.
     pub(super) async fn detach(self: &Arc<Self>) {
         if !self.try_detach() {
-            self.wait_for_all().await;
+            self.wait_for_local_site().await;
             self.store_hints().await;
         }
     }
 
-    async fn wait_for_all(&self) {
+    /// Waits until all replicas in this site have responded or failed.
+    pub(super) async fn wait_for_local_site(&self) {
         poll_fn(|context| {
             let mut state = self.state();
             if state.outstanding == 0 {
@@ -266,25 +358,32 @@ impl Replication {
     async fn store_hints(&self) {
         let base = &self.replicator.base;
         let targets = self.state().quorum.uncovered().iter().copied().filter(|owner| *owner != base.id).collect();
-        base.replica.store_hints_or_log(self.location.storage_key.clone(), targets).await;
+        base.replica.store_hints_or_log(self.storage_key.clone(), targets).await;
     }
 
-    /// Records a peer's response or failure, and wakes the request if the quorum is decided.
-    fn on_response(self: Arc<Self>, node: NodeId, result: ReplicaResult) {
-        let base = &self.replicator.base;
+    /// Records the response of a peer in this site.
+    fn on_response(self: &Arc<Self>, node: NodeId, result: ReplicaResult) {
         let mut state = self.state();
         state.outstanding -= 1;
+        let is_fallback = state.quorum.is_fallback(node);
+        self.count_response(state, node, is_fallback, result);
+    }
 
+    /// Counts a response or failure towards the quorum, and wakes the request if the quorum is decided.
+    fn count_response(
+        self: &Arc<Self>,
+        mut state: MutexGuard<'_, ReplicationState>,
+        node: NodeId,
+        is_fallback: bool,
+        result: ReplicaResult,
+    ) {
+        let base = &self.replicator.base;
         match result {
             Ok(missed) => {
                 missed.iter().filter(|_| self.settings.replaces).for_each(|missed| state.missed.merge(missed));
                 // A fallback node holds the record only temporarily.
-                if !state.quorum.is_fallback(node) {
-                    base.replica.last_seen_writes().record_acknowledged(
-                        node,
-                        &self.location.storage_key,
-                        self.minted.dot,
-                    );
+                if !is_fallback {
+                    base.replica.last_seen_writes().record_acknowledged(node, &self.storage_key, self.minted.dot);
                 }
                 let step = state.quorum.ack(node);
                 state.decide(step);
@@ -300,7 +399,7 @@ impl Replication {
         }
         state.give_up_if_all_responded();
 
-        let waker = if state.step == PutStep::Wait { None } else { state.waker.take() };
+        let waker = if state.step == PutStep::Wait && state.outstanding > 0 { None } else { state.waker.take() };
         let released_permit = if state.outstanding == 0 { state.background_permit.take() } else { None };
         let is_done = state.is_done();
         drop(state);
@@ -309,7 +408,7 @@ impl Replication {
             waker.wake();
         }
         if let Some(permit) = released_permit.filter(|_| !is_done) {
-            self.spawn_store_hints(permit);
+            self.clone().spawn_store_hints(permit);
         }
     }
 }
@@ -325,7 +424,7 @@ struct OutgoingWrite {
 impl OutgoingWrite {
     fn write(&self) -> ReplicaWrite {
         ReplicaWrite {
-            storage_key: key_ref(&self.replication.location.storage_key),
+            storage_key: key_ref(&self.replication.storage_key),
             record: Blob(self.replication.minted.record.clone()),
             hints: self.hint.into_iter().collect(),
             reservation: None,
@@ -348,7 +447,7 @@ impl OutgoingWrite {
 
 impl OutboxItem for OutgoingWrite {
     fn size(&self) -> usize {
-        self.replication.minted.record.len() + self.replication.location.storage_key.key.len()
+        self.replication.minted.record.len() + self.replication.storage_key.key.len()
     }
 
     fn options(&self) -> CallOptions {
@@ -362,7 +461,7 @@ impl OutboxItem for OutgoingWrite {
     async fn send(message: Vec<Self>, peers: &Peers, node: NodeId) {
         if let [item] = &message[..] {
             let result = item.send_alone(peers, node).instrument(item.replication.span.clone()).await;
-            return item.replication.clone().on_response(node, result);
+            return item.replication.on_response(node, result);
         }
 
         let writes = message.iter().map(|item| (item.replication.options.trace, item.write())).collect();
@@ -385,12 +484,12 @@ impl ReplicationState {
 
     /// Gives up if no response is outstanding and the quorum is still undecided.
     fn give_up_if_all_responded(&mut self) {
-        if self.outstanding == 0 {
+        if self.outstanding == 0 && self.outstanding_remote == 0 {
             self.decide(PutStep::GiveUp);
         }
     }
 
-    /// Checks whether every replica has responded and no owner needs a hint.
+    /// Checks whether every replica in this site has responded and none of them needs a hint.
     fn is_done(&self) -> bool {
         self.outstanding == 0 && self.quorum.uncovered().is_empty()
     }

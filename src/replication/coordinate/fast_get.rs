@@ -19,7 +19,7 @@ use crate::replication::coordinate::get::{
     self, ClientKind, GetOutcomes, ReadLevel, ReadMode, ReplicaResponse, StartedRead,
 };
 use crate::replication::coordinate::scope::{OwnedScope, StageTimings};
-use crate::replication::coordinate::{Coordinator, policy, quorum_size, ring};
+use crate::replication::coordinate::{Coordinator, policy, quorum_in, ring};
 use crate::replication::replica::locator::{KeyLocation, key_ref};
 use crate::replication::replica::stored::decode_one;
 use crate::replication::stats::Stage;
@@ -72,16 +72,17 @@ impl LocalRead {
         rpc::check_key(key).ok()?;
         let view = coordinator.view();
         let policy = policy(&view, &request.namespace).ok()?;
-        let needed = quorum_size(&view, policy, Verb::Read, request.r).ok().filter(|needed| *needed <= 2)?;
+        let ring = ring(&view, &request.namespace).ok()?;
+        let needed = quorum_in(&view, ring, Verb::Read, request.r.unwrap_or(policy.r)).ok();
+        let needed = needed.filter(|needed| needed.size() <= 2 && !needed.needs_several_sites())?;
 
         let started = Instant::now();
         let location = coordinator.locator.locate(view.keyspace(&request.namespace)?, key);
-        let ring = ring(&view, &request.namespace).ok()?;
         let level = ReadLevel::choose(coordinator, &view, request, ClientKind::Native, location.position, needed);
         let level = level.ok().filter(|level| level.mode != ReadMode::Joint)?;
         let (candidates, rtt) = get::candidates(coordinator, ring, policy, &location.storage_key, level);
         let is_first = candidates.first().is_some_and(|(node, _)| *node == coordinator.id);
-        if !is_first || !get::are_owners(&candidates, needed) || coordinator.read_hedge.is_far(rtt) {
+        if !is_first || !get::are_owners(&candidates, needed.size()) || coordinator.read_hedge.is_far(rtt) {
             return None;
         }
 
@@ -118,7 +119,9 @@ impl<A: GetResponder> FastGet<A> {
     /// Requests the other replica's digest, if the read needs one.
     fn request_digest(self) {
         let StartedRead { ref candidates, rtt, started, .. } = self.local.started_read;
-        let Some(&(node, _)) = candidates.get(1).filter(|_| self.local.level.needed > 1) else { return self.finish() };
+        let Some(&(node, _)) = candidates.get(1).filter(|_| self.local.level.needed.size() > 1) else {
+            return self.finish();
+        };
 
         let coordinator = &self.coordinator;
         let options = self.scope.borrow().call_options(started + coordinator.timeouts.replica);

@@ -3,7 +3,9 @@
 use tokio::time::Instant;
 
 use crate::membership::members::peers::PeerError;
-use crate::model::types::NodeId;
+use crate::model::types::{Consistency, NodeId};
+use crate::placement::cluster_info::MemberInfo;
+use crate::placement::ring::Ring;
 use crate::replication::coordinate::put_context::PutContext;
 use crate::replication::coordinate::quorum_error;
 use crate::replication::quorum::ReplicaFailure;
@@ -41,10 +43,32 @@ impl PutContext {
         })
     }
 
-    /// Checks whether this node may coordinate as a fallback node. A node with weight zero stores no data.
+    /// Checks whether this node may coordinate as a fallback node. A node stores no data if its weight is zero or its
+    /// site holds no copies.
     fn may_act_as_fallback(&self) -> bool {
-        self.settings.sloppy
-            && self.settings.view.members().get(&self.coordinator.id).is_some_and(|member| member.weight > 0)
+        let view = &self.settings.view;
+        let (member, ring) = (view.members().get(&self.coordinator.id), view.ring(self.settings.copies));
+        let stores_data =
+            |(member, ring): (&MemberInfo, &Ring)| member.weight > 0 && ring.has_copies_in(&member.zone.site());
+        self.settings.sloppy && member.zip(ring).is_some_and(stores_data)
+    }
+
+    /// Returns the level for a forwarded write. A per-site level that means a plain majority here is sent as a count,
+    /// because it would mean something else in another site, and nothing in an older release.
+    fn forwarded_level(&self) -> Option<Consistency> {
+        let (view, [needed, other]) = (&self.settings.view, self.settings.needed);
+        let level = self.header.w.unwrap_or(self.settings.policy.w);
+        if !level.is_per_site() || needed.is_per_site() {
+            return self.header.w;
+        }
+        if !other.is_per_site() {
+            return Some(Consistency::Count(needed.count()));
+        }
+        // A site is being added or removed. If the write may go to an owner in another site, only `each-quorum` makes
+        // that owner wait for this site.
+        let ring = view.ring(self.settings.copies);
+        let stays_in_site = view.local_site().zip(ring).is_some_and(|(site, ring)| ring.has_copies_in(site));
+        Some(if stays_in_site { level } else { Consistency::EACH_QUORUM })
     }
 
     /// Checks whether this owner's store is unwritable while another owner accepts writes.
@@ -74,6 +98,7 @@ impl PutContext {
         let expires_at = self.mode.expires_at.or_else(|| self.expires_at(&item).map(Some));
         let request = PutRequest {
             items: vec![item],
+            w: self.forwarded_level(),
             retry: self.header.retry || coordinator.env.wall_ms() > self.settings.cutoff.until_ms,
             ..self.header.clone()
         };
@@ -90,14 +115,13 @@ impl PutContext {
         };
 
         let mut failures = Vec::new();
-        let others = owners.iter().filter(|owner| **owner != coordinator.id);
-        let is_healthy = |owner: &&NodeId| {
-            let state = coordinator.peer(**owner);
+        let mut others: Vec<NodeId> = owners.iter().copied().filter(|owner| *owner != coordinator.id).collect();
+        let is_healthy = |owner: &NodeId| {
+            let state = coordinator.peer(*owner);
             state.is_responsive() && state.accepts_writes() && !state.is_catching_up()
         };
-        let (healthy, rest): (Vec<NodeId>, Vec<NodeId>) = others.partition(is_healthy);
-
-        for owner in healthy.into_iter().chain(rest) {
+        others.sort_by_key(|owner| (!is_healthy(owner), self.settings.view.is_remote(*owner)));
+        for owner in others {
             let started = Instant::now();
             // Use only half of the remaining time, so that the client can still try another node.
             let options = scope.call_options(started + scope.deadline.saturating_duration_since(started) / 2);

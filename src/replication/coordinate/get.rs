@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::{BoxFuture, join_all, try_join_all};
 use futures_util::stream::{self, Stream};
 use tokio::time::{Instant, sleep_until};
 use tracing::Span;
@@ -23,12 +23,13 @@ use crate::membership::members::peers::{CallOptions, PeerError, empty_response};
 use crate::model::record;
 use crate::model::types::{ConflictPolicy, Namespace, NamespacePolicy, NodeId, TraceId};
 use crate::model::version::{Siblings, Version, request_ids};
+use crate::placement::quorum::{Quorum, SiteMajorities};
 use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::consensus::{self, Availability};
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, dedup, policy, quorum_error, quorum_size, ring, timed_out};
+use crate::replication::coordinate::{Coordinator, dedup, policy, quorum, quorum_error, ring, timed_out};
 use crate::replication::quorum::{GetQuorum, GetStep, ReplicaFailure, Role};
 use crate::replication::replica::locator::{KeyLocation, Owners, key_ref};
 use crate::replication::replica::stored::decode_one;
@@ -74,7 +75,7 @@ pub(crate) async fn get(
 
     let view = coordinator.view();
     let policy = policy(&view, &request.namespace)?;
-    let needed = quorum_size(&view, policy, Verb::Read, request.r)?;
+    let needed = quorum(&view, &request.namespace, Verb::Read, request.r)?;
     let keyspace = super::keyspace(&view, &request.namespace)?;
     coordinator.meters.gets.count(request.keys.len());
 
@@ -167,8 +168,8 @@ pub(crate) fn to_get_result(
 /// The consistency level of a read.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReadLevel {
-    /// The number of replicas that must respond.
-    pub(super) needed: u8,
+    /// The replicas that must respond.
+    pub(super) needed: Quorum,
     pub(super) mode: ReadMode,
 }
 
@@ -184,7 +185,7 @@ pub(super) enum ReadMode {
     /// which is the owner that runs consensus for the key.
     Linearizable,
     /// Always submits the read to the proposer. This mode is used during an ownership change, when both the old and the
-    /// new owners must confirm a record.
+    /// new owners must confirm a record, and for `each-quorum`.
     Joint,
 }
 
@@ -196,7 +197,7 @@ impl ReadLevel {
         request: &GetRequest,
         client_kind: ClientKind,
         position: u64,
-        needed: u8,
+        needed: Quorum,
     ) -> Result<Self, ServeError> {
         if !request.strict && client_kind == ClientKind::Native {
             return Ok(Self::unconfirmed(request, needed));
@@ -204,7 +205,8 @@ impl ReadLevel {
 
         let policy = policy(view, &request.namespace)?;
         let owners = Owners::at(view, &request.namespace, position);
-        let is_linearizable = needed > policy.n / 2
+        let is_linearizable = needed.size() > policy.n / 2
+            && !needed.is_local()
             && match consensus::availability(
                 base,
                 owners,
@@ -214,12 +216,13 @@ impl ReadLevel {
                 Availability::NoMajority => request.strict || !policy.sloppy,
                 Availability::OldOwners => false,
             };
-        let linearizable = if owners.other.is_empty() { ReadMode::Linearizable } else { ReadMode::Joint };
+        let linearizable =
+            if owners.other.is_empty() && !needed.is_per_site() { ReadMode::Linearizable } else { ReadMode::Joint };
         Ok(if is_linearizable { Self { needed, mode: linearizable } } else { Self::unconfirmed(request, needed) })
     }
 
     /// Returns the level of a read that does not use consensus.
-    fn unconfirmed(request: &GetRequest, needed: u8) -> Self {
+    fn unconfirmed(request: &GetRequest, needed: Quorum) -> Self {
         Self { needed, mode: if request.strict { ReadMode::Repairing } else { ReadMode::Plain } }
     }
 
@@ -256,8 +259,28 @@ pub(super) async fn read(
         return Box::pin(read_by_consensus(coordinator, storage_key, level, scope)).await;
     }
 
+    if !level.needed.needs_several_sites() {
+        return read_quorum(coordinator, ring, policy, storage_key, level, scope).await;
+    }
+
+    let read_site = |needed| read_quorum(coordinator, ring, policy, storage_key, ReadLevel { needed, ..level }, scope);
+    let states = Box::pin(try_join_all(level.needed.by_site().map(read_site))).await?;
+    let mut merged = Siblings::new();
+    states.iter().for_each(|state| merged.merge(state));
+    Ok(merged)
+}
+
+/// Like [`read`], for a quorum in which all eligible owners count equally.
+async fn read_quorum(
+    coordinator: &Arc<Coordinator>,
+    ring: &Ring,
+    policy: &NamespacePolicy,
+    storage_key: &StorageKey,
+    level: ReadLevel,
+    scope: RequestScope<'_>,
+) -> Result<Siblings, ServeError> {
     let (mut candidates, rtt) = candidates(coordinator, ring, policy, storage_key, level);
-    if level.mode == ReadMode::Repairing && level.needed == policy.n {
+    if level.mode == ReadMode::Repairing && level.needed.size() == policy.n {
         // Client sessions use a strict read of all N replicas to prove that none of the owners holds a particular
         // version. Fallback nodes must therefore not count towards the quorum.
         candidates.retain(|(_, role)| *role != Role::Fallback);
@@ -292,7 +315,7 @@ pub(super) async fn resume(
     StartedRead { candidates, rtt, started, local }: StartedRead,
     second: impl Future<Output = Result<ReplicaResponse, PeerError>> + Send + 'static,
 ) -> Result<Siblings, ServeError> {
-    let (quorum, first_nodes) = GetQuorum::start(level.needed, candidates.iter().copied());
+    let (quorum, first_nodes) = GetQuorum::start(level.needed.size(), candidates.iter().copied());
     let mut quorum_read = QuorumRead {
         coordinator,
         storage_key,
@@ -321,7 +344,7 @@ async fn finish_read(
     candidates: Vec<(NodeId, Role)>,
 ) -> Result<Siblings, ServeError> {
     let QuorumRead { coordinator, storage_key, scope, rtt, level, .. } = quorum_read;
-    let owners = || ring.preference_list(coordinator.locator.partition_in(ring, storage_key));
+    let owners = || level.needed.eligible(ring.preference_list(coordinator.locator.partition_in(ring, storage_key)));
     let step = quorum_read.decide().await;
     coordinator.record_stage(scope.stages, Stage::GetQuorum, quorum_read.started);
     match step {
@@ -360,12 +383,14 @@ async fn read_by_consensus(
     let internal = |text: &str| ServeError::Internal(text.to_owned());
     let (namespace, key): (Namespace, Bytes) =
         record::split_namespaced_key(&storage_key.key).ok_or_else(|| internal("a key has no namespace"))?;
-    let majority = policy(&coordinator.view(), &namespace)?.n / 2 + 1;
-    let replicas = if level.needed > majority { level.needed } else { 0 };
+    let majority = Quorum::any(policy(&coordinator.view(), &namespace)?.n / 2 + 1);
+    let replicas = consensus::extra_replicas(level.needed, majority);
+    let sites = if level.needed.is_per_site() { SiteMajorities::Each } else { SiteMajorities::None };
 
     let started = Instant::now();
-    let read = Submission { namespace, key: Blob(key), operation: Operation::Read, replicas, sloppy: false, age_ms: 0 };
-    let applied = consensus::run(coordinator, read, false, scope).await;
+    let read =
+        Submission { namespace, key: Blob(key), operation: Operation::Read, replicas, sites, sloppy: false, age_ms: 0 };
+    let applied = consensus::run(coordinator, read, None, scope).await;
     coordinator.record_stage(scope.stages, Stage::GetMerge, started);
     match applied? {
         Applied::Read(None) => Ok(Siblings::new()),
@@ -388,21 +413,25 @@ pub(super) fn candidates(
     level: ReadLevel,
 ) -> (Vec<(NodeId, Role)>, Duration) {
     let partition = coordinator.locator.partition_in(ring, storage_key);
-    let owners = ring.preference_list(partition);
+    let owners = level.needed.eligible(ring.preference_list(partition));
     let (mut up, down) = coordinator.rank_replicas(owners);
     if level.is_confirmed() {
         up.retain(|(_, node)| !coordinator.peer(*node).predates_consensus());
     }
-    let first = up.iter().take(usize::from(level.needed));
+    let first = up.iter().take(usize::from(level.needed.size()));
     let rtt = first.filter_map(|((.., rtt), _)| *rtt).max().unwrap_or_default();
 
     let mut candidates: Vec<(NodeId, Role)> = up.into_iter().map(|(_, node)| (node, Role::Owner)).collect();
     if policy.sloppy && !level.is_confirmed() && !down.is_empty() {
         // An owner that is catching up still accepts writes, so no fallback node holds data for it.
-        let missing_owners =
-            down.iter().filter(|node| **node != coordinator.id && !coordinator.peer(**node).is_catching_up()).count();
-        let fallbacks =
-            ring.fallback_nodes(partition).into_iter().filter(|node| coordinator.peer(*node).is_responsive());
+        // Fallback nodes stand in only for the owners in their own site.
+        let view = coordinator.view();
+        let is_missing = |node: &&NodeId| {
+            **node != coordinator.id && !coordinator.peer(**node).is_catching_up() && !view.is_remote(**node)
+        };
+        let missing_owners = down.iter().filter(is_missing).count();
+        let is_usable = |node: &NodeId| coordinator.peer(*node).is_responsive() && !view.is_remote(*node);
+        let fallbacks = ring.fallback_nodes(partition).into_iter().filter(is_usable);
         candidates.extend(fallbacks.take(missing_owners).map(|node| (node, Role::Fallback)));
     }
 
@@ -483,7 +512,7 @@ impl<'a> QuorumRead<'a> {
         full: bool,
     ) -> Self {
         let started = Instant::now();
-        let (quorum, first) = GetQuorum::start(level.needed, candidates.iter().copied());
+        let (quorum, first) = GetQuorum::start(level.needed.size(), candidates.iter().copied());
         let mut read = Self {
             coordinator,
             storage_key,
@@ -693,7 +722,7 @@ impl<'a> QuorumRead<'a> {
 
     /// Repairs the stale replicas now, and fails unless at least `needed` of the responding replicas then hold the
     /// state.
-    async fn repair_now(self, owners: &[NodeId], state: &Siblings, needed: u8) -> Result<(), ServeError> {
+    async fn repair_now(self, owners: &[NodeId], state: &Siblings, needed: Quorum) -> Result<(), ServeError> {
         let (merged, stale) = self.stale_owners(owners, state);
         let replied: Vec<NodeId> = self.quorum.replies().iter().map(|(node, _)| *node).collect();
         let Self { coordinator, storage_key, scope, .. } = self;
@@ -709,13 +738,13 @@ impl<'a> QuorumRead<'a> {
 
         let holders = replied.into_iter().filter(|node| failed.iter().all(|failure| failure.node != *node));
         let holders: Vec<NodeId> = holders.collect();
-        if holders.len() >= usize::from(needed) {
+        if holders.len() >= usize::from(needed.size()) {
             return Ok(());
         }
         Err(quorum_error(coordinator, Verb::Read, needed, holders, &failed, false))
     }
 
-    fn error(&self, needed: u8) -> ServeError {
+    fn error(&self, needed: Quorum) -> ServeError {
         let responded: Vec<NodeId> = self.quorum.replies().iter().map(|(node, _)| *node).collect();
         let mut failures = self.quorum.failures().to_vec();
         failures.extend(self.quorum.waiting().map(|node| timed_out(node, false)));
@@ -732,7 +761,10 @@ pub(super) async fn read_replica(
     options: CallOptions,
 ) -> (NodeId, Result<ReplicaResponse, PeerError>) {
     if node == coordinator.id {
-        return (node, read_local(&coordinator, storage_key, fetch_options, options).await.map_err(PeerError::from));
+        return (
+            node,
+            read_local(&coordinator, storage_key, fetch_options, options.deadline).await.map_err(PeerError::from),
+        );
     }
 
     let started = Instant::now();
@@ -765,19 +797,19 @@ fn single_result(mut responses: Vec<Result<Fetched, ServeError>>) -> Result<Fetc
 }
 
 /// Reads from the local replica, if it serves reads. A full record is verified later, when it is decoded.
-async fn read_local(
+pub(super) async fn read_local(
     base: &NodeHandles,
     storage_key: StorageKey,
     fetch_options: FetchOptions,
-    options: CallOptions,
+    deadline: Instant,
 ) -> Result<ReplicaResponse, ServeError> {
-    let epoch = base.replica.wait_until_readable(options.deadline).await?;
+    let epoch = base.replica.wait_until_readable(deadline).await?;
     let response = if fetch_options.digest_only {
-        let fetched = Box::pin(fetch(base, vec![storage_key], fetch_options, options.deadline)).await.pop();
+        let fetched = Box::pin(fetch(base, vec![storage_key], fetch_options, deadline)).await.pop();
         fetched.unwrap_or(Ok(Fetched::Missing))?.into()
     } else {
         let ticket = fetch_options.confirmed.then(|| base.replica.acceptor().ticket(&storage_key));
-        let stored = base.replica.fetch_stored(vec![storage_key.clone()], Some(options.deadline)).await?;
+        let stored = base.replica.fetch_stored(vec![storage_key.clone()], Some(deadline)).await?;
         let stored = stored.into_iter().next().unwrap_or_default();
         let is_confirmed =
             ticket.is_none_or(|ticket| base.replica.confirms(&storage_key, ticket, stored.value.as_ref()));

@@ -13,12 +13,13 @@ use tracing::{Instrument, Span};
 use crate::common::env::millis;
 use crate::model::types::NodeId;
 use crate::model::version::{Context, RequestId};
+use crate::placement::quorum::Quorum;
 use crate::replication::coordinate::consensus::{self, Availability};
 use crate::replication::coordinate::consensus_queue::{Key, Pending};
 use crate::replication::coordinate::fanout::{Fallbacks, Replication, ReplicationOptions};
 use crate::replication::coordinate::put_context::{PutContext, replaces_all};
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{ClientKind, joint_quorums, overwrite, peer_read};
+use crate::replication::coordinate::{ClientKind, has_quorums, joint_quorums, overwrite, peer_read};
 use crate::replication::quorum::PutQuorum;
 use crate::replication::replica::locator::{KeyLocation, Owners};
 use crate::replication::replica::{Mint, MintResult, Minted};
@@ -91,7 +92,9 @@ impl KeyWrite {
         }
 
         let (settings, majority) = (&self.request.settings, self.majority());
-        let is_quorum_write = self.needed().into_iter().zip(majority).all(|(needed, majority)| needed >= majority);
+        // A `local-quorum` write must not depend on other sites, even if its site holds most of the copies.
+        let is_majority = |(needed, majority): (Quorum, Quorum)| needed.size() >= majority.size() && !needed.is_local();
+        let is_quorum_write = self.needed().into_iter().zip(majority).all(is_majority);
         match consensus::availability(&self.request.coordinator, self.owners(), majority) {
             Availability::OldOwners => false,
             _ if is_conditional => true,
@@ -101,15 +104,23 @@ impl KeyWrite {
         }
     }
 
-    fn majority(&self) -> [u8; 2] {
+    fn majority(&self) -> [Quorum; 2] {
         let settings = &self.request.settings;
         consensus::majority(&settings.view, &self.request.header.namespace, &settings.policy, self.owners())
     }
 
     fn has_sloppy_quorum(&self) -> bool {
         let coordinator = &self.request.coordinator;
-        let owners = self.owners().read.iter().filter(|owner| coordinator.peer(**owner).accepts_writes());
-        owners.count() + self.fallbacks().reachable(coordinator).len() >= usize::from(self.needed()[0])
+        let owners = self.owners().read;
+        let is_up = |owner: &NodeId| coordinator.peer(*owner).accepts_writes();
+        let coverable = owners.iter().filter(|owner| !is_up(owner) && !self.request.settings.view.is_remote(**owner));
+        let covered: Vec<&NodeId> = coverable.take(self.fallbacks().reachable(coordinator).len()).collect();
+        self.needed()[0].is_met(owners, |owner| is_up(owner) || covered.contains(&owner))
+    }
+
+    /// Returns the owners that may coordinate the write. A `local-quorum` write never leaves its site for that.
+    fn coordinators(&self) -> &[NodeId] {
+        self.request.settings.needed[0].eligible(self.owners().read)
     }
 
     /// Submits the write to consensus, and completes it with the result.
@@ -129,7 +140,8 @@ impl KeyWrite {
         let submission = Submission {
             namespace: request.header.namespace.clone(),
             key: item.key,
-            replicas: if self.needed()[0] > self.majority()[0] { self.needed()[0] } else { 0 },
+            replicas: consensus::extra_replicas(self.needed()[0], self.majority()[0]),
+            sites: request.settings.sites.clone(),
             sloppy: request.settings.sloppy && write.condition.is_none(),
             age_ms: millis(request.age),
             operation: Operation::Write(write),
@@ -162,7 +174,7 @@ impl KeyWrite {
     /// Checks whether this node can assign a dot immediately, without forwarding or reading first.
     pub(super) fn is_plain(&self, item: &PutItem) -> bool {
         let coordinator = &self.request.coordinator;
-        let owners = self.owners().read;
+        let owners = self.coordinators();
         let is_ready = coordinator.replica.is_caught_up() && !coordinator.replica.gate().is_startup_check_pending();
         let coordinates = is_ready && owners.contains(&coordinator.id) && !self.request.has_healthier_owner(owners);
         coordinates && item.condition.is_none() && !self.must_read_first(item) && !self.must_read_peers()
@@ -206,7 +218,7 @@ impl KeyWrite {
             value: item.value.map(|value| value.0),
             was_replaced: false,
             has_read_peers: false,
-            needs_caught_up: request.has_caught_up_owner(owners.read),
+            needs_caught_up: request.has_caught_up_owner(self.coordinators()),
             cutoff: request.settings.cutoff,
             hints: coordinator.replica.hint_keys(&self.location.storage_key, &fallback_for),
         }
@@ -235,11 +247,20 @@ impl KeyWrite {
             if self.is_delete { peer.accepts_deletes() } else { peer.accepts_writes() }
         };
         let reachable = || fallbacks.reachable(coordinator);
-        let quorum = PutQuorum::start_joint(self.needed(), owners.read, owners.other, is_writable, reachable);
-
-        let options = ReplicationOptions { holders: Vec::new(), replaces: self.replaces };
+        let (needed, is_remote) = (self.needed(), |node| request.settings.view.is_remote(node));
+        let quorum = PutQuorum::start(needed, [owners.read, owners.other], is_writable, is_remote, reachable);
+        let needs_other_sites = !has_quorums(owners, needed, |node| !is_remote(*node));
+        let options = ReplicationOptions { holders: Vec::new(), replaces: self.replaces, needs_other_sites };
         let _entered = request.span.enter();
-        Replication::start(&coordinator.replicator, request.scope(), &self.location, minted, options, fallbacks, quorum)
+        Replication::start(
+            &coordinator.replicator,
+            request.scope(),
+            &self.location.storage_key,
+            minted,
+            options,
+            fallbacks,
+            quorum,
+        )
     }
 
     fn fallbacks(&self) -> Fallbacks {
@@ -254,7 +275,7 @@ impl KeyWrite {
 
     /// Returns two write quorums: one for the owners that serve reads, and one for the other set of owners during an
     /// ownership change.
-    fn needed(&self) -> [u8; 2] {
+    fn needed(&self) -> [Quorum; 2] {
         joint_quorums(self.request.settings.needed, self.owners())
     }
 
@@ -304,7 +325,7 @@ impl KeyWrite {
                     return self.forward_to_old_owner(*item).await;
                 }
                 let replaces_all = self.read_first(&mut item).await;
-                let owners = self.owners().read;
+                let owners = self.coordinators();
                 if self.request.should_forward(owners).await? {
                     return self.request.forward(*item, replaces_all, owners).await;
                 }

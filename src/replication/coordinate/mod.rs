@@ -5,11 +5,12 @@
 //! |---|---|---|
 //! | put | `put` | `put_context`, `key_write`, `put_batcher`, `fanout`; `overwrite` and `peer_read` for special cases |
 //! | overwrite, conditional write, command | `consensus` | `consensus_queue`, `accepts` |
-//! | get | `get` | `fast_get`, `digests`, `hedge` |
+//! | get | `get` | `fast_get`, `digests`, `hedge`; `direct_get` serves clients that coordinate a read themselves |
 //! | scan, watch | `scan`, `changes` | |
 //! | backup, restore | `records`, `restore` | |
 //!
-//! `outbox` batches the messages to each peer.
+//! `outbox` batches the messages to each peer. `relay` sends a record to another site, `pass_on` distributes it there,
+//! and `transit` tracks the records that are on their way.
 
 mod accepts;
 mod changes;
@@ -18,6 +19,7 @@ mod consensus_queue;
 mod coordinator;
 pub(crate) mod dedup;
 mod digests;
+mod direct_get;
 mod fanout;
 mod fast_get;
 mod forward;
@@ -26,19 +28,24 @@ mod hedge;
 mod key_write;
 mod outbox;
 mod overwrite;
+mod pass_on;
 mod peer_read;
 mod put;
 mod put_batcher;
 mod put_context;
 pub(crate) mod records;
+mod relay;
 pub(crate) mod restore;
 mod scan;
 pub(crate) mod scope;
+mod transit;
 
 pub(crate) use changes::changes;
 pub(crate) use coordinator::{Coordinator, ReplicaTimeouts};
+pub(crate) use direct_get::direct_get;
 pub(crate) use fast_get::begin_get;
 pub(crate) use get::{ClientKind, FetchOptions, fetch, get, span as get_span};
+pub(crate) use pass_on::pass_on;
 pub(crate) use put::{begin_put, put};
 pub(crate) use put_batcher::PutBatcher;
 pub(crate) use put_context::{ClientPut, PutOutcomes};
@@ -46,6 +53,7 @@ pub(crate) use scan::{live_page, page, scan};
 
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{Consistency, Namespace, NamespacePolicy, NodeId};
+use crate::placement::quorum::Quorum;
 use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
@@ -103,57 +111,66 @@ fn ring<'a>(view: &'a ClusterView, namespace: &Namespace) -> Result<&'a Ring, Se
     view.ring(copies).ok_or_else(|| ServeError::Internal("a ring is missing".to_owned()))
 }
 
-/// Returns the quorum size. Fails if the quorum is larger than the number of nodes in the cluster.
-fn quorum_size(
+/// Returns the level that a request uses.
+fn level(policy: &NamespacePolicy, verb: Verb, requested: Option<Consistency>) -> Consistency {
+    requested.unwrap_or(match verb {
+        Verb::Write => policy.w,
+        Verb::Read => policy.r,
+    })
+}
+
+/// Returns the quorum of a request among the owners that serve reads.
+fn quorum(
     view: &ClusterView,
-    policy: &NamespacePolicy,
+    namespace: &Namespace,
     verb: Verb,
     requested: Option<Consistency>,
-) -> Result<u8, ServeError> {
-    let (letter, default) = match verb {
-        Verb::Write => ("W", policy.w),
-        Verb::Read => ("R", policy.r),
-    };
-    let needed = requested.unwrap_or(default).needed(policy.n);
-    let needed = needed.map_err(|error| ServeError::Invalid(format!("{letter}: {error}")))?;
+) -> Result<Quorum, ServeError> {
+    quorum_in(view, ring(view, namespace)?, verb, level(policy(view, namespace)?, verb, requested))
+}
 
-    let members = view.members().len();
+/// Returns the quorum of a level in a ring. Fails if the quorum is larger than the number of nodes in the cluster.
+fn quorum_in(view: &ClusterView, ring: &Ring, verb: Verb, level: Consistency) -> Result<Quorum, ServeError> {
+    let letter = if verb == Verb::Write { "W" } else { "R" };
+    let quorum = Quorum::of_level(ring, level, view.local_site());
+    let quorum = quorum.map_err(|error| ServeError::Invalid(format!("{letter}: {error}")))?;
+
+    let (needed, members) = (quorum.size(), view.members().len());
     if usize::from(needed) > members {
         let text = format!("{letter} requires {needed} replicas, but the cluster has {members} nodes");
         // A node that is not in the layout may not know all members, so its error is retryable.
         let is_in_layout = view.layout().current.has(&view.info().node);
         return Err(if is_in_layout { ServeError::Invalid(text) } else { ServeError::Unavailable(text) });
     }
-    Ok(needed)
+    Ok(quorum)
 }
 
-/// Returns two write quorums: one for the owners that serve reads, and one for the other set of owners during an
-/// ownership change. The second quorum is capped at the replica count of that other set.
-fn write_quorums(
+/// Returns two quorums: one for the owners that serve reads, and one for the other set of owners during an ownership
+/// change. The second quorum is capped at the replica count of that other set.
+fn quorums(
     view: &ClusterView,
     namespace: &Namespace,
-    policy: &NamespacePolicy,
+    verb: Verb,
     requested: Option<Consistency>,
-) -> Result<[u8; 2], ServeError> {
-    let first = quorum_size(view, policy, Verb::Write, requested)?;
-    let Some(other) = view.other_policy(namespace).filter(|other| other.n != policy.n) else { return Ok([first; 2]) };
-    Ok([first, quorum_size(view, &other, Verb::Write, requested.map(|requested| requested.within(other.n)))?])
+) -> Result<[Quorum; 2], ServeError> {
+    let first = quorum(view, namespace, verb, requested)?;
+    let other = view.layout().next.as_ref().and_then(|_| view.other_ring(view.copies(namespace)?));
+    let Some(other) = other else { return Ok([first; 2]) };
+    let level = level(policy(view, namespace)?, verb, requested).within(other.replicas());
+    Ok([first, quorum_in(view, other, verb, level)?])
 }
 
 /// Returns the quorums to use for the two owner sets of an ownership change. If the old and the new owners are the same
-/// nodes, both entries are the larger quorum.
-fn joint_quorums(needed: [u8; 2], owners: Owners<'_>) -> [u8; 2] {
-    if owners.other.is_empty() { [needed[0].max(needed[1]); 2] } else { needed }
+/// nodes, both entries require both quorums.
+fn joint_quorums(needed: [Quorum; 2], owners: Owners<'_>) -> [Quorum; 2] {
+    if owners.other.is_empty() { [needed[0].and(needed[1]); 2] } else { needed }
 }
 
 /// Checks whether the owners that serve reads have a quorum. During an ownership change, the other set of owners must
 /// have a quorum too. Only owners for which `counts` returns true are counted. Each quorum is capped at the size of its
 /// owner set.
-fn has_quorums(owners: Owners<'_>, needed: [u8; 2], counts: impl Fn(&NodeId) -> bool) -> bool {
-    let has_enough = |(side, needed): (&[NodeId], u8)| {
-        side.iter().filter(|owner| counts(owner)).count() >= usize::from(needed).min(side.len())
-    };
-    [owners.read, owners.other].into_iter().zip(needed).all(has_enough)
+fn has_quorums(owners: Owners<'_>, needed: [Quorum; 2], counts: impl Fn(&NodeId) -> bool) -> bool {
+    needed[0].is_met(owners.read, &counts) && needed[1].is_met(owners.other, &counts)
 }
 
 /// Returns the failure of a node that did not respond before the deadline.
@@ -165,7 +182,7 @@ fn timed_out(node: NodeId, maybe_applied: bool) -> ReplicaFailure {
 fn quorum_error(
     base: &NodeHandles,
     verb: Verb,
-    needed: u8,
+    needed: Quorum,
     responded: impl IntoIterator<Item = NodeId>,
     failures: &[ReplicaFailure],
     may_appear: bool,
@@ -174,5 +191,6 @@ fn quorum_error(
     let view = base.view();
     let missing = failures.iter().map(|failure| (view.name_of(failure.node), failure.reason.clone())).collect();
     let responded = responded.into_iter().map(|node| view.name_of(node)).collect();
+    let needed = needed.size();
     ServeError::Quorum(Box::new(QuorumError { verb, needed, got: responded, missing, may_appear, trace: None }))
 }

@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::model::types::NodeId;
 use crate::model::version::RequestId;
+use crate::placement::quorum::Quorum;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, FetchOptions, dedup, get, has_quorums};
 use crate::replication::replica::Apply;
@@ -37,7 +38,7 @@ pub(super) async fn read_peers(
     storage_key: &StorageKey,
     request: Option<RequestId>,
     owners: Owners<'_>,
-    needed: [u8; 2],
+    needed: [Quorum; 2],
     scope: RequestScope<'_>,
 ) -> bool {
     // Limit the wait. An unresponsive owner may have caused the client to retry this write. Waiting for that owner must
@@ -47,7 +48,10 @@ pub(super) async fn read_peers(
         (scope.deadline.saturating_duration_since(started) / TIME_DIVISOR).min(coordinator.timeouts.replica / 2);
     let options = scope.call_options(started + timeout);
 
-    let is_reachable_peer = |node: &NodeId| *node != coordinator.id && coordinator.peer(*node).is_connected();
+    let (view, is_local) = (coordinator.view(), needed.iter().all(|quorum| quorum.is_local()));
+    let is_reachable_peer = |node: &NodeId| {
+        *node != coordinator.id && coordinator.peer(*node).is_connected() && !(is_local && view.is_remote(*node))
+    };
     let requests = owners.all().into_iter().filter(is_reachable_peer).map(async |node| {
         let record = get::read_replica(coordinator.clone(), node, storage_key.clone(), FetchOptions::RECORD, options);
         let was_replaced = async {

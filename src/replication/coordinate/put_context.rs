@@ -14,9 +14,10 @@ use crate::common::env::{Env, millis};
 use crate::common::limits;
 use crate::model::types::{ConflictPolicy, Copies, NamespacePolicy};
 use crate::model::version::RequestId;
+use crate::placement::quorum::{Quorum, SiteMajorities};
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::scope::{OwnedScope, RequestScope, StageTimings};
-use crate::replication::coordinate::{ClientKind, Coordinator, policy, quorum_size, write_quorums};
+use crate::replication::coordinate::{ClientKind, Coordinator, level, policy, quorums};
 use crate::replication::replica::OverwriteCutoff;
 use crate::wire::rpc::{PutAck, PutItem, PutRequest, ServeError, Verb, WriteMode};
 
@@ -50,7 +51,9 @@ pub(super) struct PutSettings {
     pub(super) copies: Copies,
     /// Two write quorums. The first applies to the owners that serve reads. The second applies to the other set of
     /// owners during an ownership change.
-    pub(super) needed: [u8; 2],
+    pub(super) needed: [Quorum; 2],
+    /// The per-site part of `needed`, in the form in which it is sent to a proposer.
+    pub(super) sites: SiteMajorities,
     pub(super) sloppy: bool,
     pub(super) policy: NamespacePolicy,
     /// The time limit that keeps a delayed overwrite from replacing versions written after the overwrite was sent.
@@ -65,17 +68,21 @@ impl PutSettings {
         let view = coordinator.view();
         let policy = policy(&view, &request.namespace)?.clone();
         super::check_not_recreated(coordinator, &view, &request.namespace, scope)?;
-        let mut quorums = write_quorums(&view, &request.namespace, &policy, request.w)?;
+        let sites_of = |verb, requested| SiteMajorities::of_level(level(&policy, verb, requested), view.local_site());
+        let mut needed = quorums(&view, &request.namespace, Verb::Write, request.w)?;
+        let mut sites = sites_of(Verb::Write, request.w);
         if request.w.is_none() && request.items.iter().any(|item| replaces_all(put.mode, item)) {
             // An overwrite must reach at least R replicas. With fewer, it could miss an acknowledged write that is
             // stored only on the remaining replicas.
-            let read = quorum_size(&view, &policy, Verb::Read, None)?;
-            quorums = quorums.map(|needed| needed.max(read));
+            let read = quorums(&view, &request.namespace, Verb::Read, None)?;
+            needed = [needed[0].and(read[0]), needed[1].and(read[1])];
+            sites = sites.max(sites_of(Verb::Read, None));
         }
 
         Ok(Self {
             copies: view.copies(&request.namespace).unwrap_or(Copies::settled(policy.n)),
-            needed: quorums,
+            needed,
+            sites,
             sloppy: request.sloppy.unwrap_or(policy.sloppy),
             cutoff: overwrite_cutoff(&coordinator.env, scope, max_overwrite_delay(request.items.len(), bytes)),
             policy,

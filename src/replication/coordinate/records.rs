@@ -12,26 +12,42 @@ use crate::common::limits;
 use crate::model::record;
 use crate::model::types::{Consistency, Namespace};
 use crate::model::version::Siblings;
+use crate::placement::quorum::{Quorum, SiteMajorities};
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::get::{self, ReadLevel, ReadMode};
 use crate::replication::coordinate::scan::Scan;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, keyspace, policy, quorum_size, ring};
+use crate::replication::coordinate::{Coordinator, keyspace, policy, quorum, ring};
 use crate::replication::replica::locator::KeyLocator;
 use crate::wire::backup::{BackupReply, ReadRequest, RecordsPageRequest};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::{self, Fetched, ServeError, Verb};
 
-/// Returns the read quorum for a backup. The default is at least a majority, because any one replica may lag.
-pub(super) fn backup_quorum(
+/// Returns the read quorum for a backup. The default is at least a majority, because any one replica may lag. If the
+/// namespace uses per-site levels, a whole site may lag, so the default is a majority in every site.
+fn backup_quorum(
     view: &ClusterView,
     namespace: &Namespace,
     requested: Option<Consistency>,
-) -> Result<u8, ServeError> {
+) -> Result<Quorum, ServeError> {
     let policy = policy(view, namespace)?;
-    let quorum = quorum_size(view, policy, Verb::Read, requested)?;
+    let quorum = quorum(view, namespace, Verb::Read, requested)?;
+    if requested.is_some() {
+        return Ok(quorum);
+    }
     let members = u8::try_from(view.members().len()).unwrap_or(u8::MAX);
-    Ok(if requested.is_some() { quorum } else { quorum.max((policy.n / 2 + 1).min(members)) })
+    let sites =
+        if policy.r.is_per_site() || policy.w.is_per_site() { SiteMajorities::Each } else { SiteMajorities::None };
+    let majority = Quorum::any(quorum.count().max((policy.n / 2 + 1).min(members)));
+    let per_site = Quorum::of_sites(ring(view, namespace)?, &sites);
+    Ok(if per_site.is_per_site() { per_site } else { majority })
+}
+
+/// Returns the quorum with which a watch reads keys. Unlike a backup, a watch need not wait for other sites, because it
+/// reports their writes when those arrive.
+pub(super) fn watch_quorum(view: &ClusterView, namespace: &Namespace) -> Result<Quorum, ServeError> {
+    let default = quorum(view, namespace, Verb::Read, None)?;
+    if default.is_local() { Ok(default) } else { backup_quorum(view, namespace, None) }
 }
 
 /// Converts a merged state to a record or digest for the response.

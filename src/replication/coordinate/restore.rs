@@ -21,9 +21,10 @@ use crate::membership::members::peers::{CallOptions, PeerError};
 use crate::model::record;
 use crate::model::types::{Copies, NodeId};
 use crate::model::version::{Dot, Siblings, Stamp};
+use crate::placement::quorum::Quorum;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{has_quorums, joint_quorums, policy, quorum_error, write_quorums};
+use crate::replication::coordinate::{has_quorums, joint_quorums, policy, quorum_error, quorums};
 use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::Apply;
 use crate::replication::replica::locator::{KeyLocation, Owners, key_ref};
@@ -55,7 +56,7 @@ pub(crate) async fn merge(
 
     let view = base.view();
     let policy = policy(&view, &namespace)?;
-    let needed = write_quorums(&view, &namespace, policy, w)?;
+    let needed = quorums(&view, &namespace, Verb::Write, w)?;
     let copies = view.copies(&namespace).unwrap_or(Copies::settled(policy.n));
     let keyspace = super::keyspace(&view, &namespace)?;
 
@@ -241,7 +242,7 @@ async fn query_collected(
         return Ok(merged);
     }
 
-    let needed = u8::try_from(owners.len() / 2 + 1).unwrap_or(u8::MAX);
+    let needed = Quorum::any(u8::try_from(owners.len() / 2 + 1).unwrap_or(u8::MAX));
     let responders = owners.iter().copied().filter(|owner| failures.iter().all(|failure| failure.node != *owner));
     Err(quorum_error(base, Verb::Read, needed, responders, &failures, false))
 }

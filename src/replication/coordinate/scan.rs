@@ -19,10 +19,11 @@ use crate::model::keyspace::Keyspace;
 use crate::model::record::{self, RecordError};
 use crate::model::types::{Bucket, NodeId, PartitionId};
 use crate::model::version::Siblings;
+use crate::placement::quorum::Quorum;
 use crate::placement::ring::Ring;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, get, keyspace, policy, quorum_error, quorum_size, ring};
+use crate::replication::coordinate::{Coordinator, get, keyspace, policy, quorum, quorum_error, ring};
 use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::locator::key_ref;
 use crate::replication::replica::{check_keyspace, storage_error};
@@ -49,7 +50,7 @@ pub(crate) async fn scan(
     let view = coordinator.view();
     let policy = policy(&view, &request.namespace)?;
     let ring = ring(&view, &request.namespace)?;
-    let needed = quorum_size(&view, policy, Verb::Read, request.r)?;
+    let needed = quorum(&view, &request.namespace, Verb::Read, request.r)?;
     coordinator.meters.scans.increment();
 
     let limit = usize::try_from(request.limit).unwrap_or(usize::MAX).clamp(1, limits::SCAN_PAGE_MAX);
@@ -81,7 +82,7 @@ fn read_ahead(wanted: usize, found: usize, buckets_read: u32) -> usize {
 pub(super) struct Scan<'a> {
     pub(super) coordinator: &'a Arc<Coordinator>,
     pub(super) ring: &'a Ring,
-    pub(super) needed: u8,
+    pub(super) needed: Quorum,
     pub(super) keyspace: &'a Keyspace,
     pub(super) prefix: Bytes,
     /// The maximum number of keys in a response.
@@ -191,7 +192,7 @@ impl Scan<'_> {
         Ok(merged)
     }
 
-    /// Returns the pages of `needed` replicas. A replica that cannot read its whole page does not count towards the
+    /// Returns the pages of a quorum. A replica that cannot read its whole page does not count towards the
     /// quorum, because an unreadable record must not be mistaken for an absent record.
     async fn read_quorum(
         &self,
@@ -200,17 +201,26 @@ impl Scan<'_> {
         after: Option<Bytes>,
     ) -> Result<Vec<Page>, ServeError> {
         let coordinator = self.coordinator;
-        let (up, down) = coordinator.rank_replicas(self.ring.preference_list(partition));
-        let mut order = up.into_iter().map(|(_, node)| node).chain(down);
-
+        let owners = self.ring.preference_list(partition);
+        let (up, down) = coordinator.rank_replicas(self.needed.eligible(owners));
+        let mut untried: Vec<NodeId> = up.into_iter().map(|(_, node)| node).chain(down).collect();
         let mut pages: Vec<(NodeId, Page)> = Vec::new();
         let mut failures = Vec::new();
-        let needed = usize::from(self.needed);
-        while pages.len() < needed {
-            let next: Vec<NodeId> = order.by_ref().take(needed - pages.len()).collect();
+        let is_met = |pages: &[(NodeId, Page)]| {
+            pages.len() >= usize::from(self.needed.size())
+                && self.needed.is_met(owners, |owner| pages.iter().any(|(node, _)| node == owner))
+        };
+
+        while !is_met(&pages) {
+            let mut chosen: Vec<NodeId> = pages.iter().map(|(node, _)| *node).collect();
+            untried.retain(|node| {
+                let is_useful = self.needed.is_advanced_by(*node, owners, &chosen);
+                chosen.extend(is_useful.then_some(*node));
+                !is_useful
+            });
+            let next = chosen.split_off(pages.len());
             if next.is_empty() {
-                let responded: Vec<NodeId> = pages.iter().map(|(node, _)| *node).collect();
-                return Err(quorum_error(coordinator, Verb::Read, self.needed, responded, &failures, false));
+                return Err(quorum_error(coordinator, Verb::Read, self.needed, chosen, &failures, false));
             }
 
             let responses = join_all(next.iter().map(|node| self.request_page(*node, partition, after.clone()))).await;
@@ -221,7 +231,7 @@ impl Scan<'_> {
                 }
             }
 
-            if pages.len() == needed
+            if is_met(&pages)
                 && let Err(failure) = self.fetch_omitted(bucket, &mut pages).await
             {
                 pages.retain(|(node, _)| *node != failure.node);

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use crate::model::types::NodeId;
+use crate::placement::quorum::Quorum;
 use crate::replication::quorum::ReplicaFailure;
 
 /// An instruction to send the record to a node.
@@ -37,68 +38,61 @@ pub struct PutQuorum {
     failures: Vec<ReplicaFailure>,
     /// The owners that missed the write and for which no fallback node was available.
     uncovered: Vec<NodeId>,
-    /// The two owner sets of an ownership change, each as a quorum size and a list of members. Empty if the owners are
-    /// not changing.
+    /// The owners in other sites. Their own sites provide fallback nodes and hints for them.
+    remote: Vec<NodeId>,
+    /// The requirements of an ownership change or a per-site level, each as a quorum size and a list of members. Empty
+    /// if any `needed` acknowledgements suffice.
     groups: Vec<(usize, Vec<NodeId>)>,
     decided: bool,
 }
 
 impl PutQuorum {
-    /// Starts a write that needs `needed` acknowledgements. Returns the state and the initial sends.
+    /// Starts a write. Returns the state and the initial sends.
     ///
-    /// `owners` is the preference list, and `is_up` reports each owner's liveness. `fallbacks` returns the available
-    /// fallback nodes in order of preference, or none for a strict quorum.
+    /// `owners` is the preference list, which must meet `needed[0]`. During an ownership change, `others` is the second
+    /// set of owners, which must meet `needed[1]`. A node in both sets counts for both. `fallbacks` returns the
+    /// available fallback nodes in order of preference, or none for a strict quorum.
     pub fn start(
-        needed: u8,
-        owners: &[NodeId],
+        needed: [Quorum; 2],
+        [owners, others]: [&[NodeId]; 2],
         is_up: impl Fn(NodeId) -> bool,
+        is_remote: impl Fn(NodeId) -> bool,
         fallbacks: impl FnOnce() -> Vec<NodeId>,
     ) -> (Self, Vec<SendTo>) {
-        let mut find_fallbacks = Some(fallbacks);
+        let all_owners = || owners.iter().chain(others.iter().filter(|node| !owners.contains(node))).copied();
+        let mut groups = Vec::new();
+        if !others.is_empty() || needed[0].is_per_site() {
+            let requirements = needed[0].requirements(owners).chain(needed[1].requirements(others));
+            groups.extend(requirements.map(|(needed, group)| (needed, group.to_vec())));
+        }
         let mut put = Self {
-            needed: usize::from(needed),
+            needed: usize::from(needed[0].count()),
             fallbacks: None,
             waiting: Vec::new(),
             acked: Vec::new(),
             failures: Vec::new(),
             uncovered: Vec::new(),
-            groups: Vec::new(),
+            remote: all_owners().filter(|owner| is_remote(*owner)).collect(),
+            groups,
             decided: false,
         };
+
+        let mut find_fallbacks = Some(fallbacks);
         let mut sends = Vec::with_capacity(owners.len());
-        for &owner in owners {
+        for owner in all_owners() {
             if is_up(owner) {
                 sends.push(SendTo { to: owner, hint: None });
-            } else {
-                if let Some(find_fallbacks) = find_fallbacks.take() {
-                    put.fallbacks = Some(find_fallbacks().into());
-                }
-                let reason = "is down".to_owned();
-                put.failures.push(ReplicaFailure { node: owner, reason, maybe_applied: false });
+                continue;
+            }
+            put.failures.push(ReplicaFailure { node: owner, reason: "is down".to_owned(), maybe_applied: false });
+            if !put.remote.contains(&owner) {
+                put.fallbacks
+                    .get_or_insert_with(|| find_fallbacks.take().map(|find| find().into()).unwrap_or_default());
                 sends.extend(put.cover(owner));
             }
         }
-        put.waiting.clone_from(&sends);
-        (put, sends)
-    }
 
-    /// Like `start`, but for an ownership change. The write needs `needed[0]` acknowledgements from `owners` and
-    /// `needed[1]` from `others`, each capped at the size of the set. A node in both sets counts for both.
-    pub fn start_joint(
-        needed: [u8; 2],
-        owners: &[NodeId],
-        others: &[NodeId],
-        is_up: impl Fn(NodeId) -> bool,
-        fallbacks: impl FnOnce() -> Vec<NodeId>,
-    ) -> (Self, Vec<SendTo>) {
-        if others.is_empty() {
-            return Self::start(needed[0], owners, is_up, fallbacks);
-        }
-        let mut all_owners = owners.to_vec();
-        all_owners.extend(others.iter().filter(|node| !owners.contains(node)));
-        let (mut put, sends) = Self::start(needed[0], &all_owners, is_up, fallbacks);
-        let groups = [owners, others].into_iter().zip(needed);
-        put.groups = groups.map(|(group, needed)| (usize::from(needed).min(group.len()), group.to_vec())).collect();
+        put.waiting.clone_from(&sends);
         (put, sends)
     }
 
@@ -121,8 +115,12 @@ impl PutQuorum {
         fallbacks: impl FnOnce() -> Vec<NodeId>,
     ) -> (PutStep, Option<SendTo>) {
         let Some(send) = self.stop_waiting_for(node) else { return (self.step(), None) };
-        self.fallbacks.get_or_insert_with(|| fallbacks().into());
         self.failures.push(ReplicaFailure { node, reason: reason.into(), maybe_applied });
+        if self.remote.contains(&node) {
+            return (self.step(), None);
+        }
+
+        self.fallbacks.get_or_insert_with(|| fallbacks().into());
         let next = self.cover(send.hint.unwrap_or(node));
         self.waiting.extend(next.clone());
         (self.step(), next)
@@ -131,6 +129,16 @@ impl PutQuorum {
     /// Returns the nodes that acknowledged the write.
     pub fn acked(&self) -> impl Iterator<Item = NodeId> {
         self.acked.iter().map(|send| send.to)
+    }
+
+    /// Returns the sends that were acknowledged.
+    pub fn acked_sends(&self) -> &[SendTo] {
+        &self.acked
+    }
+
+    /// Returns the owners in other sites, in order of preference.
+    pub fn remote(&self) -> &[NodeId] {
+        &self.remote
     }
 
     /// Returns the nodes that failed, with the reasons.
@@ -153,7 +161,7 @@ impl PutQuorum {
         !self.acked.is_empty() || !self.waiting.is_empty() || self.failures.iter().any(|failure| failure.maybe_applied)
     }
 
-    /// Returns the owners that missed the write and have no fallback node. Once no request is outstanding, a node that
+    /// Returns the local owners that missed the write and have no fallback node. Once no request is outstanding, a node that
     /// has the record must store hints for them.
     pub fn uncovered(&self) -> &[NodeId] {
         &self.uncovered
@@ -186,7 +194,7 @@ impl PutQuorum {
     }
 
     /// Returns the number of acknowledgements that would still be missing if the sends in `more` were also
-    /// acknowledged. During an ownership change, this is the larger shortfall of the two owner sets.
+    /// acknowledged. With several requirements, this is the largest shortfall among them.
     fn shortfall(&self, more: &[SendTo]) -> usize {
         if self.groups.is_empty() {
             return self.needed.saturating_sub(self.acked.len() + more.len());
@@ -228,9 +236,37 @@ mod tests {
         SendTo { to: NodeId(to), hint: hint.map(NodeId) }
     }
 
+    fn start(
+        needed: u8,
+        owners: &[NodeId],
+        is_up: impl Fn(NodeId) -> bool,
+        fallbacks: impl FnOnce() -> Vec<NodeId>,
+    ) -> (PutQuorum, Vec<SendTo>) {
+        start_joint([needed; 2], owners, &[], is_up, fallbacks)
+    }
+
+    fn start_joint(
+        needed: [u8; 2],
+        owners: &[NodeId],
+        others: &[NodeId],
+        is_up: impl Fn(NodeId) -> bool,
+        fallbacks: impl FnOnce() -> Vec<NodeId>,
+    ) -> (PutQuorum, Vec<SendTo>) {
+        PutQuorum::start(needed.map(Quorum::any), [owners, others], is_up, |_| false, fallbacks)
+    }
+
+    #[test]
+    fn remote_owners_get_no_fallback() {
+        let (is_up, is_remote, fallbacks) = (|node: NodeId| node.0 != 2, |node: NodeId| node.0 > 1, || vec![NodeId(8)]);
+        let (mut put, sends) = PutQuorum::start([Quorum::any(2); 2], [&OWNERS, &[]], is_up, is_remote, fallbacks);
+        assert_eq!(sends, [send(1, None), send(3, None)]);
+        assert_eq!(put.fail(NodeId(3), "timed out", true, fallbacks), (PutStep::GiveUp, None));
+        assert_eq!(put.uncovered(), []);
+    }
+
     #[test]
     fn succeeds_at_w_and_hints_late_failure() {
-        let (mut put, sends) = PutQuorum::start(2, &OWNERS, |_| true, Vec::new);
+        let (mut put, sends) = start(2, &OWNERS, |_| true, Vec::new);
         assert_eq!(sends, [send(1, None), send(2, None), send(3, None)]);
         assert_eq!(put.ack(NodeId(1)), PutStep::Wait);
         assert_eq!(put.ack(NodeId(3)), PutStep::Succeed);
@@ -240,7 +276,7 @@ mod tests {
 
     #[test]
     fn down_and_failing_owners_get_fallbacks() {
-        let (mut put, sends) = PutQuorum::start(3, &OWNERS, |node| node != NodeId(2), || vec![NodeId(8), NodeId(9)]);
+        let (mut put, sends) = start(3, &OWNERS, |node| node != NodeId(2), || vec![NodeId(8), NodeId(9)]);
         assert_eq!(sends, [send(1, None), send(8, Some(2)), send(3, None)]);
         put.ack(NodeId(1));
         assert_eq!(put.fail(NodeId(3), "lost", true, Vec::new), (PutStep::Wait, Some(send(9, Some(3)))));
@@ -251,7 +287,7 @@ mod tests {
 
     #[test]
     fn strict_quorum_gives_up_early() {
-        let (mut put, sends) = PutQuorum::start(2, &OWNERS, |node| node == NodeId(1), Vec::new);
+        let (mut put, sends) = start(2, &OWNERS, |node| node == NodeId(1), Vec::new);
         assert_eq!(sends, [send(1, None)]);
         assert_eq!(put.ack(NodeId(1)), PutStep::GiveUp);
         assert_eq!(put.failures().len(), 2);
@@ -260,7 +296,7 @@ mod tests {
 
     #[test]
     fn nothing_appears_when_nothing_was_sent() {
-        let (mut put, sends) = PutQuorum::start(2, &OWNERS, |node| node == NodeId(1), Vec::new);
+        let (mut put, sends) = start(2, &OWNERS, |node| node == NodeId(1), Vec::new);
         assert_eq!(sends.len(), 1);
         assert_eq!(put.fail(NodeId(1), "is full", false, Vec::new).0, PutStep::GiveUp);
         assert!(!put.may_appear());
@@ -278,7 +314,7 @@ mod tests {
             let owners: Vec<NodeId> = (0..n).map(NodeId).collect();
             let is_up = |node: NodeId| up[usize::try_from(node.0).unwrap() % up.len()];
             let fallbacks = || (n..n + spare).map(NodeId).filter(|node| is_up(*node)).collect();
-            let (mut put, mut queue) = PutQuorum::start(needed, &owners, is_up, fallbacks);
+            let (mut put, mut queue) = start(needed, &owners, is_up, fallbacks);
             let mut decisions = Vec::new();
             let mut results = results.into_iter().cycle();
             let nothing_sent = queue.is_empty();
@@ -309,21 +345,20 @@ mod tests {
     #[test]
     fn joint_quorum_needs_both_owner_sets() {
         let others = [NodeId(2), NodeId(3), NodeId(4)];
-        let (mut put, sends) = PutQuorum::start_joint([2; 2], &OWNERS, &others, |_| true, Vec::new);
+        let (mut put, sends) = start_joint([2; 2], &OWNERS, &others, |_| true, Vec::new);
         assert_eq!(sends, [send(1, None), send(2, None), send(3, None), send(4, None)]);
         assert_eq!(put.ack(NodeId(1)), PutStep::Wait);
         assert_eq!(put.ack(NodeId(2)), PutStep::Wait, "the second set has only one acknowledgement");
         assert_eq!(put.ack(NodeId(4)), PutStep::Succeed);
-        let (mut put, sends) =
-            PutQuorum::start_joint([2; 2], &OWNERS, &others, |node| node.0 > 2, || vec![NodeId(8), NodeId(9)]);
+        let (mut put, sends) = start_joint([2; 2], &OWNERS, &others, |node| node.0 > 2, || vec![NodeId(8), NodeId(9)]);
         assert_eq!(sends, [send(8, Some(1)), send(9, Some(2)), send(3, None), send(4, None)]);
         assert_eq!(put.ack(NodeId(8)), PutStep::Wait);
         assert_eq!(put.ack(NodeId(9)), PutStep::Wait, "only one of the fallback nodes counts for the second set");
         assert_eq!(put.ack(NodeId(3)), PutStep::Succeed);
         // The replica count grows from one to three. The first owner alone is a quorum of the old set only.
-        let (mut put, _) = PutQuorum::start_joint([1, 2], &OWNERS[..1], &OWNERS, |_| true, Vec::new);
+        let (mut put, _) = start_joint([1, 2], &OWNERS[..1], &OWNERS, |_| true, Vec::new);
         assert_eq!([put.ack(NodeId(1)), put.ack(NodeId(3))], [PutStep::Wait, PutStep::Succeed]);
-        let (put, _) = PutQuorum::start_joint([2; 2], &OWNERS, &[], |_| true, Vec::new);
+        let (put, _) = start_joint([2; 2], &OWNERS, &[], |_| true, Vec::new);
         assert!(put.groups.is_empty());
     }
 
@@ -346,7 +381,7 @@ mod tests {
             let last = n.max(shift + m);
             let is_up = |node: NodeId| up[usize::try_from(node.0).unwrap() % up.len()];
             let fallbacks = || (last..last + spare).map(NodeId).filter(|node| is_up(*node)).collect();
-            let (mut put, mut queue) = PutQuorum::start_joint(needed, &owners, &others, is_up, fallbacks);
+            let (mut put, mut queue) = start_joint(needed, &owners, &others, is_up, fallbacks);
             let groups = [(needed[0], owners.as_slice()), (needed[1], others.as_slice())];
             let is_met = |sends: &[SendTo]| {
                 groups.iter().all(|(needed, group)| have(group, sends.iter()) >= usize::from(*needed).min(group.len()))

@@ -72,7 +72,7 @@ impl Replica {
 
     /// Votes on a prepare request, the first phase of Paxos.
     pub(crate) async fn prepare(&self, prepare: Prepare, deadline: Instant) -> Result<Prepared, ServeError> {
-        let Prepare { key, ballot, requests } = prepare;
+        let Prepare { key, ballot, requests, known } = prepare;
         let key = self.locator.storage_key_of(key)?;
         let epoch = self.wait_until_readable(deadline).await?;
         let (record, confirmed) = match self.submit(|reply| Op::Prepare(key.clone(), ballot, reply)).await?? {
@@ -89,7 +89,11 @@ impl Replica {
         }
         let history_ms = millis(self.dedup_window());
         self.check_still_readable(epoch)?;
-        Ok(Prepared::Promised(Promise { record, confirmed, applied, history_ms }))
+        let promise = Promise { record, confirmed, applied, history_ms };
+        if known.is_some() && known == promise.record.as_ref().and_then(|record| record::digest(record)) {
+            return Ok(Prepared::PromisedKnown(Promise { record: None, ..promise }));
+        }
+        Ok(Prepared::Promised(promise))
     }
 
     /// Votes on the proposals of one message. `transit` is the time that the message took to arrive. Returns one vote

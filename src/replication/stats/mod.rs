@@ -94,6 +94,8 @@ pub(crate) struct Meters {
     pub(crate) read_repairs: Counter,
     pub(crate) hedges: Counter,
     pub(crate) fallback_writes: Counter,
+    pub(crate) relayed: Counter,
+    pub(crate) direct_gets: Counter,
     /// Delayed duplicates of writes that had already been overwritten.
     pub(crate) late_duplicates: Counter,
     pub(crate) hints_created: Counter,
@@ -200,7 +202,7 @@ impl Meters {
     }
 
     /// Returns the plain counters, each with its name in the status report and its help text.
-    pub(crate) fn counters(&self) -> [(&'static str, &'static str, &Counter); 41] {
+    pub(crate) fn counters(&self) -> [(&'static str, &'static str, &Counter); 43] {
         [
             ("puts", "Keys written or deleted through this node, or forwarded by it.", &self.puts),
             ("gets", "Keys read through this node.", &self.gets),
@@ -224,6 +226,8 @@ impl Meters {
             ("read_repairs", "Replicas updated by read repair.", &self.read_repairs),
             ("hedges", "Reads sent to an extra replica because another was slow.", &self.hedges),
             ("stand_ins", "Writes sent to a fallback node instead of an owner.", &self.fallback_writes),
+            ("relayed", "Records sent to a relay in another site.", &self.relayed),
+            ("direct_gets", "Reads of this replica by clients that asked the owners directly.", &self.direct_gets),
             ("late_writes", "Delayed duplicates of replaced writes that deduplication removed.", &self.late_duplicates),
             ("hints_kept", "Hints created by this node as coordinator.", &self.hints_created),
             ("hints_delivered", "Hints delivered to their owner.", &self.hints_delivered),

@@ -85,9 +85,9 @@ impl Rebalancer {
         ))
     }
 
-    /// Fails if any node runs an older release that does not support the catalog. Checks all members, and also the
+    /// Fails if any node runs an older release that supports neither the catalog nor sites. Checks all members, and also the
     /// running nodes that are not in the layout.
-    async fn check_upgraded(&self) -> Result<(), ServeError> {
+    pub(super) async fn check_upgraded(&self) -> Result<(), ServeError> {
         let gossiped = self.gossip.report().await?.members;
         let view = self.view();
         let members = view.layout().members().into_keys().filter(|name| !view.layout().is_dead(name));
@@ -99,18 +99,21 @@ impl Rebalancer {
         if old.is_empty() { Ok(()) } else { Err(ServeError::Unavailable(catalog::upgrade_incomplete(&old))) }
     }
 
-    /// Checks whether the change adds a node whose release is too old to enforce the catalog. If so, returns the error
-    /// with which the change must be rejected.
+    /// Checks whether the change involves a node whose release is too old for the catalog or for sites. If so, returns
+    /// the error with which the change must be rejected.
     pub(super) async fn check_new_member(&self, change: &Change) -> Result<Option<ChangeError>, ServeError> {
+        if change.names_site() {
+            self.check_upgraded().await?;
+        }
         let (Change::Join { name, .. } | Change::Replace { new: name, .. }) = change else { return Ok(None) };
-        if self.views.catalog().version == 0 {
+        if self.views.catalog().version == 0 && !self.view().layout().names_sites() {
             return Ok(None);
         }
 
         let gossiped = self.gossip.report().await?.members;
         Ok(self.predates_catalog(name, &gossiped).then(|| {
             ChangeError::Limit(format!(
-                "{name} runs an older release, which enforces neither revocations nor namespace changes; upgrade it first"
+                "{name} runs an older release, without revocations, namespace changes or sites; upgrade it first"
             ))
         }))
     }

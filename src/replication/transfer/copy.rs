@@ -21,6 +21,8 @@ use crate::model::hash::ClusterHash;
 use crate::model::types::{Copies, NodeId};
 use crate::model::version::Ballot;
 use crate::placement::layout::Stage;
+use crate::placement::quorum::Quorum;
+use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::replication::repair::sync;
@@ -150,23 +152,25 @@ pub(super) fn gained_count(base: &NodeHandles) -> usize {
 ///
 /// A write may be missing on up to N - W current owners. If N is unchanged, the quorums of the next layout tolerate the
 /// same number of missing copies. A node that already owns a partition therefore fetches it only if the replica count
-/// changes.
+/// changes in some site.
 pub(super) fn gained(node_id: NodeId, view: &ClusterView) -> Vec<GainedTree> {
     let dead: BTreeSet<NodeId> = view.layout().dead().map(ClusterHash::node_id).collect();
     let mut gained = Vec::new();
     for copies in view.all_copies() {
         let (Some(current), Some(next)) = (view.ring(copies), view.other_ring(copies)) else { continue };
-        let w = least_write_quorum(view, copies);
+        let w = least_write_quorum(view, copies, current);
         for partition in next.owned(node_id) {
             let current_owners = current.preference_list(partition);
             let owns = current_owners.contains(&node_id);
-            if owns && !copies.is_changing() {
+            if owns && !copies.is_changing() && current.sites() == next.sites() {
                 continue;
             }
 
             let needed = (current_owners.len() + 1).saturating_sub(w).max(1) - usize::from(owns);
             let others = current_owners.iter().copied().filter(|node| *node != node_id && !dead.contains(node));
-            let owners: Vec<NodeId> = others.collect();
+            let mut owners: Vec<NodeId> = others.collect();
+            // The first owner supplies most of the data, so start in this site.
+            owners.sort_by_key(|owner| view.is_remote(*owner));
             let sources_needed = needed.min(owners.len());
             if sources_needed > 0 || !owns {
                 gained.push(GainedTree { tree: TreeId { partition, copies }, owners, sources_needed });
@@ -177,9 +181,10 @@ pub(super) fn gained(node_id: NodeId, view: &ClusterView) -> Vec<GainedTree> {
 }
 
 /// Returns the smallest write quorum among the namespaces with this replica count.
-fn least_write_quorum(view: &ClusterView, copies: Copies) -> usize {
+fn least_write_quorum(view: &ClusterView, copies: Copies, ring: &Ring) -> usize {
     let matching = view.namespaces().filter(|(name, _)| view.copies(name) == Some(copies));
-    matching.map(|(_, policy)| policy.w.needed(policy.n).map_or(1, usize::from)).min().unwrap_or(1)
+    let quorums = matching.flat_map(|(_, policy)| Quorum::in_every_site(ring, policy.w));
+    quorums.map(|quorum| usize::from(quorum.size())).min().unwrap_or(1)
 }
 
 /// Asks the current owners to confirm the layout, and returns those that did. From then on, those owners accept writes

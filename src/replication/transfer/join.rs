@@ -46,6 +46,14 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>, JoinRole { quic, zone, weig
             return;
         }
 
+        // A node of an older release could not decode a layout with sites.
+        if change.names_site()
+            && let Err(error) = rebalancer.check_upgraded().await
+        {
+            tracing::warn!(%error, "a node cannot join in another site yet; will retry");
+            pause(BACKOFF.1).await;
+            continue;
+        }
         match propose::join(&rebalancer, &change, Instant::now() + JOIN_TIMEOUT).await {
             Ok(layout) => {
                 return tracing::info!(

@@ -17,8 +17,9 @@ use tokio::time::Instant;
 use crate::common::env::pause;
 use crate::membership::members::peers::Peers;
 use crate::model::hash::ClusterHash;
-use crate::model::types::{Consistency, NodeId, NodeName};
+use crate::model::types::{NodeId, NodeName};
 use crate::placement::layout::{self, ChangeError, Layout, LeaderView, Obstacle, Progress, Report};
+use crate::placement::quorum::Quorum;
 use crate::placement::view::ClusterView;
 use crate::replication::transfer::{Rebalancer, copy, propose, request_by_name};
 use crate::wire::layout::LayoutRequest;
@@ -206,12 +207,10 @@ fn forms_quorum(view: &ClusterView, down: &[&NodeName]) -> bool {
     view.namespaces().any(|(name, policy)| {
         let Some(copies) = view.copies(name) else { return false };
         let Some(ring) = view.ring_before(copies) else { return false };
-        let quorum_size = |level: Consistency| level.within(copies.now).needed(copies.now).map_or(1, usize::from);
-        let quorum = quorum_size(policy.r).min(quorum_size(policy.w));
-
-        ring.partitions().iter().any(|partition| {
-            let owners = ring.preference_list(partition);
-            owners.iter().filter(|owner| down.contains(owner)).count() >= quorum.min(owners.len())
+        let mut quorums = [policy.r, policy.w].into_iter().flat_map(|level| Quorum::in_every_site(ring, level));
+        quorums.any(|quorum| {
+            let mut lists = ring.partitions().iter().map(|partition| ring.preference_list(partition));
+            lists.any(|owners| quorum.is_met(owners, |owner| down.contains(owner)))
         })
     })
 }

@@ -10,6 +10,7 @@ use crate::common::limits;
 use crate::model::collection::EncodedValue;
 use crate::model::types::Namespace;
 use crate::net::Permission;
+use crate::placement::quorum::Quorum;
 use crate::resp::args::{ScanOptions, glob_matches, integer, is, literal_prefix};
 use crate::resp::commands::pages::Pages;
 use crate::resp::parse::Args;
@@ -34,7 +35,9 @@ pub(in crate::resp) async fn del(scope: CommandScope, args: Args) -> CommandResu
     keys.sort_unstable();
     keys.dedup();
 
-    if let [key] = &keys[..] {
+    if let [key] = &keys[..]
+        && !scope.writes_locally(key)
+    {
         return scope.update(key, &args[..2]).await;
     }
     keys.iter().try_for_each(|key| scope.validate(key, &[Permission::Get, Permission::Delete]))?;
@@ -59,6 +62,14 @@ pub(in crate::resp) async fn del(scope: CommandScope, args: Args) -> CommandResu
 
 /// Deletes a key. Returns whether it existed.
 async fn delete(scope: &CommandScope, key: &Bytes) -> Result<bool, CommandError> {
+    if scope.writes_locally(key) {
+        // Counting the key atomically would need the other sites. Delete it even if it seems absent, because the read
+        // may use a smaller quorum than the write.
+        let existed = scope.read(key).await?.value.is_some();
+        scope.write_all(vec![KeyWrite { key: key.clone(), value: None }]).await?;
+        return Ok(existed);
+    }
+
     let reply = scope.update(key, &[Bytes::from_static(b"del"), key.clone()]).await?;
     Ok(reply.encodes(&Reply::boolean(true)))
 }
@@ -311,9 +322,7 @@ pub(in crate::resp) async fn wait(scope: CommandScope, args: Args) -> CommandRes
     if integer(&args[1])? < 0 || integer(&args[2])? < 0 {
         return Err(CommandError::from_static("ERR timeout is negative"));
     }
-    let view = scope.server.local.view();
-    let policy = view.policy(scope.server.database(scope.state.database));
-    let replicas = policy.and_then(|policy| scope.state.w.unwrap_or(policy.w).needed(policy.n).ok());
+    let replicas = scope.write_quorum(scope.server.database(scope.state.database)).map(Quorum::size);
     Ok(Reply::Integer(i64::from(replicas.unwrap_or(1).saturating_sub(1))))
 }
 

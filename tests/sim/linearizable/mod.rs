@@ -32,7 +32,7 @@ use crate::linearizability::workload::{NativeClient, Options, RedisClient, Workl
 use crate::linearizable::faults::{Fault, Injector};
 use crate::listeners::{COMMAND_TIMEOUT, Listeners};
 use crate::network::Conditions;
-use crate::ownership::{join, node};
+use crate::ownership::node;
 use crate::world::{Simulation, env_or, for_each_seed, seeds, simulate};
 
 const REDIS_CLIENTS: usize = 5;
@@ -90,6 +90,7 @@ impl Event {
 #[derive(Debug, Clone)]
 struct Plan {
     nodes: usize,
+    site_size: Option<usize>,
     sloppy: bool,
     last_write_wins: bool,
     event: Event,
@@ -130,12 +131,22 @@ impl Plan {
         }
         // Only one node at a time may lose its data.
         faults.retain(|fault| !(fault.loses_data() && event.loses_node()));
-        Self { nodes, sloppy, last_write_wins: rng.random_bool(0.5), event, faults, conditions }
+        Self { nodes, site_size: None, sloppy, last_write_wins: rng.random_bool(0.5), event, faults, conditions }
+    }
+
+    /// Divides the nodes into sites. A node that joins five nodes completes the last site, and a node that joins three
+    /// nodes starts a new site.
+    fn with_sites(self, rng: &mut StdRng) -> Self {
+        let site_size = if self.nodes == 3 { 1 } else { rng.random_range(2..=3) };
+        // A replacement must be in the site of the lost node, and no site is large enough for more copies.
+        let event = if matches!(self.event, Event::Replace | Event::AddCopies) { Event::Join } else { self.event };
+        Self { site_size: Some(site_size), event, ..self }
     }
 
     fn setup(&self, rng: &mut StdRng) -> Setup {
         Setup {
             nodes: self.nodes,
+            site_size: self.site_size,
             strict: !self.sloppy,
             last_write_wins: self.last_write_wins,
             durability: Some(Durability::EveryBatch),
@@ -152,7 +163,10 @@ impl Plan {
         let name = node(LEAVING_NODE);
         let added = self.nodes + 1;
         match self.event {
-            Event::Join | Event::CancelJoin => Some(join(added)),
+            Event::Join | Event::CancelJoin => {
+                let zone = Setup { site_size: self.site_size, ..Setup::default() }.zone(added);
+                Some(Change::Join { name: node(added), quic: address(added).to_string(), zone, weight: 100 })
+            }
             Event::Remove => Some(Change::Remove { name }),
             Event::Replace => Some(Change::Replace { old: name, new: node(added), quic: address(added).to_string() }),
             Event::Leave => Some(Change::Leave { name }),
@@ -313,9 +327,10 @@ struct Summary {
 }
 
 /// Returns the run's summary, or a report of its failure.
-async fn scenario(simulation: Simulation, sloppy: bool) -> Result<Summary, String> {
+async fn scenario(simulation: Simulation, sloppy: bool, has_sites: bool) -> Result<Summary, String> {
     let mut rng = simulation.rng(if sloppy { "sloppy plan" } else { "strict plan" });
     let plan = Plan::new(sloppy, &mut rng);
+    let plan = if has_sites { plan.with_sites(&mut rng) } else { plan };
     let options = Options {
         hot_keys: rng.random_range(2..=3),
         plain: !sloppy,
@@ -376,18 +391,18 @@ async fn scenario(simulation: Simulation, sloppy: bool) -> Result<Summary, Strin
     Ok(Summary { reads, writes, atomic, faults, changed_owners, removed_tombstones, configurations, trace })
 }
 
-fn run(seed: u64, sloppy: bool) -> Result<Summary, String> {
-    simulate(seed, 0.1, move |simulation| scenario(simulation, sloppy))
+fn run(seed: u64, sloppy: bool, has_sites: bool) -> Result<Summary, String> {
+    simulate(seed, 0.1, move |simulation| scenario(simulation, sloppy, has_sites))
 }
 
 /// Runs the seeds that the environment selects, prints the totals, and fails if any seed fails.
-fn run_seeds(first: u64, sloppy: bool) {
+fn run_seeds(first: u64, sloppy: bool, has_sites: bool) {
     let seeds = match std::env::var_os("SIM_SEED") {
         Some(_) => env_or("SIM_SEED", first)..env_or("SIM_SEED", first) + 1,
         None => seeds(first, 10),
     };
     let results = for_each_seed(seeds.clone(), |seed| {
-        run(seed, sloppy).map_err(|report| {
+        run(seed, sloppy, has_sites).map_err(|report| {
             eprintln!("seed {seed}: {report}\n");
             seed
         })
@@ -423,17 +438,22 @@ fn run_seeds(first: u64, sloppy: bool) {
 
 #[test]
 fn all_commands_with_strict_quorums() {
-    run_seeds(1, false);
+    run_seeds(1, false, false);
+}
+
+#[test]
+fn all_commands_across_sites() {
+    run_seeds(1, false, true);
 }
 
 /// With sloppy quorums, plain reads and writes may use fallback nodes and are not linearizable. The clients therefore
 /// send only read-modify-write commands and strict reads.
 #[test]
 fn conditional_commands_with_sloppy_quorums() {
-    run_seeds(1, true);
+    run_seeds(1, true, false);
 }
 
 #[test]
 fn runs_are_deterministic() {
-    assert_eq!(run(3, false), run(3, false));
+    assert_eq!(run(3, false, false), run(3, false, false));
 }

@@ -34,7 +34,7 @@ fn instability(cluster: &Cluster, without: &[usize]) -> Option<String> {
 }
 
 /// Waits until the change has finished and all nodes have confirmed the same layout.
-pub(super) async fn wait_until_stable(cluster: &Cluster) {
+pub(crate) async fn wait_until_stable(cluster: &Cluster) {
     wait_until_stable_without(cluster, &[]).await;
 }
 
@@ -49,7 +49,7 @@ pub(super) async fn wait_until_stable_without(cluster: &Cluster, without: &[usiz
 
 /// Waits until the owners of each partition have identical data and no other node has data of that partition. Then
 /// checks that ownership is balanced.
-pub(super) async fn converged(cluster: &Cluster) {
+pub(crate) async fn converged(cluster: &Cluster) {
     let layout = cluster.layout_of(cluster.running()[0]).layout;
     let view = ClusterView::new(cluster.info.with_layout(layout)).unwrap();
     let start = Instant::now();

@@ -6,7 +6,7 @@
 //! checks the load; `checks` verifies the final state.
 
 mod catalog;
-mod checks;
+pub(crate) mod checks;
 mod copies;
 mod history;
 mod lost_nodes;

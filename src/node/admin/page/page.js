@@ -231,6 +231,13 @@ const MEMBER_COLUMNS = [
   { label: "Certificate", numeric: true, finding: "certificate_ends", show: certificate },
 ];
 
+const SITE_COLUMNS = [
+  { label: "Site", show: (lag) => lag.site },
+  { label: "Behind site", show: (lag) => lag.behind },
+  { label: "Writes", numeric: true, help: "Writes that have not reached the site yet", show: (lag) => short(lag.writes) },
+  { label: "Lag", numeric: true, help: "The age of the oldest of those writes", show: (lag) => (lag.writes ? duration(lag.oldest_ms) : "none") },
+];
+
 const NAMESPACE_COLUMNS = [
   { label: "Namespace", show: (namespace) => namespace.name },
   { label: "Replicas", show: (namespace) => namespace.n },
@@ -332,6 +339,8 @@ function show(cluster) {
     find("charts").replaceChildren(...CHARTS.map((one) => chart(one, hour)));
   }
   members();
+  find("sites").hidden = !cluster.site_lag.length;
+  table("site-lag", SITE_COLUMNS, cluster.site_lag);
   table("namespaces", NAMESPACE_COLUMNS, cluster.namespaces);
 }
 

@@ -5,6 +5,7 @@ use tokio::time::Instant;
 use crate::common::env::millis;
 use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
 use crate::model::types::NodeId;
+use crate::placement::quorum::Quorum;
 use crate::replication::coordinate::consensus::owners::{can_vote, is_healthy};
 use crate::replication::coordinate::consensus_queue::{Key, Pending};
 use crate::replication::coordinate::{Coordinator, policy, quorum_error, recreated};
@@ -30,12 +31,16 @@ pub(super) async fn forward(coordinator: &Coordinator, key: &Key, pending: &Pend
         return Forwarded::Done(Err(recreated(&key.namespace)));
     }
     let owners = Owners::at(&view, &key.namespace, key.location.position).read;
-    let (healthy, others): (Vec<NodeId>, Vec<NodeId>) = owners.iter().partition(|node| is_healthy(coordinator, **node));
+    // All owners must agree on the order, so that a contended key ends up at one proposer. Any other node prefers the
+    // owners in its own site, which saves crossing to another site and back.
+    let is_owner = owners.contains(&coordinator.id);
+    let mut order: Vec<NodeId> = owners.to_vec();
+    order.sort_by_key(|node| (!is_healthy(coordinator, *node), !is_owner && view.is_remote(*node)));
     let is_read = *pending.operation() == Operation::Read;
     coordinator.meters.forwarded.count(usize::from(!is_read));
 
     let mut failures = Vec::new();
-    for node in healthy.into_iter().chain(others) {
+    for node in order {
         if node == coordinator.id {
             if can_vote(coordinator, node) {
                 return Forwarded::RunHere;
@@ -72,6 +77,6 @@ pub(super) async fn forward(coordinator: &Coordinator, key: &Key, pending: &Pend
 
     let verb = if is_read { Verb::Read } else { Verb::Write };
     let may_appear = failures.iter().any(|failure| failure.maybe_applied);
-    let error = |n: u8| quorum_error(coordinator, verb, n / 2 + 1, [], &failures, may_appear);
+    let error = |n: u8| quorum_error(coordinator, verb, Quorum::any(n / 2 + 1), [], &failures, may_appear);
     Forwarded::Done(Err(policy(&view, &key.namespace).map_or_else(|error| error, |policy| error(policy.n))))
 }

@@ -11,19 +11,22 @@ mod evaluate;
 mod forward;
 mod owners;
 mod proposer;
+mod remote_votes;
 mod round;
 mod votes;
 
 use std::sync::Arc;
 
-pub(super) use owners::{Availability, availability, majority};
+pub(super) use owners::{Availability, availability, extra_replicas, majority};
 pub(crate) use proposer::submit;
 use tokio::sync::oneshot;
 
+use crate::model::types::NodeId;
+use crate::placement::quorum::SiteMajorities;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::consensus_queue::{Key, Pending};
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, check_not_recreated, keyspace, policy, quorum_size};
+use crate::replication::coordinate::{Coordinator, check_not_recreated, keyspace, policy, quorum};
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::stopped_midway;
 use crate::wire::command::CommandRequest;
@@ -42,25 +45,35 @@ pub(crate) fn command(base: &NodeHandles, request: &CommandRequest) -> Result<Op
         return Ok(None);
     }
 
-    let needed = quorum_size(&view, policy, Verb::Write, w)?;
-    let replicas = if needed > majority[0] { needed } else { 0 };
+    let replicas = extra_replicas(quorum(&view, &namespace, Verb::Write, w)?, majority[0]);
+    let sites = SiteMajorities::of_level(w.unwrap_or(policy.w), view.local_site());
     let operation = Operation::Command(KeyCommand { encoded: command, watch });
-    Ok(Some(Submission { namespace, key, operation, replicas, sloppy: false, age_ms: 0 }))
+    Ok(Some(Submission { namespace, key, operation, replicas, sites, sloppy: false, age_ms: 0 }))
 }
 
-/// Runs an operation and waits for its result. If `is_pinned` is set, the operation is not forwarded to another owner.
+/// Runs an operation and waits for its result. `sender` is the node that forwarded the operation, if any.
 pub(crate) async fn run(
     coordinator: &Arc<Coordinator>,
     submission: Submission,
-    is_pinned: bool,
+    sender: Option<NodeId>,
     scope: RequestScope<'_>,
 ) -> Result<Applied, ServeError> {
     rpc::check_key(&submission.key)?;
-    let location = {
+    let (location, is_pinned) = {
         let view = coordinator.view();
         check_not_recreated(coordinator, &view, &submission.namespace, scope)?;
-        coordinator.locator.locate(keyspace(&view, &submission.namespace)?, &submission.key)
+        let location = coordinator.locator.locate(keyspace(&view, &submission.namespace)?, &submission.key);
+
+        // An operation is normally forwarded only once. A node that does not own the key forwards to an owner in its
+        // own site, however, and that owner may have to pass a contended key on to the first owner in another site.
+        let owners = Owners::at(&view, &submission.namespace, location.position).read;
+        let is_first_hop = |sender: NodeId| {
+            let has_remote_owner = owners.iter().any(|owner| view.is_remote(*owner));
+            has_remote_owner && owners.contains(&coordinator.id) && !owners.contains(&sender) && !view.is_remote(sender)
+        };
+        (location, sender.is_some_and(|sender| !is_first_hop(sender)))
     };
+
     let key = Key { namespace: submission.namespace.clone(), location };
 
     let (sender, result) = oneshot::channel();

@@ -1,6 +1,7 @@
 //! Decides which owners of a key can vote, and which of them should propose.
 
 use crate::model::types::{Namespace, NamespacePolicy, NodeId};
+use crate::placement::quorum::Quorum;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::{has_quorums, joint_quorums};
@@ -18,22 +19,27 @@ pub(in crate::replication::coordinate) enum Availability {
     NoMajority,
 }
 
-/// Returns two majority sizes. The first is for the owners that serve reads. The second applies during an ownership
+/// Returns two majorities. The first is for the owners that serve reads. The second applies during an ownership
 /// change, and is for the other set of owners, which also receives writes.
 pub(in crate::replication::coordinate) fn majority(
     view: &ClusterView,
     namespace: &Namespace,
     policy: &NamespacePolicy,
     owners: Owners<'_>,
-) -> [u8; 2] {
+) -> [Quorum; 2] {
     let other = view.other_policy(namespace).map_or(policy.n, |other| other.n);
-    joint_quorums([policy.n / 2 + 1, other / 2 + 1], owners)
+    joint_quorums([policy.n, other].map(|n| Quorum::any(n / 2 + 1)), owners)
+}
+
+/// Returns the value of `Submission::replicas` for a request with the quorum `needed`.
+pub(in crate::replication::coordinate) fn extra_replicas(needed: Quorum, majority: Quorum) -> u8 {
+    if needed.count() > majority.count() { needed.count() } else { 0 }
 }
 
 pub(in crate::replication::coordinate) fn availability(
     base: &NodeHandles,
     owners: Owners<'_>,
-    majority: [u8; 2],
+    majority: [Quorum; 2],
 ) -> Availability {
     if has_quorums(owners, majority, |node| can_vote(base, *node)) {
         Availability::Majority

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use tokio::time::{Instant, timeout_at};
 
 use crate::common::env::millis;
@@ -11,13 +12,16 @@ use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
 use crate::model::record;
 use crate::model::types::{Copies, NamespacePolicy, NodeId};
 use crate::model::version::{Ballot, RequestId, Siblings};
+use crate::placement::quorum::Quorum;
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::consensus::owners::{can_vote, majority};
+use crate::replication::coordinate::consensus::remote_votes;
 use crate::replication::coordinate::consensus::votes::{Responses, Tally};
 use crate::replication::coordinate::consensus_queue::{Key, Pending};
 use crate::replication::coordinate::fanout::{Fallbacks, Replication, ReplicationOptions};
+use crate::replication::coordinate::relay::{self, SiteDelivery};
 use crate::replication::coordinate::scope::{OwnedScope, StageTimings};
-use crate::replication::coordinate::{Coordinator, has_quorums, policy, quorum_error, timed_out};
+use crate::replication::coordinate::{Coordinator, has_quorums, joint_quorums, policy, quorum_error, timed_out};
 use crate::replication::quorum::{PutQuorum, ReplicaFailure};
 use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::replica::locator::{Owners, key_ref};
@@ -27,6 +31,7 @@ use crate::replication::stats::Stage;
 use crate::storage::StorageKey;
 use crate::wire::blob::Blob;
 use crate::wire::consensus::{Accept, Operation, Prepare, Prepared, Promise, Unprepared};
+use crate::wire::relay::{Payload, RelayItem};
 use crate::wire::rpc::{Fetched, Reply, Request, ServeError, Verb};
 use crate::wire::sync::TreeId;
 
@@ -52,11 +57,11 @@ pub(super) struct Round {
     view: Arc<ClusterView>,
     tree: TreeId,
     pub(super) policy: NamespacePolicy,
-    /// The size of a majority in each set of owners. The first set serves reads. The second set exists only during an
+    /// The majority of each set of owners. The first set serves reads. The second set exists only during an
     /// ownership change.
-    majority: [u8; 2],
-    /// The number of replicas that must hold the result, at least a majority.
-    needed: [u8; 2],
+    majority: [Quorum; 2],
+    /// The replicas that must hold the result, at least a majority.
+    needed: [Quorum; 2],
     /// Whether fallback nodes may store the result for owners that are down.
     sloppy: bool,
     verb: Verb,
@@ -105,11 +110,16 @@ impl Round {
             stages: StageTimings::default(),
             work,
         };
+        let requested = [view.ring(copies), view.other_ring(copies).or(view.ring(copies))].map(|ring| {
+            let sites = ring.map_or(Quorum::any(0), |ring| Quorum::of_sites(ring, &first.submission.sites));
+            sites.and(Quorum::any(first.submission.replicas))
+        });
+        let requested = joint_quorums(requested, Owners::of(&view, tree));
         let is_read = batch.iter().all(|pending| *pending.operation() == Operation::Read);
         Ok(Self {
             coordinator: coordinator.clone(),
             key: key.clone(),
-            needed: majority.map(|majority| majority.max(first.submission.replicas)),
+            needed: [majority[0].and(requested[0]), majority[1].and(requested[1])],
             sloppy: batch.iter().all(|pending| pending.submission.sloppy),
             verb: if is_read { Verb::Read } else { Verb::Write },
             view,
@@ -144,7 +154,7 @@ impl Round {
     /// Checks whether phase 1 may be skipped. This is allowed only if a majority needs at most two owners (this node
     /// and one other), and the key's owners are not changing.
     pub(super) fn can_skip_prepare(&self) -> bool {
-        self.majority[0] <= 2 && self.owners().other.is_empty()
+        self.majority[0].size() <= 2 && self.owners().other.is_empty()
     }
 
     /// Checks whether the clients requested acknowledgements from more than a majority of the replicas.
@@ -156,9 +166,9 @@ impl Round {
         has_quorums(self.owners(), self.majority, |node| counts(*node))
     }
 
-    /// Returns the number of owners that must respond. If the quorum is sloppy, a majority of the owners is enough,
+    /// Returns the owners that must respond. If the quorum is sloppy, a majority of the owners is enough,
     /// because fallback nodes may supply any further acknowledgements.
-    fn owners_needed(&self) -> [u8; 2] {
+    fn owners_needed(&self) -> [Quorum; 2] {
         if self.sloppy { self.majority } else { self.needed }
     }
 
@@ -250,8 +260,10 @@ impl Round {
         age: Duration,
     ) -> Result<Promises, Failure> {
         let started = Instant::now();
-        let prepare = Prepare { key: key_ref(self.storage_key()), ballot, requests };
         let (voters, mut failures) = self.voters();
+        let known = if voters.iter().any(|node| self.view.is_remote(*node)) { self.local_record().await } else { None };
+        let digest = known.as_deref().and_then(record::digest);
+        let prepare = Prepare { key: key_ref(self.storage_key()), ballot, requests, known: digest };
         let mut responses = Responses::new();
         for node in voters {
             responses.add(node, request_promise(self.coordinator.clone(), node, prepare.clone(), self.options()));
@@ -265,6 +277,10 @@ impl Round {
         while let Ok(Some((node, response))) = timeout_at(until, responses.next()).await {
             let added = match response {
                 Ok(Prepared::Promised(promise)) => promises.add(self, node, promise),
+                Ok(Prepared::PromisedKnown(promise)) => match &known {
+                    Some(record) => promises.add(self, node, Promise { record: Some(Blob(record.clone())), ..promise }),
+                    None => Err("omitted a record that this node does not have".to_owned()),
+                },
                 Ok(Prepared::Rejected(floor)) => {
                     self.coordinator.replica.acceptor().observe(floor);
                     is_rejected = true;
@@ -298,6 +314,14 @@ impl Round {
         }
     }
 
+    /// Returns this node's record if it is readable. Owners in other sites that hold the same record need not send it.
+    async fn local_record(&self) -> Option<Bytes> {
+        let (replica, key) = (&self.coordinator.replica, self.storage_key());
+        let record =
+            timeout_at(self.grace_deadline(), replica.fetch_for_peer(vec![key.clone()])).await.ok()?.ok()?.pop()??;
+        replica.verify(&key.key, &record).is_ok().then_some(record)
+    }
+
     /// Sends a proposal to the other owners. `unprepared` is set if phase 1 was skipped.
     pub(super) fn propose(&self, state: Siblings, base: Ballot, unprepared: Option<Unprepared>) -> Proposed {
         let (coordinator, key) = (&self.coordinator, self.storage_key());
@@ -308,8 +332,20 @@ impl Round {
         let mut tally = Tally::new();
         let (voters, options) = (self.voters(), self.options());
         tally.failures = voters.1;
-        for node in voters.0.into_iter().filter(|node| *node != coordinator.id) {
+        // A proposal without phase 1 is never relayed. It has at most two receivers, and each of them must check that
+        // this node's record was current when it sent the proposal.
+        let is_relayed = |node: &NodeId| is_prepared && self.view.is_remote(*node);
+        for &node in voters.0.iter().filter(|node| **node != coordinator.id && !is_relayed(node)) {
             tally.responses.add(node, coordinator.accepts.accept(node, accept.clone(), options));
+        }
+        let owners = self.owners();
+        for (site, targets) in
+            relay::by_site(&self.view, owners.read.iter().chain(owners.other).copied().filter(is_relayed))
+        {
+            let reachable = targets.iter().copied().filter(|node| voters.0.contains(node)).collect();
+            let item = RelayItem { payload: Payload::Proposal(accept.clone()), targets };
+            let delivery = SiteDelivery { item, reachable, options };
+            remote_votes::request(coordinator, site, delivery, self.scope.work.clone(), &mut tally);
         }
 
         let (ballot, origin) = (state.ballot(), state.proposal().map(|proposal| proposal.origin()));
@@ -346,7 +382,7 @@ impl Round {
                 self.vote_locally(proposed);
             }
 
-            let Tally { responses, accepted, rejected, failures } = &proposed.tally;
+            let Tally { responses, accepted, rejected, failures, .. } = &proposed.tally;
             if self.is_majority(|node| accepted.contains(&node)) {
                 return Ok(());
             }
@@ -378,9 +414,17 @@ impl Round {
         let (coordinator, owners) = (&self.coordinator, self.owners());
         let Proposed { ballot, record, tally, .. } = &mut proposed;
         let is_awaited = self.needs_more_than_majority();
+        if !is_awaited {
+            tally.urgency = None;
+        }
         let is_enough = |accepted: &[NodeId]| has_quorums(owners, self.needed, |node| accepted.contains(node));
         while !(is_awaited && is_enough(&tally.accepted))
             && tally.count_next(coordinator, self.storage_key(), *ballot).await
+        {}
+
+        // A relay returns the votes of its whole site at once. Count them all, so that the record is not sent again.
+        while tally.is_relayed
+            && tally.count_next(coordinator, self.storage_key(), *ballot).now_or_never() == Some(true)
         {}
 
         let mut holders = std::mem::take(&mut tally.accepted);
@@ -408,14 +452,15 @@ impl Round {
             holders.contains(&node) || node != coordinator.id && !has_failed && coordinator.peer(node).accepts_writes()
         };
         let reachable = || fallbacks.reachable(coordinator);
-        let quorum = PutQuorum::start_joint(self.needed, owners.read, owners.other, is_up, reachable);
+        let is_remote = |node| self.view.is_remote(node);
+        let quorum = PutQuorum::start(self.needed, [owners.read, owners.other], is_up, is_remote, reachable);
 
         let minted = Minted { dot: ballot.dot(), may_replace: false, record: record.clone() };
-        let options = ReplicationOptions { holders, replaces: false };
+        let options = ReplicationOptions { holders, replaces: false, needs_other_sites: is_awaited };
         let replication = Replication::start(
             &coordinator.replicator,
             self.scope.borrow(),
-            &self.key.location,
+            self.storage_key(),
             minted,
             options,
             fallbacks,

@@ -1,6 +1,7 @@
 //! Collects the owners' responses and counts their votes.
 
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::task::Poll;
 
 use futures_util::future::BoxFuture;
@@ -56,6 +57,10 @@ pub(super) struct Tally {
     pub(super) rejected: Vec<NodeId>,
     /// The owners that failed to vote.
     pub(super) failures: Vec<ReplicaFailure>,
+    /// Whether the proposal went to some owners through a relay.
+    pub(super) is_relayed: bool,
+    /// Relays try harder to get votes for as long as this token exists.
+    pub(super) urgency: Option<Arc<()>>,
 }
 
 impl Tally {
@@ -65,6 +70,8 @@ impl Tally {
             accepted: Vec::with_capacity(3),
             rejected: Vec::new(),
             failures: Vec::new(),
+            is_relayed: false,
+            urgency: None,
         }
     }
 
@@ -91,7 +98,9 @@ impl Tally {
 
     /// Checks whether any owner has stored the proposal, may have stored it, or may still store it.
     pub(super) fn may_be_stored(&self) -> bool {
-        !self.accepted.is_empty()
+        // A relayed proposal can reach an owner twice, so even an owner that rejected it may have accepted it before.
+        self.is_relayed
+            || !self.accepted.is_empty()
             || self.responses.nodes().next().is_some()
             || self.failures.iter().any(|miss| miss.maybe_applied)
     }

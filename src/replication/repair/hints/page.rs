@@ -13,6 +13,7 @@ use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, unexpected};
 use crate::model::record;
 use crate::model::types::NodeId;
+use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::packing::pack;
@@ -137,7 +138,9 @@ async fn deliver_message(
     target: NodeId,
     hints: Vec<Delivery>,
 ) -> Vec<Result<(), ServeError>> {
-    let target_digests = if is_large(&hints) { digests(repairer, target, &hints).await } else { BTreeMap::new() };
+    // A target in another site must pass a record on even if it already has that record.
+    let may_skip = is_large(&hints) && !repairer.view().is_remote(target);
+    let target_digests = if may_skip { digests(repairer, target, &hints).await } else { BTreeMap::new() };
     let digest = |hint: &Delivery| hint.record.as_deref().and_then(record::digest);
     let to_send = |hint: &&Delivery| {
         hint.record.is_some() && target_digests.get(&hint.storage_key).copied().flatten() != digest(hint)
@@ -146,9 +149,11 @@ async fn deliver_message(
 
     let mut errors: BTreeMap<StorageKey, ServeError> = BTreeMap::new();
     if !sent.is_empty() {
+        let view = repairer.view();
         let write = |hint: &&Delivery| {
             let record = Blob(hint.record.clone().unwrap_or_default());
-            ReplicaWrite { storage_key: key_ref(&hint.storage_key), record, hints: Vec::new(), reservation: None }
+            let hints = site_peers(repairer, &view, target, &hint.storage_key);
+            ReplicaWrite { storage_key: key_ref(&hint.storage_key), record, hints, reservation: None }
         };
         let writes = Request::Apply(sent.iter().map(write).collect());
 
@@ -177,6 +182,16 @@ async fn deliver_message(
         }
     });
     join_all(removals).await
+}
+
+/// Returns the other owners in the site of `target`, if that is another site. A write leaves only one hint for a whole
+/// site, so the target must store hints for those owners in turn.
+fn site_peers(base: &NodeHandles, view: &ClusterView, target: NodeId, storage_key: &StorageKey) -> Vec<NodeId> {
+    let Some(site) = view.remote_site(target) else { return Vec::new() };
+    let mut owners =
+        base.locator.tree_of(view, storage_key).map(|tree| Owners::of(view, tree).all()).unwrap_or_default();
+    owners.retain(|owner| *owner != target && view.remote_site(*owner) == Some(site));
+    owners
 }
 
 /// Returns whether the records are large enough to justify an extra request, which asks the target for its digests.

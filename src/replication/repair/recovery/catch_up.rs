@@ -203,7 +203,9 @@ async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> 
         pending.retain(|pair| !filled.contains(pair));
         if std::mem::take(&mut is_first) {
             // In the first pass, synchronize each tree with only one owner. Most trees then match on the remaining
-            // owners too, and need no further exchange.
+            // owners too, and need no further exchange. Prefer an owner in this site.
+            let view = repairer.view();
+            pending.sort_by_key(|(_, peer)| view.is_remote(*peer));
             let mut trees = BTreeSet::new();
             pending.retain(|(tree, _)| trees.insert(*tree));
         }

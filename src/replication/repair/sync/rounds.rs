@@ -21,6 +21,9 @@ use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
 /// The delay between a peer connecting and the first comparison. Hinted handoff runs during this delay, and delivers
 /// most missed writes more cheaply than anti-entropy would.
 const CONNECT_DELAY: Duration = Duration::from_secs(2);
+/// The time by which comparisons with a peer in another site are postponed. Missing records then come from hints or
+/// from an owner in the same site if possible, and do not cross the link once for each owner.
+const REMOTE_DELAY: Duration = Duration::from_secs(10);
 /// The pause after a round without differences, as a multiple of the round's duration.
 const PAUSE_EQUAL: u32 = 9;
 /// The pause after an exchange that left the trees different, as a multiple of the exchange's duration.
@@ -47,15 +50,18 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         // Skip scheduled comparisons while this node or the peer is catching up. During catch-up, a node synchronizes
         // with every other owner anyway, so comparing would duplicate the work.
         let is_catching_up = repairer.replica.gate().catching_up().is_some();
-        let usable = |peer: NodeId| {
-            let is_past_connect_delay = connected.get(&peer).is_some_and(|since| since.elapsed() >= CONNECT_DELAY);
-            is_past_connect_delay
+        let delay_if_usable = |peer: NodeId| {
+            let delay = if view.is_remote(peer) { REMOTE_DELAY } else { Duration::ZERO };
+            let is_past_connect_delay =
+                connected.get(&peer).is_some_and(|since| since.elapsed() >= CONNECT_DELAY + delay);
+            let is_usable = is_past_connect_delay
                 && !is_catching_up
                 && !repairer.peer(peer).is_catching_up()
-                && !repairer.replica.hint_budget().is_delivering(peer)
+                && !repairer.replica.hint_budget().is_delivering(peer);
+            is_usable.then_some(delay)
         };
 
-        let due = repairer.sync.schedule().next(Instant::now(), usable);
+        let due = repairer.sync.schedule().next(Instant::now(), delay_if_usable);
         let Some((peer, mut trees)) = due else {
             repairer.pace.adjust(&repairer.meters);
             repairer.env.idle_tick(limits::POLL_INTERVAL).await;

@@ -188,9 +188,16 @@ impl Schedule {
 
     /// Returns the usable peer with the most overdue comparison, and the trees to compare with it. Those are the trees
     /// that are due or nearly due, most overdue first, and at most as many as fit into one message.
-    pub(crate) fn next(&self, now: Instant, usable: impl Fn(NodeId) -> bool) -> Option<(NodeId, Vec<TreeId>)> {
+    ///
+    /// `delay` returns the time by which a peer's comparisons are postponed, or `None` if the peer is not usable.
+    pub(crate) fn next(
+        &self,
+        now: Instant,
+        delay: impl Fn(NodeId) -> Option<Duration>,
+    ) -> Option<(NodeId, Vec<TreeId>)> {
         let firsts = self.peers.iter().filter_map(|(peer, peer_schedule)| Some((peer_schedule.first_due()?, *peer)));
-        let (_, peer) = firsts.filter(|(due, peer)| *due <= now && usable(*peer)).min()?;
+        let firsts = firsts.filter(|(due, _)| *due <= now).filter_map(|(due, peer)| Some((due + delay(peer)?, peer)));
+        let (_, peer) = firsts.filter(|(due, _)| *due <= now).min()?;
         Some((peer, self.peers.get(&peer)?.due_trees(now)))
     }
 
@@ -259,19 +266,22 @@ mod tests {
     async fn least_recently_verified_usable_peer_is_next() {
         let now = Instant::now();
         let mut schedule = schedule(now);
-        assert_eq!(schedule.next(now, |_| true).unwrap(), (NodeId(1), vec![tree(0), tree(1), tree(2)]));
-        assert_eq!(schedule.next(now, |peer| peer == NodeId(2)).unwrap().0, NodeId(2));
-        assert_eq!(schedule.next(now, |_| false), None);
+        assert_eq!(schedule.next(now, |_| Some(Duration::ZERO)).unwrap(), (NodeId(1), vec![tree(0), tree(1), tree(2)]));
+        assert_eq!(schedule.next(now, |peer| (peer == NodeId(2)).then_some(Duration::ZERO)).unwrap().0, NodeId(2));
+        assert_eq!(schedule.next(now, |_| None), None);
         for (late, (peer, at)) in [(2, 1), (1, 0), (1, 2), (2, 2), (1, 1), (2, 0)].into_iter().enumerate() {
             let at_time = now + SECOND * u32::try_from(late).unwrap();
             schedule.verified(NodeId(peer), tree(at), None, at_time, NONE);
         }
-        assert_eq!(schedule.next(now + limits::SYNC_INTERVAL - SECOND, |_| true), None);
+        assert_eq!(schedule.next(now + limits::SYNC_INTERVAL - SECOND, |_| Some(Duration::ZERO)), None);
         let later = now + limits::SYNC_INTERVAL;
-        assert_eq!(schedule.next(later, |_| true).unwrap(), (NodeId(2), vec![tree(1), tree(2), tree(0)]));
+        assert_eq!(
+            schedule.next(later, |_| Some(Duration::ZERO)).unwrap(),
+            (NodeId(2), vec![tree(1), tree(2), tree(0)])
+        );
         schedule.postpone(NodeId(2), tree(2), now + limits::SYNC_INTERVAL, NONE);
         assert_eq!(
-            schedule.next(later, |_| true).unwrap(),
+            schedule.next(later, |_| Some(Duration::ZERO)).unwrap(),
             (NodeId(2), vec![tree(1), tree(0)]),
             "the postponed tree is not due yet"
         );
@@ -288,11 +298,11 @@ mod tests {
 
         for tree in all() {
             schedule.expedite(None, Some(tree.partition), now);
-            assert_eq!(schedule.next(now, |_| true), Some((NodeId(1), vec![tree])));
+            assert_eq!(schedule.next(now, |_| Some(Duration::ZERO)), Some((NodeId(1), vec![tree])));
             schedule.verified(NodeId(1), tree, None, now, NONE);
         }
 
-        let (_, trees) = schedule.next(now + limits::SYNC_INTERVAL, |_| true).unwrap();
+        let (_, trees) = schedule.next(now + limits::SYNC_INTERVAL, |_| Some(Duration::ZERO)).unwrap();
         assert_eq!(trees, all().take(limits::SYNC_ROOTS_MAX).collect::<Vec<_>>());
     }
 
@@ -302,22 +312,25 @@ mod tests {
         let mut schedule = schedule(now);
         schedule.set_pairs(&BTreeSet::from([(NodeId(1), tree(0))]), now);
         schedule.postpone(NodeId(1), tree(0), now, NONE);
-        assert!(schedule.next(now + INITIAL_BACKOFF, |_| true).is_some());
+        assert!(schedule.next(now + INITIAL_BACKOFF, |_| Some(Duration::ZERO)).is_some());
         schedule.postpone(NodeId(1), tree(0), now, NONE);
-        assert!(schedule.next(now + INITIAL_BACKOFF, |_| true).is_none());
+        assert!(schedule.next(now + INITIAL_BACKOFF, |_| Some(Duration::ZERO)).is_none());
         for _ in 0..100 {
             schedule.postpone(NodeId(1), tree(0), now, NONE);
         }
-        assert!(schedule.next(now + Duration::from_secs(60), |_| true).is_some(), "the backoff must be bounded");
+        assert!(
+            schedule.next(now + Duration::from_secs(60), |_| Some(Duration::ZERO)).is_some(),
+            "the backoff must be bounded"
+        );
         assert_eq!(schedule.stuck(), BTreeMap::from([(NodeId(1), 1)]));
         schedule.expedite(Some(NodeId(2)), None, now);
         schedule.expedite(None, Some(PartitionId(9)), now);
         assert!(
-            schedule.next(now, |_| true).is_none(),
+            schedule.next(now, |_| Some(Duration::ZERO)).is_none(),
             "filters for another peer or partition must not expedite this comparison"
         );
         schedule.expedite(Some(NodeId(1)), Some(PartitionId(0)), now);
-        assert!(schedule.next(now, |_| true).is_some());
+        assert!(schedule.next(now, |_| Some(Duration::ZERO)).is_some());
     }
 
     #[tokio::test(start_paused = true)]
@@ -331,7 +344,9 @@ mod tests {
         assert!(!schedule.skip_if_unchanged(NodeId(1), tree(0), 8, later), "the root has changed");
         assert!(schedule.skip_if_unchanged(NodeId(1), tree(0), 7, later));
         let due = |schedule: &mut Schedule, at| {
-            schedule.next(at, |peer| peer == NodeId(1)).is_some_and(|(_, trees)| trees.contains(&tree(0)))
+            schedule
+                .next(at, |peer| (peer == NodeId(1)).then_some(Duration::ZERO))
+                .is_some_and(|(_, trees)| trees.contains(&tree(0)))
         };
         (1..3).for_each(|at| schedule.verified(NodeId(1), tree(at), None, later, NONE));
         assert!(!due(&mut schedule, later) && due(&mut schedule, later + limits::SYNC_INTERVAL));

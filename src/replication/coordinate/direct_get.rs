@@ -1,0 +1,50 @@
+//! An owner's part of a direct read, in which the client compares the owners' responses itself.
+//!
+//! The owner makes the checks that a coordinator would otherwise make: the client must have chosen the owners from the
+//! current layout, and no ownership change may be in progress.
+
+use std::sync::Arc;
+
+use crate::common::limits;
+use crate::model::record;
+use crate::model::version::Siblings;
+use crate::replication::coordinate::scope::RequestScope;
+use crate::replication::coordinate::{Coordinator, FetchOptions, get, keyspace, policy};
+use crate::replication::replica::locator::Owners;
+use crate::wire::direct::{DirectGet, DirectRead};
+use crate::wire::rpc::{self, Fetched, ServeError};
+
+/// Returns this owner's state of a key. After an error, the client repeats the read through a coordinator.
+pub(crate) async fn direct_get(
+    coordinator: &Arc<Coordinator>,
+    DirectGet { namespace, key, layout, strict, is_primary }: DirectGet,
+    scope: RequestScope<'_>,
+) -> Result<DirectRead, ServeError> {
+    rpc::check_key(&key)?;
+    let view = coordinator.view();
+    let location = coordinator.locator.locate(keyspace(&view, &namespace)?, &key);
+    let is_owner = Owners::at(&view, &namespace, location.position).read.contains(&coordinator.id);
+    if layout != view.version() || view.layout().next.is_some() || !is_owner {
+        return Err(ServeError::Unavailable("the owners of the key are changing".to_owned()));
+    }
+    coordinator.meters.direct_gets.increment();
+    coordinator.meters.gets.count(usize::from(is_primary));
+
+    let options = FetchOptions { digest_only: false, confirmed: strict };
+    let storage_key = &location.storage_key;
+    let stored = match get::read_local(coordinator, storage_key.clone(), options, scope.deadline).await?.fetched {
+        Fetched::Missing => None,
+        Fetched::Record(record) => Some(record.0),
+        Fetched::Unconfirmed | Fetched::Digest(_) => {
+            return Err(ServeError::Unavailable("the key has a consensus round in progress".to_owned()));
+        }
+    };
+
+    let decode = |record| coordinator.replica.decode(&storage_key.key, record);
+    let state = stored.as_ref().map_or_else(|| Ok(Siblings::new()), decode)?;
+    let conflict = policy(&view, &namespace)?.conflict;
+    let is_small = stored.as_ref().is_none_or(|record| record.len() <= limits::DIRECT_READ_BYTES_MAX);
+    let read =
+        (is_primary || is_small).then(|| get::to_get_result(conflict, &location, &state, coordinator.env.wall_ms()));
+    Ok(DirectRead { digest: stored.as_deref().and_then(record::digest), read })
+}

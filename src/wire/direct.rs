@@ -1,0 +1,32 @@
+//! The messages of a direct read, in which a client asks the owners of a key itself instead of using a coordinator. All
+//! need protocol 3.
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::types::Namespace;
+use crate::wire::blob::Blob;
+use crate::wire::data::KeyRead;
+
+/// Asks an owner for its own state of a key.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct DirectGet {
+    /// The key's namespace.
+    pub namespace: Namespace,
+    /// The key.
+    pub key: Blob,
+    /// The layout version from which the client computed the owners. A node with another version rejects the request.
+    pub layout: u64,
+    /// Whether the owner must confirm its record, as for a linearizable read.
+    pub strict: bool,
+    /// Whether this is the nearest owner, which returns the value whatever its size.
+    pub is_primary: bool,
+}
+
+/// One owner's state of a key.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct DirectRead {
+    /// The digest of the owner's record, or `None` if the owner has no record.
+    pub digest: Option<u64>,
+    /// The value, unless it is large and the owner is not the primary one.
+    pub read: Option<KeyRead>,
+}

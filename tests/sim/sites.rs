@@ -1,0 +1,419 @@
+//! Clusters that span sites: the latency and availability of the per-site levels, the traffic between sites, and sites
+//! that join, leave or are lost. Run with `--nocapture` to see the figures.
+
+use std::cell::Cell;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use dynamomini::client::{Client, GetOptions, SetOptions};
+use dynamomini::placement::layout::Change;
+use dynamomini::types::{Consistency, Namespace};
+use dynamomini::wire::backup::{BackupReply, BackupRequest, RecordsPageRequest};
+use dynamomini::wire::rpc::{self, Request};
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::{Cluster, Setup, address, site};
+use crate::network::Conditions;
+use crate::ownership::checks::{converged, wait_until_stable};
+use crate::ownership::node;
+use crate::replicas::records;
+use crate::resp_client::Reply;
+use crate::world::{Simulation, simulate};
+
+const WAN_ROUND_TRIP: Duration = Duration::from_millis(80);
+/// The number of keys that [`fill`] writes.
+const KEYS: usize = 60;
+
+/// A cluster whose sites are connected by slow links. Client `index + 1` runs in the site with that index.
+struct Sites {
+    cluster: Cluster,
+    site_size: usize,
+    /// The number of sites, including those that join later.
+    count: usize,
+}
+
+impl Sites {
+    /// Starts `nodes` founding members that use `local-quorum` by default.
+    async fn start(simulation: Simulation, nodes: usize, site_size: usize, count: usize) -> Self {
+        let level = Some(Consistency::LOCAL_QUORUM);
+        let setup = Setup { nodes, site_size: Some(site_size), level, survives_crash: true, ..Setup::default() };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let sites = Self { cluster, site_size, count };
+        sites.set_wan(|link| link.latency = WAN_ROUND_TRIP / 2);
+        // Wait for the handshakes and the nodes' startup checks.
+        sleep(Duration::from_secs(10)).await;
+        sites
+    }
+
+    /// Starts two sites of three nodes.
+    async fn pair(simulation: Simulation) -> Self {
+        Self::start(simulation, 6, 3, 2).await
+    }
+
+    fn nodes(&self, index: usize) -> RangeInclusive<usize> {
+        index * self.site_size + 1..=((index + 1) * self.site_size).min(100)
+    }
+
+    fn hosts(&self, index: usize) -> Vec<usize> {
+        self.nodes(index).chain([101 + index]).collect()
+    }
+
+    /// Changes the conditions of every link between two sites.
+    fn set_wan(&self, change: impl Fn(&mut Conditions)) {
+        for (one, other) in (0..self.count).flat_map(|one| (0..one).map(move |other| (one, other))) {
+            for from in self.hosts(one) {
+                for to in self.hosts(other) {
+                    self.cluster.network.set_both(address(from).ip(), address(to).ip(), &change);
+                }
+            }
+        }
+    }
+
+    /// Returns the bytes that the nodes of one site have sent to the nodes of another.
+    fn wan_bytes(&self, from: usize, to: usize) -> u64 {
+        let pairs = self.nodes(from).flat_map(|one| self.nodes(to).map(move |other| (one, other)));
+        pairs.map(|(one, other)| self.cluster.network.sent_between(address(one).ip(), address(other).ip())).sum()
+    }
+
+    async fn client(&self, index: usize) -> Client {
+        self.cluster.builder(index + 1).site(site(index)).connect().await.unwrap()
+    }
+
+    /// Returns the samples of a metric for all nodes of a site.
+    async fn metric(&self, index: usize, name: &str) -> Vec<f64> {
+        join_all(self.nodes(index).map(|number| self.cluster.metric_sum(number, name))).await
+    }
+}
+
+async fn values(client: &Client, key: &str, level: Consistency) -> Vec<String> {
+    let options = GetOptions { r: Some(level), ..GetOptions::default() };
+    let found = client.get_with(key.to_owned(), options).await.unwrap();
+    let mut values: Vec<String> =
+        found.siblings.iter().map(|sibling| String::from_utf8(sibling.value.to_vec()).unwrap()).collect();
+    values.sort();
+    values
+}
+
+async fn fill(client: &Client, prefix: &str) {
+    for index in 0..KEYS {
+        client.set(format!("{prefix}{index}"), index.to_string()).await.unwrap();
+    }
+}
+
+/// Checks that the client's own site has every key that [`fill`] wrote.
+async fn verify(client: &Client, prefix: &str) {
+    for index in 0..KEYS {
+        assert_eq!(values(client, &format!("{prefix}{index}"), Consistency::LOCAL_QUORUM).await, [index.to_string()]);
+    }
+}
+
+/// Returns the median and the 99th percentile of writes, and then of reads, in milliseconds.
+async fn latencies(client: &Client) -> [u128; 4] {
+    const SAMPLES: usize = 500;
+    let (mut writes, mut reads) = (Vec::new(), Vec::new());
+    for index in 0..SAMPLES {
+        let (key, start) = (format!("k{}", index % 50), Instant::now());
+        client.set(key.clone(), index.to_string()).await.unwrap();
+        writes.push(start.elapsed());
+
+        let start = Instant::now();
+        assert_eq!(values(client, &key, Consistency::LOCAL_QUORUM).await, [index.to_string()]);
+        reads.push(start.elapsed());
+    }
+    writes.sort();
+    reads.sort();
+    let (median, p99) = (SAMPLES / 2, SAMPLES * 99 / 100);
+    [writes[median], writes[p99], reads[median], reads[p99]].map(|latency| latency.as_millis())
+}
+
+#[test]
+fn local_quorum_has_the_latency_of_one_site() {
+    let single = simulate(1, 0.0, |simulation| async move {
+        let sites = Sites::start(simulation, 3, 3, 1).await;
+        latencies(&sites.client(0).await).await
+    });
+    println!("one site: write median, write p99, read median, read p99 = {single:?} ms");
+
+    simulate(1, 0.0, move |simulation| async move {
+        let sites = Sites::pair(simulation).await;
+        let client = sites.client(1).await;
+        for loss in [0.0, 0.05] {
+            sites.set_wan(|link| link.loss = loss);
+            let measured = latencies(&client).await;
+            println!("two sites, loss {loss}: {measured:?} ms");
+            assert!(measured.iter().zip(single).all(|(measured, single)| *measured <= single));
+        }
+        converged(&sites.cluster).await;
+    });
+}
+
+#[test]
+fn both_sites_serve_requests_during_a_long_partition() {
+    simulate(1, 0.1, |simulation| async move {
+        let sites = Sites::pair(simulation).await;
+        let clients = [sites.client(0).await, sites.client(1).await];
+        let stopped = Cell::new(false);
+
+        let load = join_all(clients.iter().enumerate().map(async |(index, client)| {
+            let mut written = 0;
+            while !stopped.get() {
+                let key = format!("s{index}-{written}");
+                client.set(key.clone(), written.to_string()).await.unwrap();
+                assert_eq!(values(client, &key, Consistency::LOCAL_QUORUM).await, [written.to_string()]);
+                client.set(format!("last{index}"), written.to_string()).await.unwrap();
+                written += 1;
+                sleep(Duration::from_millis(200)).await;
+            }
+            written
+        }));
+        let partition = async {
+            sleep(Duration::from_secs(5)).await;
+            sites.set_wan(|link| link.blocked = true);
+            for (index, client) in clients.iter().enumerate() {
+                client.set("shared", index.to_string()).await.unwrap();
+            }
+            sleep(Duration::from_secs(300)).await;
+
+            let lag_writes: f64 = sites.metric(0, "dynamomini_site_lag_writes").await.iter().sum();
+            let lag_seconds = sites.metric(0, "dynamomini_site_lag_seconds").await.into_iter().fold(0.0, f64::max);
+            println!("lag after five minutes: {lag_writes} writes, {lag_seconds} s");
+            assert!(lag_writes > 1_000.0 && (280.0..320.0).contains(&lag_seconds));
+
+            sites.set_wan(|link| link.blocked = false);
+            sleep(Duration::from_secs(5)).await;
+            stopped.set(true);
+        };
+        let (written, ()) = tokio::join!(load, partition);
+
+        let healed = Instant::now();
+        converged(&sites.cluster).await;
+        println!("{written:?} keys converged {:?} after the load ended", healed.elapsed());
+        for (index, count) in written.into_iter().enumerate() {
+            let (other, local) = (&clients[1 - index], Consistency::LOCAL_QUORUM);
+            for number in 0..count {
+                assert_eq!(values(other, &format!("s{index}-{number}"), local).await, [number.to_string()]);
+            }
+            assert_eq!(values(other, &format!("last{index}"), local).await, [(count - 1).to_string()]);
+            assert_eq!(values(other, "shared", local).await, ["0", "1"]);
+        }
+        sleep(Duration::from_secs(30)).await;
+        assert_eq!(sites.metric(0, "dynamomini_site_lag_writes").await, [0.0; 3]);
+    });
+}
+
+#[test]
+fn each_write_crosses_the_wan_once() {
+    const WRITES: u64 = 600;
+    simulate(1, 0.0, |simulation| async move {
+        let sites = Sites::pair(simulation).await;
+        let client = sites.client(0).await;
+        let levels = [Consistency::LOCAL_QUORUM, Consistency::EACH_QUORUM, Consistency::Quorum];
+        for (level, size) in levels.into_iter().flat_map(|level| [(level, 1_024), (level, 16_384)]) {
+            let before = (sites.wan_bytes(0, 1), sites.wan_bytes(1, 0));
+            join_all((0..10).map(async |writer| {
+                for index in 0..WRITES / 10 {
+                    let key = format!("{level}-{size}-{writer}-{index}");
+                    client.set_with(key, vec![7; size], SetOptions::default().w(level)).await.unwrap();
+                    sleep(Duration::from_millis(20)).await;
+                }
+            }))
+            .await;
+            converged(&sites.cluster).await;
+
+            let sent = (sites.wan_bytes(0, 1) - before.0) / WRITES;
+            let returned = (sites.wan_bytes(1, 0) - before.1) / WRITES;
+            println!("{level}, {size} bytes: {sent} bytes sent and {returned} returned per write");
+            assert!(sent + returned < size as u64 * 5 / 4 + 1_500);
+        }
+    });
+}
+
+#[test]
+fn each_quorum_reaches_every_site() {
+    simulate(1, 0.1, |simulation| async move {
+        let sites = Sites::pair(simulation).await;
+        let (near, far) = (sites.client(0).await, sites.client(1).await);
+        let each = || SetOptions::default().w(Consistency::EACH_QUORUM);
+        for value in (0..20).map(|value| value.to_string()) {
+            near.set_with("k", value.clone(), each()).await.unwrap();
+            assert_eq!(values(&far, "k", Consistency::LOCAL_QUORUM).await, [value.as_str()]);
+
+            far.set(format!("local{value}"), "1").await.unwrap();
+            assert_eq!(values(&near, &format!("local{value}"), Consistency::EACH_QUORUM).await, ["1"]);
+        }
+
+        sites.set_wan(|link| link.blocked = true);
+        near.set_with("k", "cut", each()).await.unwrap_err();
+        let options = GetOptions { r: Some(Consistency::EACH_QUORUM), ..GetOptions::default() };
+        near.get_with("k", options).await.unwrap_err();
+    });
+}
+
+#[test]
+fn paused_node_does_not_stop_replication_to_its_site() {
+    simulate(1, 0.1, |simulation| async move {
+        let sites = Sites::pair(simulation).await;
+        let (near, far) = (sites.client(0).await, sites.client(1).await);
+        sites.cluster.pause(4);
+        for index in 0..KEYS {
+            let options = SetOptions::default().w(Consistency::EACH_QUORUM);
+            near.set_with(format!("k{index}"), index.to_string(), options).await.unwrap();
+        }
+        verify(&far, "k").await;
+        sites.cluster.resume(4);
+        converged(&sites.cluster).await;
+    });
+}
+
+#[test]
+fn redis_commands_in_a_site_that_is_cut_off() {
+    simulate(1, 0.1, |simulation| async move {
+        let sites = Sites::pair(simulation).await;
+        let (mut near, mut far) = (sites.cluster.listeners.connection(1), sites.cluster.listeners.connection(4));
+        assert_eq!(near.call("SET lock a NX").await, Reply::ok());
+        assert_ne!(far.call("SET lock b NX").await, Reply::ok());
+        assert_eq!(far.call("INCR counter").await, Reply::Integer(1));
+        assert_eq!(near.call("INCR counter").await, Reply::Integer(2));
+
+        sites.set_wan(|link| link.blocked = true);
+        for connection in [&mut near, &mut far] {
+            assert_eq!(connection.call("SET session 1 EX 600").await, Reply::ok());
+            assert_eq!(connection.call("GET session").await, Reply::bulk("1"));
+            assert_eq!(connection.call("DEL session").await, Reply::Integer(1));
+            assert_eq!(connection.call("GET counter").await, Reply::bulk("2"));
+            assert!(connection.call("SET other-lock a NX").await.is_error(), "no site has a majority");
+        }
+        sites.set_wan(|link| link.blocked = false);
+        converged(&sites.cluster).await;
+    });
+}
+
+#[test]
+fn site_joins_and_leaves_under_load() {
+    simulate(1, 0.1, |simulation| async move {
+        let mut sites = Sites::start(simulation, 4, 4, 2).await;
+        let client = sites.client(0).await;
+        fill(&client, "old").await;
+        converged(&sites.cluster).await;
+        let partitions = sites.cluster.info.partitions;
+        let engines = sites.cluster.engines();
+        let before = join_all(engines.values().map(|engine| records(engine, partitions.buckets()))).await;
+
+        for number in 5..=7 {
+            sites.cluster.start_node(number).await;
+        }
+        sleep(Duration::from_secs(5)).await;
+        for number in 5..=7 {
+            sites.cluster.change_layout(1, sites.cluster.join(number)).await.unwrap();
+            let prefix = format!("join{number}-");
+            tokio::join!(fill(&client, &prefix), wait_until_stable(&sites.cluster));
+        }
+        converged(&sites.cluster).await;
+        let remote = sites.client(1).await;
+        for prefix in ["old", "join5-", "join6-", "join7-"] {
+            verify(&remote, prefix).await;
+        }
+        for (engine, before) in engines.values().zip(before) {
+            let after = records(engine, partitions.buckets()).await;
+            assert!(before.keys().all(|key| after.contains_key(key)), "data of the first site must not move");
+        }
+
+        fill(&remote, "remote").await;
+        let namespace = Namespace::default().in_site(&site(1));
+        sites.cluster.change_layout(1, Change::Copies { namespace, n: 0 }).await.unwrap();
+        tokio::join!(fill(&remote, "leaving"), wait_until_stable(&sites.cluster));
+        for number in 5..=7 {
+            sites.cluster.change_layout(1, Change::Leave { name: node(number) }).await.unwrap();
+            wait_until_stable(&sites.cluster).await;
+            sites.cluster.stop(number).await;
+        }
+        converged(&sites.cluster).await;
+        for prefix in ["old", "remote", "leaving"] {
+            verify(&client, prefix).await;
+        }
+    });
+}
+
+#[test]
+fn lost_site_is_removed() {
+    simulate(1, 0.1, |simulation| async move {
+        let mut sites = Sites::start(simulation, 9, 3, 3).await;
+        let client = sites.client(0).await;
+        fill(&sites.client(2).await, "before").await;
+        converged(&sites.cluster).await;
+
+        sites.nodes(2).for_each(|number| sites.cluster.crash(number));
+        fill(&client, "after").await;
+        assert_eq!(sites.cluster.listeners.connection(1).call("INCR counter").await, Reply::Integer(1));
+
+        sleep(Duration::from_secs(30)).await;
+        for number in sites.nodes(2) {
+            sites.cluster.change_layout(1, Change::Remove { name: node(number) }).await.unwrap();
+        }
+        wait_until_stable(&sites.cluster).await;
+        converged(&sites.cluster).await;
+        let other = sites.client(1).await;
+        verify(&other, "before").await;
+        verify(&other, "after").await;
+        client.set_with("k", "1", SetOptions::default().w(Consistency::EACH_QUORUM)).await.unwrap();
+    });
+}
+
+#[test]
+fn one_of_two_sites_is_removed_without_a_majority() {
+    simulate(1, 0.1, |simulation| async move {
+        let mut sites = Sites::pair(simulation).await;
+        let client = sites.client(0).await;
+        sites.nodes(1).for_each(|number| sites.cluster.crash(number));
+        fill(&client, "k").await;
+
+        sleep(Duration::from_secs(60)).await;
+        sites.cluster.change_layout_without_majority(1, Change::Remove { name: node(4) }).await.unwrap();
+        // The members do not vote immediately after a forced change.
+        for number in [5, 6] {
+            let start = Instant::now();
+            while let Err(error) = sites.cluster.change_layout(1, Change::Remove { name: node(number) }).await {
+                assert!(start.elapsed() < Duration::from_secs(60), "{error}");
+
+                sleep(Duration::from_secs(5)).await;
+            }
+        }
+        wait_until_stable(&sites.cluster).await;
+        verify(&client, "k").await;
+        assert_eq!(sites.cluster.listeners.connection(1).call("INCR counter").await, Reply::Integer(1));
+    });
+}
+
+#[test]
+fn backup_includes_writes_that_only_one_site_has() {
+    simulate(1, 0.1, |simulation| async move {
+        let sites = Sites::start(simulation, 9, 3, 3).await;
+        let client = sites.client(2).await;
+        let page = async || {
+            let page = RecordsPageRequest { namespace: Namespace::default(), cursor: None, r: None, digest_only: true };
+            sites.cluster.request_as("admin/backup", 1, Request::Backup(BackupRequest::Page(page))).await.unwrap()
+        };
+        sites.cluster.partition(&[1, 2, 3, 4, 5, 6], &[7, 8, 9], true);
+        client.set("k", "1").await.unwrap();
+        let reply = page().await;
+        assert!(matches!(reply, rpc::Reply::Error(_)), "six of nine copies are not enough: {reply:?}");
+
+        sites.cluster.partition(&[1, 2, 3, 4, 5, 6], &[7, 8, 9], false);
+        sleep(Duration::from_secs(30)).await;
+        let reply = page().await;
+        assert!(matches!(&reply, rpc::Reply::Backup(BackupReply::Page { items, .. }) if items.len() == 1), "{reply:?}");
+    });
+}
+
+#[test]
+fn hundred_nodes_in_three_sites() {
+    simulate(1, 0.0, |simulation| async move {
+        let sites = Sites::start(simulation, 100, 34, 3).await;
+        let clients = join_all((0..3).map(|index| sites.client(index))).await;
+        join_all(clients.iter().zip(["a", "b", "c"]).map(|(client, prefix)| fill(client, prefix))).await;
+        crate::replicas::converged(&sites.cluster).await;
+        join_all(clients.iter().zip(["b", "c", "a"]).map(|(client, prefix)| verify(client, prefix))).await;
+        assert_eq!(sites.cluster.listeners.connection(100).call("INCR counter").await, Reply::Integer(1));
+    });
+}
