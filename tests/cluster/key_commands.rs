@@ -89,7 +89,8 @@ async fn library_reads_cli_config_file() {
     client.close().await;
 
     // The library must accept every setting that the CLI knows.
-    let extra_settings = "namespace = \"default\"\nzone = \"z1\"\ntimeout_ms = 4000\nr = 1\nw = \"all\"\n";
+    let extra_settings =
+        "namespace = \"default\"\nsite = \"default\"\nzone = \"z1\"\ntimeout_ms = 4000\nr = 1\nw = \"all\"\n";
     let full_config = format!("{extra_settings}{}", std::fs::read_to_string(&file).unwrap());
     let keys = run(&["config", "keys", "--json"]).await;
     let keys: Value = serde_json::from_slice(&keys.stdout).unwrap();

@@ -27,4 +27,5 @@ mod data;
 mod examples;
 mod messages;
 mod outputs;
+mod sites;
 mod upgrade;

@@ -43,6 +43,19 @@ fn node_outside_the_member_list_joins_through_seeds() {
 }
 
 #[test]
+fn sites_and_their_levels_are_read() {
+    let settings = "[namespaces.default]\nr = 'local-quorum'\nw = 'each-quorum'\n\
+                    [[members]]\nname = 'n1'\nquic = 'h1:1'\nsite = 'eu'\nzone = 'a'\n\
+                    [[members]]\nname = 'n2'\nquic = 'h2:1'\n";
+    let config =
+        load_node(&file("sites", &format!("{NODE}{settings}")), HostChecks::All, NOW_MS).into_result().unwrap();
+    let zones: Vec<&str> = config.members.iter().map(|member| member.zone.as_str()).collect();
+    assert_eq!((config.zone.as_str(), &zones[..]), ("eu/a", &["eu/a", "default"][..]));
+    let policy = &config.namespaces[&Namespace::default()];
+    assert_eq!((policy.r, policy.w), (Consistency::LOCAL_QUORUM, Consistency::EACH_QUORUM));
+}
+
+#[test]
 fn rate_limits_are_read_by_name() {
     let limits = "[rate_limits]\nclient_requests = '*=10, web@shop=20'\nclient_bytes = 'web@shop=1KiB'\n\
                   namespace_requests = 'carts=30'\nnamespace_bytes = '*=2MiB'\n";
