@@ -82,10 +82,13 @@ pub(super) fn unavailable_members(queries: &[QueryResult], findings: &[Finding])
         .collect()
 }
 
+/// A replication factor: the total number of copies, and the number in each site.
+type Factor<'a> = (u8, Vec<(&'a Site, usize)>);
+
 /// Returns one entry for each replication factor, in ascending order.
 pub(super) fn count(view: &ClusterView, unavailable: &BTreeSet<NodeName>) -> Vec<Availability> {
     let unavailable = unavailable.iter().map(ClusterHash::node_id).collect();
-    let mut by_factor: BTreeMap<(u8, Vec<(&Site, usize)>), Availability> = BTreeMap::new();
+    let mut by_factor: BTreeMap<Factor<'_>, Availability> = BTreeMap::new();
     for (namespace, policy) in view.namespaces() {
         if let Some(ring) = view.ring_of(namespace) {
             let sites = ring.sites().iter().map(|span| (&span.site, span.positions.len())).collect();
