@@ -42,6 +42,7 @@ impl Zone {
     }
 
     /// Returns whether the zone is outside the default site.
+    #[cfg(feature = "server")]
     pub(crate) fn names_site(&self) -> bool {
         self.0.contains('/')
     }

@@ -147,6 +147,7 @@ impl Layout {
     }
 
     /// Returns whether either placement names a site.
+    #[cfg(feature = "server")]
     pub(crate) fn names_sites(&self) -> bool {
         self.current.names_sites() || self.last_placement().names_sites()
     }

@@ -77,6 +77,7 @@ impl Placement {
     }
 
     /// Returns whether the placement names any site, so that releases without sites cannot decode it.
+    #[cfg(feature = "server")]
     pub(crate) fn names_sites(&self) -> bool {
         self.site_counts() > 0 || self.roles.values().any(|role| role.zone.names_site())
     }

@@ -555,6 +555,10 @@ impl<'a, S: Servers> RedisClient<'a, S> {
 async fn receive(connection: &mut Connection, request: &Request) -> io::Result<Reply> {
     for command in &request.queued {
         let reply = connection.receive().await?;
+        // A node that has left the cluster rejects even `MULTI`. The client then connects to another node.
+        if reply.is_error() && reply.to_string().contains("was removed from the cluster") {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
         assert!(matches!(reply, Reply::Status(_)), "{command}: {reply}");
     }
     connection.receive().await
