@@ -120,23 +120,34 @@ async fn sample(count: usize, request: impl AsyncFn(usize)) -> Vec<f64> {
     round_trips
 }
 
+/// Checks the median and the p99 of a request, first without loss, and then with loss between the nodes and on
+/// `client_links`.
+async fn assert_one_round_trip(
+    cluster: &Cluster,
+    name: &str,
+    client_links: &[(usize, usize)],
+    request: impl AsyncFn(usize),
+) {
+    const SAMPLES: usize = 1_000;
+    for (loss, p99_max) in [(0.0, 1.15), (0.03, 2.3)] {
+        for (one, other) in [(1, 2), (1, 3), (2, 3)].iter().chain(client_links) {
+            cluster.network.set_both(address(*one).ip(), address(*other).ip(), |link| link.loss = loss);
+        }
+        let round_trips = sample(SAMPLES, &request).await;
+
+        let (median, p99) = (round_trips[SAMPLES / 2], round_trips[SAMPLES * 99 / 100]);
+        println!("{name}, loss {loss}: median {median:.2}, p99 {p99:.2} round trips");
+        assert!(median <= 1.15 && p99 <= p99_max);
+    }
+}
+
 #[test]
 fn set_next_to_an_owner_takes_one_round_trip() {
-    const SAMPLES: usize = 1_000;
     simulate(1, 0.0, |simulation| async move {
         let cluster = start(simulation).await;
         let client = nearby_client(&cluster).await;
-        for (loss, p99_max) in [(0.0, 1.15), (0.03, 2.3)] {
-            for (one, other) in [(1, 2), (1, 3), (2, 3), (101, 1), (101, 3)] {
-                cluster.network.set_both(address(one).ip(), address(other).ip(), |link| link.loss = loss);
-            }
-            let set = async |index| drop(client.set(format!("k{}", index % 100), "1").await.unwrap());
-            let round_trips = sample(SAMPLES, set).await;
-
-            let (median, p99) = (round_trips[SAMPLES / 2], round_trips[SAMPLES * 99 / 100]);
-            println!("set next to an owner, loss {loss}: median {median:.2}, p99 {p99:.2} round trips");
-            assert!(median <= 1.15 && p99 <= p99_max);
-        }
+        let set = async |index| drop(client.set(format!("k{}", index % 100), "1").await.unwrap());
+        assert_one_round_trip(&cluster, "set next to an owner", &[(101, 1), (101, 3)], set).await;
     });
 }
 
@@ -178,13 +189,6 @@ fn overwrites_below_a_majority_share_a_coordinator() {
     });
 }
 
-/// Sets the packet loss between all nodes and the first client.
-fn set_loss(cluster: &Cluster, loss: f64) {
-    for (one, other) in [(1, 2), (1, 3), (2, 3), (101, 1), (101, 2), (101, 3)] {
-        cluster.network.set_both(address(one).ip(), address(other).ip(), |link| link.loss = loss);
-    }
-}
-
 /// Returns a client that is far from all nodes, and has read often enough to prefer direct reads.
 async fn distant_client(cluster: &Cluster) -> Client {
     let client = cluster.client(1).await;
@@ -197,21 +201,14 @@ async fn distant_client(cluster: &Cluster) -> Client {
 
 #[test]
 fn distant_client_reads_in_one_round_trip() {
-    const SAMPLES: usize = 1_000;
     simulate(1, 0.0, |simulation| async move {
         let cluster = start(simulation).await;
         let client = distant_client(&cluster).await;
-        for (loss, p99_max) in [(0.0, 1.15), (0.03, 2.3)] {
-            set_loss(&cluster, loss);
-            let get = async |index| {
-                let found = client.get(format!("k{}", index % KEYS as usize)).await.unwrap();
-                assert_eq!(found.siblings[0].value, "1");
-            };
-            let round_trips = sample(SAMPLES, get).await;
-            let (median, p99) = (round_trips[SAMPLES / 2], round_trips[SAMPLES * 99 / 100]);
-            println!("get from a distant client, loss {loss}: median {median:.2}, p99 {p99:.2} round trips");
-            assert!(median <= 1.15 && p99 <= p99_max);
-        }
+        let get = async |index| {
+            let found = client.get(format!("k{}", index % KEYS as usize)).await.unwrap();
+            assert_eq!(found.siblings[0].value, "1");
+        };
+        assert_one_round_trip(&cluster, "get from a distant client", &[(101, 1), (101, 2), (101, 3)], get).await;
     });
 }
 
