@@ -1,10 +1,9 @@
 //! Compares the cost of puts and gets in DynamoMini and in Redis Cluster, on the same machine. Each Redis write waits
 //! until one replica has acknowledged it.
 //!
-//! `cargo bench --bench peers -- [ROUNDS] [STORAGE]` needs `redis-server` and `redis-cli`. STORAGE is a value for
-//! `dynamomini dev --storage`. The systems run in turn, each on fresh data: 100,000 keys, 1 KiB values and 64
-//! operations in flight. The main result is the servers' total CPU time per operation, because it is stable on a busy
-//! machine.
+//! `cargo bench --bench peers -- [ROUNDS] [STORAGE]` needs `redis-server` and `redis-cli`. `--help` lists all arguments.
+//! The systems run in turn, each on fresh data: 100,000 keys with 1 KiB values. The main result is the servers' total
+//! CPU time per operation, because it is stable on a busy machine.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stdout, missing_docs)]
 
@@ -12,25 +11,76 @@ mod redis;
 
 use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
 
+use clap::{Parser, ValueEnum};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
 use crate::redis::RedisMode;
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_dynamomini");
 const KEYS: usize = 100_000;
 const VALUE_SIZE: usize = 1_024;
-const IN_FLIGHT: usize = 64;
-const DURATION: Duration = Duration::from_secs(5);
 const DYNAMOMINI_PORT: u16 = 23_600;
 
-/// The results of one run.
+#[derive(Parser)]
+struct Args {
+    /// The number of runs of each system. The table shows the medians.
+    #[arg(default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
+    rounds: u16,
+    /// A value for `dynamomini dev --storage`.
+    #[arg(default_value = "embedded")]
+    storage: String,
+    /// The cluster sizes. Redis Cluster gets this many masters.
+    #[arg(long, value_delimiter = ',', default_value = "3,9")]
+    nodes: Vec<usize>,
+    /// The numbers of requests in flight.
+    #[arg(long, value_delimiter = ',', default_value = "1,64")]
+    in_flight: Vec<usize>,
+    /// The operations to measure.
+    #[arg(long, value_delimiter = ',', default_value = "put,get")]
+    operations: Vec<Operation>,
+    /// The length of each measurement in seconds.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
+    seconds: u64,
+    /// The `dynamomini` executable.
+    #[arg(long, default_value = env!("CARGO_BIN_EXE_dynamomini"))]
+    program: String,
+    /// Another `dynamomini` executable to compare with. May be repeated.
+    #[arg(long)]
+    baseline: Vec<String>,
+    /// Passed by `cargo bench`.
+    #[arg(long, hide = true)]
+    bench: bool,
+}
+
+impl Args {
+    /// Returns each operation with each number of requests in flight.
+    fn workloads(&self) -> impl Iterator<Item = (Operation, usize)> {
+        self.operations.iter().flat_map(|operation| self.in_flight.iter().map(|in_flight| (*operation, *in_flight)))
+    }
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Operation {
+    Put,
+    Get,
+}
+
+impl Operation {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Put => "put",
+            Self::Get => "get",
+        }
+    }
+}
+
+/// The results of one measurement.
 #[derive(Debug, Clone, Copy)]
 struct Cost {
     per_second: f64,
+    p50_ms: f64,
     p99_ms: f64,
     /// Total CPU time of all servers per operation, in microseconds.
     server_us: f64,
@@ -55,12 +105,12 @@ async fn shut_down(mut process: Child) {
     process.wait().await.unwrap();
 }
 
-/// Measures puts and gets on three DynamoMini nodes with their default durability.
-async fn run_dynamomini(storage: &str) -> [Cost; 2] {
+/// Measures each of [`Args::workloads`] on a new DynamoMini cluster with the default durability.
+async fn run_dynamomini(program: &str, nodes: usize, args: &Args) -> Vec<Cost> {
     let temp_dir = tempfile::tempdir().unwrap();
     let (dir, port) = (temp_dir.path().join("cluster"), DYNAMOMINI_PORT.to_string());
-    let mut dev = Command::new(PROGRAM)
-        .args(["dev", "--storage", storage, "--base-port", &port, "--dir"])
+    let mut dev = Command::new(program)
+        .args(["dev", "--nodes", &nodes.to_string(), "--storage", &args.storage, "--base-port", &port, "--dir"])
         .arg(&dir)
         .args(["--", "--set", "namespaces.default.conflict=last-write-wins"])
         .stdout(Stdio::piped())
@@ -73,68 +123,78 @@ async fn run_dynamomini(storage: &str) -> [Cost; 2] {
     let drain = tokio::spawn(async move { while let Ok(Some(_)) = stdout.next_line().await {} });
 
     let config = dir.join("client.toml");
-    let (keys, bytes, duration) = (KEYS.to_string(), VALUE_SIZE.to_string(), format!("{}s", DURATION.as_secs()));
-    output(PROGRAM, &["bench", "load", "--keys", &keys, "--value-size", &bytes], Some(&config)).await;
+    let (keys, bytes, duration) = (KEYS.to_string(), VALUE_SIZE.to_string(), format!("{}s", args.seconds));
+    let data = ["--keys", &keys, "--value-size", &bytes];
+    output(program, &[&["bench", "load"], &data[..]].concat(), Some(&config)).await;
     let mut costs = Vec::new();
-    for mix in ["put", "get"] {
-        let arguments =
-            ["bench", "--mix", mix, "--keys", &keys, "--value-size", &bytes, "--duration", &duration, "--json"];
-        let report: serde_json::Value =
-            serde_json::from_str(&output(PROGRAM, &arguments, Some(&config)).await).expect("bench prints JSON");
+    for (operation, in_flight) in args.workloads() {
+        let in_flight = in_flight.to_string();
+        let load = ["bench", "--mix", operation.name(), "--in-flight", &in_flight, "--duration", &duration, "--json"];
+        let report = output(program, &[&load[..], &data].concat(), Some(&config)).await;
+        let report: serde_json::Value = serde_json::from_str(&report).expect("bench prints JSON");
         let number = |value: &serde_json::Value| value.as_f64().expect("a number");
         costs.push(Cost {
             per_second: number(&report["all"]["per_second"]),
+            p50_ms: number(&report["all"]["p50"]),
             p99_ms: number(&report["all"]["p99"]),
             server_us: number(&report["node_cpu_s_per_1000"]) * 1_000.0,
         });
     }
     shut_down(dev).await;
     drain.await.unwrap();
-    costs.try_into().unwrap()
+    costs
 }
 
-/// Returns the median of each value over all rounds. `operation` is 0 for puts and 1 for gets.
-fn median(rounds: &[[Cost; 2]], operation: usize) -> Cost {
+/// Returns the median of each value of one workload over all rounds.
+fn median(rounds: &[Vec<Cost>], workload: usize) -> Cost {
     let middle = |part: fn(&Cost) -> f64| {
-        let mut values: Vec<f64> = rounds.iter().map(|round| part(&round[operation])).collect();
+        let mut values: Vec<f64> = rounds.iter().map(|round| part(&round[workload])).collect();
         values.sort_by(f64::total_cmp);
         values[values.len() / 2]
     };
     Cost {
         per_second: middle(|cost| cost.per_second),
+        p50_ms: middle(|cost| cost.p50_ms),
         p99_ms: middle(|cost| cost.p99_ms),
         server_us: middle(|cost| cost.server_us),
     }
 }
 
+enum System<'a> {
+    DynamoMini(&'a str),
+    Redis(RedisMode),
+}
+
 #[tokio::main]
 async fn main() {
-    let args: Vec<String> = std::env::args().skip(1).filter(|arg| arg != "--bench").collect();
-    let rounds = args.iter().find_map(|arg| arg.parse().ok()).unwrap_or(3);
-    let storage = args.iter().find(|arg| arg.parse::<usize>().is_err()).map_or("embedded", String::as_str);
-    let mut results = [const { Vec::new() }; 3];
-    for _ in 0..rounds {
-        results[0].push(run_dynamomini(storage).await);
-        results[1].push(redis::run(RedisMode::InMemory).await);
-        results[2].push(redis::run(RedisMode::Durable).await);
-    }
+    let args = Args::parse();
+    let mut systems = vec![("DynamoMini", System::DynamoMini(&args.program))];
+    systems.extend(args.baseline.iter().map(|program| (program.as_str(), System::DynamoMini(program))));
+    systems.push(("Redis Cluster, typical", System::Redis(RedisMode::InMemory)));
+    systems.push(("Redis Cluster, durable", System::Redis(RedisMode::Durable)));
 
-    // The numbers in parentheses are ratios to the in-memory Redis Cluster.
-    println!("| | operations/s | p99 ms | server µs |\n|---|---|---|---|");
-    for (operation, label) in ["put", "get"].into_iter().enumerate() {
-        let costs = results.each_ref().map(|rounds| median(rounds, operation));
-        for (system, cost) in ["DynamoMini", "Redis Cluster", "Redis Cluster, durable with TLS"].into_iter().zip(&costs)
-        {
-            let ratio = |field: fn(&Cost) -> f64| field(cost) / field(&costs[1]);
-            println!(
-                "| `{label}`, {system} | {:.0} ({:.2}) | {:.1} ({:.1}) | {:.0} ({:.1}) |",
-                cost.per_second,
-                ratio(|cost| cost.per_second),
-                cost.p99_ms,
-                ratio(|cost| cost.p99_ms),
-                cost.server_us,
-                ratio(|cost| cost.server_us),
-            );
+    println!("| Nodes | Operation | In flight | System | Operations/s | p50 (ms) | p99 (ms) | Server CPU (µs) |");
+    println!("|--:|---|--:|---|--:|--:|--:|--:|");
+    for &nodes in &args.nodes {
+        let mut results = vec![Vec::new(); systems.len()];
+        for round in 1..=args.rounds {
+            for ((name, system), rounds) in systems.iter().zip(&mut results) {
+                eprintln!("{nodes} nodes, round {round} of {}: {name}", args.rounds);
+                rounds.push(match system {
+                    System::DynamoMini(program) => run_dynamomini(program, nodes, &args).await,
+                    System::Redis(mode) => redis::run(*mode, nodes, &args).await,
+                });
+            }
+        }
+
+        for (workload, (operation, in_flight)) in args.workloads().enumerate() {
+            for ((name, _), rounds) in systems.iter().zip(&results) {
+                let Cost { per_second, p50_ms, p99_ms, server_us } = median(rounds, workload);
+                println!(
+                    "| {nodes} | {} | {in_flight} | {name} | {per_second:.0} | {p50_ms:.2} | {p99_ms:.2} | {server_us:.0} |",
+                    operation.name()
+                );
+            }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Runs and measures a Redis Cluster with three masters.
+//! Runs and measures a Redis Cluster with one master for each DynamoMini node.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -16,10 +16,11 @@ use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep};
 use tokio_rustls::TlsConnector;
 
-use crate::{Cost, DURATION, IN_FLIGHT, KEYS, VALUE_SIZE, output, shut_down};
+use crate::{Args, Cost, KEYS, Operation, VALUE_SIZE, output, shut_down};
 
 const PORT: u16 = 23_900;
-const MASTERS: usize = 3;
+/// The connections per master that write the initial data.
+const LOADERS: usize = 16;
 
 /// The durability and security configuration of a Redis Cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,21 +81,28 @@ fn cpu_seconds(processes: &[Child]) -> f64 {
 /// A connection to one master, and a hash tag that maps keys to that master's slots.
 struct Master {
     stream: BufReader<Box<dyn Stream>>,
-    tag: &'static str,
+    tag: u32,
 }
 
 impl Master {
-    /// Connects to the master with this number. Its hash tag is `{b}`, `{c}` or `{a}`, which map to the first, second
-    /// and last third of the slots respectively.
+    /// Connects to the master with this number, and tries hash tags until the master accepts one.
     async fn connect(number: usize, tls: Option<&TlsConnector>) -> Self {
-        let (port, tag) = (PORT + u16::try_from(number).unwrap(), ["b", "c", "a"][number]);
+        let port = PORT + u16::try_from(number).unwrap();
         let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
         stream.set_nodelay(true).unwrap();
         let stream: Box<dyn Stream> = match tls {
             Some(tls) => Box::new(tls.connect(ServerName::try_from("127.0.0.1").unwrap(), stream).await.unwrap()),
             None => Box::new(stream),
         };
-        Self { stream: BufReader::new(stream), tag }
+        let mut master = Self { stream: BufReader::new(stream), tag: 0 };
+        loop {
+            master.send(&format!("EXISTS {{{}}}\r\n", master.tag)).await;
+            match master.line().await {
+                reply if reply.starts_with("-MOVED") => master.tag += 1,
+                reply if reply.starts_with(':') => return master,
+                reply => panic!("unexpected reply: {reply}"),
+            }
+        }
     }
 
     async fn send(&mut self, commands: &str) {
@@ -128,20 +136,20 @@ impl Master {
     }
 }
 
-async fn measure(servers: &[Child], tls: Option<&TlsConnector>, puts: bool) -> Cost {
+/// Measures one operation, with one request in flight on each connection.
+async fn measure(servers: &[Child], connections: Vec<Master>, keys: usize, operation: Operation, args: &Args) -> Cost {
+    let duration = Duration::from_secs(args.seconds);
     let value: Arc<str> = "v".repeat(VALUE_SIZE).into();
     let (began, before) = (Instant::now(), cpu_seconds(servers));
-    let workers = (0..IN_FLIGHT).map(|worker| {
-        let (value, tls) = (value.clone(), tls.cloned());
+    let workers = connections.into_iter().map(|mut master| {
+        let value = value.clone();
         tokio::spawn(async move {
-            let mut master = Master::connect(worker % MASTERS, tls.as_ref()).await;
             let mut latencies = Vec::new();
-            while began.elapsed() < DURATION {
-                let (number, sent) = (rand::rng().random_range(0..KEYS / MASTERS), Instant::now());
-                if puts {
-                    master.put(number, &value).await
-                } else {
-                    master.get(number).await
+            while began.elapsed() < duration {
+                let (number, sent) = (rand::rng().random_range(0..keys), Instant::now());
+                match operation {
+                    Operation::Put => master.put(number, &value).await,
+                    Operation::Get => master.get(number).await,
                 }
                 latencies.push(sent.elapsed());
             }
@@ -153,6 +161,7 @@ async fn measure(servers: &[Child], tls: Option<&TlsConnector>, puts: bool) -> C
     latencies.sort_unstable();
     Cost {
         per_second: latencies.len() as f64 / elapsed.as_secs_f64(),
+        p50_ms: latencies[latencies.len() / 2].as_secs_f64() * 1_000.0,
         p99_ms: latencies[latencies.len() * 99 / 100].as_secs_f64() * 1_000.0,
         server_us: spent * 1e6 / latencies.len() as f64,
     }
@@ -163,6 +172,8 @@ fn start(port: &str, temp_dir: &Path, certificate: Option<&Certificate>) -> Chil
     std::fs::create_dir(&dir).unwrap();
     let mut server = Command::new("redis-server");
     server.args(["--bind", "127.0.0.1", "--save", "", "--cluster-enabled", "yes", "--dir"]).arg(dir);
+    // `dynamomini dev` also turns compression off. The delay would only slow down the start of the cluster.
+    server.args(["--rdbcompression", "no", "--repl-diskless-sync-delay", "0"]);
     match certificate {
         None => server.args(["--port", port, "--appendonly", "no"]),
         Some(Certificate { cert, key, .. }) => server
@@ -173,13 +184,13 @@ fn start(port: &str, temp_dir: &Path, certificate: Option<&Certificate>) -> Chil
     server.stdout(Stdio::null()).kill_on_drop(true).spawn().expect("failed to start redis-server")
 }
 
-/// Measures puts and gets on three masters with their replicas.
-pub(crate) async fn run(mode: RedisMode) -> [Cost; 2] {
+/// Measures each of [`Args::workloads`] on a new cluster of masters and their replicas.
+pub(crate) async fn run(mode: RedisMode, masters: usize, args: &Args) -> Vec<Cost> {
     let temp_dir = tempfile::tempdir().unwrap();
     let certificate = (mode == RedisMode::Durable).then(|| Certificate::generate(temp_dir.path()));
     let replicas = if mode == RedisMode::Durable { 2 } else { 1 };
     let ports: Vec<String> =
-        (0..(1 + replicas) * MASTERS).map(|offset| (usize::from(PORT) + offset).to_string()).collect();
+        (0..(1 + replicas) * masters).map(|offset| (usize::from(PORT) + offset).to_string()).collect();
     let servers: Vec<Child> = ports.iter().map(|port| start(port, temp_dir.path(), certificate.as_ref())).collect();
     for port in &ports {
         while TcpStream::connect(("127.0.0.1", port.parse().unwrap())).await.is_err() {
@@ -198,7 +209,7 @@ pub(crate) async fn run(mode: RedisMode) -> [Cost; 2] {
     cli(&create).await;
     for (number, port) in ports.iter().enumerate() {
         while !cli(&["-p", port, "cluster", "info"]).await.contains("cluster_state:ok")
-            || number < MASTERS
+            || number < masters
                 && cli(&["-p", port, "info", "replication"]).await.matches("state=online").count().to_string()
                     != replicas
         {
@@ -208,14 +219,20 @@ pub(crate) async fn run(mode: RedisMode) -> [Cost; 2] {
 
     let tls = certificate.as_ref().map(|certificate| &certificate.connector);
     let value = "v".repeat(VALUE_SIZE);
-    join_all((0..IN_FLIGHT).map(async |worker| {
-        let mut master = Master::connect(worker % MASTERS, tls).await;
-        for key in (worker / MASTERS..KEYS / MASTERS).step_by(IN_FLIGHT / MASTERS) {
+    let keys = KEYS / masters;
+    join_all((0..LOADERS * masters).map(async |loader| {
+        let mut master = Master::connect(loader % masters, tls).await;
+        for key in (loader / masters..keys).step_by(LOADERS) {
             master.put(key, &value).await;
         }
     }))
     .await;
-    let costs = [measure(&servers, tls, true).await, measure(&servers, tls, false).await];
+
+    let mut costs = Vec::new();
+    for (operation, in_flight) in args.workloads() {
+        let connections = join_all((0..in_flight).map(|number| Master::connect(number % masters, tls))).await;
+        costs.push(measure(&servers, connections, keys, operation, args).await);
+    }
     join_all(servers.into_iter().map(shut_down)).await;
     costs
 }

@@ -40,6 +40,8 @@ struct Buffer {
     bytes: BytesMut,
     /// Size of the previous batch in bytes.
     last_batch_len: usize,
+    /// The number of appends since the previous batch.
+    frames: usize,
     closed: bool,
 }
 
@@ -103,6 +105,7 @@ impl Lane {
             buffer.bytes.reserve(expected);
         }
         let result = put(&mut buffer.bytes);
+        buffer.frames += 1;
         drop(buffer);
         if was_empty {
             self.ready.notify_one();
@@ -117,22 +120,23 @@ impl Lane {
         self.space.notify_waiters();
     }
 
-    /// Removes and returns the buffered frames. Returns an empty batch if the lane is open but has no frames, and
-    /// `None` if the lane is closed and has no frames left.
-    fn take_batch(&self) -> Option<Bytes> {
+    /// Removes and returns the buffered frames, with their number. Returns an empty batch if the lane is open but has no
+    /// frames, and `None` if the lane is closed and has no frames left.
+    fn take_batch(&self) -> Option<(Bytes, usize)> {
         let mut buffer = self.lock();
         if buffer.bytes.is_empty() {
-            return if buffer.closed { None } else { Some(Bytes::new()) };
+            return if buffer.closed { None } else { Some((Bytes::new(), 0)) };
         }
 
         let was_full = buffer.bytes.len() >= limits::LANE_BUFFER_MAX;
         let batch = buffer.bytes.split().freeze();
         buffer.last_batch_len = batch.len();
+        let frames = std::mem::take(&mut buffer.frames);
         drop(buffer);
         if was_full {
             self.space.notify_waiters();
         }
-        Some(batch)
+        Some((batch, frames))
     }
 
     /// Writes batches to the stream until the lane is closed and drained, then waits up to `write_timeout` for the peer
@@ -152,13 +156,18 @@ impl Lane {
     }
 
     async fn write_batches(&self, stream: &mut SendStream, write_timeout: Duration) -> Result<(), WriteFailed> {
-        while let Some(batch) = self.take_batch() {
+        let mut is_busy = false;
+        while let Some((batch, frames)) = self.take_batch() {
             if batch.is_empty() {
                 self.ready.notified().await;
-                // Let other runnable senders append first, so that a single write carries all of their frames.
-                tokio::task::yield_now().await;
+                // Let other runnable senders append first, so that a single write carries all of their frames. Yielding
+                // costs a system call, so it is skipped while frames arrive one at a time.
+                if is_busy {
+                    tokio::task::yield_now().await;
+                }
                 continue;
             }
+            is_busy = frames > 1;
 
             self.counters.batches_sent.increment();
             self.counters.bytes_sent.count(batch.len());
@@ -209,9 +218,9 @@ mod tests {
         let full = poll_once(&mut waiting).await;
         assert!(full.is_none(), "the lane exceeded its buffer limit");
         assert_eq!(lane.counters.lane_full_waits.get(), 1);
-        assert_eq!(lane.take_batch().unwrap().len(), limits::LANE_BUFFER_MAX);
+        assert_eq!(lane.take_batch().unwrap().0.len(), limits::LANE_BUFFER_MAX);
         waiting.await.unwrap();
-        assert_eq!(&lane.take_batch().unwrap()[..], [2]);
+        assert_eq!(&lane.take_batch().unwrap().0[..], [2]);
     }
 
     #[tokio::test]
@@ -221,8 +230,8 @@ mod tests {
         let mut waiting = Box::pin(lane.push(|buffer| buffer.put_u8(2)));
         assert!(poll_once(&mut waiting).await.is_none());
         drop(waiting);
-        assert_eq!(lane.take_batch().unwrap().len(), limits::LANE_BUFFER_MAX);
-        assert!(lane.take_batch().unwrap().is_empty());
+        assert_eq!(lane.take_batch().unwrap().0.len(), limits::LANE_BUFFER_MAX);
+        assert!(lane.take_batch().unwrap().0.is_empty());
     }
 
     #[tokio::test]
@@ -231,7 +240,7 @@ mod tests {
         lane.push(|buffer| buffer.put_u8(1)).await.unwrap();
         lane.close();
         assert_eq!(lane.push(|buffer| buffer.put_u8(2)).await, Err(LaneClosed));
-        assert_eq!(&lane.take_batch().unwrap()[..], [1]);
+        assert_eq!(&lane.take_batch().unwrap().0[..], [1]);
         assert!(lane.take_batch().is_none());
     }
 

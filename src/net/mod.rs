@@ -37,6 +37,7 @@ pub mod settings;
 pub mod tls;
 #[doc(hidden)]
 pub mod trust;
+mod udp;
 
 mod bulk;
 mod chain;

@@ -19,7 +19,7 @@ use crate::node::report_cache::ReportCache;
 use crate::node::timeouts::Timeouts;
 use crate::node::watch::Watchers;
 use crate::replication::base::NodeHandles;
-use crate::replication::coordinate::{Coordinator, PutBatcher};
+use crate::replication::coordinate::Coordinator;
 use crate::replication::repair::Repairer;
 use crate::replication::transfer::Rebalancer;
 
@@ -28,8 +28,6 @@ pub(crate) struct Core {
     pub(super) base: NodeHandles,
     /// Coordinates client requests.
     pub(crate) coordinator: Arc<Coordinator>,
-    /// Batches the puts that this node coordinates.
-    pub(crate) put_batcher: Arc<PutBatcher>,
     /// Runs hinted handoff, anti-entropy and recovery.
     pub(crate) repairer: Arc<Repairer>,
     /// Runs ownership changes.

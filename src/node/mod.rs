@@ -80,7 +80,7 @@ use crate::placement::catalog::Catalog;
 use crate::placement::layout::Layout;
 use crate::placement::view::{ClusterView, ViewError};
 use crate::replication::base::NodeHandles;
-use crate::replication::coordinate::{Coordinator, PutBatcher, ReplicaTimeouts};
+use crate::replication::coordinate::{Coordinator, ReplicaTimeouts};
 use crate::replication::repair::{self, Repairer, recovery};
 use crate::replication::replica::Replica;
 use crate::replication::replica::in_flight::InFlight;
@@ -287,7 +287,6 @@ impl Node {
         let replica_timeouts = ReplicaTimeouts { replica: timeouts.replica, hedge: timeouts.hedge };
         let coordinator = Coordinator::new(base.clone(), replica_timeouts);
         let core = Arc::new(Core {
-            put_batcher: PutBatcher::new(coordinator.clone()),
             coordinator,
             rebalancer: Arc::new(Rebalancer { repairer: repairer.clone(), ownership }),
             repairer,

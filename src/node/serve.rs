@@ -21,7 +21,7 @@ use crate::node::rate_limit::{Receipt, Usage};
 use crate::node::request::{Caller, RequestTracker};
 use crate::node::{backup, catalog, merge, rights, status, tasks, watch};
 use crate::replication::coordinate::scope::{RequestScope, StageTimings};
-use crate::replication::coordinate::{self, ClientKind, ClientPut, FetchOptions, PutOutcomes, consensus};
+use crate::replication::coordinate::{self, ClientKind, ClientPut, FetchOptions, consensus};
 use crate::replication::repair::{gc, recovery, sync};
 use crate::wire::blob;
 use crate::wire::blob::Blob;
@@ -56,14 +56,14 @@ impl Handler for Serve {
 }
 
 impl Serve {
-    /// Admits a client's put or get if it can start immediately. Such a request takes a fast path on which no task is
+    /// Admits a client's get if it can start immediately. Such a request takes a fast path on which no task is
     /// spawned for it.
     fn admit_now(&self, incoming: &Incoming, traced: &Traced) -> Option<Admitted> {
         let core = &self.0;
         let from = incoming.peer.identity();
-        let is_plain = matches!(traced.request, Request::Put(_) | Request::Set(_) | Request::Get(_));
+        let is_get = matches!(traced.request, Request::Get(_));
         let is_from_client = traced.layout.is_none() && !matches!(from, Identity::Node(_));
-        if !is_plain || !is_from_client || !core.client_gate.is_open(incoming.arrived) {
+        if !is_get || !is_from_client || !core.client_gate.is_open(incoming.arrived) {
             return None;
         }
 
@@ -75,7 +75,7 @@ impl Serve {
         core.client_admission.try_enter(traced.request.properties().cost, incoming.body.len())
     }
 
-    /// Passes a request to the coordinator, with a callback that sends the response. The request must have been
+    /// Passes a get to the coordinator, with a callback that sends the response. The request must have been
     /// admitted by [`Serve::admit_now`].
     fn begin(&self, incoming: Incoming, traced: Traced, admitted: Admitted, responder: Responder) {
         let caller = Caller::of(&incoming);
@@ -86,7 +86,6 @@ impl Serve {
             Ok(receipt) => (receipt, None),
             Err(error) => (None, Some(error)),
         };
-        let resolves_duplicates = caller.resolves_duplicates();
         let peer = incoming.peer;
         let respond = move |reply: Result<Reply, ServeError>, stages: &StageTimings| {
             drop(admitted);
@@ -101,27 +100,10 @@ impl Serve {
             return respond(Err(error), &scope.stages);
         }
 
-        match traced.request.normalize() {
-            Normalized::Write(ClientWrite { put: request, mode, age }) => {
-                let put = ClientPut {
-                    request,
-                    mode,
-                    is_forwarded: false,
-                    age,
-                    resolves_duplicates,
-                    client_kind: ClientKind::Native,
-                };
-                let respond =
-                    move |outcomes: PutOutcomes, stages: &StageTimings| respond(outcomes.map(Reply::Put), stages);
-                coordinate::begin_put(&self.0.put_batcher, put, scope, Box::new(respond));
-            }
-            Normalized::Other(Request::Get(get)) => {
-                let respond =
-                    move |outcomes: Result<_, _>, stages: &StageTimings| respond(outcomes.map(Reply::Get), stages);
-                coordinate::begin_get(&self.0.coordinator, get, scope, respond);
-            }
-            // `admit_now` admits no other requests.
-            _ => {}
+        if let Request::Get(get) = traced.request {
+            let respond =
+                move |outcomes: Result<_, _>, stages: &StageTimings| respond(outcomes.map(Reply::Get), stages);
+            coordinate::begin_get(&self.0.coordinator, get, scope, respond);
         }
     }
 
@@ -380,7 +362,7 @@ impl Serve {
             resolves_duplicates: caller.resolves_duplicates(),
             client_kind: caller.client_kind(),
         };
-        Box::pin(coordinate::put(&self.0.put_batcher, put, scope)).await.map(Reply::Put)
+        Box::pin(coordinate::put(&self.0.coordinator, put, scope)).await.map(Reply::Put)
     }
 
     async fn get(

@@ -169,7 +169,10 @@ async fn unchecked_values_are_not_marked_checked(engine: &Engine) {
         let (stored, _) = engine.get_for_update(&storage_keys, |_| false).await.unwrap();
         stored.iter().map(|stored| stored.is_checked).collect::<Vec<_>>()
     };
-    engine.write_checked(engine.epoch(), vec![put(42, "a", "x"), put(42, "b", "x")], Vec::new(), true).await.unwrap();
+    engine
+        .write_checked(engine.epoch(), vec![put(42, "a", "x"), put(42, "b", "x")], Vec::new(), true, None)
+        .await
+        .unwrap();
     // The `is_checked` flag is kept only in the cache, so an engine without a cache reports `false` even for the values
     // that were just written as checked.
     let before = checked().await;

@@ -179,6 +179,12 @@ impl WriteOptions {
     const SYNCED: Self = Self { synced: true, is_checked: false };
 }
 
+/// A callback that runs once a batch is in the log, before the log is synced. From then on, only a crash of the machine
+/// or a disk failure can lose the batch. If the sync fails, the batch is applied anyway and is synced later.
+///
+/// The callback is dropped without being called if the batch cannot be written, or if no sync follows.
+pub(crate) type BeforeSync = Box<dyn FnOnce() + Send>;
+
 /// The size of a store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StoreSize {
@@ -378,6 +384,16 @@ impl Engine {
         Ok((self.read(storage_keys).await?, false))
     }
 
+    /// Checks whether [`Engine::get_for_update`] would have to ask a server for this record.
+    #[cfg_attr(not(feature = "redis"), expect(unused_variables, reason = "only the Redis engine has a server"))]
+    pub(crate) fn needs_round_trip(&self, storage_key: &StorageKey) -> bool {
+        match self {
+            Self::Memory(_) | Self::Embedded(_) => false,
+            #[cfg(feature = "redis")]
+            Self::Redis(engine) => engine.get_cached(std::slice::from_ref(storage_key)).is_none(),
+        }
+    }
+
     /// Verifies that the cached records from [`Engine::get_for_update`] are still valid. Call this if the update turns
     /// out to have nothing to write.
     ///
@@ -405,7 +421,7 @@ impl Engine {
     /// [`StoreError::EpochChanged`] if the current epoch is not `epoch`; nothing is written. After
     /// [`StoreError::Unavailable`] or [`StoreError::Timeout`], the batch may have been applied.
     pub async fn write(&self, epoch: Epoch, batch: Vec<Mutation>) -> Result<(), StoreError> {
-        self.apply(epoch, batch, Vec::new(), WriteOptions::SYNCED).await
+        self.apply(epoch, batch, Vec::new(), WriteOptions::SYNCED, None).await
     }
 
     /// Like [`Engine::write`], but the batch only becomes durable with a later [`Engine::write`] or [`Engine::flush`].
@@ -413,7 +429,7 @@ impl Engine {
     /// # Errors
     /// See [`Engine::write`].
     pub async fn write_unsynced(&self, epoch: Epoch, batch: Vec<Mutation>) -> Result<(), StoreError> {
-        self.apply(epoch, batch, Vec::new(), WriteOptions { synced: false, is_checked: false }).await
+        self.apply(epoch, batch, Vec::new(), WriteOptions { synced: false, is_checked: false }, None).await
     }
 
     /// Like [`Engine::write`], for values that the caller has validated. While they stay in memory, reads mark them as
@@ -425,8 +441,14 @@ impl Engine {
         batch: Vec<Mutation>,
         headers: Vec<usize>,
         synced: bool,
+        before_sync: Option<BeforeSync>,
     ) -> Result<(), StoreError> {
-        self.apply(epoch, batch, headers, WriteOptions { synced, is_checked: true }).await
+        self.apply(epoch, batch, headers, WriteOptions { synced, is_checked: true }, before_sync).await
+    }
+
+    /// Returns whether this process syncs a log after each batch. Only then is a [`BeforeSync`] callback called.
+    pub(crate) fn syncs_every_batch(&self) -> bool {
+        matches!(self, Self::Embedded(engine) if engine.syncs_every_batch())
     }
 
     async fn apply(
@@ -435,13 +457,14 @@ impl Engine {
         batch: Vec<Mutation>,
         headers: Vec<usize>,
         options: WriteOptions,
+        before_sync: Option<BeforeSync>,
     ) -> Result<(), StoreError> {
         check_count(batch.len())?;
         dispatch!(self, engine => batch.iter().try_for_each(|mutation| check_mutation(mutation, engine.buckets())))?;
         match self {
             // The memory engine has nothing to sync, and Redis syncs on its own schedule.
             Self::Memory(engine) => engine.write(epoch, batch, options).await,
-            Self::Embedded(engine) => engine.write(epoch, batch, headers, options).await,
+            Self::Embedded(engine) => engine.write(epoch, batch, headers, options, before_sync).await,
             #[cfg(feature = "redis")]
             Self::Redis(engine) => engine.write(epoch, batch, options).await,
         }

@@ -46,6 +46,41 @@ fn batched_put_keeps_its_own_deadline() {
     }
 }
 
+/// A simulated disk spends half of its delay before the write, and half after it.
+#[test]
+fn owners_sync_a_write_at_the_same_time() {
+    simulate(1, 0.0, |simulation| async move {
+        let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let client = cluster.pinned(1, 1).await;
+        client.set("warm", "w").await.unwrap();
+        let set_delays = async |delays: [Duration; 3]| {
+            for (number, delay) in (1..).zip(delays) {
+                cluster
+                    .host(number)
+                    .disk
+                    .set_faults(DiskFaults { slow: Some((delay, delay)), ..DiskFaults::default() });
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            Instant::now()
+        };
+        let (sync, margin) = (Duration::from_millis(40), Duration::from_millis(15));
+
+        let start = set_delays([sync; 3]).await;
+        client.put("put", "value", PutOptions::default()).await.unwrap();
+        assert!(start.elapsed() < sync / 2 + sync + margin, "{:?}", start.elapsed());
+
+        let start = set_delays([sync; 3]).await;
+        client.set("set", "value").await.unwrap();
+        assert!(start.elapsed() < sync + margin, "{:?}", start.elapsed());
+
+        // The coordinator counts as one of the W replicas, so a put always waits for the coordinator's own sync.
+        let start = set_delays([2 * sync, Duration::ZERO, Duration::ZERO]).await;
+        client.put("slow coordinator", "value", PutOptions::default()).await.unwrap();
+        assert!(start.elapsed() >= 2 * sync, "{:?}", start.elapsed());
+    });
+}
+
 #[test]
 fn last_write_wins_when_request_spans_batches() {
     simulate(1, 0.0, |simulation| async move {

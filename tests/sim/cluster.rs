@@ -80,6 +80,8 @@ pub(crate) struct Setup {
     pub(crate) site_size: Option<usize>,
     /// Overrides R and W.
     pub(crate) level: Option<Consistency>,
+    /// Overrides the `lan` gossip preset.
+    pub(crate) gossip: Option<Config>,
 }
 
 impl Setup {
@@ -379,7 +381,7 @@ impl Cluster {
     fn gossip(&self, name_number: usize, number: usize) -> GossipParts {
         let uri = format!("dynamomini://node/n{name_number}");
         GossipParts {
-            config: Config::lan(),
+            config: self.setup.gossip.clone().unwrap_or_else(Config::lan),
             // Founding members know each other. Later nodes use the first two as seeds.
             seeds: if name_number > self.info.members.len() {
                 vec![address(1).to_string(), address(2).to_string()]

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use dynamomini::client::{CausalContext, Client, PutOptions};
 use dynamomini::common::limits;
+use dynamomini::membership::swim::Config;
 use dynamomini::model::record;
 use dynamomini::placement::layout::Change;
 use dynamomini::storage::{Durability, Mutation, StorageKey};
@@ -340,7 +341,9 @@ async fn await_layout(cluster: &Cluster, members: usize) {
 async fn chaos(simulation: Simulation) -> u64 {
     let mut rng = simulation.rng("gc chaos");
     let conditions = Conditions { loss: rng.random_range(0.0..0.02), ..Conditions::default() };
-    let setup = Setup { nodes: 4, reap_after: Some(REAP_AFTER), survives_crash: true, ..Setup::default() };
+    // A run simulates about an hour, so most of its CPU time goes to gossip. The `wan` preset sends the least.
+    let gossip = Some(Config::wan());
+    let setup = Setup { nodes: 4, reap_after: Some(REAP_AFTER), survives_crash: true, gossip, ..Setup::default() };
     let mut cluster = Cluster::start_with(simulation, conditions, setup).await;
     let client = cluster.client(1).await;
     let mut keys = Keys::default();

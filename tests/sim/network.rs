@@ -5,7 +5,7 @@
 //! on other links. Packets between two hosts stay in order unless one is selected for reordering.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::hash::Hasher;
+use std::hash::{Hash, Hasher};
 use std::io::IoSliceMut;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
@@ -346,18 +346,15 @@ impl State {
         let elapsed_ns = u64::try_from(simulation.elapsed().as_nanos()).unwrap_or(u64::MAX);
         self.trace.write_u64(elapsed_ns);
         self.trace.write(description.as_bytes());
-        let mut line = format!("{elapsed_ns:>14} {description}");
         if let Some(packet) = packet {
-            let endpoints = format!(" {} > {}", packet.from, packet.to);
-            self.trace.write(endpoints.as_bytes());
+            (packet.from, packet.to).hash(&mut self.trace);
             self.trace.write(&packet.bytes);
-            if self.log.is_some() {
-                let hash = SipHasher13::new().hash(&packet.bytes);
-                line += &format!("{endpoints} {} bytes {hash:016x}", packet.bytes.len());
-            }
         }
         if let Some(log) = &mut self.log {
-            log.push(line);
+            let details = packet.map(|Packet { from, to, bytes, .. }| {
+                format!(" {from} > {to} {} bytes {:016x}", bytes.len(), SipHasher13::new().hash(bytes))
+            });
+            log.push(format!("{elapsed_ns:>14} {description}{}", details.unwrap_or_default()));
         }
     }
 }

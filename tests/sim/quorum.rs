@@ -10,7 +10,7 @@ use dynamomini::types::Consistency;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, address};
 use crate::network::{Conditions, Network};
 use crate::replicas::records;
 use crate::world::{Simulation, seeds, simulate};
@@ -201,6 +201,10 @@ async fn holders_after_read(simulation: Simulation, strict: bool) -> (usize, usi
         }
         holders
     };
+    // Make a repair take longer than the response to the client.
+    for other in [2, 3] {
+        cluster.network.set(address(1).ip(), address(other).ip(), |link| link.latency = Duration::from_millis(10));
+    }
     let options = GetOptions { r: Some(Consistency::All), strict, ..GetOptions::default() };
     let found = client.get_with("key", options).await.unwrap();
     assert_eq!(found.siblings.len(), 1);

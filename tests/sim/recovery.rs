@@ -368,6 +368,24 @@ fn killed_node_with_intact_storage_keeps_its_epoch() {
     });
 }
 
+/// A node that crashed may have sent out versions that it never synced, so it must not go on using their epoch.
+#[test]
+fn crash_starts_a_new_epoch_without_catching_up() {
+    simulate(2_701, 0.1, |simulation| async move {
+        let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
+        let mut cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let client = cluster.pinned(1, 3).await;
+        let all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
+        client.put("key", "value", all).await.unwrap();
+
+        let epoch = cluster.engines()[&3].epoch();
+        cluster.crash(3);
+        cluster.start_node(3).await;
+        assert!(!caught_up(&cluster, &cluster.client(2).await, 3).await);
+        assert_ne!(cluster.engines()[&3].epoch(), epoch);
+    });
+}
+
 /// An isolated node stores a write that no other node has, and is then rolled back to a snapshot that contains the
 /// write. The write must survive, although the other nodes have collected tombstones in the meantime.
 #[test]

@@ -210,3 +210,33 @@ fn last_reported_change_matches_final_state() {
     let changes = for_each_seed(seeds(1, 6), |seed| simulate(seed, 0.1, scenario));
     println!("changes reported: {changes:?}");
 }
+
+/// Only n2 keeps a write that n1 coordinated. The watcher sees n1's new storage epoch before n2 returns.
+#[test]
+fn write_that_its_coordinator_lost_is_reported() {
+    simulate(1, 0.0, |simulation| async move {
+        let mut cluster = Cluster::start(simulation, Conditions::default(), 3).await;
+        let mut watcher = Watcher::new(cluster.client(1).await).await;
+        let snapshots = [1, 3].map(|number| (number, cluster.snapshot(number)));
+        cluster.crash(3);
+        cluster.pinned(2, 1).await.put("k/lost", "value", PutOptions::default()).await.unwrap();
+        let with_write = cluster.snapshot(2);
+        [1, 2].into_iter().for_each(|number| cluster.crash(number));
+        for (number, snapshot) in snapshots {
+            cluster.start_node_on(number, Some(snapshot)).await;
+        }
+
+        let client = cluster.pinned(3, 1).await;
+        let mut expected = ValuesByKey::new();
+        for key in ["k/1", "k/2", "k/3"] {
+            sleep(Duration::from_secs(10)).await;
+            client.put(key, "value", PutOptions::default()).await.unwrap();
+            expected.insert(key.to_owned(), vec!["value".to_owned()]);
+            watcher.catch_up(&expected).await;
+        }
+
+        cluster.start_node_on(2, Some(with_write)).await;
+        expected.insert("k/lost".to_owned(), vec!["value".to_owned()]);
+        watcher.catch_up(&expected).await;
+    });
+}

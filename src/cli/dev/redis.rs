@@ -59,11 +59,12 @@ pub(super) fn configure(paths: &ClusterPaths, name: &NodeName, durability: Optio
     }
     std::fs::create_dir_all(&dir)?;
     // With either `appendfsync` value, the server writes the append-only file before each reply, so killing the server
-    // loses nothing.
+    // loses nothing. Compression would take most of the CPU time of each rewrite of that file.
     let sync = if matches!(durability, None | Some("every-batch")) { "always" } else { "everysec" };
     let text = format!(
         "# Written by `dynamomini dev` at each start.\nport 0\nunixsocket {socket}\nunixsocketperm 700\ndir {dir}\n\
-         logfile {log}\nappendonly yes\nappendfsync {sync}\nsave \"\"\nmaxmemory-policy noeviction\ndaemonize no\n",
+         logfile {log}\nappendonly yes\nappendfsync {sync}\nsave \"\"\nmaxmemory-policy noeviction\n\
+         rdbcompression no\ndaemonize no\n",
         socket = quoted(&socket),
         dir = quoted(&dir),
         log = quoted(&paths.redis_log(name)),

@@ -33,7 +33,7 @@ use crate::common::limits;
 use crate::model::keyspace::Keyspace;
 use crate::model::record;
 use crate::model::types::{Bucket, NodeId};
-use crate::model::version::Siblings;
+use crate::model::version::{Actor, Siblings, Version};
 use crate::net::Peer;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::get::{self, ReadLevel, ReadMode};
@@ -245,9 +245,21 @@ impl WatchPoll<'_> {
                 };
                 version.stamp <= self.known.since || self.coordinator.view().members().keys().all(reported)
             }
-            [version] => self.known.includes(version.dot, version.stamp),
+            [version] => self.known.includes(version.dot, version.stamp) && !self.may_be_lost_by_coordinator(version),
             _ => false,
         }
+    }
+
+    /// Checks whether a version's coordinator may have lost it without reporting it. In that case, the coordinator has
+    /// started a new storage epoch, and its watermark covers the version nevertheless. This node reports such a version
+    /// unless the client has polled this node well after the version was written.
+    fn may_be_lost_by_coordinator(&self, version: &Version) -> bool {
+        let watermark = |node: NodeId| self.known.cursor(node).and_then(|cursor| cursor.watermark);
+        let Actor { node, epoch } = version.dot.actor;
+        let last_poll = watermark(self.coordinator.id).map_or(self.known.since, |watermark| watermark.stamp);
+        watermark(node).is_some_and(|watermark| watermark.epoch > epoch)
+            && version.stamp > self.known.since
+            && version.stamp.wall_ms().saturating_add(REPLAY_MS) > last_poll.wall_ms()
     }
 
     /// Checks whether a scan may skip this record. A version is never skipped if it was written shortly before the

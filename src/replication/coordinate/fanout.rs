@@ -264,7 +264,7 @@ impl Replication {
     }
 
     /// Returns `Ready` once the quorum is met or can no longer be met.
-    pub(super) fn poll_decision(&self, context: &task::Context<'_>) -> Poll<()> {
+    fn poll_decision(&self, context: &task::Context<'_>) -> Poll<()> {
         let mut state = self.state();
         if state.step != PutStep::Wait {
             return Poll::Ready(());
@@ -306,7 +306,7 @@ impl Replication {
 
     /// Continues waiting for the slow replicas in the background. Returns `false` if the limit on background work is
     /// reached.
-    pub(super) fn try_detach(self: &Arc<Self>) -> bool {
+    fn try_detach(self: &Arc<Self>) -> bool {
         let mut state = self.state();
         if state.is_done() {
             return true;

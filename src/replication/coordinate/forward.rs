@@ -13,13 +13,13 @@ use crate::replication::stats::Stage;
 use crate::storage::Health;
 use crate::wire::rpc::{PutAck, PutItem, PutRequest, Reply, ServeError, Verb, WriteMode};
 
-impl PutContext {
+impl PutContext<'_> {
     /// Checks whether another node should coordinate the write. Before it returns `false`, this function waits for the
     /// startup check of the local store. The caller can then coordinate the write immediately.
     pub(super) async fn should_forward(&self, owners: &[NodeId]) -> Result<bool, ServeError> {
-        let coordinator = &self.coordinator;
+        let coordinator = self.coordinator;
         if owners.contains(&coordinator.id) {
-            coordinator.replica.wait_for_startup_check(self.scope().deadline).await?;
+            coordinator.replica.wait_for_startup_check(self.scope.deadline).await?;
             // A store that is catching up may hold stale versions, which a write would replicate to the other owners.
             let is_stale = !coordinator.replica.is_caught_up() && self.has_caught_up_owner(owners);
             return Ok(is_stale || self.has_healthier_owner(owners));
@@ -29,7 +29,7 @@ impl PutContext {
             return Ok(true);
         }
 
-        coordinator.replica.wait_for_startup_check(self.scope().deadline).await?;
+        coordinator.replica.wait_for_startup_check(self.scope.deadline).await?;
         coordinator.meters.fallback_writes.increment();
         Ok(false)
     }
@@ -72,7 +72,7 @@ impl PutContext {
     }
 
     /// Checks whether this owner's store is unwritable while another owner accepts writes.
-    pub(super) fn has_healthier_owner(&self, owners: &[NodeId]) -> bool {
+    fn has_healthier_owner(&self, owners: &[NodeId]) -> bool {
         let is_unwritable =
             !matches!(self.coordinator.replica.health(), Health::Ok | Health::Slow { .. } | Health::LosingData { .. });
         is_unwritable
@@ -86,8 +86,8 @@ impl PutContext {
     /// not applied. If the write may have been applied, only the client may retry it, because this node cannot know
     /// whether the client has written a newer value in the meantime.
     pub(super) async fn forward(&self, item: PutItem, replaces: bool, owners: &[NodeId]) -> Result<PutAck, ServeError> {
-        let coordinator = &self.coordinator;
-        let scope = self.scope();
+        let coordinator = self.coordinator;
+        let scope = self.scope;
         if self.is_forwarded {
             let text = "this node cannot coordinate the forwarded write: it is catching up, or the two nodes disagree about \
              the owners of the key";

@@ -3,7 +3,7 @@
 //!
 //! | Request | Start at | Then |
 //! |---|---|---|
-//! | put | `put` | `put_context`, `key_write`, `put_batcher`, `fanout`; `overwrite` and `peer_read` for special cases |
+//! | put | `put` | `put_context`, `key_write`, `fanout`; `overwrite` and `peer_read` for special cases |
 //! | overwrite, conditional write, command | `consensus` | `consensus_queue`, `accepts` |
 //! | get | `get` | `fast_get`, `digests`, `hedge`; `direct_get` serves clients that coordinate a read themselves |
 //! | scan, watch | `scan`, `changes` | |
@@ -31,7 +31,6 @@ mod overwrite;
 mod pass_on;
 mod peer_read;
 mod put;
-mod put_batcher;
 mod put_context;
 pub(crate) mod records;
 mod relay;
@@ -46,9 +45,8 @@ pub(crate) use direct_get::direct_get;
 pub(crate) use fast_get::begin_get;
 pub(crate) use get::{ClientKind, FetchOptions, fetch, get, span as get_span};
 pub(crate) use pass_on::pass_on;
-pub(crate) use put::{begin_put, put};
-pub(crate) use put_batcher::PutBatcher;
-pub(crate) use put_context::{ClientPut, PutOutcomes};
+pub(crate) use put::put;
+pub(crate) use put_context::ClientPut;
 pub(crate) use scan::{live_page, page, scan};
 
 use crate::model::keyspace::Keyspace;

@@ -1,14 +1,9 @@
-//! The coordinator's state for one put request: the validated settings and the pending response. All keys of the
-//! request share this state.
-//!
-//! The last [`KeyWrite`](super::key_write::KeyWrite) to finish sends the response, so no task has to wait for the keys.
+//! The validated settings of one put request, which all of its keys share.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tracing::Span;
 
 use crate::common::env::{Env, millis};
 use crate::common::limits;
@@ -16,20 +11,13 @@ use crate::model::types::{ConflictPolicy, Copies, NamespacePolicy};
 use crate::model::version::RequestId;
 use crate::placement::quorum::{Quorum, SiteMajorities};
 use crate::placement::view::ClusterView;
-use crate::replication::coordinate::scope::{OwnedScope, RequestScope, StageTimings};
+use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{ClientKind, Coordinator, level, policy, quorums};
 use crate::replication::replica::OverwriteCutoff;
-use crate::wire::rpc::{PutAck, PutItem, PutRequest, ServeError, Verb, WriteMode};
+use crate::wire::rpc::{PutItem, PutRequest, ServeError, Verb, WriteMode};
 
 /// The maximum number of keys that one request reads from the other owners at the same time.
 const PEER_READ_CONCURRENCY: usize = 16;
-
-/// One outcome for each item, in order.
-pub(crate) type PutOutcomes = Result<Vec<Result<PutAck, ServeError>>, ServeError>;
-
-/// A callback that receives a request's outcomes and stage timings. If the node shuts down first, the callback is
-/// dropped without being called.
-pub(crate) type PutResponder = Box<dyn FnOnce(PutOutcomes, &StageTimings) + Send + Sync>;
 
 /// A put request with its options.
 pub(crate) struct ClientPut {
@@ -117,7 +105,7 @@ fn check_size(items: &[PutItem]) -> Result<usize, ServeError> {
 
 /// Checks whether a write replaces all versions. A delete without a context always replaces all versions, because its
 /// tombstone would otherwise become a sibling of the existing values and delete nothing.
-pub(super) fn replaces_all(mode: WriteMode, item: &PutItem) -> bool {
+fn replaces_all(mode: WriteMode, item: &PutItem) -> bool {
     let deletes_all = item.value.is_none() && item.context.is_empty();
     (mode.replaces || deletes_all) && item.condition.is_none()
 }
@@ -141,8 +129,8 @@ fn max_overwrite_delay(items: usize, bytes: usize) -> Duration {
 }
 
 /// The state shared by the keys of one request.
-pub(super) struct PutContext {
-    pub(super) coordinator: Arc<Coordinator>,
+pub(super) struct PutContext<'a> {
+    pub(super) coordinator: &'a Arc<Coordinator>,
     pub(super) settings: PutSettings,
     pub(super) is_forwarded: bool,
     /// Whether the sender flagged the request as a retry.
@@ -152,33 +140,21 @@ pub(super) struct PutContext {
     pub(super) client_kind: ClientKind,
     pub(super) resolves_duplicates: bool,
     pub(super) mode: WriteMode,
-    scope: OwnedScope,
+    pub(super) scope: RequestScope<'a>,
     /// The request without its items.
     pub(super) header: PutRequest,
     /// Limits the number of keys that are read from the other owners concurrently.
     pub(super) peer_read_permits: Semaphore,
-    pub(super) span: Span,
-    outcomes: Mutex<Vec<Option<Result<PutAck, ServeError>>>>,
-    respond: PutResponder,
 }
 
-impl PutContext {
-    /// Validates a request and takes out its items. If the whole request is invalid, responds with the error and
-    /// returns `None`.
-    pub(super) fn begin(
-        coordinator: &Arc<Coordinator>,
+impl<'a> PutContext<'a> {
+    /// Validates a request and takes out its items.
+    pub(super) fn new(
+        coordinator: &'a Arc<Coordinator>,
         mut put: ClientPut,
-        scope: OwnedScope,
-        respond: PutResponder,
-    ) -> Option<(Arc<Self>, Vec<PutItem>)> {
-        let settings = match PutSettings::new(coordinator, &put, scope.borrow()) {
-            Ok(settings) => settings,
-            Err(error) => {
-                respond(Err(error), scope.borrow().stages);
-                return None;
-            }
-        };
-
+        scope: RequestScope<'a>,
+    ) -> Result<(Self, Vec<PutItem>), ServeError> {
+        let settings = PutSettings::new(coordinator, &put, scope)?;
         let items = std::mem::take(&mut put.request.items);
         coordinator.meters.puts.count(items.len());
         let is_retry = put.request.retry;
@@ -186,8 +162,8 @@ impl PutContext {
         put.request.retry |= coordinator.gossip.recently_paused.is_set();
         put.request.sloppy = Some(settings.sloppy);
 
-        let request = Arc::new(Self {
-            coordinator: coordinator.clone(),
+        let request = Self {
+            coordinator,
             settings,
             is_forwarded: put.is_forwarded,
             is_retry,
@@ -198,31 +174,13 @@ impl PutContext {
             scope,
             header: put.request,
             peer_read_permits: Semaphore::new(PEER_READ_CONCURRENCY),
-            span: tracing::debug_span!("coordinate_put", keys = items.len()),
-            outcomes: Mutex::new(items.iter().map(|_| None).collect()),
-            respond,
-        });
-        Some((request, items))
+        };
+        Ok((request, items))
     }
 
-    pub(super) fn scope(&self) -> RequestScope<'_> {
-        self.scope.borrow()
-    }
-
-    /// Records the outcome of one item.
-    pub(super) fn set_outcome(&self, index: usize, outcome: Result<PutAck, ServeError>) {
-        self.outcomes.lock()[index] = Some(outcome);
-    }
-
-    /// Drops this reference, and sends the response if it was the last one.
-    pub(super) fn release(self: Arc<Self>) {
-        let Some(request) = Arc::into_inner(self) else { return };
-        let outcomes = request.outcomes.into_inner();
-
-        let aborted =
-            || Err(ServeError::Uncertain("the coordinator stopped while the write was in progress".to_owned()));
-        let outcomes = outcomes.into_iter().map(|outcome| outcome.unwrap_or_else(aborted)).collect();
-        (request.respond)(Ok(outcomes), request.scope.borrow().stages);
+    /// Checks whether the client asked for an item to replace all versions.
+    pub(super) fn replaces_all(&self, item: &PutItem) -> bool {
+        replaces_all(self.mode, item)
     }
 
     /// Returns the request ID of an item, with the retry flag if another attempt may exist.
@@ -238,7 +196,7 @@ impl PutContext {
     pub(super) fn expires_at(&self, item: &PutItem) -> Option<u64> {
         self.mode.expires_at.unwrap_or_else(|| {
             let ttl = item.ttl.or(self.settings.policy.ttl)?;
-            let scope = self.scope();
+            let scope = self.scope;
             let timeout = scope.deadline.saturating_duration_since(scope.arrived);
             let paused = &self.coordinator.gossip.recently_paused;
             let waited = scope.sent.map(|sent| sent.elapsed());

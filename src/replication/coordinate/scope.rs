@@ -64,12 +64,6 @@ impl RequestScope<'_> {
         Self { trace: TraceId::NONE, ..self }
     }
 
-    /// Returns an owned copy for work that outlives the caller. The copy has its own stage timings.
-    pub(crate) fn to_owned(self) -> OwnedScope {
-        let Self { trace, arrived, sent, deadline, layout, work, .. } = self;
-        OwnedScope { trace, arrived, sent, deadline, layout, stages: StageTimings::default(), work: work.clone() }
-    }
-
     /// Returns the options for a peer request with the given deadline.
     pub(crate) fn call_options(&self, deadline: Instant) -> CallOptions {
         CallOptions { trace: self.trace, deadline, layout: Some(self.layout) }
@@ -105,19 +99,6 @@ impl StageTimings {
     pub(crate) fn record(&self, stage: Stage, elapsed: Duration) {
         let micros = u32::try_from(elapsed.as_micros()).unwrap_or(u32::MAX);
         self.0[stage as usize].fetch_max(micros, Ordering::Relaxed);
-    }
-
-    /// Merges the timings of `other`.
-    pub(crate) fn merge(&self, other: &Self) {
-        for (own, other) in self.0.iter().zip(&other.0) {
-            own.fetch_max(other.load(Ordering::Relaxed), Ordering::Relaxed);
-        }
-    }
-}
-
-impl Clone for StageTimings {
-    fn clone(&self) -> Self {
-        Self(self.0.each_ref().map(|micros| AtomicU32::new(micros.load(Ordering::Relaxed))))
     }
 }
 

@@ -76,8 +76,7 @@ pub(crate) enum PlannedMint {
 
 /// The outcome of one operation.
 pub(crate) enum OpOutcome {
-    /// The outcome for each new version.
-    Minted(Vec<Result<PlannedMint, ServeError>>),
+    Minted(Result<PlannedMint, ServeError>),
     /// The outcome for each merged record.
     Merged(Vec<Result<Merged, ServeError>>),
     Done,
@@ -358,7 +357,7 @@ impl RemovedRequests {
 impl Planner<'_, '_> {
     fn apply(&mut self, op: &Op) -> OpOutcome {
         match op {
-            Op::Mint(mints, _) => OpOutcome::Minted(mints.iter().map(|mint| self.mint(mint)).collect()),
+            Op::Mint(mint, _) => OpOutcome::Minted(self.mint(mint)),
             Op::Apply(applies, _) => OpOutcome::Merged(applies.iter().map(|apply| self.merge(apply)).collect()),
             // `renew_hints` creates the hints once the records have their final encoding.
             Op::Hint(..) => OpOutcome::Done,

@@ -78,7 +78,7 @@ impl Replica {
         self.gate.serves_reads(self.epoch())
     }
 
-    /// Checks whether the store may have been written to after its last checkpoint.
+    /// Checks whether the node crashed, or the store was copied while it was open.
     pub(crate) fn had_unclean_shutdown(&self) -> bool {
         self.engine.had_unclean_shutdown()
     }

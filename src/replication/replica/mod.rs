@@ -48,11 +48,13 @@ use rand::Rng;
 pub(crate) use storage::health_status;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::unconstrained;
 use tokio::time::Instant;
 use tracing::Instrument;
 
 use crate::common::env::{Env, millis};
 use crate::common::limits;
+use crate::common::meter::Gauge;
 use crate::model::record::{self, RecordError};
 use crate::model::types::{Bucket, Epoch, NodeId, PartitionId};
 use crate::model::version::{Ballot, Clock, Dot, RequestId, Siblings};
@@ -66,10 +68,10 @@ use crate::replication::replica::journal::{Journal, JournalPage};
 use crate::replication::replica::last_seen_writes::LastSeenWrites;
 use crate::replication::replica::locator::KeyLocator;
 pub(crate) use crate::replication::replica::op::{
-    Apply, Cleanup, Forget, Merged, Mint, MintResult, Minted, OpCapacity, OverwriteCutoff, PURGED_KEYS_MAX, Proposal,
-    RemoveHint, STRIPPED_KEYS_MAX,
+    Apply, Cleanup, Forget, Merged, Mint, MintResult, Minted, OverwriteCutoff, PURGED_KEYS_MAX, Proposal, RemoveHint,
+    STRIPPED_KEYS_MAX,
 };
-use crate::replication::replica::op::{Op, Purge, ReplyTo};
+use crate::replication::replica::op::{MintReply, Op, Purge, ReplyTo};
 use crate::replication::replica::read_gate::ReadGate;
 use crate::replication::replica::reads::{QueuedRead, serve_reads};
 use crate::replication::replica::send_times::SendTimes;
@@ -90,6 +92,7 @@ pub(crate) struct Replica {
     node: NodeId,
     env: Env,
     writes: mpsc::Sender<QueuedWrite>,
+    overflow: Arc<Overflow>,
     reads: mpsc::Sender<QueuedRead>,
     meters: Arc<Meters>,
     trees: Arc<Trees>,
@@ -151,6 +154,7 @@ impl Replica {
             node,
             env: env.clone(),
             writes,
+            overflow: Arc::default(),
             reads,
             meters,
             trees,
@@ -198,11 +202,24 @@ impl Replica {
         [length(self.writes.capacity()), length(self.reads.capacity())]
     }
 
-    /// Assigns dots to new versions and stores them. A new version is not stored if its client has seen a version that
-    /// this replica lacks. The new versions must fit into one operation (see [`OpCapacity`]). Returns one outcome per
-    /// version, in order.
-    pub(crate) async fn mint(&self, mints: Vec<Mint>) -> Result<Vec<Result<MintResult, ServeError>>, ServeError> {
-        self.submit(|reply| Op::Mint(mints, reply)).await
+    /// Assigns a dot to a new version and stores it. The version is not stored if its client has seen a version that
+    /// this replica lacks.
+    ///
+    /// This method may return before the version is synced, so that the caller can replicate it in the meantime. The
+    /// caller must wait for the [`PendingSync`] before it acknowledges the write. If the node crashes before the
+    /// sync, it starts a new storage epoch, so no later dot can cover the lost version.
+    pub(crate) async fn mint(&self, mint: Box<Mint>) -> Result<(MintResult, PendingSync), ServeError> {
+        let ((written, early), (stored, result)) = (oneshot::channel(), oneshot::channel());
+        let op = Op::Mint(mint, MintReply { written: Some(written), stored });
+        let span = op.span();
+        let minted = async {
+            self.enqueue(op).await?;
+            match early.await {
+                Ok(minted) => Ok((MintResult::Done(minted), PendingSync(Some(result)))),
+                Err(_) => Ok((result.await.map_err(|_| stopped_midway())??, PendingSync(None))),
+            }
+        };
+        minted.instrument(span).await
     }
 
     /// Merges a record.
@@ -422,20 +439,53 @@ impl Replica {
 
     async fn submit<T>(&self, op: impl FnOnce(ReplyTo<T>) -> Op) -> Result<T, ServeError> {
         let (reply, response) = oneshot::channel();
-        let write = QueuedWrite { op: op(reply), queued_at: Instant::now() };
-        let span = tracing::debug_span!("storage_write", op = write.op.label());
-
+        let op = op(reply);
+        let span = op.span();
         let result = async {
-            // The send future holds the whole write and is rarely needed, so it is boxed to keep this future small.
-            match self.writes.try_send(write) {
-                Ok(()) => {}
-                Err(TrySendError::Full(write)) => {
-                    Box::pin(self.writes.send(write)).await.map_err(|_| shutting_down())?
-                }
-                Err(TrySendError::Closed(_)) => return Err(shutting_down()),
-            }
+            self.enqueue(op).await?;
             response.await.map_err(|_| stopped_midway())?
         };
         result.instrument(span).await
+    }
+
+    /// Queues an operation behind all operations whose call started earlier.
+    async fn enqueue(&self, op: Op) -> Result<(), ServeError> {
+        let mut write = QueuedWrite { op, queued_at: Instant::now() };
+        if self.overflow.waiting.get() == 0 {
+            match self.writes.try_send(write) {
+                Ok(()) => return Ok(()),
+                Err(TrySendError::Full(returned)) => write = returned,
+                Err(TrySendError::Closed(_)) => return Err(shutting_down()),
+            }
+        }
+
+        let send = async {
+            let _waiting = self.overflow.waiting.hold();
+            // Without `unconstrained`, a task that has used up its budget would lose its place in the lock's queue.
+            let _turn = unconstrained(self.overflow.turn.lock()).await;
+            self.writes.send(write).await.map_err(|_| shutting_down())
+        };
+        // This future holds the whole write and is rarely needed, so it is boxed to keep the caller's future small.
+        Box::pin(send).await
+    }
+}
+
+/// Orders the operations that wait for space in the write queue. The channel alone would let a later operation take a
+/// free slot before an earlier one has been polled again.
+#[derive(Debug, Default)]
+struct Overflow {
+    waiting: Gauge,
+    turn: tokio::sync::Mutex<()>,
+}
+
+/// The disk sync that makes a new version durable. See [`Replica::mint`].
+#[must_use = "a write must not be acknowledged before it is synced"]
+pub(crate) struct PendingSync(Option<oneshot::Receiver<Result<MintResult, ServeError>>>);
+
+impl PendingSync {
+    /// Waits until the version is as durable as the store's settings require.
+    pub(crate) async fn wait(self) -> Result<(), ServeError> {
+        let Some(result) = self.0 else { return Ok(()) };
+        result.await.map_err(|_| stopped_midway())?.map(drop)
     }
 }

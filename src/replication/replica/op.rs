@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
+use tracing::Span;
 
 use crate::common::limits;
 use crate::model::types::NodeId;
@@ -31,8 +32,8 @@ pub(crate) type ReplyTo<T> = oneshot::Sender<Result<T, ServeError>>;
 /// A write to this replica.
 #[derive(Debug)]
 pub(crate) enum Op {
-    /// Assign dots to new versions and store them; one outcome each, in order.
-    Mint(Vec<Mint>, ReplyTo<Vec<Result<MintResult, ServeError>>>),
+    /// Assign a dot to a new version and store it.
+    Mint(Box<Mint>, MintReply),
     /// Merge records from another replica; one outcome each, in order.
     Apply(Vec<Apply>, ReplyTo<Vec<Result<Merged, ServeError>>>),
     /// Write these hint keys for a record that is already stored.
@@ -55,6 +56,15 @@ pub(crate) enum Op {
     Accept(Vec<Proposal>, ReplyTo<Vec<Result<Vote, ServeError>>>),
     /// Raise the persisted ballot ceiling above this ballot, if necessary.
     RaiseCeiling(Ballot, ReplyTo<()>),
+}
+
+/// The channels for the result of a [`Mint`].
+#[derive(Debug)]
+pub(crate) struct MintReply {
+    /// Receives the version once it is in the log, if the log has yet to be synced.
+    pub(crate) written: Option<oneshot::Sender<Minted>>,
+    /// Receives the final result.
+    pub(crate) stored: ReplyTo<MintResult>,
 }
 
 /// A proposal to vote on.
@@ -182,7 +192,7 @@ pub(crate) enum MintResult {
     Behind(Box<Mint>),
 }
 
-/// A version that has a dot and is stored.
+/// A version that has a dot and is in the local store.
 #[derive(Debug, Clone)]
 pub(crate) struct Minted {
     /// The version's dot. If the write was a duplicate whose version has already been overwritten, this is the dot of
@@ -215,29 +225,13 @@ impl Apply {
 
 /// Returns the length of the longest prefix of `applies` that fits into one operation. The first record always fits.
 pub(crate) fn fitting_len(applies: &[Apply]) -> usize {
-    let mut capacity = OpCapacity::default();
-    let fits = |apply: &&Apply| capacity.fill(apply.hints.len(), apply.size_bytes());
+    let (mut storage_keys, mut bytes) = (0, 0);
+    let fits = |apply: &&Apply| {
+        storage_keys += 1 + apply.hints.len();
+        bytes += apply.size_bytes();
+        storage_keys <= KEYS_MAX && bytes <= OP_BYTES_MAX
+    };
     applies.iter().take_while(fits).count().max(1).min(applies.len())
-}
-
-/// Tracks how full one operation is.
-#[derive(Debug, Default)]
-pub(crate) struct OpCapacity {
-    storage_key_count: usize,
-    bytes: usize,
-}
-
-impl OpCapacity {
-    /// Adds a version. Returns `false` if it does not fit, after which nothing else fits either.
-    pub(crate) fn try_add(&mut self, mint: &Mint) -> bool {
-        self.fill(mint.hints.len(), mint.size_bytes())
-    }
-
-    fn fill(&mut self, hints: usize, bytes: usize) -> bool {
-        self.storage_key_count += 1 + hints;
-        self.bytes += bytes;
-        self.storage_key_count <= KEYS_MAX && self.bytes <= OP_BYTES_MAX
-    }
 }
 
 /// The removal of a hint or bucket hint after its delivery.
@@ -258,8 +252,13 @@ pub(crate) struct RemoveHint {
 }
 
 impl Op {
+    /// Returns a new span for the operation.
+    pub(crate) fn span(&self) -> Span {
+        tracing::debug_span!("storage_write", op = self.label())
+    }
+
     /// Returns the operation's name for traces.
-    pub(crate) fn label(&self) -> &'static str {
+    fn label(&self) -> &'static str {
         match self {
             Self::Mint(..) => "mint",
             Self::Apply(applies, _) if applies.len() == 1 => "apply",
@@ -279,20 +278,18 @@ impl Op {
 
     /// Returns the records that the operation writes or keeps, each with its hint keys.
     pub(crate) fn records_with_hints(&self) -> impl Iterator<Item = (&StorageKey, &[StorageKey])> {
-        let mints = if let Self::Mint(mints, _) = self { &mints[..] } else { &[] };
+        let minted = if let Self::Mint(mint, _) = self { Some((&mint.storage_key, &*mint.hints)) } else { None };
         let applies = if let Self::Apply(applies, _) = self { &applies[..] } else { &[] };
         let proposals = if let Self::Accept(proposals, _) = self { &proposals[..] } else { &[] };
         let hinted = if let Self::Hint(storage_key, hints, _) = self { Some((storage_key, &hints[..])) } else { None };
 
-        let mints = mints.iter().map(|mint| (&mint.storage_key, &*mint.hints));
         let applies = applies.iter().chain(proposals.iter().map(|proposal| &proposal.apply));
-        mints.chain(applies.map(|apply| (&apply.storage_key, &*apply.hints))).chain(hinted)
+        minted.into_iter().chain(applies.map(|apply| (&apply.storage_key, &*apply.hints))).chain(hinted)
     }
 
     /// Returns the number of items in the operation.
     pub(crate) fn count(&self) -> usize {
         match self {
-            Self::Mint(mints, _) => mints.len(),
             Self::Apply(applies, _) => applies.len(),
             Self::Accept(proposals, _) => proposals.len(),
             Self::Purge(purge, _) => purge.records.len(),
@@ -301,9 +298,9 @@ impl Op {
         }
     }
 
-    /// Checks whether the operation holds puts whose coordinator has stopped waiting.
+    /// Checks whether the operation is a put whose coordinator has stopped waiting.
     pub(crate) fn is_abandoned(&self) -> bool {
-        matches!(self, Self::Mint(_, reply) if reply.is_closed())
+        matches!(self, Self::Mint(_, reply) if reply.stored.is_closed())
     }
 
     /// Checks whether the operation may complete before it is on disk. That is safe for a cleanup or a discard, which
@@ -319,7 +316,7 @@ impl Op {
     /// Returns the maximum number of storage keys that the operation reads.
     pub(crate) fn storage_key_count(&self) -> usize {
         let extra = match self {
-            Self::Mint(mints, _) => mints.iter().map(|mint| mint.hints.len()).sum(),
+            Self::Mint(mint, _) => mint.hints.len(),
             Self::Apply(applies, _) => applies.iter().map(|apply| apply.hints.len()).sum(),
             Self::Hint(_, hints, _) => hints.len(),
             Self::Cleanup(cleanup, _) => cleanup.hint_targets.len(),
@@ -338,7 +335,7 @@ impl Op {
     /// Returns the approximate size in memory.
     pub(crate) fn size_bytes(&self) -> usize {
         match self {
-            Self::Mint(mints, _) => mints.iter().map(Mint::size_bytes).sum(),
+            Self::Mint(mint, _) => mint.size_bytes(),
             Self::Apply(applies, _) => applies.iter().map(Apply::size_bytes).sum(),
             Self::Accept(proposals, _) => proposals.iter().map(|proposal| proposal.apply.size_bytes()).sum(),
             Self::RaiseCeiling(..) => 0,

@@ -18,7 +18,7 @@ use crate::replication::replica::dedup::DedupTable;
 use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::garbage::{Garbage, NEVER};
 use crate::replication::replica::op::{
-    Apply, KEYS_MAX, Merged, Mint, Minted, Op, OverwriteCutoff, RemoveHint, fitting_len,
+    Apply, KEYS_MAX, Merged, Mint, MintReply, Minted, Op, OverwriteCutoff, RemoveHint, fitting_len,
 };
 use crate::replication::replica::send_times::SendTimes;
 use crate::replication::replica::stored::{HeaderOnlyRecords, PreviousRecord, count_corrupt, decode, storage_keys};
@@ -66,9 +66,9 @@ pub(crate) fn key(name: &'static str) -> StorageKey {
     StorageKey { bucket: Bucket(1), key: Bytes::from_static(name.as_bytes()) }
 }
 
-/// Returns an operation that mints only this version.
+/// Returns an operation that mints this version.
 pub(crate) fn single_mint(mint: Mint) -> Op {
-    Op::Mint(vec![mint], oneshot::channel().0)
+    Op::Mint(Box::new(mint), MintReply { written: None, stored: oneshot::channel().0 })
 }
 
 impl TestReplica {
@@ -180,8 +180,8 @@ impl TestReplica {
             .zip(outcomes)
             .map(|(op, outcome)| {
                 Ok(match (op, outcome) {
-                    (Op::Mint(mints, _), OpOutcome::Minted(planned)) => match planned[0].clone()? {
-                        PlannedMint::Done { dot, may_replace } => plan.minted(&mints[0].storage_key, dot, may_replace),
+                    (Op::Mint(mint, _), OpOutcome::Minted(planned)) => match planned? {
+                        PlannedMint::Done { dot, may_replace } => plan.minted(&mint.storage_key, dot, may_replace),
                         PlannedMint::Behind => None,
                     },
                     (Op::Apply(..), OpOutcome::Merged(merge_results)) => {
@@ -564,13 +564,13 @@ async fn gather_batches_ready_operations_up_to_the_limit() {
             yield_now().await;
         }
     };
-    let (ops, ()) = tokio::join!(gather(op(), &mut inbox), ready);
+    let (ops, ()) = tokio::join!(gather(op(), &mut inbox, 3), ready);
     assert_eq!(ops.len(), 3);
     for _ in 0..limits::STORE_BATCH_MAX + 10 {
         sender.try_send(op()).unwrap();
     }
-    assert_eq!(gather(op(), &mut inbox).await.len(), limits::STORE_BATCH_MAX);
-    assert_eq!(gather(op(), &mut inbox).await.len(), 12, "the remaining operations form the next batch");
+    assert_eq!(gather(op(), &mut inbox, 0).await.len(), limits::STORE_BATCH_MAX);
+    assert_eq!(gather(op(), &mut inbox, 0).await.len(), 12, "the remaining operations form the next batch");
 }
 
 #[test]

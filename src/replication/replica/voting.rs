@@ -41,8 +41,14 @@ impl Replica {
     pub(crate) async fn read_base(&self, key: &StorageKey, header_only: bool) -> Result<LocalRecord, ServeError> {
         let epoch = self.epoch();
         let ticket = self.acceptor.ticket(key);
-        let read = self.engine.get_for_update(std::slice::from_ref(key), |_| header_only).await;
-        let stored = read.map_err(|error| storage_error(&error))?.0.pop().unwrap_or_default();
+        let stored = if self.engine.needs_round_trip(key) {
+            // The read loop lets concurrent proposers share the round trip.
+            Box::pin(self.fetch_stored(vec![key.clone()], None)).await?.pop()
+        } else {
+            let read = self.engine.get_for_update(std::slice::from_ref(key), |_| header_only).await;
+            read.map_err(|error| storage_error(&error))?.0.pop()
+        };
+        let stored = stored.unwrap_or_default();
         self.check_still_readable(epoch)?;
 
         let state = match &stored.value {

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tracing::Instrument;
 
@@ -21,14 +21,14 @@ use crate::replication::replica::errors::{storage_error, write_error};
 use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::hints::HintBudget;
 use crate::replication::replica::journal::Journal;
-use crate::replication::replica::op::{self, Mint, MintResult, Op};
+use crate::replication::replica::op::{self, Mint, MintResult, Minted, Op};
 use crate::replication::replica::read_gate::ReadGate;
 use crate::replication::replica::send_times::SendTimes;
 use crate::replication::replica::stored::{HeaderOnlyRecords, StoredRecord};
 use crate::replication::replica::trees::Trees;
 use crate::replication::replica::{hint_record, stored, system};
 use crate::replication::stats::{Meters, Stage, StorageCall};
-use crate::storage::{Engine, Health, StorageKey, StoreError};
+use crate::storage::{BeforeSync, Engine, Health, StorageKey, StoreError};
 use crate::wire::rpc::ServeError;
 
 /// A batch is closed once its operations reach this size.
@@ -36,7 +36,8 @@ const BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// A batch is closed once it touches this many keys. The value is below the store's limit on keys per call, to leave
 /// space for the keys of the batch's last operation and for the deduplication entries.
 const KEYS_MAX: usize = limits::STORE_CALL_MAX - op::KEYS_MAX - dedup_store::MUTATIONS_MAX;
-/// The number of times the loop yields to other tasks before it closes a batch that is not full.
+/// The number of times the loop yields to other tasks before it closes a batch that is not full. Each yield costs a
+/// system call, so the loop does not yield if the previous batch had only one write.
 const GATHER_YIELDS: usize = 3;
 /// The maximum number of attempts for a batch whose storage epoch keeps changing.
 pub(super) const EPOCH_ATTEMPTS: usize = 3;
@@ -67,7 +68,7 @@ pub(super) struct Writer {
     pub(super) floor_known: bool,
     /// The epoch in which the deduplication entries were loaded.
     pub(super) dedup_epoch: Option<Epoch>,
-    /// Whether the most recent batches were written without an fsync, and may therefore not be on disk yet.
+    /// Whether the most recent batches may not be on disk yet, because their fsync was skipped or has failed.
     pub(super) unsynced: bool,
 }
 
@@ -85,8 +86,10 @@ impl Writer {
                 first write batch");
         }
 
+        let mut is_busy = false;
         while let Some(first) = next(&env, &mut inbox).await {
-            let gathered = gather(first, &mut inbox).await;
+            let gathered = gather(first, &mut inbox, if is_busy { GATHER_YIELDS } else { 0 }).await;
+            is_busy = gathered.iter().map(|write| write.op.count()).sum::<usize>() > 1;
             let now = Instant::now();
             for write in &gathered {
                 self.meters.record_stage(Stage::WriteQueue, now.saturating_duration_since(write.queued_at));
@@ -115,7 +118,7 @@ impl Writer {
 
         let mut result = Ok(None);
         for _ in 0..EPOCH_ATTEMPTS {
-            result = self.write_once(&ops).await;
+            result = self.write_once(&mut ops).await;
             if !matches!(result, Ok(None)) {
                 break;
             }
@@ -205,7 +208,7 @@ impl Writer {
     }
 
     /// Plans and stores a batch. Returns `None` if the epoch changed, in which case nothing was written.
-    async fn write_once(&mut self, ops: &[Op]) -> Result<Option<BatchPlan>, ServeError> {
+    async fn write_once(&mut self, ops: &mut [Op]) -> Result<Option<BatchPlan>, ServeError> {
         let mut full_records = Vec::new();
         loop {
             match self.try_write(ops, &full_records).await? {
@@ -218,7 +221,11 @@ impl Writer {
     /// Makes one attempt to plan and store a batch. The records in `full_records` are read completely; for other
     /// records, the read may return just the header. If the plan turns out to need more full records, it is returned
     /// without being stored.
-    async fn try_write(&mut self, ops: &[Op], full_records: &[StorageKey]) -> Result<Option<BatchPlan>, ServeError> {
+    async fn try_write(
+        &mut self,
+        ops: &mut [Op],
+        full_records: &[StorageKey],
+    ) -> Result<Option<BatchPlan>, ServeError> {
         if !self.floor_known && !self.load_floor_and_ceiling().await? {
             return Ok(None);
         }
@@ -283,9 +290,10 @@ impl Writer {
 
         let synced = !ops.iter().all(Op::may_be_unsynced);
         if !plan.mutations.is_empty() {
-            self.unsynced |= !synced;
+            // A batch that fails to sync may stay in the store.
+            self.unsynced = true;
             let tree_update = self.trees.begin(epoch, std::mem::take(&mut plan.changed), batch.wall_ms);
-            let written = store(&self.engine, &self.meters, epoch, &mut plan, synced).await;
+            let written = self.store(epoch, ops, &mut plan, synced).await;
             tree_update.end(&written);
             batch.end(&written, plan.written());
 
@@ -312,6 +320,22 @@ impl Writer {
         }
         self.commit_in_memory(&mut plan);
         Ok(Some(plan))
+    }
+
+    /// Stores a batch and records the latency. New versions go to their coordinators as soon as the batch is in the
+    /// log, so that the other owners sync their copies at the same time as this node.
+    async fn store(&self, epoch: Epoch, ops: &mut [Op], plan: &mut BatchPlan, synced: bool) -> Result<(), StoreError> {
+        let began = Instant::now();
+        let versions = if self.engine.syncs_every_batch() { take_new_versions(ops, plan) } else { Vec::new() };
+        let before_sync = (!versions.is_empty()).then(|| -> BeforeSync {
+            Box::new(|| versions.into_iter().for_each(|(coordinator, minted)| drop(coordinator.send(minted))))
+        });
+
+        let (mutations, headers) = (std::mem::take(&mut plan.mutations), std::mem::take(&mut plan.headers));
+        // Every record in a plan was either encoded locally or verified on arrival.
+        let written = self.engine.write_checked(epoch, mutations, headers, synced, before_sync).await;
+        self.meters.record_storage_call(StorageCall::Write, began.elapsed(), &written);
+        written
     }
 
     /// Reads the current values with [`Engine::get_for_update`]. Returns `None` if the epoch changed.
@@ -347,32 +371,20 @@ async fn is_confirmed(engine: &Engine, epoch: Epoch) -> Result<bool, ServeError>
     }
 }
 
-/// Stores a batch and records the latency.
-async fn store(
-    engine: &Engine,
-    meters: &Meters,
-    epoch: Epoch,
-    plan: &mut BatchPlan,
-    synced: bool,
-) -> Result<(), StoreError> {
-    let began = Instant::now();
-    let (mutations, headers) = (std::mem::take(&mut plan.mutations), std::mem::take(&mut plan.headers));
-    // Every record in a plan was either encoded locally or verified on arrival.
-    let written = engine.write_checked(epoch, mutations, headers, synced).await;
-    meters.record_storage_call(StorageCall::Write, began.elapsed(), &written);
-    written
-}
-
-/// Collects a batch that starts with `first`, yielding a few times so that runnable tasks can add their operations.
+/// Collects a batch that starts with `first`, yielding `yields` times so that runnable tasks can add their operations.
 /// Operations arrive in bursts, and writing the first one alone would make the rest wait for a whole disk sync.
-pub(super) async fn gather(first: QueuedWrite, inbox: &mut mpsc::Receiver<QueuedWrite>) -> Vec<QueuedWrite> {
+pub(super) async fn gather(
+    first: QueuedWrite,
+    inbox: &mut mpsc::Receiver<QueuedWrite>,
+    yields: usize,
+) -> Vec<QueuedWrite> {
     let mut bytes = first.op.size_bytes();
     let mut storage_keys = first.op.storage_key_count();
     let mut count = first.op.count();
     let mut writes = Vec::with_capacity(1 + inbox.len().min(limits::STORE_BATCH_MAX));
     writes.push(first);
 
-    for pass in 0..=GATHER_YIELDS {
+    for pass in 0..=yields {
         if pass > 0 {
             tokio::task::yield_now().await;
         }
@@ -404,14 +416,24 @@ pub(super) async fn next<T>(env: &Env, inbox: &mut mpsc::Receiver<T>) -> Option<
     inbox.recv().await
 }
 
+/// Returns the versions that a plan mints, each with the channel on which its coordinator waits.
+fn take_new_versions(ops: &mut [Op], plan: &BatchPlan) -> Vec<(oneshot::Sender<Minted>, Minted)> {
+    let new_version = |(op, outcome): (&mut Op, &OpOutcome)| match (op, outcome) {
+        (Op::Mint(mint, reply), OpOutcome::Minted(Ok(PlannedMint::Done { dot, may_replace }))) => {
+            reply.written.take().zip(plan.minted(&mint.storage_key, *dot, *may_replace))
+        }
+        _ => None,
+    };
+    ops.iter_mut().zip(&plan.outcomes).filter_map(new_version).collect()
+}
+
 /// Sends each operation its outcome.
 fn send_outcomes(ops: Vec<Op>, mut plan: BatchPlan) {
     let outcomes = std::mem::take(&mut plan.outcomes);
     for (op, outcome) in ops.into_iter().zip(outcomes) {
         match (op, outcome) {
-            (Op::Mint(mints, reply), OpOutcome::Minted(planned)) => {
-                let results = mints.into_iter().zip(planned).map(|(mint, planned)| mint_result(&plan, mint, planned?));
-                drop(reply.send(Ok(results.collect())));
+            (Op::Mint(mint, reply), OpOutcome::Minted(planned)) => {
+                drop(reply.stored.send(planned.and_then(|planned| mint_result(&plan, mint, planned))))
             }
             (Op::Apply(_, reply), OpOutcome::Merged(merged)) => drop(reply.send(Ok(merged))),
             (Op::Prepare(_, _, reply), OpOutcome::Prepared(vote)) => drop(reply.send(Ok(vote))),
@@ -430,15 +452,15 @@ fn send_outcomes(ops: Vec<Op>, mut plan: BatchPlan) {
     }
 }
 
-fn mint_result(plan: &BatchPlan, mint: Mint, planned: PlannedMint) -> Result<MintResult, ServeError> {
-    let PlannedMint::Done { dot, may_replace } = planned else { return Ok(MintResult::Behind(Box::new(mint))) };
+fn mint_result(plan: &BatchPlan, mint: Box<Mint>, planned: PlannedMint) -> Result<MintResult, ServeError> {
+    let PlannedMint::Done { dot, may_replace } = planned else { return Ok(MintResult::Behind(mint)) };
     let minted = plan.minted(&mint.storage_key, dot, may_replace).map(MintResult::Done);
     minted.ok_or_else(|| ServeError::Internal("a newly written version has no record".to_owned()))
 }
 
 fn send_error(op: Op, error: &ServeError) {
     match op {
-        Op::Mint(_, reply) => drop(reply.send(Err(error.clone()))),
+        Op::Mint(_, reply) => drop(reply.stored.send(Err(error.clone()))),
         Op::Purge(_, reply) | Op::Strip(_, _, reply) | Op::Discard(_, reply) => drop(reply.send(Err(error.clone()))),
         Op::Cleanup(_, reply) | Op::Forget(_, reply) => drop(reply.send(Err(error.clone()))),
         Op::Apply(_, reply) => drop(reply.send(Err(error.clone()))),

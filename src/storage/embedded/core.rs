@@ -28,7 +28,7 @@ use crate::storage::embedded::{format, key_file, loss};
 use crate::storage::epoch::{BatchTrailer, SavedPosition, StoragePosition};
 use crate::storage::health::{Fault, HealthMonitor};
 use crate::storage::{
-    Durability, Mutation, ScanPage, ScanRange, StorageKey, StoreError, StoreSize, StoredValue, UNREADABLE,
+    BeforeSync, Durability, Mutation, ScanPage, ScanRange, StorageKey, StoreError, StoreSize, StoredValue, UNREADABLE,
     WriteOptions, epoch, position_file,
 };
 
@@ -184,13 +184,20 @@ impl EngineCore {
     }
 
     /// Applies a batch if the epoch matches. An unsynced batch becomes durable with the next sync.
-    pub(super) fn write(&self, epoch: Epoch, batch: Batch<'_>, options: WriteOptions) -> Result<(), StoreError> {
+    pub(super) fn write(
+        &self,
+        epoch: Epoch,
+        batch: Batch<'_>,
+        options: WriteOptions,
+        before_sync: Option<BeforeSync>,
+    ) -> Result<(), StoreError> {
         let _call = self.monitor.begin();
         let mut log = self.writer();
         if self.epoch() != epoch {
             return Err(StoreError::EpochChanged);
         }
-        self.commit(&mut log, batch, WriteOptions { synced: options.synced && self.syncs_every_batch(), ..options })?;
+        let options = WriteOptions { synced: options.synced && self.syncs_every_batch(), ..options };
+        self.commit(&mut log, batch, options, before_sync)?;
         drop(log);
         self.budget.check_if_due(&self.shared);
         Ok(())
@@ -210,7 +217,7 @@ impl EngineCore {
 
         if !deletions.is_empty() {
             let batch = Batch { mutations: &deletions, headers: &[] };
-            self.commit(&mut log, batch, WriteOptions { synced: self.syncs_every_batch(), is_checked: false })?;
+            self.commit(&mut log, batch, WriteOptions { synced: self.syncs_every_batch(), is_checked: false }, None)?;
         }
         Ok(deletions.len() as u64)
     }
@@ -226,7 +233,7 @@ impl EngineCore {
 
         let epoch = epoch::generate(&self.env, &[Some(from)]);
         self.epoch.store(epoch.0, Ordering::Release);
-        self.commit(&mut log, Batch::default(), WriteOptions::SYNCED)?;
+        self.commit(&mut log, Batch::default(), WriteOptions::SYNCED, None)?;
 
         drop(log);
         self.save_position(false).map_err(|error| unavailable(&error))?;
@@ -247,7 +254,13 @@ impl EngineCore {
     }
 
     /// Writes a batch. If the log needs cleaning, the same frame also carries some live records of the oldest file.
-    fn commit(&self, log: &mut Log, batch: Batch<'_>, options: WriteOptions) -> Result<(), StoreError> {
+    fn commit(
+        &self,
+        log: &mut Log,
+        batch: Batch<'_>,
+        options: WriteOptions,
+        before_sync: Option<BeforeSync>,
+    ) -> Result<(), StoreError> {
         self.check_open()?;
         self.check_writable()?;
 
@@ -258,7 +271,7 @@ impl EngineCore {
                 let clean_bytes = limits::STORE_CLEAN_SHARE * format::length(batch.entries()) + limits::STORE_CLEAN_MIN;
                 let relocated =
                     if needs_cleaning { log.clean(&self.shared, clean_bytes, u64::MAX) } else { Vec::new() };
-                match self.append(log, &relocated, batch, options, Purpose::Records) {
+                match self.append(log, &relocated, batch, options, Purpose::Records, before_sync) {
                     Err(StoreError::Full(reason)) => reason,
                     result => return result,
                 }
@@ -272,7 +285,7 @@ impl EngineCore {
             || log.admits_when_full(&index, batch.effect(&index), format::length(batch.entries()));
         drop(index);
         if is_admitted {
-            self.append(log, &[], batch, options, Purpose::Maintenance)
+            self.append(log, &[], batch, options, Purpose::Maintenance, None)
         } else {
             Err(StoreError::Full(reason))
         }
@@ -285,19 +298,26 @@ impl EngineCore {
         batch: Batch<'_>,
         options: WriteOptions,
         purpose: Purpose,
+        before_sync: Option<BeforeSync>,
     ) -> Result<(), StoreError> {
         let trailer = self.next_trailer(false);
         let file_number = log.file_number;
         // The batch comes last, so that it overrides a relocated record with the same key.
         let entries = relocated.iter().map(Relocated::entry).chain(batch.entries());
-        let written = log.append(&self.shared, &trailer, entries, (options, purpose));
+        let written = log.append(&self.shared, &trailer, entries, (options, purpose), before_sync);
 
         if log.file_number != file_number {
             self.files_changed.notify_one();
         }
-        written.map_err(|error| self.report_write_error(&error))?;
-        self.commits.store(trailer.position.commits, Ordering::Release);
-        Ok(())
+        let is_applied = log.last_frame == trailer.position.commits;
+        if is_applied {
+            self.commits.store(trailer.position.commits, Ordering::Release);
+        }
+        written.map_err(|error| {
+            let reported = self.report_write_error(&error);
+            // Of the possible errors, only `Unavailable` tells the caller that the batch may have been applied.
+            if is_applied { unavailable(&error) } else { reported }
+        })
     }
 
     /// Takes one step to reclaim space. Returns false if there was nothing to do.
@@ -344,7 +364,7 @@ impl EngineCore {
                 .map_err(|error| self.report_write_error(&error))?;
         }
         let options = WriteOptions { synced: self.syncs_every_batch(), is_checked: false };
-        self.append(log, &relocated, Batch::default(), options, Purpose::Maintenance)
+        self.append(log, &relocated, Batch::default(), options, Purpose::Maintenance, None)
     }
 
     /// Tries to recover from a fault, with exponential backoff. Recovery succeeds once enough spare files have been
@@ -365,7 +385,7 @@ impl EngineCore {
             let mut log = self.writer();
             // If a write has failed, there is no current file, and this starts a new one.
             let trailer = self.next_trailer(false);
-            log.append(&self.shared, &trailer, std::iter::empty(), (WriteOptions::SYNCED, Purpose::Maintenance))?;
+            log.append(&self.shared, &trailer, std::iter::empty(), (WriteOptions::SYNCED, Purpose::Maintenance), None)?;
             self.commits.store(trailer.position.commits, Ordering::Release);
             Ok(())
         });
@@ -434,7 +454,7 @@ impl EngineCore {
 
         let trailer = self.next_trailer(clean);
         let written =
-            log.append(&self.shared, &trailer, std::iter::empty(), (WriteOptions::SYNCED, Purpose::Maintenance));
+            log.append(&self.shared, &trailer, std::iter::empty(), (WriteOptions::SYNCED, Purpose::Maintenance), None);
         let closed = written.and_then(|()| {
             self.commits.store(trailer.position.commits, Ordering::Release);
             self.save_position(clean)

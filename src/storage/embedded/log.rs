@@ -16,7 +16,6 @@ use rand::rngs::StdRng;
 
 use crate::common::limits;
 use crate::model::types::Bucket;
-use crate::storage::WriteOptions;
 use crate::storage::embedded::disk::{Disk, DiskFile};
 use crate::storage::embedded::format::{
     Entry, EntryCursor, FIRST_FRAME_OFFSET, FileHead, FrameHead, Framing, Gap, Salt,
@@ -26,6 +25,7 @@ use crate::storage::embedded::table::Key;
 use crate::storage::embedded::watermark::Watermark;
 use crate::storage::embedded::{format, loss};
 use crate::storage::epoch::BatchTrailer;
+use crate::storage::{BeforeSync, WriteOptions};
 
 /// The index behind a read-write lock.
 pub(crate) struct SharedIndex(RwLock<Index>);
@@ -134,12 +134,16 @@ impl CurrentFile {
 
 impl Log {
     /// Appends one frame and applies it to the index. If `options.synced` is set, the frame is durable on return.
+    ///
+    /// A frame that could not be made durable is normally not applied. The exception is a frame that `before_sync` has
+    /// announced: it is applied as an unsynced frame, because other nodes may have its records by then.
     pub(super) fn append<'a>(
         &mut self,
         shared: &SharedIndex,
         trailer: &BatchTrailer,
         entries: impl Iterator<Item = Entry<'a>> + Clone,
         (options, purpose): (WriteOptions, Purpose),
+        before_sync: Option<BeforeSync>,
     ) -> io::Result<()> {
         let bytes = format::length(entries.clone());
         if bytes > format::FRAME_MAX {
@@ -153,19 +157,39 @@ impl Log {
         }
 
         let mut frame = format::frame(trailer, self.last_frame, self.durable_frame, entries);
-        if let Err(error) = self.write(&mut frame, synced) {
+        let before_sync = before_sync.filter(|_| synced);
+        let syncs_at_once = synced && before_sync.is_none();
+        if let Err(error) = self.write(&mut frame, syncs_at_once) {
             tracing::warn!(%error, "failed to write to the log; retrying in a new file");
             self.current = None;
             self.start_file(shared, bytes, purpose)?;
-            self.write(&mut frame, synced).inspect_err(|_| self.current = None)?;
+            self.write(&mut frame, syncs_at_once).inspect_err(|_| self.current = None)?;
         }
+        let Some(before_sync) = before_sync else {
+            self.publish(shared, trailer, frame, WriteOptions { synced, ..options });
+            return Ok(());
+        };
 
-        self.publish(shared, trailer, frame, WriteOptions { synced, ..options });
-        Ok(())
+        before_sync();
+        let result = self.current_file()?.file.sync();
+        self.publish(shared, trailer, frame, WriteOptions { synced: result.is_ok(), ..options });
+        result.or_else(|error| {
+            self.abandon_after_failed_sync(&error);
+            self.start_file(shared, 0, Purpose::Maintenance)
+        })
+    }
+
+    fn current_file(&self) -> io::Result<&CurrentFile> {
+        self.current.as_ref().ok_or_else(|| io::Error::other("no file is open"))
+    }
+
+    fn abandon_after_failed_sync(&mut self, error: &io::Error) {
+        tracing::warn!(%error, "failed to sync the log; rewriting the unsynced frames in a new file");
+        self.current = None;
     }
 
     fn write(&self, frame: &mut [u8], synced: bool) -> io::Result<()> {
-        let current = self.current.as_ref().ok_or_else(|| io::Error::other("no file is open"))?;
+        let current = self.current_file()?;
         current.head.framing.seal(frame, current.end);
         current.file.write(current.end, frame)?;
         if synced { current.file.sync() } else { Ok(()) }
@@ -209,8 +233,7 @@ impl Log {
 
         let Some(current) = &self.current else { return false };
         if let Err(error) = current.file.sync() {
-            tracing::warn!(%error, "failed to sync the log; rewriting the unsynced frames in a new file");
-            self.current = None;
+            self.abandon_after_failed_sync(&error);
             return false;
         }
 

@@ -57,8 +57,8 @@ use crate::storage::files::create_directory;
 use crate::storage::memory_limit::{MemoryPressure, MemoryProbe, MemoryReport};
 use crate::storage::position_file::PositionFile;
 use crate::storage::{
-    Durability, Health, Mutation, OpenError, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity, StoreSize,
-    StoredValue, Warning, WriteOptions,
+    BeforeSync, Durability, Health, Mutation, OpenError, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity,
+    StoreSize, StoredValue, Warning, WriteOptions,
 };
 
 /// The time that closing waits for background tasks to finish.
@@ -198,8 +198,16 @@ impl Embedded {
         mutations: Vec<Mutation>,
         headers: Vec<usize>,
         options: WriteOptions,
+        before_sync: Option<BeforeSync>,
     ) -> Result<(), StoreError> {
-        self.run(move |core| core.write(epoch, Batch { mutations: &mutations, headers: &headers }, options)).await
+        self.run(move |core| {
+            core.write(epoch, Batch { mutations: &mutations, headers: &headers }, options, before_sync)
+        })
+        .await
+    }
+
+    pub(super) fn syncs_every_batch(&self) -> bool {
+        self.core.syncs_every_batch()
     }
 
     pub(super) async fn scan(&self, range: ScanRange) -> Result<ScanPage, StoreError> {

@@ -180,7 +180,7 @@ fn start_session(core: &EngineCore, trailer: &BatchTrailer) -> io::Result<()> {
     let mut log = core.writer();
     let started = log.start_file(&core.shared, 0, Purpose::Maintenance);
     let written = started.and_then(|()| {
-        log.append(&core.shared, trailer, std::iter::empty(), (WriteOptions::SYNCED, Purpose::Maintenance))
+        log.append(&core.shared, trailer, std::iter::empty(), (WriteOptions::SYNCED, Purpose::Maintenance), None)
     });
     drop(log);
 

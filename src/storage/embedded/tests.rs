@@ -78,7 +78,7 @@ async fn value_read_from_disk_is_unchecked() {
     let dir = tempfile::tempdir().unwrap();
     let read = async |engine: &Engine| engine.get_for_update(&[storage_key(1, "a")], |_| true).await.unwrap().0;
     let engine = open(dir.path(), INTERVAL).await;
-    engine.write_checked(engine.epoch(), vec![put(1, "a", "x")], Vec::new(), false).await.unwrap();
+    engine.write_checked(engine.epoch(), vec![put(1, "a", "x")], Vec::new(), false, None).await.unwrap();
     let mut expected = StoredValue { value: Some(Bytes::from("x")), is_checked: true, is_header: false };
     assert_eq!(read(&engine).await, std::slice::from_ref(&expected));
     engine.close().await.unwrap();
@@ -101,7 +101,7 @@ async fn headers_survive_restart_but_not_corruption() {
 
     let engine = open(dir.path(), INTERVAL).await;
     for n in 1..=4 {
-        engine.write_checked(engine.epoch(), vec![put(1, [n], value(n))], vec![40], true).await.unwrap();
+        engine.write_checked(engine.epoch(), vec![put(1, [n], value(n))], vec![40], true, None).await.unwrap();
     }
     engine.write(engine.epoch(), vec![put(1, [3], value(5))]).await.unwrap();
     assert_eq!(read(&engine, 1, true).await, header(1));

@@ -16,7 +16,7 @@ async fn write_tombstones(engine: &Engine, keys: &[u32]) -> Result<(), StoreErro
     let mut batch = vec![put(Bucket::SYSTEM.0, "bookkeeping", "x")];
     batch.extend(keys.iter().map(|key| put(1, key.to_be_bytes(), TOMBSTONE)));
     let headers = [vec![0], vec![TOMBSTONE.len(); keys.len()]].concat();
-    engine.write_checked(engine.epoch(), batch, headers, true).await
+    engine.write_checked(engine.epoch(), batch, headers, true, None).await
 }
 
 fn record(key: u32, length: usize) -> Mutation {
@@ -79,7 +79,8 @@ async fn deletes_free_a_full_disk() {
 async fn full_disk_rejects_everything_but_deletes() {
     let (_disk, engine, count) = full_store(SYNCED, 1_000).await;
     let tombstone = put(1, 0u32.to_be_bytes(), TOMBSTONE);
-    let mixed = engine.write_checked(engine.epoch(), vec![tombstone, record(count, 100)], vec![60, 60], true).await;
+    let mixed =
+        engine.write_checked(engine.epoch(), vec![tombstone, record(count, 100)], vec![60, 60], true, None).await;
     let bookkeeping = write_tombstones(&engine, &[]).await;
     let unknown_key = write_tombstones(&engine, &[count]).await;
     for result in [mixed, bookkeeping, unknown_key] {

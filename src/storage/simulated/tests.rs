@@ -183,6 +183,55 @@ async fn writes_survive_failed_syncs() {
     }
 }
 
+/// Other nodes may hold the dots of an announced batch, so the store must keep that batch as long as it keeps its epoch.
+#[tokio::test(start_paused = true)]
+async fn announced_batch_survives_a_failed_sync() {
+    let mut failed_syncs = 0;
+    for seed in 0..60 {
+        let disk = Disk::new([seed; 32]);
+        let engine = open(&disk, Durability::EveryBatch);
+        let epoch = engine.epoch();
+        engine.write(epoch, vec![put(3, "first", "x")]).await.unwrap();
+
+        // The disk starts to fail between the write and the sync.
+        let failing = disk.clone();
+        let faults = DiskFaults { failing_writes: 0.8, ..DiskFaults::default() };
+        let before_sync = Box::new(move || failing.set_faults(faults));
+        let written = engine.write_checked(epoch, vec![put(3, "key", "x")], Vec::new(), true, Some(before_sync)).await;
+        assert!(matches!(written, Ok(()) | Err(StoreError::Unavailable(_))), "seed {seed}: {written:?}");
+        assert!(get(&engine, 3, "key").await.is_some(), "seed {seed}");
+
+        disk.set_faults(DiskFaults::default());
+        if written.is_err() {
+            failed_syncs += 1;
+            eventually("the store is healthy", async || engine.health() == Health::Ok).await;
+        }
+        assert_eq!(engine.epoch(), epoch);
+        disk.power_cut();
+        assert!(get(&open(&disk, Durability::EveryBatch), 3, "key").await.is_some(), "seed {seed}");
+    }
+    assert!(failed_syncs > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn crash_before_the_sync_keeps_an_announced_batch_or_renews_the_epoch() {
+    let mut lost = 0;
+    for (seed, is_power_cut) in (0..40).flat_map(|seed| [(seed, false), (seed, true)]) {
+        let disk = Disk::new([seed; 32]);
+        let engine = open(&disk, Durability::EveryBatch);
+        let epoch = engine.epoch();
+        let crashing = disk.clone();
+        let crash = Box::new(move || if is_power_cut { _ = crashing.power_cut() } else { crashing.kill() });
+        engine.write_checked(epoch, vec![put(3, "key", "x")], Vec::new(), true, Some(crash)).await.unwrap_err();
+
+        let engine = open(&disk, Durability::EveryBatch);
+        let is_kept = get(&engine, 3, "key").await.is_some();
+        assert!(is_kept || is_power_cut && engine.epoch() != epoch, "seed {seed}");
+        lost += usize::from(!is_kept);
+    }
+    assert!(lost > 0);
+}
+
 #[tokio::test(start_paused = true)]
 async fn full_disk_serves_reads_and_deletes_and_recovers() {
     for seed in 0..10 {
@@ -272,7 +321,7 @@ async fn records_of_corrupt_frame_are_relocated_gradually() {
     let engine = open(&disk, Durability::EveryBatch);
     let keys: Vec<StorageKey> = (0..100u8).map(|n| storage_key(1, [n])).collect();
     let batch = (0..100u8).map(|n| put(1, [n], vec![n; 4_000])).collect();
-    engine.write_checked(engine.epoch(), batch, vec![HEADER; keys.len()], true).await.unwrap();
+    engine.write_checked(engine.epoch(), batch, vec![HEADER; keys.len()], true, None).await.unwrap();
     disk.corrupt_key(&keys[0]);
 
     let mut moved = 0;
@@ -401,7 +450,7 @@ impl Model {
         }
         // A rejected batch must not be visible now, but it may appear after a crash.
         let headers = vec![HEADER; batch.len()];
-        if self.engine.write_checked(self.engine.epoch(), batch, headers, true).await.is_ok() {
+        if self.engine.write_checked(self.engine.epoch(), batch, headers, true, None).await.is_ok() {
             self.current = next.clone();
             if self.durability == Durability::EveryBatch {
                 self.possible_states.clear();

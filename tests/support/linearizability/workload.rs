@@ -328,7 +328,11 @@ impl Workload {
         let command = Command::Atomic { commands, watch, tombstone_removable: self.options.tombstones_removable };
         let operations = vec![self.history.borrow_mut().invoke(client, key, command, &operations_of(pipeline))];
         let queued = lines.iter().map(|line| line.replace("$k", &key_name(key)));
-        if watch.is_none() && rng.random_bool(0.4) {
+        // Lua rounds integers above 2^53, as it does in Redis. Only keys that are extended digit by digit get that large.
+        let extends = |template: &&str| template.starts_with("APPEND") || template.starts_with("SETRANGE");
+        let may_round = self.keys.borrow().families[key].iter().any(extends)
+            && lines.iter().any(|line| line.starts_with("INCR") || line.starts_with("DECR"));
+        if watch.is_none() && rng.random_bool(0.4) && !may_round {
             // The test client splits commands at spaces, so replace the spaces inside the script and inside each of its
             // arguments.
             let arguments: Vec<String> = queued.map(|line| line.replace(' ', ",")).collect();

@@ -122,7 +122,7 @@ impl Proposer {
     }
 
     /// Runs consensus on a batch and sends the results to the callers. Returns a future that replicates the chosen
-    /// record to the owners that were not part of the majority.
+    /// record to the owners that were not part of the majority, if there are any.
     async fn serve(&self, operations: Vec<Pending>) -> Option<BoxFuture<'static, ()>> {
         let mut batch =
             Batch { coordinator: &self.coordinator, key: &self.key, operations, undecided: Vec::new(), exposed: 0 };
@@ -145,10 +145,13 @@ impl Proposer {
             && !round.needs_more_than_majority()
             && let Some((decision, operations)) = waiting.take()
         {
-            decision.respond(operations, Ok(u8::try_from(proposed.tally.accepted.len()).unwrap_or(u8::MAX)));
+            decision.respond(operations, Ok(proposed.tally.acks()));
         }
 
         round.await_local_vote(&mut proposed).await;
+        if waiting.is_none() && round.is_replicated(&proposed) {
+            return None;
+        }
         Some(Box::pin(async move {
             let acks = round.replicate(proposed).await;
             if let Some((decision, operations)) = waiting {

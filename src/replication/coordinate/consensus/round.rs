@@ -407,12 +407,18 @@ impl Round {
         }
     }
 
+    /// Checks whether every owner has accepted the proposal, so that nothing is left to replicate.
+    pub(super) fn is_replicated(&self, proposed: &Proposed) -> bool {
+        let owners = self.owners();
+        owners.read.iter().chain(owners.other).all(|owner| proposed.tally.accepted.contains(owner))
+    }
+
     /// Waits for the remaining votes on a chosen proposal. Owners that still have not stored the proposal then receive
     /// it through ordinary write replication. Returns the number of replicas that hold the proposal, or an error if
     /// there are too few.
     pub(super) async fn replicate(self, mut proposed: Proposed) -> Result<u8, ServeError> {
         let (coordinator, owners) = (&self.coordinator, self.owners());
-        let Proposed { ballot, record, tally, .. } = &mut proposed;
+        let Proposed { ballot, tally, .. } = &mut proposed;
         let is_awaited = self.needs_more_than_majority();
         if !is_awaited {
             tally.urgency = None;
@@ -427,10 +433,18 @@ impl Round {
             && tally.count_next(coordinator, self.storage_key(), *ballot).now_or_never() == Some(true)
         {}
 
-        let mut holders = std::mem::take(&mut tally.accepted);
-        if owners.read.iter().chain(owners.other).all(|owner| holders.contains(owner)) {
-            return Ok(u8::try_from(holders.len()).unwrap_or(u8::MAX));
+        if self.is_replicated(&proposed) {
+            return Ok(proposed.tally.acks());
         }
+        // Boxed, because most proposals reach every owner.
+        Box::pin(self.send_to_missing_owners(proposed)).await
+    }
+
+    /// Sends a chosen proposal to the owners that have not accepted it, through ordinary write replication.
+    async fn send_to_missing_owners(&self, proposed: Proposed) -> Result<u8, ServeError> {
+        let (coordinator, owners, is_awaited) = (&self.coordinator, self.owners(), self.needs_more_than_majority());
+        let Proposed { ballot, record, tally, .. } = proposed;
+        let mut holders = tally.accepted;
         if !holders.contains(&coordinator.id) {
             // Store the proposal locally first, because a hint holds no data and only points to the local record.
             let storage_key = self.storage_key().clone();
@@ -455,7 +469,7 @@ impl Round {
         let is_remote = |node| self.view.is_remote(node);
         let quorum = PutQuorum::start(self.needed, [owners.read, owners.other], is_up, is_remote, reachable);
 
-        let minted = Minted { dot: ballot.dot(), may_replace: false, record: record.clone() };
+        let minted = Minted { dot: ballot.dot(), may_replace: false, record };
         let options = ReplicationOptions { holders, replaces: false, needs_other_sites: is_awaited };
         let replication = Replication::start(
             &coordinator.replicator,

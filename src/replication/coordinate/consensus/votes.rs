@@ -96,6 +96,11 @@ impl Tally {
         true
     }
 
+    /// Returns the number of owners that have accepted the proposal.
+    pub(super) fn acks(&self) -> u8 {
+        u8::try_from(self.accepted.len()).unwrap_or(u8::MAX)
+    }
+
     /// Checks whether any owner has stored the proposal, may have stored it, or may still store it.
     pub(super) fn may_be_stored(&self) -> bool {
         // A relayed proposal can reach an owner twice, so even an owner that rejected it may have accepted it before.

@@ -97,8 +97,6 @@ async fn exchange_checkpoint(peers: &Peers, peer: NodeId, checkpoint: Option<Che
 struct Observations {
     checkpoints: Vec<Checkpoint>,
     writes: Vec<SeenWrite>,
-    /// Whether any member reported no writes. That member may have seen writes and forgotten them in a restart.
-    has_member_without_writes: bool,
 }
 
 impl Observations {
@@ -106,7 +104,7 @@ impl Observations {
         let mut seen = Self::default();
         for response in responses {
             seen.checkpoints.extend(response.checkpoint);
-            seen.has_member_without_writes |= response.writes.is_empty();
+
             seen.writes.extend(response.writes);
         }
         seen
@@ -184,17 +182,20 @@ async fn try_assess_store(base: &NodeHandles, seen: &Observations, is_complete: 
     let has_lost_records = base.replica.has_lost_records();
     let reason = if has_lost_records { Some(LOST_RECORDS) } else { reason };
 
-    // If this store was rolled back, it may lack versions whose dots this node has already assigned in this epoch. A
-    // new dot in the same epoch would supersede those versions and remove them from every replica. The node therefore
-    // starts a new epoch unless it is certain that there was no rollback. To be certain, it needs a response from every
-    // member. After a crash, each member must also report at least one write that it saw in this store.
-    let may_be_rolled_back =
-        reason.is_some() || !is_complete || (seen.has_member_without_writes && base.replica.had_unclean_shutdown());
+    // The store may lack versions whose dots this node has already assigned in this epoch. A new dot in the same epoch
+    // would supersede those versions and remove them from every replica. The node therefore starts a new epoch unless it
+    // is certain that nothing is missing. To be certain, it needs a response from every member, and a clean shutdown: a
+    // coordinator sends a version to the other owners before its own copy is synced.
+    let has_crashed = base.replica.had_unclean_shutdown() && base.view().others().next().is_some();
+    let may_be_rolled_back = reason.is_some() || !is_complete || has_crashed;
     if let Some(stored) = stored.filter(|stored| may_be_rolled_back && stored.epoch == epoch && stored.serving_reads) {
         // Write the checkpoint first to find out whether the disk is full. Starting the new epoch on a full disk could
         // fail, and would then leave the node unable even to serve reads.
         store_startup_checkpoint(base, stored, reason.is_none()).await?;
-        let renewal_reason = reason.unwrap_or("not every member could confirm that the store is current");
+        let renewal_reason = reason.unwrap_or(match has_crashed {
+            true => "the node was not shut down cleanly",
+            false => "not every member could confirm that the store is current",
+        });
         epoch = base.replica.renew(epoch, renewal_reason).await?;
     }
 

@@ -22,8 +22,8 @@ pub(super) async fn last_seen_at(base: &NodeHandles, node: NodeId) -> Result<Vec
         .collect();
 
     if let Some(storage_key) = coordinated {
-        // Report only the dots that the peer assigned itself, because it has certainly stored those versions. It may
-        // not have received the versions that other nodes wrote.
+        // Report only the dots that the peer assigned itself, because it wrote those versions to its log before it
+        // sent them. It may not have received the versions that other nodes wrote.
         let context = base.replica.context(&storage_key).await?.unwrap_or_default();
         let peer_entries = context.entries().iter().filter(|(actor, _)| actor.node == node);
         let dots = peer_entries.map(|(actor, counter)| Dot { actor: *actor, counter: *counter }).collect();

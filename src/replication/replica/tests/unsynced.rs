@@ -1,7 +1,11 @@
-//! Tests that transferred records may be stored without an fsync, while acknowledged writes are always on disk.
+//! Tests of a running write loop. Transferred records may be stored without an fsync, while acknowledged writes are
+//! always on disk, and operations keep their order.
 
 use std::sync::Arc;
 use std::time::Duration;
+
+use futures_util::FutureExt;
+use tokio::task::unconstrained;
 
 use super::*;
 use crate::common::env::Env;
@@ -53,4 +57,22 @@ async fn unsynced_record_is_synced_before_it_is_acknowledged() {
     assert_eq!(apply(false).await, 0, "the acknowledged write is not on disk, so a power failure would lose it");
     assert_eq!(apply(false).await, 0);
     env.stop();
+}
+
+#[tokio::test(start_paused = true)]
+async fn operation_does_not_overtake_one_that_waits_for_the_queue() {
+    let env = Env::real().child();
+    let replica = replica(&Disk::new([1; 32]), &env);
+    for _ in 0..limits::REPLICA_QUEUE_MAX {
+        drop(unconstrained(replica.barrier()).now_or_never());
+    }
+    let mut earlier = std::pin::pin!(replica.barrier());
+    assert!(earlier.as_mut().now_or_never().is_none());
+
+    // The queue drains, but `earlier` is not polled.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let mut later = std::pin::pin!(replica.barrier());
+    assert!(tokio::time::timeout(Duration::from_secs(1), later.as_mut()).await.is_err());
+    earlier.await.unwrap();
+    later.await.unwrap();
 }

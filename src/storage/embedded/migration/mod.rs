@@ -169,7 +169,7 @@ impl Migration<'_> {
                 synced: false,
             };
             let options = WriteOptions { synced: false, is_checked: false };
-            log.append(&shared, &trailer, entries.into_iter(), (options, Purpose::Maintenance))?;
+            log.append(&shared, &trailer, entries.into_iter(), (options, Purpose::Maintenance), None)?;
         }
 
         if corrupt_regions > 0 || !old.intact {
@@ -177,7 +177,7 @@ impl Migration<'_> {
             last.position.opens += 1;
         }
         last.position.commits = last.position.commits.max(number + 1);
-        log.append(&shared, &last, std::iter::empty(), (WriteOptions::SYNCED, Purpose::Maintenance))?;
+        log.append(&shared, &last, std::iter::empty(), (WriteOptions::SYNCED, Purpose::Maintenance), None)?;
         Ok((copied, corrupt_regions))
     }
 
