@@ -120,8 +120,8 @@ impl Lane {
         self.space.notify_waiters();
     }
 
-    /// Removes and returns the buffered frames, with their number. Returns an empty batch if the lane is open but has no
-    /// frames, and `None` if the lane is closed and has no frames left.
+    /// Removes and returns the buffered frames, with their number. Returns an empty batch if the lane is open but has
+    /// no frames, and `None` if the lane is closed and has no frames left.
     fn take_batch(&self) -> Option<(Bytes, usize)> {
         let mut buffer = self.lock();
         if buffer.bytes.is_empty() {

@@ -368,7 +368,7 @@ fn killed_node_with_intact_storage_keeps_its_epoch() {
     });
 }
 
-/// A node that crashed may have sent out versions that it never synced, so it must not go on using their epoch.
+/// A node that crashed may have sent out versions that it never synced, so it must start a new epoch.
 #[test]
 fn crash_starts_a_new_epoch_without_catching_up() {
     simulate(2_701, 0.1, |simulation| async move {

@@ -214,6 +214,7 @@ impl Replica {
         let span = op.span();
         let minted = async {
             self.enqueue(op).await?;
+            // The write loop drops the first channel if it has no result to send before the sync.
             match early.await {
                 Ok(minted) => Ok((MintResult::Done(minted), PendingSync(Some(result)))),
                 Err(_) => Ok((result.await.map_err(|_| stopped_midway())??, PendingSync(None))),

@@ -104,7 +104,6 @@ impl Observations {
         let mut seen = Self::default();
         for response in responses {
             seen.checkpoints.extend(response.checkpoint);
-
             seen.writes.extend(response.writes);
         }
         seen
@@ -183,9 +182,9 @@ async fn try_assess_store(base: &NodeHandles, seen: &Observations, is_complete: 
     let reason = if has_lost_records { Some(LOST_RECORDS) } else { reason };
 
     // The store may lack versions whose dots this node has already assigned in this epoch. A new dot in the same epoch
-    // would supersede those versions and remove them from every replica. The node therefore starts a new epoch unless it
-    // is certain that nothing is missing. To be certain, it needs a response from every member, and a clean shutdown: a
-    // coordinator sends a version to the other owners before its own copy is synced.
+    // would supersede those versions and remove them from every replica. The node therefore keeps its epoch only if
+    // every member has responded and the last shutdown was clean. The shutdown matters because a coordinator sends a
+    // version to the other owners before its own copy is synced. A node without peers has sent nothing.
     let has_crashed = base.replica.had_unclean_shutdown() && base.view().others().next().is_some();
     let may_be_rolled_back = reason.is_some() || !is_complete || has_crashed;
     if let Some(stored) = stored.filter(|stored| may_be_rolled_back && stored.epoch == epoch && stored.serving_reads) {
