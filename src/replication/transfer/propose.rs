@@ -216,7 +216,7 @@ impl Attempt<'_> {
                 // The voter has a newer catalog. This happens if a seed sent this node the layout but not the catalog.
                 // This node's proposal would undo earlier catalog changes, so fetch the catalog first.
                 LayoutReply::PreparedWithCatalog { adopted, .. } if adopted > self.view.catalog().version => {
-                    self.pull(&name).await;
+                    pull(self.rebalancer, &name).await;
                     return None;
                 }
                 LayoutReply::PreparedWithCatalog { prepared, accepted, .. } => (prepared, accepted),
@@ -248,7 +248,7 @@ impl Attempt<'_> {
     }
 
     /// Sends a request to all voters. Collects replies until a majority of the voters has sent a reply that satisfies
-    /// `is_granted`, or until every request has completed. Rejections are passed to `on_rejection`.
+    /// `is_granted`, or until every request has completed. Rejections are not returned.
     async fn request_all(
         &mut self,
         request: &LayoutRequest,
@@ -265,6 +265,11 @@ impl Attempt<'_> {
             } else {
                 request_by_name(rebalancer, name, request.clone(), VOTE_TIMEOUT).await.map_err(|error| error.reason)
             };
+            // This must run as part of the request, not in the loop below. Adopting a layout waits for the lock that
+            // this node's own vote may hold, and that vote makes progress only while the loop polls it.
+            if let Ok(LayoutReply::Rejected(rejection)) = &response {
+                reconcile(rebalancer, name, rejection).await;
+            }
             (name.clone(), response)
         };
         let mut responses: FuturesUnordered<_> = current.voters().map(|name| Box::pin(request_vote(name))).collect();
@@ -275,7 +280,8 @@ impl Attempt<'_> {
             && let Some((name, response)) = responses.next().await
         {
             match response {
-                Ok(LayoutReply::Rejected(rejection)) => self.on_rejection(&name, rejection).await,
+                Ok(LayoutReply::Rejected(VoteRejection::Promised(ballot))) => self.highest = self.highest.max(ballot),
+                Ok(LayoutReply::Rejected(_)) => {}
                 Ok(reply) => {
                     granted += usize::from(is_granted(&reply));
                     replies.push((name, reply));
@@ -288,23 +294,21 @@ impl Attempt<'_> {
         }
         replies
     }
+}
 
-    async fn on_rejection(&mut self, name: &NodeName, rejection: VoteRejection) {
-        match rejection {
-            VoteRejection::Promised(ballot) => self.highest = self.highest.max(ballot),
-            // The rejection contains the newer layout but not its catalog, so fetch both from the voter.
-            VoteRejection::Decided(layout) if layout.version > self.rebalancer.view().version() => {
-                self.pull(name).await
-            }
-            VoteRejection::Decided(_) => {}
-            VoteRejection::Behind(_) => push(self.rebalancer, name).await,
-        }
+/// Exchanges layouts with a voter whose rejection shows that one of the two nodes is out of date.
+async fn reconcile(rebalancer: &Rebalancer, voter: &NodeName, rejection: &VoteRejection) {
+    match rejection {
+        // The rejection contains the newer layout but not its catalog, so fetch both from the voter.
+        VoteRejection::Decided(layout) if layout.version > rebalancer.view().version() => pull(rebalancer, voter).await,
+        VoteRejection::Behind(_) => push(rebalancer, voter).await,
+        VoteRejection::Decided(_) | VoteRejection::Promised(_) => {}
     }
+}
 
-    async fn pull(&self, name: &NodeName) {
-        if let Err(error) = self.rebalancer.pull(ClusterHash::node_id(name)).await {
-            tracing::warn!(member = %name, error = error.reason, "failed to adopt a member's layout; will retry");
-        }
+async fn pull(rebalancer: &Rebalancer, name: &NodeName) {
+    if let Err(error) = rebalancer.pull(ClusterHash::node_id(name)).await {
+        tracing::warn!(member = %name, error = error.reason, "failed to adopt a member's layout; will retry");
     }
 }
 
