@@ -34,7 +34,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::time::MissedTickBehavior;
 
 use crate::common::env::{Env, StopOnDrop};
@@ -116,8 +115,7 @@ impl Redis {
         &self,
         storage_keys: &[StorageKey],
     ) -> Result<Vec<T>, StoreError> {
-        let values = self.link.get_many(storage_keys).await?;
-        Ok(values.into_iter().map(|value| StoredValue::from(value).into()).collect())
+        Ok(self.link.get_many(storage_keys).await?.into_iter().map(T::from).collect())
     }
 
     /// Returns the records if all of them are cached. This does not verify that the server still has them. The next
@@ -187,7 +185,8 @@ impl Redis {
 }
 
 impl Link {
-    async fn get_many(&self, storage_keys: &[StorageKey]) -> Result<Vec<Option<Bytes>>, StoreError> {
+    /// Reads the records that are not cached, and verifies the sentinel even if all of them are.
+    async fn get_many(&self, storage_keys: &[StorageKey]) -> Result<Vec<StoredValue>, StoreError> {
         let _call = self.monitor.begin();
         let epoch = self.epoch();
         for _ in 0..SESSIONS_PER_CALL {
@@ -199,7 +198,7 @@ impl Link {
             let min_commits = session.highest_commits();
             let cached = {
                 let cache = session.cache();
-                storage_keys.iter().map(|storage_key| cache.find(storage_key)?.value).collect::<Vec<_>>()
+                storage_keys.iter().map(|storage_key| cache.find(storage_key)).collect::<Vec<_>>()
             };
             let uncached = storage_keys
                 .iter()
@@ -216,9 +215,8 @@ impl Link {
             if session.matches(&meta, min_commits) {
                 session.observe_commits(meta.commits);
                 let mut values = values.into_iter();
-                let value = |cached: Option<Bytes>| match cached {
-                    Some(cached) => Some(Some(cached)),
-                    None => scripts::read_bytes(values.next()?),
+                let value = |cached: Option<StoredValue>| {
+                    cached.or_else(|| scripts::read_bytes(values.next()?).map(StoredValue::from))
                 };
                 let values: Option<Vec<_>> = cached.into_iter().map(value).collect();
                 return values.ok_or_else(|| self.handle_failure(&session, Failure::malformed()));
