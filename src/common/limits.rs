@@ -269,7 +269,7 @@ pub const STORE_FILES_SLACK: u64 = 4;
 /// Number of bytes of the oldest log file that are cleaned (compacted) for each byte that a write batch appends.
 pub const STORE_CLEAN_SHARE: u64 = 3;
 /// Number of bytes that are cleaned with each write batch, in addition to the amount given by [`STORE_CLEAN_SHARE`].
-pub const STORE_CLEAN_MIN: u64 = 16 * 1024;
+pub const STORE_CLEAN_MIN: u64 = 1024;
 /// Size of one step of background log cleaning.
 pub const STORE_CLEAN_PIECE: u64 = 256 * 1024;
 /// Maximum number of background log cleaning steps per maintenance interval.

@@ -54,6 +54,8 @@ pub(crate) struct EngineCore {
     pub(super) epoch: AtomicU64,
     /// The number of the last batch. Only the writer changes it.
     pub(super) commits: AtomicU64,
+    /// The number of calls to [`Self::write`], which tells background cleaning whether the store is idle.
+    pub(super) writes_started: AtomicU64,
     pub(super) closed: AtomicBool,
     /// The maintenance ticks to skip before the next attempt to recover from a fault.
     pub(super) backoff_ticks: AtomicU32,
@@ -192,6 +194,7 @@ impl EngineCore {
         before_sync: Option<BeforeSync>,
     ) -> Result<(), StoreError> {
         let _call = self.monitor.begin();
+        self.writes_started.fetch_add(1, Ordering::Relaxed);
         let mut log = self.writer();
         if self.epoch() != epoch {
             return Err(StoreError::EpochChanged);

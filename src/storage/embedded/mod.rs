@@ -397,19 +397,26 @@ fn run_maintenance(core: &EngineCore) {
     while core.shared.write().cache.shrink_step() {}
 
     core.poll_loss_marker();
+    reclaim_space(core);
+    core.recover_from_fault();
+}
 
+/// Reclaims disk space until a write arrives. Writes clean the log in proportion to their size, which spreads the work
+/// evenly. Further cleaning would come in bursts and slow them down. A full disk is the exception, because writes clean
+/// nothing then.
+fn reclaim_space(core: &EngineCore) {
+    let writes = core.writes_started.load(Ordering::Relaxed);
     core.is_reclaiming.store(false, Ordering::Release);
     for _ in 0..limits::STORE_CLEAN_PIECES {
         match core.reclaim() {
             Ok(true) => core.is_reclaiming.store(true, Ordering::Release),
-            Ok(false) => break,
-            Err(error) => {
-                tracing::debug!(%error, "failed to reclaim disk space; will retry");
-                break;
-            }
+            Ok(false) => return,
+            Err(error) => return tracing::debug!(%error, "failed to reclaim disk space; will retry"),
+        }
+        if core.writes_started.load(Ordering::Relaxed) != writes && core.monitor.fault().is_none() {
+            return;
         }
     }
-    core.recover_from_fault();
 }
 
 fn prepare(core: &EngineCore) {

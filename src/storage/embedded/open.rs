@@ -110,6 +110,7 @@ impl OpenParams {
             closed: AtomicBool::new(false),
             backoff_ticks: AtomicU32::new(0),
             recovery_attempts: AtomicU32::new(0),
+            writes_started: AtomicU64::new(0),
             is_reclaiming: AtomicBool::new(false),
             files_changed: Arc::default(),
             shared,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use rand::RngExt;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::common::env::millis;
 use crate::common::limits;
@@ -292,6 +292,7 @@ impl Member<'_> {
         // An exchange during the purge would copy tombstones back. That only wastes work, so the purge continues even
         // if the partition stays busy.
         let _reservation = sync::reserve(repairer, tree.partition).await;
+        let throttled_until = Instant::now() + self.throttle_period();
         let mut scan = HeaderScan::new(repairer, tree);
         let mut removed = 0;
         while let Some(mut dead) = scan.next(watermark).await.map_err(|error| storage_error(&error))? {
@@ -304,15 +305,27 @@ impl Member<'_> {
                 if current_session(repairer, &repairer.view(), self.session.token).is_err() {
                     return Ok(());
                 }
-                // Removal must keep up with the writes, so it is not throttled like other background work. Only one
-                // batch is in flight at a time, so a request waits for at most one batch.
+                // Only one batch is in flight at a time, so a request waits for at most one batch.
+                let began = Instant::now();
                 removed += self.remove(tree, batch).await?;
+                let pause_ends = throttled_until.min(Instant::now() + began.elapsed());
+                if pause_ends > Instant::now() {
+                    sleep_until(pause_ends).await;
+                }
             }
             tokio::task::yield_now().await;
         }
 
         repairer.replica.trees().garbage(|garbage| garbage.purged(tree, watermark, removed));
         Ok(())
+    }
+
+    /// Returns the time for which the purge of one tree pauses after each batch, for as long as the batch took. Removal
+    /// must keep up with the writes, so a purge that takes longer continues at full speed. The periods of all trees add
+    /// up to half of the grace period.
+    fn throttle_period(&self) -> Duration {
+        let trees = u32::try_from(owned_trees(&self.view, self.repairer.id).len()).unwrap_or(u32::MAX);
+        grace_period(self.reap_after) / 2 / trees.max(1)
     }
 
     /// Removes the given records, except for those that have changed since they were scanned. Returns the number
