@@ -114,6 +114,7 @@ impl BenchCluster {
             admission_limits: AdmissionLimits::CLIENTS,
             rate_limits: RateLimits::default(),
             hints_max: limits::HINTS_PER_TARGET_MAX,
+            write_loops: 1,
             clock_drift: Duration::from_secs(60),
             trees,
             ownership: OwnershipParts::default(),

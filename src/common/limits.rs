@@ -315,6 +315,8 @@ pub const RATE_DEBT_MAX: Duration = Duration::from_secs(60);
 pub const RATE_LIMITED_NAMES_MAX: usize = 16 * 1024;
 /// Capacity of the replica's queue. When the queue is full, callers wait.
 pub const REPLICA_QUEUE_MAX: usize = 4 * 1024;
+/// Maximum number of write loops in a node. The loops share one log, which limits the gain from further loops.
+pub const WRITE_LOOPS_MAX: usize = 8;
 
 // Gossip transport and keys.
 

@@ -21,6 +21,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sd_notify::NotifyState;
+use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::common::env::Env;
@@ -47,6 +48,10 @@ use crate::wire::rpc::ClusterInfo;
 /// The maximum time by which another node's timestamp may be ahead of the local wall clock. A timestamp that is further
 /// ahead does not advance the local hybrid logical clock.
 const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(60);
+
+/// The number of runtime threads per write loop. A loop and its commits, which alternate, take over a quarter of the
+/// CPU time of a put (see "Using many cores" in `docs/design/requests.md`).
+const THREADS_PER_WRITE_LOOP: usize = 4;
 
 /// The time allowed for closing the storage engine, in addition to `timeouts.shutdown_ms`.
 const STORAGE_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -328,6 +333,7 @@ fn assemble(
         admission_limits: AdmissionLimits::CLIENTS,
         rate_limits: config.rate_limits.clone(),
         hints_max: config.hints_max,
+        write_loops: Handle::current().metrics().num_workers().div_ceil(THREADS_PER_WRITE_LOOP),
         clock_drift: CLOCK_DRIFT_MAX,
         ownership: parts::ownership(config, &gossip),
         gossip,

@@ -1,4 +1,4 @@
-//! Handles writes from other nodes. All records of one message are merged in one operation of the write loop.
+//! Handles writes from other nodes. All records of one message are merged in one operation per shard.
 
 use std::sync::Arc;
 

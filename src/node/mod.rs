@@ -82,11 +82,11 @@ use crate::placement::view::{ClusterView, ViewError};
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::{Coordinator, ReplicaTimeouts};
 use crate::replication::repair::{self, Repairer, recovery};
-use crate::replication::replica::Replica;
 use crate::replication::replica::in_flight::InFlight;
 use crate::replication::replica::locator::KeyLocator;
 use crate::replication::replica::pace::Pace;
 use crate::replication::replica::trees::{self, Trees};
+use crate::replication::replica::{Replica, ReplicaSettings};
 use crate::replication::stats::Meters;
 use crate::replication::transfer::{self, JoinRole, Ownership, Rebalancer};
 use crate::storage::{Engine, StoreError};
@@ -122,6 +122,8 @@ pub struct Parts {
     /// [`limits::HINTS_PER_TARGET_MAX`]. Once the maximum is reached, the node stores one hint for each bucket that has
     /// missed writes, instead of one hint for each key.
     pub hints_max: u64,
+    /// The number of write loops, from 1 to [`limits::WRITE_LOOPS_MAX`]. Each loop serves a share of the partitions.
+    pub write_loops: usize,
     /// The maximum amount by which another node's timestamp may be ahead of the local wall clock. A timestamp that is
     /// further ahead does not advance this node's hybrid logical clock.
     pub clock_drift: Duration,
@@ -264,7 +266,8 @@ impl Node {
         let storage = env.child();
         let background = env.child();
         let meters = Arc::new(Meters::default());
-        let replica = Replica::start(engine, (locator, id), clock_drift, meters.clone(), trees, hints_max, &storage);
+        let settings = ReplicaSettings { clock_drift, hints_max, write_loops: parts.write_loops };
+        let replica = Replica::start(engine, (locator, id), settings, meters.clone(), trees, &storage);
         peers.reconcile(&views.latest());
 
         let base = NodeHandles {

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `coordinate` | Runs a client's read or write against the owners of the key. Start here. |
 //! | `quorum` | Decides when enough owners have responded. |
-//! | `replica` | The local copy of the data, with the write loop that every change goes through. |
+//! | `replica` | The local copy of the data, with the write loops that every change goes through. |
 //! | `repair` | Background work: hinted handoff, anti-entropy and garbage collection of tombstones. |
 //! | `merkle` | The hash trees that anti-entropy compares. |
 //! | `transfer` | Moves data during an ownership change. |

@@ -247,6 +247,7 @@ impl Cluster {
             admission_limits: AdmissionLimits::CLIENTS,
             rate_limits: RateLimits::default(),
             hints_max: limits::HINTS_PER_TARGET_MAX,
+            write_loops: 2,
             clock_drift: Duration::from_secs(60),
             ownership: OwnershipParts::default(),
             gossip,

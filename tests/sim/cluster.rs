@@ -27,6 +27,7 @@ use dynamomini::wire::gossip::MemberState;
 use dynamomini::wire::layout::{ChangeRequest, LayoutReply, LayoutReport, LayoutRequest, SafetyOverride};
 use dynamomini::wire::rpc::{ClusterInfo, MemberInfo, Reply, Request, Traced};
 use dynamomini::wire::status::NodeStatus;
+use rand::RngExt;
 use tempfile::TempDir;
 
 use crate::certs::{Authority, IssuedCert};
@@ -326,6 +327,7 @@ impl Cluster {
                 .unwrap_or(AdmissionLimits::CLIENTS),
             rate_limits: self.setup.rate_limits.clone(),
             hints_max: self.setup.hints_max.unwrap_or(limits::HINTS_PER_TARGET_MAX),
+            write_loops: world.env().rng("write loops").random_range(1..=4),
             clock_drift: Duration::from_secs(60),
             process: ProcessHost::default(),
             trees: None,

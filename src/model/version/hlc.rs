@@ -59,6 +59,11 @@ impl Clock {
         self.last = self.last.max(stamp);
     }
 
+    /// Advances this clock to another copy of the same node's clock.
+    pub fn merge(&mut self, other: &Self) {
+        self.advance_to(other.last);
+    }
+
     /// Observes a timestamp from another node. If the timestamp exceeds the drift limit, ignores it and returns
     /// `false`. This prevents one wrong clock from dragging all other clocks into the future.
     pub fn observe(&mut self, stamp: Stamp, wall_ms: u64) -> bool {

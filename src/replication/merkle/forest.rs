@@ -1,6 +1,6 @@
 //! Keeps all hash trees of a node consistent with its store.
 //!
-//! The replica's write loop announces each batch before storing it, and reports the outcome afterwards. The trees
+//! A write loop of the replica announces each batch before storing it, and reports the outcome afterwards. The trees
 //! change only once a batch is known to be stored. If the outcome is unknown, the trees of the affected partitions are
 //! discarded, and a rescan rebuilds them (see [`super::rescan`]). A partition without trees is called *unknown*.
 

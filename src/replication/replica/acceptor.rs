@@ -3,7 +3,7 @@
 //! The accepted proposal of a key is its stored record, so only promises are kept here. A promise is removed as soon as
 //! a proposal with at least its ballot is stored.
 //!
-//! The write loop votes on prepares and accepts. Readers and the local proposer read a record outside of that loop, so
+//! The write loops vote on prepares and accepts. Readers and the local proposer read a record outside of the loops, so
 //! they first take a [`Ticket`], with which they can later detect whether the record has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::common::limits;
 use crate::model::types::Epoch;
 use crate::model::version::{Ballot, Stamp};
+use crate::replication::replica::shards::Shards;
 use crate::storage::StorageKey;
 
 /// The ceiling is the persisted upper bound on promised ballots. A new ceiling exceeds the highest known ballot by this
@@ -44,8 +45,9 @@ struct State {
     /// Promises up to this ballot may have been forgotten.
     forgotten: Ballot,
     promises: BTreeMap<StorageKey, Ballot>,
-    /// The proposals in the batch that is being written.
-    storing: BTreeMap<StorageKey, Ballot>,
+    shards: Shards,
+    /// For each shard, the proposals in the batch that is being written.
+    storing: Vec<BTreeMap<StorageKey, Ballot>>,
     /// The keys whose corrupt record was overwritten. The corrupt record may have held an accepted proposal, which is
     /// now lost.
     corrupt: BTreeSet<StorageKey>,
@@ -88,7 +90,7 @@ pub(crate) struct PendingRecovery {
 impl Acceptor {
     /// Creates an acceptor. The initial ballot is derived from the wall clock, so ballots keep increasing even if every
     /// disk is replaced.
-    pub(crate) fn new(wall_ms: u64) -> Self {
+    pub(crate) fn new(wall_ms: u64, shards: Shards) -> Self {
         Self(Mutex::new(State {
             is_loaded: false,
             highest: Ballot(Stamp::at(wall_ms).0.min(SEED_MAX)),
@@ -96,7 +98,8 @@ impl Acceptor {
             fence: Ballot::NONE,
             forgotten: Ballot::NONE,
             promises: BTreeMap::new(),
-            storing: BTreeMap::new(),
+            shards,
+            storing: vec![BTreeMap::new(); shards.count()],
             corrupt: BTreeSet::new(),
             changes: vec![0; COUNTERS],
         }))
@@ -256,11 +259,11 @@ impl Acceptor {
         self.state().begin_storing(key, ballot);
     }
 
-    /// Ends the current write batch. A promise is removed if the batch stored a proposal with at least the promised
-    /// ballot.
-    pub(super) fn end_batch(&self, result: BatchResult) {
+    /// Ends the current write batch of a shard. A promise is removed if the batch stored a proposal with at least the
+    /// promised ballot.
+    pub(super) fn end_batch(&self, shard: usize, result: BatchResult) {
         let mut state = self.state();
-        for (key, ballot) in std::mem::take(&mut state.storing) {
+        for (key, ballot) in std::mem::take(&mut state.storing[shard]) {
             let changes = &mut state.changes[counter_of(&key)];
             *changes = changes.wrapping_add(1);
             match result {
@@ -350,7 +353,8 @@ impl State {
     }
 
     fn check_unchanged(&self, key: &StorageKey, ticket: Ticket) -> Result<(), Unconfirmed> {
-        let has_changed = self.changes[ticket.index] != ticket.changes || self.storing.contains_key(key);
+        let is_storing = self.storing[self.shards.of(key.bucket)].contains_key(key);
+        let has_changed = self.changes[ticket.index] != ticket.changes || is_storing;
         if has_changed { Err(Unconfirmed::Contended) } else { Ok(()) }
     }
 
@@ -378,7 +382,7 @@ impl State {
 
     fn begin_storing(&mut self, key: &StorageKey, ballot: Ballot) {
         self.highest = self.highest.max(ballot);
-        self.storing.insert(key.clone(), ballot);
+        self.storing[self.shards.of(key.bucket)].insert(key.clone(), ballot);
     }
 
     fn forget_up_to(&mut self, ballot: Ballot) {
@@ -402,7 +406,7 @@ mod tests {
     const KEY: StorageKey = StorageKey { bucket: Bucket(0), key: Bytes::from_static(b"k") };
 
     fn loaded(ceiling: u64) -> Acceptor {
-        let acceptor = Acceptor::new(0);
+        let acceptor = Acceptor::new(0, Shards::new(1));
         acceptor.load(Ballot(ceiling), Epoch(1));
         acceptor
     }
@@ -420,7 +424,7 @@ mod tests {
         assert_eq!(acceptor.accept(&KEY, Ballot(1), Ballot(1), Ballot(5)), Err(Ballot(6)));
         assert_eq!(acceptor.accept_unprepared(&KEY, Ballot(1), Ballot(1), Ballot(9)), Err(Ballot(6)));
         assert_eq!(acceptor.accept(&KEY, Ballot(1), Ballot(1), Ballot(6)), Ok(()));
-        acceptor.end_batch(BatchResult::Stored);
+        acceptor.end_batch(0, BatchResult::Stored);
         assert_eq!((confirm(&acceptor, 6), acceptor.open_promises()), (Ok(()), Some(Vec::new())));
     }
 
@@ -429,7 +433,7 @@ mod tests {
         let acceptor = loaded(0);
         acceptor.prepare(&KEY, Ballot(1), Ballot(5)).unwrap();
         acceptor.merging(&KEY, Ballot(3));
-        acceptor.end_batch(BatchResult::Stored);
+        acceptor.end_batch(0, BatchResult::Stored);
         assert_eq!(confirm(&acceptor, 3), Err(Unconfirmed::Contended));
     }
 
@@ -440,13 +444,13 @@ mod tests {
         let promise = || acceptor.promise_locally(&KEY, ticket, Ballot::NONE, Ballot(9));
         acceptor.accept_unprepared(&KEY, Ballot::NONE, Ballot::NONE, Ballot(2)).unwrap();
         assert_eq!(promise(), Err(Unconfirmed::Contended));
-        acceptor.end_batch(BatchResult::Stored);
+        acceptor.end_batch(0, BatchResult::Stored);
         assert_eq!(promise(), Err(Unconfirmed::Contended));
     }
 
     #[test]
     fn restarted_acceptor_confirms_old_proposals_only_after_recovery() {
-        assert_eq!(confirm(&Acceptor::new(0), 3), Err(Unconfirmed::NeedsRecovery));
+        assert_eq!(confirm(&Acceptor::new(0, Shards::new(1)), 3), Err(Unconfirmed::NeedsRecovery));
         let acceptor = loaded(10);
         assert_eq!(
             [0, 3, 11].map(|ballot| confirm(&acceptor, ballot)),

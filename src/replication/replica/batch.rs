@@ -18,7 +18,7 @@ use crate::model::types::{Bucket, Epoch, NodeId};
 use crate::model::version::{Actor, Ballot, Clock, Dot, NewVersion, PutOutcome, RequestId, Siblings, Stamp, Version};
 use crate::placement::catalog::Catalog;
 use crate::replication::replica::acceptor::Acceptor;
-use crate::replication::replica::dedup::{DedupTable, DedupUpdate};
+use crate::replication::replica::dedup::SharedDedupTable;
 use crate::replication::replica::dedup_store::{self, Fingerprint};
 use crate::replication::replica::errors::check_keyspace;
 use crate::replication::replica::floor::DotFloor;
@@ -31,6 +31,7 @@ use crate::replication::replica::op::{
 use crate::replication::replica::send_times::SendTimes;
 use crate::replication::replica::stored::{HeaderOnlyRecords, PreviousRecord, StoredRecord};
 use crate::replication::replica::system;
+use crate::replication::replica::system_changes::SystemChanges;
 use crate::replication::stats::siblings;
 use crate::storage::{Mutation, StorageKey};
 use crate::wire::consensus::{Unprepared, Vote};
@@ -55,7 +56,8 @@ pub(crate) struct PlanContext<'a> {
     pub(crate) send_times: &'a mut SendTimes,
     /// The lower bound for the counters of new dots.
     pub(crate) floor: &'a mut DotFloor,
-    pub(crate) dedup: &'a DedupTable,
+    /// Locked for one lookup at a time, because other shards plan their batches concurrently.
+    pub(crate) dedup: &'a SharedDedupTable,
     pub(crate) acceptor: &'a Acceptor,
     /// Decides which keyspaces accept writes.
     pub(crate) catalog: &'a Catalog,
@@ -113,12 +115,10 @@ pub(crate) struct BatchPlan {
     pub(crate) outcomes: Vec<OpOutcome>,
     /// The records that the mutations change.
     pub(crate) changed: Vec<PlannedChange>,
-    /// The update to apply to the deduplication table once the batch is stored.
-    pub(crate) dedup_update: DedupUpdate,
+    /// The changes to the state that all shards share, which must be stored together with the mutations.
+    pub(crate) system: SystemChanges,
     /// A key that now has many siblings, with its sibling count.
     pub(crate) many_siblings: Option<(StorageKey, usize)>,
-    /// The new ballot ceiling (the persisted upper bound on promised ballots), if the batch stores a new ceiling.
-    pub(crate) ceiling: Option<Ballot>,
     entries: BTreeMap<StorageKey, BatchEntry>,
 }
 
@@ -218,18 +218,12 @@ pub(crate) fn plan(
     let header_only = HeaderOnlyRecords::new(&storage_keys, &stored);
     let entries =
         storage_keys.into_iter().zip(stored).map(|(storage_key, stored)| (storage_key, BatchEntry::new(stored)));
-    let mut batch = Planner {
-        entries: entries.collect(),
-        context,
-        writes_floor: false,
-        replaced: Vec::new(),
-        retried: Vec::new(),
-        many_siblings: None,
-        promised: Ballot::NONE,
-    };
+    let stores_records = ops.iter().flat_map(Op::records_with_hints).next().is_some();
+    let system = SystemChanges { stores_records, ..SystemChanges::default() };
+    let mut batch = Planner { entries: entries.collect(), context, system, many_siblings: None };
     let outcomes: Vec<_> = ops.iter().map(|op| batch.apply(op)).collect();
 
-    let Planner { mut entries, context, writes_floor, replaced, mut retried, many_siblings, promised } = batch;
+    let Planner { mut entries, context, mut system, many_siblings } = batch;
     let needs_full_records = header_only.needed(|storage_key| {
         // If a strip or purge operation leaves a record unchanged, it does not need the record's values: it neither
         // stores nor returns them.
@@ -240,34 +234,15 @@ pub(crate) fn plan(
         if let (None, Some(state)) = (&entry.record, &entry.state) {
             entry.record = Some(record::encode(context.hash, &storage_key.key, state));
         }
-        if entry.before == PreviousRecord::Unreadable && entry.state.is_some() && context.dedup.persisted.len() > 0 {
-            retried.push(dedup_store::corruption_marker(context.hash, storage_key));
+        let replaces_corrupt = entry.before == PreviousRecord::Unreadable && entry.state.is_some();
+        if replaces_corrupt && context.dedup.lock().persisted.len() > 0 {
+            system.retried.push(dedup_store::corruption_marker(context.hash, storage_key));
         }
     }
     renew_hints(ops, &mut entries, context.wall_ms);
 
     let mut mutations = Vec::with_capacity(entries.len());
-    // Write the floor for dot counters even if it is unchanged. The stored floor is missing if the store was wiped
-    // while the node was running.
-    if writes_floor {
-        let value = system::encode_floor(context.hash, context.floor.get());
-        mutations.push(Mutation::Put { slot: system::floor_key(context.node), value });
-    }
-
-    let ceiling = context.acceptor.ceiling_for(promised, context.epoch);
-    if let Some(ceiling) = ceiling {
-        let value = system::encode(context.hash, &ceiling);
-        mutations.push(Mutation::Put { slot: system::ceiling_key(context.node), value });
-    }
-
-    // A delete-only batch must stay delete-only, because the store accepts only such batches when the disk is full.
-    let stores_records = ops.iter().flat_map(Op::records_with_hints).next().is_some();
-    let dedup_update =
-        if stores_records { context.dedup.plan_update(replaced, retried) } else { DedupUpdate::default() };
-    mutations.extend(context.dedup.persisted.mutations(context.hash, context.node, &dedup_update.update));
-
-    let mut headers = Vec::with_capacity(mutations.len() + entries.len());
-    headers.resize(mutations.len(), 0);
+    let mut headers = Vec::with_capacity(entries.len());
     let mut changed = Vec::with_capacity(entries.len());
     for (storage_key, entry) in &entries {
         let after = match &entry.record {
@@ -287,17 +262,7 @@ pub(crate) fn plan(
         }
     }
 
-    BatchPlan {
-        mutations,
-        headers,
-        needs_full_records,
-        outcomes,
-        changed,
-        dedup_update,
-        many_siblings,
-        ceiling,
-        entries,
-    }
+    BatchPlan { mutations, headers, needs_full_records, outcomes, changed, system, many_siblings, entries }
 }
 
 /// Creates or renews the batch's hints and bucket hints. Must run after the records have their final encoding.
@@ -327,17 +292,9 @@ fn renew_hints(ops: &[Op], entries: &mut BTreeMap<StorageKey, BatchEntry>, wall_
 struct Planner<'a, 'b> {
     entries: BTreeMap<StorageKey, BatchEntry>,
     context: &'a mut PlanContext<'b>,
-    /// Whether the batch deletes a record, which requires storing the counter floor.
-    writes_floor: bool,
-    /// The fingerprints of the requests whose versions the batch overwrites.
-    replaced: Vec<Fingerprint>,
-    /// The fingerprints of retried requests whose IDs this batch evicts from their records. They must be persisted in
-    /// the deduplication table instead.
-    retried: Vec<Fingerprint>,
+    system: SystemChanges,
     /// The last key in this batch that reached `MANY_SIBLINGS` siblings, with its sibling count.
     many_siblings: Option<(StorageKey, usize)>,
-    /// The highest ballot that the stored ceiling must cover after this batch.
-    promised: Ballot,
 }
 
 /// The request IDs that a change removes from a record.
@@ -375,7 +332,7 @@ impl Planner<'_, '_> {
                 OpOutcome::Voted(proposals.iter().map(|proposal| self.accept(proposal)).collect())
             }
             Op::RaiseCeiling(ballot, _) => {
-                self.promised = self.promised.max(*ballot);
+                self.system.promised = self.system.promised.max(*ballot);
                 OpOutcome::Done
             }
         }
@@ -404,7 +361,8 @@ impl Planner<'_, '_> {
         let actor = self.actor();
         let floor = self.context.floor.get().max(self.context.start_floor);
         let stamp = self.context.clock.tick(self.context.wall_ms);
-        let is_known_replaced = self.context.dedup.was_replaced(self.context.hash, &mint.storage_key, mint.request);
+        let is_known_replaced =
+            self.context.dedup.lock().was_replaced(self.context.hash, &mint.storage_key, mint.request);
         let entry = self.entry(&mint.storage_key)?;
         let is_corrupt = entry.is_corrupt();
         let was_replaced = mint.was_replaced || is_known_replaced && entry.before != PreviousRecord::Unreadable;
@@ -469,7 +427,7 @@ impl Planner<'_, '_> {
         }
         if !state.holds(request) {
             // Add the request to the deduplication table, because the record lists only its most recent request IDs.
-            self.replaced.push(self.fingerprint(&mint.storage_key, request));
+            self.system.replaced.push(self.fingerprint(&mint.storage_key, request));
         }
 
         let may_replace = !is_late && !was_replaced && state.last().is_some_and(|last| last.request == request);
@@ -500,7 +458,7 @@ impl Planner<'_, '_> {
     fn is_behind(&self, mint: &Mint, state: &Siblings) -> bool {
         let is_known = |request_id: &RequestId| {
             state.applies(request_id.without_retry_flag())
-                || self.context.dedup.was_replaced(self.context.hash, &mint.storage_key, *request_id)
+                || self.context.dedup.lock().was_replaced(self.context.hash, &mint.storage_key, *request_id)
         };
         !state.context().includes(&mint.seen) || mint.replaced_requests.last().is_some_and(|last| !is_known(last))
     }
@@ -512,8 +470,8 @@ impl Planner<'_, '_> {
 
     fn record_replaced(&mut self, storage_key: &StorageKey, removed: RemovedRequests) {
         let fingerprint = |request| dedup_store::fingerprint(self.context.hash, storage_key, request);
-        self.replaced.extend(removed.replaced.into_iter().map(fingerprint));
-        self.retried.extend(removed.retried.into_iter().map(fingerprint));
+        self.system.replaced.extend(removed.replaced.into_iter().map(fingerprint));
+        self.system.retried.extend(removed.retried.into_iter().map(fingerprint));
     }
 
     /// Returns the actor of the dots that this node assigns.
@@ -525,7 +483,7 @@ impl Planner<'_, '_> {
     /// is the highest counter that this node assigned in that record.
     fn raise_floor(&mut self, count: u64) {
         self.context.floor.raise(count);
-        self.writes_floor = true;
+        self.system.floor = Some(self.context.floor.get());
     }
 
     fn merge(&mut self, apply: &Apply) -> Result<Merged, ServeError> {
@@ -566,7 +524,7 @@ impl Planner<'_, '_> {
         };
         let encode = |state| entry.record.clone().unwrap_or_else(|| record::encode(hash, &storage_key.key, state));
         let record = entry.state.as_ref().map(encode);
-        self.promised = self.promised.max(ballot);
+        self.system.promised = self.system.promised.max(ballot);
         Ok(PrepareVote::Promised { record, confirmed })
     }
 
@@ -585,8 +543,10 @@ impl Planner<'_, '_> {
                 // lacks, or if it cannot rule out that one of the proposal's requests was already applied.
                 let is_covered = entry.state.as_ref().is_none_or(|local| state.context().includes(local.context()));
                 let requests = state.proposal().map_or(&[][..], Version::own_requests);
+                let dedup = dedup.lock();
                 let is_new = *age_ms <= millis(dedup.dedup_window())
                     && !requests.iter().any(|id| dedup.was_replaced(hash, key, *id));
+                drop(dedup);
                 if is_covered && is_new && !entry.is_corrupt() {
                     acceptor.accept_unprepared(key, accepted, *base, ballot)
                 } else {
@@ -604,9 +564,9 @@ impl Planner<'_, '_> {
                 // This vote does not need a higher ballot ceiling (the persisted upper bound on promised ballots).
                 // Raise the ceiling anyway, so that this node can later propose without first storing a new ceiling.
                 // That later write would fail if the disk were full by then.
-                self.promised = self.promised.max(ballot);
+                self.system.promised = self.system.promised.max(ballot);
                 let displaced = unprepared.iter().flat_map(|unprepared| &unprepared.displaced);
-                self.replaced.extend(displaced.map(|request| dedup_store::fingerprint(hash, key, *request)));
+                self.system.replaced.extend(displaced.map(|request| dedup_store::fingerprint(hash, key, *request)));
                 Ok(Vote::Accepted)
             }
             Err(floor) => Ok(Vote::Rejected(floor)),
@@ -668,7 +628,7 @@ impl Planner<'_, '_> {
         // proposal.
         let is_new = |version: &Version| entry.state.as_ref().is_none_or(|local| !local.context().covers(version.dot));
         let deduplicated = state.forget_replaced(|version| {
-            is_intact && is_new(version) && dedup.was_replaced(hash, &apply.storage_key, version.request)
+            is_intact && is_new(version) && dedup.lock().was_replaced(hash, &apply.storage_key, version.request)
         });
         if !state.context().is_valid() || state.value_bytes() > limits::RECORD_MAX - limits::RECORD_OVERHEAD_MAX {
             return Err(ServeError::Limit("the merged record for this key exceeds the record size limits".to_owned()));
@@ -760,7 +720,7 @@ impl Planner<'_, '_> {
             // From now on, reject all ballots up to the tombstone's ballot. Another owner may still hold the tombstone,
             // which would win over a new proposal with a lower ballot.
             self.context.acceptor.fence(state.ballot());
-            self.promised = self.promised.max(state.ballot());
+            self.system.promised = self.system.promised.max(state.ballot());
             self.advance_frontier(purge.frontier.clone(), state.latest_stamp().unwrap_or_default());
             removed += 1;
         }

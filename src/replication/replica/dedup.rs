@@ -56,7 +56,7 @@ use crate::replication::replica::dedup_store::{
 use crate::storage::StorageKey;
 use crate::wire::rpc::ServeError;
 
-/// A shared handle to a replica's deduplication table. The write loop updates the table and other tasks query it.
+/// A shared handle to a replica's deduplication table. Each commit updates the table, and any task may query it.
 #[derive(Debug, Clone)]
 pub(crate) struct SharedDedupTable(Arc<Mutex<DedupTable>>);
 
@@ -78,6 +78,8 @@ const GENERATIONS: u32 = 8;
 #[derive(Debug)]
 pub(crate) struct DedupTable {
     epoch: Epoch,
+    /// Whether `persisted` may differ from the store, and must be loaded before the next batch.
+    is_stale: bool,
     /// The recently replaced requests, newest generation first.
     generations: VecDeque<FingerprintSet>,
     /// The start time of each generation, newest first.
@@ -107,6 +109,7 @@ impl DedupTable {
         let generation_max = limits::REPLACED_MIN / (GENERATIONS as usize - 1);
         Self {
             epoch,
+            is_stale: true,
             generations: VecDeque::from([FingerprintSet::default()]),
             began: VecDeque::from([Instant::now()]),
             complete_since: Instant::now(),
@@ -122,6 +125,17 @@ impl DedupTable {
             *self = Self { pending_markers: std::mem::take(&mut self.pending_markers), ..Self::new(epoch) };
         }
         self.persisted = persisted;
+        self.is_stale = false;
+    }
+
+    /// Records that a batch with an unknown outcome may have changed the persisted entries.
+    pub(crate) fn mark_stale(&mut self) {
+        self.is_stale = true;
+    }
+
+    /// Checks whether the table matches the store in this epoch.
+    pub(crate) fn is_current(&self, epoch: Epoch) -> bool {
+        self.is_for_epoch(epoch) && !self.is_stale
     }
 
     pub(crate) fn contains(&self, fingerprint: Fingerprint) -> bool {

@@ -10,11 +10,12 @@
 
 use crate::common::limits;
 
-/// An upper bound on the counters of this node's dots in all records that were removed in the current storage epoch.
+/// An upper bound on the counters of this node's dots in all records of one shard that were removed in the current
+/// storage epoch. The stored floor is the maximum over all shards.
 #[derive(Debug, Default)]
 pub(crate) struct DotFloor {
     floor: u64,
-    /// The highest counter that this process has assigned. Counters from before a restart need no tracking here: each
+    /// The highest counter that this shard has assigned. Counters from before a restart need no tracking here: each
     /// process sets a separate `start_floor` above them when it starts.
     assigned: u64,
     catalog_version: u64,
@@ -24,6 +25,11 @@ impl DotFloor {
     /// Returns the floor, which is zero until a record has been removed.
     pub(crate) fn get(&self) -> u64 {
         self.floor
+    }
+
+    /// Raises the floor to the stored floor, which is zero if there is none.
+    pub(crate) fn load(&mut self, stored: u64) {
+        self.floor = self.floor.max(stored);
     }
 
     /// Raises the floor when a record is removed. `counter` is this node's highest counter in that record.

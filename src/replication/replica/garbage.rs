@@ -1,4 +1,4 @@
-//! In-memory bookkeeping for garbage collection. The write loop updates it, and `repair::gc` reads it.
+//! In-memory bookkeeping for garbage collection. The write loops update it, and `repair::gc` reads it.
 //!
 //! - The *window* records which trees were written since the current garbage collection round began. The safety of
 //!   garbage collection depends on it.

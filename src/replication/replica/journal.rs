@@ -45,9 +45,9 @@ struct JournalState {
     bytes: usize,
     /// The time until which changes are recorded. `None` if there is no watcher.
     watched_until: Option<Instant>,
-    /// This node's watermark from before the batch that is being written. A watermark is a position in the sequence of
+    /// This node's watermark from before each batch that is being written. A watermark is a position in the sequence of
     /// writes that this node has coordinated.
-    in_flight: Option<Watermark>,
+    in_flight: Vec<Watermark>,
     /// Set if the outcome of a batch is unknown. Holds this node's watermark from before that batch, and the time until
     /// which the batch may still appear in the store.
     uncertain: Option<(Watermark, Instant)>,
@@ -61,7 +61,7 @@ pub(crate) struct JournalEntry {
     pub(crate) storage_key: StorageKey,
     /// Whether the key had a record before.
     pub(crate) replaces: bool,
-    /// This node's watermark from before the batch that made the change.
+    /// A watermark of this node that covers neither this entry nor any later entry.
     pub(crate) before: Watermark,
 }
 
@@ -81,6 +81,8 @@ pub(crate) struct JournalPage {
 #[derive(Debug)]
 pub(crate) struct JournalBatch<'a> {
     journal: &'a Journal,
+    /// The batch's entry in `in_flight`.
+    before: Watermark,
     /// The wall-clock time at which the batch started.
     pub(crate) wall_ms: u64,
     /// The highest watermark given to any watcher. The batch's stamps must be later than this stamp.
@@ -102,7 +104,7 @@ impl Journal {
             entries: VecDeque::new(),
             bytes: 0,
             watched_until: None,
-            in_flight: None,
+            in_flight: Vec::new(),
             uncertain: None,
             max_watermark: Stamp::default(),
         };
@@ -120,11 +122,12 @@ impl Journal {
     /// Announces a batch. Must be called before any of its dots are assigned.
     pub(crate) fn begin(&self, epoch: Epoch, floor: u64, wall_ms: impl FnOnce() -> u64) -> JournalBatch<'_> {
         let mut state = self.lock();
-        // Read the clock and set `in_flight` under the same lock. Otherwise a poll between the two steps could return a
-        // watermark that covers this unwritten batch.
+        // Read the clock and add to `in_flight` under the same lock. Otherwise a poll between the two steps could
+        // return a watermark that covers this unwritten batch.
         let wall_ms = wall_ms();
-        state.in_flight = Some(watermark_before(epoch, floor, wall_ms));
-        JournalBatch { journal: self, wall_ms, max_watermark: state.max_watermark }
+        let before = watermark_before(epoch, floor, wall_ms);
+        state.in_flight.push(before);
+        JournalBatch { journal: self, before, wall_ms, max_watermark: state.max_watermark }
     }
 
     /// Returns the next offset and this node's watermark, and starts recording changes.
@@ -200,11 +203,11 @@ impl JournalState {
         self.bytes = 0;
     }
 
-    /// Lowers a watermark so that it covers neither the batch in flight nor a batch with an unknown outcome. Also
+    /// Lowers a watermark so that it covers neither a batch in flight nor a batch with an unknown outcome. Also
     /// records that the result was given to a watcher.
     fn issue_watermark(&mut self, candidate: Watermark) -> Watermark {
         let uncertain = self.uncertain.map(|(before, _)| before);
-        let watermark = [self.in_flight, uncertain].into_iter().flatten().fold(candidate, Watermark::min);
+        let watermark = self.in_flight.iter().copied().chain(uncertain).fold(candidate, Watermark::min);
         self.max_watermark = self.max_watermark.max(watermark.stamp);
         watermark
     }
@@ -232,7 +235,8 @@ impl JournalBatch<'_> {
         storage_keys: impl Iterator<Item = (&'s StorageKey, bool)>,
     ) {
         let mut state = self.journal.lock();
-        let Some(before) = state.in_flight.take() else { return };
+        // Use the lowest watermark in flight, because a batch that began earlier may be appended after this batch.
+        let before = state.in_flight.iter().copied().fold(self.before, Watermark::min);
         let is_uncertain = match written {
             Ok(()) => false,
             Err(error) if is_uncertain(error) => true,
@@ -251,18 +255,25 @@ impl JournalBatch<'_> {
             state.uncertain = Some((earliest, Instant::now() + UNCERTAIN_BATCH_TIMEOUT));
         }
 
+        // A watcher may later receive `before`, so it must not cover later batches, even if the wall clock steps back.
+        state.max_watermark = state.max_watermark.max(before.stamp);
         let records = storage_keys.filter(|(storage_key, _)| storage_key.bucket != Bucket::SYSTEM);
         records.for_each(|(storage_key, replaces)| state.add(storage_key, replaces, before));
         drop(state);
-        self.journal.changed.notify_waiters();
+
+        // Remove the batch from `in_flight` first, so that the woken watchers get a watermark that covers it.
+        let journal = self.journal;
+        drop(self);
+        journal.changed.notify_waiters();
     }
 }
 
 impl Drop for JournalBatch<'_> {
     fn drop(&mut self) {
-        // Clear the field in case the batch was abandoned before it was written. For any other batch, `end` has already
-        // cleared it.
-        self.journal.lock().in_flight = None;
+        let in_flight = &mut self.journal.lock().in_flight;
+        if let Some(index) = in_flight.iter().position(|before| *before == self.before) {
+            in_flight.swap_remove(index);
+        }
     }
 }
 
@@ -339,6 +350,30 @@ mod tests {
         );
         assert_eq!(journal.now(EPOCH, 0, || 80).1, watermark_before(EPOCH, 0, 80));
         assert!(journal.begin(EPOCH, 0, || 60).max_watermark >= Stamp::at(80).min(Stamp(Stamp::at(80).0 - 1)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn watermark_excludes_an_earlier_batch_that_ends_later() {
+        let journal = Journal::new(7);
+        let (offset, _) = journal.now(EPOCH, 0, || 20);
+        let slow = journal.begin(EPOCH, 0, || 30);
+        write(&journal, 40, &["fast"; limits::CHANGES_MAX + 1]);
+        assert_eq!(journal.now(EPOCH, 0, || 50).1, watermark_before(EPOCH, 0, 30));
+        slow.end(&Ok(()), [(&storage_key("slow"), false)].into_iter());
+
+        let first = since(&journal, offset, "").unwrap();
+        assert_eq!((first.more, first.watermark), (true, watermark_before(EPOCH, 0, 30)));
+        let second = since(&journal, first.next, "").unwrap();
+        assert_eq!(keys(&second), [b"fast", b"slow"]);
+        assert_eq!(second.watermark, watermark_before(EPOCH, 0, 1_000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn batches_follow_recorded_entries_after_the_wall_clock_steps_back() {
+        let journal = Journal::new(7);
+        journal.now(EPOCH, 0, || 20);
+        write(&journal, 500, &["a"]);
+        assert_eq!(journal.begin(EPOCH, 0, || 400).max_watermark, watermark_before(EPOCH, 0, 500).stamp);
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,13 +1,16 @@
-//! The local replica, through which all access to the store goes. It runs one write loop and one read loop.
+//! The local replica, through which all access to the store goes. It runs one read loop and one write loop per shard.
 //!
-//! The write loop takes the queued operations, reads the affected records, plans the changes in memory ([`batch`]) and
-//! stores them as one atomic batch. The read-merge-write cycles of a key therefore never interleave, and no per-key
-//! lock is needed. Coordinated puts, replicated puts, read repair and hints all take this path.
+//! A write loop takes the queued operations, reads the affected records, plans the changes in memory ([`batch`]) and
+//! stores them as one atomic batch. Each key belongs to one shard. The read-merge-write cycles of a key therefore never
+//! interleave, and no per-key lock is needed. Coordinated puts, replicated puts, read repair and hints all take this
+//! path.
 //!
-//! Start with [`op`] (the operations), then read `writes` (the loop) and [`batch`] (the rules).
+//! Start with [`op`] (the operations), then read `writes` (the loop), [`batch`] (the rules) and `commit` (the step that
+//! the loops share).
 
 pub(crate) mod acceptor;
 pub(crate) mod batch;
+mod commit;
 pub(crate) mod dedup;
 mod dedup_store;
 mod dropped;
@@ -26,16 +29,19 @@ pub(crate) mod pace;
 pub(crate) mod read_gate;
 mod reads;
 mod send_times;
+mod shards;
 mod size_cache;
 mod storage;
 pub(crate) mod stored;
 pub(crate) mod system;
+mod system_changes;
 mod system_records;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod trees;
 pub(crate) mod voting;
 pub(crate) mod walk;
+mod write_queues;
 mod writes;
 
 use std::sync::Arc;
@@ -44,21 +50,20 @@ use std::time::Duration;
 use bytes::Bytes;
 pub(crate) use errors::{check_keyspace, storage_error};
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use rand::Rng;
 pub(crate) use storage::health_status;
-use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::unconstrained;
 use tokio::time::Instant;
 use tracing::Instrument;
 
 use crate::common::env::{Env, millis};
 use crate::common::limits;
-use crate::common::meter::Gauge;
 use crate::model::record::{self, RecordError};
 use crate::model::types::{Bucket, Epoch, NodeId, PartitionId};
 use crate::model::version::{Ballot, Clock, Dot, RequestId, Siblings};
 use crate::replication::replica::acceptor::Acceptor;
+use crate::replication::replica::commit::Committer;
 use crate::replication::replica::dedup::SharedDedupTable;
 use crate::replication::replica::errors::shutting_down;
 pub(crate) use crate::replication::replica::errors::stopped_midway;
@@ -75,10 +80,12 @@ use crate::replication::replica::op::{MintReply, Op, Purge, ReplyTo};
 use crate::replication::replica::read_gate::ReadGate;
 use crate::replication::replica::reads::{QueuedRead, serve_reads};
 use crate::replication::replica::send_times::SendTimes;
+use crate::replication::replica::shards::Shards;
 use crate::replication::replica::size_cache::SizeCache;
 use crate::replication::replica::trees::Trees;
 use crate::replication::replica::walk::{Walk, WalkRange};
-use crate::replication::replica::writes::{QueuedWrite, Writer};
+use crate::replication::replica::write_queues::{WriteQueue, WriteQueues};
+use crate::replication::replica::writes::Writer;
 use crate::replication::stats::Meters;
 use crate::storage::{Engine, ScanPage, StorageKey, StoreError, StoredValue};
 use crate::wire::changes::{JournalOffset, Watermark};
@@ -91,8 +98,7 @@ pub(crate) struct Replica {
     locator: KeyLocator,
     node: NodeId,
     env: Env,
-    writes: mpsc::Sender<QueuedWrite>,
-    overflow: Arc<Overflow>,
+    writes: Arc<WriteQueues>,
     reads: mpsc::Sender<QueuedRead>,
     meters: Arc<Meters>,
     trees: Arc<Trees>,
@@ -105,47 +111,62 @@ pub(crate) struct Replica {
     last_seen_writes: Arc<LastSeenWrites>,
 }
 
+/// The settings of a [`Replica`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ReplicaSettings {
+    /// The maximum amount by which another node's timestamp may advance the hybrid clock beyond the wall clock.
+    pub(crate) clock_drift: Duration,
+    /// The maximum number of individual hints per target node.
+    pub(crate) hints_max: u64,
+    pub(crate) write_loops: usize,
+}
+
 impl Replica {
-    /// Starts both loops in the scope of `env`. When the scope stops, they finish the queued operations and exit.
+    /// Starts the loops in the scope of `env`. When the scope stops, they finish the queued operations and exit.
     pub(crate) fn start(
         engine: Engine,
         (locator, node): (KeyLocator, NodeId),
-        drift: Duration,
+        settings: ReplicaSettings,
         meters: Arc<Meters>,
         trees: Arc<Trees>,
-        hints_max: u64,
         env: &Env,
     ) -> Self {
         let gate = Arc::new(ReadGate::new(engine.epoch()));
         let journal = Arc::new(Journal::new(env.rng("journal").next_u64()));
-        let clock = Clock::new(millis(drift));
+        let shards = Shards::new(settings.write_loops);
         let dedup = SharedDedupTable::new(engine.epoch());
-        let acceptor = Arc::new(Acceptor::new(env.wall_ms()));
-        let hint_budget = Arc::new(HintBudget::new(hints_max));
-        let (writes, inbox) = mpsc::channel(limits::REPLICA_QUEUE_MAX);
+        let acceptor = Arc::new(Acceptor::new(env.wall_ms(), shards));
+        let hint_budget = Arc::new(HintBudget::new(settings.hints_max));
+        let (writes, inboxes) = WriteQueues::new(shards);
         let (reads, read_inbox) = mpsc::channel(limits::REPLICA_QUEUE_MAX);
 
-        let writer = Writer {
+        let committer = Arc::new(Committer {
             engine: engine.clone(),
             hash: *locator.hash(),
             node,
-            clock,
-            env: env.clone(),
             meters: meters.clone(),
             trees: trees.clone(),
             gate: gate.clone(),
-            journal: journal.clone(),
-            hint_budget: hint_budget.clone(),
-            send_times: SendTimes::default(),
-            floor: DotFloor::default(),
             dedup: dedup.clone(),
             acceptor: acceptor.clone(),
-            floor_known: false,
-            dedup_epoch: None,
-            unsynced: false,
-        };
-
-        env.spawn("replica-writes", writer.run(inbox));
+            queue: Default::default(),
+            state: Default::default(),
+            epoch_lock: Default::default(),
+        });
+        let clock = Arc::new(Mutex::new(Clock::new(millis(settings.clock_drift))));
+        for (shard, inbox) in inboxes.into_iter().enumerate() {
+            let writer = Writer {
+                shard,
+                env: env.clone(),
+                journal: journal.clone(),
+                hint_budget: hint_budget.clone(),
+                clock: clock.clone(),
+                send_times: SendTimes::default(),
+                floor: DotFloor::default(),
+                is_floor_loaded: false,
+            };
+            env.spawn("replica-writes", writer.run(committer.clone(), inbox));
+        }
         env.spawn("replica-reads", serve_reads(engine.clone(), read_inbox, meters.clone(), env.clone()));
 
         Self {
@@ -153,8 +174,7 @@ impl Replica {
             locator,
             node,
             env: env.clone(),
-            writes,
-            overflow: Arc::default(),
+            writes: Arc::new(writes),
             reads,
             meters,
             trees,
@@ -196,10 +216,9 @@ impl Replica {
         (epoch, self.gate.start_floor())
     }
 
-    /// Returns the lengths of the write queue and the read queue.
+    /// Returns the lengths of the write queues and of the read queue.
     pub(crate) fn queue_lengths(&self) -> [usize; 2] {
-        let length = |capacity: usize| limits::REPLICA_QUEUE_MAX - capacity.min(limits::REPLICA_QUEUE_MAX);
-        [length(self.writes.capacity()), length(self.reads.capacity())]
+        [self.writes.queued(), self.reads.max_capacity() - self.reads.capacity()]
     }
 
     /// Assigns a dot to a new version and stores it. The version is not stored if its client has seen a version that
@@ -210,10 +229,11 @@ impl Replica {
     /// sync, it starts a new storage epoch, so no later dot can cover the lost version.
     pub(crate) async fn mint(&self, mint: Box<Mint>) -> Result<(MintResult, PendingSync), ServeError> {
         let ((written, early), (stored, result)) = (oneshot::channel(), oneshot::channel());
+        let queue = self.writes.of(mint.storage_key.bucket);
         let op = Op::Mint(mint, MintReply { written: Some(written), stored });
         let span = op.span();
         let minted = async {
-            self.enqueue(op).await?;
+            queue.enqueue(op).await?;
             // The write loop drops the first channel if it has no result to send before the sync.
             match early.await {
                 Ok(minted) => Ok((MintResult::Done(minted), PendingSync(Some(result)))),
@@ -229,22 +249,8 @@ impl Replica {
     }
 
     /// Merges records in as few operations as possible. Returns one outcome per record, in order.
-    pub(crate) async fn merge(&self, mut applies: Vec<Apply>) -> Vec<Result<Merged, ServeError>> {
-        let merge = |part: Vec<Apply>| async {
-            let count = part.len();
-            let merged = self.submit(|reply| Op::Apply(part, reply)).await;
-            merged.unwrap_or_else(|error| vec![Err(error); count])
-        };
-        if !applies.is_empty() && op::fitting_len(&applies) == applies.len() {
-            return merge(applies).await;
-        }
-
-        let mut parts = Vec::new();
-        while !applies.is_empty() {
-            let rest = applies.split_off(op::fitting_len(&applies));
-            parts.push(merge(std::mem::replace(&mut applies, rest)));
-        }
-        join_all(parts).await.into_iter().flatten().collect()
+    pub(crate) async fn merge(&self, applies: Vec<Apply>) -> Vec<Result<Merged, ServeError>> {
+        self.writes.scatter(applies, |apply| apply.storage_key.bucket, merge_in_shard).await
     }
 
     /// Checks whether this replica applied the request and a later write then replaced its version. If the request is
@@ -300,18 +306,18 @@ impl Replica {
 
     /// Writes the given hint keys for a local record.
     pub(crate) async fn write_hints(&self, storage_key: StorageKey, hints: Vec<StorageKey>) -> Result<(), ServeError> {
-        self.submit(|reply| Op::Hint(storage_key, hints, reply)).await
+        self.writes.of(storage_key.bucket).submit(|reply| Op::Hint(storage_key, hints, reply)).await
     }
 
     /// Removes a delivered hint.
     pub(crate) async fn remove_hint(&self, removal: RemoveHint) -> Result<(), ServeError> {
-        self.submit(|reply| Op::RemoveHint(removal, reply)).await
+        self.writes.of(removal.storage_key.bucket).submit(|reply| Op::RemoveHint(removal, reply)).await
     }
 
     /// Removes a record that was handed over to its owners. If the record has changed since then or still has a hint,
     /// keeps it and returns `false`.
     pub(crate) async fn clean_up(&self, cleanup: Cleanup) -> Result<bool, ServeError> {
-        self.submit(|reply| Op::Cleanup(cleanup, reply)).await
+        self.writes.of(cleanup.storage_key.bucket).submit(|reply| Op::Cleanup(cleanup, reply)).await
     }
 
     /// Removes up to [`PURGED_KEYS_MAX`] dead records of one keyspace, each only if it still has the given digest.
@@ -323,28 +329,46 @@ impl Replica {
         records: Vec<(StorageKey, u64)>,
     ) -> Result<usize, ServeError> {
         let frontier = system::frontier_key(self.node, partition, &keyspace);
-        self.submit(|reply| Op::Purge(Purge { frontier, records }, reply)).await
+        // A partition lies within one bucket, so all records and the frontier belong to one shard.
+        let Some((first, _)) = records.first() else { return Ok(0) };
+        self.writes.of(first.bucket).submit(|reply| Op::Purge(Purge { frontier, records }, reply)).await
     }
 
     /// Strips the values from each of the given records that has expired by `now_ms`. Accepts up to
     /// [`STRIPPED_KEYS_MAX`] keys, and returns the number of records stripped.
     pub(crate) async fn strip(&self, keys: Vec<StorageKey>, now_ms: u64) -> Result<usize, ServeError> {
-        self.submit(|reply| Op::Strip(keys, now_ms, reply)).await
+        self.submit_keys(keys, |keys, reply| Op::Strip(keys, now_ms, reply)).await
     }
 
     /// Removes up to [`limits::BACKGROUND_DROP_STEP`] entries of a dropped keyspace. Returns the number removed.
     pub(crate) async fn discard(&self, keys: Vec<StorageKey>) -> Result<usize, ServeError> {
-        self.submit(|reply| Op::Discard(keys, reply)).await
+        self.submit_keys(keys, Op::Discard).await
+    }
+
+    /// Submits one operation per shard, and returns the sum of their results.
+    async fn submit_keys(
+        &self,
+        keys: Vec<StorageKey>,
+        op: impl Fn(Vec<StorageKey>, ReplyTo<usize>) -> Op,
+    ) -> Result<usize, ServeError> {
+        let parts = self.writes.split(keys, |key| key.bucket);
+        join_all(parts.map(|(queue, keys)| queue.submit(|reply| op(keys, reply)))).await.into_iter().sum()
     }
 
     /// Waits until every write that is already queued has been stored or has failed.
     pub(crate) async fn barrier(&self) -> Result<(), ServeError> {
-        self.submit(|reply| Op::RaiseCeiling(Ballot::NONE, reply)).await
+        self.barrier_with_ceiling(Ballot::NONE).await
+    }
+
+    /// Like [`Self::barrier`], and also ensures that the persisted ballot ceiling is at least `ballot`.
+    async fn barrier_with_ceiling(&self, ballot: Ballot) -> Result<(), ServeError> {
+        let barriers = self.writes.iter().map(|queue| queue.submit(move |reply| Op::RaiseCeiling(ballot, reply)));
+        join_all(barriers).await.into_iter().collect()
     }
 
     /// Removes versions that the other owners have garbage collected. Returns whether any version was removed.
     pub(crate) async fn forget(&self, storage_key: StorageKey, dots: Vec<Dot>) -> Result<bool, ServeError> {
-        self.submit(|reply| Op::Forget(Forget { storage_key, dots }, reply)).await
+        self.writes.of(storage_key.bucket).submit(|reply| Op::Forget(Forget { storage_key, dots }, reply)).await
     }
 
     /// Reads records without verifying them.
@@ -437,46 +461,20 @@ impl Replica {
         self.trees.suspect(partition);
         tracing::warn!(%partition, %error, "found an unreadable record; it will be repaired from the other replicas");
     }
-
-    async fn submit<T>(&self, op: impl FnOnce(ReplyTo<T>) -> Op) -> Result<T, ServeError> {
-        let (reply, response) = oneshot::channel();
-        let op = op(reply);
-        let span = op.span();
-        let result = async {
-            self.enqueue(op).await?;
-            response.await.map_err(|_| stopped_midway())?
-        };
-        result.instrument(span).await
-    }
-
-    /// Queues an operation behind all operations whose call started earlier.
-    async fn enqueue(&self, op: Op) -> Result<(), ServeError> {
-        let mut write = QueuedWrite { op, queued_at: Instant::now() };
-        if self.overflow.waiting.get() == 0 {
-            match self.writes.try_send(write) {
-                Ok(()) => return Ok(()),
-                Err(TrySendError::Full(returned)) => write = returned,
-                Err(TrySendError::Closed(_)) => return Err(shutting_down()),
-            }
-        }
-
-        let send = async {
-            let _waiting = self.overflow.waiting.hold();
-            // Without `unconstrained`, a task that has used up its budget would lose its place in the lock's queue.
-            let _turn = unconstrained(self.overflow.turn.lock()).await;
-            self.writes.send(write).await.map_err(|_| shutting_down())
-        };
-        // This future holds the whole write and is rarely needed, so it is boxed to keep the caller's future small.
-        Box::pin(send).await
-    }
 }
 
-/// Orders the operations that wait for space in the write queue. The channel alone would let a later operation take a
-/// free slot before an earlier one has been polled again.
-#[derive(Debug, Default)]
-struct Overflow {
-    waiting: Gauge,
-    turn: tokio::sync::Mutex<()>,
+/// Like [`Replica::merge`], for the records of one shard.
+async fn merge_in_shard(queue: &WriteQueue, mut applies: Vec<Apply>) -> Vec<Result<Merged, ServeError>> {
+    if op::fitting_len(&applies) == applies.len() {
+        return queue.submit_items(applies, Op::Apply).await;
+    }
+
+    let mut parts = Vec::new();
+    while !applies.is_empty() {
+        let rest = applies.split_off(op::fitting_len(&applies));
+        parts.push(queue.submit_items(std::mem::replace(&mut applies, rest), Op::Apply));
+    }
+    join_all(parts).await.into_iter().flatten().collect()
 }
 
 /// The disk sync that makes a new version durable. See [`Replica::mint`].

@@ -13,17 +13,21 @@ use crate::model::record;
 use crate::model::types::{Bucket, ClusterName, Epoch, NodeId};
 use crate::model::version::{Actor, Clock, Context, Dot, RequestId, Siblings};
 use crate::placement::catalog::Catalog;
+use crate::replication::replica::acceptor::Acceptor;
 use crate::replication::replica::batch::{BatchPlan, OpOutcome, PlanContext, PlannedChange, PlannedMint, plan};
-use crate::replication::replica::dedup::DedupTable;
+use crate::replication::replica::dedup::SharedDedupTable;
 use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::garbage::{Garbage, NEVER};
 use crate::replication::replica::op::{
     Apply, KEYS_MAX, Merged, Mint, MintReply, Minted, Op, OverwriteCutoff, RemoveHint, fitting_len,
 };
 use crate::replication::replica::send_times::SendTimes;
+use crate::replication::replica::shards::Shards;
 use crate::replication::replica::stored::{HeaderOnlyRecords, PreviousRecord, count_corrupt, decode, storage_keys};
+use crate::replication::replica::system_changes::SystemState;
+use crate::replication::replica::write_queues::QueuedWrite;
 use crate::replication::replica::writes::gather;
-use crate::replication::replica::{QueuedWrite, hint_record, system};
+use crate::replication::replica::{hint_record, system};
 use crate::storage::{Mutation, StorageKey, StoredValue, UNREADABLE};
 use crate::wire::rpc::ServeError;
 
@@ -43,7 +47,7 @@ pub(crate) struct TestReplica {
     pub(crate) floor: DotFloor,
     /// The garbage collection bookkeeping. All keys are treated as belonging to the tree `gc::TREE`.
     pub(crate) garbage: Garbage,
-    pub(crate) dedup: DedupTable,
+    pub(crate) dedup: SharedDedupTable,
     /// Whether the deduplication table is updated.
     pub(crate) deduplicates: bool,
     /// Whether the last removal operation, such as a purge or a strip, actually removed anything.
@@ -89,7 +93,7 @@ impl TestReplica {
             send_times: SendTimes::default(),
             floor: DotFloor::default(),
             garbage: Garbage::default(),
-            dedup: DedupTable::new(Epoch(1)),
+            dedup: SharedDedupTable::new(Epoch(1)),
             deduplicates: true,
             removed: false,
             merged: Merged::default(),
@@ -140,7 +144,7 @@ impl TestReplica {
             floor: &mut self.floor,
             dedup: &self.dedup,
             catalog: &self.catalog,
-            acceptor: &crate::replication::replica::acceptor::Acceptor::new(0),
+            acceptor: &Acceptor::new(0, Shards::new(1)),
         };
         let plan = plan(ops, storage_keys, stored, &mut context);
         if plan.needs_full_records.is_empty() {
@@ -158,7 +162,16 @@ impl TestReplica {
         {
             self.garbage.announce(gc::TREE, changed.lifetime.map_or(NEVER, |lifetime| lifetime.dead_at));
         }
-        for (mutation, &header) in std::mem::take(&mut plan.mutations).into_iter().zip(&plan.headers) {
+        let update = std::mem::take(&mut plan.system).plan(SystemState {
+            hash: &self.hash,
+            node: self.node,
+            epoch: self.epoch,
+            floor: &mut 0,
+            acceptor: &Acceptor::new(0, Shards::new(1)),
+            dedup: &self.dedup.lock(),
+        });
+        let mutations = std::mem::take(&mut plan.mutations).into_iter().chain(update.mutations);
+        for (mutation, &header) in mutations.zip(plan.headers.iter().chain(std::iter::repeat(&0))) {
             if let Some(headers) = self.headers.as_mut().filter(|_| header > 0) {
                 headers.insert(mutation.storage_key().clone(), header);
             }
@@ -173,7 +186,7 @@ impl TestReplica {
             "the hash trees would diverge from the store"
         );
         if self.deduplicates {
-            self.dedup.commit(std::mem::take(&mut plan.dedup_update));
+            self.dedup.lock().commit(update.dedup);
         }
         let outcomes = std::mem::take(&mut plan.outcomes);
         ops.iter()
@@ -297,6 +310,7 @@ mod deduplication;
 mod gaps;
 pub(crate) mod gc;
 mod headers;
+mod shards;
 mod unsynced;
 mod walk;
 

@@ -1,4 +1,4 @@
-//! This node's hash trees. The write loop updates them and anti-entropy compares them.
+//! This node's hash trees. The write loops update them and anti-entropy compares them.
 //!
 //! [`crate::replication::merkle`] defines the trees. A partition has one tree for each replica count in use, and this
 //! module assigns each record to the tree for its namespace's replica count. Only the record's digest is needed. The

@@ -71,7 +71,7 @@ impl Replica {
     /// this node has promised. It is raised in large steps, so this call rarely needs a write.
     pub(crate) async fn raise_ceiling(&self, ballot: Ballot) -> Result<(), ServeError> {
         match self.acceptor.ceiling_for(ballot, self.epoch()) {
-            Some(_) => Box::pin(self.submit(|reply| Op::RaiseCeiling(ballot, reply))).await,
+            Some(_) => Box::pin(self.barrier_with_ceiling(ballot)).await,
             None => Ok(()),
         }
     }
@@ -81,7 +81,8 @@ impl Replica {
         let Prepare { key, ballot, requests, known } = prepare;
         let key = self.locator.storage_key_of(key)?;
         let epoch = self.wait_until_readable(deadline).await?;
-        let (record, confirmed) = match self.submit(|reply| Op::Prepare(key.clone(), ballot, reply)).await?? {
+        let vote = self.writes.of(key.bucket).submit(|reply| Op::Prepare(key.clone(), ballot, reply)).await??;
+        let (record, confirmed) = match vote {
             PrepareVote::Promised { record, confirmed } => (record.map(Blob), confirmed),
             PrepareVote::Rejected(floor) => return Ok(Prepared::Rejected(floor)),
         };
@@ -126,12 +127,14 @@ impl Replica {
         };
         let proposals = accepts.into_iter().map(decode).collect::<Result<Vec<_>, ServeError>>()?;
         self.wait_until_readable(deadline).await?;
-        self.submit(|reply| Op::Accept(proposals, reply)).await
+        let bucket = |proposal: &Proposal| proposal.apply.storage_key.bucket;
+        Ok(self.writes.scatter(proposals, bucket, |queue, proposals| queue.submit_items(proposals, Op::Accept)).await)
     }
 
     /// Votes on a proposal of this node's own proposer.
     pub(crate) async fn accept(&self, proposal: Proposal) -> Result<Vote, ServeError> {
-        let vote = self.submit(|reply| Op::Accept(vec![proposal], reply)).await?.pop();
+        let queue = self.writes.of(proposal.apply.storage_key.bucket);
+        let vote = queue.submit(|reply| Op::Accept(vec![proposal], reply)).await?.pop();
         vote.unwrap_or_else(|| {
             Err(ServeError::Internal("the replica returned no vote for a consensus proposal".to_owned()))
         })
@@ -141,7 +144,7 @@ impl Replica {
     pub(crate) async fn fence(&self, ballot: Ballot) -> Result<Fenced, ServeError> {
         self.acceptor.fence(ballot);
         // The fence must survive a restart, or this node could promise one of these ballots afterwards.
-        self.submit(|reply| Op::RaiseCeiling(ballot, reply)).await?;
+        self.barrier_with_ceiling(ballot).await?;
         let open = self.acceptor.open_promises();
         let open = open.map(|open| open.iter().map(|(key, ballot)| (key_ref(key), *ballot)).collect());
         Ok(Fenced { highest: self.acceptor.highest(), open })

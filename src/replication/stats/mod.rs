@@ -237,7 +237,11 @@ impl Meters {
                 &self.hints_collapsed,
             ),
             ("hints_refused", "Hints that could not be stored.", &self.hints_failed),
-            ("store_batches", "Write batches submitted to the storage engine.", &self.store_batches),
+            (
+                "store_batches",
+                "Batches of the write loops. Batches of different loops may share a storage call.",
+                &self.store_batches,
+            ),
             ("store_operations", "Operations in write batches.", &self.store_operations),
             ("records_damaged", "Records that failed their checksum.", &self.records_corrupt),
             ("sync_refused", "Records that anti-entropy failed to copy.", &self.sync_rejected),

@@ -205,7 +205,9 @@ impl World {
         if attempt.is_retry && self.bug != Bug::NoRetryMarkers {
             // Only the replicas that acknowledge the write are certain to get the marker.
             let fingerprint = dedup_store::fingerprint(&self.nodes[at].hash, &storage_key(), attempt.request);
-            [at, first].into_iter().for_each(|node| self.nodes[node].dedup.queue_retry_marker(fingerprint).unwrap());
+            [at, first]
+                .into_iter()
+                .for_each(|node| self.nodes[node].dedup.lock().queue_retry_marker(fingerprint).unwrap());
         }
 
         let cutoff = match attempt.sent_ms.filter(|_| is_late) {
@@ -265,7 +267,7 @@ impl World {
                 self.apply(at, &record);
             }
             was_replaced |= self.bug != Bug::NoPeerCheck
-                && self.nodes[other].dedup.was_replaced(&hash, &storage_key(), attempt.request);
+                && self.nodes[other].dedup.lock().was_replaced(&hash, &storage_key(), attempt.request);
         }
         was_replaced
     }
@@ -308,7 +310,7 @@ impl World {
             self.in_transit.extend(others.map(|other| (other, local_record.clone())));
         }
         if self.bug == Bug::ShortMemory && self.rng.random_bool(0.2) {
-            self.nodes[at].dedup = DedupTable::new(Epoch(1));
+            self.nodes[at].dedup = SharedDedupTable::new(Epoch(1));
         }
         unseen
     }
@@ -334,7 +336,7 @@ impl World {
                 let at = self.rng.random_range(0..NODES);
                 self.nodes[at].restart();
                 if self.bug == Bug::NoPersistence {
-                    self.nodes[at].dedup = DedupTable::new(Epoch(1));
+                    self.nodes[at].dedup = SharedDedupTable::new(Epoch(1));
                 }
             }
             _ => {}
@@ -354,12 +356,12 @@ impl World {
 
     /// Releases deduplication entries, as the repair job does.
     fn release_dedup_entries(&mut self) {
-        let needed: Vec<_> = self.nodes.iter().map(|node| node.dedup.needed_until()).collect();
+        let needed: Vec<_> = self.nodes.iter().map(|node| node.dedup.lock().needed_until()).collect();
         if self.bug != Bug::EarlyRelease {
             self.converge();
         }
         for (node, until) in self.nodes.iter_mut().zip(needed) {
-            until.into_iter().for_each(|until| node.dedup.release(until));
+            until.into_iter().for_each(|until| node.dedup.lock().release(until));
         }
     }
 

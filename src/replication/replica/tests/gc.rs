@@ -46,10 +46,10 @@ impl TestReplica {
     pub(crate) fn restart(&mut self) {
         self.floor = DotFloor::default();
         self.garbage = Garbage::default();
-        self.dedup = DedupTable::new(self.epoch);
+        self.dedup = SharedDedupTable::new(self.epoch);
         let prefix = system::dedup_prefix(self.node);
         for (storage_key, value) in self.stored.iter().filter(|(storage_key, _)| storage_key.key.starts_with(&prefix)) {
-            self.dedup.persisted.load(&self.hash, &storage_key.key, value);
+            self.dedup.lock().persisted.load(&self.hash, &storage_key.key, value);
         }
         if let Some(floor) = self.stored.get(&system::floor_key(self.node)) {
             self.floor.raise(system::decode_floor(&self.hash, floor).unwrap());

@@ -11,14 +11,18 @@ use super::*;
 use crate::common::env::Env;
 use crate::model::types::{Namespace, NamespacePolicy, Partitions};
 use crate::placement::view::ClusterView;
-use crate::replication::replica::Replica;
 use crate::replication::replica::locator::KeyLocator;
 use crate::replication::replica::trees::Trees;
+use crate::replication::replica::{Replica, ReplicaSettings};
 use crate::storage::{Disk, Durability, Engine, StoreIdentity};
 use crate::wire::rpc::{ClusterInfo, MemberInfo};
 
-/// Starts a replica on this disk.
+/// Starts a replica with one write loop on this disk.
 pub(super) fn replica(disk: &Disk, env: &Env) -> Replica {
+    sharded_replica(disk, 1, env)
+}
+
+pub(super) fn sharded_replica(disk: &Disk, write_loops: usize, env: &Env) -> Replica {
     let cluster = ClusterName::new("demo").unwrap();
     let name = "n1".parse().unwrap();
     let buckets = Partitions::new(16).unwrap();
@@ -37,7 +41,8 @@ pub(super) fn replica(disk: &Disk, env: &Env) -> Replica {
     let epoch = engine.epoch();
     let trees = Trees::new(&ClusterView::new(info.with_initial_layout()).unwrap(), epoch);
     let locator = KeyLocator::new(ClusterHash::new(&cluster), buckets);
-    Replica::start(engine, (locator, NodeId(1)), Duration::from_secs(1), Arc::default(), Arc::new(trees), 10, env)
+    let settings = ReplicaSettings { clock_drift: Duration::from_secs(1), hints_max: 10, write_loops };
+    Replica::start(engine, (locator, NodeId(1)), settings, Arc::default(), Arc::new(trees), env)
 }
 
 #[tokio::test(start_paused = true)]
