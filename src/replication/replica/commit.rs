@@ -1,12 +1,13 @@
 //! Group commit: stores the batches of all write loops, with one storage call and one disk sync for each group.
 //!
 //! There is no committer task. A write loop queues its batch and then waits for either its result or the commit lock.
-//! The loop that gets the lock stores all batches that are queued by then, as in LevelDB's write queue. Commits are
+//! The loop that gets the lock stores the batches that are queued by then, as in LevelDB's write queue. Commits are
 //! therefore serial, and a replica with one write loop pays for no hand-off between tasks.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use futures_util::future::join;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -152,12 +153,22 @@ impl Committer {
         mutations.extend(update.mutations);
 
         if !mutations.is_empty() {
-            let before_sync = (!new_versions.is_empty()).then(|| -> BeforeSync {
-                Box::new(|| new_versions.into_iter().for_each(|(coordinator, minted)| drop(coordinator.send(minted))))
-            });
+            // The disk thread wakes only this task, which then wakes all coordinators at once. If the disk thread woke
+            // them, they would run one by one, and each would send its own message to the other owners.
+            let (logged, is_logged) = oneshot::channel();
+            let before_sync = (!new_versions.is_empty())
+                .then_some(logged)
+                .map(|logged| -> BeforeSync { Box::new(|| logged.send(()).unwrap_or_default()) });
+            let send_new_versions = async {
+                if is_logged.await.is_ok() {
+                    new_versions.into_iter().for_each(|(coordinator, minted)| drop(coordinator.send(minted)));
+                }
+            };
+
             let began = Instant::now();
             // Every record in a batch was either encoded locally or verified on arrival.
-            let written = self.engine.write_checked(epoch, mutations, headers, synced, before_sync).await;
+            let write = self.engine.write_checked(epoch, mutations, headers, synced, before_sync);
+            let (written, ()) = join(write, send_new_versions).await;
             self.meters.record_storage_call(StorageCall::Write, began.elapsed(), &written);
 
             // A group that fails to sync may stay in the store, including its deduplication entries.

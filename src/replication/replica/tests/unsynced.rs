@@ -2,10 +2,11 @@
 //! always on disk, and operations keep their order.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use tokio::task::unconstrained;
+use tokio::task::{JoinSet, unconstrained};
 
 use super::*;
 use crate::common::env::Env;
@@ -80,4 +81,32 @@ async fn operation_does_not_overtake_one_that_waits_for_the_queue() {
     assert!(tokio::time::timeout(Duration::from_secs(1), later.as_mut()).await.is_err());
     earlier.await.unwrap();
     later.await.unwrap();
+}
+
+/// The outbox sends a message as soon as the runnable tasks have had their turn. The versions of one batch therefore
+/// share a message only if their coordinators become runnable together.
+#[tokio::test]
+async fn coordinators_of_one_batch_are_woken_together() {
+    const WRITES: usize = 32;
+    let env = Env::real().child();
+    let replica = Arc::new(replica(&Disk::new([1; 32]), &env));
+    replica.barrier().await.unwrap();
+
+    let woken = Arc::new(AtomicUsize::new(0));
+    let mut coordinators = JoinSet::new();
+    for number in 0..WRITES {
+        let storage_key = StorageKey { key: Bytes::from(format!("default\0key {number}")), ..key("") };
+        let version = TestReplica::new(2).version(&storage_key, None, &[]);
+        let (replica, woken) = (replica.clone(), woken.clone());
+        coordinators.spawn(async move {
+            let (_, _sync) = replica.mint(Box::new(Mint { needs_caught_up: false, ..version })).await.unwrap();
+            woken.fetch_add(1, Ordering::Relaxed);
+            // Like the outbox's task, this task runs after all tasks that are runnable now.
+            let mut message = JoinSet::new();
+            message.spawn(async move { woken.load(Ordering::Relaxed) });
+            message.join_all().await[0]
+        });
+    }
+    assert_eq!(coordinators.join_all().await, [WRITES; WRITES]);
+    env.stop();
 }
