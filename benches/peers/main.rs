@@ -40,6 +40,9 @@ struct Args {
     /// The operations to measure.
     #[arg(long, value_delimiter = ',', default_value = "put,get")]
     operations: Vec<Operation>,
+    /// The conflict mode of the namespace. With `siblings`, a put carries a causal context and bypasses consensus.
+    #[arg(long, default_value = "last-write-wins", value_parser = ["last-write-wins", "siblings"])]
+    conflict: String,
     /// The length of each measurement in seconds.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
@@ -112,7 +115,7 @@ async fn run_dynamomini(program: &str, nodes: usize, args: &Args) -> Vec<Cost> {
     let mut dev = Command::new(program)
         .args(["dev", "--nodes", &nodes.to_string(), "--storage", &args.storage, "--base-port", &port, "--dir"])
         .arg(&dir)
-        .args(["--", "--set", "namespaces.default.conflict=last-write-wins"])
+        .args(["--", "--set", &format!("namespaces.default.conflict={}", args.conflict)])
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()

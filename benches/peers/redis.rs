@@ -18,7 +18,8 @@ use tokio_rustls::TlsConnector;
 
 use crate::{Args, Cost, KEYS, Operation, VALUE_SIZE, output, shut_down};
 
-const PORT: u16 = 23_900;
+/// The port of the first server. Its cluster bus uses this port plus 10,000, which must be below the ephemeral ports.
+const PORT: u16 = 13_900;
 /// The connections per master that write the initial data.
 const LOADERS: usize = 16;
 
@@ -191,9 +192,10 @@ pub(crate) async fn run(mode: RedisMode, masters: usize, args: &Args) -> Vec<Cos
     let replicas = if mode == RedisMode::Durable { 2 } else { 1 };
     let ports: Vec<String> =
         (0..(1 + replicas) * masters).map(|offset| (usize::from(PORT) + offset).to_string()).collect();
-    let servers: Vec<Child> = ports.iter().map(|port| start(port, temp_dir.path(), certificate.as_ref())).collect();
-    for port in &ports {
+    let mut servers: Vec<Child> = ports.iter().map(|port| start(port, temp_dir.path(), certificate.as_ref())).collect();
+    for (port, server) in ports.iter().zip(&mut servers) {
         while TcpStream::connect(("127.0.0.1", port.parse().unwrap())).await.is_err() {
+            assert!(server.try_wait().unwrap().is_none(), "redis-server failed to start on port {port}");
             sleep(Duration::from_millis(20)).await;
         }
     }
