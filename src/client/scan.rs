@@ -76,6 +76,9 @@ impl Scan {
 
     /// Returns the next key and its values, or `None` at the end of the scan. This method is cancel-safe.
     ///
+    /// After a cancelled call, the page request stays in flight until the next call or until the scan is dropped.
+    /// [`Client::close`] waits for that request, so drop the scan first.
+    ///
     /// # Errors
     /// As [`Client::get`].
     pub async fn next(&mut self) -> Result<Option<(Bytes, Found)>, ClientError> {

@@ -94,7 +94,7 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("log.level", Kind::Text(log_level, "level or filters"), Value("info"), "error, warn, info, debug, trace, or filters such as info,dynamomini::net=debug."),
     Setting::new("log.slow_ms", Kind::Millis(0, 600_000), Value("500"), "Requests that take longer than this are logged with the duration of each stage. At most ten are logged per second. 0 disables the slow request log."),
     Setting::new("log.format", Kind::Choice(&["text", "json"]), Value("text"), "Format of the log lines written to standard error."),
-    Setting::new("runtime.threads", Kind::Integer(0, 1_024), Value("0"), "Number of network threads; 0 means one per core. The node runs one write loop per four threads, up to eight loops."),
+    Setting::new("runtime.threads", Kind::Integer(0, 1_024), Value("0"), "Number of network threads; 0 means one per core. The node runs one write loop per four threads, rounded up, and at most eight loops."),
 ];
 
 #[rustfmt::skip]

@@ -402,8 +402,8 @@ fn run_maintenance(core: &EngineCore) {
 }
 
 /// Reclaims disk space until a write arrives. Writes clean the log in proportion to their size, which spreads the work
-/// evenly. Further cleaning would come in bursts and slow them down. A full disk is the exception, because writes clean
-/// nothing then.
+/// evenly. Further cleaning would come in bursts and slow them down. A disk fault, such as a full disk, is the
+/// exception, because writes clean nothing then.
 fn reclaim_space(core: &EngineCore) {
     let writes = core.writes_started.load(Ordering::Relaxed);
     core.is_reclaiming.store(false, Ordering::Release);

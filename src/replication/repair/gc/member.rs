@@ -320,12 +320,11 @@ impl Member<'_> {
         Ok(())
     }
 
-    /// Returns the time for which the purge of one tree pauses after each batch, for as long as the batch took. Removal
-    /// must keep up with the writes, so a purge that takes longer continues at full speed. The periods of all trees add
-    /// up to half of the grace period.
+    /// Returns how long the purge of one tree is throttled. During this period, each batch is followed by an equally
+    /// long pause. Removal must keep up with the writes, so a purge that takes longer continues at full speed. The
+    /// periods of all partitions add up to half of the grace period.
     fn throttle_period(&self) -> Duration {
-        let trees = u32::try_from(owned_trees(&self.view, self.repairer.id).len()).unwrap_or(u32::MAX);
-        grace_period(self.reap_after) / 2 / trees.max(1)
+        grace_period(self.reap_after) / 2 / self.view.partitions().count()
     }
 
     /// Removes the given records, except for those that have changed since they were scanned. Returns the number
