@@ -78,38 +78,58 @@ fn single_node_collects_many_keys_within_15_minutes() {
     });
 }
 
-/// A node's frontier is the latest timestamp up to which it has removed tombstones. Node 1 loses a live record that is
-/// older than its frontier. The other owners restart at the same time and ask node 1 which of their versions it has
-/// garbage-collected. Node 1 must not report the lost record as collected.
+/// Returns a stopped cluster of three nodes. Node 1 has lost the record of the key "live", which is older than that
+/// node's garbage collection frontier.
+async fn stop_with_lost_record(simulation: Simulation) -> Cluster {
+    let setup =
+        Setup { nodes: 3, reap_after: Some(REAP_AFTER), durability: Some(Durability::EveryBatch), ..Setup::default() };
+    let mut cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+    sleep(Duration::from_secs(10)).await;
+    let client = cluster.client(1).await;
+    let all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
+    client.put("live", "value", all).await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+
+    // These keys cover every partition. Removing their tombstones therefore advances the frontier of every
+    // partition past the timestamp of the key "live".
+    set_expiring(&mut cluster.listeners.connection(1), (0..500).map(|number| number.to_string()), "v").await;
+    sleep(REAP_AFTER).await;
+    wait_until_collected(&cluster).await;
+    client.close().await;
+
+    for number in 1..=3 {
+        cluster.power_cut(number);
+    }
+    let disk = &cluster.host(1).disk;
+    disk.corrupt_key(disk.storage_keys().iter().find(|stored| stored.key.ends_with(b"\0live")).unwrap());
+    cluster
+}
+
+/// The other owners restart together with node 1, and ask node 1 which of their versions it has collected.
 #[test]
 fn lost_record_is_not_reported_as_collected() {
     simulate(1, 0.0, |simulation| async move {
-        let setup = Setup {
-            nodes: 3,
-            reap_after: Some(REAP_AFTER),
-            durability: Some(Durability::EveryBatch),
-            ..Setup::default()
-        };
-        let mut cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
-        sleep(Duration::from_secs(10)).await;
-        let client = cluster.client(1).await;
-        let all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
-        client.put("live", "value", all).await.unwrap();
-        sleep(Duration::from_secs(5)).await;
-
-        // These keys cover every partition. Removing their tombstones therefore advances the frontier of every
-        // partition past the timestamp of the key "live".
-        set_expiring(&mut cluster.listeners.connection(1), (0..500).map(|number| number.to_string()), "v").await;
-        sleep(REAP_AFTER).await;
-        wait_until_collected(&cluster).await;
-        client.close().await;
-
+        let mut cluster = stop_with_lost_record(simulation).await;
         for number in 1..=3 {
-            cluster.power_cut(number);
+            cluster.start_node(number).await;
         }
-        let disk = &cluster.host(1).disk;
-        disk.corrupt_key(disk.storage_keys().iter().find(|stored| stored.key.ends_with(b"\0live")).unwrap());
-        for number in 1..=3 {
+        sleep(2 * MINUTE).await;
+
+        assert!(cluster.counter(1, "records_damaged").await > 0, "node 1 did not lose the record");
+        assert_eq!(read(&cluster.client(2).await, "live", Consistency::All).await.0, ["value"]);
+    });
+}
+
+/// The other owners return only after an operator has accepted the loss on node 1.
+#[test]
+fn accepted_loss_does_not_remove_other_copies() {
+    simulate(1, 0.0, |simulation| async move {
+        let mut cluster = stop_with_lost_record(simulation).await;
+        cluster.start_node(1).await;
+        sleep(MINUTE).await;
+        cluster.host(1).disk.accept_loss();
+        sleep(MINUTE).await;
+        for number in 2..=3 {
             cluster.start_node(number).await;
         }
         sleep(2 * MINUTE).await;

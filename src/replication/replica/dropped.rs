@@ -9,7 +9,7 @@
 //! A version with a stamp later than the frontier is never reported as collected, because it may be an acknowledged
 //! write that other owners have lost. The frontier is kept in the store that it describes, so a rolled-back or wiped
 //! store reports fewer versions, but never a wrong one. A store that has lost records to corruption may still have its
-//! frontiers, so it reports no versions until it is repaired.
+//! frontiers. The node deletes them at startup, and reports no versions while the loss is marked.
 
 use std::collections::BTreeMap;
 use std::iter::successors;

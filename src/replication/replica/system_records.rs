@@ -6,12 +6,12 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use crate::common::limits;
-use crate::model::types::{Epoch, NodeId, PartitionId};
+use crate::model::types::{Bucket, Epoch, NodeId, PartitionId};
 use crate::model::version::Stamp;
 use crate::replication::replica::Replica;
 use crate::replication::replica::system::{
-    OwnCheckpoint, decode, decode_frontier, discarded_key, encode, frontier_key, lineage_key, own_checkpoint_key,
-    peer_checkpoint_key, peer_checkpoint_prefix, peer_of_checkpoint_key, self_test_key,
+    OwnCheckpoint, decode, decode_frontier, discarded_key, encode, frontier_key, frontier_prefix, lineage_key,
+    own_checkpoint_key, peer_checkpoint_key, peer_checkpoint_prefix, peer_of_checkpoint_key, self_test_key,
 };
 use crate::storage::{Mutation, StorageKey, StoreError};
 use crate::wire::recovery::Checkpoint;
@@ -79,6 +79,19 @@ impl Replica {
             *frontier = decode_frontier(self.locator.hash(), stored.as_ref()).max(*frontier);
         }
         Ok(frontiers)
+    }
+
+    /// Deletes all garbage collection frontiers and syncs the deletions to disk. Fails if the storage epoch is no longer
+    /// `epoch`.
+    pub(crate) async fn delete_frontiers(&self, epoch: Epoch) -> Result<(), StoreError> {
+        let mut walk = self.walk_system(&frontier_prefix(self.node), limits::STORE_BATCH_MAX);
+        while let Some(page) = walk.next().await? {
+            let delete = |(key, _)| Mutation::Delete { slot: StorageKey { bucket: Bucket::SYSTEM, key } };
+            if !page.is_empty() {
+                self.engine.write(epoch, page.into_iter().map(delete).collect()).await?;
+            }
+        }
+        self.engine.flush().await
     }
 
     /// Returns the catalog version up to which the data of dropped namespaces has been deleted.

@@ -180,6 +180,11 @@ async fn try_assess_store(base: &NodeHandles, seen: &Observations, is_complete: 
     // The lost records may include the store's own checkpoint, in which case the store looks new.
     let has_lost_records = base.replica.has_lost_records();
     let reason = if has_lost_records { Some(LOST_RECORDS) } else { reason };
+    // The frontiers would make the lost records look garbage-collected. They must not outlive the loss marker, which
+    // an operator can remove while other owners still have the records.
+    if has_lost_records {
+        base.replica.delete_frontiers(epoch).await?;
+    }
 
     // The store may lack versions whose dots this node has already assigned in this epoch. A new dot in the same epoch
     // would supersede those versions and remove them from every replica. The node therefore keeps its epoch only if
