@@ -1,11 +1,10 @@
 //! A soak test: writes new keys with a short TTL at a fixed rate, and checks that memory and disk use level off and
 //! that latency stays stable.
 //!
-//! `cargo bench --bench soak -- [--seconds 3600] [--rate 3000] [--engine embedded|redis|memory] [--down-for 600]`
+//! `cargo bench --bench soak -- [--nodes 3] [--rate 3000] [--engine embedded|redis|memory] [--down-for 600]`
 //!
-//! The benchmark starts a three-node `dynamomini dev` cluster with default settings in a temporary directory. `--help`
-//! lists all arguments. The exit status is 1 if any check fails. Memory usage is read from `/proc`, so the benchmark
-//! needs Linux.
+//! The benchmark starts a `dynamomini dev` cluster with default settings in a temporary directory. `--help` lists all
+//! arguments. The exit status is 1 if any check fails. Memory usage is read from `/proc`, so the benchmark needs Linux.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stdout, missing_docs)]
 
@@ -61,6 +60,9 @@ struct Args {
     /// Size of each value in bytes.
     #[arg(long, default_value_t = 200)]
     value_size: usize,
+    /// Number of nodes.
+    #[arg(long, default_value_t = 3)]
+    nodes: u32,
     /// Storage engine of the nodes.
     #[arg(long, default_value = "embedded", value_parser = ["embedded", "redis", "memory"])]
     engine: String,
@@ -107,7 +109,7 @@ impl Cluster {
     fn start(args: &Args) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new(&args.program);
-        command.args(["dev", "--nodes", "3", "--storage", &args.engine, "--dir"]).arg(dir.path());
+        command.args(["dev", "--nodes", &args.nodes.to_string(), "--storage", &args.engine, "--dir"]).arg(dir.path());
         let mut dev = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(dev.stdout.take().unwrap()).lines().map_while(Result::ok);
         let mut cluster = Self { children: vec![dev], nodes: Vec::new(), dir };
