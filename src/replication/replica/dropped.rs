@@ -9,7 +9,7 @@
 //! A version with a stamp later than the frontier is never reported as collected, because it may be an acknowledged
 //! write that other owners have lost. The frontier is kept in the store that it describes, so a rolled-back or wiped
 //! store reports fewer versions, but never a wrong one. A store that has lost records to corruption may still have its
-//! frontiers. The node deletes them at startup, and reports no versions while the loss is marked.
+//! frontiers. The node deletes the frontiers at startup, and reports no versions while the loss marker exists.
 
 use std::collections::BTreeMap;
 use std::iter::successors;

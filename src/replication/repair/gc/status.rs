@@ -83,8 +83,8 @@ fn stalled(repairer: &Repairer) -> Option<(Blocker, String)> {
     state.overdue_since.filter(|since| since.elapsed() >= STALLED_AFTER)?;
     let description = match &state.last_error {
         Some(error) => format!("the last round failed: {error}"),
-        None => "the nodes are too busy to remove them in time, replicas differ, a fallback node holds undelivered \
-            records, or a member has a slow clock or a different storage.reap_after_ms"
+        None => "the nodes are overloaded, replicas differ, a fallback node holds undelivered records, or a member \
+            has a slow clock or a different storage.reap_after_ms"
             .to_owned(),
     };
     Some((Blocker::Stalled, description))
