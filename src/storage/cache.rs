@@ -19,7 +19,7 @@ use crate::model::types::Bucket;
 use crate::storage::StoredValue;
 
 /// The bytes that an entry takes outside its allocation: its table slot, its queue slot and allocator overhead.
-const OVERHEAD: usize = 112;
+const OVERHEAD: usize = 124;
 /// Allocations are rounded up to a multiple of this size, so that a slightly larger value still fits.
 const ALLOCATION_STEP: usize = 64;
 /// The number of hash tables. Sharding keeps each resize short.
@@ -37,6 +37,8 @@ pub(super) struct Cache {
     tables: Vec<HashMap<u64, Entry, AlreadyHashed>>,
     /// The hashes of all entries, in eviction order.
     queue: VecDeque<u64>,
+    /// The position of the first hash in `queue`. Positions increase towards the back, and wrap around.
+    front: usize,
     bytes: usize,
     bytes_max: usize,
 }
@@ -45,6 +47,8 @@ pub(super) struct Cache {
 struct Entry {
     /// The key, the value and padding.
     bytes: Arc<[u8]>,
+    /// The entry's position in the eviction queue.
+    position: usize,
     bucket: Bucket,
     key_end: u32,
     value_end: u32,
@@ -60,7 +64,7 @@ impl Cache {
     /// Creates a cache with a capacity of `bytes_max`.
     pub(super) fn new(bytes_max: usize) -> Self {
         let tables = std::iter::repeat_with(HashMap::default).take(TABLES).collect();
-        Self { hasher: RandomState::new(), tables, queue: VecDeque::new(), bytes: 0, bytes_max }
+        Self { hasher: RandomState::new(), tables, queue: VecDeque::new(), front: 0, bytes: 0, bytes_max }
     }
 
     /// Returns the bytes in use.
@@ -110,11 +114,16 @@ impl Cache {
 
         let hash = self.hasher.hash_one((bucket.0, key));
         let table = &mut self.tables[table_index(hash)];
-        let previous = table.remove(&hash).map(|previous| previous.bytes);
-        match &previous {
-            Some(previous) => self.bytes -= previous.len() + OVERHEAD,
-            None => self.queue.push_back(hash),
-        }
+        let (position, previous) = match table.remove(&hash) {
+            Some(previous) => {
+                self.bytes -= previous.bytes.len() + OVERHEAD;
+                (previous.position, Some(previous.bytes))
+            }
+            None => {
+                self.queue.push_back(hash);
+                (self.front.wrapping_add(self.queue.len() - 1), None)
+            }
+        };
 
         let was_read = AtomicBool::new(previous.is_some());
         let reused = previous.filter(|previous| (capacity..=capacity + ALLOCATION_STEP).contains(&previous.len()));
@@ -125,17 +134,41 @@ impl Cache {
         buffer[key.len()..length].copy_from_slice(value);
 
         self.bytes += bytes.len() + OVERHEAD;
-        table.insert(hash, Entry { bytes, bucket, key_end, value_end, is_valid: true, is_checked, was_read });
+        table.insert(hash, Entry { bytes, position, bucket, key_end, value_end, is_valid: true, is_checked, was_read });
         // Evict up to twice the inserted size, because writes also make the engine's index grow. An overfull cache then
         // frees memory faster than the index consumes it.
         self.evict(2 * (capacity + OVERHEAD), Some(hash));
     }
 
+    /// Hides the cached value of a key that is about to be written again.
     pub(super) fn invalidate(&mut self, bucket: Bucket, key: &[u8]) {
         let hash = self.hasher.hash_one((bucket.0, key));
         if let Some(entry) = self.tables[table_index(hash)].get_mut(&hash) {
             entry.is_valid = false;
         }
+    }
+
+    /// Removes the cached value of a key, and frees its memory.
+    pub(super) fn remove(&mut self, bucket: Bucket, key: &[u8]) {
+        self.remove_entry(self.hasher.hash_one((bucket.0, key)));
+    }
+
+    /// Removes an entry in constant time: the first entry of the queue takes its position.
+    fn remove_entry(&mut self, hash: u64) {
+        let table = &mut self.tables[table_index(hash)];
+        let Some(removed) = table.remove(&hash) else { return };
+        if table.len() < table.capacity() / 8 {
+            table.shrink_to(2 * table.len());
+        }
+        self.bytes -= removed.bytes.len() + OVERHEAD;
+
+        if let Some(first) = self.queue.front()
+            && let Some(moved) = self.tables[table_index(*first)].get_mut(first)
+        {
+            moved.position = removed.position;
+        }
+        self.queue.swap_remove_front(removed.position.wrapping_sub(self.front));
+        self.front = self.front.wrapping_add(1);
     }
 
     pub(super) fn clear(&mut self) {
@@ -149,19 +182,17 @@ impl Cache {
         let mut second_chances = 0;
         while self.bytes > target
             && self.queue.len() > usize::from(latest.is_some())
-            && let Some(hash) = self.queue.pop_front()
+            && let Some(&hash) = self.queue.front()
+            && let Some(entry) = self.tables[table_index(hash)].get_mut(&hash)
         {
-            let table = &mut self.tables[table_index(hash)];
             let is_hot = |entry: &mut Entry| entry.is_valid && std::mem::take(entry.was_read.get_mut());
-            if Some(hash) == latest || (second_chances < SECOND_CHANCES_MAX && table.get_mut(&hash).is_some_and(is_hot))
-            {
+            if Some(hash) == latest || (second_chances < SECOND_CHANCES_MAX && is_hot(entry)) {
                 second_chances += 1;
-                self.queue.push_back(hash);
-            } else if let Some(evicted) = table.remove(&hash) {
-                self.bytes -= evicted.bytes.len() + OVERHEAD;
-                if table.len() < table.capacity() / 8 {
-                    table.shrink_to(2 * table.len());
-                }
+                entry.position = self.front.wrapping_add(self.queue.len());
+                self.queue.rotate_left(1);
+                self.front = self.front.wrapping_add(1);
+            } else {
+                self.remove_entry(hash);
             }
         }
     }
@@ -199,7 +230,8 @@ mod tests {
                     cache.put(Bucket(bucket), &[key], &value, byte < 128);
                     latest.insert((bucket, key), StoredValue { value: Some(value), is_checked: byte < 128, is_header: false });
                 } else {
-                    cache.invalidate(Bucket(bucket), &[key]);
+                    let discard = if key < 2 { Cache::invalidate } else { Cache::remove };
+                    discard(&mut cache, Bucket(bucket), &[key]);
                     latest.remove(&(bucket, key));
                 }
                 prop_assert_eq!(cache.get(Bucket(bucket), &[key]), latest.get(&(bucket, key)).cloned());
@@ -207,6 +239,9 @@ mod tests {
                 let entries = cache.tables.iter().flat_map(HashMap::values);
                 let bytes: usize = entries.clone().map(|entry| entry.bytes.len() + OVERHEAD).sum();
                 prop_assert!(cache.bytes == bytes && bytes <= 1_500 && cache.queue.len() == entries.count());
+                for (index, hash) in cache.queue.iter().enumerate() {
+                    prop_assert_eq!(cache.tables[table_index(*hash)][hash].position, cache.front + index);
+                }
             }
             prop_assert!(returned.iter().all(|(now, then)| now == then));
         }

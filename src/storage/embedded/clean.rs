@@ -12,7 +12,9 @@ use crate::common::limits;
 use crate::model::types::Bucket;
 use crate::storage::embedded::disk::{DiskFile, is_media_error};
 use crate::storage::embedded::format;
-use crate::storage::embedded::format::{Content, Entry, EntryCursor, FRAME_HEAD_LEN, FrameHead, Framing, HeaderLength};
+use crate::storage::embedded::format::{
+    Content, Entry, EntryCursor, EntryKind, FRAME_HEAD_LEN, FrameHead, Framing, HeaderLength,
+};
 use crate::storage::embedded::index::Lookup;
 use crate::storage::embedded::log::{Cleaner, CurrentFile, Log, SharedIndex};
 use crate::storage::embedded::table::Key;
@@ -189,7 +191,8 @@ impl Cleaner {
 
         let frame_length = FrameHead::decode(&self.frame).map_or(0, |frame_length| frame_length.length());
         let offset = self.offset - frame_length + entry.offset;
-        let location = shared.read().location(entry.bucket, entry.key);
+        let location =
+            if entry.kind == EntryKind::Deleted { None } else { shared.read().location(entry.bucket, entry.key) };
         if let Some(location) =
             location.filter(|location| (location.file, u64::from(location.offset)) == (self.file, offset))
         {

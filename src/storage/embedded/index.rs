@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::model::record;
 use crate::model::types::{Bucket, Partitions};
 use crate::storage::cache::Cache;
 use crate::storage::embedded::disk::{DiskFile, is_media_error, read_with_retries};
@@ -188,9 +189,9 @@ impl Index {
 
         // If the same value was only relocated or written again, leave its cache entry alone.
         if !is_unchanged {
-            match value {
+            match value.filter(|_| !is_valueless(header, &location)) {
                 Some((value, is_checked)) => self.cache.put(entry.bucket, entry.key, value, is_checked),
-                None if old.is_some() => self.cache.invalidate(entry.bucket, entry.key),
+                None if old.is_some() => self.cache.remove(entry.bucket, entry.key),
                 None => {}
             }
         }
@@ -240,7 +241,7 @@ impl Index {
     }
 
     fn remove(&mut self, bucket: Bucket, key: &[u8]) {
-        self.cache.invalidate(bucket, key);
+        self.cache.remove(bucket, key);
         let Some(bucket) = table_index(&self.buckets, bucket) else { return };
         let Some(old) = self.update_table(bucket, |table| table.remove(key)) else { return };
         self.keys -= 1;
@@ -271,10 +272,11 @@ impl Index {
         if let Some(StoredValue { value: Some(value), is_checked, .. }) = self.cache.get(bucket, key) {
             return Lookup::InMemory(value, is_checked);
         }
-        match self.location(bucket, key) {
-            None => Lookup::Absent,
-            Some(location) if location.length == 0 => Lookup::InMemory(Bytes::new(), false),
-            Some(location) => self.lookup_at(&location),
+        let Some(Row { location, header, .. }) = self.row(bucket, key) else { return Lookup::Absent };
+        match Location::decode(location) {
+            location if location.length == 0 => Lookup::InMemory(Bytes::new(), false),
+            location if is_valueless(header, &location) => Lookup::InMemory(Bytes::copy_from_slice(header), true),
+            location => self.lookup_at(&location),
         }
     }
 
@@ -320,7 +322,7 @@ impl Index {
         let is_unchanged = self.location(bucket, key) == Some(*read);
         let Some(table) = table_index(&self.buckets, bucket).filter(|_| is_unchanged) else { return false };
         self.update_table(table, |table| table.insert(Row { key, location: &read.encode(), header: &[] }));
-        self.cache.invalidate(bucket, key);
+        self.cache.remove(bucket, key);
         true
     }
 
@@ -460,6 +462,12 @@ impl Location {
     }
 }
 
+/// Checks whether a record holds no values, like a tombstone or a stripped record. The index has all of such a record,
+/// so the record is neither cached nor read from disk.
+fn is_valueless(header: &[u8], location: &Location) -> bool {
+    header.len() == location.bytes() && record::lifetime(header).is_some_and(|lifetime| lifetime.value_bytes == 0)
+}
+
 fn subtract_live(files: &mut BTreeMap<u32, LogFile>, live: &mut u64, old: &Location, key: &[u8]) {
     *live -= old.size(key);
     if let Some(log_file) = files.get_mut(&old.file) {
@@ -476,7 +484,47 @@ fn table_index<T>(buckets: &[T], bucket: Bucket) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::hash::ClusterHash;
+    use crate::model::types::{ClusterName, Epoch, NodeId};
+    use crate::model::version::{Actor, Context, NewVersion, RequestId, Siblings, Stamp};
     use crate::storage::embedded::format::HeaderLength;
+
+    /// Writes a record with one version to the key "k", and returns the record.
+    fn put_record(index: &mut Index, value: Option<&'static str>) -> Bytes {
+        let (request, stamp) = (RequestId { client: 1, sequence: 1 }, Stamp::at(1));
+        let version = NewVersion { request, after: Vec::new(), stamp, expires_at: None, value: value.map(Bytes::from) };
+        let mut state = Siblings::new();
+        state.put(&Context::new(), version, Actor { node: NodeId(1), epoch: Epoch(1) }, 0);
+        let bytes = record::encode(&ClusterHash::new(&ClusterName::new("demo").unwrap()), b"k", &state);
+
+        let entry = DecodedEntry {
+            bucket: Bucket(0),
+            key: b"k",
+            kind: EntryKind::Value,
+            offset: 0,
+            length: u32::try_from(bytes.len()).unwrap(),
+            checksum: format::checksum(&bytes),
+            header: HeaderLength::of(record::header_bytes(&bytes, &state)),
+        };
+        index.put((1, 0), &entry, Some((&bytes, true)), &bytes[..entry.header_bytes()]);
+        bytes
+    }
+
+    #[test]
+    fn deleted_values_leave_the_cache() {
+        let mut index = Index::new(Partitions::new(16).unwrap(), 1 << 20);
+        put_record(&mut index, Some("v"));
+        assert!(index.cache.bytes() > 0);
+
+        // The index has no log files, so the tombstone can only come from its row.
+        let tombstone = put_record(&mut index, None);
+        assert_eq!(index.cache.bytes(), 0);
+        assert!(matches!(index.find(Bucket(0), b"k"), Lookup::InMemory(found, _) if found == tombstone));
+
+        put_record(&mut index, Some("v"));
+        index.remove(Bucket(0), b"k");
+        assert_eq!(index.cache.bytes(), 0);
+    }
 
     #[test]
     fn keys_in_resumes_and_wraps_around() {
