@@ -1,7 +1,7 @@
 //! A compact ordered map from keys to record locations and headers: the index of one bucket.
 //!
-//! Rows are packed in key order into small pages, and each page is one allocation of exactly its size. A B-tree finds
-//! the page and a linear scan finds the row. One B-tree entry per key would take more memory: tree nodes have unused
+//! Rows are packed in key order into small pages, and each page is one allocation of about its size. A B-tree finds the
+//! page and a linear scan finds the row. One B-tree entry per key would take more memory: tree nodes have unused
 //! slots, and each key and header would need its own pointer and allocation.
 //!
 //! A row holds the key's length (2 bytes), the header's length (2 bytes), the key, the location and the header.
@@ -16,10 +16,10 @@ use smallvec::SmallVec;
 const PAGE_MAX: usize = 2048;
 const ROW_PREFIX_LEN: usize = 4;
 /// The bytes that a page takes in the B-tree, including the unused slots of tree nodes.
-const PAGE_OVERHEAD: usize = 80;
+const PAGE_OVERHEAD: usize = 128;
 
-/// A namespaced key. Short keys are stored inline.
-pub(super) type Key = SmallVec<[u8; 24]>;
+/// A namespaced key. Short keys are stored inline, which saves a cache miss for each comparison in the B-tree.
+pub(super) type Key = SmallVec<[u8; 40]>;
 /// The encoded location of a record, which the table does not interpret.
 pub(super) type EncodedLocation = [u8; 20];
 
@@ -33,9 +33,9 @@ pub(super) struct Row<'a> {
 #[derive(Clone, Default)]
 pub(super) struct Table {
     /// The pages, indexed by the lower bound of their keys. The lower bound of the first page is the empty key.
-    pages: BTreeMap<Key, Box<[u8]>>,
+    pages: BTreeMap<Key, Vec<u8>>,
     len: usize,
-    /// The total length of the pages.
+    /// The total capacity of the pages.
     bytes: usize,
 }
 
@@ -44,9 +44,9 @@ impl Table {
         self.len
     }
 
-    /// Estimates the memory in use. The allocator rounds each page up to a size class, by about an eighth.
+    /// Estimates the memory in use.
     pub(super) fn memory_bytes(&self) -> u64 {
-        (self.bytes + self.bytes / 8 + self.pages.len() * PAGE_OVERHEAD) as u64
+        (self.bytes + self.pages.len() * PAGE_OVERHEAD) as u64
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<Row<'_>> {
@@ -66,24 +66,20 @@ impl Table {
     /// Inserts or replaces a row, and returns the previous location. Key and header must be shorter than 64 KiB.
     pub(super) fn insert(&mut self, row: Row<'_>) -> Option<EncodedLocation> {
         let Some((_, page)) = self.pages.range_mut::<[u8], _>(up_to(row.key)).next_back() else {
-            self.pages.insert(Key::new(), splice(&[], 0..0, row));
-            self.len += 1;
-            self.bytes += row.bytes();
-            return None;
+            self.pages.insert(Key::new(), Vec::new());
+            return self.insert(row);
         };
 
         let (span, old) = seek(page, row.key);
         let old = old.map(|old| *old.location);
-        if span.len() == row.bytes() {
-            let (location, header) = page[span][ROW_PREFIX_LEN + row.key.len()..].split_at_mut(row.location.len());
-            location.copy_from_slice(row.location);
-            header.copy_from_slice(row.header);
-            return old;
-        }
+        let length = |bytes: &[u8]| u16::try_from(bytes.len()).expect("frames limit keys and headers").to_le_bytes();
+        self.bytes -= page.capacity();
+        splice(page, span, &[&length(row.key), &length(row.header), row.key, row.location, row.header]);
+        let split_off = split(page);
+        self.bytes += page.capacity();
 
-        self.bytes = self.bytes + row.bytes() - span.len();
-        *page = splice(page, span, row);
-        if let Some((bound, upper_half)) = split(page) {
+        if let Some((bound, upper_half)) = split_off {
+            self.bytes += upper_half.capacity();
             self.pages.insert(bound, upper_half);
         }
         self.len += usize::from(old.is_none());
@@ -96,18 +92,23 @@ impl Table {
         let (bound, page) = pages.next_back()?;
         let (span, old) = seek(page, key);
         let old = *old?.location;
-        *page = [&page[..span.start], &page[span.end..]].concat().into();
         self.len -= 1;
-        self.bytes -= span.len();
+        self.bytes -= page.capacity();
+        splice(page, span, &[]);
 
         // Merge with the previous page only if this page is empty or the result is at most half full. A fuller page
         // would be split again after a few inserts.
         if let Some((_, previous)) = pages.next_back()
             && (page.is_empty() || previous.len() + page.len() <= PAGE_MAX / 2)
         {
-            *previous = [&previous[..], page].concat().into();
+            self.bytes -= previous.capacity();
+            let end = previous.len();
+            splice(previous, end..end, &[page]);
+            self.bytes += previous.capacity();
             let bound = bound.clone();
             self.pages.remove(&bound);
+        } else {
+            self.bytes += page.capacity();
         }
         Some(old)
     }
@@ -147,15 +148,39 @@ fn seek<'a>(page: &'a [u8], key: &[u8]) -> (Range<usize>, Option<Row<'a>>) {
     (offset..offset, None)
 }
 
-/// Returns a copy of `page` with `row` in place of the bytes in `span`.
-fn splice(page: &[u8], span: Range<usize>, row: Row<'_>) -> Box<[u8]> {
-    let length = |bytes: &[u8]| u16::try_from(bytes.len()).expect("frames limit keys and headers").to_le_bytes();
-    let (before, after) = (&page[..span.start], &page[span.end..]);
-    [before, &length(row.key), &length(row.header), row.key, row.location, row.header, after].concat().into()
+/// Replaces the bytes in `span` with the concatenated `parts`. The page is reallocated only if its size class changes.
+fn splice(page: &mut Vec<u8>, span: Range<usize>, parts: &[&[u8]]) {
+    let inserted: usize = parts.iter().map(|part| part.len()).sum();
+    let (old_len, new_len) = (page.len(), page.len() - span.len() + inserted);
+    if size_class(new_len) != page.capacity() {
+        let mut copy = Vec::with_capacity(size_class(new_len));
+        copy.extend_from_slice(&page[..span.start]);
+        parts.iter().for_each(|part| copy.extend_from_slice(part));
+        copy.extend_from_slice(&page[span.end..]);
+        *page = copy;
+        return;
+    }
+
+    if new_len != old_len {
+        page.resize(old_len.max(new_len), 0);
+        page.copy_within(span.end..old_len, span.start + inserted);
+        page.truncate(new_len);
+    }
+    let mut offset = span.start;
+    for part in parts {
+        page[offset..offset + part.len()].copy_from_slice(part);
+        offset += part.len();
+    }
+}
+
+/// Rounds a length up to one of four sizes per power of two. Allocators round in the same way, so the spare capacity
+/// costs no memory.
+fn size_class(length: usize) -> usize {
+    length.next_multiple_of((length.next_power_of_two() / 8).max(8))
 }
 
 /// Splits the upper half off an overfull page, and returns it with its lower bound.
-fn split(page: &mut Box<[u8]>) -> Option<(Key, Box<[u8]>)> {
+fn split(page: &mut Vec<u8>) -> Option<(Key, Vec<u8>)> {
     if page.len() <= PAGE_MAX {
         return None;
     }
@@ -167,9 +192,10 @@ fn split(page: &mut Box<[u8]>) -> Option<(Key, Box<[u8]>)> {
     })?;
     // Use the shortest key prefix that separates the halves as the bound, because a short `Key` needs no allocation.
     let shared = lower.key.iter().zip(upper.key).take_while(|(lower, upper)| lower == upper).count();
-    let split_off = (Key::from_slice(&upper.key[..=shared]), page[offset..].into());
-    *page = page[..offset].into();
-    Some(split_off)
+    let (bound, mut upper_half) = (Key::from_slice(&upper.key[..=shared]), Vec::new());
+    splice(&mut upper_half, 0..0, &[&page[offset..]]);
+    splice(page, offset..page.len(), &[]);
+    Some((bound, upper_half))
 }
 
 #[cfg(test)]
@@ -200,7 +226,7 @@ mod tests {
                 range.map(|(key, (location, header))| Row { key, location, header })
             };
             assert_eq!(table.len(), model.len());
-            assert_eq!(table.bytes, table.pages.values().map(|page| page.len()).sum::<usize>());
+            assert_eq!(table.bytes, table.pages.values().map(Vec::capacity).sum::<usize>());
             assert_eq!(table.get(&key), expected(Bound::Included(&key[..])).next().filter(|row| row.key == key));
             let count = if step % 1_000 == 0 { usize::MAX } else { 3 };
             for start in [Bound::Included(&key[..]), Bound::Excluded(&key[..]), Bound::Unbounded] {
