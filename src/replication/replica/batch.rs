@@ -708,7 +708,7 @@ impl Planner<'_, '_> {
     /// Removes each deleted or expired record that still has the expected digest, and returns the number removed.
     fn purge(&mut self, purge: &Purge) -> usize {
         let wall_ms = self.context.wall_ms;
-        let mut removed = 0;
+        let (mut removed, mut highest, mut latest) = (0, Ballot::NONE, Stamp::default());
         for (storage_key, digest) in &purge.records {
             // Check again that the record is dead, because the caller has read only its header, without verifying it.
             let state = self.entries.get(storage_key).and_then(|entry| entry.state.as_ref());
@@ -716,14 +716,16 @@ impl Planner<'_, '_> {
                 continue;
             }
             let Some(state) = self.remove(storage_key, *digest) else { continue };
-
-            // From now on, reject all ballots up to the tombstone's ballot. Another owner may still hold the tombstone,
-            // which would win over a new proposal with a lower ballot.
-            self.context.acceptor.fence(state.ballot());
-            self.system.promised = self.system.promised.max(state.ballot());
-            self.advance_frontier(purge.frontier.clone(), state.latest_stamp().unwrap_or_default());
+            highest = highest.max(state.ballot());
+            latest = latest.max(state.latest_stamp().unwrap_or_default());
             removed += 1;
         }
+
+        // From now on, reject all ballots up to those of the tombstones. Another owner may still hold a tombstone,
+        // which would win over a new proposal with a lower ballot.
+        self.context.acceptor.fence(highest);
+        self.system.promised = self.system.promised.max(highest);
+        self.advance_frontier(purge.frontier.clone(), latest);
         removed
     }
 

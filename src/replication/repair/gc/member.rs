@@ -301,13 +301,19 @@ impl Member<'_> {
             let allowed = self.watermark(tree);
             dead.retain(|record| record.lifetime.dead_at < allowed);
 
-            for batch in dead.chunks(2 * PURGED_KEYS_MAX) {
+            let mut remaining = &dead[..];
+            while !remaining.is_empty() {
                 if current_session(repairer, &repairer.view(), self.session.token).is_err() {
                     return Ok(());
                 }
-                // Only one batch is in flight at a time, so a request waits for at most one batch.
+                // A throttled purge has one batch in flight, so a request waits for at most one batch. That limits the
+                // rate to one batch per round trip through the write queue, which is too slow on a busy node. A purge
+                // that is behind therefore queues the rest of the page at once.
                 let began = Instant::now();
-                removed += self.remove(tree, batch).await?;
+                let limit = if began < throttled_until { 2 * PURGED_KEYS_MAX } else { remaining.len() };
+                let (records, rest) = remaining.split_at(limit.min(remaining.len()));
+                removed += self.remove(tree, records).await?;
+                remaining = rest;
                 let pause_ends = throttled_until.min(Instant::now() + began.elapsed());
                 if pause_ends > Instant::now() {
                     sleep_until(pause_ends).await;
