@@ -101,14 +101,14 @@ impl Cache {
     }
 
     /// Inserts or replaces a value. If the value is too large to cache, the key's previously cached value is
-    /// invalidated instead.
+    /// removed instead.
     pub(super) fn put(&mut self, bucket: Bucket, key: &[u8], value: &[u8], is_checked: bool) {
         let length = key.len() + value.len();
         let capacity = length.next_multiple_of(ALLOCATION_STEP);
         let fits = value.len() <= limits::STORE_CACHED_VALUE_MAX && capacity + OVERHEAD <= self.bytes_max;
         let ends = u32::try_from(key.len()).ok().zip(u32::try_from(length).ok());
         let Some((key_end, value_end)) = ends.filter(|_| fits) else {
-            self.invalidate(bucket, key);
+            self.remove(bucket, key);
             return self.evict(capacity + OVERHEAD, None);
         };
 
@@ -153,7 +153,8 @@ impl Cache {
         self.remove_entry(self.hasher.hash_one((bucket.0, key)));
     }
 
-    /// Removes an entry in constant time: the first entry of the queue takes its position.
+    /// Removes an entry in constant time. The first entry of the queue takes its position, and is therefore evicted a
+    /// little later than its age implies.
     fn remove_entry(&mut self, hash: u64) {
         let table = &mut self.tables[table_index(hash)];
         let Some(removed) = table.remove(&hash) else { return };

@@ -191,6 +191,7 @@ impl Cleaner {
 
         let frame_length = FrameHead::decode(&self.frame).map_or(0, |frame_length| frame_length.length());
         let offset = self.offset - frame_length + entry.offset;
+        // A deletion entry is never live, so it needs no index lookup.
         let location =
             if entry.kind == EntryKind::Deleted { None } else { shared.read().location(entry.bucket, entry.key) };
         if let Some(location) =

@@ -275,7 +275,7 @@ impl Index {
         let Some(Row { location, header, .. }) = self.row(bucket, key) else { return Lookup::Absent };
         match Location::decode(location) {
             location if location.length == 0 => Lookup::InMemory(Bytes::new(), false),
-            location if is_valueless(header, &location) => Lookup::InMemory(Bytes::copy_from_slice(header), true),
+            location if is_valueless(header, &location) => Lookup::InMemory(Bytes::copy_from_slice(header), false),
             location => self.lookup_at(&location),
         }
     }
@@ -462,8 +462,8 @@ impl Location {
     }
 }
 
-/// Checks whether a record holds no values, like a tombstone or a stripped record. The index has all of such a record,
-/// so the record is neither cached nor read from disk.
+/// Checks whether a record has no values and its header in the index is the whole record. That is true of tombstones
+/// and stripped records, which are therefore neither cached nor read from disk.
 fn is_valueless(header: &[u8], location: &Location) -> bool {
     header.len() == location.bytes() && record::lifetime(header).is_some_and(|lifetime| lifetime.value_bytes == 0)
 }

@@ -173,8 +173,8 @@ fn splice(page: &mut Vec<u8>, span: Range<usize>, parts: &[&[u8]]) {
     }
 }
 
-/// Rounds a length up to one of four sizes per power of two. Allocators round in the same way, so the spare capacity
-/// costs no memory.
+/// Rounds a length up to one of four sizes per power of two. The program's allocator, mimalloc, rounds in the same
+/// way, so the spare capacity costs no memory.
 fn size_class(length: usize) -> usize {
     length.next_multiple_of((length.next_power_of_two() / 8).max(8))
 }
