@@ -288,6 +288,9 @@ pub const STORE_UNSYNCED_BYTES_MAX: u64 = 16 * 1024 * 1024;
 pub const STORE_CACHED_VALUE_MAX: usize = 1024 * 1024;
 /// Maximum delay between attempts to write to a failed disk, in maintenance intervals.
 pub const STORE_RECOVERY_PAUSE_MAX: u32 = 64;
+/// Maximum number of records in a page of a header scan with the Redis engine. The server reads whole records in a
+/// script, which blocks its other commands for several microseconds per record.
+pub const REDIS_HEADER_PAGE_MAX: usize = TREE_PAGE_MAX;
 /// Maximum delay between attempts to reconnect to Redis.
 pub const REDIS_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Initial delay between attempts to reconnect to Redis.
@@ -748,6 +751,7 @@ const _: () = assert!(VALUE_MAX <= SIBLINGS_BYTES_MAX, "one value must fit among
 const _: () = assert!(RECORD_MAX + KEY_MAX + 1024 <= FRAME_MAX, "a record with its key must fit a frame");
 const _: () = assert!(BATCH_BYTES_MAX + BATCH_KEYS_MAX * 64 <= FRAME_MAX, "a batch must fit a frame");
 const _: () = assert!(STORE_CALL_MAX >= BATCH_KEYS_MAX, "a multi-get must fit one call to the storage");
+const _: () = assert!(STORE_CALL_MAX < 7_000, "a script in Redis can unpack only about 8,000 arguments");
 const _: () = assert!(STORE_CACHED_VALUE_MAX <= RECORD_MAX, "the cache limit must not exceed the record limit");
 const _: () = assert!(BATCH_BYTES_MAX / CLIENT_OPERATION_BYTES < CLIENT_OPERATIONS_MAX, "a batch must be admitted");
 const _: () = assert!(

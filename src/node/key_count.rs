@@ -85,13 +85,10 @@ pub(super) async fn estimate(base: &NodeHandles, namespace: &Namespace) -> Resul
 
 async fn read_partition(base: &NodeHandles, partition: PartitionId, prefix: &[u8]) -> Result<Sample, StoreError> {
     let now_ms = base.env.wall_ms();
-    let size = (limits::SCAN_PAGE_MAX, limits::TREE_PAGE_BYTES);
     let mut sample = Sample { partitions: 1, ..Sample::default() };
     let mut after: Option<Bytes> = None;
     loop {
-        // Only the record headers are needed. The scan may omit a value that has expired by the time in its last
-        // argument. Passing `NEVER`, the latest possible time, therefore lets it omit all values.
-        let mut page = base.replica.scan_live_values(partition, prefix, after.as_deref(), size, NEVER).await?;
+        let mut page = base.replica.scan_headers(partition, prefix, after.as_deref()).await?;
         for lifetime in page.items.iter().filter_map(|(_, header)| record::lifetime(header)) {
             sample.records += 1;
             if lifetime.is_live(now_ms) {

@@ -85,6 +85,7 @@ pub(crate) async fn check(engine: &Engine) {
     invalid_calls_are_rejected(engine).await;
     // This runs while the store is small, because an engine may estimate large counts.
     sizes_count_records(engine).await;
+    runs_of_deletes_are_applied_in_order(engine).await;
     scans_are_ordered_and_paged(engine).await;
     scans_are_stable_under_concurrent_writes(engine).await;
     batches_are_atomic(engine).await;
@@ -311,6 +312,22 @@ async fn sizes_count_records(engine: &Engine) {
     engine.write(engine.epoch(), vec![put(system, "counted", "x"), put(system, "counted", "y")]).await.unwrap();
     assert_eq!((after.system, engine.size().await.unwrap().system), (before.system, before.system + 1));
     engine.write(engine.epoch(), vec![delete(system, "counted")]).await.unwrap();
+}
+
+async fn runs_of_deletes_are_applied_in_order(engine: &Engine) {
+    let before = engine.size().await.unwrap().keys;
+    let keys = || (0..limits::STORE_CALL_MAX).map(usize::to_be_bytes);
+    engine.write(engine.epoch(), keys().map(|key| put(50, key, "x")).collect()).await.unwrap();
+    engine.write(engine.epoch(), keys().map(|key| delete(50, key)).collect()).await.unwrap();
+
+    let puts = [put(50, "a", "x"), put(50, "b", "x"), put(50, "c", "x"), put(51, "c", "x")];
+    let deletes = [delete(50, "a"), delete(50, "a"), delete(50, "b"), delete(51, "c")];
+    engine.write(engine.epoch(), puts.into_iter().chain(deletes).chain([put(50, "b", "y")]).collect()).await.unwrap();
+
+    let page = engine.scan(Bucket(50), b"", None, 2, usize::MAX).await.unwrap();
+    assert_eq!(page.items, [("b", "y"), ("c", "x")].map(|(key, value)| (Bytes::from(key), Bytes::from(value))));
+    assert_eq!(get(engine, 51, "c").await, None);
+    assert_eq!(engine.size().await.unwrap().keys, before + 2);
 }
 
 async fn renewed_epoch_rejects_old_epoch(engine: &Engine) {

@@ -504,6 +504,15 @@ impl Engine {
         })
     }
 
+    /// Returns the number of record headers that one page of a scan can hold without delaying requests noticeably.
+    pub(crate) fn header_page_max(&self) -> usize {
+        match self {
+            Self::Memory(_) | Self::Embedded(_) => limits::SCAN_PAGE_MAX,
+            #[cfg(feature = "redis")]
+            Self::Redis(_) => limits::REDIS_HEADER_PAGE_MAX,
+        }
+    }
+
     /// Deletes all records of a bucket and returns their number. This is not atomic: some records may remain after an
     /// error or with concurrent writes.
     ///

@@ -440,6 +440,18 @@ impl Replica {
         walk::page(&self.engine, &self.locator, partition, prefix, after, size, Some(wall_ms)).await
     }
 
+    /// Like [`Self::scan`], but any record may be returned as its header alone.
+    pub(crate) async fn scan_headers(
+        &self,
+        partition: PartitionId,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+    ) -> Result<ScanPage, StoreError> {
+        let size = (self.engine.header_page_max(), limits::TREE_PAGE_BYTES);
+        // Every value counts as expired at the latest possible time, so the engine may omit all values.
+        self.scan_live_values(partition, prefix, after, size, garbage::NEVER).await
+    }
+
     /// Verifies a record's checksum. A corrupt record is counted in the metrics, and results in an `Unavailable` error.
     pub(crate) fn verify(&self, key: &[u8], record: &Bytes) -> Result<(), ServeError> {
         record::check(self.locator.hash(), key, record).map_err(|error| self.unreadable(key, &error))

@@ -20,8 +20,8 @@ if meta[1] ~= ARGV[1] or tonumber(meta[2] or '0') < tonumber(ARGV[2]) then retur
 ";
 
 /// Applies the mutations that start at `ARGV[3]`. A put takes three arguments: the index in `KEYS` of the bucket's
-/// hash, a field and a value. A delete takes two: the negated index and a field. In `KEYS`, each hash is followed by
-/// its sorted set.
+/// hash, a field and a value. A run of deletes in one bucket takes the negated index, the number of fields and the
+/// fields. In `KEYS`, each hash is followed by its sorted set.
 const WRITE: &str = r"
 local count, i = 0, 3
 while i <= #ARGV do
@@ -33,11 +33,10 @@ while i <= #ARGV do
     end
     i = i + 3
   else
-    if redis.call('HDEL', KEYS[-at], ARGV[i + 1]) == 1 then
-      redis.call('ZREM', KEYS[1 - at], ARGV[i + 1])
-      count = count - 1
-    end
-    i = i + 2
+    local last = i + 1 + tonumber(ARGV[i + 1])
+    count = count - redis.call('HDEL', KEYS[-at], unpack(ARGV, i + 2, last))
+    redis.call('ZREM', KEYS[1 - at], unpack(ARGV, i + 2, last))
+    i = last + 1
   end
 end
 if count ~= 0 then redis.call('HINCRBY', KEYS[1], 'keys', count) end
@@ -144,14 +143,21 @@ impl Scripts {
         }
         cmd.arg(guard.sentinel).arg(guard.min_commits);
 
-        for mutation in batch {
-            let key_index = key_indexes.get(&mutation.storage_key().bucket).copied().unwrap_or_default();
-            match mutation {
-                Mutation::Put { slot: storage_key, value } => {
-                    cmd.arg(key_index).arg(&storage_key.key[..]).arg(&value[..])
+        // Each call from a script to the server is expensive, so consecutive deletes in a bucket share their calls.
+        let is_same_run = |one: &Mutation, next: &Mutation| match (one, next) {
+            (Mutation::Delete { slot: one }, Mutation::Delete { slot: next }) => one.bucket == next.bucket,
+            _ => false,
+        };
+        for run in batch.chunk_by(is_same_run) {
+            let key_index = key_indexes.get(&run[0].storage_key().bucket).copied().unwrap_or_default();
+            if let [Mutation::Put { slot: storage_key, value }] = run {
+                cmd.arg(key_index).arg(&storage_key.key[..]).arg(&value[..]);
+            } else {
+                cmd.arg(format!("-{key_index}")).arg(run.len());
+                for delete in run {
+                    cmd.arg(&delete.storage_key().key[..]);
                 }
-                Mutation::Delete { slot: storage_key } => cmd.arg(format!("-{key_index}")).arg(&storage_key.key[..]),
-            };
+            }
         }
         cmd
     }

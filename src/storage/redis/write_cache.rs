@@ -42,7 +42,7 @@ impl WriteCache {
                 Mutation::Put { slot: storage_key, value } => {
                     self.0.put(storage_key.bucket, &storage_key.key, value, is_checked)
                 }
-                Mutation::Delete { slot: storage_key } => self.0.invalidate(storage_key.bucket, &storage_key.key),
+                Mutation::Delete { slot: storage_key } => self.0.remove(storage_key.bucket, &storage_key.key),
             }
         }
     }

@@ -33,6 +33,8 @@ const ROOT_ONLY_ATTEMPTS: u32 = 2;
 /// The longest random delay before the second attempt. The delay keeps two owners from repeatedly starting their
 /// exchanges at the same time. It doubles with each further attempt, which gives a busy peer time to become ready.
 const SYNC_JITTER: Duration = Duration::from_millis(200);
+/// The number of records that a throttled purge removes at a time. They fit in one storage batch.
+const PURGE_BATCH: usize = 2 * PURGED_KEYS_MAX;
 
 /// This node's state when it joined a round.
 #[derive(Debug, Clone, Copy)]
@@ -295,7 +297,7 @@ impl Member<'_> {
         let throttled_until = Instant::now() + self.throttle_period();
         let mut scan = HeaderScan::new(repairer, tree);
         let mut removed = 0;
-        while let Some(mut dead) = scan.next(watermark).await.map_err(|error| storage_error(&error))? {
+        while let Some(mut dead) = scan.collect(watermark, PURGE_BATCH).await.map_err(|error| storage_error(&error))? {
             // The round's write tracking registers each write before a scan can see it. Recomputing the watermark after
             // the read therefore excludes every record that was written during the round.
             let allowed = self.watermark(tree);
@@ -308,9 +310,9 @@ impl Member<'_> {
                 }
                 // A throttled purge has one batch in flight, so a request waits for at most one batch. That limits the
                 // rate to one batch per round trip through the write queue, which is too slow on a busy node. A purge
-                // that is behind therefore queues the rest of the page at once.
+                // that is behind therefore queues all the records that it has read at once.
                 let began = Instant::now();
-                let limit = if began < throttled_until { 2 * PURGED_KEYS_MAX } else { remaining.len() };
+                let limit = if began < throttled_until { PURGE_BATCH } else { remaining.len() };
                 let (records, rest) = remaining.split_at(limit.min(remaining.len()));
                 removed += self.remove(tree, records).await?;
                 remaining = rest;
@@ -319,7 +321,6 @@ impl Member<'_> {
                     sleep_until(pause_ends).await;
                 }
             }
-            tokio::task::yield_now().await;
         }
 
         repairer.replica.trees().garbage(|garbage| garbage.purged(tree, watermark, removed));

@@ -29,7 +29,6 @@ use crate::model::record::{self, Lifetime};
 use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
-use crate::replication::replica::garbage::NEVER;
 use crate::replication::replica::trees::copies_of;
 use crate::storage::{StorageKey, StoreError};
 use crate::wire::sync::TreeId;
@@ -81,6 +80,18 @@ impl<'a> HeaderScan<'a> {
         Self { base, tree, after: None, is_done: false }
     }
 
+    /// Like [`Self::next`], but reads pages until they have yielded at least `count` records or the tree ends.
+    async fn collect(&mut self, limit_ms: u64, count: usize) -> Result<Option<Vec<ExpiringRecord>>, StoreError> {
+        let mut records = Vec::new();
+        while records.len() < count
+            && let Some(page) = self.next(limit_ms).await?
+        {
+            records.extend(page);
+            tokio::task::yield_now().await;
+        }
+        Ok((!records.is_empty()).then_some(records))
+    }
+
     /// Reads the next page, and returns only the records whose deletion or expiry time is before `limit_ms`. Returns
     /// `None` at the end of the tree.
     async fn next(&mut self, limit_ms: u64) -> Result<Option<Vec<ExpiringRecord>>, StoreError> {
@@ -89,8 +100,7 @@ impl<'a> HeaderScan<'a> {
         }
 
         let Self { base, tree, .. } = *self;
-        let size = (limits::SCAN_PAGE_MAX, limits::TREE_PAGE_BYTES);
-        let page = base.replica.scan_live_values(tree.partition, &[], self.after.as_deref(), size, NEVER).await?;
+        let page = base.replica.scan_headers(tree.partition, &[], self.after.as_deref()).await?;
         self.after = page.items.last().map(|(key, _)| key.clone());
         self.is_done = !page.more || self.after.is_none();
 

@@ -10,7 +10,6 @@ use crate::model::record;
 use crate::replication::base::NodeHandles;
 use crate::replication::merkle::Leaves;
 use crate::replication::repair::packing::pack;
-use crate::replication::replica::garbage::NEVER;
 use crate::storage::{ScanPage, StorageKey, StoreError};
 use crate::wire::sync::TreeId;
 
@@ -96,8 +95,7 @@ fn is_sparse(base: &NodeHandles, range: &LeafRange) -> bool {
 async fn read_page(base: &NodeHandles, range: &LeafRange, after: Option<&[u8]>) -> Result<ScanPage, StoreError> {
     let partition = range.tree.partition;
     if is_sparse(base, range) {
-        let size = (limits::SCAN_PAGE_MAX, limits::TREE_PAGE_BYTES);
-        base.replica.scan_live_values(partition, &[], after, size, NEVER).await
+        base.replica.scan_headers(partition, &[], after).await
     } else {
         // Read at most one message at a time, since most of the records that are read may have to be sent.
         base.replica.scan(partition, &[], after, (limits::SYNC_RECORDS_MAX, limits::SYNC_BYTES)).await
