@@ -141,6 +141,7 @@ impl Cache {
     }
 
     /// Hides the cached value of a key that is about to be written again.
+    #[cfg(any(test, feature = "redis"))]
     pub(super) fn invalidate(&mut self, bucket: Bucket, key: &[u8]) {
         let hash = self.hasher.hash_one((bucket.0, key));
         if let Some(entry) = self.tables[table_index(hash)].get_mut(&hash) {
