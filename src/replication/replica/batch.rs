@@ -708,7 +708,7 @@ impl Planner<'_, '_> {
     /// Removes each deleted or expired record that still has the expected digest, and returns the number removed.
     fn purge(&mut self, purge: &Purge) -> usize {
         let wall_ms = self.context.wall_ms;
-        let (mut removed, mut highest, mut latest) = (0, Ballot::NONE, Stamp::default());
+        let (mut removed, mut highest_ballot, mut latest_stamp) = (0, Ballot::NONE, Stamp::default());
         for (storage_key, digest) in &purge.records {
             // Check again that the record is dead, because the caller has read only its header, without verifying it.
             let state = self.entries.get(storage_key).and_then(|entry| entry.state.as_ref());
@@ -716,16 +716,16 @@ impl Planner<'_, '_> {
                 continue;
             }
             let Some(state) = self.remove(storage_key, *digest) else { continue };
-            highest = highest.max(state.ballot());
-            latest = latest.max(state.latest_stamp().unwrap_or_default());
+            highest_ballot = highest_ballot.max(state.ballot());
+            latest_stamp = latest_stamp.max(state.latest_stamp().unwrap_or_default());
             removed += 1;
         }
 
         // From now on, reject all ballots up to those of the tombstones. Another owner may still hold a tombstone,
         // which would win over a new proposal with a lower ballot.
-        self.context.acceptor.fence(highest);
-        self.system.promised = self.system.promised.max(highest);
-        self.advance_frontier(purge.frontier.clone(), latest);
+        self.context.acceptor.fence(highest_ballot);
+        self.system.promised = self.system.promised.max(highest_ballot);
+        self.advance_frontier(purge.frontier.clone(), latest_stamp);
         removed
     }
 

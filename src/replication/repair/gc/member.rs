@@ -33,8 +33,12 @@ const ROOT_ONLY_ATTEMPTS: u32 = 2;
 /// The longest random delay before the second attempt. The delay keeps two owners from repeatedly starting their
 /// exchanges at the same time. It doubles with each further attempt, which gives a busy peer time to become ready.
 const SYNC_JITTER: Duration = Duration::from_millis(200);
-/// The number of records that a throttled purge removes at a time. They fit in one storage batch.
-const PURGE_BATCH: usize = 2 * PURGED_KEYS_MAX;
+/// The number of records that a throttled purge removes at a time. They fit in one storage batch, so a request waits
+/// for at most one batch.
+const THROTTLED_PURGE_STEP: usize = 2 * PURGED_KEYS_MAX;
+/// The number of records that a purge removes at a time once its throttling has ended. On a busy node, one batch per
+/// round trip through the write queue cannot keep up with the writes.
+const UNTHROTTLED_PURGE_STEP: usize = 4 * THROTTLED_PURGE_STEP;
 
 /// This node's state when it joined a round.
 #[derive(Debug, Clone, Copy)]
@@ -297,29 +301,28 @@ impl Member<'_> {
         let throttled_until = Instant::now() + self.throttle_period();
         let mut scan = HeaderScan::new(repairer, tree);
         let mut removed = 0;
-        while let Some(mut dead) = scan.collect(watermark, PURGE_BATCH).await.map_err(|error| storage_error(&error))? {
+        let mut dead = Vec::new();
+        loop {
+            let count = if Instant::now() < throttled_until { THROTTLED_PURGE_STEP } else { UNTHROTTLED_PURGE_STEP };
+            scan.fill(&mut dead, watermark, count).await.map_err(|error| storage_error(&error))?;
+            if dead.is_empty() {
+                break;
+            }
+            if current_session(repairer, &repairer.view(), self.session.token).is_err() {
+                return Ok(());
+            }
+
             // The round's write tracking registers each write before a scan can see it. Recomputing the watermark after
             // the read therefore excludes every record that was written during the round.
             let allowed = self.watermark(tree);
-            dead.retain(|record| record.lifetime.dead_at < allowed);
+            let records: Vec<ExpiringRecord> =
+                dead.drain(..count.min(dead.len())).filter(|record| record.lifetime.dead_at < allowed).collect();
 
-            let mut remaining = &dead[..];
-            while !remaining.is_empty() {
-                if current_session(repairer, &repairer.view(), self.session.token).is_err() {
-                    return Ok(());
-                }
-                // A throttled purge has one batch in flight, so a request waits for at most one batch. That limits the
-                // rate to one batch per round trip through the write queue, which is too slow on a busy node. A purge
-                // that is behind therefore queues all the records that it has read at once.
-                let began = Instant::now();
-                let limit = if began < throttled_until { PURGE_BATCH } else { remaining.len() };
-                let (records, rest) = remaining.split_at(limit.min(remaining.len()));
-                removed += self.remove(tree, records).await?;
-                remaining = rest;
-                let pause_ends = throttled_until.min(Instant::now() + began.elapsed());
-                if pause_ends > Instant::now() {
-                    sleep_until(pause_ends).await;
-                }
+            let began = Instant::now();
+            removed += self.remove(tree, &records).await?;
+            let pause_ends = throttled_until.min(Instant::now() + began.elapsed());
+            if pause_ends > Instant::now() {
+                sleep_until(pause_ends).await;
             }
         }
 

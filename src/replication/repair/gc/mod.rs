@@ -80,16 +80,15 @@ impl<'a> HeaderScan<'a> {
         Self { base, tree, after: None, is_done: false }
     }
 
-    /// Like [`Self::next`], but reads pages until they have yielded at least `count` records or the tree ends.
-    async fn collect(&mut self, limit_ms: u64, count: usize) -> Result<Option<Vec<ExpiringRecord>>, StoreError> {
-        let mut records = Vec::new();
+    /// Appends pages from [`Self::next`] to `records`, until it holds at least `count` records or the tree ends.
+    async fn fill(&mut self, records: &mut Vec<ExpiringRecord>, limit_ms: u64, count: usize) -> Result<(), StoreError> {
         while records.len() < count
             && let Some(page) = self.next(limit_ms).await?
         {
             records.extend(page);
             tokio::task::yield_now().await;
         }
-        Ok((!records.is_empty()).then_some(records))
+        Ok(())
     }
 
     /// Reads the next page, and returns only the records whose deletion or expiry time is before `limit_ms`. Returns
