@@ -639,7 +639,8 @@ pub const SYNC_SCANNED_MAX: usize = 4 * 1024;
 pub const SYNC_BYTES: usize = 64 * 1024;
 /// Maximum number of records in one message.
 pub const SYNC_RECORDS_MAX: usize = 64;
-/// Number of records that background work writes before it yields to requests.
+/// Number of records that background work writes before it yields to requests. An exchange that restores a missing
+/// replica writes up to [`SYNC_RECORDS_MAX`] records instead.
 pub const BACKGROUND_WRITE_STEP: usize = 16;
 /// Number of records that background work drops before it yields to requests. Dropping is cheaper than writing.
 pub const BACKGROUND_DROP_STEP: usize = 64;

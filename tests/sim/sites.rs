@@ -17,6 +17,7 @@ use crate::cluster::{Cluster, Setup, address, site};
 use crate::network::Conditions;
 use crate::ownership::checks::{converged, wait_until_stable};
 use crate::ownership::node;
+use crate::recovery::caught_up;
 use crate::replicas::records;
 use crate::resp_client::Reply;
 use crate::world::{Simulation, simulate};
@@ -225,6 +226,30 @@ fn each_write_crosses_the_wan_once() {
             let returned = (sites.wan_bytes(1, 0) - before.1) / WRITES;
             println!("{level}, {size} bytes: {sent} bytes sent and {returned} returned per write");
             assert!(sent + returned < size as u64 * 5 / 4 + 1_500);
+        }
+    });
+}
+
+#[test]
+fn node_that_lost_its_disk_copies_from_its_own_site() {
+    simulate(1, 0.1, |simulation| async move {
+        let mut sites = Sites::pair(simulation).await;
+        let clients = [sites.client(0).await, sites.client(1).await];
+        fill(&clients[0], "k").await;
+        converged(&sites.cluster).await;
+
+        for (index, number) in [(0, 2), (1, 5)] {
+            sites.cluster.crash(number);
+            sites.cluster.start_node_on(number, None).await;
+            let client = &clients[index];
+            assert!(caught_up(&sites.cluster, client, number).await, "n{number} did not detect the loss");
+
+            let peers = sites.cluster.status(client, number).await.sync.peers;
+            let received_from = |index: usize| -> u64 {
+                let in_site = peers.iter().filter(|peer| sites.nodes(index).any(|number| node(number) == peer.name));
+                in_site.map(|peer| peer.records_in).sum()
+            };
+            assert_eq!((received_from(index), received_from(1 - index)), (KEYS as u64, 0), "{peers:?}");
         }
     });
 }

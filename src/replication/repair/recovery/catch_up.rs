@@ -171,8 +171,8 @@ async fn check_tree(
 /// but at least one exchange must succeed if there are other owners.
 async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Result<(), String> {
     let mut filled: BTreeSet<Pair> = BTreeSet::new();
+    let mut attempted: BTreeSet<TreeId> = BTreeSet::new();
     let mut has_warned = false;
-    let mut is_first = true;
     loop {
         check_same_start(&repairer.replica, start_id)?;
         let pairs = pairs(repairer);
@@ -199,16 +199,20 @@ async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> 
             return Ok(());
         }
 
+        // A tree that is still being built waits for a later pass, because an exchange would fail at once.
+        pending.retain(|(tree, _)| repairer.replica.current_root(*tree).is_some());
+        // A pair without a verdict stays pending. On a slow link, comparing many roots at once can time out even though
+        // an exchange succeeds.
         filled.extend(compare(repairer, &pending).await.equal);
         pending.retain(|pair| !filled.contains(pair));
-        if std::mem::take(&mut is_first) {
-            // In the first pass, synchronize each tree with only one owner. Most trees then match on the remaining
-            // owners too, and need no further exchange. Prefer an owner in this site.
-            let view = repairer.view();
-            pending.sort_by_key(|(_, peer)| view.is_remote(*peer));
-            let mut trees = BTreeSet::new();
-            pending.retain(|(tree, _)| trees.insert(*tree));
-        }
+
+        // The first attempt synchronizes a tree with only one owner, preferably in this site. Most trees then match on
+        // the remaining owners too, and need no further exchange.
+        let view = repairer.view();
+        pending.sort_by_key(|(_, peer)| view.is_remote(*peer));
+        let mut first_attempts = BTreeSet::new();
+        pending.retain(|(tree, _)| attempted.contains(tree) || first_attempts.insert(*tree));
+        attempted.append(&mut first_attempts);
 
         let fills =
             pending.into_iter().map(|(tree, peer)| async move { ((tree, peer), refill(repairer, peer, tree).await) });

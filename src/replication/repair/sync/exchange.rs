@@ -138,7 +138,6 @@ impl Exchange<'_> {
 
     /// Synchronizes a tree whose roots differ.
     pub(crate) async fn run(&self, tree: TreeId) -> Result<Transferred, SyncError> {
-        let mut began = Instant::now();
         let Some(leaves) = self.descend(tree).await? else { return Ok(Transferred::default()) };
         let mut range = LeafRange { tree, leaves, after: None, until: None };
         let mut transferred = Transferred::default();
@@ -146,6 +145,7 @@ impl Exchange<'_> {
         let mut local = Vec::new();
 
         loop {
+            let began = Instant::now();
             // A page often covers only the start of the list. The rest of the list is used for the next page, so that
             // each local record is scanned only once.
             if local.is_empty() {
@@ -157,9 +157,10 @@ impl Exchange<'_> {
 
             // The peer throttles its own work, so the time spent waiting for its page is not counted here.
             let work_started = Instant::now();
+            let priority = priority(self.repairer, self.peer);
             let covered = page.covered.as_ref().map(|key| key.0.clone()).or_else(|| range.until.clone());
             if self.purpose != Purpose::HandOver {
-                let received = self.merge_received(tree, &page, &mut failed).await;
+                let received = self.merge_received(tree, &page, priority, &mut failed).await;
                 transferred.received += received;
                 self.record_copy_progress(received, &page);
             }
@@ -167,9 +168,7 @@ impl Exchange<'_> {
             let covered_records = local.drain(..local.partition_point(is_covered)).collect();
             transferred.sent += self.send(tree, &page, covered_records, &mut failed).await?;
 
-            let priority = priority(self.repairer, self.peer);
             self.repairer.pace.throttle_with(priority, &self.repairer.meters, read_time + work_started.elapsed()).await;
-            began = Instant::now();
 
             match covered {
                 Some(covered) if range.after.as_ref().is_none_or(|after| covered > *after) => {
@@ -256,15 +255,21 @@ impl Exchange<'_> {
     }
 
     /// Merges a received page into the local replica. Returns the number of records merged.
-    async fn merge_received(&self, tree: TreeId, page: &RecordsPage, failed: &mut Failures) -> u64 {
+    async fn merge_received(&self, tree: TreeId, page: &RecordsPage, priority: Priority, failed: &mut Failures) -> u64 {
         let repairer = self.repairer;
         // These writes can skip fsync, because the node flushes its store before it reports that it has caught up or
         // finished copying.
         let unsynced = self.purpose == Purpose::Copy || repairer.replica.gate().catching_up().is_some();
 
+        // Small batches let client requests run in between. However, each batch waits for its turn in the write queue,
+        // and on a busy node that wait limits the throughput. Urgent work therefore merges a whole page at once.
+        let step = match priority {
+            Priority::Normal => limits::BACKGROUND_WRITE_STEP,
+            Priority::Urgent => limits::SYNC_RECORDS_MAX,
+        };
+
         let mut received = 0;
-        // Merge in small batches, so that client requests can run in between.
-        for chunk in page.records.chunks(limits::BACKGROUND_WRITE_STEP) {
+        for chunk in page.records.chunks(step) {
             let mut applies = Vec::with_capacity(chunk.len());
             for (key, record) in chunk {
                 match repairer.locator.storage_key_in(tree.partition, key.0.clone()) {
