@@ -23,7 +23,7 @@ pub enum ClientError {
     #[error(transparent)]
     Quorum(Box<QuorumError>),
     /// A write was rejected as with [`ClientError::Rejected`], but an earlier attempt got no response and may have been
-    /// applied. Read the key to find out.
+    /// applied.
     #[error("an earlier attempt got no response and may have been applied; the retry was rejected: {0}")]
     Uncertain(ServeError),
     /// The condition of a write did not hold, and nothing was written.

@@ -16,7 +16,8 @@
 //! either the handshake or a request since then was prompt (see `Connection::calibrate`).
 //!
 //! The estimate can still be too low by the transit time of the fastest request. It can be too high by the amount that
-//! the two clocks drift apart in two minutes.
+//! the two clocks drift apart in two minutes. If the sender's monotonic clock stops while the connection survives, as in
+//! a suspended virtual machine, the estimate is too high by that time for up to two minutes.
 
 use std::time::Duration;
 

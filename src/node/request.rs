@@ -57,6 +57,14 @@ impl<'a> Caller<'a> {
         }
     }
 
+    /// Shortens the deadline by the time that the request was delayed on its way, so that the deadline passes when the
+    /// sender gives up.
+    pub(super) fn without_transit_delay(self) -> Self {
+        let delay = self.sent.map_or(Duration::ZERO, |sent| self.arrived.saturating_duration_since(sent));
+        let timeout = self.deadline.saturating_duration_since(self.arrived);
+        Self { deadline: self.arrived + timeout.saturating_sub(delay), ..self }
+    }
+
     /// Returns the kind of client. A caller without a QUIC connection is a client of another listener, such as Redis.
     pub(super) fn client_kind(&self) -> ClientKind {
         if self.peer.is_some() { ClientKind::Native } else { ClientKind::SingleValue }

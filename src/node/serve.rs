@@ -111,6 +111,8 @@ impl Serve {
     pub(crate) async fn answer(&self, caller: Caller<'_>, decoded: Result<Traced, postcard::Error>) -> Reply {
         let core = &self.0;
         let (decoded, is_explained) = examine::unwrap_explain(caller.identity, decoded);
+        let starts_write = decoded.as_ref().is_ok_and(|traced| traced.request.starts_write());
+        let caller = if starts_write { caller.without_transit_delay() } else { caller };
         // If this node's layout or catalog may be outdated, update them before the request is registered as in flight.
         // The request is then registered with the layout version that it will actually use.
         let caught_up = match &decoded {
@@ -203,6 +205,13 @@ impl Serve {
             0 => None,
             work => Some(admission.enter(work, caller.bytes, scope.deadline).await?),
         };
+
+        // The sender has given up on an overdue write, and may have written or deleted the key since.
+        if request.starts_write() && scope.deadline <= Instant::now() {
+            core.meters.overdue_writes.increment();
+            let text = "the write was delayed beyond its timeout, and was not applied";
+            return Err(ServeError::Overloaded(text.to_owned()));
+        }
 
         let action = Action::of(caller.identity, properties.callers, &request);
         let reply = match self.authorize(&caller, &request) {

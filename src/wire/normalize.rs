@@ -94,6 +94,12 @@ impl Request {
         }
     }
 
+    /// Checks whether the request asks the receiver to coordinate a write or a consensus operation, as opposed to storing
+    /// a record that another node has coordinated.
+    pub fn starts_write(&self) -> bool {
+        self.as_write().is_some() || matches!(self, Self::Submit(_))
+    }
+
     /// Converts a write into a retry whose first attempt was sent `age_ms` ago. Other requests are returned unchanged.
     #[must_use]
     pub fn into_retry(self, age_ms: u64) -> Self {

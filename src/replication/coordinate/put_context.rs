@@ -190,18 +190,13 @@ impl<'a> PutContext<'a> {
 
     /// Returns the expiry time of an item. The TTL counts from when the client sent the request, so transit time does
     /// not extend it.
-    ///
-    /// There is one exception. If the request appears to have been in transit for longer than its timeout, and this
-    /// process was not paused, then the sender must have been paused. In that case, the TTL counts from now.
     pub(super) fn expires_at(&self, item: &PutItem) -> Option<u64> {
+        // A tombstone has no expiry. With one, it would look like an expired value that was stripped.
+        item.value.as_ref()?;
         self.mode.expires_at.unwrap_or_else(|| {
             let ttl = item.ttl.or(self.settings.policy.ttl)?;
-            let scope = self.scope;
-            let timeout = scope.deadline.saturating_duration_since(scope.arrived);
-            let paused = &self.coordinator.gossip.recently_paused;
-            let waited = scope.sent.map(|sent| sent.elapsed());
-            let waited = waited.filter(|waited| *waited <= timeout || paused.is_set());
-            let sent_ms = self.coordinator.env.wall_ms().saturating_sub(millis(waited.unwrap_or_default()));
+            let waited = self.scope.sent.map_or(Duration::ZERO, |sent| sent.elapsed());
+            let sent_ms = self.coordinator.env.wall_ms().saturating_sub(millis(waited));
             Some(sent_ms.saturating_add(millis(ttl)))
         })
     }

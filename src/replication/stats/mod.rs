@@ -91,6 +91,7 @@ pub(crate) struct Meters {
     pub(crate) consensus_fast_rounds: Counter,
     pub(crate) consensus_full_rounds: Counter,
     pub(crate) consensus_conflicts: Counter,
+    pub(crate) overdue_writes: Counter,
     pub(crate) read_repairs: Counter,
     pub(crate) hedges: Counter,
     pub(crate) fallback_writes: Counter,
@@ -202,7 +203,7 @@ impl Meters {
     }
 
     /// Returns the plain counters, each with its name in the status report and its help text.
-    pub(crate) fn counters(&self) -> [(&'static str, &'static str, &Counter); 43] {
+    pub(crate) fn counters(&self) -> [(&'static str, &'static str, &Counter); 44] {
         [
             ("puts", "Keys written or deleted through this node, or forwarded by it.", &self.puts),
             ("gets", "Keys read through this node.", &self.gets),
@@ -222,6 +223,7 @@ impl Meters {
             ("consensus_fast_rounds", "Proposals sent without a prepare phase.", &self.consensus_fast_rounds),
             ("consensus_full_rounds", "Consensus rounds that needed a prepare phase.", &self.consensus_full_rounds),
             ("consensus_conflicts", "Rounds lost to another proposer or a stale replica.", &self.consensus_conflicts),
+            ("overdue_writes", "Writes rejected because they arrived after their timeout.", &self.overdue_writes),
             ("digest_mismatches", "Reads that found replicas in different states.", &self.digest_mismatches),
             ("read_repairs", "Replicas updated by read repair.", &self.read_repairs),
             ("hedges", "Reads sent to an extra replica because another was slow.", &self.hedges),
