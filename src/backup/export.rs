@@ -119,7 +119,7 @@ impl<W: Write> Exporter<W> {
 fn live_values(state: &Siblings, now_ms: u64) -> Found {
     let sibling = |version: &Version| {
         let value = version.value.clone().unwrap_or_default();
-        Sibling { value, expires_at: version.expires_at, dot: version.dot, stamp: version.stamp }
+        Sibling { value, expires_at: version.expires_at, dot: version.dot, stamp: state.visible_stamp(version) }
     };
     let mut siblings: Vec<Sibling> = state.live(now_ms).map(sibling).collect();
     siblings.sort_by_key(|sibling| (sibling.stamp, sibling.dot));

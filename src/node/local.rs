@@ -298,7 +298,7 @@ impl LocalClient {
         let (now_ms, seed) = (env.wall_ms(), env.rng("command").next_u64());
         let default_ttl = self.view().policy(&namespace).and_then(|policy| policy.ttl);
         let default_expiry = default_ttl.map(|ttl| now_ms.saturating_add(millis(ttl)));
-        let Effect { change, reply } = interpreter.interpret(Inputs {
+        let Effect { change, reply, .. } = interpreter.interpret(Inputs {
             command: &command.0,
             current: current.as_ref(),
             now_ms,

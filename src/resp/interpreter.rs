@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use crate::common::limits;
+use crate::resp::args::is;
 use crate::resp::envelope::{Caller, Payload, ScriptedReply, ScriptedTransaction, TransactionReply};
 use crate::resp::lua::ScriptLimits;
 use crate::resp::parse::Args;
@@ -55,14 +56,18 @@ impl Interpreter for CommandInterpreter {
             Some((caller, Payload::Command(args))) => {
                 let outcome = run(caller, &args, inputs);
                 let (change, reply) = outcome.unwrap_or_else(|error| (KeyChange::Keep, Reply::Error(error)));
-                Effect { change, reply: reply.encode(caller.resp3) }
+                Effect { change, reply: reply.encode(caller.resp3), is_overwrite: is_overwrite(&args) }
             }
             Some((caller, Payload::Transaction(commands))) => {
                 let key = commands.first().and_then(|first| find(first).ok()?.keys_of(first).next().cloned());
-                transaction_effect(run_transaction(caller, key, &commands, inputs, None), |outcome| outcome)
+                let effect =
+                    transaction_effect(run_transaction(caller, key, &commands, inputs, None), |outcome| outcome);
+                Effect { is_overwrite: commands.first().is_some_and(|first| is_overwrite(first)), ..effect }
             }
             Some((caller, Payload::Scripted(transaction))) => self.run_scripted(caller, transaction, inputs),
-            None => Effect { change: KeyChange::Keep, reply: Reply::Error(UNSUPPORTED).encode(false) },
+            None => {
+                Effect { change: KeyChange::Keep, reply: Reply::Error(UNSUPPORTED).encode(false), is_overwrite: false }
+            }
         }
     }
 
@@ -90,7 +95,20 @@ fn transaction_effect<R: Serialize>(result: TransactionResult, reply: impl FnOnc
         Err(error) => (KeyChange::Keep, TransactionReply::Aborted(error.0.into_owned())),
     };
     // Encoding into a `Vec` cannot fail.
-    Effect { change, reply: postcard::to_extend(&reply(outcome), Vec::new()).unwrap_or_default().into() }
+    let reply = postcard::to_extend(&reply(outcome), Vec::new()).unwrap_or_default().into();
+    Effect { change, reply, is_overwrite: false }
+}
+
+/// Checks whether a command replaces or deletes its key without using the old value.
+fn is_overwrite(args: &[Bytes]) -> bool {
+    let is_any = |arg: &Bytes, names: &[&str]| names.iter().any(|name| is(arg, name));
+    match args {
+        [name, _, _, options @ ..] if is(name, "set") => {
+            !options.iter().any(|option| is_any(option, &["nx", "xx", "get", "keepttl"]))
+        }
+        [name, ..] => is_any(name, &["del", "unlink", "setex", "psetex", "mset"]),
+        [] => false,
+    }
 }
 
 fn find(args: &[Bytes]) -> Result<&'static Command, CommandError> {
@@ -177,11 +195,11 @@ mod tests {
     }
 
     fn put(value: &'static str, expiry: Expiry, reply: &'static str) -> Effect {
-        Effect { change: KeyChange::Put { value: value.into(), expiry }, reply: reply.into() }
+        Effect { change: KeyChange::Put { value: value.into(), expiry }, reply: reply.into(), is_overwrite: false }
     }
 
     fn keep(reply: &'static str) -> Effect {
-        Effect { change: KeyChange::Keep, reply: reply.into() }
+        Effect { change: KeyChange::Keep, reply: reply.into(), is_overwrite: false }
     }
 
     #[test]
@@ -200,11 +218,18 @@ mod tests {
         let no_delete = Caller { may_delete: false, ..ADMIN };
         assert_eq!(effect(no_delete, "lpop k", Some(&list)).reply, "$1\r\na\r\n");
         assert_eq!(effect(no_delete, "lpop k 2", Some(&list)), keep("-NOPERM delete\r\n"));
-        assert_eq!(effect(no_delete, "del k", None), keep(":0\r\n"));
+        assert_eq!(effect(no_delete, "del k", None), Effect { is_overwrite: true, ..keep(":0\r\n") });
 
         let no_put = Caller { may_put: false, ..ADMIN };
         assert_eq!(effect(no_put, "lpop k", Some(&list)), keep("-NOPERM put\r\n"));
         assert_eq!(effect(no_put, "lpop k 2", Some(&list)).change, KeyChange::Delete);
+    }
+
+    #[test]
+    fn only_blind_writes_are_overwrites() {
+        let is_overwrite = |line: &&str| effect(ADMIN, line, None).is_overwrite;
+        assert!(["DEL k", "set k nx", "set k v ex 5", "setex k 5 v"].iter().all(is_overwrite));
+        assert!(!["getdel k", "getset k v", "set k v NX", "set k v keepttl", "expire k 0"].iter().any(is_overwrite));
     }
 
     #[test]

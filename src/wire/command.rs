@@ -53,6 +53,9 @@ pub struct Effect {
     pub change: KeyChange,
     /// The reply that the caller receives once the change is committed.
     pub reply: Bytes,
+    /// Whether the command replaces or deletes the value regardless of what it was, as `DEL` does. Such a command is
+    /// ordered by its own time among the writes that bypass consensus.
+    pub is_overwrite: bool,
 }
 
 /// Everything that the effect of a command may depend on.

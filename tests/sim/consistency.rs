@@ -20,20 +20,20 @@ use crate::world::{Simulation, simulate};
 /// The one-way latency between nodes.
 const LATENCY: Duration = Duration::from_millis(4);
 /// The number of commands that `staggered` starts, one millisecond apart. Their start times span five round trips.
-const STAGGERED: u64 = 40;
+pub(crate) const STAGGERED: u64 = 40;
 /// The time within which a retried command must succeed.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn millis(count: u64) -> Duration {
+pub(crate) fn millis(count: u64) -> Duration {
     Duration::from_millis(count)
 }
 
-fn three_nodes() -> Setup {
+pub(crate) fn three_nodes() -> Setup {
     Setup { nodes: 3, durability: Some(Durability::EveryBatch), cache_bytes: 1 << 20, ..Setup::default() }
 }
 
 /// Starts a cluster and waits until every node is ready.
-async fn start(simulation: Simulation, setup: Setup) -> Cluster {
+pub(crate) async fn start(simulation: Simulation, setup: Setup) -> Cluster {
     let cluster =
         Cluster::start_with(simulation, Conditions { latency: LATENCY, ..Conditions::default() }, setup).await;
     for node in cluster.running() {
@@ -51,7 +51,7 @@ async fn connect_with(cluster: &Cluster, node: usize, level: &str) -> Connection
 }
 
 /// Repeats a command until its reply is not an error.
-async fn until_definite(connection: &mut Connection, command: &str) -> Reply {
+pub(crate) async fn until_definite(connection: &mut Connection, command: &str) -> Reply {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
         let reply = connection.call(command).await;
@@ -64,14 +64,14 @@ async fn until_definite(connection: &mut Connection, command: &str) -> Reply {
 }
 
 /// Writes `value` to the keys `k0` to `k{count - 1}` on all of their owners.
-async fn fill(cluster: &Cluster, count: u64, value: &str) {
+pub(crate) async fn fill(cluster: &Cluster, count: u64, value: &str) {
     let commands: Vec<String> = (0..count).map(|key| format!("SET k{key} {value}")).collect();
     let replies = connect_with(cluster, 1, "WRITE all").await.pipeline(&commands).await;
     assert!(replies.iter().all(|reply| *reply == Reply::ok()), "{replies:?}");
 }
 
 /// Runs `action` for each key number below `STAGGERED`, starting one millisecond apart. Waits for all actions.
-async fn staggered<T>(action: impl AsyncFn(u64) -> T) -> Vec<T> {
+pub(crate) async fn staggered<T>(action: impl AsyncFn(u64) -> T) -> Vec<T> {
     join_all((0..STAGGERED).map(async |key| {
         sleep(millis(key)).await;
         action(key).await
@@ -80,7 +80,7 @@ async fn staggered<T>(action: impl AsyncFn(u64) -> T) -> Vec<T> {
 }
 
 /// Reads a key from all owners, which also repairs it, and returns what a normal read sees afterwards.
-async fn repaired_value(cluster: &Cluster, key: u64) -> Reply {
+pub(crate) async fn repaired_value(cluster: &Cluster, key: u64) -> Reply {
     until_definite(&mut connect_with(cluster, 2, "READ all").await, &format!("GET k{key}")).await;
     sleep(millis(500)).await;
     until_definite(&mut cluster.listeners.connection(3), &format!("GET k{key}")).await

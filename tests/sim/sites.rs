@@ -442,3 +442,66 @@ fn hundred_nodes_in_three_sites() {
         assert_eq!(sites.cluster.listeners.connection(100).call("INCR counter").await, Reply::Integer(1));
     });
 }
+
+/// In one healthy site, an overwrite at `local-quorum` arrives during each step of a read-modify-write command. In either
+/// order, the overwrite's value must remain.
+#[test]
+fn read_modify_write_never_undoes_overwrite() {
+    simulate(1, 0.0, |simulation| async move {
+        let sites = Sites::pair(simulation).await;
+        let call = async |node, command: String| sites.cluster.listeners.connection(node).call(&command).await;
+        let script = "EVAL return(redis.call('EXPIRE',KEYS[1],200)) 1 $k";
+        let cases = [
+            (Some("old"), "EXPIRE $k 200", "DEL $k", Reply::Nil),
+            (Some("old"), "GETEX $k EX 200", "SET $k new", Reply::bulk("new")),
+            (Some("old"), script, "DEL $k", Reply::Nil),
+            (None, "SET $k other NX", "SET $k new", Reply::bulk("new")),
+        ];
+
+        for (case, (initial, update, overwrite, expected)) in cases.into_iter().enumerate() {
+            let keys = || (0..50).map(|step| (step, format!("k{case}-{step}")));
+            if let Some(value) = initial {
+                join_all(keys().map(|(_, key)| call(1, format!("SET {key} {value} EX 100")))).await;
+                sleep(Duration::from_secs(1)).await;
+            }
+            join_all(keys().map(async |(step, key)| {
+                let overwrite = async {
+                    sleep(Duration::from_millis(4 * step)).await;
+                    call(1, overwrite.replace("$k", &key)).await
+                };
+                let (updated, overwritten) = tokio::join!(call(2, update.replace("$k", &key)), overwrite);
+                assert!(!updated.is_error() && !overwritten.is_error(), "{key}: {updated}, {overwritten}");
+            }))
+            .await;
+
+            sleep(Duration::from_secs(2)).await;
+            for node in [1, 4] {
+                let values = join_all(keys().map(|(_, key)| call(node, format!("GET {key}")))).await;
+                assert!(values.iter().all(|value| *value == expected), "{update} undid {overwrite}: {values:?}");
+            }
+        }
+    });
+}
+
+/// `DEL` at `quorum` runs in consensus like a read-modify-write command, but is ordered by its own time.
+#[test]
+fn delete_replaces_earlier_write_of_cut_off_site() {
+    simulate(1, 0.0, |simulation| async move {
+        let sites = Sites::start(simulation, 9, 3, 3).await;
+        let (mut near, mut far) = (sites.cluster.listeners.connection(1), sites.cluster.listeners.connection(7));
+        assert_eq!(near.call("SET key old").await, Reply::ok());
+        sleep(Duration::from_secs(1)).await;
+
+        let cut = |blocked| sites.cluster.partition(&[1, 2, 3, 4, 5, 6], &[7, 8, 9], blocked);
+        cut(true);
+        assert_eq!(far.call("SET key missed").await, Reply::ok());
+        sleep(Duration::from_secs(1)).await;
+        assert!(!near.call("CONSISTENCY WRITE quorum").await.is_error());
+        assert_eq!(near.call("DEL key").await, Reply::Integer(1));
+
+        cut(false);
+        sleep(Duration::from_secs(30)).await;
+        assert!(!far.call("CONSISTENCY READ all").await.is_error());
+        assert_eq!(far.call("GET key").await, Reply::Nil);
+    });
+}

@@ -8,9 +8,9 @@
 //!
 //! - `supersedes` lists request IDs, oldest first. It starts with recent requests that were applied before the
 //!   proposal, and ends with the proposal's *own* requests, which are the requests that the proposal applies.
-//! - `request` is not a real request ID: it holds the number of own requests and the ballot. It is therefore unique
-//!   to the proposal. This matters when the same value is proposed again under a higher ballot: a node that runs an
-//!   older release without consensus support must not mistake the new proposal for a duplicate of the earlier one.
+//! - `request` is not a real request ID. Its `client` is the number of own requests. Its `sequence` is the ballot if
+//!   the proposal contains an overwrite. If not, it is the time of the key's last overwrite, marked with
+//!   [`READ_MODIFY_WRITE`].
 
 use std::fmt;
 
@@ -23,6 +23,9 @@ use crate::model::version::context::Context;
 use crate::model::version::dot::{Actor, Dot, RequestId};
 use crate::model::version::hlc::Stamp;
 use crate::model::version::siblings::{Siblings, Version};
+
+/// The bit that marks the `request.sequence` of a proposal as a timestamp. Neither ballots nor timestamps reach it.
+const READ_MODIFY_WRITE: u64 = 1 << 62;
 
 /// A Paxos ballot. Zero means "no proposal".
 ///
@@ -72,6 +75,30 @@ pub struct NewValue {
     /// A causal context that covers the versions read by the clients before they sent `requests`. The proposal replaces
     /// those versions, and also all versions of the record that the proposal is based on.
     pub seen: Context,
+    /// Whether any of the requests replaces the value regardless of what it was.
+    pub is_overwrite: bool,
+}
+
+impl Version {
+    /// Returns the timestamp of the last overwrite that this version contains or builds on.
+    ///
+    /// An overwrite at `local-quorum` or with a sloppy quorum bypasses consensus, so a read-modify-write can miss it.
+    /// If the two were ordered by their own timestamps, a later `EXPIRE` would bring back the value that the overwrite
+    /// replaced. As in Gryff (Burke, Cheng and Lloyd, NSDI 2020), a read-modify-write is therefore ordered directly
+    /// after the value that it read. Its `stamp` is still the time of the write, on which watches and garbage
+    /// collection rely.
+    pub(super) fn overwritten_at(&self) -> Stamp {
+        if self.is_read_modify_write() { Stamp(self.request.sequence & !READ_MODIFY_WRITE) } else { self.stamp }
+    }
+
+    fn is_read_modify_write(&self) -> bool {
+        self.is_proposal() && self.request.sequence & READ_MODIFY_WRITE != 0
+    }
+
+    /// Checks whether the version comes from [`Siblings::imported_from`].
+    pub(super) fn is_imported(&self) -> bool {
+        self.dot.actor.node == Actor::REGISTER.node && !self.is_proposal()
+    }
 }
 
 impl Siblings {
@@ -96,7 +123,7 @@ impl Siblings {
     /// `ballot` must exceed [`Self::ballot`].
     #[must_use]
     pub fn propose(&self, ballot: Ballot, new: NewValue, wall_ms: u64) -> Self {
-        let NewValue { value, expires_at, requests, mut seen } = new;
+        let NewValue { value, expires_at, requests, mut seen, is_overwrite } = new;
         seen.limit(Actor::REGISTER, 0);
         seen.merge(self.context());
         seen.add(ballot.dot());
@@ -113,7 +140,13 @@ impl Siblings {
         supersedes.drain(..supersedes.len().saturating_sub(limits::SUPERSEDED_MAX));
 
         let stamp = Stamp::at(wall_ms).max(self.latest_stamp().map_or(Stamp::default(), Stamp::next));
-        let request = RequestId { client: requests.len() as u64, sequence: ballot.0 };
+        let sequence = if is_overwrite {
+            ballot.0
+        } else {
+            let overwritten_at = self.winner().map_or(Stamp::default(), Version::overwritten_at);
+            READ_MODIFY_WRITE | overwritten_at.0.min(READ_MODIFY_WRITE - 1)
+        };
+        let request = RequestId { client: requests.len() as u64, sequence };
         Self::assemble(seen, vec![Version { dot: ballot.dot(), stamp, request, expires_at, value, supersedes }])
     }
 
@@ -125,7 +158,9 @@ impl Siblings {
         let mut versions = self.versions().to_vec();
         if let Some(proposal) = versions.first_mut().filter(|version| version.is_proposal()) {
             proposal.dot = ballot.dot();
-            proposal.request.sequence = ballot.0;
+            if !proposal.is_read_modify_write() {
+                proposal.request.sequence = ballot.0;
+            }
         }
         Self::assemble(context, versions)
     }
@@ -167,9 +202,9 @@ impl Siblings {
 
         let mut versions = self.versions().to_vec();
         if let Some(proposal) = versions.first_mut().filter(|version| version.is_proposal()) {
-            // The version keeps the proposal's `request` field, which includes the ballot. The other cluster may
-            // propose the same value again under a higher ballot. That proposal has a different `request`, so a later
-            // import does not mistake it for a duplicate of this version.
+            // The ballot makes the request ID unique, so that a later import of the key is not mistaken for a duplicate
+            // of this version.
+            proposal.request.sequence = ballot.0;
             proposal.dot = dot;
             proposal.supersedes.clear();
         }
@@ -192,8 +227,21 @@ mod tests {
 
     fn propose(base: &Siblings, ballot: u64, request: u64) -> Siblings {
         let value = Some(Bytes::from(request.to_string()));
-        let new = NewValue { value, expires_at: None, requests: vec![id(request)], seen: Context::new() };
-        base.propose(Ballot(ballot), new, 1_000)
+        base.propose(Ballot(ballot), overwrite(value, vec![id(request)]), 1_000)
+    }
+
+    fn overwrite(value: Option<Bytes>, requests: Vec<RequestId>) -> NewValue {
+        NewValue { value, expires_at: None, requests, seen: Context::new(), is_overwrite: true }
+    }
+
+    /// Proposes a read-modify-write, long after all other writes.
+    fn modify(base: &Siblings, ballot: u64, request: u64) -> Siblings {
+        let value = Some(Bytes::from(request.to_string()));
+        base.propose(Ballot(ballot), NewValue { is_overwrite: false, ..overwrite(value, vec![id(request)]) }, 9_000)
+    }
+
+    fn latest(state: &Siblings) -> Bytes {
+        state.latest(0).unwrap().value.clone().unwrap()
     }
 
     fn put_after(read: &Siblings, into: &mut Siblings, request: u64) {
@@ -245,7 +293,7 @@ mod tests {
     fn full_batches_displace_requests() {
         let batch = |base: &Siblings, ballot: u64| {
             let requests = (0..limits::PROPOSAL_REQUESTS_MAX as u64).map(|index| id(10 * ballot + index)).collect();
-            base.propose(Ballot(ballot), NewValue { value: None, expires_at: None, requests, seen: Context::new() }, 0)
+            base.propose(Ballot(ballot), overwrite(None, requests), 0)
         };
         let second = batch(&propose(&Siblings::new(), 1, 1), 2);
         assert_eq!(second.displaced_by(&batch(&second, 3)), [id(1)]);
@@ -296,6 +344,33 @@ mod tests {
         let both = merged(&put, &propose(&read, 2, 2));
         assert_eq!(values(&both), ["2", "5"]);
         assert_eq!(values(&propose(&both, 3, 3)), ["3"]);
+    }
+
+    #[test]
+    fn read_modify_write_loses_to_missed_overwrite() {
+        for read in [Siblings::new(), propose(&Siblings::new(), 1, 1)] {
+            let mut overwritten = read.clone();
+            put_after(&read, &mut overwritten, 5);
+            let modified = modify(&modify(&read, 2, 2), 3, 3).propose_again(Ballot(4));
+            assert_eq!(modified.visible_stamp(modified.proposal().unwrap()), Stamp::at(9_000).next());
+
+            let both = merged(&overwritten, &modified);
+            assert_eq!((values(&both), latest(&both)), (vec!["3".into(), "5".into()], "5".into()));
+        }
+    }
+
+    #[test]
+    fn read_modify_write_keeps_the_order_of_its_base() {
+        // The missed overwrite is older than the overwrite that the read-modify-write builds on.
+        let mut missed = Siblings::new();
+        put_after(&Siblings::new(), &mut missed, 5);
+        assert_eq!(latest(&merged(&missed, &modify(&propose(&Siblings::new(), 1, 1), 2, 2))), "2");
+    }
+
+    #[test]
+    fn restored_value_does_not_hide_later_read_modify_write() {
+        let restored = propose(&Siblings::new(), 5, 1).imported_from(3);
+        assert_eq!(latest(&merged(&restored, &modify(&Siblings::new(), 1, 2))), "2");
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::common::limits;
+use crate::model::types::ConflictPolicy;
 use crate::model::version::context::{Causality, Context};
 use crate::model::version::dot::{Actor, Dot, RequestId};
 use crate::model::version::hlc::Stamp;
@@ -33,6 +34,12 @@ impl Version {
     /// Returns whether the version is neither a tombstone nor expired.
     pub fn is_live(&self, wall_ms: u64) -> bool {
         self.value.is_some() && self.expires_at.is_none_or(|at| wall_ms < at)
+    }
+
+    /// Returns whether the version had a value that has expired. A value that was stripped from its record has expired
+    /// regardless of `wall_ms`.
+    fn has_expired(&self, wall_ms: u64) -> bool {
+        self.expires_at.is_some() && !self.is_live(wall_ms)
     }
 
     /// Checks whether the version was written through consensus. The module `version::register` describes the fields of
@@ -173,8 +180,34 @@ impl Siblings {
 
     /// Returns the value that a reader of a last-write-wins namespace sees: the latest version, if it is live.
     pub fn latest(&self, wall_ms: u64) -> Option<&Version> {
-        let latest = self.current().max_by_key(|version| version.time_order());
-        latest.filter(|version| version.is_live(wall_ms))
+        self.winner().filter(|version| version.is_live(wall_ms))
+    }
+
+    /// Returns the version that wins under last-write-wins, even if it is a tombstone or has expired.
+    pub(super) fn winner(&self) -> Option<&Version> {
+        self.current().max_by_key(|version| (self.visible_stamp(version), version.dot))
+    }
+
+    /// Returns the timestamp by which readers order a version among its siblings. It is the version's own timestamp,
+    /// except for a read-modify-write that missed an overwrite. That version is ordered by the value that it read, so
+    /// that it does not undo the overwrite (see [`Version::overwritten_at`]).
+    pub fn visible_stamp(&self, version: &Version) -> Stamp {
+        let overwritten_at = version.overwritten_at();
+        // A version that was restored from the backup of another cluster is not an overwrite of this cluster's value.
+        let is_missed = |other: &Version| !other.is_proposal() && !other.is_imported() && other.stamp >= overwritten_at;
+        if overwritten_at < version.stamp && self.current().any(is_missed) { overwritten_at } else { version.stamp }
+    }
+
+    /// Returns whether the key looks absent only because a value has expired. A node with another clock may still see
+    /// that value, until a tombstone replaces it.
+    pub fn has_expired(&self, conflict: ConflictPolicy, wall_ms: u64) -> bool {
+        let has_expired = |version: &Version| version.has_expired(wall_ms);
+        // The first test is the cheapest, and fails for almost every read.
+        self.versions.iter().any(has_expired)
+            && match conflict {
+                ConflictPolicy::LastWriteWins => self.winner().is_some_and(has_expired),
+                ConflictPolicy::Siblings => self.live(wall_ms).next().is_none() && self.current().any(has_expired),
+            }
     }
 
     /// Returns the versions whose requests are not superseded. If a retried request produced several versions, only the

@@ -2,7 +2,8 @@
 //!
 //! The fast path applies to a get of a single key, if the local record is in memory and the read quorum needs at most
 //! one other replica. The get then runs as a callback on the digest request to that replica. If the digest differs, or
-//! the request fails or is slow, the get continues on the normal path in a task.
+//! the request fails or is slow, the get continues on the normal path in a task. A get of an expired value takes the
+//! normal path from the start, because it has to delete the key.
 
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use tokio::time::Instant;
 use tracing::{Instrument, Span};
 
 use crate::model::record;
-use crate::model::types::{ConflictPolicy, Namespace};
+use crate::model::types::ConflictPolicy;
 use crate::model::version::Siblings;
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::digests::DigestResponse;
@@ -49,8 +50,7 @@ pub(crate) fn begin_get(
 
     coordinator.meters.gets.increment();
     coordinator.read_hedge.on_read();
-    FastGet { coordinator: coordinator.clone(), namespace: request.namespace, local, scope, span, respond }
-        .request_digest();
+    FastGet { coordinator: coordinator.clone(), request, local, scope, span, respond }.request_digest();
 }
 
 /// The part of a fast-path get that is read from the local replica.
@@ -62,6 +62,8 @@ struct LocalRead {
     started_read: StartedRead,
     digest: Option<u64>,
     state: Siblings,
+    /// The time against which the expiry of `state` is checked.
+    wall_ms: u64,
 }
 
 impl LocalRead {
@@ -101,14 +103,18 @@ impl LocalRead {
             }
             None => (None, Siblings::new()),
         };
+        let wall_ms = coordinator.env.wall_ms();
+        if state.has_expired(policy.conflict, wall_ms) {
+            return None;
+        }
         let started_read = StartedRead { candidates, rtt, started, local: stored.into() };
-        Some(Self { conflict: policy.conflict, view, location, level, started_read, digest, state })
+        Some(Self { conflict: policy.conflict, view, location, level, started_read, digest, state, wall_ms })
     }
 }
 
 struct FastGet<A> {
     coordinator: Arc<Coordinator>,
-    namespace: Namespace,
+    request: GetRequest,
     local: LocalRead,
     scope: OwnedScope,
     span: Span,
@@ -157,20 +163,22 @@ impl<A: GetResponder> FastGet<A> {
     fn finish(self) {
         let Self { coordinator, local, scope, respond, .. } = self;
         coordinator.record_stage(&scope.stages, Stage::GetQuorum, local.started_read.started);
-        let done = get::to_get_result(local.conflict, &local.location, &local.state, coordinator.env.wall_ms());
+        let done = get::to_get_result(local.conflict, &local.location, &local.state, local.wall_ms);
         respond(Ok(vec![Ok(done)]), &scope.stages);
     }
 
     async fn resume(self, response: DigestResponse) {
-        let Self { coordinator, namespace, local, scope, respond, .. } = self;
-        let LocalRead { view, conflict, location, level, started_read, .. } = local;
+        let Self { coordinator, request, local, scope, respond, .. } = self;
+        let LocalRead { view, location, level, started_read, .. } = local;
         let second = response.wait().map(|respond| respond.map(ReplicaResponse::from));
 
         let read = async {
-            let ring = ring(&view, &namespace)?;
-            get::resume(&coordinator, ring, &location.storage_key, level, scope.borrow(), started_read, second).await
+            let (ring, scope) = (ring(&view, &request.namespace)?, scope.borrow());
+            let state =
+                get::resume(&coordinator, ring, &location.storage_key, level, scope, started_read, second).await?;
+            get::respond(&coordinator, &view, &request, ClientKind::Native, &location, state, scope).await
         };
-        let done = read.await.map(|state| get::to_get_result(conflict, &location, &state, coordinator.env.wall_ms()));
+        let done = read.await;
         respond(Ok(vec![done]), &scope.stages);
     }
 }

@@ -28,6 +28,7 @@ use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::consensus::{self, Availability};
+use crate::replication::coordinate::expiry::ExpiredRead;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, dedup, policy, quorum, quorum_error, ring, timed_out};
 use crate::replication::quorum::{GetQuorum, GetStep, ReplicaFailure, Role};
@@ -95,16 +96,7 @@ pub(crate) async fn get(
                 result = Box::pin(read(coordinator, ring, policy, &location.storage_key, level, scope)).await;
             }
         }
-        let state = result?;
-
-        let wall_ms = coordinator.env.wall_ms();
-        if client_kind == ClientKind::Native {
-            return Ok(to_get_result(policy.conflict, &location, &state, wall_ms));
-        }
-        // Return only the newest version, or nothing if that version has expired. Falling back to an older sibling
-        // would make a replaced value visible again.
-        coordinator.meters.siblings_left_out.count(usize::from(state.live(wall_ms).count() > 1));
-        Ok(to_get_result(ConflictPolicy::LastWriteWins, &location, &state, wall_ms))
+        respond(coordinator, &view, &request, client_kind, &location, result?, scope).await
     };
 
     if let [key] = &request.keys[..] {
@@ -112,6 +104,41 @@ pub(crate) async fn get(
     }
     let reads = stream::iter(request.keys.iter().map(read_one)).buffered(CONCURRENCY);
     Ok(Box::pin(collect_within_limit(reads, request.keys.len())).await)
+}
+
+/// Converts the state that a read has found to the client's result. If the value has expired, and the read is at a level
+/// that consensus can serve, the key is deleted first.
+pub(super) async fn respond(
+    coordinator: &Arc<Coordinator>,
+    view: &ClusterView,
+    request: &GetRequest,
+    client_kind: ClientKind,
+    location: &KeyLocation,
+    state: Siblings,
+    scope: RequestScope<'_>,
+) -> Result<KeyRead, ServeError> {
+    let policy = policy(view, &request.namespace)?;
+    let to_result = |state: &Siblings, wall_ms| match client_kind {
+        ClientKind::Native => to_get_result(policy.conflict, location, state, wall_ms),
+        // Return only the newest version, or nothing if that version has expired. Falling back to an older sibling
+        // would make a replaced value visible again.
+        ClientKind::SingleValue => {
+            coordinator.meters.siblings_left_out.count(usize::from(state.live(wall_ms).count() > 1));
+            to_get_result(ConflictPolicy::LastWriteWins, location, state, wall_ms)
+        }
+    };
+
+    let wall_ms = coordinator.env.wall_ms();
+    if state.has_expired(policy.conflict, wall_ms) {
+        let needed = quorum(view, &request.namespace, Verb::Read, request.r)?;
+        let level = ReadLevel::strongest(coordinator, view, request, location.position, needed)?;
+        if matches!(level.mode, ReadMode::Linearizable | ReadMode::Joint) {
+            let is_sloppy = policy.sloppy && !request.strict;
+            let read = ExpiredRead { location, conflict: policy.conflict, level, is_sloppy };
+            return Box::pin(read.finish(coordinator, state, scope, to_result)).await;
+        }
+    }
+    Ok(to_result(&state, wall_ms))
 }
 
 /// Collects the outcomes until their values exceed the size limit of a response. The remaining keys are not read, and
@@ -151,7 +178,7 @@ pub(crate) fn to_get_result(
         value: Blob(version.value.clone().unwrap_or_default()),
         expires_at: version.expires_at,
         dot: version.dot,
-        stamp: version.stamp,
+        stamp: state.visible_stamp(version),
     };
 
     let siblings = match conflict {
@@ -202,7 +229,17 @@ impl ReadLevel {
         if !request.strict && client_kind == ClientKind::Native {
             return Ok(Self::unconfirmed(request, needed));
         }
+        Self::strongest(base, view, request, position, needed)
+    }
 
+    /// Returns a linearizable level if the request's quorum and the state of the owners allow one.
+    fn strongest(
+        base: &NodeHandles,
+        view: &ClusterView,
+        request: &GetRequest,
+        position: u64,
+        needed: Quorum,
+    ) -> Result<Self, ServeError> {
         let policy = policy(view, &request.namespace)?;
         let owners = Owners::at(view, &request.namespace, position);
         let is_linearizable = needed.size() > policy.n / 2
@@ -374,23 +411,14 @@ async fn finish_read(
 }
 
 /// Reads a key through its proposer.
-async fn read_by_consensus(
+pub(super) async fn read_by_consensus(
     coordinator: &Arc<Coordinator>,
     storage_key: &StorageKey,
     level: ReadLevel,
     scope: RequestScope<'_>,
 ) -> Result<Siblings, ServeError> {
-    let internal = |text: &str| ServeError::Internal(text.to_owned());
-    let (namespace, key): (Namespace, Bytes) =
-        record::split_namespaced_key(&storage_key.key).ok_or_else(|| internal("a key has no namespace"))?;
-    let majority = Quorum::any(policy(&coordinator.view(), &namespace)?.n / 2 + 1);
-    let replicas = consensus::extra_replicas(level.needed, majority);
-    let sites = if level.needed.is_per_site() { SiteMajorities::Each } else { SiteMajorities::None };
-
     let started = Instant::now();
-    let read =
-        Submission { namespace, key: Blob(key), operation: Operation::Read, replicas, sites, sloppy: false, age_ms: 0 };
-    let applied = consensus::run(coordinator, read, None, scope).await;
+    let applied = submit(coordinator, storage_key, Operation::Read, level, scope).await;
     coordinator.record_stage(scope.stages, Stage::GetMerge, started);
     match applied? {
         Applied::Read(None) => Ok(Siblings::new()),
@@ -399,8 +427,25 @@ async fn read_by_consensus(
                 ServeError::Unavailable(format!("the record that the replicas agreed on is unreadable: {error}"))
             })
         }
-        _ => Err(internal("a read returned an unexpected result type")),
+        _ => Err(ServeError::Internal("a read returned an unexpected result type".to_owned())),
     }
+}
+
+/// Submits an operation to consensus on behalf of a read, with the quorum of that read.
+pub(super) async fn submit(
+    coordinator: &Arc<Coordinator>,
+    storage_key: &StorageKey,
+    operation: Operation,
+    level: ReadLevel,
+    scope: RequestScope<'_>,
+) -> Result<Applied, ServeError> {
+    let (namespace, key): (Namespace, Bytes) = record::split_namespaced_key(&storage_key.key)
+        .ok_or_else(|| ServeError::Internal("a key has no namespace".to_owned()))?;
+    let majority = Quorum::any(policy(&coordinator.view(), &namespace)?.n / 2 + 1);
+    let replicas = consensus::extra_replicas(level.needed, majority);
+    let sites = if level.needed.is_per_site() { SiteMajorities::Each } else { SiteMajorities::None };
+    let submission = Submission { namespace, key: Blob(key), operation, replicas, sites, sloppy: false, age_ms: 0 };
+    consensus::run(coordinator, submission, None, scope).await
 }
 
 /// Returns the nodes to query in order of preference: this node, nearby owners, recently unresponsive owners, fallback

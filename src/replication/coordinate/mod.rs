@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | put | `put` | `put_context`, `key_write`, `fanout`; `overwrite` and `peer_read` for special cases |
 //! | overwrite, conditional write, command | `consensus` | `consensus_queue`, `accepts` |
-//! | get | `get` | `fast_get`, `digests`, `hedge`; `direct_get` serves clients that coordinate a read themselves |
+//! | get | `get` | `fast_get`, `digests`, `hedge`, `expiry`; `direct_get` serves clients that coordinate a read themselves |
 //! | scan, watch | `scan`, `changes` | |
 //! | backup, restore | `records`, `restore` | |
 //!
@@ -20,6 +20,7 @@ mod coordinator;
 pub(crate) mod dedup;
 mod digests;
 mod direct_get;
+mod expiry;
 mod fanout;
 mod fast_get;
 mod forward;

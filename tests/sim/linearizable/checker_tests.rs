@@ -104,6 +104,12 @@ const CASES: &[[&str; 4]] = &[
     ["pipeline after a timeout", "SET 1 = UNCERTAIN & SET 2 = OK; GET = ?", "$1", "nil"],
     ["TTL survives SET", "SET 1 EX 9 = OK; SET 2 = OK; TTL = ?", ":-1", ":1"],
     ["TTL lost", "SET 1 EX 9 = OK; SET 2 KEEPTTL = OK; INCR = :3; TTL = ?", ":1", ":-1"],
+    ["long TTL runs out", "SET 1 EX 9 = OK; GET = ?", "$1", "nil"],
+    ["expired value returns", "SET 1 PX 9 = OK; GET = $1; GET = nil; GET = ?", "nil", "$1"],
+    ["expired value renewed", "SET 1 PX 9 = OK; DEL = :0; EXPIRE 9 = ?", ":0", ":1"],
+    ["renewal races with expiry", "SET 1 PX 9 = OK; DEL = :0 | PERSIST = ?", ":0", ":1"],
+    ["renewed value expires", "SET 1 PX 9 = OK; PERSIST = :1; GET = ?", "$1", "nil"],
+    ["expiry within transaction", "SET 1 PX 9 = OK; exec GET, GET = ?", "[nil nil]", "[$1 nil]"],
     ["lost field", "HSET a 1 = :1 | HSET b 2 = :1; HGETALL = ?", "[$a $1 $b $2]", "[$b $2]"],
     ["lost member", "SADD a = :1 | SADD b = :1; SCARD = ?", ":2", ":1"],
     ["member popped twice", "SADD a = :1; SADD b = :1; SPOP = $b | SPOP = ?", "$a", "$b"],
@@ -157,8 +163,20 @@ fn report_is_short_and_marks_the_violation() {
 /// Returns a linearizable history. Its operations overlap in time, but take effect in the order in which they are
 /// generated.
 fn random_history(length: u64, rng: &mut StdRng) -> Vec<Operation> {
-    let commands =
-        ["GET", "GET", "SET #", "SET # NX", "INCR", "APPEND #", "DEL", "SADD #", "SPOP", "get #", "if-current @ #"];
+    let commands = [
+        "GET",
+        "GET",
+        "SET #",
+        "SET # NX",
+        "SET # PX 9",
+        "INCR",
+        "APPEND #",
+        "DEL",
+        "SADD #",
+        "SPOP",
+        "get #",
+        "if-current @ #",
+    ];
     let mut state = State::default();
     let mut operations = Vec::new();
     let mut last_read = 0;

@@ -83,7 +83,7 @@ impl Operation {
         matches!(self.outcome, Outcome::Indeterminate(_)) && !self.command.is_read()
     }
 
-    /// Checks whether the operation leaves the state unchanged, given the reply that it produced.
+    /// Checks whether the operation leaves the state unchanged, given the reply that it produced, unless the key expires.
     fn is_pure(&self) -> bool {
         match (&self.command, &self.outcome) {
             (Command::Get { context }, _) => context.is_none(),
@@ -175,7 +175,7 @@ impl Search<'_> {
                 state.step(&operation.command).into_iter().filter(|(reply, _)| operation.outcome.allows(reply));
             let before = moves.len();
             moves.extend(allowed.map(|(_, next)| (index, next)));
-            if operation.is_pure() && moves.len() > before {
+            if operation.is_pure() && moves[before..].iter().any(|(_, next)| next == state) {
                 // This operation leaves the state unchanged, and the model allows its reply in the current state. Any
                 // valid linearization stays valid if this operation is moved to the current position, so no other
                 // operation needs to be tried here.

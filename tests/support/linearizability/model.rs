@@ -1,6 +1,7 @@
 //! The sequential specification of one key, for Redis commands and for the native client (the Rust client library).
 //!
-//! The model records only whether a key has a TTL, not when the key expires. Workloads use TTLs that never run out.
+//! The model has no clock, because the nodes' clocks may be wrong by any amount. A TTL in seconds never runs out. A key
+//! with a TTL in milliseconds may expire before any operation, and then stays absent until it is written again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -162,7 +163,27 @@ pub(crate) enum Value {
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Entry {
     pub(crate) value: Value,
-    pub(crate) has_ttl: bool,
+    pub(crate) ttl: Option<Ttl>,
+}
+
+/// The kind of a key's TTL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Ttl {
+    /// The TTL outlasts the test.
+    Long,
+    /// The key may expire at any time.
+    Short,
+}
+
+impl Ttl {
+    /// Returns the TTL that the arguments of a command set, if any.
+    fn of(arguments: &[&str]) -> Option<Self> {
+        arguments.iter().find_map(|argument| match *argument {
+            "EX" | "EXPIRE" => Some(Self::Long),
+            "PX" | "PEXPIRE" => Some(Self::Short),
+            _ => None,
+        })
+    }
 }
 
 /// Whether the context from an earlier read or `WATCH` is still current. The model tracks a context only until a write
@@ -186,10 +207,18 @@ pub(crate) struct State {
 impl State {
     /// Returns every reply that the command may produce in this state, each with the resulting state.
     pub(crate) fn step(&self, command: &Command) -> Vec<(Reply, Self)> {
+        let mut steps = self.step_without_expiry(command);
+        if self.entry.ttl == Some(Ttl::Short) {
+            steps.extend(self.written(Entry::default()).step_without_expiry(command));
+        }
+        steps
+    }
+
+    fn step_without_expiry(&self, command: &Command) -> Vec<(Reply, Self)> {
         let is_absent = self.entry.value == Value::Absent;
         let write = |value: Option<&String>| {
             let value = value.map_or(Value::Absent, |value| Value::String(value.clone().into_bytes()));
-            (Reply::ok(), self.written(Entry { value, has_ttl: false }))
+            (Reply::ok(), self.written(Entry { value, ttl: None }))
         };
 
         match command {
@@ -226,12 +255,13 @@ impl State {
         }
     }
 
-    /// Runs commands one after the other, and replies with an array.
+    /// Runs commands one after the other, and replies with an array. The key does not expire in between.
     fn step_all(&self, commands: &[Command]) -> Vec<(Reply, Self)> {
         let mut runs = vec![(Vec::new(), self.clone())];
         for command in commands {
             let extend = |(replies, state): (Vec<Reply>, Self)| {
-                state.step(command).into_iter().map(move |(reply, next)| ([&replies[..], &[reply]].concat(), next))
+                let steps = state.step_without_expiry(command).into_iter();
+                steps.map(move |(reply, next)| ([&replies[..], &[reply]].concat(), next))
             };
             runs = runs.into_iter().flat_map(extend).collect();
         }
@@ -242,6 +272,11 @@ impl State {
         if let (["SPOP"], Value::Set(members)) = (arguments, &self.entry.value) {
             let pop = |member: &String| (Reply::bulk(member), self.step_redis(&["SREM", member]).remove(0).1);
             return members.iter().map(pop).collect();
+        }
+
+        // `TTL` rounds to whole seconds, so a short TTL can be reported as zero.
+        if arguments == ["TTL"] && self.entry.ttl == Some(Ttl::Short) {
+            return [0, 1].map(|seconds| (Reply::Integer(seconds), self.clone())).into();
         }
 
         let mut entry = self.entry.clone();
@@ -296,7 +331,7 @@ impl Entry {
             Value::List(elements) => array(elements),
             Value::SortedSet(scores) => with_scores(ranked(scores)),
         };
-        let ttl = self.has_ttl.then(|| Reply::Status("ttl".to_owned()));
+        let ttl = self.ttl.map(|_| Reply::Status("ttl".to_owned()));
         Reply::Array([self.type_name(), contents].into_iter().chain(ttl).collect())
     }
 
@@ -318,16 +353,16 @@ impl Entry {
             ["EXISTS"] => Ok(flag(exists)),
             ["TYPE"] => Ok(self.type_name()),
             ["TTL"] if !exists => Ok(Reply::Integer(-2)),
-            ["TTL"] => Ok(Reply::Integer(if self.has_ttl { 1 } else { -1 })),
+            ["TTL"] => Ok(Reply::Integer(if self.ttl.is_some() { 1 } else { -1 })),
             ["DEL" | "UNLINK"] => {
                 *self = Self::default();
                 Ok(flag(exists))
             }
-            ["EXPIRE", _] => {
-                self.has_ttl = exists;
+            ["EXPIRE" | "PEXPIRE", _] => {
+                self.ttl = Ttl::of(arguments).filter(|_| exists);
                 Ok(flag(exists))
             }
-            ["PERSIST"] => Ok(flag(std::mem::take(&mut self.has_ttl))),
+            ["PERSIST"] => Ok(flag(self.ttl.take().is_some())),
             ["MGET"] => Ok(self.string().ok().flatten().map_or(Reply::Nil, Reply::Bulk)),
             ["SET" | "MSET", value, options @ ..] => self.set(value, options),
             ["SETEX", seconds, value] => self.set(value, &["EX", seconds]),
@@ -358,7 +393,7 @@ impl Entry {
             return Ok(old.unwrap_or(Reply::Nil));
         }
         self.value = Value::String(value.into());
-        self.has_ttl = has("EX") || (has("KEEPTTL") && self.has_ttl);
+        self.ttl = Ttl::of(options).or(self.ttl.filter(|_| has("KEEPTTL")));
         Ok(old.unwrap_or_else(Reply::ok))
     }
 
@@ -370,7 +405,7 @@ impl Entry {
             ["GET" | "GETDEL" | "GETEX", options @ ..] => {
                 match (arguments[0], options) {
                     ("GETDEL", _) => *self = Self::default(),
-                    (_, [option, ..]) => self.has_ttl = old.is_some() && *option == "EX",
+                    (_, [_, ..]) => self.ttl = Ttl::of(options).filter(|_| old.is_some()),
                     _ => {}
                 }
                 return Ok(old.map_or(Reply::Nil, Reply::Bulk));

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::linearizability::checker::Outcome;
 use crate::linearizability::history::{History, OperationId, key_name};
-use crate::linearizability::model::{self, CONDITION_FAILED, Command, Entry, Value, WRONG_TYPE};
+use crate::linearizability::model::{self, CONDITION_FAILED, Command, Entry, Ttl, Value, WRONG_TYPE};
 use crate::resp_client::{Connection, Reply};
 
 /// The clients switch to a fresh key once a key has this many operations.
@@ -28,6 +28,8 @@ const KEY_INDETERMINATE_MAX: usize = 4;
 const KEY_UNRESOLVED_MAX: usize = 7;
 /// A TTL in seconds that outlasts every test and every clock jump.
 const LONG_TTL: &str = "10000000";
+/// TTLs in milliseconds. They run out while other requests for the key are in flight, or shortly afterwards.
+const SHORT_TTLS: [&str; 4] = ["5", "20", "100", "400"];
 /// The time within which every request must succeed once the faults are healed.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -39,7 +41,8 @@ const SCRIPT: &str = "local replies = {} for index, line in ipairs(ARGV) do loca
 
 /// Templates of Redis commands. A template that is listed twice is chosen twice as often.
 ///
-/// `$k` is a key, `$v` a unique integer, `$m` one of three members, `$n` a small number and `$t` a long TTL.
+/// `$k` is a key, `$v` a unique integer, `$m` one of three members, `$n` a small number, `$t` a long TTL in seconds,
+/// and `$s` a short TTL in milliseconds.
 type Templates = &'static [&'static str];
 
 const ANY_TYPE: Templates = &[
@@ -51,6 +54,8 @@ const ANY_TYPE: Templates = &[
     "TTL $k",
     "EXPIRE $k $t",
     "EXPIRE $k $t",
+    "PEXPIRE $k $s",
+    "PEXPIRE $k $s",
     "PERSIST $k",
     "DEL $k $k",
     "MSET $k $v $k $v",
@@ -66,6 +71,8 @@ const REGISTER: Templates = &[
     "SETEX $k $t $v",
     "SET $k $v NX",
     "SET $k $v NX EX $t",
+    "SET $k $v PX $s",
+    "SET $k $v NX PX $s",
     "SET $k $v NX GET",
     "SET $k $v XX",
     "SET $k $v XX GET",
@@ -75,6 +82,7 @@ const REGISTER: Templates = &[
     "GETSET $k $v",
     "GETDEL $k",
     "GETEX $k EX $t",
+    "GETEX $k PX $s",
     "GETEX $k PERSIST",
 ];
 const COUNTER: Templates =
@@ -139,7 +147,8 @@ const COLLECTION_FAMILIES: [Templates; 4] = [HASH, SET, LIST, SORTED_SET];
 /// sloppy quorum may serve plain commands.
 fn is_plain(template: &str) -> bool {
     let name = template.split(' ').next().unwrap();
-    model::is_read(name) || matches!(name, "SETEX" | "MSET") || matches!(template, "SET $k $v" | "SET $k $v EX $t")
+    let is_set = matches!(template, "SET $k $v" | "SET $k $v EX $t" | "SET $k $v PX $s");
+    model::is_read(name) || matches!(name, "SETEX" | "MSET") || is_set
 }
 
 /// The parameters of a workload.
@@ -304,6 +313,7 @@ impl Workload {
             .replace("$m", ["a", "b", "c"].choose(rng).unwrap())
             .replace("$n", &rng.random_range(2..10).to_string())
             .replace("$t", LONG_TTL)
+            .replace("$s", SHORT_TTLS.choose(rng).unwrap())
     }
 
     /// Like [`Self::invoke`], for a transaction or a script of random commands on one key.
@@ -728,7 +738,7 @@ fn snapshot(found: &Found) -> Reply {
     let mut values = found
         .siblings
         .iter()
-        .map(|sibling| Entry { value: decode(&sibling.value), has_ttl: sibling.expires_at.is_some() }.snapshot());
+        .map(|sibling| Entry { value: decode(&sibling.value), ttl: sibling.expires_at.map(|_| Ttl::Long) }.snapshot());
     match found.siblings.len() {
         0 | 1 => values.next().unwrap_or(Reply::Nil),
         _ => Reply::Array([Reply::Status("siblings".to_owned())].into_iter().chain(values).collect()),

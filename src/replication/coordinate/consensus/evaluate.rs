@@ -8,7 +8,7 @@ use crate::common::limits;
 use crate::model::types::{Condition, ConflictPolicy, NamespacePolicy};
 use crate::model::version::{Ballot, Context, NewValue, RequestId, Siblings, request_ids};
 use crate::wire::command::{Effect, Expiry, Inputs, Interpreter, KeyChange, LiveValue, Watch};
-use crate::wire::consensus::{Operation, Write};
+use crate::wire::consensus::{KeyCommand, Operation, Write};
 use crate::wire::rpc::{self, KeyContext, ServeError};
 
 /// The inputs to `evaluate` other than the key's state and the operations.
@@ -21,13 +21,18 @@ pub(super) struct Environment<'a> {
     pub(super) id: RequestId,
 }
 
-/// Whether a write was applied before this batch.
+/// The state of an operation before this evaluation. Only a new operation may change the key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum History {
     New,
     Applied,
     /// The owners' request history does not reach back to the first attempt of the write.
     Unknown,
+    /// The operation was not applied, and its deadline has passed. Its sender may have written the key again since.
+    Overdue {
+        /// Whether some owner may have stored an earlier proposal that contains the operation.
+        was_proposed: bool,
+    },
 }
 
 /// The result of one operation. It is valid only once consensus has chosen the proposal that contains the operation.
@@ -59,24 +64,28 @@ pub(super) fn evaluate<'a>(
     operations: impl Iterator<Item = (&'a Operation, History)>,
     environment: Environment<'_>,
 ) -> Evaluation {
-    let mut evaluator = Evaluator { base, environment, written: None, requests: Vec::new(), seen: Context::new() };
+    let (requests, seen) = (Vec::new(), Context::new());
+    let mut evaluator = Evaluator { base, environment, written: None, requests, seen, is_overwrite: false };
     let mut outcomes = Vec::with_capacity(operations.size_hint().0);
     // Whether the previous operation was an unconditional write whose value no client can have read yet.
     let mut follows_overwrite = false;
 
     for (operation, history) in operations {
-        let outcome = match operation {
-            Operation::Read => Outcome::Read,
-            Operation::Command(command) => {
+        let outcome = match (operation, history) {
+            (Operation::Read, _) => Outcome::Read,
+            (_, History::Overdue { was_proposed }) => {
+                let text = "timed out waiting for consensus on the key".to_owned();
+                Outcome::Failed(if was_proposed { ServeError::Uncertain(text) } else { ServeError::Overloaded(text) })
+            }
+            (Operation::Command(command), _) => {
                 follows_overwrite = false;
-                match &command.watch {
-                    Some(watch) if !evaluator.is_unchanged(watch) => {
-                        Outcome::Failed(ServeError::Condition("the watched key has changed".to_owned()))
-                    }
-                    _ => evaluator.command(&command.encoded.0, outcomes.len()),
+                if command.watch.as_ref().is_some_and(|watch| !evaluator.is_unchanged(watch)) {
+                    Outcome::Failed(ServeError::Condition("the watched key has changed".to_owned()))
+                } else {
+                    evaluator.command(command, outcomes.len())
                 }
             }
-            Operation::Write(write) => match evaluator.skip_outcome(write, history) {
+            (Operation::Write(write), _) => match evaluator.skip_outcome(write, history) {
                 Some(outcome) => {
                     follows_overwrite = false;
                     outcome
@@ -110,23 +119,39 @@ struct Evaluator<'a> {
     /// The IDs of the writes that the batch applies.
     requests: Vec<RequestId>,
     seen: Context,
+    /// Whether the batch has replaced the value regardless of what it was.
+    is_overwrite: bool,
 }
 
 struct Written {
     /// `None` if the key is deleted.
     entry: Option<LiveValue>,
-    is_by_command: bool,
+    /// Whether the change has a request ID of its own. Commands and expiry use the ID of the proposal.
+    has_request_id: bool,
 }
 
 impl Evaluator<'_> {
+    /// Deletes the key if its value has expired. This precedes every look at the value. The proposal then
+    /// contains the tombstone, so no node can read or renew a value that an operation has reported as absent.
+    fn expire(&mut self) {
+        let Environment { policy, now_ms, .. } = self.environment;
+        let has_expired = match &self.written {
+            Some(written) => written.entry.as_ref().and_then(|entry| entry.expires_at).is_some_and(|at| at <= now_ms),
+            None => self.base.has_expired(policy.conflict, now_ms),
+        };
+        if has_expired {
+            self.written = Some(Written { entry: None, has_request_id: false });
+        }
+    }
+
     /// Returns the key's live value. If there are siblings, only the newest counts: if that sibling is a tombstone or
     /// has expired, the result is `None`.
-    fn current(&self) -> Option<LiveValue> {
-        let now_ms = self.environment.now_ms;
+    fn current(&mut self) -> Option<LiveValue> {
+        self.expire();
         match &self.written {
-            Some(written) => written.entry.clone().filter(|entry| entry.expires_at.is_none_or(|at| now_ms < at)),
+            Some(written) => written.entry.clone(),
             None => {
-                let version = self.base.latest(now_ms)?;
+                let version = self.base.latest(self.environment.now_ms)?;
                 Some(LiveValue { value: version.value.clone()?, expires_at: version.expires_at })
             }
         }
@@ -134,7 +159,7 @@ impl Evaluator<'_> {
 
     /// Returns the outcome of a write that must be skipped, because it was or may have been applied already, or because
     /// its condition fails. Returns `None` if the write should be applied.
-    fn skip_outcome(&self, write: &Write, history: History) -> Option<Outcome> {
+    fn skip_outcome(&mut self, write: &Write, history: History) -> Option<Outcome> {
         if history == History::Applied || self.requests.contains(&write.request) {
             return Some(Outcome::Written(write.request));
         }
@@ -143,17 +168,16 @@ impl Evaluator<'_> {
             return Some(Outcome::Failed(ServeError::Uncertain(text.to_owned())));
         }
 
-        let text = match write.condition? {
-            Condition::IfAbsent if self.exists(write) => "the key already exists",
-            Condition::IfCurrent if !self.is_current(&write.context) => {
-                "the key has changed since it was read; read it again"
+        let (holds, text) = match write.condition? {
+            Condition::IfAbsent => (!self.exists(write), "the key already exists"),
+            Condition::IfCurrent => {
+                (self.is_current(&write.context), "the key has changed since it was read; read it again")
             }
-            Condition::IfAbsent | Condition::IfCurrent => return None,
         };
-        Some(Outcome::Failed(ServeError::Condition(text.to_owned())))
+        (!holds).then(|| Outcome::Failed(ServeError::Condition(text.to_owned())))
     }
 
-    fn exists(&self, write: &Write) -> bool {
+    fn exists(&mut self, write: &Write) -> bool {
         let last_wins = self.environment.policy.conflict == ConflictPolicy::LastWriteWins;
         if self.written.is_some() || write.sees_newest_only || last_wins {
             return self.current().is_some();
@@ -186,20 +210,21 @@ impl Evaluator<'_> {
     }
 
     /// Like [`Self::is_current`], but the key also counts as changed if its value has expired since the read.
-    fn is_unchanged(&self, watch: &Watch) -> bool {
+    fn is_unchanged(&mut self, watch: &Watch) -> bool {
         self.is_current(&watch.context) && self.current().is_some() == watch.existed
     }
 
     fn write(&mut self, write: &Write) -> Outcome {
         let entry =
             write.value.as_ref().map(|value| LiveValue { value: value.0.clone(), expires_at: write.expires_at });
-        self.written = Some(Written { entry, is_by_command: false });
+        self.written = Some(Written { entry, has_request_id: true });
+        self.is_overwrite |= write.condition.is_none();
         self.requests.push(write.request);
         self.seen.merge(&write.context.context);
         Outcome::Written(write.request)
     }
 
-    fn command(&mut self, command: &Bytes, index: usize) -> Outcome {
+    fn command(&mut self, command: &KeyCommand, index: usize) -> Outcome {
         let Environment { policy, interpreter, now_ms, id } = self.environment;
         let Some(interpreter) = interpreter else {
             return Outcome::Failed(ServeError::Unavailable("this node cannot run commands yet".to_owned()));
@@ -207,8 +232,9 @@ impl Evaluator<'_> {
 
         let seed = id.client ^ id.sequence.rotate_left(32) ^ index as u64;
         let default_expiry = policy.ttl.map(|ttl| now_ms.saturating_add(millis(ttl)));
-        let Effect { change, reply } =
-            interpreter.interpret(Inputs { command, current: self.current().as_ref(), now_ms, seed, default_expiry });
+        let current = self.current();
+        let inputs = Inputs { command: &command.encoded.0, current: current.as_ref(), now_ms, seed, default_expiry };
+        let Effect { change, reply, is_overwrite } = interpreter.interpret(inputs);
         let entry = match change {
             KeyChange::Keep => return Outcome::Replied(reply),
             KeyChange::Delete => None,
@@ -224,25 +250,27 @@ impl Evaluator<'_> {
                 Some(LiveValue { value, expires_at })
             }
         };
-        self.written = Some(Written { entry, is_by_command: true });
+        self.written = Some(Written { entry, has_request_id: false });
+        // A transaction that follows `WATCH` depends on the value that the client has read.
+        self.is_overwrite |= is_overwrite && command.watch.is_none();
         Outcome::Replied(reply)
     }
 
     fn finish(self, outcomes: Vec<Outcome>) -> Evaluation {
-        let Self { environment, written, mut requests, seen, .. } = self;
+        let Self { environment, written, mut requests, seen, is_overwrite, .. } = self;
         let mut id = environment.id;
-        let Some(Written { entry, is_by_command }) = written else { return Evaluation { outcomes, new: None, id } };
+        let Some(Written { entry, has_request_id }) = written else { return Evaluation { outcomes, new: None, id } };
 
         // The last ID must be that of the operation that wrote the value.
         match requests[..] {
-            _ if is_by_command => requests.push(id),
+            _ if !has_request_id => requests.push(id),
             // If the batch consists of a single write, the write's own ID identifies the proposal. Every attempt to
             // propose that write has the same outcome, so the attempts need not be told apart.
             [only] if outcomes.len() == 1 => id = only,
             _ => requests.insert(0, id),
         }
         let expires_at = entry.as_ref().and_then(|entry| entry.expires_at);
-        let new = NewValue { value: entry.map(|entry| entry.value), expires_at, requests, seen };
+        let new = NewValue { value: entry.map(|entry| entry.value), expires_at, requests, seen, is_overwrite };
         Evaluation { outcomes, new: Some(new), id }
     }
 }
@@ -251,7 +279,6 @@ impl Evaluator<'_> {
 mod tests {
     use super::*;
     use crate::wire::blob::Blob;
-    use crate::wire::consensus::KeyCommand;
     use crate::wire::script::ScriptRequest;
 
     const ID: RequestId = RequestId { client: 9, sequence: 0 };
@@ -285,7 +312,8 @@ mod tests {
     impl Interpreter for Append {
         fn interpret(&self, inputs: Inputs<'_>) -> Effect {
             let value = Bytes::from([inputs.current.map_or(&[][..], |entry| &entry.value), inputs.command].concat());
-            Effect { change: KeyChange::Put { value: value.clone(), expiry: Expiry::Never }, reply: value }
+            let change = KeyChange::Put { value: value.clone(), expiry: Expiry::Never };
+            Effect { change, reply: value, is_overwrite: false }
         }
 
         fn is_expensive(&self, _: &[u8]) -> bool {
@@ -348,6 +376,15 @@ mod tests {
 
         let unknown = run(&Siblings::new(), &[set(1)], History::Unknown);
         assert!(unknown.new.is_none() && matches!(unknown.outcomes[0], Outcome::Failed(ServeError::Uncertain(_))));
+    }
+
+    #[test]
+    fn overdue_operation_changes_nothing() {
+        let run = |was_proposed| run(&Siblings::new(), &[set(1), command()], History::Overdue { was_proposed });
+        let (unsent, proposed) = (run(false), run(true));
+        assert!(unsent.new.is_none() && proposed.new.is_none());
+        assert!(unsent.outcomes.iter().all(|outcome| matches!(outcome, Outcome::Failed(ServeError::Overloaded(_)))));
+        assert!(proposed.outcomes.iter().all(|outcome| matches!(outcome, Outcome::Failed(ServeError::Uncertain(_)))));
     }
 
     #[test]

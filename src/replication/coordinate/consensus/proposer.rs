@@ -362,6 +362,9 @@ impl Batch<'_> {
     }
 
     /// Applies the operations of the batch to `base` in order, as many as fit into one proposal.
+    ///
+    /// An operation is only applied to a base that was read before the operation's deadline. It therefore cannot take
+    /// effect after a write that was sent later than that deadline, however long this node is paused.
     async fn evaluate(
         &self,
         round: &Round,
@@ -369,9 +372,15 @@ impl Batch<'_> {
         history: impl Fn(&Write, &Pending) -> History,
     ) -> Result<Evaluation, ServeError> {
         let queues = &self.coordinator.queues;
-        let operations = self.operations.iter().map(|pending| match pending.operation() {
-            operation @ Operation::Write(write) => (operation, history(write, pending)),
-            operation => (operation, History::New),
+        let now = Instant::now();
+        let operations = self.operations.iter().enumerate().map(|(index, pending)| {
+            let history = match pending.operation() {
+                Operation::Write(write) => history(write, pending),
+                Operation::Read | Operation::Command(_) => History::New,
+            };
+            let is_overdue = history == History::New && pending.deadline <= now;
+            let overdue = History::Overdue { was_proposed: index < self.exposed };
+            (pending.operation(), if is_overdue { overdue } else { history })
         });
 
         let interpreter = queues.interpreter.get();

@@ -1,0 +1,107 @@
+//! Deletes a key whose value a read has found expired, before the read reports the key as absent.
+//!
+//! Clocks differ, and a renewal may be in flight. If expiry were only compared with the local clock, a value that one
+//! client has seen as expired could still be read or renewed through another node. The reader therefore makes the
+//! expiry a write, which consensus orders like any other. Commands and conditional writes do the same within their own
+//! proposal (see `consensus::evaluate`).
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use crate::model::types::{Condition, ConflictPolicy};
+use crate::model::version::Siblings;
+use crate::replication::coordinate::Coordinator;
+use crate::replication::coordinate::get::{self, ReadLevel};
+use crate::replication::coordinate::scope::RequestScope;
+use crate::replication::replica::locator::KeyLocation;
+use crate::wire::consensus::{Applied, Operation, Write};
+use crate::wire::rpc::{KeyContext, KeyRead, ServeError};
+
+/// A read that has found an expired value.
+pub(super) struct ExpiredRead<'a> {
+    pub(super) location: &'a KeyLocation,
+    /// The conflict policy of the namespace.
+    pub(super) conflict: ConflictPolicy,
+    pub(super) level: ReadLevel,
+    /// Whether the read must be answered even if the key cannot be deleted, as with a sloppy quorum.
+    pub(super) is_sloppy: bool,
+}
+
+impl ExpiredRead<'_> {
+    /// Deletes the key if it still has the expired `state`, and returns the result of the read. `to_result` converts a
+    /// state to the result that the client sees at the given time.
+    pub(super) async fn finish(
+        self,
+        coordinator: &Arc<Coordinator>,
+        mut state: Siblings,
+        scope: RequestScope<'_>,
+        to_result: impl Fn(&Siblings, u64) -> KeyRead,
+    ) -> Result<KeyRead, ServeError> {
+        // A sloppy read keeps half of its time, so that its response arrives even if the delete times out.
+        let now = Instant::now();
+        let deadline =
+            if self.is_sloppy { now + scope.deadline.saturating_duration_since(now) / 2 } else { scope.deadline };
+        let scope = RequestScope { deadline, ..scope };
+
+        loop {
+            let wall_ms = coordinator.env.wall_ms();
+            let read = to_result(&state, wall_ms);
+            if !state.has_expired(self.conflict, wall_ms) {
+                return Ok(read);
+            }
+            debug_assert!(read.siblings.is_empty(), "an expired key has no visible value");
+
+            let error = match self.delete(coordinator, read.context.clone(), scope).await {
+                Ok(context) => return Ok(KeyRead { context, ..read }),
+                // The key was renewed, replaced or deleted in the meantime.
+                Err(ServeError::Condition(_)) => {
+                    match get::read_by_consensus(coordinator, &self.location.storage_key, self.level, scope).await {
+                        Ok(current) => {
+                            state = current;
+                            continue;
+                        }
+                        Err(error) => error,
+                    }
+                }
+                Err(error) => error,
+            };
+            if self.is_sloppy {
+                tracing::debug!(%error, "failed to delete an expired key; the next read will retry");
+                return Ok(read);
+            }
+            return Err(ServeError::Unavailable(format!("the key has expired, but could not be deleted: {error}")));
+        }
+    }
+
+    /// Deletes the key unless it has changed since the read that returned `context`. Returns the new context.
+    async fn delete(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        mut context: KeyContext,
+        scope: RequestScope<'_>,
+    ) -> Result<KeyContext, ServeError> {
+        let request = coordinator.queues.next_id();
+        let delete = Operation::Write(Write {
+            request,
+            retry: false,
+            resolves_duplicates: false,
+            value: None,
+            expires_at: None,
+            condition: Some(Condition::IfCurrent),
+            context: context.clone(),
+            sees_newest_only: false,
+        });
+        let applied = get::submit(coordinator, &self.location.storage_key, delete, self.level, scope).await?;
+        let Applied::Written { ballot, is_current, .. } = applied else {
+            return Err(ServeError::Internal("a write returned an unexpected result type".to_owned()));
+        };
+
+        context.record_write(request);
+        // If another write of the same batch followed the delete, the client has not seen the value of this ballot.
+        if is_current {
+            context.context.add(ballot.dot());
+        }
+        Ok(context)
+    }
+}

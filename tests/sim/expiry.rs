@@ -1,0 +1,133 @@
+//! Once a client has seen a key as expired, the old value does not return, whatever the clocks say.
+
+use dynamomini::client::{GetOptions, PutOptions};
+use dynamomini::storage::DiskFaults;
+use tokio::time::sleep;
+
+use crate::cluster::{Cluster, Setup, address};
+use crate::consistency::{millis, repaired_value, staggered, start, three_nodes};
+use crate::resp_client::Reply;
+use crate::world::simulate;
+
+/// The amount by which the clock of node 1 is ahead.
+const SKEW_MS: i64 = 60_000;
+
+async fn call(cluster: &Cluster, node: usize, command: &str) -> Reply {
+    cluster.listeners.connection(node).call(command).await
+}
+
+/// Writes a key that has expired by the clock of node 1, but not by the other clocks.
+async fn set_expired_on_first_node(cluster: &Cluster, key: &str) {
+    assert_eq!(call(cluster, 2, &format!("SET {key} old EX 30")).await, Reply::ok());
+    sleep(millis(100)).await;
+}
+
+/// Checks that the nodes with the slower clocks can neither renew nor read the key.
+async fn assert_gone(cluster: &Cluster, key: &str, observer: &str) {
+    assert_eq!(call(cluster, 2, &format!("EXPIRE {key} 600")).await, Reply::Integer(0), "after {observer}");
+    assert_eq!(call(cluster, 3, &format!("GET {key}")).await, Reply::Nil, "after {observer}");
+}
+
+#[test]
+fn redis_commands_decide_expiry() {
+    for last_write_wins in [false, true] {
+        simulate(1, 0.0, move |simulation| async move {
+            let mut cluster = start(simulation, Setup { last_write_wins, ..three_nodes() }).await;
+            cluster.skew(1, SKEW_MS);
+            let observers = [
+                ("GET $k", Reply::Nil),
+                ("MGET $k other", Reply::Array(vec![Reply::Nil, Reply::Nil])),
+                ("EXISTS $k", Reply::Integer(0)),
+                ("TTL $k", Reply::Integer(-2)),
+                ("DEL $k", Reply::Integer(0)),
+                ("EXPIRE $k 600", Reply::Integer(0)),
+                ("SET $k new XX", Reply::Nil),
+                ("EVAL return(redis.call('EXISTS',KEYS[1])) 1 $k", Reply::Integer(0)),
+            ];
+            for (index, (observer, absent)) in observers.into_iter().enumerate() {
+                let key = format!("k{index}");
+                set_expired_on_first_node(&cluster, &key).await;
+                assert_eq!(call(&cluster, 1, &observer.replace("$k", &key)).await, absent, "{observer}");
+                assert_gone(&cluster, &key, observer).await;
+            }
+        });
+    }
+}
+
+#[test]
+fn native_reads_decide_expiry() {
+    simulate(1, 0.0, |simulation| async move {
+        let mut cluster = start(simulation, three_nodes()).await;
+        cluster.skew(1, SKEW_MS);
+        let client = cluster.pinned(1, 1).await;
+        for strict in [false, true] {
+            let (gone, reused) = (format!("gone-{strict}"), format!("reused-{strict}"));
+            let read = async |key: &str| {
+                set_expired_on_first_node(&cluster, key).await;
+                let found = client.get_with(key.to_owned(), GetOptions { strict, ..GetOptions::default() }).await;
+                found.unwrap()
+            };
+            assert!(!read(&gone).await.exists());
+            assert_gone(&cluster, &gone, "a native read").await;
+
+            // The context of the read covers the tombstone that the read has written.
+            let context = read(&reused).await.context;
+            client.put(reused, "new", PutOptions::if_current(&context)).await.unwrap();
+        }
+    });
+}
+
+/// All clocks agree, and the keys expire during each step of a renewal.
+#[test]
+fn renewal_in_flight_does_not_revive_key() {
+    for (observer, absent) in [("DEL", Reply::Integer(0)), ("GET", Reply::Nil)] {
+        simulate(1, 0.0, move |simulation| async move {
+            let cluster = &start(simulation, three_nodes()).await;
+            // The renewals are slow to leave node 1, so the other two nodes can answer without having heard of them.
+            for node in [2, 3] {
+                cluster.network.set(address(1).ip(), address(node).ip(), |link| link.latency = millis(20));
+            }
+            let outcomes = staggered(async |key| {
+                let mut renewer = cluster.listeners.connection(1);
+                let renew = async {
+                    sleep(millis(465 + key)).await;
+                    renewer.call(&format!("PERSIST k{key}")).await
+                };
+                let observe = async {
+                    sleep(millis(501)).await;
+                    call(cluster, 2, &format!("{observer} k{key}")).await
+                };
+                let set = format!("SET k{key} old PX 500");
+                let (_, renewed, seen) = tokio::join!(call(cluster, 3, &set), renew, observe);
+                (renewed, seen, repaired_value(cluster, key).await)
+            })
+            .await;
+
+            assert!(outcomes.iter().any(|(renewed, ..)| *renewed == Reply::Integer(1)), "no renewal came in time");
+            for (renewed, seen, value) in outcomes {
+                let is_renewed = renewed == Reply::Integer(1);
+                assert!(is_renewed != (seen == absent), "PERSIST returned {renewed}, and {observer} returned {seen}");
+                assert_eq!(value == Reply::Nil, observer == "DEL" || !is_renewed);
+            }
+        });
+    }
+}
+
+/// A read that cannot delete the expired key fails in a strict namespace, and is served in a sloppy one.
+#[test]
+fn undecided_expiry_needs_sloppy_quorums() {
+    for strict in [false, true] {
+        simulate(1, 0.0, move |simulation| async move {
+            let cluster = start(simulation, Setup { strict, ..three_nodes() }).await;
+            assert_eq!(call(&cluster, 1, "SET key old PX 100").await, Reply::ok());
+            sleep(millis(200)).await;
+            let stall = Some((millis(10_000), millis(10_000)));
+            (1..=3).for_each(|node| {
+                cluster.host(node).disk.set_faults(DiskFaults { slow: stall, ..DiskFaults::default() })
+            });
+
+            let reply = call(&cluster, 1, "GET key").await;
+            assert!(if strict { reply.is_error_with("TRYAGAIN") } else { reply == Reply::Nil }, "{reply}");
+        });
+    }
+}

@@ -1,0 +1,83 @@
+//! A write does not take effect after a later write, once its sender has given up on it.
+
+use std::time::Duration;
+
+use dynamomini::client::SetOptions;
+use dynamomini::types::Consistency;
+use tokio::time::sleep;
+
+use crate::cluster::{Cluster, Setup};
+use crate::consistency::{STAGGERED, fill, millis, repaired_value, staggered, start, three_nodes, until_definite};
+use crate::listeners::COMMAND_TIMEOUT;
+use crate::resp_client::Reply;
+use crate::world::simulate;
+
+/// Overwrites every key through node 2, resumes node 1, and checks that no key changes afterwards.
+async fn assert_overwrites_are_final(cluster: &Cluster) {
+    staggered(async |key| until_definite(&mut cluster.listeners.connection(2), &format!("SET k{key} 7")).await).await;
+    cluster.resume(1);
+    sleep(2 * COMMAND_TIMEOUT).await;
+    let values = staggered(async |key| repaired_value(cluster, key).await).await;
+    assert!(values.iter().all(|value| *value == Reply::bulk("7")), "{values:?}");
+}
+
+/// Node 5 forwards the commands for the keys that it does not own, some of them to the paused node 1.
+#[test]
+fn paused_owner_drops_forwarded_commands() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = &start(simulation, Setup { nodes: 5, strict: true, ..three_nodes() }).await;
+        fill(cluster, STAGGERED, "1000").await;
+        cluster.pause(1);
+        let replies = staggered(async |key| cluster.listeners.connection(5).call(&format!("INCR k{key}")).await).await;
+        assert!(replies.iter().any(|reply| reply.is_error_with("UNCERTAIN")), "no command was forwarded to node 1");
+
+        assert_overwrites_are_final(cluster).await;
+        assert!(cluster.counter(1, "overdue_writes").await > 0, "no command reached node 1");
+    });
+}
+
+/// The proposer is paused during each step of a command, and resumes after the command's deadline.
+#[test]
+fn paused_proposer_drops_its_commands() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = &start(simulation, three_nodes()).await;
+        fill(cluster, STAGGERED, "1000").await;
+        // Three connections per key make some commands wait in the queue of the key.
+        let increments = staggered(async |key| {
+            let mut connections: Vec<_> = (0..3).map(|_| cluster.listeners.connection(1)).collect();
+            for connection in &mut connections {
+                connection.send(&[format!("INCR k{key}")]).await.unwrap();
+                sleep(millis(2)).await;
+            }
+            connections
+        });
+        let pause = async {
+            sleep(millis(STAGGERED + 6)).await;
+            cluster.pause(1);
+        };
+        let (_connections, ()) = tokio::join!(increments, pause);
+
+        sleep(COMMAND_TIMEOUT).await;
+        assert_overwrites_are_final(cluster).await;
+    });
+}
+
+/// A native client gives up on writes that wait in the socket of a paused node. With W = 1, they bypass consensus.
+#[test]
+fn paused_coordinator_drops_abandoned_writes() {
+    for level in [Consistency::Quorum, Consistency::One] {
+        simulate(1, 0.0, move |simulation| async move {
+            let cluster = &start(simulation, three_nodes()).await;
+            let client = cluster.pinned(1, 1).await;
+            client.set("warm-up", "").await.unwrap();
+            cluster.pause(1);
+            let options = SetOptions::default().timeout(Duration::from_millis(300)).w(level);
+            let results =
+                staggered(async |key| client.set_with(format!("k{key}"), "late", options.clone()).await).await;
+            assert!(results.iter().all(|result| result.as_ref().is_err_and(|error| error.may_have_applied())));
+
+            assert_overwrites_are_final(cluster).await;
+            assert!(cluster.counter(1, "overdue_writes").await > 0, "no write reached node 1");
+        });
+    }
+}
