@@ -138,15 +138,20 @@ impl Cluster {
 
     /// Like [`Self::start`], with another binary.
     pub(crate) async fn start_from(program: &str, arguments: &[&str]) -> Self {
-        let mut cluster = Self {
+        let mut cluster = Self::stopped(program);
+        cluster.restart_dev(arguments).await;
+        cluster
+    }
+
+    /// Creates a cluster with an empty directory, without starting it.
+    pub(crate) fn stopped(program: &str) -> Self {
+        Self {
             root: Some(tempfile::tempdir().unwrap()),
             dev: None,
             children: BTreeMap::new(),
             program: program.to_owned(),
             nodes: Vec::new(),
-        };
-        cluster.restart_dev(arguments).await;
-        cluster
+        }
     }
 
     /// Starts `dev` in the cluster's existing directory.

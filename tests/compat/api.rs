@@ -12,6 +12,7 @@ use crate::lists;
 /// The stable API: `Client` and the types that its methods take and return, under their released paths. Everything else
 /// is internal and may change.
 const PROMISED: &[&str] = &[
+    "catalog::NamespaceSettings",
     "client",
     "cluster",
     "layout::Change",
@@ -35,6 +36,8 @@ const PROMISED: &[&str] = &[
     "ring::Balance",
     "ring::NodeLoad",
     "ring::Ring",
+    "ring::SiteSpan",
+    "site_copies::SiteCopies",
     "types",
     "version::Actor",
     "version::Context",
@@ -43,6 +46,9 @@ const PROMISED: &[&str] = &[
     "version::Stamp",
     "view::ClusterView",
     "view::ViewError",
+    "wire::catalog::CatalogOutcome",
+    "wire::catalog::NamespaceInfo",
+    "wire::catalog::NamespacesReport",
     "wire::gossip::KeyOrder",
     "wire::gossip::KeyStatus",
     "wire::gossip::KeysReport",

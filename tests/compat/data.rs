@@ -1,282 +1,221 @@
 //! Data and backups written by each release: the current program must read all of it and be able to modify it.
+//!
+//! The archive `data.tar.xz` of a release has these directories. Each also has a file `written_at`, with the Unix time
+//! at which the release began to write the [data set](crate::data_set).
+//!
+//! | Directory | Contents |
+//! |---|---|
+//! | `embedded/c` | The directory of `dynamomini dev`. n3 was killed before the last writes, so n1 and n2 have hints. |
+//! | `redis/c` | The same with the Redis storage engine, but shut down cleanly and without the last writes. |
+//! | `backup/backup` | A full backup, and an incremental backup that adds one key. Release d87af99 had no backups. |
+//!
+//! The program of the previous release also writes the data set during the tests, with more cases than the archives
+//! have.
 
-use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
-use bytes::Bytes;
-use dynamomini::client::{BatchPut, CausalContext, Client, Found, GetOptions, PutOptions};
+use dynamomini::client::GetOptions;
+use dynamomini::env::Env;
 use dynamomini::types::Consistency;
+use tokio::sync::Mutex;
 
-use crate::processes::{Cluster, PROGRAM, eventually, has_redis};
-use crate::released::{B06A88B, Release, run, test_each_release};
-use crate::resp;
+use crate::data_set::{self, Expected, NAMESPACE_SETTING};
+use crate::lists;
+use crate::processes::{Cluster, PROGRAM, eventually, has_redis, output, stderr};
+use crate::released::{B06A88B, D87AF99, PREVIOUS, Release, previous_program, run, test_each_release};
 
-const KEYS: usize = 150;
-const SETTINGS: [&str; 3] = ["--", "--set", "namespaces.recent.conflict=last-write-wins"];
-const DECADE: Duration = Duration::from_secs(3650 * 24 * 3600);
+const ARCHIVE: &str = "data.tar.xz";
+const WRITTEN_AT: &str = "written_at";
+/// The key and value that the incremental backup adds.
+const INCREMENT: [&str; 2] = ["backup:second", "yes"];
 
-/// Redis commands that store counters, locks and collections.
-const REDIS_WRITES: &[&str] = &[
-    "INCRBY r:counter 24",
-    "INCR r:counter",
-    "SET r:lock holder NX EX 300000000",
-    "SET r:deleted x NX",
-    "DEL r:deleted",
-    "SET r:expired x PX 1",
-    "SET r:mixed 5",
-    "INCR r:mixed",
-    "SET r:mixed 100",
-    "HSET r:hash a 1 b 2",
-    "SADD r:set a b",
-    "RPUSH r:list b a c",
-    "ZADD r:zset 1.5 a -2 b",
-];
-/// Commands that read and modify those values, with their responses. Together they leave the values as they were.
-const REDIS_CHECKS: &[(&str, &str)] = &[
-    ("MGET r:counter r:lock r:deleted r:expired r:mixed", "25 holder (nil) (nil) 100"),
-    ("EXPIRE r:lock 100 NX", "0"),
-    ("SET r:lock other NX", "(nil)"),
-    ("SET r:deleted y NX", "OK"),
-    ("DEL r:deleted", "1"),
-    ("INCR r:counter", "26"),
-    ("DECR r:counter", "25"),
-    ("HGETALL r:hash", "a 1 b 2"),
-    ("SMISMEMBER r:set a b c", "1 1 0"),
-    ("RPUSH r:list d", "4"),
-    ("RPOP r:list", "d"),
-    ("LRANGE r:list 0 -1", "b a c"),
-    ("ZRANGE r:zset 0 -1 WITHSCORES", "b -2 a 1.5"),
-];
+/// Most archived clusters used the same ports. They run one at a time, so that their nodes keep their addresses.
+static ARCHIVED_PORTS: Mutex<()> = Mutex::const_new(());
 
-test_each_release!(embedded_store_is_readable, redis_store_is_readable);
+test_each_release!(embedded_store_is_readable, redis_store_is_readable, backup_is_restorable);
 
-/// The sorted values of a key, with their expiry times.
-type Values = Vec<(Bytes, Option<u64>)>;
-
-/// The expected contents of the cluster, by namespace and key.
-#[derive(Default)]
-struct Stored(BTreeMap<(&'static str, Bytes), Values>);
-
-fn key(number: usize) -> Bytes {
-    // Some keys are not valid UTF-8.
-    if number.is_multiple_of(5) {
-        Bytes::from(vec![0, 255, u8::try_from(number).unwrap()])
-    } else {
-        format!("user/{number:04}").into()
-    }
+fn now() -> Duration {
+    Duration::from_millis(Env::real().wall_ms())
 }
 
-fn value(seed: usize, len: usize) -> Bytes {
-    (0..len).map(|index| u8::try_from((index * 7 + seed * 13 + index / 251) % 256).unwrap()).collect()
+async fn start(program: &str, storage: &str) -> Cluster {
+    Cluster::start_from(program, &["--storage", storage, "--", NAMESPACE_SETTING, "--set=cluster.partitions=64"]).await
 }
 
-fn values(found: &Found) -> Values {
-    let mut values: Values = found.siblings.iter().map(|sibling| (sibling.value.clone(), sibling.expires_at)).collect();
-    values.sort();
-    values
+async fn stop(cluster: &mut Cluster) {
+    assert!(cluster.terminate().await.success(), "{}", cluster.dev_output());
 }
 
-/// Compares values, with a tolerance for expiry times. An earlier release recomputed the expiry time from the TTL
-/// whenever it retried a write, so the replicas' expiry times may differ.
-fn values_match(one: &Values, other: &Values) -> bool {
-    const TOLERANCE_MS: u64 = 60_000;
-    let expiries_match = |one: &Option<u64>, other: &Option<u64>| match (one, other) {
-        (Some(one), Some(other)) => one.abs_diff(*other) < TOLERANCE_MS,
-        _ => one == other,
-    };
-    one.len() == other.len()
-        && one.iter().zip(other).all(|(one, other)| one.0 == other.0 && expiries_match(&one.1, &other.1))
+async fn tar(dir: &Path, release: &Release, arguments: &[&str]) {
+    let mut tar = Command::new("tar");
+    tar.current_dir(dir).env("XZ_OPT", "-9").args(["--xz", "--file"]).arg(release.file(ARCHIVE)).args(arguments);
+    let result = output(tar).await;
+    assert!(result.status.success(), "{}", stderr(&result));
 }
 
-fn in_namespace(client: &Client, namespace: &str) -> Client {
-    client.in_namespace(namespace.parse().unwrap())
+/// Extracts the contents of one directory of a release's archive, and returns the data that they must hold.
+async fn extract<'a>(release: &'a Release, name: &str, into: &Path) -> Expected<'a> {
+    tar(into, release, &["--extract", "--no-same-owner", "--strip-components=1", name]).await;
+    let seconds = std::fs::read_to_string(into.join(WRITTEN_AT)).unwrap().trim().parse().unwrap();
+    Expected::new(release, Duration::from_secs(seconds))
 }
 
-impl Stored {
-    /// Writes keys in both namespaces. Every seventh key expires in ten years.
-    async fn fill(&mut self, client: &Client, keys: std::ops::Range<usize>) {
-        for namespace in ["default", "recent"] {
-            let item = |number: usize| BatchPut {
-                key: key(number),
-                value: Some(value(number, number * 13 % 1500)),
-                context: CausalContext::default(),
-                ttl: (number.is_multiple_of(7)).then_some(DECADE),
-                condition: None,
-            };
-            let written = in_namespace(client, namespace)
-                .multi_put(keys.clone().map(item).collect(), PutOptions::default())
-                .await;
-            written.into_iter().for_each(|written| drop(written.unwrap()));
-            keys.clone().for_each(|number| drop(self.0.insert((namespace, key(number)), Values::new())));
-        }
-    }
-
-    /// Adds siblings, deleted keys and a large value.
-    async fn add_special_cases(&mut self, cluster: &Cluster) {
-        let (one, other) = (cluster.pinned(0).await, cluster.pinned(1).await);
-        for number in 0..10 {
-            let cart = Bytes::from(format!("cart/{number}"));
-            let seen = one.put(cart.clone(), "base", PutOptions::default()).await.unwrap().context;
-            one.put(cart.clone(), "left", PutOptions::after(&seen)).await.unwrap();
-            other.put(cart.clone(), "right", PutOptions::after(&seen)).await.unwrap();
-            self.0.insert(("default", cart), Values::new());
-        }
-        for number in (1..40).step_by(3) {
-            let seen = one.get(key(number)).await.unwrap().context;
-            one.delete(key(number), PutOptions::after(&seen)).await.unwrap();
-        }
-        one.put("large", value(1, 300_000), PutOptions::default()).await.unwrap();
-        self.0.insert(("default", "large".into()), Values::new());
-    }
-
-    /// Reads all keys and records the results as the expected contents.
-    async fn record_contents(&mut self, client: &Client) {
-        for ((namespace, key), expected) in &mut self.0 {
-            *expected = values(&in_namespace(client, namespace).get(key.clone()).await.unwrap());
-        }
-        let count = |values: usize| self.0.values().filter(|stored| stored.len() == values).count();
-        assert!(count(2) == 10 && count(0) == 13 && count(1) > KEYS, "{} {} {}", count(2), count(1), count(0));
-        assert!(self.0.values().flatten().any(|(_, expires)| expires.is_some()));
-    }
-
-    /// Verifies all keys through each node.
-    async fn check(&self, cluster: &Cluster, when: &str) {
-        for node in 0..cluster.size() {
-            let client = cluster.pinned(node).await;
-            for ((namespace, key), expected) in &self.0 {
-                let found = in_namespace(&client, namespace).get(key.clone()).await.unwrap();
-                assert!(
-                    values_match(&values(&found), expected),
-                    "{when}, through {node}: {namespace} {key:?} is {found:?}"
-                );
-            }
-            client.close().await;
-        }
-    }
-
-    /// Overwrites, deletes and adds some keys.
-    async fn modify(&mut self, client: &Client) {
-        for ((namespace, key), expected) in self.0.iter_mut().step_by(3) {
-            let client = in_namespace(client, namespace);
-            let seen = client.get(key.clone()).await.unwrap().context;
-            if expected.len() == 1 {
-                client.delete(key.clone(), PutOptions::after(&seen)).await.unwrap();
-                expected.clear();
-            } else {
-                client.put(key.clone(), "settled", PutOptions::after(&seen)).await.unwrap();
-                *expected = vec![("settled".into(), None)];
-            }
-        }
-        client.put("new", "new", PutOptions::default()).await.unwrap();
-        self.0.insert(("default", "new".into()), vec![("new".into(), None)]);
-    }
-}
-
-/// Waits until no node has undelivered hints.
-async fn wait_for_hint_delivery(cluster: &Cluster) {
+/// Waits until all hints are delivered and all nodes serve reads. A node that was killed on another machine or before a
+/// reboot may have lost writes, and catches up first.
+async fn wait_for_recovery(cluster: &Cluster) {
     let client = cluster.client().await;
     for node in 0..cluster.size() {
-        eventually("all hints are delivered", async || {
-            client.status(&cluster.name(node)).await.is_ok_and(|status| status.hints_counted && status.hints == 0)
+        eventually("the node has caught up and delivered its hints", async || {
+            let status = client.status(&cluster.name(node)).await;
+            status.is_ok_and(|status| status.health == "ok" && status.hints_counted && status.hints == 0)
         })
         .await;
     }
-    client.close().await;
-}
-
-async fn write_redis_values(cluster: &Cluster) {
-    for command in REDIS_WRITES {
-        resp::call(cluster.field(0, "redis"), command).await.unwrap_or_else(|error| panic!("{command}: {error}"));
-    }
-}
-
-async fn check_redis_values(cluster: &Cluster) {
+    // The coordinators learn through gossip that a node has caught up.
     for node in 0..cluster.size() {
-        for (command, expected) in REDIS_CHECKS {
-            let response = resp::call(cluster.field(node, "redis"), command).await.map_err(|error| error.to_string());
-            assert_eq!(response.as_deref(), Ok(*expected), "node {node}: {command}");
-        }
+        let (client, all) =
+            (cluster.pinned(node).await, GetOptions { r: Some(Consistency::All), ..GetOptions::default() });
+        eventually("all replicas serve reads", async || client.get_with("large", all.clone()).await.is_ok()).await;
+        client.close().await;
     }
+    client.close().await;
 }
 
-async fn store_is_readable(release: &Release, storage: &str) {
-    let arguments = [&["--storage", storage][..], &SETTINGS].concat();
-    let mut cluster = Cluster::start_from(release.program(), &arguments).await;
-    let client = cluster.client().await;
-    let mut stored = Stored::default();
-    stored.fill(&client, 0..KEYS).await;
-    stored.add_special_cases(&cluster).await;
-    if release.serves_redis {
-        write_redis_values(&cluster).await;
-    }
-    // Killing a node leaves its log without a clean shutdown, and makes the other nodes store hints for that node.
-    cluster.kill(2).await;
-    stored.fill(&client, KEYS..KEYS + 30).await;
-    stored.record_contents(&client).await;
-    client.close().await;
-    assert!(cluster.terminate().await.success(), "{}", cluster.dev_output());
-
+/// Starts the current program on the stopped cluster of a release. Checks and modifies the data, and checks it again
+/// after a restart.
+async fn check_store(release: &Release, mut cluster: Cluster, mut expected: Expected<'_>) {
     PROGRAM.clone_into(&mut cluster.program);
     cluster.restart_dev(&[]).await;
-    stored.check(&cluster, "after the upgrade").await;
-    if release.serves_redis {
-        check_redis_values(&cluster).await;
-    }
-    wait_for_hint_delivery(&cluster).await;
-    let all = GetOptions { r: Some(Consistency::All), ..GetOptions::default() };
+    expected.check(&cluster, "after the upgrade").await;
+    wait_for_recovery(&cluster).await;
     let client = cluster.client().await;
-    let late = client.get_with(key(KEYS + 1), all).await.unwrap();
-    assert!(values_match(&values(&late), &stored.0[&("default", key(KEYS + 1))]), "{late:?}");
-    stored.modify(&client).await;
+    expected.check_keys(&client, Some(Consistency::All), "on all replicas").await;
+    expected.modify(&client).await;
     client.close().await;
 
-    assert!(cluster.terminate().await.success(), "{}", cluster.dev_output());
+    stop(&mut cluster).await;
     cluster.restart_dev(&[]).await;
-    stored.check(&cluster, "after a restart").await;
-    if release.serves_redis {
-        check_redis_values(&cluster).await;
+    expected.check(&cluster, "after a restart").await;
+    if release.has_catalog {
+        data_set::check_revocation(&cluster).await;
     }
+}
+
+/// Restores the backups in `dir` into an empty cluster, and checks the data.
+async fn check_backup(dir: &Path, expected: Expected<'_>) {
+    let cluster = start(PROGRAM, "memory").await;
+    for subcommand in [&["list"][..], &["verify"], &["restore", "--create-namespaces"]] {
+        run(PROGRAM, &cluster.client_config(), &[&["backup"], subcommand, &[dir.to_str().unwrap()]].concat()).await;
+    }
+    expected.check(&cluster, "after the restore").await;
+}
+
+async fn archived_store_is_readable(release: &Release, storage: &str) {
+    let _ports = ARCHIVED_PORTS.lock().await;
+    let cluster = Cluster::stopped(PROGRAM);
+    let mut expected = extract(release, storage, cluster.dir().parent().unwrap()).await;
+    if storage == "embedded" {
+        expected.add_late_writes();
+    }
+    check_store(release, cluster, expected).await;
 }
 
 async fn embedded_store_is_readable(release: &Release) {
-    store_is_readable(release, "embedded").await;
+    archived_store_is_readable(release, "embedded").await;
 }
 
 async fn redis_store_is_readable(release: &Release) {
     if has_redis() {
-        store_is_readable(release, "redis").await;
+        archived_store_is_readable(release, "redis").await;
     }
 }
 
-/// Restores a full and an incremental backup made by the release into an empty cluster.
 async fn backup_is_restorable(release: &Release) {
-    let dir = tempfile::tempdir().unwrap();
-    let backups = dir.path().to_str().unwrap();
-    let arguments = [&["--storage", "memory"][..], &SETTINGS].concat();
-
-    let source = Cluster::start_from(release.program(), &arguments).await;
-    let client = source.client().await;
-    let mut stored = Stored::default();
-    stored.fill(&client, 0..KEYS).await;
-    write_redis_values(&source).await;
-    run(release.program(), &source.client_config(), &["backup", "create", backups]).await;
-    // Only the incremental backup has the siblings, the deletions and the large value.
-    stored.add_special_cases(&source).await;
-    run(release.program(), &source.client_config(), &["backup", "create", backups]).await;
-    stored.record_contents(&client).await;
-    client.close().await;
-    drop(source);
-
-    let restored = Cluster::start(&arguments).await;
-    for subcommand in ["list", "verify", "restore"] {
-        run(PROGRAM, &restored.client_config(), &["backup", subcommand, backups]).await;
+    if release.name != D87AF99.name {
+        let dir = tempfile::tempdir().unwrap();
+        let mut expected = extract(release, "backup", dir.path()).await;
+        let value = if release.name == B06A88B.name { "only in the incremental backup" } else { INCREMENT[1] };
+        expected.add(INCREMENT[0], value);
+        check_backup(&dir.path().join("backup"), expected).await;
     }
-    stored.check(&restored, "after the restore").await;
-    check_redis_values(&restored).await;
 }
 
-/// Only this release is tested, because earlier releases cannot make backups.
+/// Writes the data set with `program`. Returns the stopped cluster, and the time of the first write.
+async fn write_store(program: &str, storage: &str, with_late_writes: bool) -> (Cluster, Duration) {
+    let mut cluster = start(program, storage).await;
+    let written_at = now();
+    data_set::write_base(&cluster).await;
+    data_set::write_special_cases(&cluster).await;
+    if with_late_writes {
+        data_set::write_late(&mut cluster, PREVIOUS).await;
+    }
+    stop(&mut cluster).await;
+    (cluster, written_at)
+}
+
+/// Writes the data set with `program`, and backs it up to `dir`. Returns the time of the first write.
+async fn write_backup(program: &str, dir: &Path) -> Duration {
+    let cluster = start(program, "memory").await;
+    let (config, create) = (cluster.client_config(), ["backup", "create", dir.to_str().unwrap()]);
+    let written_at = now();
+    data_set::write_base(&cluster).await;
+    run(program, &config, &create).await;
+    // Only the incremental backup has the siblings, the deletions and the large value.
+    data_set::write_special_cases(&cluster).await;
+    run(program, &config, &["set", INCREMENT[0], INCREMENT[1]]).await;
+    run(program, &config, &create).await;
+    written_at
+}
+
+/// Unlike in the archives, the Redis servers hold hints here.
 #[tokio::test]
-async fn backup_of_b06a88b_is_restorable() {
-    backup_is_restorable(&B06A88B).await;
+async fn hints_in_redis_of_previous_release_are_delivered() {
+    if has_redis() {
+        let (cluster, written_at) = write_store(previous_program(), "redis", true).await;
+        let mut expected = Expected::new(PREVIOUS, written_at);
+        expected.add_late_writes();
+        check_store(PREVIOUS, cluster, expected).await;
+    }
+}
+
+#[tokio::test]
+async fn incremental_backup_of_previous_release_is_restorable() {
+    let dir = tempfile::tempdir().unwrap();
+    let written_at = write_backup(previous_program(), dir.path()).await;
+    let mut expected = Expected::new(PREVIOUS, written_at);
+    expected.add(INCREMENT[0], INCREMENT[1]);
+    check_backup(dir.path(), expected).await;
+}
+
+/// Writes the archive of the newest release with the current program, if `DYNAMOMINI_RECORD` is set.
+#[tokio::test]
+async fn record_archive() {
+    if !lists::recording() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let create = |name: &str| {
+        std::fs::create_dir(dir.path().join(name)).unwrap();
+        dir.path().join(name)
+    };
+    let save_time =
+        |dir: &Path, time: Duration| std::fs::write(dir.join(WRITTEN_AT), time.as_secs().to_string()).unwrap();
+
+    for storage in ["embedded", "redis"] {
+        let (cluster, written_at) = write_store(PROGRAM, storage, storage == "embedded").await;
+        let stored = create(storage);
+        std::fs::rename(cluster.dir(), stored.join("c")).unwrap();
+        save_time(&stored, written_at);
+    }
+    let stored = create("backup");
+    save_time(&stored, write_backup(PROGRAM, &stored.join("backup")).await);
+
+    // `dev` writes these files again at each start.
+    let skipped =
+        ["node.log", "redis.log", "redis.conf", "*.toml", "cluster.json"].map(|name| format!("--exclude={name}"));
+    let skipped = skipped.each_ref().map(String::as_str);
+    tar(dir.path(), PREVIOUS, &[&["--create", "--sparse"][..], &skipped, &["backup", "embedded", "redis"]].concat())
+        .await;
 }

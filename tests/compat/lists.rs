@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::released::RELEASES;
+use crate::released::{PREVIOUS, RELEASES};
 
 /// Returns whether the tests should rewrite the newest release's lists from the current code, instead of checking them.
 pub(crate) fn recording() -> bool {
@@ -13,7 +13,7 @@ pub(crate) fn recording() -> bool {
 /// Writes a list of the newest release.
 pub(crate) fn record(name: &str, lines: impl IntoIterator<Item = impl AsRef<str>>) {
     let text: String = lines.into_iter().map(|line| format!("{}\n", line.as_ref())).collect();
-    std::fs::write(RELEASES.last().unwrap().file(name), text).unwrap();
+    std::fs::write(PREVIOUS.file(name), text).unwrap();
 }
 
 /// Reads the list file called `name` of every release, and returns the union of their lines.

@@ -1,8 +1,9 @@
-//! Checks that the programs, scripts, configurations, data and clusters of every release in [`released::RELEASES`] keep
-//! working with the current code.
+//! Checks that the programs, scripts, configurations, clients and data of every release in [`released::RELEASES`] keep
+//! working with the current code, and that current nodes run next to nodes of the previous release.
 //!
-//! Each release has a directory with lists of the release's client API, commands, messages, outputs and settings.
-//! docs/development.md explains how to add a release.
+//! Each release has a directory with its examples, an archive of data that it wrote, and lists of its client API,
+//! commands, messages, outputs and settings. Only the previous release is built. docs/development.md explains how to
+//! add a release.
 
 #![allow(clippy::unwrap_used, reason = "this crate is tests only")]
 
@@ -15,13 +16,16 @@ mod processes;
 #[path = "../support/steady.rs"]
 mod steady;
 
+mod data_set;
 mod lists;
+mod raw;
 mod released;
 mod resp;
 mod samples;
 mod workload;
 
 mod api;
+mod clients;
 mod commands;
 mod data;
 mod examples;

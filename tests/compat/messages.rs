@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::lists;
+use crate::released::Release;
 use crate::samples::samples;
 
 const LIST: &str = "messages.txt";
@@ -26,6 +27,12 @@ fn bytes(hex: &str) -> Bytes {
     (0..hex.len()).step_by(2).map(byte).collect()
 }
 
+/// Returns the bytes of a release's recorded messages of one kind, such as `request`.
+pub(crate) fn recorded(release: &Release, kind: &str) -> Vec<Bytes> {
+    let text = std::fs::read_to_string(release.file(LIST)).unwrap();
+    text.lines().filter_map(|line| line.strip_prefix(kind)?.split(' ').nth(1)).map(bytes).collect()
+}
+
 fn line<T: Serialize>(kind: &str, message: &T) -> String {
     let encoded = hex(&postcard::to_stdvec(message).unwrap());
     format!("{kind} {encoded} {}", serde_json::to_string(message).unwrap())
@@ -33,7 +40,8 @@ fn line<T: Serialize>(kind: &str, message: &T) -> String {
 
 /// Returns one line for each sample of a message type.
 fn sample_lines<T: Serialize + DeserializeOwned>(kind: &str) -> Vec<String> {
-    samples::<T>().iter().map(|example| line(kind, example)).collect()
+    // JSON cannot represent a map whose keys are arrays, so such maps are empty in the samples.
+    samples::<T>(|sample| serde_json::to_string(sample).is_ok()).iter().map(|example| line(kind, example)).collect()
 }
 
 /// Decodes released bytes with the current type, and formats the result as a line.

@@ -75,6 +75,14 @@ const COMMANDS: &[&str] = &[
     "certs --dir DIR/other request node n2 --host localhost --json",
     "certs --dir DIR/other sign DIR/other/n2.csr --json",
     "certs --dir DIR/other renew DIR/other/n1.crt --json",
+    "namespace create extra --ttl 1d --json",
+    "namespace create extra --ttl 2d --json",
+    "namespace set extra -w all --json",
+    "namespace list --json",
+    "namespace drop extra --yes --wait --json",
+    "certs --dir DIR/certs client leaked --all --json",
+    "certs --dir DIR/certs revoke DIR/certs/leaked.crt --json",
+    "certs revocations --json",
     "completions bash",
     "put k v --nonsense",
     "put k v --timeout nonsense --json",
@@ -240,5 +248,7 @@ async fn released_outputs_are_still_produced() {
     // A node reports only the request kinds that it has served. Requests of the kinds `dropped` and `upkeep` are
     // triggered by timers and may not have occurred yet, so ignore these two kinds.
     found.retain(|line| !["requests.dropped", "requests.upkeep"].iter().any(|kind| line.contains(kind)));
+    // The history of traffic has entries only if the commands above took long enough.
+    found.retain(|line| !line.starts_with("GET /cluster.hour[]"));
     lists::assert_compatible("outputs.txt", &found);
 }

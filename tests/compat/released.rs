@@ -11,25 +11,32 @@ use crate::processes::{command, output, stderr};
 pub(crate) struct Release {
     /// The abbreviated commit, which is also the name of the release's directory.
     pub(crate) name: &'static str,
+    /// The version that the release reports.
+    pub(crate) version: &'static str,
     /// The newest wire protocol that the release speaks.
     pub(crate) protocol: u16,
     /// Whether its nodes have a listener for Redis clients.
     pub(crate) serves_redis: bool,
-    /// Whether it can open an embedded store that the current code has written.
-    pub(crate) opens_current_store: bool,
-    program: OnceLock<String>,
+    /// Whether it can change namespaces and revoke certificates at run time.
+    pub(crate) has_catalog: bool,
 }
 
-pub(crate) static D87AF99: Release =
-    Release { name: "d87af99", protocol: 1, serves_redis: false, opens_current_store: false, program: OnceLock::new() };
+pub(crate) const D87AF99: Release =
+    Release { name: "d87af99", version: "0.1.0", protocol: 1, serves_redis: false, has_catalog: false };
 
-pub(crate) static B06A88B: Release =
-    Release { name: "b06a88b", protocol: 2, serves_redis: true, opens_current_store: false, program: OnceLock::new() };
+pub(crate) const B06A88B: Release =
+    Release { name: "b06a88b", version: "0.1.0", protocol: 2, serves_redis: true, has_catalog: false };
+
+pub(crate) const A67791E1: Release =
+    Release { name: "a67791e1", version: "0.2.0", protocol: 3, serves_redis: true, has_catalog: true };
 
 /// All releases, oldest first.
-pub(crate) static RELEASES: [&Release; 2] = [&D87AF99, &B06A88B];
+pub(crate) const RELEASES: [&Release; 3] = [&D87AF99, &B06A88B, &A67791E1];
 
-/// Turns each `async fn(&Release)` into one test per release, such as `rolling_upgrade::d87af99`.
+/// The newest release. It is the only release whose program the tests build and run.
+pub(crate) const PREVIOUS: &Release = RELEASES[RELEASES.len() - 1];
+
+/// Turns each `async fn(&Release)` into one test per release, such as `embedded_store_is_readable::d87af99`.
 macro_rules! test_each_release {
     ($($test:ident),+) => {$(
         mod $test {
@@ -41,6 +48,11 @@ macro_rules! test_each_release {
             #[tokio::test]
             async fn b06a88b() {
                 super::$test(&crate::released::B06A88B).await;
+            }
+
+            #[tokio::test]
+            async fn a67791e1() {
+                super::$test(&crate::released::A67791E1).await;
             }
         }
     )+};
@@ -56,16 +68,18 @@ impl Release {
     pub(crate) fn file(&self, name: &str) -> PathBuf {
         compat_dir().join(self.name).join(name)
     }
+}
 
-    /// Returns the path of the release's program, and builds it from the repository's history if necessary.
-    pub(crate) fn program(&self) -> &str {
-        self.program.get_or_init(|| {
-            let mut script = Command::new(compat_dir().join("released"));
-            let built = script.arg(self.name).env("CARGO_TARGET_DIR", target_dir()).output().unwrap();
-            assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
-            String::from_utf8(built.stdout).unwrap().trim_end().to_owned()
-        })
-    }
+/// Returns the path of the previous release's program, and builds it from the repository's history if necessary.
+pub(crate) fn previous_program() -> &'static str {
+    static PATH: OnceLock<String> = OnceLock::new();
+    PATH.get_or_init(|| {
+        let built = Command::new(compat_dir().join("released")).env("CARGO_TARGET_DIR", target_dir()).output().unwrap();
+        assert!(built.status.success(), "{}", stderr(&built));
+        let path = String::from_utf8(built.stdout).unwrap().trim_end().to_owned();
+        assert!(path.contains(PREVIOUS.name), "tests/compat/released must build {}, but built {path}", PREVIOUS.name);
+        path
+    })
 }
 
 /// Runs a client subcommand of `program`, which is either a released binary or the current binary. Asserts that the

@@ -23,9 +23,9 @@ struct Source {
     current: BTreeSet<Variant>,
 }
 
-/// Returns samples that together cover every enum variant in a type. Each sample contains at least one variant that no
-/// earlier sample contains.
-pub(crate) fn samples<T: for<'de> Deserialize<'de>>() -> Vec<T> {
+/// Returns usable samples that together cover every enum variant in a type. Each sample contains at least one variant
+/// that no earlier sample contains.
+pub(crate) fn samples<T: for<'de> Deserialize<'de>>(is_usable: impl Fn(&T) -> bool) -> Vec<T> {
     let mut source = Source { state: 1, covered: BTreeSet::new(), current: BTreeSet::new() };
     let (mut samples, mut misses) = (Vec::new(), 0);
     while misses < MISSES_MAX {
@@ -35,7 +35,7 @@ pub(crate) fn samples<T: for<'de> Deserialize<'de>>() -> Vec<T> {
         let result = T::deserialize(&mut source);
         let new = !source.current.is_subset(&source.covered);
         match result {
-            Ok(sample) if new || samples.is_empty() => {
+            Ok(sample) if (new || samples.is_empty()) && is_usable(&sample) => {
                 source.covered.append(&mut source.current);
                 samples.push(sample);
                 misses = 0;

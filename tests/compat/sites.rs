@@ -2,8 +2,9 @@
 
 use serde_json::Value;
 
+use crate::clients::ReleasedClient;
 use crate::processes::{Cluster, PROGRAM, command, eventually, output, stderr};
-use crate::released::{RELEASES, run};
+use crate::released::{RELEASES, previous_program, run};
 
 /// Runs a command of the current program, and returns its JSON output whether or not it succeeds.
 async fn json(config: &str, arguments: &[&str]) -> Value {
@@ -35,7 +36,7 @@ async fn start_remote_node(cluster: &mut Cluster) {
 
 #[tokio::test]
 async fn released_clients_work_in_a_cluster_with_sites() {
-    let programs = RELEASES.map(|release| release.program());
+    let previous = previous_program();
     let settings =
         ["--", "--set=cluster.partitions=16", "--set=timeouts.replica_ms=10000", "--set=timeouts.request_ms=25000"];
     let mut cluster = Cluster::start(&settings).await;
@@ -52,10 +53,17 @@ async fn released_clients_work_in_a_cluster_with_sites() {
 
     // With R = `each-quorum`, a read sees every write, whichever site the released client sent that write to.
     run(PROGRAM, &config, &["namespace", "set", "default", "-r", "each-quorum", "-w", "local-quorum"]).await;
-    for (index, program) in programs.into_iter().enumerate() {
-        for key in (0..8).map(|number| format!("released/{index}/{number}")) {
-            run(program, &config, &["put", &key, "value"]).await;
-            assert_eq!(run(program, &config, &["get", &key]).await, "value");
+    for key in (0..8).map(|number| format!("released/{number}")) {
+        run(previous, &config, &["put", &key, "value"]).await;
+        assert_eq!(run(previous, &config, &["get", &key]).await, "value");
+    }
+    for release in RELEASES {
+        for node in [0, 3] {
+            let mut client = ReleasedClient::connect(release, &cluster, node).await;
+            client.read_and_write("default").await;
+            // Before protocol 3, a zone name could not contain a site.
+            let names_sites = client.view().await.members.iter().any(|member| member.zone.as_str().contains('/'));
+            assert_eq!(names_sites, release.protocol >= 3, "{}", release.name);
         }
     }
 

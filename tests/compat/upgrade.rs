@@ -1,18 +1,15 @@
 //! A rolling upgrade of three nodes while clients of both versions send requests and verify the responses. The test
 //! includes a crash, and a rollback before the last node is upgraded.
 //!
-//! Plain reads and writes must never fail. Conditional writes may fail while the nodes run different versions, but they
-//! must be safe throughout and must succeed again once all nodes are upgraded.
-
-use std::path::Path;
+//! Plain reads and writes must never fail. Conditional writes may fail while a node restarts, but they must be safe
+//! throughout, and must succeed through every node while the nodes run different versions.
 
 use dynamomini::net::tls::newest_protocol;
-use dynamomini::types::NodeName;
 use dynamomini::wire::gossip::{MemberState, MemberStatus};
 use tokio::sync::oneshot;
 
 use crate::processes::{Cluster, PROGRAM, command, eventually, output, stderr};
-use crate::released::{B06A88B, D87AF99, Release, run, test_each_release};
+use crate::released::{PREVIOUS, previous_program, run};
 use crate::resp;
 use crate::steady::{Load, run_until};
 use crate::workload::Workload;
@@ -31,15 +28,13 @@ const SETTINGS: [&str; 6] = [
 ];
 const DATA_SET: [&str; 4] = ["--keys", "200", "--value-size", "uniform:24..2000"];
 
-test_each_release!(rolling_upgrade, nodes_report_their_protocols);
-
 /// Writes and reads keys with the released command line until the workload stops. Returns the number of keys.
-async fn released_clients(release: &Release, config: &str, workload: &Workload) -> usize {
+async fn released_clients(config: &str, workload: &Workload) -> usize {
     let mut count = 0;
     while !workload.is_stopped() {
         let (key, value) = (format!("released/{count}"), count.to_string());
-        run(release.program(), config, &["put", &key, &value]).await;
-        assert_eq!(run(release.program(), config, &["get", &key]).await, value, "{key}");
+        run(previous_program(), config, &["put", &key, &value]).await;
+        assert_eq!(run(previous_program(), config, &["get", &key]).await, value, "{key}");
         count += 1;
     }
     count
@@ -62,15 +57,10 @@ async fn crash(cluster: &mut Cluster, node: usize) {
     launch(cluster, node, PROGRAM).await;
 }
 
-/// Downgrades a node to `release` as docs/upgrading.md describes. If the release cannot open the node's store, the node
-/// starts empty and its peers refill it.
-async fn roll_back(cluster: &mut Cluster, node: usize, release: &Release) {
+/// Downgrades a node in place, as docs/upgrading.md describes.
+async fn roll_back(cluster: &mut Cluster, node: usize) {
     cluster.stop(node).await;
-    if !release.opens_current_store {
-        let store = Path::new(cluster.field(node, "dir")).join("data/store");
-        std::fs::rename(&store, store.with_extension("newer")).unwrap();
-    }
-    launch(cluster, node, release.program()).await;
+    launch(cluster, node, previous_program()).await;
 
     let (client, name) = (cluster.client().await, cluster.name(node));
     eventually("the node has caught up", async || {
@@ -80,23 +70,25 @@ async fn roll_back(cluster: &mut Cluster, node: usize, release: &Release) {
     client.close().await;
 }
 
-async fn rolling_upgrade(release: &Release) {
-    let old = release.program();
+#[tokio::test]
+async fn rolling_upgrade() {
+    let old = previous_program();
     let mut cluster = Cluster::start_from(old, &SETTINGS).await;
     let config = cluster.client_config();
     run(old, &config, &[&["bench", "load"][..], &DATA_SET].concat()).await;
 
     let client = cluster.client().await;
-    let workload = Workload::new(&cluster, release.serves_redis).await;
+    let workload = Workload::new(&cluster).await;
     let (end, ended) = oneshot::channel::<()>();
     let steps = Box::pin(async {
         workload.await_increments().await;
         for node in [0, 1] {
             workload.while_out_of_service(node, upgrade(&mut cluster, node)).await;
+            workload.await_increments().await;
         }
         workload.while_out_of_service(1, crash(&mut cluster, 1)).await;
         for node in [1, 0] {
-            workload.while_out_of_service(node, roll_back(&mut cluster, node, release)).await;
+            workload.while_out_of_service(node, roll_back(&mut cluster, node)).await;
         }
         for node in 0..3 {
             workload.while_out_of_service(node, upgrade(&mut cluster, node)).await;
@@ -107,8 +99,7 @@ async fn rolling_upgrade(release: &Release) {
         end.send(()).unwrap();
     });
     let load = run_until(&client, LOAD, "steady", async { ended.await.unwrap() });
-    let (report, released, (), ()) =
-        tokio::join!(load, released_clients(release, &config, &workload), workload.run(), steps);
+    let (report, released, (), ()) = tokio::join!(load, released_clients(&config, &workload), workload.run(), steps);
     assert!(report.mismatches.is_empty() && report.errors.is_empty(), "{:?} {:?}", report.mismatches, report.errors);
     assert!(report.latencies.len() > 100 && released > 2, "{} {released}", report.latencies.len());
     workload.check().await;
@@ -135,95 +126,41 @@ async fn rolling_upgrade(release: &Release) {
     assert_eq!(run(old, &config, &["get", "lock"]).await, "first");
 }
 
-async fn nodes_report_their_protocols(release: &Release) {
-    let mut cluster = Cluster::start_from(release.program(), &SETTINGS).await;
+#[tokio::test]
+async fn features_work_in_a_mixed_cluster() {
+    let mut cluster = Cluster::start_from(previous_program(), &SETTINGS).await;
     upgrade(&mut cluster, 0).await;
-    let upgraded = cluster.name(0);
+    let (config, upgraded) = (cluster.client_config(), cluster.name(0));
+    let is_known = |member: &MemberStatus| {
+        let release = match member.name == upgraded {
+            true => (env!("CARGO_PKG_VERSION"), u16::from(newest_protocol())),
+            false => (PREVIOUS.version, PREVIOUS.protocol),
+        };
+        member.state == MemberState::Alive && (member.software.as_str(), member.protocol) == release
+    };
     for node in 0..cluster.size() {
         let client = cluster.pinned(node).await;
-        let protocol = |name: &NodeName| if *name == upgraded { newest_protocol().into() } else { release.protocol };
-        let is_known = |member: &MemberStatus| {
-            member.state == MemberState::Alive
-                && member.protocol == protocol(&member.name)
-                && (member.software == env!("CARGO_PKG_VERSION")) == (member.name == upgraded)
-        };
-        eventually("all members are alive and report their protocols", async || {
+        eventually("all members are alive and report their releases", async || {
             client.members().await.is_ok_and(|report| report.members.iter().all(is_known))
         })
         .await;
         client.close().await;
     }
 
-    // Most nodes still run the older release, which has no pub/sub. The upgraded node must not count those nodes as
-    // unreachable.
-    if release.serves_redis {
-        let address = cluster.field(0, "redis");
-        assert_eq!(resp::call(address, "SUBSCRIBE news").await.unwrap(), "subscribe news 1");
-        assert_eq!(resp::call(address, "PUBLISH other hello").await.unwrap(), "0");
-        assert_eq!(resp::call(address, "PUBSUB NUMSUB other").await.unwrap(), "other 0");
-
-        // Older nodes do not report their Redis addresses, but `CLUSTER SLOTS` must still list them.
-        let port = cluster.field(2, "redis").rsplit(':').next().unwrap();
-        let is_announced = |slots: String| slots.contains(&format!(" 16383 127.0.0.1 {port} "));
-        eventually("n3 is announced", async || is_announced(resp::call(address, "CLUSTER SLOTS").await.unwrap())).await;
-
-        resp::call(address, "SET key value").await.unwrap();
-        let error = resp::call(address, "COPY key key DB 1").await.unwrap_err().to_string();
-        assert!(error.starts_with("TRYAGAIN") && error.contains("requires an upgraded cluster"), "{error}");
-    }
-
-    assert_catalog_is_rejected(&cluster, &[0, 1], 1).await;
-
-    // A member that runs an older release prevents catalog changes, even while that member is down.
-    upgrade(&mut cluster, 1).await;
-    cluster.stop(2).await;
-    assert_catalog_is_rejected(&cluster, &[0, 1], 2).await;
-}
-
-/// Checks that the catalog cannot be changed through any of `nodes`, and that the error names the node `old`, which
-/// still runs an older release.
-async fn assert_catalog_is_rejected(cluster: &Cluster, nodes: &[usize], old: usize) {
-    let certificate = cluster.dir().join("certs/n3.crt").display().to_string();
-    let commands = [["namespace", "create", "early"], ["certs", "revoke", certificate.as_str()]];
-    for (node, subcommand) in nodes.iter().flat_map(|node| commands.map(|subcommand| (node, subcommand))) {
-        let (node, config) = (cluster.name(*node), cluster.client_config());
-        let arguments = [&subcommand[..], &["--node", node.as_str(), "--config", &config]].concat();
-        let result = output(command(PROGRAM, &arguments)).await;
-        let error = stderr(&result);
-        let (_, members) = error.split_once("requires an upgraded cluster").unwrap_or_else(|| panic!("{error}"));
-        assert!(result.status.code() == Some(1) && members.contains(cluster.name(old).as_str()), "{error}");
-    }
-}
-
-/// While most owners run an older release, a transaction is executed as a read followed by a conditional write. During
-/// that time, `WATCH` is unavailable, and so are scripts that access a key.
-#[tokio::test]
-async fn transactions_during_upgrade() {
-    let mut cluster = Cluster::start_from(B06A88B.program(), &SETTINGS).await;
-    upgrade(&mut cluster, 0).await;
-    let call = async |commands: &str| resp::call(cluster.field(0, "redis"), &commands.replace("; ", "\r\n")).await;
-
-    eventually("the transaction succeeds", async || {
-        call("MULTI; SET k 1; INCR k; EXEC").await.is_ok_and(|replies| replies == "OK QUEUED QUEUED OK 2")
-    })
-    .await;
-    let error = call("WATCH k; MULTI; INCR k; EXEC").await.unwrap_err().to_string();
-    assert!(error.starts_with("EXECABORT ") && error.contains("rolling upgrade"), "{error}");
-    let error = call("EVAL \"return redis.call('incr', KEYS[1])\" 1 k").await.unwrap_err().to_string();
-    assert!(error.starts_with("ERR ") && error.contains("finish the upgrade"), "{error}");
-    assert_eq!(call("GET k").await.unwrap(), "2");
-}
-
-#[tokio::test]
-async fn watch_reports_nodes_that_are_too_old() {
-    let cluster = Cluster::start_from(D87AF99.program(), &SETTINGS).await;
-    let mut watch = command(PROGRAM, &["watch"]);
-    watch.env("DYNAMOMINI_CLIENT_CONFIG", cluster.client_config());
-    let result = output(watch).await;
-    assert_eq!(result.status.code(), Some(1));
     for node in 0..cluster.size() {
-        let reason =
-            format!("{}: the node supports protocol 1, but this request needs 2; upgrade it", cluster.name(node));
-        assert!(stderr(&result).contains(&reason), "{}", stderr(&result));
+        let name = cluster.name(node);
+        run(PROGRAM, &config, &["namespace", "create", name.as_str(), "--node", name.as_str()]).await;
+
+        let address = cluster.field(node, "redis");
+        let call = async |commands: &str| resp::call(address, &commands.replace("; ", "\r\n")).await.unwrap();
+        assert_eq!(call("SUBSCRIBE news").await, "subscribe news 1");
+        assert_eq!(call("PUBLISH other hello").await, "0");
+        // With several keys, nodes of both releases are likely to run commands that the other release has forwarded.
+        for key in (0..8).map(|number| format!("{name}/{number}")) {
+            assert_eq!(call(&format!("MULTI; SET {key} 1; INCR {key}; EXEC")).await, "OK QUEUED QUEUED OK 2");
+            assert_eq!(call(&format!("WATCH {key}; MULTI; INCR {key}; EXEC")).await, "OK OK QUEUED 3");
+            assert_eq!(call(&format!("EVAL \"return redis.call('incr', KEYS[1])\" 1 {key}")).await, "4");
+            assert_eq!(call(&format!("EXPIRE {key} 1000; GETDEL {key}; EXISTS {key}")).await, "1 4 0");
+        }
     }
 }

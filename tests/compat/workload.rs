@@ -32,7 +32,7 @@ pub(crate) struct Workload {
 struct Node {
     /// A client that uses only this node as its coordinator.
     client: Client,
-    redis_address: Option<String>,
+    redis_address: String,
     /// Incremented when the node leaves service and when it returns, so an odd value means out of service.
     generation: Cell<u32>,
     /// Number of confirmed `SET`s through this node. Each is confirmed by a `GET` through the next node.
@@ -66,7 +66,7 @@ impl Counter {
         format!("{:06},", self.attempts.replace(self.attempts.get() + 1))
     }
 
-    /// Records the outcome of an increment. Errors are allowed while the nodes run different versions.
+    /// Records the outcome of an increment. Errors are allowed, because nodes restart.
     fn record(&self, node: usize, token: String, outcome: Result<usize, impl ToString>) {
         match outcome {
             Ok(length) => self.acknowledged.borrow_mut().push(Increment { node, token, length }),
@@ -111,12 +111,12 @@ async fn increment_native(client: &Client, token: &str) -> Result<usize, ClientE
 }
 
 impl Workload {
-    pub(crate) async fn new(cluster: &Cluster, with_redis: bool) -> Self {
+    pub(crate) async fn new(cluster: &Cluster) -> Self {
         let mut nodes = Vec::new();
         for node in 0..cluster.size() {
             nodes.push(Node {
                 client: cluster.pinned(node).await,
-                redis_address: with_redis.then(|| cluster.field(node, "redis").to_owned()),
+                redis_address: cluster.field(node, "redis").to_owned(),
                 generation: Cell::new(0),
                 plain_successes: Cell::new(0),
             });
@@ -146,14 +146,14 @@ impl Workload {
     }
 
     /// Takes a node out of service while `restart` runs, as a load balancer would. Then waits until a plain `SET` has
-    /// succeeded through every node that has a Redis listener.
+    /// succeeded through every node.
     pub(crate) async fn while_out_of_service(&self, node: usize, restart: impl Future<Output = ()>) {
         let generation = &self.nodes[node].generation;
         generation.set(generation.get() + 1);
         restart.await;
         generation.set(generation.get() + 1);
 
-        for node in self.nodes.iter().filter(|node| node.redis_address.is_some()) {
+        for node in &self.nodes {
             let before = node.plain_successes.get();
             eventually("SET and GET succeed", async || {
                 assert_eq!(*self.plain_failures.borrow(), [""; 0]);
@@ -165,10 +165,7 @@ impl Workload {
 
     /// Waits until every node has acknowledged further increments of each counter.
     pub(crate) async fn await_increments(&self) {
-        let with_redis = self.nodes[0].redis_address.is_some();
-        for (key, counter) in
-            [(NATIVE_KEY, &self.native)].into_iter().chain(with_redis.then_some((REDIS_KEY, &self.redis)))
-        {
+        for (key, counter) in [(NATIVE_KEY, &self.native), (REDIS_KEY, &self.redis)] {
             let before: Vec<usize> = (0..self.nodes.len()).map(|node| counter.acknowledged_by(node)).collect();
             for (node, before) in before.into_iter().enumerate() {
                 let description =
@@ -184,9 +181,7 @@ impl Workload {
         for node in &self.nodes {
             let all = GetOptions { r: Some(Consistency::All), ..GetOptions::default() };
             self.native.check(NATIVE_KEY, &merge_siblings(&node.client.get_with(NATIVE_KEY, all).await.unwrap()));
-            if let Some(address) = &node.redis_address {
-                self.redis.check(REDIS_KEY, &resp::call(address, &format!("GET {REDIS_KEY}")).await.unwrap());
-            }
+            self.redis.check(REDIS_KEY, &resp::call(&node.redis_address, &format!("GET {REDIS_KEY}")).await.unwrap());
         }
     }
 
@@ -210,7 +205,7 @@ impl Workload {
     }
 
     async fn redis_worker(&self, node: usize) {
-        let Some(address) = &self.nodes[node].redis_address else { return };
+        let address = &self.nodes[node].redis_address;
         while self.next_turn(node).await {
             let token = self.redis.next_token();
             let outcome = resp::call(address, &format!("APPEND {REDIS_KEY} {token}")).await;
@@ -221,7 +216,7 @@ impl Workload {
     /// Repeatedly writes a key through `node` and reads it back through the next node that is in service.
     async fn plain_worker(&self, node: usize) {
         let mut value = 0;
-        while self.nodes[node].redis_address.is_some() && self.next_turn(node).await {
+        while self.next_turn(node).await {
             value += 1;
             if !self.expect_response(node, &format!("SET plain/{node} {value}"), "OK").await {
                 continue;
@@ -239,7 +234,7 @@ impl Workload {
     async fn expect_response(&self, node: usize, command: &str, expected: &str) -> bool {
         let Node { redis_address, generation, .. } = &self.nodes[node];
         let generation_before = generation.get();
-        match resp::call(redis_address.as_ref().unwrap(), command).await {
+        match resp::call(redis_address, command).await {
             Ok(response) if response == expected => return true,
             Err(_) if generation.get() != generation_before => {}
             outcome => self.plain_failures.borrow_mut().push(format!("node {node}: {command}: {outcome:?}")),
