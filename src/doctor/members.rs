@@ -66,6 +66,19 @@ fn diagnose_member(query: &QueryResult, queries: &[QueryResult]) -> Option<Findi
     let observations = Observations::new(&query.node, queries);
     let down_or_left = observations.down_or_left();
     let connect_failures = observations.connect_failures();
+    // A health report describes a connection failure only as text. Both sides of a connection that was rejected because
+    // of a release report the same text, which names the older node.
+    let too_old = format!("node {node} is too old");
+    if let Some((observer, failure)) = connect_failures.iter().find(|(_, failure)| failure.error.contains(&too_old)) {
+        return Some(Finding {
+            kind: Kind::AddressUnreachable,
+            severity: Severity::Critical,
+            nodes: vec![node.clone()],
+            summary: format!("{node} runs a release that is too old for this cluster"),
+            evidence: format!("{observer} rejects it: {}", failure.error),
+            remedy: "upgrade one release at a time, as the upgrade guide describes".to_owned(),
+        });
+    }
     // Require a strict majority. If only half of the other members consider this member down, those observers may
     // themselves be cut off by a network partition.
     if query.report.is_err() && 2 * down_or_left.len() > observations.others {

@@ -7,8 +7,9 @@ use tokio::time::Instant;
 
 use crate::net::counters::{HandshakeFailure, NetCounters};
 use crate::net::error::CloseCode;
+use crate::net::identity::Identity;
 use crate::net::peer::Peer;
-use crate::net::tls::KeyUsage;
+use crate::net::tls::{KeyUsage, OLDEST_NODE_PROTOCOL, too_old_message};
 use crate::net::transit;
 use crate::net::trust::{Distrust, Monitor, Trust};
 
@@ -74,6 +75,14 @@ impl Authenticator {
         let peer = Peer::new(quic, &chain);
         let peer = peer.map_err(|error| Rejection { kind: HandshakeFailure::Role, message: error.to_string() })?;
         let peer = Arc::new(peer);
+
+        // Every connection between two nodes passes this check, whichever side opened it. It cannot be left to the
+        // protocol negotiation, because clients may still use the old versions and only the certificate shows the role.
+        if peer.protocol() < OLDEST_NODE_PROTOCOL
+            && let (Identity::Node(name), Identity::Node(_)) = (peer.identity(), self.trust.material().identity())
+        {
+            return Err(Rejection { kind: HandshakeFailure::Protocol, message: too_old_message(name) });
+        }
 
         let disconnect = {
             let (quic, peer, counters) = (quic.clone(), peer.clone(), self.counters.clone());

@@ -30,6 +30,7 @@ mod commands;
 mod data;
 mod examples;
 mod messages;
+mod old_nodes;
 mod outputs;
 mod sites;
 mod upgrade;

@@ -146,12 +146,6 @@ impl Layout {
         Copies { now: factor_in(&self.current), next: factor_in(self.last_placement()) }
     }
 
-    /// Returns whether either placement names a site.
-    #[cfg(feature = "server")]
-    pub(crate) fn names_sites(&self) -> bool {
-        self.current.names_sites() || self.last_placement().names_sites()
-    }
-
     /// Returns all members that have a role in the current or the next placement.
     pub fn members(&self) -> BTreeMap<&NodeName, &Role> {
         let next = self.next.iter().flat_map(|next| &next.placement.roles);

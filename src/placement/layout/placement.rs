@@ -76,12 +76,6 @@ impl Placement {
         sites
     }
 
-    /// Returns whether the placement names any site, so that releases without sites cannot decode it.
-    #[cfg(feature = "server")]
-    pub(crate) fn names_sites(&self) -> bool {
-        self.site_counts() > 0 || self.roles.values().any(|role| role.zone.names_site())
-    }
-
     /// Removes all site names.
     pub(crate) fn remove_sites(&mut self) {
         self.copies.retain(|name, _| name.split_site().1.is_none());

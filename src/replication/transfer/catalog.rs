@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::model::hash::ClusterHash;
 use crate::model::types::NodeName;
+use crate::net::tls::{OLDEST_NODE_PROTOCOL, too_old_message};
 use crate::placement::catalog::{CatalogChange, CatalogError};
 use crate::placement::layout::{Change, ChangeError};
 use crate::placement::view::ClusterView;
@@ -99,23 +100,23 @@ impl Rebalancer {
         if old.is_empty() { Ok(()) } else { Err(ServeError::Unavailable(catalog::upgrade_incomplete(&old))) }
     }
 
-    /// Checks whether the change involves a node whose release is too old for the catalog or for sites. If so, returns
-    /// the error with which the change must be rejected.
+    /// Checks whether the change involves a node whose release is too old. If so, returns the error with which the
+    /// change must be rejected.
     pub(super) async fn check_new_member(&self, change: &Change) -> Result<Option<ChangeError>, ServeError> {
         if change.names_site() {
             self.check_upgraded().await?;
         }
         let (Change::Join { name, .. } | Change::Replace { new: name, .. }) = change else { return Ok(None) };
-        if self.views.catalog().version == 0 && !self.view().layout().names_sites() {
+        // A node that is too old cannot connect to this node. It can still appear alive in gossip, through a member
+        // that runs the previous release.
+        if self.peer(ClusterHash::node_id(name)).is_connected() {
             return Ok(None);
         }
 
         let gossiped = self.gossip.report().await?.members;
-        Ok(self.predates_catalog(name, &gossiped).then(|| {
-            ChangeError::Limit(format!(
-                "{name} runs an older release, without revocations, namespace changes or sites; upgrade it first"
-            ))
-        }))
+        let is_too_old =
+            |member: &MemberStatus| member.name == *name && member.protocol < u16::from(OLDEST_NODE_PROTOCOL);
+        Ok(gossiped.iter().any(is_too_old).then(|| ChangeError::Limit(too_old_message(name))))
     }
 
     /// Returns whether a node is known to run a release that does not support the catalog. If the node is not
