@@ -38,4 +38,27 @@ async fn debian_package_is_complete() {
     ] {
         assert!(listed.contains(file), "{file}: {listed}");
     }
+
+    let mut extract = Command::new("dpkg-deb");
+    extract.arg("--extract").arg(dir.path().join("debian/dynamomini.deb")).arg(dir.path().join("root"));
+    assert!(output(extract).await.status.success());
+    check_notices(&std::fs::read_to_string(dir.path().join("root/usr/share/doc/dynamomini/copyright")).unwrap());
+}
+
+/// Checks that the copyright file has a notice for each direct dependency, and for the C code that dependencies bundle.
+fn check_notices(copyright: &str) {
+    let headings = copyright.lines().filter_map(|line| line.strip_prefix("Notice of "));
+    let crates: Vec<&str> =
+        headings.flat_map(|list| list.split(", ")).filter_map(|name| name.split(' ').next()).collect();
+
+    let manifest: toml::Table = include_str!("../../Cargo.toml").parse().unwrap();
+    for name in manifest["dependencies"].as_table().unwrap().keys() {
+        assert!(crates.contains(&name.as_str()), "{name} has no notice");
+    }
+    assert!(crates.contains(&"rustls-webpki"), "an indirect dependency has no notice");
+    assert!(!crates.contains(&"proptest"), "a dependency of the tests is listed");
+    // The copyright holders of Lua, mimalloc, and the elliptic curve code in ring.
+    for holder in ["Lua.org, PUC-Rio", "Microsoft Corporation, Daan Leijen", "the fiat-crypto authors"] {
+        assert!(copyright.contains(holder), "the notice of {holder} is missing");
+    }
 }
