@@ -6,20 +6,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::source::{Source, Violation, is_within};
+use crate::source::{Import, Source, Violation, is_within};
 
-/// The files of a crate by module path.
-type Modules<'a> = BTreeMap<String, &'a Source>;
+/// The files of a crate and their imports, by module path.
+type Modules<'a> = BTreeMap<String, (&'a Source, Vec<Import>)>;
 
 /// Returns a violation for each module of the crate at `root` that is part of a cycle. Test code is ignored.
 pub(crate) fn find(root: &str, sources: &[Source]) -> Vec<Violation> {
-    let modules: Modules<'_> =
-        sources.iter().filter(|source| !source.test_only).map(|source| (source.module(root), source)).collect();
+    let modules: Modules<'_> = sources
+        .iter()
+        .filter(|source| !source.test_only)
+        .map(|source| (source.module(root), (source, source.imports(root))))
+        .collect();
 
     let mut graph: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for (module, source) in &modules {
-        for import in source.imports(root) {
-            let target = defining_module(&import.path, root, &modules);
+    for (module, (_, imports)) in &modules {
+        for import in imports {
+            let target = defining_module(&import.path, &modules);
             if let Some((from, to)) = siblings(module, target) {
                 graph.entry(from).or_default().insert(to);
             }
@@ -37,7 +40,7 @@ pub(crate) fn find(root: &str, sources: &[Source]) -> Vec<Violation> {
         let remaining: BTreeSet<&str> = graph.keys().copied().collect();
         graph.values_mut().for_each(|targets| targets.retain(|target| remaining.contains(target)));
     }
-    let violation = |(module, targets)| modules[module].violation(0, format!("in an import cycle with {targets:?}"));
+    let violation = |(module, targets)| modules[module].0.violation(0, format!("in an import cycle with {targets:?}"));
     graph.into_iter().map(violation).collect()
 }
 
@@ -49,13 +52,13 @@ fn siblings<'a>(from: &'a str, to: &'a str) -> Option<(&'a str, &'a str)> {
 }
 
 /// Returns the module that defines the item at `path`, following a re-export from a directory's `mod.rs`.
-fn defining_module<'a>(path: &str, root: &str, modules: &'a Modules<'_>) -> &'a str {
+fn defining_module<'a>(path: &str, modules: &'a Modules<'_>) -> &'a str {
     let closest =
         |path: &str| modules.iter().filter(|(name, _)| is_within(path, name)).max_by_key(|(name, _)| name.len());
-    let Some((name, source)) = closest(path) else { return "" };
+    let Some((name, (_, imports))) = closest(path) else { return "" };
     let item = path[name.len()..].split("::").nth(1);
 
-    let mut reexports = source.imports(root).into_iter().filter(|import| import.is_reexport);
+    let mut reexports = imports.iter().filter(|import| import.is_reexport);
     let reexport = reexports.find(|import| import.path.rsplit("::").next() == item);
     reexport.and_then(|import| closest(&import.path)).map_or(name, |(name, _)| name)
 }
