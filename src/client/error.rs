@@ -161,15 +161,9 @@ impl ClientError {
         match self {
             Self::Quorum(error) => error.may_appear,
             Self::Unreachable(unreachable) => unreachable.maybe,
-            Self::Rejected(ServeError::Deadline(_) | ServeError::Uncertain(_))
-            | Self::Protocol(_)
-            | Self::Uncertain(_) => true,
-            Self::Rejected(_)
-            | Self::Config(_)
-            | Self::Refused(_)
-            | Self::Condition(_)
-            | Self::Behind
-            | Self::Closed => false,
+            Self::Rejected(error) => error.may_have_applied(),
+            Self::Protocol(_) | Self::Uncertain(_) => true,
+            Self::Config(_) | Self::Refused(_) | Self::Condition(_) | Self::Behind | Self::Closed => false,
         }
     }
 

@@ -183,7 +183,7 @@ impl Access {
     /// if the connection must be closed.
     pub(super) fn check(&self, current: Option<&Principal>) -> Result<Option<Principal>, CommandError> {
         if let (Some(reason), Transport::Certificate { identity, .. }) = (self.verdict.distrust(), &self.transport) {
-            return Err(CommandError::prefixed("NOPERM", reason.message(identity)));
+            return Err(CommandError::denied(reason.message(identity)));
         }
         if let Some(exclusion) = self.control.local.exclusion() {
             return Err(CommandError::err(format!("{exclusion}; connect to another node")));

@@ -122,9 +122,9 @@ impl MemoryBudget {
             return Ok(());
         }
         let limit = limits::REDIS_BUFFERS_MAX;
-        Err(CommandError(
-            format!("UNAVAILABLE this node has reached its limit of {limit} buffered bytes for Redis clients").into(),
-        ))
+        Err(CommandError::unavailable(format!(
+            "this node has reached its limit of {limit} buffered bytes for Redis clients"
+        )))
     }
 }
 

@@ -349,9 +349,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             Timeout::Subscribe => {
                 // Closing makes the client try again, possibly on another node.
-                self.close_with(CommandError::from_static(
-                    "UNAVAILABLE failed to subscribe: most nodes are unreachable",
-                ));
+                self.close_with(CommandError::unavailable("failed to subscribe: most nodes are unreachable"));
                 Ok(())
             }
             Timeout::UnreadReplies => {

@@ -110,7 +110,7 @@ impl TransactionReply {
             Self::Committed(replies) => {
                 Ok(replies.into_iter().map(|reply| Reply::from_encoded(reply.0).into()).collect())
             }
-            Self::Aborted(error) => Err(CommandError(error.into())),
+            Self::Aborted(error) => Err(CommandError::verbatim(error)),
         }
     }
 }

@@ -107,8 +107,8 @@ pub(super) async fn transact(
 pub(super) fn authorize(scope: &CommandScope, key: Option<&[u8]>) -> Result<(), CommandError> {
     let Identity::Client { name, grants } = &scope.principal()?.identity else { return Ok(()) };
     if !grants.allows_anywhere(Permission::Script) {
-        let text = format!("NOPERM client {name} needs the script grant, which * does not include; grant *+script");
-        return Err(CommandError(text.into()));
+        let text = format!("client {name} needs the script grant, which * does not include; grant *+script");
+        return Err(CommandError::denied(text));
     }
     key.map_or(Ok(()), |key| scope.validate(key, &[Permission::Script]))
 }
@@ -211,7 +211,7 @@ async fn complete(
     }
     let replies = outcome.into_replies().map_err(|error| scope.explain(key.unwrap_or_default(), error))?;
     for (args, reply) in commands.iter().zip(&replies) {
-        if matches!(reply, Reply::Error(CommandError(text)) if text.starts_with(lua::COMPILE_ERROR)) {
+        if matches!(reply, Reply::Error(error) if error.text.starts_with(lua::COMPILE_ERROR)) {
             scope.server.scripts.cache.remove(&args[1]);
         }
     }
@@ -229,8 +229,8 @@ async fn complete(
         .collect();
     match join_all(published).await.into_iter().find_map(Result::err) {
         // The error must start with `UNCERTAIN`. Any other error code would tell the client that nothing was written.
-        Some(CommandError(error)) => {
-            Err(CommandError(format!("UNCERTAIN the script was applied, but failed to publish: {error}").into()))
+        Some(error) => {
+            Err(CommandError::uncertain(format!("the script was applied, but failed to publish: {}", error.text)))
         }
         None => Ok(replies),
     }

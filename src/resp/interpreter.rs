@@ -92,7 +92,7 @@ type TransactionResult = Result<(KeyChange, Vec<Blob>), CommandError>;
 fn transaction_effect<R: Serialize>(result: TransactionResult, reply: impl FnOnce(TransactionReply) -> R) -> Effect {
     let (change, outcome) = match result {
         Ok((change, replies)) => (change, TransactionReply::Committed(replies)),
-        Err(error) => (KeyChange::Keep, TransactionReply::Aborted(error.0.into_owned())),
+        Err(error) => (KeyChange::Keep, TransactionReply::Aborted(error.text.into_owned())),
     };
     // Encoding into a `Vec` cannot fail.
     let reply = postcard::to_extend(&reply(outcome), Vec::new()).unwrap_or_default().into();
@@ -140,13 +140,14 @@ fn run_transaction(
             )));
         }
 
-        let result = match scripts.as_deref_mut().and_then(|runner| Some((runner, EvalKind::of(args)?))) {
-            Some((runner, kind)) => runner.run(&mut workspace, kind, args)?,
-            None => workspace.run(command, args),
-        };
-        let reply = match result {
-            Err(denial) if denial == envelope::PUT_DENIED || denial == envelope::DELETE_DENIED => return Err(denial),
-            result => Reply::from(result),
+        let reply = match scripts.as_deref_mut().and_then(|runner| Some((runner, EvalKind::of(args)?))) {
+            Some((runner, kind)) => Reply::from(runner.run(&mut workspace, kind, args)?),
+            None => match workspace.run(command, args) {
+                Err(denial) if denial == envelope::PUT_DENIED || denial == envelope::DELETE_DENIED => {
+                    return Err(denial);
+                }
+                result => Reply::from(result),
+            },
         };
         size += reply.size();
         if size > limits::REDIS_TRANSACTION_REPLY_MAX {

@@ -55,9 +55,8 @@ fn authorize(
         let namespace = server.namespace(0, prefix);
         if !grants.allows(permission, namespace, prefix) {
             let name = name.escape_ascii();
-            let text =
-                format!("NOPERM client {client} needs the {permission} grant for '{name}' in namespace {namespace}");
-            return Err(CommandError(text.into()));
+            let text = format!("client {client} needs the {permission} grant for '{name}' in namespace {namespace}");
+            return Err(CommandError::denied(text));
         }
     }
     Ok(())

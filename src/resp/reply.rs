@@ -38,7 +38,24 @@ pub(super) enum Reply {
 
 /// An error reply: a machine-readable prefix such as `ERR`, a space, and a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct CommandError(pub(super) Cow<'static, str>);
+pub(super) struct CommandError {
+    pub(super) text: Cow<'static, str>,
+    pub(super) kind: ErrorKind,
+}
+
+/// The listener's knowledge of why a command failed. It is never derived from an error's text, because a script can
+/// return any text.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ErrorKind {
+    /// The command was not applied, and may succeed later.
+    Unavailable,
+    /// The command may have been applied.
+    Uncertain,
+    /// The client lacks a grant.
+    Denied,
+    /// Any other error, including every error reply that an owner of the key has produced.
+    Other,
+}
 
 /// The outcome of a command.
 pub(super) type CommandResult = Result<Reply, CommandError>;
@@ -51,22 +68,42 @@ impl CommandError {
     pub(super) const NOT_A_FLOAT: Self = Self::from_static("ERR value is not a valid float");
     /// The error that replaces an `UNCERTAIN` error if the transaction or script only reads, and therefore cannot have
     /// changed anything.
-    pub(super) const READ_UNAVAILABLE: Self = Self::from_static("UNAVAILABLE the owners of the key did not respond");
+    pub(super) const READ_UNAVAILABLE: Self =
+        Self { text: Cow::Borrowed("UNAVAILABLE the owners of the key did not respond"), kind: ErrorKind::Unavailable };
     pub(super) const NO_SUCH_KEY: Self = Self::from_static("ERR no such key");
-    pub(super) const MALFORMED_REPLY: Self =
-        Self::from_static("UNCERTAIN the node that ran the command sent a malformed reply");
+    pub(super) const MALFORMED_REPLY: Self = Self {
+        text: Cow::Borrowed("UNCERTAIN the node that ran the command sent a malformed reply"),
+        kind: ErrorKind::Uncertain,
+    };
     pub(super) const OUT_OF_RANGE: Self = Self::from_static("ERR index out of range");
 
     pub(super) const fn from_static(text: &'static str) -> Self {
-        Self(Cow::Borrowed(text))
+        Self { text: Cow::Borrowed(text), kind: ErrorKind::Other }
+    }
+
+    /// Creates an error that is passed on unchanged, whatever its prefix is.
+    pub(super) fn verbatim(text: impl Into<String>) -> Self {
+        Self { text: Cow::Owned(text.into()), kind: ErrorKind::Other }
     }
 
     pub(super) fn err(text: impl std::fmt::Display) -> Self {
-        Self(Cow::Owned(format!("ERR {text}")))
+        Self::prefixed("ERR", text)
     }
 
     pub(super) fn prefixed(prefix: &str, text: impl std::fmt::Display) -> Self {
-        Self(Cow::Owned(format!("{prefix} {text}")))
+        Self::verbatim(format!("{prefix} {text}"))
+    }
+
+    pub(super) fn unavailable(text: impl std::fmt::Display) -> Self {
+        Self { kind: ErrorKind::Unavailable, ..Self::prefixed("UNAVAILABLE", text) }
+    }
+
+    pub(super) fn uncertain(text: impl std::fmt::Display) -> Self {
+        Self { kind: ErrorKind::Uncertain, ..Self::prefixed("UNCERTAIN", text) }
+    }
+
+    pub(super) fn denied(text: impl std::fmt::Display) -> Self {
+        Self { kind: ErrorKind::Denied, ..Self::prefixed("NOPERM", text) }
     }
 
     pub(super) fn wrong_arity(command: &str) -> Self {
@@ -80,23 +117,27 @@ impl CommandError {
 
     /// Converts the error of a request that changed nothing. A transient error gets the prefix `UNAVAILABLE`.
     pub(super) fn from_read(error: &ServeError) -> Self {
-        let prefix = match error {
-            ServeError::Forbidden(_) => "NOPERM",
-            error if error.retry_after().is_some() => "RATELIMITED",
-            error if error.is_retryable() => "UNAVAILABLE",
-            _ => "ERR",
-        };
-        Self(Cow::Owned(format!("{prefix} {error}")))
+        match error {
+            ServeError::Forbidden(_) => Self::denied(error),
+            error if error.retry_after().is_some() => Self::prefixed("RATELIMITED", error),
+            error if error.is_retryable() => Self::unavailable(error),
+            _ => Self::err(error),
+        }
     }
 
     /// Converts the error of a write. The prefix is `UNCERTAIN` if the write may have been applied.
     pub(super) fn from_write(error: &ServeError) -> Self {
-        if may_have_applied(error) { Self(Cow::Owned(format!("UNCERTAIN {error}"))) } else { Self::from_read(error) }
+        if error.may_have_applied() { Self::uncertain(error) } else { Self::from_read(error) }
     }
 
     /// Returns whether the command may have been applied despite this error.
     pub(super) fn is_uncertain(&self) -> bool {
-        self.0.starts_with("UNCERTAIN ")
+        self.kind == ErrorKind::Uncertain
+    }
+
+    /// Returns the text without its prefix.
+    fn reason(&self) -> &str {
+        self.text.split_once(' ').map_or(&self.text, |(_, reason)| reason)
     }
 
     /// Turns the error for one key into the error for a multi-key command. The result is `UNCERTAIN` if the command has
@@ -105,23 +146,13 @@ impl CommandError {
         if !changed_other_keys || self.is_uncertain() {
             return self;
         }
-        let reason = self.0.split_once(' ').map_or(&*self.0, |(_, reason)| reason);
-        Self(Cow::Owned(format!("UNCERTAIN the command may have been applied to some of its keys: {reason}")))
+        Self::uncertain(format!("the command may have been applied to some of its keys: {}", self.reason()))
     }
 
     /// Returns the `TRYAGAIN` form of an `UNAVAILABLE` error. Both mean that the command was not applied, but client
     /// libraries react to `TRYAGAIN` by resending the whole pipeline.
     pub(super) fn as_try_again(&self) -> Option<Self> {
-        self.0.strip_prefix("UNAVAILABLE ").map(|reason| Self(Cow::Owned(format!("TRYAGAIN {reason}"))))
-    }
-}
-
-/// Returns whether a write may have been applied despite this error.
-pub(super) fn may_have_applied(error: &ServeError) -> bool {
-    match error {
-        ServeError::Quorum(quorum) => quorum.may_appear,
-        ServeError::Deadline(_) | ServeError::Uncertain(_) | ServeError::Internal(_) => true,
-        _ => false,
+        (self.kind == ErrorKind::Unavailable).then(|| Self::prefixed("TRYAGAIN", self.reason()))
     }
 }
 
@@ -144,7 +175,7 @@ impl Reply {
     /// encoded.
     pub(super) fn from_encoded(encoded: Bytes) -> CommandResult {
         match encoded.strip_suffix(b"\r\n") {
-            Some([b'-', text @ ..]) => Err(CommandError(String::from_utf8_lossy(text).into_owned().into())),
+            Some([b'-', text @ ..]) => Err(CommandError::verbatim(String::from_utf8_lossy(text))),
             Some([_, ..]) => Ok(Self::Encoded(encoded)),
             _ => Err(CommandError::MALFORMED_REPLY),
         }
@@ -256,7 +287,7 @@ impl Reply {
             }
             Self::Encoded(bytes) => out.extend_from_slice(bytes),
             // A line break inside the message would end the reply early.
-            Self::Error(CommandError(text)) => write_line(out, b'-', text.replace(['\r', '\n'], " ").as_bytes()),
+            Self::Error(error) => write_line(out, b'-', error.text.replace(['\r', '\n'], " ").as_bytes()),
         }
     }
 }

@@ -24,7 +24,7 @@ use crate::resp::budget::MemoryBudget;
 use crate::resp::envelope;
 use crate::resp::envelope::{Caller, TransactionReply};
 use crate::resp::parse::Args;
-use crate::resp::reply::{CommandError, CommandResult, Reply, may_have_applied};
+use crate::resp::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use crate::resp::server::Server;
 use crate::resp::state::ConnectionState;
 use crate::resp::update::{KeyState, UpdateContext};
@@ -123,13 +123,13 @@ impl CommandScope {
     /// Records an administrative command and its result in the audit log.
     pub(super) fn audit(&self, action: &str, result: &CommandResult) {
         let Ok(principal) = self.principal() else { return };
-        let error = result.as_ref().err().map(|error| &*error.0);
+        let error = result.as_ref().err();
         let outcome = match error {
             None => AuditOutcome::Ok,
-            Some(error) if error.starts_with("NOPERM ") => AuditOutcome::Denied,
+            Some(error) if error.kind == ErrorKind::Denied => AuditOutcome::Denied,
             Some(_) => AuditOutcome::Failed,
         };
-        self.server.local.audit(principal, action, outcome, error);
+        self.server.local.audit(principal, action, outcome, error.map(|error| &*error.text));
     }
 
     /// Checks that a key is valid and that the client has the given permissions for it. A multi-key command calls this
@@ -306,7 +306,7 @@ impl CommandScope {
             };
             // A retry would run as a new command and not be deduplicated, so retry only if the failed attempt was
             // certainly not applied.
-            if may_have_applied(&error) || !self.wait_to_retry(&error, &mut backoff, self.deadline).await {
+            if error.may_have_applied() || !self.wait_to_retry(&error, &mut backoff, self.deadline).await {
                 return Err(CommandError::from_write(&error));
             }
         }
@@ -371,8 +371,8 @@ impl CommandScope {
     }
 
     /// Writes items, and retries the failed ones until the deadline. An item keeps its request ID in every attempt, so
-    /// that replicas can recognize a duplicate. If any item was or may have been written, [`may_have_applied`] is true
-    /// for the returned error.
+    /// that replicas can recognize a duplicate. If any item was or may have been written, the returned error says that
+    /// the write may have been applied.
     async fn put(
         &self,
         principal: &Principal,
@@ -416,14 +416,14 @@ impl CommandScope {
                 }
                 Err(error) => errors.push(error),
             }
-            retry |= errors.iter().any(may_have_applied);
+            retry |= errors.iter().any(ServeError::may_have_applied);
 
             // A permanent error takes precedence, because it makes further attempts pointless.
             let Some(error) = errors.into_iter().min_by_key(ServeError::is_retryable) else { return Ok(()) };
             if !self.wait_to_retry(&error, &mut backoff, deadline).await {
                 // Report an uncertain outcome if an earlier attempt may have written something. This also applies to a
                 // failed condition, because the earlier attempt may itself have made the condition fail.
-                let is_misleading = (any_written || retry) && !may_have_applied(&error);
+                let is_misleading = (any_written || retry) && !error.may_have_applied();
                 return Err(if is_misleading { ServeError::Uncertain(error.to_string()) } else { error });
             }
         }

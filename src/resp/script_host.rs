@@ -155,8 +155,8 @@ impl CommandHost {
             return Ok(Err(CommandError::err(format!("failed to publish: {error}"))));
         }
         if !ChannelRule::allow(&self.channels, channel) {
-            let text = format!("NOPERM the client needs the put grant for the channel '{}'", channel.escape_ascii());
-            return Ok(Err(CommandError(text.into())));
+            let text = format!("the client needs the put grant for the channel '{}'", channel.escape_ascii());
+            return Ok(Err(CommandError::denied(text)));
         }
 
         let message = Message { kind, channel: Blob(channel.clone()), payload: Blob(payload.clone()) };

@@ -68,7 +68,7 @@ impl ConnectionState {
         if self.has_full_access() {
             return Ok(());
         }
-        Err(CommandError(format!("NOPERM {command} needs the grant *:*, which user {} lacks", self.user()).into()))
+        Err(CommandError::denied(format!("{command} needs the grant *:*, which user {} lacks", self.user())))
     }
 }
 

@@ -192,7 +192,7 @@ impl Topology {
         let slot = slot(key);
         let Address { host, port } =
             &shards.iter().find(|shard| shard.slots.contains(&slot) && !shard.is_self)?.address;
-        Some(CommandError(format!("MOVED {slot} {host}:{port}").into()))
+        Some(CommandError::prefixed("MOVED", format!("{slot} {host}:{port}")))
     }
 
     /// Returns this node's slots.

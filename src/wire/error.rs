@@ -35,7 +35,7 @@ pub enum ServeError {
     /// The deadline passed; a write may have been applied.
     #[error("deadline exceeded: {0}")]
     Deadline(String),
-    /// An internal error, which indicates a bug in the server.
+    /// An internal error, which indicates a bug in the server. A write may have been applied.
     #[error("internal error, please report: {0}")]
     Internal(String),
     /// A write failed partway and may have been applied.
@@ -67,6 +67,22 @@ impl ServeError {
         let (_, delay) = message.strip_prefix(RATE_LIMITED)?.rsplit_once(RETRY_AFTER)?;
         let (delay_ms, _) = delay.split_once(" ms")?;
         delay_ms.parse::<u32>().ok().map(|delay_ms| Duration::from_millis(delay_ms.into()))
+    }
+
+    /// Returns whether a write may have been applied despite this error.
+    #[cfg(feature = "client")]
+    pub(crate) fn may_have_applied(&self) -> bool {
+        match self {
+            Self::Quorum(quorum) => quorum.may_appear,
+            Self::Deadline(_) | Self::Uncertain(_) | Self::Internal(_) => true,
+            Self::Invalid(_)
+            | Self::Limit(_)
+            | Self::Forbidden(_)
+            | Self::Unavailable(_)
+            | Self::Condition(_)
+            | Self::Overloaded(_)
+            | Self::OldLayout(_) => false,
+        }
     }
 
     /// Returns whether the same request may succeed later or on another node.

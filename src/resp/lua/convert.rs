@@ -25,7 +25,7 @@ pub(super) fn to_lua(call: &Call<'_>, reply: Reply, resp3: bool) -> mlua::Result
     call.budget.spend(1 + if let Reply::Bulk(bytes) = &reply { bytes.len() / 64 } else { 0 })?;
     match reply {
         Reply::Simple(text) => tagged(lua, "ok", text),
-        Reply::Error(CommandError(text)) => tagged(lua, "err", &*text),
+        Reply::Error(error) => tagged(lua, "err", &*error.text),
         Reply::Integer(integer) => Ok(Value::Number(integer as f64)),
         Reply::Bulk(bytes) => lua.create_string(bytes).map(Value::String),
         Reply::Null | Reply::NullArray => Ok(if resp3 { Value::Nil } else { Value::Boolean(false) }),
@@ -115,7 +115,7 @@ impl<'a> ReplyBuilder<'a> {
     /// table.
     fn scalar(&mut self, table: &Table) -> mlua::Result<Option<Reply>> {
         if let Some(text) = self.string_field(table, "err")? {
-            return Ok(Some(Reply::Error(CommandError(String::from_utf8_lossy(&text).into_owned().into()))));
+            return Ok(Some(Reply::Error(CommandError::verbatim(String::from_utf8_lossy(&text)))));
         }
         if let Some(text) = self.string_field(table, "ok")? {
             return Ok(Some(line(b'+', &text)));

@@ -69,7 +69,7 @@ pub(super) fn define(library: &Library<'_>) -> mlua::Result<Rc<Session>> {
     };
     define_method("call", |session, call| match session.run_command(call)? {
         Ok(reply) => to_lua(call, reply, session.resp3.get()),
-        Err(CommandError(text)) => Err(Raised::Reply(text.into_owned()).into()),
+        Err(CommandError { text, .. }) => Err(Raised::Reply(text.into_owned()).into()),
     })?;
     define_method("pcall", |session, call| to_lua(call, Reply::from(session.run_command(call)?), session.resp3.get()))?;
     define_method("setresp", Session::set_protocol)?;

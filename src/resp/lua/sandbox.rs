@@ -73,7 +73,7 @@ fn with_sandbox(
         (Some(reason), _) => Err(reason),
         (None, Err(error)) if errors::is_out_of_memory(&error) => Err(Abort::Memory),
         (None, Err(Error::SyntaxError { message, .. })) => {
-            Ok(Err(CommandError(format!("{COMPILE_ERROR}{message}").into())))
+            Ok(Err(CommandError::verbatim(format!("{COMPILE_ERROR}{message}"))))
         }
         (None, Err(error)) => Ok(Err(CommandError::err(format!("Error running script: {error}")))),
         (None, Ok(reply)) => {
@@ -193,7 +193,7 @@ impl Sandbox {
         };
         builder.charge(text.len())?;
         let line = self.error_line.take().map(|line| format!(", on {CHUNK_NAME}:{line}")).unwrap_or_default();
-        Ok(Err(CommandError(format!("{text} script: {}{line}.", hex(&sha1(invocation.source))).into())))
+        Ok(Err(CommandError::verbatim(format!("{text} script: {}{line}.", hex(&sha1(invocation.source))))))
     }
 
     fn string_table(&self, strings: &[Bytes]) -> mlua::Result<Table> {

@@ -71,7 +71,7 @@ pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<R
     // Report an oversized reply here. If it were left to the connection, the client would get an `ERR` reply, which
     // wrongly implies that nothing was applied.
     if size > limits::REDIS_REPLY_MAX {
-        return Err(CommandError::from_static("UNCERTAIN the transaction was applied, but its reply is too large"));
+        return Err(CommandError::uncertain("the transaction was applied, but its reply is too large"));
     }
     Ok(Some(Reply::Array(replies)))
 }
@@ -130,11 +130,9 @@ async fn commit_unit(
         true => Box::pin(eval::transact(&scope, &unit.key, &unit.commands, watch)).await,
         false => scope.transact(&unit.key, &unit.commands, watch).await,
     };
-    outcome.map_err(|error| match error.0.strip_prefix("UNCERTAIN ") {
-        // A unit that only reads has changed nothing, so its error need not be `UNCERTAIN`.
-        Some(_) if !unit.may_write => CommandError::READ_UNAVAILABLE,
-        _ => error,
-    })
+    // A unit that only reads has changed nothing, so its error need not be `UNCERTAIN`.
+    outcome
+        .map_err(|error| if error.is_uncertain() && !unit.may_write { CommandError::READ_UNAVAILABLE } else { error })
 }
 
 /// Commits each unit as a transaction of its own. No further units start after a failure.
@@ -162,12 +160,12 @@ async fn commit_separately(scope: &CommandScope, units: &[Unit]) -> Result<UnitR
         match errors.into_iter().max_by_key(CommandError::is_uncertain) {
             None => {}
             Some(error) if written == 0 && !error.is_uncertain() => return Err(aborted(&error)),
-            Some(CommandError(error)) => {
+            Some(CommandError { text: error, .. }) => {
                 let writing = units.iter().filter(|unit| unit.may_write).count();
                 let text = format!(
-                    "UNCERTAIN the transaction was applied to at least {written} of the {writing} keys that it writes: {error}"
+                    "the transaction was applied to at least {written} of the {writing} keys that it writes: {error}"
                 );
-                return Err(CommandError(text.into()));
+                return Err(CommandError::uncertain(text));
             }
         }
     }

@@ -179,8 +179,8 @@ impl Transaction {
 
 /// Returns the error of an `EXEC` that has changed nothing.
 fn aborted(reason: &CommandError) -> CommandError {
-    let reason = reason.0.strip_prefix("ERR ").unwrap_or(&reason.0);
-    CommandError(format!("EXECABORT Transaction discarded because of: {reason}").into())
+    let reason = reason.text.strip_prefix("ERR ").unwrap_or(&reason.text);
+    CommandError::prefixed("EXECABORT", format!("Transaction discarded because of: {reason}"))
 }
 
 /// The commands that a connection has sent since `MULTI`.
