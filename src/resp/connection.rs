@@ -36,7 +36,7 @@ use crate::resp::session::Session;
 use crate::resp::state::ReplyMode;
 use crate::resp::table::{Command, Run};
 use crate::resp::transaction::{Action, Transaction};
-use crate::resp::{dispatch, pubsub, rate_limit, table, unsupported};
+use crate::resp::{dispatch, pubsub, rate_limit, subcommands, table, unsupported};
 
 /// The number of commands that are parsed before the connection lets other tasks run.
 const COMMANDS_PER_TURN: usize = 1024;
@@ -378,19 +378,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Validates a parsed command, and either queues an error reply or makes it the next command to start.
     fn on_command(&mut self, args: Args) {
         self.pipeline_len = self.pipeline_len.saturating_add(1);
+        let found = find_command(&args);
         if self.session.subscriber.is_some() {
             // Clients use `PING` to learn that they have received all earlier messages.
             self.queue_messages(usize::MAX);
-            let command = table::find(&args[0]).filter(|command| command.accepts_arity(args.len()));
+            let command = found.as_ref().ok();
             if let Some(reply) = command.and_then(|command| pubsub::intercept(&self.session, command.name, &args)) {
                 return self.queue_reply(reply);
             }
         }
 
-        let command = match table::find(&args[0]) {
-            Some(command) if command.accepts_arity(args.len()) => command,
-            found => {
-                let error = found.map_or_else(|| unknown_command(&args), |found| CommandError::wrong_arity(found.name));
+        let command = match found {
+            Ok(command) => command,
+            Err(error) => {
                 let error = self.transaction.reject(&args[0], error);
                 return self.queue_reply(Reply::Error(error));
             }
@@ -438,7 +438,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     self.update_subscriber(command);
                 }
             }
-            Run::Keyless(run) => self.end_call(call, run(&args, self.session.server.env.wall_ms()).into()),
+            Run::Keyless(run) => self.end_call(call, run(&args, self.session.server.scripts.clock.next_us()).into()),
             _ => {
                 match rate_limit::admit(&self.session.server, &self.session.state, command.keys_of(&args), claim.bytes)
                 {
@@ -659,6 +659,16 @@ async fn expired(timer: Option<(Timeout, Instant)>) -> Timeout {
     let Some((timeout, deadline)) = timer else { return pending().await };
     sleep_until(deadline).await;
     timeout
+}
+
+/// Looks up a command, and checks its subcommand and the number of its arguments.
+fn find_command(args: &Args) -> Result<&'static Command, CommandError> {
+    let command = table::find(&args[0]).ok_or_else(|| unknown_command(args))?;
+    if !command.accepts_arity(args.len()) {
+        return Err(CommandError::wrong_arity(command.name));
+    }
+    subcommands::check(command, args).map_err(|mistake| mistake.error(command, &args[1]))?;
+    Ok(command)
 }
 
 fn unknown_command(args: &Args) -> CommandError {

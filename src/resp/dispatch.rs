@@ -1,14 +1,19 @@
 //! Runs a command against the store, in the way that its row in the command table prescribes.
+//!
+//! A command whose keys are all the same key is atomic: it is one read, one write, or one update at an owner.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
+use crate::common::limits;
+use crate::net::Permission;
+use crate::resp::commands::keys;
 use crate::resp::eval;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::table::{Command, Run};
-use crate::resp::update::Put;
+use crate::resp::update::{KeyState, Put};
 use crate::wire::command::Expiry;
 
 /// Starts a command whose number of arguments has been checked. Commands that need the connection's session cannot run
@@ -17,25 +22,32 @@ pub(super) fn run(command: &'static Command, scope: CommandScope, args: Args) ->
     match command.run {
         Run::Async(run) | Run::Composite(run, _) => run(scope, args),
         Run::Script => Box::pin(eval::eval(scope, args)),
-        Run::Keyless(run) => Box::pin(async move { run(&args, scope.now_ms()) }),
+        Run::Keyless(run) => Box::pin(async move { run(&args, scope.server.scripts.clock.next_us()) }),
         Run::Read(read) => Box::pin(async move {
             let current = scope.read(&args[1]).await?;
             scope.server.stats.record_lookup(current.value.is_some());
             read(&args, scope.context(), current)
         }),
         Run::ReadAll(read) => Box::pin(async move {
-            let keys: Vec<Bytes> = command.keys_of(&args).cloned().collect();
-            let states = scope.read_all(&keys).await?;
+            let states = read_keys(&scope, command, &args).await?;
             for state in &states {
                 scope.server.stats.record_lookup(state.value.is_some());
             }
             read(&args, states)
         }),
         Run::Store(compute) => Box::pin(async move {
+            if let Some(key) = command.only_key(&args) {
+                return scope.update(key, &args).await;
+            }
             let sources: Vec<Bytes> = command.keys_of(&args).skip(1).cloned().collect();
             let value = compute(&args, scope.read_all(&sources).await?)?;
             let size = Reply::count(value.len());
-            scope.set(&args[1], value, Expiry::NamespaceDefault).await?;
+            if value.is_empty() && scope.validate(&args[1], &[Permission::Get]).is_ok() {
+                // Unlike an overwrite, this writes nothing if the key is absent, and so does not end a `WATCH`.
+                keys::delete(&scope, &args[1]).await?;
+            } else {
+                scope.set(&args[1], value, Expiry::NamespaceDefault).await?;
+            }
             Ok(size)
         }),
         Run::Put(parse) => Box::pin(async move { put(&scope, &args[1], parse(&args, scope.now_ms())?).await }),
@@ -48,6 +60,19 @@ pub(super) fn run(command: &'static Command, scope: CommandScope, args: Args) ->
             Err(CommandError::err(format!("'{}' can only run directly on a client connection", command.name)))
         }),
     }
+}
+
+/// Returns the state of each key argument. If they all name the same key, they all get the same state.
+async fn read_keys(scope: &CommandScope, command: &Command, args: &[Bytes]) -> Result<Vec<KeyState>, CommandError> {
+    let Some(key) = command.only_key(args) else {
+        let keys: Vec<Bytes> = command.keys_of(args).cloned().collect();
+        return scope.read_all(&keys).await;
+    };
+    let (state, count) = (scope.read(key).await?, command.keys_of(args).count());
+    if count.saturating_mul(state.size()) > limits::REDIS_REPLY_MAX {
+        return Err(CommandError::values_too_large());
+    }
+    Ok(vec![state; count])
 }
 
 async fn put(scope: &CommandScope, key: &Bytes, put: Put) -> CommandResult {

@@ -15,6 +15,7 @@ use crate::common::limits;
 use crate::resp::lua::Abort;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, Reply};
+use crate::resp::script::EvalKind;
 use crate::wire::blob;
 use crate::wire::blob::Blob;
 use crate::wire::pubsub::Message;
@@ -98,7 +99,9 @@ pub(super) struct ScriptReport {
 /// The outcome of a transaction.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum TransactionReply {
-    /// The RESP encoding of each command's reply.
+    /// The RESP encoding of each command's reply. If there are several commands and their scripts have published
+    /// messages, one more element follows: the postcard encoding of a list with the index of each message's command.
+    /// Release 0.2.0 does not send that element, and ignores it.
     Committed(Vec<Blob>),
     /// The error that prevented the transaction from changing anything.
     Aborted(String),
@@ -112,6 +115,53 @@ impl TransactionReply {
             }
             Self::Aborted(error) => Err(CommandError::verbatim(error)),
         }
+    }
+}
+
+/// The result of one command of a committed transaction.
+#[derive(Debug)]
+pub(super) struct CommandOutput {
+    pub(super) reply: Reply,
+    /// The messages that the listener must still publish, if the command is a script.
+    pub(super) messages: Vec<Message>,
+}
+
+impl From<Reply> for CommandOutput {
+    fn from(reply: Reply) -> Self {
+        Self { reply, messages: Vec::new() }
+    }
+}
+
+impl ScriptedReply {
+    /// Creates a reply. `publishers` has the index of the command that published each of the report's messages.
+    pub(super) fn new(mut outcome: TransactionReply, report: ScriptReport, publishers: &[usize]) -> Self {
+        if let TransactionReply::Committed(replies) = &mut outcome
+            && replies.len() > 1
+            && !publishers.is_empty()
+        {
+            // Encoding into a `Vec` cannot fail.
+            replies.push(Blob(postcard::to_extend(publishers, Vec::new()).unwrap_or_default().into()));
+        }
+        Self { outcome, report }
+    }
+
+    /// Returns the output of each of the transaction's commands, or the error that aborted the transaction.
+    pub(super) fn into_outputs(self, commands: &[Args]) -> Result<Vec<CommandOutput>, CommandError> {
+        let publishers: Vec<usize> = match &self.outcome {
+            TransactionReply::Committed(replies) if replies.len() > commands.len() => {
+                blob::decode(&replies[commands.len()].0).map_err(|_| CommandError::MALFORMED_REPLY)?
+            }
+            _ => Vec::new(),
+        };
+        let replies = self.outcome.into_replies()?.into_iter().take(commands.len());
+        let mut outputs: Vec<CommandOutput> = replies.map(CommandOutput::from).collect();
+
+        let first_script = commands.iter().position(|args| EvalKind::of(args).is_some()).unwrap_or(0);
+        let publishers = publishers.into_iter().chain(std::iter::repeat(first_script));
+        for (message, index) in self.report.messages.into_iter().zip(publishers) {
+            outputs.get_mut(index).ok_or(CommandError::MALFORMED_REPLY)?.messages.push(message);
+        }
+        Ok(outputs)
     }
 }
 
@@ -185,6 +235,7 @@ fn decode_args(mut rest: Bytes) -> Option<Args> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::pubsub::ChannelKind;
 
     #[test]
     fn long_transaction_is_expensive() {
@@ -192,6 +243,16 @@ mod tests {
         let encode = |count| encode_transaction(caller, &vec![vec![Bytes::from("ping")]; count]).unwrap();
         assert!(!is_expensive(&encode(limits::REDIS_TRANSACTION_INLINE_MAX)));
         assert!(is_expensive(&encode(limits::REDIS_TRANSACTION_INLINE_MAX + 1)) && is_expensive(&encode(300)));
+    }
+
+    #[test]
+    fn messages_without_publishers_belong_to_the_first_script() {
+        let commands = ["get", "eval", "eval"].map(|name| vec![Bytes::from(name)]);
+        let message = Message { kind: ChannelKind::Plain, channel: Blob::copy(b"c"), payload: Blob::default() };
+        let outcome = TransactionReply::Committed(vec![Blob::copy(b":1\r\n"); 3]);
+        let report = ScriptReport { messages: vec![message; 2], ..ScriptReport::default() };
+        let outputs = ScriptedReply { outcome, report }.into_outputs(&commands).unwrap();
+        assert_eq!(outputs.iter().map(|output| output.messages.len()).collect::<Vec<_>>(), [0, 2, 0]);
     }
 
     #[test]

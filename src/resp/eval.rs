@@ -8,7 +8,7 @@ use crate::model::types::Namespace;
 use crate::net::{Identity, Permission};
 use crate::node::ScriptAbortReason;
 use crate::resp::args::is;
-use crate::resp::envelope::{Caller, ChannelRule, ScriptedReply, ScriptedTransaction};
+use crate::resp::envelope::{Caller, ChannelRule, CommandOutput, ScriptedReply, ScriptedTransaction};
 use crate::resp::lua::Abort;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
@@ -18,6 +18,7 @@ use crate::resp::{envelope, lua, pubsub, script};
 use crate::wire::blob;
 use crate::wire::blob::Blob;
 use crate::wire::command::Watch;
+use crate::wire::pubsub::Message;
 use crate::wire::script::{ScriptId, ScriptRequest};
 
 /// The maximum number of restarts of a script. A script is restarted if it accesses an unexpected key first. More than
@@ -69,8 +70,10 @@ async fn eval_with_restarts(mut scope: CommandScope, mut args: Args, mut restart
         let mut reply = reply.ok_or(CommandError::MALFORMED_REPLY)?;
 
         let Some(Blob(first_key)) = reply.report.first_key.take().filter(|_| restarts > 0) else {
-            let mut replies = complete(&scope, key.as_deref(), &commands, reply).await?;
-            return match replies.pop().ok_or(CommandError::MALFORMED_REPLY)? {
+            let output = complete(&scope, key.as_deref(), &commands, reply)?.pop();
+            let CommandOutput { reply, messages } = output.ok_or(CommandError::MALFORMED_REPLY)?;
+            publish(&scope, &messages).await?;
+            return match reply {
                 Reply::Error(error) => Err(error),
                 reply => Ok(reply),
             };
@@ -84,13 +87,14 @@ async fn eval_with_restarts(mut scope: CommandScope, mut args: Args, mut restart
     }
 }
 
-/// Like [`CommandScope::transact`], for commands that include scripts. The caller has called [`authorize`].
+/// Like [`CommandScope::transact`], for commands that include scripts. The caller has called [`authorize`], and
+/// must [`publish`] the messages.
 pub(super) async fn transact(
     scope: &CommandScope,
     key: &Bytes,
     commands: &[Args],
     watch: Option<Watch>,
-) -> Result<Option<Vec<Reply>>, CommandError> {
+) -> Result<Option<Vec<CommandOutput>>, CommandError> {
     let mut commands = commands.to_vec();
     for args in &mut commands {
         // If an `EVALSHA` names an unknown script, the command is left unchanged. It fails when the transaction
@@ -98,7 +102,7 @@ pub(super) async fn transact(
         resolve(scope, args).await;
     }
     match submit(scope, Some(key), &commands, watch).await? {
-        Some(reply) => complete(scope, Some(key), &commands, reply).await.map(Some),
+        Some(reply) => complete(scope, Some(key), &commands, reply).map(Some),
         None => Ok(None),
     }
 }
@@ -199,31 +203,35 @@ fn channel_rules(scope: &CommandScope) -> Result<Vec<ChannelRule>, CommandError>
     Ok(rules)
 }
 
-/// Publishes the messages of committed scripts, and returns the replies to the commands.
-async fn complete(
+/// Updates the metrics and the script cache from an owner's reply, and returns the output of each command.
+fn complete(
     scope: &CommandScope,
     key: Option<&[u8]>,
     commands: &[Args],
-    ScriptedReply { outcome, report }: ScriptedReply,
-) -> Result<Vec<Reply>, CommandError> {
-    if let Some(reason) = report.abort {
+    reply: ScriptedReply,
+) -> Result<Vec<CommandOutput>, CommandError> {
+    if let Some(reason) = reply.report.abort {
         scope.server.local.redis_meters().script_aborts(label(reason)).increment();
     }
-    let replies = outcome.into_replies().map_err(|error| scope.explain(key.unwrap_or_default(), error))?;
-    for (args, reply) in commands.iter().zip(&replies) {
-        if matches!(reply, Reply::Error(error) if error.text.starts_with(lua::COMPILE_ERROR)) {
+    let outputs = reply.into_outputs(commands).map_err(|error| scope.explain(key.unwrap_or_default(), error))?;
+    for (args, output) in commands.iter().zip(&outputs) {
+        if matches!(&output.reply, Reply::Error(error) if error.text.starts_with(lua::COMPILE_ERROR)) {
             scope.server.scripts.cache.remove(&args[1]);
         }
     }
-    if report.messages.is_empty() {
-        return Ok(replies);
+    Ok(outputs)
+}
+
+/// Publishes the messages of a committed script.
+pub(super) async fn publish(scope: &CommandScope, messages: &[Message]) -> Result<(), CommandError> {
+    if messages.is_empty() {
+        return Ok(());
     }
 
     // Publish only after the connection's earlier commands have finished, so that these messages cannot overtake
     // earlier writes or messages.
     scope.budget.wait_for_turn(scope.sequence).await;
-    let published: Vec<_> = report
-        .messages
+    let published: Vec<_> = messages
         .iter()
         .map(|message| pubsub::publish(scope, message.kind, &message.channel, &message.payload))
         .collect();
@@ -232,7 +240,7 @@ async fn complete(
         Some(error) => {
             Err(CommandError::uncertain(format!("the script was applied, but failed to publish: {}", error.text)))
         }
-        None => Ok(replies),
+        None => Ok(()),
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::Serialize;
 
+use crate::common::env::Env;
 use crate::common::limits;
 use crate::resp::args::is;
 use crate::resp::envelope::{Caller, Payload, ScriptedReply, ScriptedTransaction, TransactionReply};
@@ -33,8 +34,8 @@ pub struct CommandInterpreter {
 
 impl CommandInterpreter {
     /// Creates an interpreter that runs scripts within these limits.
-    pub fn new(limits: ScriptLimits) -> Arc<Self> {
-        Arc::new(Self { scripts: Arc::new(ScriptState::new(limits)) })
+    pub fn new(limits: ScriptLimits, env: &Env) -> Arc<Self> {
+        Arc::new(Self { scripts: Arc::new(ScriptState::new(limits, env)) })
     }
 
     fn run_scripted(&self, caller: Caller, transaction: ScriptedTransaction, inputs: Inputs<'_>) -> Effect {
@@ -46,7 +47,7 @@ impl CommandInterpreter {
         if result.is_err() {
             runner.report.messages.clear();
         }
-        transaction_effect(result, |outcome| ScriptedReply { outcome, report: runner.report })
+        transaction_effect(result, |outcome| ScriptedReply::new(outcome, runner.report, &runner.publishers))
     }
 }
 
@@ -129,7 +130,7 @@ fn run_transaction(
     let mut replies = Vec::with_capacity(commands.len());
     let (mut work, mut size) = (0, 0);
 
-    for args in commands {
+    for (index, args) in commands.iter().enumerate() {
         let command = find(args)?;
         work += workspace.cost(command) as u64;
         if work > limits::REDIS_TRANSACTION_WORK_MAX {
@@ -141,7 +142,7 @@ fn run_transaction(
         }
 
         let reply = match scripts.as_deref_mut().and_then(|runner| Some((runner, EvalKind::of(args)?))) {
-            Some((runner, kind)) => Reply::from(runner.run(&mut workspace, kind, args)?),
+            Some((runner, kind)) => Reply::from(runner.run(&mut workspace, index, kind, args)?),
             None => match workspace.run(command, args) {
                 Err(denial) if denial == envelope::PUT_DENIED || denial == envelope::DELETE_DENIED => {
                     return Err(denial);
@@ -177,7 +178,7 @@ mod tests {
     const ADMIN: Caller = Caller { resp3: false, may_put: true, may_delete: true };
 
     fn interpret(inputs: Inputs<'_>) -> Effect {
-        CommandInterpreter::new(ScriptLimits::default()).interpret(inputs)
+        CommandInterpreter::new(ScriptLimits::default(), &Env::real()).interpret(inputs)
     }
 
     fn encode(caller: Caller, line: &str) -> Bytes {

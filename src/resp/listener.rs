@@ -113,7 +113,7 @@ impl StreamListener {
 
 /// Registers an interpreter with the node, and creates the state that the connections share.
 fn new_server(node: LocalClient, settings: Settings, port: u16, env: &Env) -> Arc<Server> {
-    let interpreter = CommandInterpreter::new(settings.scripts);
+    let interpreter = CommandInterpreter::new(settings.scripts, env);
     node.set_interpreter(interpreter.clone());
     Server::new(node, interpreter.scripts.clone(), settings, port, env)
 }

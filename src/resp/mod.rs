@@ -45,6 +45,7 @@ mod session;
 mod slowlog;
 mod state;
 mod stats;
+mod subcommands;
 mod subscriptions;
 mod table;
 mod tls;

@@ -17,6 +17,7 @@ use crate::resp::scope::CommandScope;
 use crate::resp::server::Server;
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
+use crate::resp::subcommands;
 use crate::resp::subscriptions::{Subscriber, Topic};
 use crate::resp::topology::Mode;
 use crate::wire::blob::Blob;
@@ -25,9 +26,6 @@ use crate::wire::rpc::check_value;
 
 /// An empty reply, for commands that respond by queueing confirmations in the subscriber's mailbox.
 const NO_REPLY: Reply = Reply::Encoded(Bytes::new());
-/// For these commands, error messages show the subcommand as well as the command, as in `client|id`.
-const COMMANDS_WITH_SUBCOMMANDS: [&str; 10] =
-    ["client", "cluster", "command", "config", "function", "memory", "object", "pubsub", "script", "slowlog"];
 
 /// Checks the length of a channel name or pattern, and that the client has a permission for it. If `permission` is
 /// [`Permission::Scan`], `name` is a pattern, and the client needs the permission for every channel that the pattern
@@ -87,7 +85,7 @@ pub(super) fn intercept(session: &Session, name: &str, args: &Args) -> Option<Re
         "ping" | "quit" | "reset" => None,
         _ if name.ends_with("subscribe") => None,
         _ => {
-            let has_subcommands = COMMANDS_WITH_SUBCOMMANDS.contains(&name);
+            let has_subcommands = !subcommands::of(name).is_empty();
             let name = match args.get(1).filter(|_| has_subcommands) {
                 Some(subcommand) => format!("{name}|{:.128}", String::from_utf8_lossy(subcommand)).to_ascii_lowercase(),
                 None => name.to_owned(),
@@ -205,14 +203,11 @@ pub(super) async fn pubsub(scope: CommandScope, args: Args) -> CommandResult {
         }
         ("numpat", []) => Ok(Reply::count(query(&scope, SubscriptionQuery::Patterns).await?.len())),
         ("help", []) => Ok(Reply::Array(HELP.map(Reply::Simple).into())),
-        ("numpat" | "help", _) => {
-            Err(CommandError::err(format!("wrong number of arguments for 'pubsub|{subcommand}' command")))
-        }
-        (known, _) => {
-            let name: String = String::from_utf8_lossy(&args[1]).chars().take(128).collect();
-            let or_arity =
-                if matches!(known, "channels" | "shardchannels") { " or wrong number of arguments for" } else { "" };
-            Err(CommandError::err(format!("unknown subcommand{or_arity} '{name}'. Try PUBSUB HELP.")))
+        _ => {
+            let name = String::from_utf8_lossy(&args[1]);
+            Err(CommandError::err(format!(
+                "unknown subcommand or wrong number of arguments for '{name}'. Try PUBSUB HELP."
+            )))
         }
     }
 }

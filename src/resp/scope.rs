@@ -22,7 +22,7 @@ use crate::node::{AuditOutcome, Principal};
 use crate::placement::quorum::Quorum;
 use crate::resp::budget::MemoryBudget;
 use crate::resp::envelope;
-use crate::resp::envelope::{Caller, TransactionReply};
+use crate::resp::envelope::{Caller, CommandOutput, TransactionReply};
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use crate::resp::server::Server;
@@ -252,11 +252,12 @@ impl CommandScope {
         key: &Bytes,
         commands: &[Args],
         watch: Option<Watch>,
-    ) -> Result<Option<Vec<Reply>>, CommandError> {
+    ) -> Result<Option<Vec<CommandOutput>>, CommandError> {
         let encoded = self.execute(key, watch, |caller| envelope::encode_transaction(caller, commands)).await?;
         let Some(encoded) = encoded else { return Ok(None) };
         let reply: TransactionReply = blob::decode(&encoded).map_err(|_| CommandError::MALFORMED_REPLY)?;
-        reply.into_replies().map(Some).map_err(|error| self.explain(key, error))
+        let replies = reply.into_replies().map_err(|error| self.explain(key, error))?;
+        Ok(Some(replies.into_iter().map(CommandOutput::from).collect()))
     }
 
     /// If `error` is an owner's `NOPERM` reply, replaces it with a message that lists the client's grants. The owner

@@ -12,9 +12,10 @@ use crate::resp::envelope::{ChannelRule, DELETE_DENIED, PUT_DENIED, ScriptReport
 use crate::resp::lua::{Abort, Host, Invocation, ScriptLimits};
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::script::{Declared, EvalKind, ScriptState};
-use crate::resp::table::{Command, KeyAccess};
+use crate::resp::subcommands::Mistake;
+use crate::resp::table::{Command, KeyAccess, Run};
 use crate::resp::workspace::Workspace;
-use crate::resp::{lua, script, table, unsupported};
+use crate::resp::{lua, script, subcommands, table, unsupported};
 use crate::wire::blob::Blob;
 use crate::wire::pubsub::{ChannelKind, Message};
 use crate::wire::rpc::{check_key, check_value};
@@ -29,18 +30,29 @@ pub(super) struct ScriptRunner {
     resp3: bool,
     channels: Rc<[ChannelRule]>,
     pub(super) report: ScriptReport,
+    /// For each message in the report, the index of the command that published it.
+    pub(super) publishers: Vec<usize>,
 }
 
 impl ScriptRunner {
     pub(super) fn new(state: Arc<ScriptState>, resp3: bool, channels: Vec<ChannelRule>) -> Self {
-        Self { state, started: Instant::now(), resp3, channels: channels.into(), report: ScriptReport::default() }
+        Self {
+            state,
+            started: Instant::now(),
+            resp3,
+            channels: channels.into(),
+            report: ScriptReport::default(),
+            publishers: Vec::new(),
+        }
     }
 
-    /// Runs an `EVAL` command. `Ok(Err(_))` means that the script ended with an error reply; the writes that it made
-    /// before the error are kept. `Err(_)` means that the script was aborted, and that the workspace must be discarded.
+    /// Runs an `EVAL` command, which has the given index in its transaction. `Ok(Err(_))` means that the script ended
+    /// with an error reply; the writes that it made before the error are kept. `Err(_)` means that the script was
+    /// aborted, and that the workspace must be discarded.
     pub(super) fn run(
         &mut self,
         workspace: &mut Workspace,
+        index: usize,
         kind: EvalKind,
         args: &[Bytes],
     ) -> Result<CommandResult, CommandError> {
@@ -54,6 +66,7 @@ impl ScriptRunner {
             workspace: workspace.clone(),
             is_read_only,
             has_used_key: false,
+            time_us: None,
             channels: self.channels.clone(),
             published_bytes: self.report.messages.iter().map(message_size).sum(),
             messages: Vec::new(),
@@ -77,6 +90,7 @@ impl ScriptRunner {
             Ok(reply) => {
                 std::mem::swap(workspace, &mut host.workspace);
                 self.report.messages.append(&mut host.messages);
+                self.publishers.resize(self.report.messages.len(), index);
                 Ok(reply)
             }
             Err(reason) => {
@@ -119,6 +133,8 @@ struct CommandHost {
     workspace: Workspace,
     is_read_only: bool,
     has_used_key: bool,
+    /// The script's `TIME`, which is read at its first use.
+    time_us: Option<u64>,
     channels: Rc<[ChannelRule]>,
     /// The size of the messages of this script and of earlier scripts in the transaction.
     published_bytes: usize,
@@ -131,13 +147,17 @@ impl CommandHost {
     /// Looks up a command, and checks that the script may run it.
     fn find(&self, args: &[Bytes]) -> Result<&'static Command, CommandError> {
         const NOT_ALLOWED: &str = "This Redis command is not allowed from script";
+        const UNKNOWN: &str = "Unknown Redis command called from script";
         let command = table::find(&args[0]).ok_or_else(|| match unsupported::reason_for(&args[0]) {
             Some(reason) => CommandError::err(format!("{NOT_ALLOWED}: {reason}")),
-            None => CommandError::err("Unknown Redis command called from script"),
+            None => CommandError::err(UNKNOWN),
         })?;
 
         let publishes = channel_kind(command).is_some();
-        if !command.accepts_arity(args.len()) {
+        let mistake = subcommands::check(command, args).err();
+        if mistake == Some(Mistake::Unknown) {
+            Err(CommandError::err(UNKNOWN))
+        } else if mistake.is_some() || !command.accepts_arity(args.len()) {
             Err(CommandError::err("Wrong number of args calling Redis command from script"))
         } else if !command.run.is_pure() && !publishes {
             Err(CommandError::err(NOT_ALLOWED))
@@ -182,6 +202,9 @@ impl Host for CommandHost {
         };
         if let Some(kind) = channel_kind(command) {
             return self.publish(kind, &args[1], &args[2]);
+        }
+        if let Run::Keyless(run) = command.run {
+            return Ok(run(args, *self.time_us.get_or_insert_with(|| self.state.clock.next_us())));
         }
 
         for key in command.keys_of(args) {

@@ -57,14 +57,14 @@ pub(super) enum Run {
     Script,
     /// Changes the transaction state of the connection.
     Transaction(Control),
-    /// Needs only its arguments and the current time in milliseconds since the Unix epoch.
+    /// Needs only its arguments and the current time in microseconds since the Unix epoch.
     Keyless(fn(&[Bytes], u64) -> CommandResult),
     /// Reads the key, which is the first argument.
     Read(Read),
     /// Reads all keys of the command.
     ReadAll(ReadAll),
     /// Computes a collection from the source keys and overwrites the first key with it. The reply is the collection's
-    /// size.
+    /// size. If the first key is also the only source, the command runs like an `Update`.
     Store(Store),
     /// Writes the key, which is the first argument, without reading it.
     Put(ParsePut),
@@ -109,8 +109,7 @@ impl Command {
 
     /// Returns whether the command accepts this many arguments, including its name.
     pub(super) fn accepts_arity(&self, count: usize) -> bool {
-        let count = i32::try_from(count).unwrap_or(i32::MAX);
-        if self.arity < 0 { count >= -self.arity } else { count == self.arity }
+        matches_arity(self.arity, count)
     }
 
     /// Returns whether the command adds or removes subscriptions.
@@ -142,6 +141,12 @@ impl Command {
         let end = if begin == 0 { 0 } else { end };
         let slice = move |range: Range<usize>| args.get(range).unwrap_or_default().iter();
         slice(destination).chain(slice(begin..end).step_by(step.max(1)))
+    }
+
+    /// Returns the command's key, if all of its key arguments name the same key.
+    pub(super) fn only_key<'a>(&self, args: &'a [Bytes]) -> Option<&'a Bytes> {
+        let mut keys = self.keys_of(args);
+        keys.next().filter(|first| keys.all(|key| key == *first))
     }
 
     /// Returns whether an argument gives the number of keys.
@@ -187,6 +192,12 @@ impl Command {
             Reply::Array(Vec::new()),
         ])
     }
+}
+
+/// Returns whether `count` arguments satisfy an arity as in [`Command::arity`].
+pub(super) fn matches_arity(arity: i32, count: usize) -> bool {
+    let count = i32::try_from(count).unwrap_or(i32::MAX);
+    if arity < 0 { count >= -arity } else { count == arity }
 }
 
 /// Looks up a command by name, ignoring case.

@@ -97,7 +97,7 @@ impl Workspace {
         let states = |skipped| command.keys_of(args).skip(skipped).map(|_| self.state.clone()).collect();
 
         match command.run {
-            Run::Keyless(run) => Ok((Write::Nothing, run(args, self.context.now_ms)?)),
+            Run::Keyless(run) => Ok((Write::Nothing, run(args, self.context.now_ms.saturating_mul(1_000))?)),
             Run::Read(read) => Ok((Write::Nothing, read(args, self.context, self.state.clone())?)),
             Run::ReadAll(read) => Ok((Write::Nothing, read(args, states(0))?)),
             Run::Store(compute) => {

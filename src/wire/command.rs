@@ -58,7 +58,7 @@ pub struct Effect {
     pub is_overwrite: bool,
 }
 
-/// Everything that the effect of a command may depend on.
+/// Everything that the effect of a command may depend on, apart from a script's own reading of the clock.
 #[derive(Debug, Clone, Copy)]
 pub struct Inputs<'a> {
     /// The encoded command.

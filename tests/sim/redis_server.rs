@@ -1,4 +1,5 @@
-//! The server features that Redis clients rely on: numbered databases, `INFO`, `SLOWLOG`, `AUTH` and the cluster modes.
+//! The server features that Redis clients rely on: numbered databases, `INFO`, `SLOWLOG`, `AUTH`, the cluster modes,
+//! and commands that name one key several times.
 
 use std::time::Duration;
 
@@ -247,5 +248,45 @@ fn cluster_client_sees_each_key_once() {
         assert_eq!(stale.pipeline(&[&read, &read]).await, [Reply::bulk("v"), Reply::bulk("v")]);
         expect(&mut stale, &[(&read, &redirect), (&read, r#""v""#)]).await;
         expect(&mut cluster.listeners.connection(1), &[(&read, r#""v""#)]).await;
+    });
+}
+
+#[test]
+fn store_onto_its_source_keeps_concurrent_writes() {
+    simulate(1, 0.1, |simulation| async move {
+        let cluster = start(simulation, 4, &settings()).await;
+        let (mut one, mut two) = (cluster.listeners.connection(1), cluster.listeners.connection(2));
+        for (store, add, count) in [
+            ("ZUNIONSTORE k 1 k WEIGHTS 0.5", "ZADD k 1", "ZCARD k"),
+            ("ZINTERSTORE k 2 k k", "ZADD k 1", "ZCARD k"),
+            ("ZDIFFSTORE k 1 k", "ZADD k 1", "ZCARD k"),
+            ("ZRANGESTORE k k 0 -1", "ZADD k 1", "ZCARD k"),
+            ("SUNIONSTORE k k k", "SADD k", "SCARD k"),
+            ("SINTERSTORE k k", "SADD k", "SCARD k"),
+            ("SDIFFSTORE k k", "SADD k", "SCARD k"),
+        ] {
+            for member in 0..20 {
+                let add = format!("{add} m{member}");
+                let (stored, added) = tokio::join!(one.call(store), two.call(&add));
+                assert!(!stored.is_error() && added == Reply::Integer(1), "{store}: {stored}, {added}");
+            }
+            assert_eq!(two.call(count).await, Reply::Integer(20), "{store}");
+            expect(&mut two, &[("DEL k k", "1")]).await;
+        }
+    });
+}
+
+#[test]
+fn repeated_key_is_read_once() {
+    simulate(1, 0.1, |simulation| async move {
+        let cluster = start(simulation, 4, &settings()).await;
+        let (mut reader, mut writer) = (cluster.listeners.connection(1), cluster.listeners.connection(2));
+        // These keys do not fit into one request.
+        let read = format!("MGET{}", " k".repeat(dynamomini::common::limits::BATCH_KEYS_MAX + 1));
+        let writes = ["INCR k"; 20];
+        let (values, _) = tokio::join!(reader.call(&read), writer.pipeline(&writes));
+        let mut values = elements(values);
+        values.dedup();
+        assert_eq!(values.len(), 1, "{values:?}");
     });
 }

@@ -79,6 +79,7 @@ fn errors_keep_writes_and_aborts_discard_them() {
             ("error('stop', 0)", "-ERR stop script: ".to_owned()),
             ("while true do pcall(error) end", format!("{aborted} exceeded its time limit of 1 ms")),
             ("pcall(string.rep, 'x', 1e6 * 2)", format!("{aborted} exceeded its memory limit of 1 MiB")),
+            ("string.rep('x', 1e12)", format!("{aborted} exceeded its memory limit of 1 MiB")),
             ("redis.pcall('set', 'other', 1)", format!("{aborted} used a second key, 'other'")),
             ("redis.pcall('mget', 'n', 'other')", format!("{aborted} used a second key, 'other'")),
         ] {
@@ -221,5 +222,80 @@ fn messages_are_published_once_after_the_commit() {
         }
         payloads.sort_unstable();
         assert_eq!(payloads, (1..=31).collect::<Vec<_>>());
+    });
+}
+
+/// The limiter names each request after the time, so it admits too many requests if two scripts see the same time.
+#[test]
+fn sliding_window_admits_its_limit() {
+    const LIMITER: &str = "local now = redis.call('time') \
+        redis.call('zremrangebyscore', KEYS[1], '-inf', now[1] - 60) \
+        if redis.call('zcard', KEYS[1]) >= 10 then return 0 end \
+        redis.call('zadd', KEYS[1], now[1], now[1] .. '.' .. now[2]) return 1";
+    simulate(1, 0.1, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        for nodes in [1, 3] {
+            let commands = vec![eval(LIMITER, &format!("1 requests{nodes}")); 3];
+            let clients =
+                (0..21).map(async |client| cluster.listeners.connection(1 + client % nodes).pipeline(&commands).await);
+            let replies = join_all(clients).await.concat();
+            let count = |reply| replies.iter().filter(|other| **other == Reply::Integer(reply)).count();
+            assert_eq!((count(1), count(0)), (10, 53), "through {nodes} nodes");
+        }
+    });
+}
+
+#[test]
+fn time_increases_from_command_to_command() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let mut client = cluster.listeners.connection(1);
+        let micros = |reply: &Reply| {
+            let Reply::Array(parts) = reply else { panic!("not a time: {reply}") };
+            parts
+                .iter()
+                .fold(0, |sum, part| sum * 1_000_000 + part.to_string().trim_matches('"').parse::<u64>().unwrap())
+        };
+
+        let script = eval("return redis.call('time')", "1 k");
+        let mut times = client.pipeline(&["TIME", "TIME"]).await;
+        times.push(client.call(&eval("return redis.call('time')", "0")).await);
+        let committed = client.pipeline(&["MULTI", &script, &script, "TIME", "EXEC"]).await.pop().unwrap();
+        let Reply::Array(committed) = committed else { panic!("{committed}") };
+        times.extend(committed);
+        assert!(times.iter().map(micros).is_sorted_by(|earlier, later| earlier < later), "{times:?}");
+    });
+}
+
+#[test]
+fn error_text_of_a_script_is_not_interpreted() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let mut client = cluster.listeners.connection(1);
+        for (count, text) in (1..).zip(["UNAVAILABLE busy", "UNCERTAIN busy", "NOPERM put"]) {
+            let source = format!("redis.call('incr', 'n') return redis.error_reply('{}')", text.replace(' ', "\\32"));
+            assert_eq!(client.call(&eval(&source, "1 n")).await, Reply::Error(text.to_owned()));
+            let replies = client.pipeline(&["MULTI", &eval(&source, "1 n"), "GET n", "EXEC"]).await;
+            assert_eq!(replies[3].to_string(), format!("[-{text} \"{}\"]", 2 * count));
+        }
+    });
+}
+
+#[test]
+fn transaction_publishes_in_order() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let mut subscriber = cluster.listeners.connection(3);
+        subscriber.call("SUBSCRIBE c").await;
+
+        let script = |rest| eval("for _, text in ipairs(ARGV) do redis.call('publish', 'c', text) end", rest);
+        let (second, silent, fifth, sixth) = (script("1 k 2 3"), script("1 k"), script("0 5"), script("1 k 6"));
+        let commands =
+            ["MULTI", "INCR k", "PUBLISH c 1", &second, &silent, "PUBLISH c 4", &fifth, &sixth, "PUBLISH c 7", "EXEC"];
+        let committed = cluster.listeners.connection(1).pipeline(&commands).await.pop().unwrap();
+        assert_eq!(committed.to_string(), "[1 1 nil nil 1 nil nil 1]");
+        for number in 1..=7 {
+            assert_eq!(subscriber.receive().await.unwrap().to_string(), format!(r#"["message" "c" "{number}"]"#));
+        }
     });
 }

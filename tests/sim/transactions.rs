@@ -55,6 +55,13 @@ fn watch_detects_every_write() {
         for (setup, interference, succeeds) in [
             ("SET k 1", "GET k; SET other 1; SETNX k 2; PERSIST k", true),
             ("DEL k", "DEL k; FLUSHDB; LPOP k", true),
+            ("SET k 1", "SETBIT k 7 1; BITFIELD k SET u8 0 49 INCRBY u8 0 0; GETEX k PERSIST", true),
+            ("DEL k", "SINTERSTORE k a b; ZUNIONSTORE k 1 k; LTRIM k 0 -1", true),
+            ("DEL k; RPUSH k a", "LTRIM k 0 -1", false),
+            ("SET k 1", "SETBIT k 8 0", false),
+            ("SET k 1", "BITFIELD k SET u8 0 0 SET u8 0 49", false),
+            ("SET k 1 EX 100", "GETEX k PERSIST", false),
+            ("SET k 1", "SINTERSTORE k a b", false),
             ("SET k 1", "SET k 1", false),
             ("SET k 1", "INCRBY k 0", false),
             ("SET k 1", "INCR k; DECR k", false),
@@ -111,6 +118,9 @@ fn commands_without_keys_can_abort_a_transaction() {
         let cluster = start(simulation, three_nodes()).await;
         let mut client = cluster.listeners.connection(1);
         assert_aborts(&mut client, "MULTI; SET k 1; SUBSCRIBE news; EXEC", "not allowed inside a transaction").await;
+        for command in ["CLIENT SETNAME", "CONFIG GET", "SCRIPT LAOD return", "OBJECT SIZE k", "COMMAND COUNT 1"] {
+            assert_aborts(&mut client, &format!("MULTI; SET k 1; {command}; EXEC"), "previous errors").await;
+        }
         let commands = format!("MULTI; SET k 1; {}EXEC", "COMMAND; ".repeat(4_000));
         assert_aborts(&mut client, &commands, "the replies of the transaction exceed").await;
         assert_eq!(run(&mut client, "EXISTS k").await, "0");
@@ -175,6 +185,9 @@ fn missing_grant_or_exceeded_limit_changes_nothing() {
         assert_aborts(&mut client, "MULTI; SET a 1; GET secret; EXEC", "may not get").await;
         assert_aborts(&mut client, "MULTI; SET a 1; DEL a; SET a 2; EXEC", "may not delete").await;
         assert_aborts(&mut client, "WATCH secret; MULTI; SET a 1; EXEC", "WATCH failed").await;
+        for command in ["EVAL return 0", "SCRIPT LOAD return", "SLOWLOG RESET", "CONFIG SET slowlog-max-len 1"] {
+            assert_aborts(&mut client, &format!("MULTI; SET a 1; {command}; EXEC"), "NOPERM").await;
+        }
 
         let large = format!("SET a {}; ", "x".repeat(limits::VALUE_MAX));
         assert_aborts(&mut client, &format!("MULTI; {}EXEC", large.repeat(4)), "a transaction is limited").await;

@@ -45,6 +45,12 @@ pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// Returns the system's wall-clock time since the Unix epoch.
+#[expect(clippy::disallowed_methods, reason = "the one place where the wall clock is read")]
+fn system_time() -> Duration {
+    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default()
+}
+
 /// A boxed task.
 pub type BoxTask = Pin<Box<dyn Future<Output = ()> + Send + 'static>>;
 
@@ -58,10 +64,13 @@ pub trait World: Send + Sync + 'static {
     }
 
     /// Returns the wall-clock time in milliseconds since the Unix epoch. The clock may jump.
-    #[expect(clippy::disallowed_methods, reason = "the one place where the wall clock is read")]
     fn wall_ms(&self) -> u64 {
-        let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-        since.map_or(0, millis)
+        millis(system_time())
+    }
+
+    /// Like [`Self::wall_ms`], in microseconds. By default, the resolution is that of `wall_ms`.
+    fn wall_us(&self) -> u64 {
+        self.wall_ms().saturating_mul(1_000)
     }
 
     /// Returns a seed for the random stream with this label. Each call returns a new seed.
@@ -77,11 +86,15 @@ pub trait World: Send + Sync + 'static {
     }
 }
 
-/// The production environment, which uses the default methods of [`World`].
+/// The production environment.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct RealWorld;
 
-impl World for RealWorld {}
+impl World for RealWorld {
+    fn wall_us(&self) -> u64 {
+        u64::try_from(system_time().as_micros()).unwrap_or(u64::MAX)
+    }
+}
 
 /// A handle to the environment, and a scope for tasks. Clones share the scope.
 #[derive(Clone)]
@@ -238,6 +251,11 @@ impl Env {
     /// Returns the wall-clock time in milliseconds since the Unix epoch. The clock may jump.
     pub fn wall_ms(&self) -> u64 {
         self.world.wall_ms()
+    }
+
+    /// Like [`Self::wall_ms`], in microseconds.
+    pub fn wall_us(&self) -> u64 {
+        self.world.wall_us()
     }
 
     /// Returns a new random number generator. The label distinguishes random streams in a simulation.

@@ -161,8 +161,15 @@ pub(in crate::resp) fn bitfield(args: &[Bytes]) -> Parsed<'_> {
         // As in Redis, the string grows even if every write fails.
         let mut new = BytesMut::zeroed(old.len().max(length));
         new[..old.len()].copy_from_slice(&old);
-        let replies = operations.iter().map(|(field, operation)| to_reply(field.apply(*operation, &mut new))).collect();
-        Ok((Write::Value(Value::String(new.freeze())), Reply::Array(replies)))
+        let mut is_changed = new.len() > old.len();
+        let mut replies = Vec::with_capacity(operations.len());
+        for (field, operation) in &operations {
+            let before = field.read(&new);
+            replies.push(to_reply(field.apply(*operation, &mut new)));
+            is_changed |= field.read(&new) != before;
+        }
+        let write = if is_changed { Write::Value(Value::String(new.freeze())) } else { Write::Nothing };
+        Ok((write, Reply::Array(replies)))
     })
 }
 

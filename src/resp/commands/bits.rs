@@ -38,6 +38,9 @@ pub(in crate::resp) fn setbit(args: &[Bytes]) -> Parsed<'_> {
 
     update(move |_, current| {
         let old = string(current.value)?.unwrap_or_default();
+        if old.get(index).is_some_and(|byte| (byte & mask != 0) == set) {
+            return Ok((Write::Nothing, Reply::boolean(set)));
+        }
         let mut new = BytesMut::zeroed(old.len().max(index + 1));
         new[..old.len()].copy_from_slice(&old);
         let was_set = new[index] & mask != 0;

@@ -16,9 +16,9 @@ pub(in crate::resp) fn echo(args: &[Bytes], _: u64) -> CommandResult {
     Ok(Reply::Bulk(args[1].clone()))
 }
 
-pub(in crate::resp) fn time(_: &[Bytes], now_ms: u64) -> CommandResult {
+pub(in crate::resp) fn time(_: &[Bytes], now_us: u64) -> CommandResult {
     Ok(Reply::Array(vec![
-        Reply::bulk_str(&(now_ms / 1_000).to_string()),
-        Reply::bulk_str(&(now_ms % 1_000 * 1_000).to_string()),
+        Reply::bulk_str(&(now_us / 1_000_000).to_string()),
+        Reply::bulk_str(&(now_us % 1_000_000).to_string()),
     ]))
 }

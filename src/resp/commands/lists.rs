@@ -167,7 +167,9 @@ pub(in crate::resp) fn ltrim(args: &[Bytes]) -> Parsed<'_> {
         let mut edit = list.edit();
         edit.remove(Position::default()..kept.start);
         edit.remove(kept.end..list.end());
-        Ok((Write::edit(edit)?, Reply::OK))
+        // As in Redis, the list counts as written even if it keeps all of its elements.
+        let trimmed = if edit.is_empty() { list.clone() } else { edit.apply()? };
+        Ok((Write::Collection(trimmed), Reply::OK))
     })
 }
 

@@ -239,6 +239,9 @@ pub(in crate::resp) fn getex_update(args: &[Bytes]) -> Parsed<'_> {
 
     update(move |context, current| {
         let Some(bytes) = string(current.value)? else { return Ok((Write::Nothing, Reply::Null)) };
+        if unit.is_none() && current.expires_at.is_none() {
+            return Ok((Write::Nothing, Reply::Bulk(bytes)));
+        }
         let expiry = unit.map_or(Ok(Expiry::Never), |unit| unit.expiry(context.now_ms, &args[3], "getex"))?;
         Ok((Write::Expiry(expiry), Reply::Bulk(bytes)))
     })

@@ -136,9 +136,10 @@ impl Buffer<'_> {
     }
 
     fn charge(&self, size: usize) -> mlua::Result<()> {
-        self.budget.spend(1 + size / 64)?;
         let left = self.budget.buffer_bytes_left.get().checked_sub(size);
-        self.budget.buffer_bytes_left.set(left.ok_or_else(|| self.budget.abort(Abort::Memory))?);
+        let left = left.ok_or_else(|| self.budget.abort(Abort::Memory))?;
+        self.budget.spend(1 + size / 64)?;
+        self.budget.buffer_bytes_left.set(left);
         Ok(())
     }
 

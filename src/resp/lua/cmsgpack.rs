@@ -13,7 +13,15 @@ pub(super) fn define(library: &Library<'_>) -> mlua::Result<()> {
     library.define("pack", pack)?;
     library.define("unpack", |call| Ok(unpack(&call, i64::MAX, 0)?.1))?;
     library.define("unpack_one", |call| unpack(&call, 1, call.integer_or(2, 0)?))?;
-    library.define("unpack_limit", |call| unpack(&call, call.integer(2)?, call.integer_or(3, 0)?))
+    library.define("unpack_limit", |call| match (call.integer(2)?, call.integer_or(3, 0)?) {
+        // As in Redis, these arguments mean the same as `unpack`.
+        (0, 0) => Ok(unpack(&call, i64::MAX, 0)?.1),
+        (limit, offset) => {
+            let (next, mut values) = unpack(&call, limit, offset)?;
+            values.push_front(next);
+            Ok(values)
+        }
+    })
 }
 
 fn pack(call: Call<'_>) -> mlua::Result<LuaString> {

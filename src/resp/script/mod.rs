@@ -5,6 +5,7 @@
 //! the sandbox of [`crate::resp::lua`].
 
 mod cache;
+mod clock;
 mod running;
 
 use std::time::Duration;
@@ -12,12 +13,14 @@ use std::time::Duration;
 use bytes::Bytes;
 pub(super) use cache::Origin;
 
+use crate::common::env::Env;
 use crate::common::limits;
 use crate::common::log_limiter::LogLimiter;
 use crate::resp::args::{integer, is};
 use crate::resp::lua::{Abort, ScriptLimits};
 use crate::resp::reply::CommandError;
 use crate::resp::script::cache::Cache;
+use crate::resp::script::clock::Clock;
 use crate::resp::script::running::Running;
 
 pub(super) const NO_SCRIPT: CommandError = CommandError::from_static("NOSCRIPT No matching script. Please use EVAL.");
@@ -31,14 +34,15 @@ pub(super) struct ScriptState {
     pub(super) limits: ScriptLimits,
     pub(super) cache: Cache,
     pub(super) running: Running,
+    pub(super) clock: Clock,
     /// Limits the rate at which `redis.log` writes to the node's log.
     pub(super) log_limiter: LogLimiter,
 }
 
 impl ScriptState {
-    pub(super) fn new(limits: ScriptLimits) -> Self {
+    pub(super) fn new(limits: ScriptLimits, env: &Env) -> Self {
         let log_limiter = LogLimiter::new(limits::SCRIPT_LOGGED_PER_SECOND, Duration::from_secs(1));
-        Self { limits, cache: Cache::default(), running: Running::default(), log_limiter }
+        Self { limits, cache: Cache::default(), running: Running::default(), clock: Clock::new(env), log_limiter }
     }
 }
 

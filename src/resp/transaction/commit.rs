@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::common::limits;
 use crate::net::Permission;
+use crate::resp::envelope::CommandOutput;
 use crate::resp::reply::{CommandError, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::state::ConnectionState;
@@ -23,8 +24,8 @@ use crate::resp::{dispatch, envelope, eval, pubsub};
 /// The number of keys of one transaction that are committed concurrently.
 const CONCURRENT_UNITS: usize = 32;
 
-/// The replies to the commands of each unit, in order.
-type UnitReplies = Vec<vec::IntoIter<Reply>>;
+/// The outputs of the commands of each unit, in order.
+type UnitOutputs = Vec<vec::IntoIter<CommandOutput>>;
 
 /// Commits a transaction and returns the array of replies to its commands, or `None` if the watched key has changed.
 pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<Reply>, CommandError> {
@@ -34,19 +35,20 @@ pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<R
         if let Step::Deferred(command, args, state) = step
             && command.name == "script"
         {
-            *step = Step::Done(dispatch::run(command, scope_for(scope, state), std::mem::take(args)).await.into());
+            let result = dispatch::run(command, scope_for(scope, state), std::mem::take(args)).await;
+            *step = Step::from_early_result(result).map_err(|error| aborted(&error))?;
         }
     }
-    let mut unit_replies = match &plan.units[..] {
+    let mut unit_outputs = match &plan.units[..] {
         [unit] => match commit_unit(scope, unit, plan.watched).await {
-            Ok(Some(replies)) => vec![replies.into_iter()],
+            Ok(Some(outputs)) => vec![outputs.into_iter()],
             Ok(None) => return Ok(None),
             Err(error) => return Err(if error.is_uncertain() { error } else { aborted(&error) }),
         },
         units => Box::pin(commit_separately(scope, units)).await?,
     };
 
-    let mut next_reply = |unit: usize| unit_replies[unit].next().ok_or(CommandError::MALFORMED_REPLY);
+    let mut next_output = |unit: usize| unit_outputs[unit].next().ok_or(CommandError::MALFORMED_REPLY);
     let mut replies = Vec::with_capacity(plan.steps.len());
     let mut size = Reply::Array(Vec::new()).size();
     for step in plan.steps {
@@ -56,9 +58,15 @@ pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<R
                 Box::pin(eval::eval_without_keys(scope_for(scope, &state), args)).await.into()
             }
             Step::Deferred(command, args, state) => dispatch::run(command, scope_for(scope, &state), args).await.into(),
-            Step::Unit(unit) => next_reply(unit)?,
+            Step::Unit(unit) => {
+                // A script's messages are published here, so that they keep their order among the other messages.
+                let CommandOutput { reply, messages } = next_output(unit)?;
+                eval::publish(scope, &messages).await?;
+                reply
+            }
             Step::Split(combine, units) => {
-                combined(combine, units.into_iter().map(&mut next_reply).collect::<Result<_, _>>()?)?
+                let parts = units.into_iter().map(|unit| next_output(unit).map(|output| output.reply));
+                combined(combine, parts.collect::<Result<_, _>>()?)?
             }
         };
         // Once the replies exceed the size limit, the remaining commands still run, but their replies are dropped.
@@ -103,10 +111,11 @@ fn authorize(scope: &CommandScope, plan: &Plan) -> Result<(), CommandError> {
         }
     }
     for step in &plan.steps {
-        if let Step::Deferred(command, args, state) = step
-            && matches!(command.name, "publish" | "spublish")
-        {
+        let Step::Deferred(command, args, state) = step else { continue };
+        if matches!(command.name, "publish" | "spublish") {
             pubsub::check_publish(&scope_for(scope, state), &args[1])?;
+        } else if matches!(command.run, Run::Script) {
+            eval::authorize(scope, None)?;
         }
     }
     Ok(())
@@ -117,7 +126,7 @@ async fn commit_unit(
     scope: &CommandScope,
     unit: &Unit,
     watched: Option<Watched>,
-) -> Result<Option<Vec<Reply>>, CommandError> {
+) -> Result<Option<Vec<CommandOutput>>, CommandError> {
     let mut scope = scope_for(scope, &unit.state);
     if let Some(valid_until) = watched.as_ref().and_then(|watched| watched.valid_until) {
         if valid_until <= Instant::now() {
@@ -136,7 +145,7 @@ async fn commit_unit(
 }
 
 /// Commits each unit as a transaction of its own. No further units start after a failure.
-async fn commit_separately(scope: &CommandScope, units: &[Unit]) -> Result<UnitReplies, CommandError> {
+async fn commit_separately(scope: &CommandScope, units: &[Unit]) -> Result<UnitOutputs, CommandError> {
     let mut committed = Vec::with_capacity(units.len());
     let (mut written, mut size) = (0, 0);
 
@@ -144,11 +153,11 @@ async fn commit_separately(scope: &CommandScope, units: &[Unit]) -> Result<UnitR
         let mut errors = Vec::new();
         for (unit, outcome) in batch.iter().zip(join_all(batch.iter().map(|unit| commit_unit(scope, unit, None))).await)
         {
-            match outcome.and_then(|replies| replies.ok_or(CommandError::MALFORMED_REPLY)) {
-                Ok(replies) => {
+            match outcome.and_then(|outputs| outputs.ok_or(CommandError::MALFORMED_REPLY)) {
+                Ok(outputs) => {
                     written += usize::from(unit.may_write);
-                    size += replies.iter().map(Reply::size).sum::<usize>();
-                    committed.push(replies.into_iter());
+                    size += outputs.iter().map(|output| output.reply.size()).sum::<usize>();
+                    committed.push(outputs.into_iter());
                 }
                 Err(error) => errors.push(error),
             }

@@ -10,7 +10,7 @@ use crate::model::types::Namespace;
 use crate::node::Receipt;
 use crate::resp::args::is;
 use crate::resp::parse::Args;
-use crate::resp::reply::{CommandError, Reply};
+use crate::resp::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
 use crate::resp::table::{Command, Control, KeyAccess, Run};
@@ -55,6 +55,17 @@ pub(super) enum Step {
     /// The command has several keys and was split into one command per key. The indices identify the units of those
     /// keys.
     Split(Combine, Vec<usize>),
+}
+
+impl Step {
+    /// Returns the step of a command that has run before the commit. Fails if the client lacks a grant for the command,
+    /// because Redis rejects such a command when it is queued.
+    pub(super) fn from_early_result(result: CommandResult) -> Result<Self, CommandError> {
+        match result {
+            Err(error) if error.kind == ErrorKind::Denied => Err(error),
+            result => Ok(Self::Done(result.into())),
+        }
+    }
 }
 
 /// The way to build the reply to a multi-key command, such as `MGET`, from the replies for its individual keys.
@@ -132,7 +143,7 @@ impl Plan {
         let mut reply_size = 0;
         for (command, args) in commands {
             let step = match command.run {
-                Run::Immediate(run) => Step::Done(run(session, &args).into()),
+                Run::Immediate(run) => Step::from_early_result(run(session, &args))?,
                 // `EXEC` checks the watched key before it runs any command, so `UNWATCH` has no effect.
                 Run::Transaction(Control::Unwatch) => Step::Done(Reply::OK),
                 _ => plan.assign(session, command, args),
