@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use crate::common::env::millis;
 use crate::common::limits;
+use crate::membership::members::outages::OutageLog;
 use crate::membership::members::peers::CallOptions;
 use crate::model::types::{Bucket, Condition, Consistency, Namespace, NodeId, TraceId};
 use crate::model::version::RequestId;
@@ -380,6 +381,12 @@ impl LocalClient {
     #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the Redis listener uses this"))]
     pub(crate) fn endpoint(&self) -> &Endpoint {
         self.core().peers.endpoint()
+    }
+
+    /// Returns the periods in which the node was paused or cut off.
+    #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the Redis listener uses this"))]
+    pub(crate) fn outages(&self) -> &OutageLog {
+        &self.core().gossip.outages
     }
 
     /// Returns the reason why the node serves no clients, or `None` if it serves them.

@@ -9,6 +9,7 @@ labels! {
         UnreadReplies => "unread_replies",
         SlowSubscriber => "slow_subscriber",
         MissedMessages => "missed_messages",
+        LateInput => "late_input",
     }
 }
 

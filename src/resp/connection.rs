@@ -26,6 +26,7 @@ use crate::node::{DisconnectReason, Receipt};
 use crate::resp::budget::MemoryBudget;
 use crate::resp::call::Call;
 use crate::resp::input::{Input, ReadMode};
+use crate::resp::late::Arrival;
 use crate::resp::metered::Metered;
 use crate::resp::order::Claim;
 use crate::resp::output::Output;
@@ -101,9 +102,9 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
         budget: MemoryBudget::new(&session.server),
         // The login timeout counts from when the client connected, so it includes the TLS handshake.
         timer: Some((Timeout::Login, session.state.connected_at + Timeout::Login.duration())),
+        input: Input::new(Arrival::new(&session.server, session.state.connected_at)),
         session,
         transaction: Transaction::default(),
-        input: Input::default(),
         output: Output::default(),
         in_flight: FuturesOrdered::new(),
         claims: VecDeque::new(),
@@ -408,6 +409,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     fn start(&mut self, command: &'static Command, args: Args, claim: Claim) {
         let call = Call::begin(&self.session.server, command, &args);
+        if self.input.arrival.is_late(&self.session.server, call.started) && command.has_effects() {
+            return self.reject_late(command);
+        }
         let args = match self.transaction.intercept(&mut self.session, &self.budget, command, args) {
             Action::Run(args) => args,
             Action::Reply(reply) => {
@@ -449,6 +453,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
+    /// Rejects a command that its client may have given up on. Also closes the connection, because there is no telling
+    /// where the delayed input ends.
+    fn reject_late(&mut self, command: &Command) {
+        let server = &self.session.server;
+        server.record_disconnect(self.session.state.address, DisconnectReason::LateInput);
+        let error = CommandError::unavailable(format!(
+            "the node was paused or cut off, so the command may be more than {} ms old (timeouts.request_ms); this and \
+             later commands were not executed; send them again on a new connection",
+            server.settings.timeout.as_millis()
+        ));
+        let error = self.transaction.reject(command.name.as_bytes(), error);
+        self.close_with(error);
+    }
+
     /// Adds a command that uses the store to the commands in progress.
     fn submit<F: Future<Output = CommandResult> + Send + 'static>(
         &mut self,
@@ -469,6 +487,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let result = run(CommandScope {
             server: server.clone(),
             state: state.clone(),
+            started: call.started,
             deadline,
             budget: budget.clone(),
             sequence,

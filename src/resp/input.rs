@@ -8,8 +8,10 @@ use std::task::{Context, Poll, ready};
 
 use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
+use tokio::time::Instant;
 
 use crate::common::limits;
+use crate::resp::late::Arrival;
 use crate::resp::parse::{Args, ParseError, Parser};
 
 /// The size of one read from the socket, except within large arguments.
@@ -33,7 +35,7 @@ pub(super) enum ReadMode {
 }
 
 /// The input of a connection, and its parser.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Input {
     parser: Parser,
     buffer: BytesMut,
@@ -41,9 +43,14 @@ pub(super) struct Input {
     /// arguments share the memory of `buffer`, so growing `buffer` would copy all of its contents.
     backlog: VecDeque<BytesMut>,
     has_ended: bool,
+    pub(super) arrival: Arrival,
 }
 
 impl Input {
+    pub(super) fn new(arrival: Arrival) -> Self {
+        Self { parser: Parser::default(), buffer: BytesMut::new(), backlog: VecDeque::new(), has_ended: false, arrival }
+    }
+
     /// Returns the next command, or `None` if more input is needed.
     pub(super) fn next_command(&mut self, authenticated: bool) -> Result<Option<Args>, ParseError> {
         loop {
@@ -90,7 +97,7 @@ impl Input {
 
     /// Drops all buffered input.
     pub(super) fn clear(&mut self) {
-        *self = Self { has_ended: self.has_ended, ..Self::default() };
+        *self = Self { has_ended: self.has_ended, ..Self::new(self.arrival) };
     }
 
     /// Reads from the socket once. Stays pending if reading is paused or the stream has ended.
@@ -104,7 +111,7 @@ impl Input {
             return Poll::Pending;
         }
 
-        let count = ready!(match mode {
+        let polled = match mode {
             ReadMode::Paused => Poll::Pending,
             // The parser has reserved space for a large argument, which is read directly into place.
             ReadMode::Parse if self.buffer.capacity() - self.buffer.len() > READ_CHUNK => {
@@ -113,8 +120,12 @@ impl Input {
             ReadMode::Parse => poll_chunk(stream, context, |chunk| self.buffer.extend_from_slice(chunk)),
             ReadMode::Ahead => poll_chunk(stream, context, |chunk| self.append_to_backlog(chunk)),
             ReadMode::Discard => poll_chunk(stream, context, |_| {}),
-        })?;
-        self.has_ended = count == 0;
+        };
+        if polled.is_pending() && mode == ReadMode::Parse && self.is_empty() {
+            self.arrival.record_caught_up();
+        }
+        self.has_ended = ready!(polled)? == 0;
+        self.arrival.record_read(Instant::now());
         Poll::Ready(Ok(()))
     }
 

@@ -51,6 +51,7 @@ pub struct RespListener {
     address: SocketAddr,
     /// `None` if connections are unencrypted.
     tls: Option<Arc<TlsConfig>>,
+    bound_at: Instant,
 }
 
 impl RespListener {
@@ -72,7 +73,7 @@ impl RespListener {
             ));
         }
 
-        Ok(Self { listener, address, tls: tls.then(Arc::default) })
+        Ok(Self { listener, address, tls: tls.then(Arc::default), bound_at: Instant::now() })
     }
 
     /// Returns the bound address.
@@ -83,6 +84,13 @@ impl RespListener {
     /// Starts serving Redis clients on behalf of `node`. The tasks are spawned in `env`, and run until `env` is
     /// stopped.
     pub fn serve(self, node: LocalClient, settings: Settings, env: &Env) {
+        if self.bound_at.elapsed() > settings.timeout {
+            // Close the connections that have queued up during a slow start, because their clients may have given up on
+            // the commands that they sent. The socket is non-blocking, so `accept` fails once the queue is empty.
+            let socket = SockRef::from(&self.listener);
+            let connections = std::iter::from_fn(|| socket.accept().ok()).take(limits::REDIS_CONNECTIONS_MAX).count();
+            tracing::debug!(connections, "closed the Redis connections that were opened during startup");
+        }
         let server = new_server(node, settings, self.address.port(), env);
         env.spawn("redis/accept", accept(self, server));
     }

@@ -27,6 +27,7 @@ mod eval;
 mod info;
 mod input;
 mod interpreter;
+mod late;
 mod listener;
 mod lua;
 mod measurements;

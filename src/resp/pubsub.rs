@@ -161,6 +161,7 @@ pub(super) fn publish(
     let local = &scope.server.local;
     let published = check_publish(scope, channel).and_then(|()| {
         check_value(payload.len()).map_err(CommandError::err)?;
+        scope.check_not_paused().map_err(|error| CommandError::from_read(&error))?;
         // Copy the arguments, because they are slices of the connection's input buffer. Without the copy, the relay's
         // message log would keep that whole buffer alive.
         let message = Message { kind, channel: Blob::copy(channel), payload: Blob::copy(payload) };

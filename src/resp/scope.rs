@@ -21,13 +21,13 @@ use crate::net::{Identity, Permission};
 use crate::node::{AuditOutcome, Principal};
 use crate::placement::quorum::Quorum;
 use crate::resp::budget::MemoryBudget;
-use crate::resp::envelope;
 use crate::resp::envelope::{Caller, CommandOutput, TransactionReply};
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use crate::resp::server::Server;
 use crate::resp::state::ConnectionState;
 use crate::resp::update::{KeyState, UpdateContext};
+use crate::resp::{envelope, late};
 use crate::wire::blob;
 use crate::wire::blob::Blob;
 use crate::wire::command::{CommandRequest, Expiry, LiveValue, Watch};
@@ -51,6 +51,8 @@ pub(super) struct CommandScope {
     pub(super) server: Arc<Server>,
     /// The state of the connection when the command arrived.
     pub(super) state: Arc<ConnectionState>,
+    pub(super) started: Instant,
+    /// The deadline of the current step. A command with many steps gets a new deadline for each.
     pub(super) deadline: Instant,
     pub(super) budget: Arc<MemoryBudget>,
     /// The sequence number of the command on its connection.
@@ -137,6 +139,15 @@ impl CommandScope {
     pub(super) fn validate(&self, key: &[u8], permissions: &[Permission]) -> Result<(), CommandError> {
         permissions.iter().try_for_each(|permission| self.authorize(*permission, self.namespace(key), key))?;
         check_key(key).map_err(CommandError::err)
+    }
+
+    /// Checks that the process has not been paused for long since the command started. Every write calls this, because
+    /// a step that begins after the pause has a new deadline although the client may have given up.
+    pub(super) fn check_not_paused(&self) -> Result<(), ServeError> {
+        if late::was_paused_since(&self.server, self.started) {
+            return Err(ServeError::Unavailable("the node was paused while it ran the command".to_owned()));
+        }
+        Ok(())
     }
 
     /// Creates the namespace of a database if this is the database's first use. If this fails, no key has been changed.
@@ -283,6 +294,7 @@ impl CommandScope {
         let namespace = self.namespace(key);
         check_key(key).map_err(CommandError::err)?;
         self.open(principal, namespace, Permission::Get).await.map_err(|error| CommandError::from_read(&error))?;
+        self.check_not_paused().map_err(|error| CommandError::from_read(&error))?;
 
         let allows = |permission| match &principal.identity {
             Identity::Client { grants, .. } => grants.allows(permission, namespace, key),
@@ -383,6 +395,7 @@ impl CommandScope {
         deadline: Instant,
     ) -> Result<(), ServeError> {
         self.open(principal, namespace, Permission::Put).await?;
+        self.check_not_paused()?;
         let expires_at = match expiry {
             Expiry::NamespaceDefault => None,
             Expiry::At(expires_ms) => Some(Some(expires_ms)),
@@ -430,7 +443,8 @@ impl CommandScope {
         }
     }
 
-    /// Sleeps before the next attempt. Returns false at once if the error is permanent or too little time is left.
+    /// Sleeps before the next attempt. Returns false at once if the error is permanent or too little time is left, and
+    /// after the sleep if the process was paused.
     async fn wait_to_retry(&self, error: &ServeError, backoff: &mut Backoff, deadline: Instant) -> bool {
         if !error.is_retryable() || Instant::now() + 2 * backoff.max_delay() > deadline {
             return false;
@@ -438,7 +452,7 @@ impl CommandScope {
         tracing::debug!(%error, "Redis write failed; will retry");
         let delay = backoff.next(&mut self.server.env.rng("redis"));
         sleep(delay).await;
-        true
+        self.check_not_paused().is_ok()
     }
 }
 

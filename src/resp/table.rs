@@ -112,6 +112,11 @@ impl Command {
         matches_arity(self.arity, count)
     }
 
+    /// Returns whether the command may change a key or publish a message.
+    pub(super) fn has_effects(&self) -> bool {
+        self.access == KeyAccess::Write || matches!(self.name, "exec" | "publish" | "spublish")
+    }
+
     /// Returns whether the command adds or removes subscriptions.
     pub(super) fn changes_subscriptions(&self) -> bool {
         self.name.ends_with("subscribe")

@@ -390,6 +390,11 @@ impl Cluster {
         (0..self.members.len()).fold(builder, |builder, index| builder.node(self.address(index)))
     }
 
+    /// Returns a running node and its task scope.
+    pub(crate) fn node(&self, index: usize) -> &(Node, Env) {
+        self.members[index].running.as_ref().unwrap()
+    }
+
     /// Connects a client with admin permissions.
     pub(crate) async fn client(&self) -> Client {
         self.builder(&[ADMIN]).connect().await.unwrap()

@@ -8,10 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use dynamomini::resp::{RespListener, Settings};
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
 use crate::processes::{Cluster, eventually, has_redis, report_skip, send_signal};
 use crate::redis::Server;
+use crate::{inprocess, resp_client};
 
 /// Commands whose replies must match those of Redis.
 const SAME: &str = include_str!("../resp/same.txt");
@@ -362,6 +364,23 @@ async fn counter_is_exact_while_nodes_are_killed_and_paused() {
         (succeeded..=succeeded + unknown).contains(&total),
         "the counter is {total} after {succeeded} successful and {unknown} uncertain increments"
     );
+}
+
+#[tokio::test]
+async fn slow_start_closes_queued_connections() {
+    let listener = RespListener::bind("127.0.0.1:0".parse().unwrap(), false).await.unwrap();
+    let address = listener.local_addr();
+    let connect = async || resp_client::Connection::new(tokio::net::TcpStream::connect(address).await.unwrap());
+    let mut queued = connect().await;
+    queued.send(&["PING"]).await.unwrap();
+
+    // With this timeout, every start is slow.
+    let settings = Settings { timeout: Duration::from_nanos(1), ..Settings::default() };
+    let cluster = inprocess::Cluster::start(inprocess::Setup::default()).await;
+    let (node, env) = cluster.node(0);
+    listener.serve(node.local(), settings, env);
+    assert!(queued.receive().await.is_err());
+    assert_eq!(connect().await.call("PING").await.to_string(), "PONG");
 }
 
 #[tokio::test]

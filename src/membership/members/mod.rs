@@ -12,6 +12,7 @@ pub(crate) mod expiring_flag;
 mod failures;
 pub mod gossip;
 pub mod keys;
+pub(crate) mod outages;
 pub(crate) mod pauses;
 pub(crate) mod peer;
 pub(crate) mod peers;

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::common::env::millis;
 
 /// A wakeup that is late by more than this counts as a pause.
-const TOLERANCE: Duration = Duration::from_secs(1);
+pub(super) const TOLERANCE: Duration = Duration::from_secs(1);
 /// The number of low bits of the state that hold the deadline.
 const DEADLINE_BITS: u32 = 48;
 const NO_DEADLINE: u64 = (1 << DEADLINE_BITS) - 1;

@@ -18,6 +18,7 @@ use crate::membership::members::gossip::members::SavedMembers;
 use crate::membership::members::gossip::snapshot::MembershipSnapshot;
 use crate::membership::members::gossip::warn::Warnings;
 use crate::membership::members::gossip::{Gossip, GossipParts, LocalState, Prepared, name_conflict};
+use crate::membership::members::outages::Contact;
 use crate::membership::members::peer::MemberHealth;
 use crate::membership::members::peers::CallOptions;
 use crate::membership::members::views::settings_hash;
@@ -115,6 +116,8 @@ struct Driver {
     file: StateFile,
     /// Whether the membership has changed since it was last saved.
     unsaved: bool,
+    /// Whether a message from another member has arrived since the last wakeup was recorded.
+    has_heard: bool,
     poll_scheduler: PollScheduler,
     /// Time of the last housekeeping pass, which applies new keys and credentials and saves the membership.
     last_housekeeping: Option<Instant>,
@@ -159,6 +162,7 @@ impl Driver {
             credential_generation: 0,
             file,
             unsaved: true,
+            has_heard: false,
             poll_scheduler: gossip.env.poll_scheduler(limits::POLL_INTERVAL, limits::POLL_SPACING),
             last_housekeeping: None,
             warnings: Warnings::default(),
@@ -183,7 +187,7 @@ impl Driver {
                 + limits::POLL_INTERVAL;
             let due = self.swim.deadline().map_or(overdue, |at| (self.gossip.started + at).min(overdue));
             let due = env.align_timer(due);
-            self.gossip.pauses.expect_wakeup(Instant::now(), due);
+            self.expect_wakeup(due);
             let socket = self.socket.clone();
 
             // Datagrams take priority, so that commands caused by client requests cannot delay failure detection. The
@@ -214,6 +218,18 @@ impl Driver {
 
         let _permit = self.save_permit.acquire().await;
         self.saved_members().save(&self.file, &env).await;
+    }
+
+    /// Records that the driver is awake, and that it will wake up again by `due`.
+    fn expect_wakeup(&mut self, due: Instant) {
+        let contact = match std::mem::take(&mut self.has_heard) {
+            _ if self.gossip.views.latest().members().keys().all(|node| *node == self.gossip.id) => Contact::Alone,
+            true => Contact::Heard,
+            false => Contact::Silent,
+        };
+        let now = Instant::now();
+        self.gossip.pauses.expect_wakeup(now, due);
+        self.gossip.outages.record_wakeup(now, due, contact);
     }
 
     /// Fires due timers, executes effects and runs housekeeping. Called after every input, so that a flood of datagrams
@@ -262,6 +278,7 @@ impl Driver {
         }
 
         self.gossip.traffic.decrypted.increment();
+        self.has_heard = true;
         let (unknown, _) = self.gossip.signer.unknown_and_added_counts();
         self.swim.handle(now, Input::Datagram { from, bytes: &opened.message });
 
@@ -277,6 +294,13 @@ impl Driver {
 
     fn handle_command(&mut self, command: DriverCommand) {
         let now = self.gossip.now();
+        self.has_heard |= matches!(
+            command,
+            DriverCommand::HandlePing(..)
+                | DriverCommand::HandleSync(..)
+                | DriverCommand::Pong(_, Some(_))
+                | DriverCommand::Synced(_, Some(_))
+        );
         match command {
             DriverCommand::HandlePing(bytes, reply) => drop(reply.send(self.swim.handle_ping(now, &bytes))),
             DriverCommand::HandleSync(from, bytes, reply) => {

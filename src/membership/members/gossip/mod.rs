@@ -54,6 +54,7 @@ use crate::membership::members::gossip::counters::TrafficCounters;
 use crate::membership::members::gossip::keys::KeyringStore;
 use crate::membership::members::gossip::members::SavedMembers;
 use crate::membership::members::gossip::signer::CertificateSigner;
+use crate::membership::members::outages::OutageLog;
 use crate::membership::members::pauses::PauseDetector;
 use crate::membership::members::peers::Peers;
 use crate::membership::members::views::Views;
@@ -170,6 +171,7 @@ pub(crate) struct Gossip {
     pub(crate) recently_paused: ExpiringFlag,
     /// Counts long pauses of the process. A pause is long if this node could have missed a catalog change during it.
     pub(crate) pauses: Arc<PauseDetector>,
+    pub(crate) outages: OutageLog,
     /// Set while some member's clock is ahead of the local clock. An earlier write that was coordinated by that member
     /// may then have a later timestamp than a new local write.
     pub(crate) clock_behind: ExpiringFlag,
@@ -245,6 +247,7 @@ impl Gossip {
             started: Instant::now(),
             recently_paused: ExpiringFlag::unset(),
             pauses: Arc::new(PauseDetector::new()),
+            outages: OutageLog::new(parts.config.probe_interval),
             clock_behind: ExpiringFlag::unset(),
             env,
         };

@@ -1,0 +1,81 @@
+//! Recognizes commands that an outage of this node may have delayed by more than the request timeout.
+//!
+//! A Redis command carries no send time. If the node is paused or cut off, the client times out, repeats the command
+//! at another node and continues. The original can still arrive: from the node's own buffers, from the kernel's, or as
+//! a TCP retransmission. A write must not run then, because it would undo the client's later writes. The listener
+//! therefore keeps track of when a connection's input can have been sent, and compares that with the node's outages.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::membership::members::outages::Outage;
+use crate::resp::server::Server;
+
+/// The time within which the rest of some delayed input follows its first part, and within which the listener accepts
+/// the connections that have queued up during a pause.
+const CATCH_UP_TIME: Duration = Duration::from_secs(1);
+/// The longest interval between two TCP retransmissions. Up to this limit the interval doubles, so after an outage the
+/// next retransmission can take as long again as the outage.
+const RETRANSMIT_INTERVAL_MAX: Duration = Duration::from_secs(120);
+
+/// The timing of the input that a connection is working through.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Arrival {
+    /// The time of the last read before this input. TCP delivers in order, so only a later outage can have delayed it.
+    previous_read: Instant,
+    /// The time at which the first part of this input was read.
+    first_read: Instant,
+    latest_read: Instant,
+    /// Whether the connection has handled all of its input, and has found the socket empty.
+    is_caught_up: bool,
+}
+
+impl Arrival {
+    /// Returns the timing of a connection that was accepted at `accepted`.
+    pub(super) fn new(server: &Server, accepted: Instant) -> Self {
+        // The kernel completes handshakes while the process is paused, so the connection may be as old as the pause.
+        let was_queued = |outage: &Outage| outage.is_pause && accepted < outage.end + CATCH_UP_TIME;
+        let pause = server.local.outages().find(Instant::now(), was_queued);
+        let opened = pause.map_or(accepted, |pause| pause.start.min(accepted));
+        Self { previous_read: opened, first_read: accepted, latest_read: opened, is_caught_up: false }
+    }
+
+    /// Records that the connection has handled all of its input, and has found the socket empty.
+    pub(super) fn record_caught_up(&mut self) {
+        self.is_caught_up = true;
+    }
+
+    /// Records a read from the socket.
+    pub(super) fn record_read(&mut self, now: Instant) {
+        // After a gap, TCP retransmits one segment and sends the others a round trip later. They are equally old,
+        // although the socket is empty in between.
+        let follows_gap = self.first_read > self.previous_read + CATCH_UP_TIME && now < self.first_read + CATCH_UP_TIME;
+        if std::mem::take(&mut self.is_caught_up) && !follows_gap {
+            (self.previous_read, self.first_read) = (self.latest_read, now);
+        }
+        self.latest_read = now;
+    }
+
+    /// Checks whether an outage may have delayed the input by more than the request timeout.
+    pub(super) fn is_late(&self, server: &Server, now: Instant) -> bool {
+        let timeout = server.settings.timeout;
+        let has_delayed = |outage: &Outage| {
+            let delay = overlap(outage, self.previous_read);
+            delay > timeout && self.first_read < outage.end + delay.min(RETRANSMIT_INTERVAL_MAX) + CATCH_UP_TIME
+        };
+        now > self.previous_read + timeout && server.local.outages().find(now, has_delayed).is_some()
+    }
+}
+
+/// Checks whether the process has been paused for more than the request timeout since `started`.
+pub(super) fn was_paused_since(server: &Server, started: Instant) -> bool {
+    let (now, timeout) = (Instant::now(), server.settings.timeout);
+    let is_long_pause = |outage: &Outage| outage.is_pause && overlap(outage, started) > timeout;
+    now > started + timeout && server.local.outages().find(now, is_long_pause).is_some()
+}
+
+/// Returns the length of the part of an outage that is after `since`.
+fn overlap(outage: &Outage, since: Instant) -> Duration {
+    outage.end.saturating_duration_since(outage.start.max(since))
+}
