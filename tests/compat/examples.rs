@@ -45,7 +45,8 @@ async fn released_examples_run_against_current_code() {
             let mut command = Command::new(target_dir().join("debug/examples").join(&name));
             command.args(arguments(release, example, &cluster));
             let result = output(command).await;
-            let stdout = String::from_utf8_lossy(&result.stdout);
+            // Release 0.2.0 reworded the last line of `bulk_load`.
+            let stdout = String::from_utf8_lossy(&result.stdout).replace(" keys found", " found");
             assert!(result.status.success() && stdout.contains(expected), "{name}: {stdout}{}", stderr(&result));
         }
     }
