@@ -15,6 +15,10 @@ const EXAMPLES: [(&str, &str); 4] = [
     ("bulk_load", "2000 found"),
 ];
 
+/// The test is about the library's API, so a busy machine must not make the batches of `bulk_load` time out.
+const SETTINGS: [&str; 5] =
+    ["--storage", "memory", "--", "--set=timeouts.replica_ms=10000", "--set=timeouts.request_ms=25000"];
+
 fn arguments(release: &Release, example: &str, cluster: &Cluster) -> Vec<OsString> {
     let key_count = (example == "bulk_load").then(|| "2000".into());
     if release.name == D87AF99.name {
@@ -39,7 +43,7 @@ async fn released_examples_run_against_current_code() {
 
     for release in RELEASES {
         // Releases use the same keys, so each gets an empty cluster.
-        let cluster = Cluster::start(&["--storage", "memory"]).await;
+        let cluster = Cluster::start(&SETTINGS).await;
         for (example, expected) in EXAMPLES {
             let name = target_name(release, example);
             let mut command = Command::new(target_dir().join("debug/examples").join(&name));
