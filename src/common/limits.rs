@@ -15,6 +15,8 @@ pub const VALUE_MAX: usize = 8 * 1024 * 1024;
 pub const COLLECTION_MEMBERS_MAX: usize = 128 * 1024;
 /// Maximum number of siblings (concurrent versions) of a key. A put that would exceed it is rejected.
 pub const SIBLINGS_MAX: usize = 32;
+/// Number of tombstones that a write leaves among the siblings of a key. The write supersedes any older tombstones.
+pub const TOMBSTONE_SIBLINGS_MAX: usize = 4;
 /// Maximum total size of a key's siblings. A put that would exceed it is rejected.
 pub const SIBLINGS_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum number of request IDs that a version stores for the earlier writes that it superseded. The most recent IDs

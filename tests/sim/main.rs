@@ -39,6 +39,7 @@ mod gossip;
 mod hints;
 mod kv;
 mod linearizable;
+mod locks;
 mod membership;
 mod overdue;
 mod overload;

@@ -297,6 +297,22 @@ impl Siblings {
         writes.fold((0, 0), |(count, total), version| (count + 1, total + bytes(version)))
     }
 
+    /// Returns the request IDs of the tombstones that the next write should supersede even if its writer has not seen
+    /// them, oldest first. No reader can tell the difference, because the write is newer than these tombstones.
+    ///
+    /// The latest [`limits::TOMBSTONE_SIBLINGS_MAX`] tombstones are left out. They may be of requests that are still
+    /// being retried, and the duplicates of two deletes must not supersede each other.
+    pub fn surplus_tombstones(&self) -> Vec<RequestId> {
+        if self.versions.len() <= limits::TOMBSTONE_SIBLINGS_MAX {
+            return Vec::new();
+        }
+        let is_tombstone = |version: &&Version| version.value.is_none() && !version.is_proposal();
+        let mut tombstones: Vec<&Version> = self.versions.iter().filter(is_tombstone).collect();
+        tombstones.sort_by_key(|version| version.time_order());
+        tombstones.truncate(tombstones.len().saturating_sub(limits::TOMBSTONE_SIBLINGS_MAX));
+        tombstones.into_iter().map(Version::flagged_id).collect()
+    }
+
     /// Adds a write. The write supersedes exactly the versions that the writer's context `seen` covers, and becomes a
     /// sibling of all other versions. `floor` is the highest counter that `actor` may have used in any record that has
     /// since been removed from storage. The new dot gets a counter above `floor`, so that no dot is issued twice.

@@ -388,7 +388,8 @@ impl Planner<'_, '_> {
         }
 
         let mut seen = Cow::Borrowed(&mint.seen);
-        if Ballot::of(&seen) > state.ballot() {
+        let has_missed_proposal = Ballot::of(&seen) > state.ballot();
+        if has_missed_proposal {
             // Only consensus may raise a key's ballot, but a client could put any ballot into its context. Lower the
             // context's ballot to the stored ballot. The write still replaces the proposal that the client has read,
             // because `NewVersion::after` lists that proposal's request ID.
@@ -409,13 +410,10 @@ impl Planner<'_, '_> {
         }
 
         let request = mint.request.without_retry_flag();
-        let new = NewVersion {
-            request: mint.request,
-            after: mint.replaced_requests.clone(),
-            stamp,
-            expires_at: mint.expires_at,
-            value: mint.value.clone(),
-        };
+        let mut after = state.surplus_tombstones();
+        after.extend_from_slice(&mint.replaced_requests);
+        let new =
+            NewVersion { request: mint.request, after, stamp, expires_at: mint.expires_at, value: mint.value.clone() };
         let (dot, is_new) = match state.put(&seen, new, actor, floor) {
             PutOutcome::Added(dot) => (dot, true),
             PutOutcome::Repeated(dot) => (dot, false),
@@ -435,7 +433,19 @@ impl Planner<'_, '_> {
         // crashed before it replaced the older versions that only other replicas held.
         let is_changed = is_new || mint.replaces_all && may_replace && state.forget_before(request);
         if is_changed {
-            check_limits(&state)?;
+            // A delete adds no value, and must stay possible however many siblings the key has.
+            if mint.value.is_some() {
+                check_sibling_limits(&state).map_err(|error| match has_missed_proposal {
+                    // The missed proposal has probably replaced these siblings on the other owners.
+                    true => ServeError::Unavailable(format!("this node's record of the key is stale: {error}")),
+                    false => error,
+                })?;
+            }
+            if !state.context().is_valid() {
+                let text =
+                    "the key's causal context exceeds its limits: use a context returned by a read from this cluster";
+                return Err(ServeError::Limit(text.to_owned()));
+            }
             if is_corrupt {
                 self.context.acceptor.mark_corrupt(&mint.storage_key);
             }
@@ -799,8 +809,8 @@ impl Planner<'_, '_> {
     }
 }
 
-/// Rejects a put whose resulting state exceeds the per-key limits.
-fn check_limits(state: &Siblings) -> Result<(), ServeError> {
+/// Rejects a put whose resulting state has too many siblings, or siblings that are too large.
+fn check_sibling_limits(state: &Siblings) -> Result<(), ServeError> {
     let remedy = "read the key and write with the returned context, or overwrite it with `set`";
     let (writes, bytes) = state.writes();
     if writes > limits::SIBLINGS_MAX {
@@ -812,11 +822,6 @@ fn check_limits(state: &Siblings) -> Result<(), ServeError> {
     if bytes > max {
         let text = format!("the key's siblings would total {bytes} bytes, above the limit of {max}: {remedy}");
         return Err(ServeError::Limit(text));
-    }
-
-    if !state.context().is_valid() {
-        let text = "the key's causal context exceeds its limits: use a context returned by a read from this cluster";
-        return Err(ServeError::Limit(text.to_owned()));
     }
     Ok(())
 }
