@@ -69,7 +69,7 @@ metadata:
 spec:
   serviceName: dynamomini
   replicas: 3
-  # Start the pods in parallel, because the first pod cannot become ready until the second pod runs. Updates still
+  # Start the pods in parallel, because no pod of a new cluster becomes ready until all of them run. Updates still
   # restart one pod at a time.
   podManagementPolicy: Parallel
   # A restarted pod has a new address, which peers and clients find only when their cached DNS record expires. That

@@ -1,10 +1,12 @@
-//! `dynamomini accept-loss`: lets a node serve reads again after it has lost records that no other replica holds.
+//! `dynamomini accept-loss`: lets a node serve reads again after it has lost data that no available replica holds.
 
 use anyhow::Context as _;
 use serde_json::json;
 
 use crate::cli::{Context, confirm};
+use crate::config::node::EngineConfig;
 use crate::config::{HostChecks, NodeFlags, load_node};
+use crate::model::types::NodeName;
 use crate::storage;
 
 /// Arguments of `accept-loss`.
@@ -14,6 +16,10 @@ use crate::storage;
 been repaired from other replicas. If some of the node's data has no other replica, that repair is impossible. The \
 node then waits until you accept the loss with this command. After you accept the loss, overwritten values and deleted \
 keys may reappear, and recently written keys may be missing.
+
+A node whose store is empty or outdated also waits for the members that are down, because they may have the only other \
+copy of some writes. If those members are permanently lost, this command ends the wait. The same applies to a new \
+cluster that must start without one of its founding members.
 
 Run the command on the node's host, with the node's configuration. If the node's data directory is set by a flag or an \
 environment variable, also pass --node-data-dir. You need this flag if the systemd unit runs the node. The node may be \
@@ -32,29 +38,59 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// Asks for confirmation, and then removes the store's lost-records marker.
+    /// Asks for confirmation, and then removes the store's lost-records marker and abandons the awaited members.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let config = load_node(&self.flags.inputs(), HostChecks::None, context.env.wall_ms()).into_result()?;
         let (node, store) = (&config.name, config.store_dir());
-        let has_lost_records = storage::has_lost_records(&store)
-            .with_context(|| format!("failed to read the embedded store in {}", store.display()))?;
+        let data_dir = &config.data_dir;
+        // A wrong path must not look like a healthy node.
+        let has_lost_records = if config.storage.engine == EngineConfig::Embedded {
+            storage::has_lost_records(&store)
+                .with_context(|| format!("failed to read the embedded store in {}", store.display()))?
+        } else {
+            data_dir.metadata().with_context(|| format!("failed to read the data directory {}", data_dir.display()))?;
+            false
+        };
+        let read_awaited = || {
+            storage::awaited::read(data_dir)
+                .with_context(|| format!("failed to read the list of awaited members in {}", data_dir.display()))
+        };
+        let awaited = read_awaited()?;
+        let names: Vec<&str> = awaited.iter().map(NodeName::as_str).collect();
 
-        if has_lost_records {
-            let effect = format!("node {node} may serve stale values and deleted keys afterwards");
+        let is_accepted = has_lost_records || !awaited.is_empty();
+        if is_accepted {
+            let stale = format!("node {node} may serve stale values and deleted keys afterwards");
+            let effect = match names.join(", ").as_str() {
+                "" => stale,
+                names => format!("{stale}, and writes that remain only on {names} may be lost"),
+            };
             confirm::check(context, self.yes, &effect)?;
             if !self.yes {
                 context.output.line(&effect)?;
             }
             confirm::prompt(self.yes)?;
+        }
+        if !awaited.is_empty() {
+            anyhow::ensure!(
+                read_awaited()? == awaited,
+                "node {node} now waits for other members; run the command again"
+            );
+            storage::awaited::abandon(data_dir)
+                .with_context(|| format!("failed to update the list of awaited members in {}", data_dir.display()))?;
+        }
+        if has_lost_records {
             storage::accept_loss(&store)
                 .with_context(|| format!("failed to update the store in {}", store.display()))?;
         }
 
-        context.output.print(&json!({"node": node.as_str(), "accepted": has_lost_records}), |_| {
-            if has_lost_records {
+        context.output.print(&json!({"node": node.as_str(), "accepted": is_accepted, "abandoned": names}), |_| {
+            if !names.is_empty() {
+                format!("accepted the loss; node {node} no longer waits for {}\n", names.join(", "))
+            } else if has_lost_records {
                 format!("accepted the loss of records on node {node}\n")
             } else {
-                format!("node {node} has no lost records; nothing was changed\n")
+                format!("node {node} has no lost records and waits for no member; nothing was changed\n")
             }
         })
     }

@@ -235,7 +235,8 @@ pub(super) fn not_ready(queries: &[QueryResult], explained: &[NodeName]) -> Vec<
         nodes: vec![query.node.clone()],
         summary: format!("{} is not ready", query.node),
         evidence: report.not_ready.join("; "),
-        remedy: "the node recovers automatically once the cause is resolved; restart any nodes that it is waiting for"
+        remedy: "the node recovers automatically once the cause is resolved; start any nodes that it is waiting for; \
+                 if it waits for a node that is permanently lost, run `dynamomini accept-loss` on its host"
             .to_owned(),
     };
     unready.map(finding).collect()

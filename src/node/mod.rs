@@ -140,7 +140,8 @@ pub struct Parts {
 /// A node's settings for ownership changes.
 #[derive(Debug, Clone, Default)]
 pub struct OwnershipParts {
-    /// The directory for the layout and this node's votes. With `None`, they are not persisted.
+    /// The directory for the layout, this node's votes and the list of the members that it waits for. With `None`, they
+    /// are not persisted.
     pub data_dir: Option<PathBuf>,
     /// The role to request if this node is not in the layout. With `None`, the node waits to be added.
     pub joining: Option<JoinRole>,
@@ -286,7 +287,7 @@ impl Node {
         };
 
         let ownership = Arc::new(ownership);
-        let repairer = Repairer::new(base.clone(), ownership.clone(), timeouts.replica, env);
+        let repairer = Repairer::new(base.clone(), ownership.clone(), timeouts.replica, data_dir, env);
         let replica_timeouts = ReplicaTimeouts { replica: timeouts.replica, hedge: timeouts.hedge };
         let coordinator = Coordinator::new(base.clone(), replica_timeouts);
         let core = Arc::new(Core {

@@ -7,6 +7,7 @@ use crate::placement::quorum::Quorum;
 use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
+use crate::replication::repair::recovery;
 use crate::storage::Health;
 
 /// The maximum number of reasons that are reported.
@@ -31,12 +32,10 @@ pub(crate) fn not_ready_reasons(core: &Core) -> Vec<String> {
     }
 
     reasons.extend(base.peers.endpoint().chain().iter().find_map(|link| certificate_problem(link, base.env.wall_ms())));
-    if let Some(reason) = base.replica.gate().catching_up() {
-        reasons.push(format!("the node serves no reads until it has caught up: {reason}"));
-    }
-
     reasons.extend(quorum_problems(base));
-    reasons.truncate(REASONS_MAX);
+    // A quorum problem comes first because it names the connection error, but it must not crowd out the last reason.
+    reasons.truncate(REASONS_MAX - 1);
+    reasons.extend(recovery::not_ready_reason(&core.repairer));
     reasons
 }
 

@@ -16,6 +16,7 @@
 //! Calls are not cancel-safe: a dropped write may or may not be applied. Callers do their own batching, and each call
 //! is one log frame, Redis pipeline or Redis script.
 
+pub mod awaited;
 mod cache;
 mod config;
 mod embedded;
@@ -318,6 +319,12 @@ impl Engine {
             #[cfg(feature = "redis")]
             Self::Redis(engine) => engine.had_unclean_shutdown(),
         }
+    }
+
+    /// Returns the previous epoch if the store renewed it only because the machine crashed. Every acknowledged write
+    /// had been synced, so the store has lost nothing unless the disk lied about a sync.
+    pub(crate) fn epoch_before_machine_crash(&self) -> Option<Epoch> {
+        if let Self::Embedded(engine) = self { engine.epoch_before_machine_crash() } else { None }
     }
 
     /// Durably replaces the epoch `from` with a new one, for example because the node found a corrupt record. The

@@ -12,6 +12,10 @@ use crate::placement::layout::Stage;
 use crate::wire::hints::HintsFor;
 use crate::wire::sync::SyncStatus;
 
+/// The beginning of the entry in [`NodeStatus::not_ready`] of a node that is comparing its store with what the other
+/// members remember.
+pub const STARTUP_CHECK_PENDING: &str = "the startup check has not finished";
+
 /// The status of a node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NodeStatus {
@@ -59,6 +63,13 @@ pub struct NodeStatus {
     pub hints_counted: bool,
     /// A summary of the node's layout.
     pub layout: LayoutStatus,
+}
+
+impl NodeStatus {
+    /// Checks whether the node is still comparing its store with what the other members remember.
+    pub fn is_startup_check_pending(&self) -> bool {
+        self.not_ready.iter().any(|reason| reason.starts_with(STARTUP_CHECK_PENDING))
+    }
 }
 
 /// A summary of a node's layout.

@@ -351,6 +351,7 @@ impl Cluster {
             eventually("all peers are up", async || {
                 let Ok(status) = client.status(name).await else { return false };
                 status.peers.iter().filter(|peer| names.contains(&peer.name)).all(|peer| peer.state == "up")
+                    && !status.is_startup_check_pending()
             })
             .await;
         }

@@ -337,7 +337,9 @@ impl Cluster {
         let client = self.client().await;
         for node in 0..self.size() {
             let name = self.name(node);
-            let is_connected = |status: &NodeStatus| status.peers.iter().all(|peer| peer.state == "up");
+            let is_connected = |status: &NodeStatus| {
+                status.peers.iter().all(|peer| peer.state == "up") && !status.is_startup_check_pending()
+            };
             let description = format!("{name} is connected to all peers");
             eventually(&description, async || client.status(&name).await.is_ok_and(|status| is_connected(&status)))
                 .await;

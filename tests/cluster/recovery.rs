@@ -1,4 +1,4 @@
-//! Restores an older copy of a node's data directory after tombstones have been collected, with real disks and sockets.
+//! Data directories that are restored from an older copy or lost, with real disks and sockets.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,8 +7,10 @@ use dynamomini::client::{CausalContext, Client, GetOptions, PutOptions};
 use dynamomini::types::Consistency;
 use dynamomini::wire::status::NodeStatus;
 
+use crate::doctor::doctor;
 use crate::inprocess::{Cluster, Setup, Storage};
-use crate::processes::{counter, eventually};
+use crate::processes::{self, counter, eventually, run, stderr};
+use crate::startup::wait_until_ready;
 
 const KEYS: usize = 60;
 /// The time for which tombstones are kept. It is long enough that no record is garbage-collected before the test has
@@ -93,4 +95,40 @@ async fn restored_data_directory_resurrects_nothing() {
         let (values, _) = read_all(&client, key(number)).await;
         assert_eq!(values, usize::from(number % 3 == 0), "{}", key(number));
     }
+}
+
+/// Two founding members lose their data directories, and the third never returns.
+#[tokio::test]
+async fn empty_founders_wait_until_the_loss_is_accepted() {
+    let mut cluster = processes::Cluster::start(&[]).await;
+    for node in 0..3 {
+        cluster.kill(node).await;
+    }
+    for node in 0..2 {
+        std::fs::remove_dir_all(Path::new(cluster.field(node, "dir")).join("data")).unwrap();
+        cluster.launch(node);
+    }
+
+    for node in 0..2 {
+        let dir = Path::new(cluster.field(node, "dir"));
+        let read = |file| std::fs::read_to_string(dir.join(file)).unwrap_or_default();
+        eventually("the node waits only for n3", async || read("data/awaited") == "n3\n").await;
+        let log = read("node.log");
+        assert!(log.lines().any(|line| line.contains("waiting for members") && line.contains("n3")), "{log}");
+    }
+    let names_n3 = |finding: &serde_json::Value| {
+        finding["finding"] == "not_ready" && finding["evidence"].as_str().unwrap().contains("waiting for n3")
+    };
+    eventually("doctor names the awaited member", async || doctor(&cluster).await.iter().any(names_n3)).await;
+
+    for node in 0..2 {
+        let command = ["accept-loss", "--config", cluster.field(node, "config"), "--yes"];
+        assert!(!run(&command[..3]).await.status.success(), "the loss was accepted without confirmation");
+        let accepted = run(&command).await;
+        assert!(accepted.status.success(), "{}", stderr(&accepted));
+    }
+    for node in 0..2 {
+        wait_until_ready(cluster.field(node, "admin")).await;
+    }
+    cluster.pinned(0).await.put("key", "value", PutOptions::if_absent()).await.unwrap();
 }

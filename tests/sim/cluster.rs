@@ -20,13 +20,13 @@ use dynamomini::net::{BindConfig, Endpoint, EndpointKeys, Expect, PemFile, Socke
 use dynamomini::node::{AdmissionLimits, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
 use dynamomini::placement::layout::{Change, Layout};
 use dynamomini::replication::transfer::JoinRole;
-use dynamomini::storage::{Disk, Durability, Engine, Memory, MemorySnapshot, StoreConfig, StoreIdentity};
+use dynamomini::storage::{Disk, Durability, Engine, Memory, MemorySnapshot, StoreConfig, StoreIdentity, awaited};
 use dynamomini::types::{ConflictPolicy, Consistency, Namespace, NamespacePolicy, NodeName, Partitions, Site, Zone};
 use dynamomini::wire::blob;
 use dynamomini::wire::gossip::MemberState;
 use dynamomini::wire::layout::{ChangeRequest, LayoutReply, LayoutReport, LayoutRequest, SafetyOverride};
 use dynamomini::wire::rpc::{ClusterInfo, MemberInfo, Reply, Request, Traced};
-use dynamomini::wire::status::NodeStatus;
+use dynamomini::wire::status::{NodeStatus, STARTUP_CHECK_PENDING};
 use rand::RngExt;
 use tempfile::TempDir;
 
@@ -38,6 +38,8 @@ use crate::world::{SimWorld, Simulation};
 
 /// The highest node number in tests that isolate nodes.
 pub(crate) const NODES_MAX: usize = 9;
+/// The time within which the founding members must have connected to each other, even on a bad network.
+const FOUNDING_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn settings() -> TransportSettings {
     TransportSettings {
@@ -207,7 +209,21 @@ impl Cluster {
         for number in 1..=nodes {
             cluster.start_node(number).await;
         }
+        cluster.wait_until_founded().await;
         cluster
+    }
+
+    /// Waits until every founding member has heard from all others. A fault before then would keep the cluster from
+    /// forming.
+    async fn wait_until_founded(&self) {
+        let deadline = self.simulation.elapsed() + FOUNDING_TIMEOUT;
+        for (number, running) in &self.running {
+            let is_checking = |reason: &String| reason.starts_with(STARTUP_CHECK_PENDING);
+            while running.node.observer().not_ready_reasons().iter().any(is_checking) {
+                assert!(self.simulation.elapsed() < deadline, "n{number} has not heard from all founding members");
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        }
     }
 
     /// Starts a node. A node with a simulated disk keeps its data. A node with memory storage starts empty, as if it
@@ -277,6 +293,14 @@ impl Cluster {
     /// Deletes the layout and votes of a node that is down.
     pub(crate) fn lose_directory(&mut self, number: usize) {
         self.surviving.get_mut(&number).unwrap().directory = TempDir::new().unwrap();
+    }
+
+    /// Does what `dynamomini accept-loss` does on a node that waits for other members, and returns their names.
+    pub(crate) fn abandon_awaited(&self, number: usize) -> Vec<NodeName> {
+        let data_dir = self.surviving[&number].directory.path();
+        let members = awaited::read(data_dir).unwrap();
+        awaited::abandon(data_dir).unwrap();
+        members.into_iter().collect()
     }
 
     async fn run_node(&mut self, number: usize, snapshot: Option<MemorySnapshot>, joins: bool) {

@@ -1,5 +1,5 @@
-//! A lock that is taken with a conditional write and released by a write with its context, while one owner hears nothing
-//! from the others. That owner misses every acquisition, but stores each release that a client sends to it.
+//! A lock that is taken with a conditional write and released by a write with its context, while one owner hears
+//! nothing from the others. That owner misses every acquisition, but stores each release that a client sends to it.
 
 use std::time::Duration;
 

@@ -29,6 +29,7 @@ mod anti_entropy;
 mod availability;
 mod batching;
 mod chaos;
+mod cold_start;
 mod consistency;
 mod dedup;
 mod duplex;

@@ -42,7 +42,7 @@ pub(super) async fn client<'a>(
 pub(super) async fn wait(files: &TlsFiles, nodes: &[(NodeName, String)]) -> anyhow::Result<()> {
     let client = client(files, nodes.iter().map(|(_, quic)| quic.as_str()), STARTUP_TIMEOUT).await?;
     for (name, _) in nodes {
-        while is_member(&client, name) && !client.status(name).await.is_ok_and(|status| is_connected_to_all(&status)) {
+        while is_member(&client, name) && !client.status(name).await.is_ok_and(|status| has_started(&status)) {
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -56,6 +56,6 @@ fn is_member(client: &Client, name: &NodeName) -> bool {
     client.view().info().members.iter().any(|member| member.name == *name)
 }
 
-fn is_connected_to_all(status: &NodeStatus) -> bool {
-    status.peers.iter().all(|peer| peer.state == "up")
+fn has_started(status: &NodeStatus) -> bool {
+    status.peers.iter().all(|peer| peer.state == "up") && !status.is_startup_check_pending()
 }

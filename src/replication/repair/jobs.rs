@@ -15,5 +15,6 @@ pub(crate) fn start(repairer: &Arc<Repairer>) {
     repairer.env.job("names", request_id_gc::run(repairer.base.clone(), repairer.sync.clone()));
     repairer.env.job("recovery", recovery::checkpoints::run(repairer.clone()));
     repairer.env.job("catch_up", recovery::catch_up::run(repairer.clone()));
+    repairer.env.job("awaited", recovery::awaited::run(repairer.clone()));
     repairer.env.job("settle", recovery::promises::run(repairer.clone()));
 }

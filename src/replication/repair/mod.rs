@@ -16,6 +16,7 @@ mod request_id_gc;
 pub(crate) mod sync;
 
 use std::ops::Deref;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -71,13 +72,14 @@ impl Repairer {
         base: NodeHandles,
         ownership: Arc<dyn OwnershipChanges>,
         replica_timeout: Duration,
+        data_dir: Option<PathBuf>,
         env: &Env,
     ) -> Arc<Self> {
         Arc::new(Self {
             base,
             ownership,
             sync: Arc::new(SyncState::new(env.rng("sync"))),
-            recovery: Recovery::default(),
+            recovery: Recovery::new(data_dir),
             gc: Mutex::default(),
             replica_timeout,
             nonce: env.rng("life").next_u64(),

@@ -45,6 +45,8 @@ pub(crate) struct PlanContext<'a> {
     pub(crate) epoch: Epoch,
     /// Whether the store is caught up, which means that it has lost none of the writes that it acknowledged.
     pub(crate) is_caught_up: bool,
+    /// Fails if this node must not vote on a key, although it is caught up.
+    pub(crate) check_may_vote: &'a (dyn Fn(&StorageKey) -> Result<(), ServeError> + Sync),
     /// Whether the node is too close to its memory limit to store new keys.
     pub(crate) is_out_of_memory: bool,
     /// The hybrid clock that stamps new versions.
@@ -518,6 +520,7 @@ impl Planner<'_, '_> {
         if !self.context.is_caught_up {
             return Err(ServeError::Unavailable("this node does not vote until it has caught up".to_owned()));
         }
+        (self.context.check_may_vote)(storage_key)?;
         self.entry(storage_key)
     }
 

@@ -83,6 +83,11 @@ impl Replica {
         self.engine.had_unclean_shutdown()
     }
 
+    /// See [`Engine::epoch_before_machine_crash`](crate::storage::Engine::epoch_before_machine_crash).
+    pub(crate) fn epoch_before_machine_crash(&self) -> Option<Epoch> {
+        self.engine.epoch_before_machine_crash()
+    }
+
     /// Starts a new epoch for a store that has not lost any data.
     ///
     /// # Errors

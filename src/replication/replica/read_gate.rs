@@ -6,7 +6,7 @@
 //! and after the read.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -15,17 +15,20 @@ use tokio::time::{Instant, timeout_at};
 use crate::common::limits;
 use crate::model::types::Epoch;
 use crate::replication::replica::trees::Trees;
-use crate::storage::{Engine, StoreError};
+use crate::storage::{Engine, StorageKey, StoreError};
 use crate::wire::recovery::Checkpoint;
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
 
 /// The recovery phase, which determines the requests that this node serves.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RecoveryPhase {
     /// The node is running its startup check: it asks its peers which checkpoint and writes they remember for its
     /// store.
     Checking,
+    /// The startup check takes too long for requests to wait for it. The store is empty, and some members have not yet
+    /// reported whether they remember an earlier store of this node.
+    AwaitingMembers,
     /// The node serves only reads. The store is up to date, but the disk is too full to record that this process has
     /// started. Until the start is recorded, any dot that the node assigned could be assigned again after a restart.
     StartNotRecorded,
@@ -36,7 +39,7 @@ pub(crate) enum RecoveryPhase {
 }
 
 impl RecoveryPhase {
-    fn serves_reads(&self) -> bool {
+    fn serves_reads(self) -> bool {
         matches!(self, Self::Serving | Self::StartNotRecorded)
     }
 }
@@ -46,6 +49,8 @@ impl RecoveryPhase {
 pub(crate) struct ReadGate {
     /// The epoch in which reads are served, or zero if no reads are served.
     serving: AtomicU64,
+    /// Whether [`GateState::unverified`] has any trees. It lets a vote skip the lock.
+    has_unverified: AtomicBool,
     state: Mutex<GateState>,
     changed: Notify,
 }
@@ -63,6 +68,9 @@ struct GateState {
     /// The trees that were checked and are free of records that other owners have garbage collected. The set stays
     /// valid until the store loses data, and survives an epoch renewal that this node started.
     checked: BTreeSet<TreeId>,
+    /// The trees on whose keys this node does not vote, because too few of their owners have reported what they
+    /// remember of this store. The others may know that the store was rolled back.
+    unverified: BTreeSet<TreeId>,
 }
 
 /// A snapshot of the gate's state.
@@ -98,8 +106,14 @@ impl ReadGate {
             checkpoint: Checkpoint::default(),
             batches_at_checkpoint: 0,
             checked: BTreeSet::new(),
+            unverified: BTreeSet::new(),
         };
-        Self { serving: AtomicU64::new(0), state: Mutex::new(state), changed: Notify::new() }
+        Self {
+            serving: AtomicU64::new(0),
+            has_unverified: AtomicBool::new(false),
+            state: Mutex::new(state),
+            changed: Notify::new(),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, GateState> {
@@ -115,13 +129,44 @@ impl ReadGate {
     pub(crate) fn catching_up(&self) -> Option<&'static str> {
         match self.state().phase {
             RecoveryPhase::CatchingUp(reason) => Some(reason),
-            RecoveryPhase::Checking | RecoveryPhase::StartNotRecorded | RecoveryPhase::Serving => None,
+            RecoveryPhase::Checking
+            | RecoveryPhase::AwaitingMembers
+            | RecoveryPhase::StartNotRecorded
+            | RecoveryPhase::Serving => None,
         }
     }
 
     /// Checks whether the startup check is still running, or its result has not been stored yet.
     pub(crate) fn is_startup_check_pending(&self) -> bool {
-        matches!(self.state().phase, RecoveryPhase::Checking | RecoveryPhase::StartNotRecorded)
+        matches!(
+            self.phase(),
+            RecoveryPhase::Checking | RecoveryPhase::AwaitingMembers | RecoveryPhase::StartNotRecorded
+        )
+    }
+
+    pub(crate) fn phase(&self) -> RecoveryPhase {
+        self.state().phase
+    }
+
+    /// Sets the trees on whose keys this node does not vote.
+    pub(crate) fn set_unverified(&self, trees: BTreeSet<TreeId>) {
+        let mut state = self.state();
+        self.has_unverified.store(!trees.is_empty(), Ordering::Release);
+        state.unverified = trees;
+    }
+
+    /// Checks whether there are keys on which this node does not vote until more members have reported.
+    pub(crate) fn has_unverified(&self) -> bool {
+        self.has_unverified.load(Ordering::Acquire)
+    }
+
+    /// Fails if too few owners of a key have reported on this store for this node to vote on the key or confirm it.
+    pub(super) fn check_may_vote(&self, trees: &Trees, key: &StorageKey) -> Result<(), ServeError> {
+        if self.has_unverified() && trees.tree_of(&key.key).is_none_or(|tree| self.state().unverified.contains(&tree)) {
+            let text = "this node does not vote until a majority of the key's owners has verified its store";
+            return Err(ServeError::Unavailable(text.to_owned()));
+        }
+        Ok(())
     }
 
     /// Checks whether only a full disk keeps the node from serving all requests.
@@ -158,7 +203,7 @@ impl ReadGate {
         state.epoch == epoch
             && match state.phase {
                 RecoveryPhase::Serving | RecoveryPhase::StartNotRecorded => true,
-                RecoveryPhase::Checking => false,
+                RecoveryPhase::Checking | RecoveryPhase::AwaitingMembers => false,
                 RecoveryPhase::CatchingUp(_) => state.checked.contains(&tree),
             }
     }
@@ -245,16 +290,10 @@ impl ReadGate {
         self.enter(RecoveryPhase::CatchingUp(reason), epoch, checkpoint);
     }
 
-    /// Waits until the startup check has a result or the deadline passes.
-    pub(super) async fn wait_for_check(&self, deadline: Instant) {
+    /// Waits until the startup check has a result or is held up, or until the deadline passes.
+    pub(crate) async fn wait_for_check(&self, deadline: Instant) {
         // A timeout needs no handling here, because the callers check the phase afterwards.
-        drop(
-            timeout_at(
-                deadline,
-                self.wait_until(|gate| !gate.is_startup_check_pending() || gate.is_blocked_by_full_disk()),
-            )
-            .await,
-        );
+        drop(timeout_at(deadline, self.wait_until(|gate| gate.phase() != RecoveryPhase::Checking)).await);
     }
 
     /// Waits until `condition` is true.
@@ -272,10 +311,16 @@ impl ReadGate {
 
     /// Returns the error for a read that the gate rejects.
     pub(super) fn read_rejection(&self) -> ServeError {
-        let reason = self.catching_up().unwrap_or(match self.is_startup_check_pending() {
-            true => "the store has not yet been verified to be up to date",
-            false => "the storage epoch changed during the read; please retry",
-        });
+        let reason = match self.phase() {
+            RecoveryPhase::CatchingUp(reason) => reason,
+            RecoveryPhase::AwaitingMembers => {
+                "the store is empty, and not every member has confirmed that this is the node's first start"
+            }
+            RecoveryPhase::Checking | RecoveryPhase::StartNotRecorded => {
+                "the store has not yet been verified to be up to date"
+            }
+            RecoveryPhase::Serving => "the storage epoch changed during the read; please retry",
+        };
         ServeError::Unavailable(format!("this node cannot serve reads now: {reason}"))
     }
 }

@@ -136,6 +136,7 @@ impl TestReplica {
             node: self.node,
             epoch: self.epoch,
             is_caught_up: self.is_caught_up,
+            check_may_vote: &|_| Ok(()),
             is_out_of_memory: self.is_out_of_memory,
             clock: &mut self.clock,
             wall_ms: self.wall_ms,

@@ -102,6 +102,12 @@ impl Trees {
         record::position(&self.hash, key).map_or(PartitionId::NONE, |position| partitions.of(position))
     }
 
+    /// Returns the tree of a namespaced key, or `None` if its namespace does not exist.
+    pub(crate) fn tree_of(&self, key: &[u8]) -> Option<TreeId> {
+        let copies = copies_of(&self.lock().copies, key)?;
+        Some(TreeId { partition: self.partition_of(key), copies })
+    }
+
     /// Returns the catalog that decides which keyspaces accept writes. The trees cover every existing keyspace that
     /// this catalog accepts.
     pub(crate) fn catalog(&self) -> Arc<Catalog> {

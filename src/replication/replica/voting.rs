@@ -39,6 +39,7 @@ impl Replica {
 
     /// Reads a record for a proposal. If `header_only` is set, the engine may leave out the values.
     pub(crate) async fn read_base(&self, key: &StorageKey, header_only: bool) -> Result<LocalRecord, ServeError> {
+        self.gate.check_may_vote(&self.trees, key)?;
         let epoch = self.epoch();
         let ticket = self.acceptor.ticket(key);
         let stored = if self.engine.needs_round_trip(key) {
@@ -64,7 +65,7 @@ impl Replica {
     /// has been promised. The caller must have verified the record.
     pub(crate) fn confirms(&self, key: &StorageKey, ticket: Ticket, record: Option<&Bytes>) -> bool {
         let ballot = record.map_or(Ballot::NONE, |record| record::ballot(record));
-        self.acceptor.confirm(key, ticket, ballot).is_ok()
+        self.gate.check_may_vote(&self.trees, key).is_ok() && self.acceptor.confirm(key, ticket, ballot).is_ok()
     }
 
     /// Ensures that the ballot ceiling is at least `ballot`. The ceiling is a persisted upper bound on the ballots that
@@ -152,7 +153,10 @@ impl Replica {
 
     /// Takes over the promises that another owner reported, as if this node had made them.
     pub(crate) async fn inherit(&self, fenced: Fenced) -> Result<(), ServeError> {
-        let mut highest = Ballot::NONE;
+        // The other owner may have collected a tombstone that a third owner still holds. This node must propose above
+        // that tombstone's ballot, which it learns in no other way.
+        self.acceptor.observe(fenced.highest);
+        let mut highest = fenced.highest;
         match fenced.open {
             Some(open) => {
                 for (key, ballot) in open {
@@ -160,10 +164,7 @@ impl Replica {
                     highest = highest.max(ballot);
                 }
             }
-            None => {
-                self.acceptor.forget_up_to(fenced.highest);
-                highest = fenced.highest;
-            }
+            None => self.acceptor.forget_up_to(fenced.highest),
         }
         // This node does not know which requests the other owner has applied, so it can no longer claim to remember all
         // requests that were applied before now.

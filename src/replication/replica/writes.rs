@@ -199,11 +199,13 @@ impl Writer {
 
         let catalog = trees.catalog();
         self.floor.observe_catalog(catalog.version);
+        let check_may_vote = |key: &StorageKey| gate.check_may_vote(trees, key);
         let mut context = PlanContext {
             hash,
             node: *node,
             epoch,
             is_caught_up: gate.serves_reads(epoch),
+            check_may_vote: &check_may_vote,
             is_out_of_memory: engine.is_out_of_memory(),
             clock: &mut clock,
             wall_ms: batch.wall_ms,

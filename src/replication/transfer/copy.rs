@@ -230,8 +230,8 @@ async fn open_promises(base: &NodeHandles, owners: &mut BTreeSet<NodeId>) -> Vec
     promises
 }
 
-/// Synchronizes a tree with those of its current owners that are in `ready`. Returns whether at least `sources_needed`
-/// of the synchronizations succeeded.
+/// Synchronizes a tree with those of its current owners that are in `ready`. Returns whether this node now has every
+/// acknowledged write: either all owners took part, or at least `sources_needed` owners that have lost nothing.
 async fn fetch(
     rebalancer: &Arc<Rebalancer>,
     view: &ClusterView,
@@ -249,20 +249,44 @@ async fn fetch(
         pause(TREE_POLL_INTERVAL).await;
     }
 
-    let mut compared = 0;
+    let mut sources = Vec::new();
     for owner in target.owners.iter().filter(|owner| ready.contains(owner)) {
         if is_cancelled() {
             return false;
         }
         match sync::copy_tree(&rebalancer.repairer, *owner, target.tree).await {
-            Ok(_) => compared += 1,
+            Ok(_) => sources.push(*owner),
             Err(error) => {
                 tracing::debug!(node = %owner, partition = %target.tree.partition, %error, "failed to copy a partition; will retry");
                 pause(RETRY_DELAY).await;
             }
         }
     }
-    compared >= target.sources_needed
+    if sources.len() == target.owners.len() {
+        return true;
+    }
+    if sources.len() < target.sources_needed {
+        return false;
+    }
+
+    // An owner that is catching up takes part in exchanges, but may lack writes that it has acknowledged. Gossip
+    // reports that state too late, so ask each source before and after a second exchange, which has little left to
+    // transfer.
+    let mut intact = 0;
+    for source in sources {
+        let is_intact = serves_reads(rebalancer, source).await
+            && sync::copy_tree(&rebalancer.repairer, source, target.tree).await.is_ok()
+            && serves_reads(rebalancer, source).await;
+        intact += usize::from(is_intact);
+    }
+    intact >= target.sources_needed
+}
+
+/// Checks whether an owner serves reads, by reading no keys from it.
+async fn serves_reads(base: &NodeHandles, owner: NodeId) -> bool {
+    let read = base.peers.fetch(owner, Vec::new(), true, CallOptions::internal(CONFIRM_TIMEOUT)).await;
+    read.inspect_err(|error| tracing::debug!(node = %owner, error = error.reason, "an owner is no source for the copy"))
+        .is_ok()
 }
 
 #[cfg(test)]

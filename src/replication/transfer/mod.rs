@@ -170,6 +170,16 @@ impl Rebalancer {
         &self,
         change: impl FnOnce(&mut SavedVote, &ClusterView) -> Result<T, VoteRejection>,
     ) -> Result<Result<T, VoteRejection>, ServeError> {
+        // The initial layout comes from the configuration. Founding members that have lost their disks would otherwise
+        // decide a second version 1 among themselves.
+        if self.view().version() == 0 {
+            let gate = self.replica.gate();
+            gate.wait_for_check(Instant::now() + propose::VOTE_TIMEOUT / 2).await;
+            if gate.is_startup_check_pending() && !gate.is_blocked_by_full_disk() {
+                return Err(ServeError::Unavailable("does not vote until its startup check has finished".to_owned()));
+            }
+        }
+
         let guard = self.ownership.write_lock.clone().lock_owned().await;
         let view = self.view();
         let mut vote = {

@@ -45,6 +45,8 @@ pub(crate) struct EngineCore {
     pub(super) gaps: Option<u64>,
     /// Whether the store was not closed cleanly the last time that it was open.
     pub(super) had_unclean_shutdown: bool,
+    /// The previous epoch, if it was renewed only because the machine crashed.
+    pub(super) epoch_before_machine_crash: Option<Epoch>,
     /// Whether the store has lost records, and the loss has been neither repaired nor accepted by an operator. See
     /// [`super::loss`].
     pub(super) has_lost_records: AtomicBool,

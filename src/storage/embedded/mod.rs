@@ -152,6 +152,10 @@ impl Embedded {
         self.run(EngineCore::mark_repaired).await
     }
 
+    pub(super) fn epoch_before_machine_crash(&self) -> Option<Epoch> {
+        self.core.epoch_before_machine_crash
+    }
+
     pub(super) fn had_unclean_shutdown(&self) -> bool {
         self.core.had_unclean_shutdown
     }

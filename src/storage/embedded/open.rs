@@ -92,7 +92,14 @@ impl OpenParams {
         let (trailer, warnings) = self.decide_epoch(&recovered, &saved);
 
         let Recovered { log, shared, trailer: last, has_lost_frames, .. } = recovered;
+        let saved = if let PositionFileState::Valid(saved) = &saved { Some(saved) } else { None };
+        let synced = last.filter(|last| last.synced && !has_lost_frames).map(|last| last.position);
+        let epoch_before_machine_crash = match epoch::decide(synced.as_ref(), saved, true) {
+            EpochDecision::Keep(before) if before != trailer.position.epoch => Some(before),
+            EpochDecision::Keep(_) | EpochDecision::Renew(_) => None,
+        };
         let core = EngineCore {
+            epoch_before_machine_crash,
             had_unclean_shutdown: last.is_some_and(|last| !last.clean),
             has_lost_records: AtomicBool::new(has_lost_frames || is_marked),
             budget: MemoryLimiter::new(self.memory_probe, self.cache_bytes),

@@ -7,6 +7,7 @@
 //! few hundred operations.
 
 mod checker_tests;
+mod cold_start;
 mod faults;
 
 use std::cell::Cell;
@@ -59,6 +60,8 @@ const DEFINITE_PERCENT_OVERALL: usize = 70;
 enum Event {
     Nothing,
     RemoveTombstones,
+    /// All nodes stop, and start again with one empty disk.
+    ColdStart,
     Join,
     /// A join is cancelled, unless it is too far advanced.
     CancelJoin,
@@ -84,6 +87,14 @@ impl Event {
     fn loses_node(self) -> bool {
         matches!(self, Self::Remove | Self::Replace)
     }
+}
+
+/// The kind of run that a test asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Variant {
+    OneSite,
+    Sites,
+    ColdStart,
 }
 
 /// The parameters of one run.
@@ -173,7 +184,7 @@ impl Plan {
             Event::Reweigh => Some(Change::Weight { name, weight: 20 }),
             Event::Split => Some(Change::Split { partitions: Partitions::new(128).unwrap() }),
             Event::AddCopies => Some(Change::Copies { namespace: Namespace::default(), n: 5 }),
-            Event::Nothing | Event::RemoveTombstones => None,
+            Event::Nothing | Event::RemoveTombstones | Event::ColdStart => None,
         }
     }
 
@@ -327,10 +338,14 @@ struct Summary {
 }
 
 /// Returns the run's summary, or a report of its failure.
-async fn scenario(simulation: Simulation, sloppy: bool, has_sites: bool) -> Result<Summary, String> {
+async fn scenario(simulation: Simulation, sloppy: bool, variant: Variant) -> Result<Summary, String> {
     let mut rng = simulation.rng(if sloppy { "sloppy plan" } else { "strict plan" });
     let plan = Plan::new(sloppy, &mut rng);
-    let plan = if has_sites { plan.with_sites(&mut rng) } else { plan };
+    let plan = match variant {
+        Variant::OneSite => plan,
+        Variant::Sites => plan.with_sites(&mut rng),
+        Variant::ColdStart => Plan { event: Event::ColdStart, faults: Vec::new(), ..plan },
+    };
     let options = Options {
         hot_keys: rng.random_range(2..=3),
         plain: !sloppy,
@@ -362,6 +377,8 @@ async fn scenario(simulation: Simulation, sloppy: bool, has_sites: bool) -> Resu
         run.phase("before removal", BURSTS / 3).await;
         run.await_tombstone_removal().await;
         run.phase("after removal", BURSTS / 2).await;
+    } else if run.plan.event == Event::ColdStart {
+        run.cold_start().await;
     } else {
         run.phase("main", BURSTS).await;
     }
@@ -391,18 +408,18 @@ async fn scenario(simulation: Simulation, sloppy: bool, has_sites: bool) -> Resu
     Ok(Summary { reads, writes, atomic, faults, changed_owners, removed_tombstones, configurations, trace })
 }
 
-fn run(seed: u64, sloppy: bool, has_sites: bool) -> Result<Summary, String> {
-    simulate(seed, 0.1, move |simulation| scenario(simulation, sloppy, has_sites))
+fn run(seed: u64, sloppy: bool, variant: Variant) -> Result<Summary, String> {
+    simulate(seed, 0.1, move |simulation| scenario(simulation, sloppy, variant))
 }
 
 /// Runs the seeds that the environment selects, prints the totals, and fails if any seed fails.
-fn run_seeds(first: u64, sloppy: bool, has_sites: bool) {
+fn run_seeds(first: u64, sloppy: bool, variant: Variant) {
     let seeds = match std::env::var_os("SIM_SEED") {
         Some(_) => env_or("SIM_SEED", first)..env_or("SIM_SEED", first) + 1,
         None => seeds(first, 10),
     };
     let results = for_each_seed(seeds.clone(), |seed| {
-        run(seed, sloppy, has_sites).map_err(|report| {
+        run(seed, sloppy, variant).map_err(|report| {
             eprintln!("seed {seed}: {report}\n");
             seed
         })
@@ -426,6 +443,10 @@ fn run_seeds(first: u64, sloppy: bool, has_sites: bool) {
     println!("ownership changes: {changes}; tombstones removed: {removed}; largest search: {search} configurations");
 
     assert!(failed.is_empty(), "{} of {} seeds failed: {failed:?}", failed.len(), seeds.count());
+    // Most keys have no quorum during a cold start, and nothing else happens in such a run.
+    if variant == Variant::ColdStart {
+        return;
+    }
     if summaries.len() >= 10 {
         assert!(reads.definite_percent() >= DEFINITE_PERCENT_OVERALL, "too few reads succeeded");
         assert!(writes.definite_percent() >= DEFINITE_PERCENT_OVERALL, "too few writes have a definite outcome");
@@ -438,22 +459,27 @@ fn run_seeds(first: u64, sloppy: bool, has_sites: bool) {
 
 #[test]
 fn all_commands_with_strict_quorums() {
-    run_seeds(1, false, false);
+    run_seeds(1, false, Variant::OneSite);
 }
 
 #[test]
 fn all_commands_across_sites() {
-    run_seeds(1, false, true);
+    run_seeds(1, false, Variant::Sites);
+}
+
+#[test]
+fn all_commands_in_a_cold_start_with_an_empty_disk() {
+    run_seeds(1, false, Variant::ColdStart);
 }
 
 /// With sloppy quorums, plain reads and writes may use fallback nodes and are not linearizable. The clients therefore
 /// send only read-modify-write commands and strict reads.
 #[test]
 fn conditional_commands_with_sloppy_quorums() {
-    run_seeds(1, true, false);
+    run_seeds(1, true, Variant::OneSite);
 }
 
 #[test]
 fn runs_are_deterministic() {
-    assert_eq!(run(3, false, false), run(3, false, false));
+    assert_eq!(run(3, false, Variant::OneSite), run(3, false, Variant::OneSite));
 }

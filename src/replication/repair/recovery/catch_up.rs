@@ -13,13 +13,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt, TryFutureExt};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::common::env::{pause, run_concurrently, wait_idle};
 use crate::common::limits;
-use crate::membership::members::peers::{CallOptions, Peers};
+use crate::membership::members::peers::{CallOptions, Peers, unexpected};
 use crate::model::record;
 use crate::model::types::NodeId;
 use crate::model::version::Stamp;
@@ -29,23 +30,28 @@ use crate::replication::repair::Repairer;
 use crate::replication::repair::recovery::pairs::{
     EXCHANGE_CONCURRENCY, Pair, co_owners, compare, covers_owned_trees, pairs,
 };
-use crate::replication::repair::recovery::{RETRY_INTERVAL, checkpoints, lost_hints, promises};
+use crate::replication::repair::recovery::{
+    MACHINE_CRASHED, RETRY_INTERVAL, awaited, checkpoints, lost_hints, promises,
+};
 use crate::replication::repair::sync::records::{LeafRange, LeafRecord, walk};
 use crate::replication::repair::sync::{DescentResult, descend, refill};
 use crate::replication::replica::Replica;
-use crate::replication::replica::locator::Owners;
+use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::recovery::{DroppedReply, DroppedRequest, KeyVersions};
+use crate::wire::rpc::{Reply, Request};
 use crate::wire::sync::TreeId;
 
-/// How long to wait for owners that are down.
+/// How long to wait for owners that are down after a machine crash, and for an owner to build its hash trees.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
-/// The timeout for asking an owner which versions it has garbage collected.
+/// The timeout for asking an owner for its layout, or which versions it has garbage collected.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of trees that are checked concurrently. Most checks are one small request, but each can be slow under
 /// load.
 const CHECK_CONCURRENCY: usize = 128;
 /// The number of trees that are scanned concurrently for versions that other owners have garbage collected.
 const SCAN_CONCURRENCY: usize = 16;
+/// The longest pause between two passes. The next pass notices a change of ownership.
+const PASS_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// Runs the loop that catches up whenever the store falls behind.
 pub(crate) async fn run(repairer: Arc<Repairer>) {
@@ -67,7 +73,7 @@ async fn catch_up(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Re
         fence(repairer, began, start_id).await?;
         refill_all(repairer, began, start_id).await?;
         // Ownership may have changed meanwhile.
-        if unchecked(repairer, start_id).await?.is_empty() {
+        if unchecked(repairer, start_id).await.is_empty() {
             break;
         }
     }
@@ -82,13 +88,34 @@ async fn catch_up(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Re
     Ok(())
 }
 
+/// Checks whether catching up needs an owner. An owner that is down may hold the only other copy of a write that this
+/// node has lost, so it is needed until it is given up. After a machine crash, the completed syncs are evidence that
+/// nothing was lost. Catching up is then only a precaution, and does not wait beyond the grace period.
+fn is_needed(repairer: &Repairer, owner: NodeId, began: Instant) -> bool {
+    let is_precaution = || repairer.replica.gate().catching_up() == Some(MACHINE_CRASHED);
+    repairer.peer(owner).is_connected()
+        || !(awaited::is_given_up(repairer, owner) || began.elapsed() >= GRACE_PERIOD && is_precaution())
+}
+
+/// Pauses between two passes. `pending` has the owners that the next pass needs. While all of them are down, a pass
+/// over every tree would be wasted work.
+async fn pause_after_pass(repairer: &Repairer, pending: &BTreeSet<NodeId>, began: Instant) {
+    let until = Instant::now() + PASS_PAUSE_MAX;
+    let is_blocked = |owner: &NodeId| !repairer.peer(*owner).is_connected() && is_needed(repairer, *owner, began);
+    pause(RETRY_INTERVAL / 5).await;
+    while !pending.is_empty() && pending.iter().all(is_blocked) && Instant::now() < until {
+        pause(RETRY_INTERVAL / 5).await;
+    }
+}
+
 /// Makes the other owners reject the consensus ballots on which this node may have voted before it lost data.
-async fn fence(base: &NodeHandles, began: Instant, start_id: u64) -> Result<(), String> {
+async fn fence(base: &Repairer, began: Instant, start_id: u64) -> Result<(), String> {
     loop {
         check_same_start(&base.replica, start_id)?;
-        let is_awaited = |owner: &NodeId| base.peer(*owner).is_connected() || began.elapsed() < GRACE_PERIOD;
+        let is_awaited = |owner: &NodeId| is_needed(base, *owner, began);
         let owners = pairs(base).into_iter().map(|(_, owner)| owner).collect::<BTreeSet<NodeId>>();
-        match promises::fence_lost_votes(base, &owners.into_iter().filter(is_awaited).collect()).await {
+        let owners = owners.into_iter().filter(is_awaited).collect();
+        match check_layout(base, &owners).and_then(|()| promises::fence_lost_votes(base, &owners)).await {
             Ok(()) => return Ok(()),
             Err(reason) => tracing::debug!(
                 reason,
@@ -98,6 +125,21 @@ async fn fence(base: &NodeHandles, began: Instant, start_id: u64) -> Result<(), 
         }
         pause(RETRY_INTERVAL / 5).await;
     }
+}
+
+/// Fails unless this node's layout is as new as that of every owner. A node that has lost its data directory would
+/// otherwise skip the partitions and namespaces that it does not know of yet.
+async fn check_layout(base: &NodeHandles, owners: &BTreeSet<NodeId>) -> Result<(), String> {
+    let check = |owner: NodeId| async move {
+        let request = Request::Layout(LayoutRequest::Show);
+        let reply = base.peers.request(owner, request, CallOptions::internal(REQUEST_TIMEOUT)).await;
+        match reply.map_err(|error| error.reason)? {
+            Reply::Layout(LayoutReply::Show(shown)) if shown.layout.version <= base.view().version() => Ok(()),
+            Reply::Layout(LayoutReply::Show(_)) => Err("another owner has a newer layout".to_owned()),
+            other => Err(unexpected(other).reason),
+        }
+    };
+    try_join_all(owners.iter().copied().map(check)).await.map(drop)
 }
 
 /// Fails if the store has lost writes again since catching up began.
@@ -115,7 +157,7 @@ async fn discard_all_removed(repairer: &Arc<Repairer>, began: Instant, start_id:
     let scans = Semaphore::new(SCAN_CONCURRENCY);
     loop {
         check_same_start(&repairer.replica, start_id)?;
-        let trees = unchecked(repairer, start_id).await?;
+        let trees = unchecked(repairer, start_id).await;
         if trees.is_empty() {
             return Ok(());
         }
@@ -126,6 +168,7 @@ async fn discard_all_removed(repairer: &Arc<Repairer>, began: Instant, start_id:
         };
         let pending: Vec<(TreeId, Vec<NodeId>)> = trees.into_iter().map(|tree| (tree, pending(tree))).collect();
 
+        let owners: BTreeSet<NodeId> = pending.iter().flat_map(|(_, peers)| peers).copied().collect();
         let checks = pending.into_iter().map(|(tree, peers)| check_tree(repairer, tree, peers, began, &scans));
         let mut checks = std::pin::pin!(run_concurrently(checks, CHECK_CONCURRENCY));
         while let Some((tree, checked, must_retry)) = checks.next().await {
@@ -134,7 +177,7 @@ async fn discard_all_removed(repairer: &Arc<Repairer>, began: Instant, start_id:
                 repairer.replica.gate().mark_checked(start_id, [tree]);
             }
         }
-        pause(RETRY_INTERVAL / 5).await;
+        pause_after_pass(repairer, &owners, began).await;
     }
 }
 
@@ -150,13 +193,16 @@ async fn check_tree(
     let mut checked = Vec::new();
     let mut must_retry = false;
     for peer in peers {
-        let in_grace_period = began.elapsed() < GRACE_PERIOD;
-        if !in_grace_period && !repairer.peer(peer).is_connected() {
+        if !is_needed(repairer, peer, began) {
             checked.push(peer);
             continue;
         }
+        if !repairer.peer(peer).is_connected() {
+            must_retry = true;
+            continue;
+        }
 
-        match discard_removed(repairer, (tree, peer), in_grace_period, scans).await {
+        match discard_removed(repairer, (tree, peer), began.elapsed() < GRACE_PERIOD, scans).await {
             Ok(()) => checked.push(peer),
             Err(reason) => {
                 tracing::debug!(%peer, partition = %tree.partition, reason, "failed to ask an owner for removed versions; will retry");
@@ -167,8 +213,8 @@ async fn check_tree(
     (tree, checked, must_retry)
 }
 
-/// Synchronizes each owned tree with every other owner. Owners that are still down after the grace period are skipped,
-/// but at least one exchange must succeed if there are other owners.
+/// Synchronizes each owned tree with every other owner that [`is_needed`]. At least one exchange must succeed, unless
+/// all other owners were given up.
 async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Result<(), String> {
     let mut filled: BTreeSet<Pair> = BTreeSet::new();
     let mut attempted: BTreeSet<TreeId> = BTreeSet::new();
@@ -182,8 +228,7 @@ async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> 
             return Ok(());
         }
 
-        let waits_for = |peer: NodeId| repairer.peer(peer).is_connected() || began.elapsed() < GRACE_PERIOD;
-        let pending = pairs.iter().copied().filter(|pair| !filled.contains(pair) && waits_for(pair.1));
+        let pending = pairs.iter().copied().filter(|pair| !filled.contains(pair) && is_needed(repairer, pair.1, began));
         let mut pending: Vec<Pair> = pending.collect();
         if pending.is_empty() && repairer.replica.has_lost_records() && !covers_owned_trees(repairer, &filled) {
             if !std::mem::replace(&mut has_warned, true) {
@@ -195,12 +240,16 @@ async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> 
             pause(RETRY_INTERVAL).await;
             continue;
         }
-        if pending.is_empty() && (pairs.is_empty() || !filled.is_empty()) {
+        let is_alone = || pairs.iter().all(|(_, owner)| awaited::is_given_up(repairer, *owner));
+        if pending.is_empty() && (!filled.is_empty() || is_alone()) {
             return Ok(());
         }
 
-        // A tree that is still being built waits for a later pass, because an exchange would fail at once.
-        pending.retain(|(tree, _)| repairer.replica.current_root(*tree).is_some());
+        // An owner that is down, or a tree that is still being built, waits for a later pass.
+        let owners: BTreeSet<NodeId> = pending.iter().map(|(_, owner)| *owner).collect();
+        pending.retain(|(tree, owner)| {
+            repairer.peer(*owner).is_connected() && repairer.replica.current_root(*tree).is_some()
+        });
         // A pair without a verdict stays pending. On a slow link, comparing many roots at once can time out even though
         // an exchange succeeds.
         filled.extend(compare(repairer, &pending).await.equal);
@@ -222,32 +271,31 @@ async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> 
                 filled.insert(pair);
             }
         }
-        pause(RETRY_INTERVAL / 5).await;
+        pause_after_pass(repairer, &owners, began).await;
     }
 }
 
-/// Returns the trees that have not yet been checked for garbage-collected versions. Only trees that this node owns or
-/// holds records of are considered.
-async fn unchecked(base: &NodeHandles, start_id: u64) -> Result<Vec<TreeId>, String> {
+/// Returns the trees that have not yet been checked for garbage-collected versions. A partition without any records
+/// needs no check, so an empty store skips this step.
+async fn unchecked(base: &NodeHandles, start_id: u64) -> Vec<TreeId> {
     let view = base.view();
     let mut trees = Vec::new();
     for partition in view.partitions().iter() {
         let wanted: Vec<TreeId> = view.all_copies().map(|copies| TreeId { partition, copies }).collect();
         let wanted = base.replica.gate().unchecked(wanted);
-        let owns = |tree: &TreeId| Owners::of(&view, *tree).read.contains(&base.id);
-        let (owned, others): (Vec<TreeId>, Vec<TreeId>) = wanted.into_iter().partition(owns);
-        trees.extend(owned);
+        if wanted.is_empty() {
+            continue;
+        }
 
-        if !others.is_empty() {
-            let page = base.replica.scan(partition, &[], None, (1, 1)).await.map_err(|error| error.to_string())?;
-            if page.items.is_empty() {
-                base.replica.gate().mark_checked(start_id, others);
-            } else {
-                trees.extend(others);
-            }
+        // A partition that cannot be read needs the full check, which reports the error if it persists.
+        let page = base.replica.scan(partition, &[], None, (1, 1)).await;
+        if page.is_ok_and(|page| page.items.is_empty() && !page.more) {
+            base.replica.gate().mark_checked(start_id, wanted);
+        } else {
+            trees.extend(wanted);
         }
     }
-    Ok(trees)
+    trees
 }
 
 /// Asks one owner which of the local versions it has garbage collected, and discards those versions.

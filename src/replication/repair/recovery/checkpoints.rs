@@ -6,19 +6,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use rand::Rng;
 use tokio::time::{Instant, timeout};
 
-use crate::common::env::{pause, wait_idle};
+use crate::common::env::pause;
 use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, Peers};
 use crate::model::hash::ClusterHash;
-use crate::model::types::NodeId;
+use crate::model::types::{Epoch, NodeId};
 use crate::net::Identity;
 use crate::replication::base::NodeHandles;
 use crate::replication::repair::Repairer;
-use crate::replication::repair::recovery::{RETRY_INTERVAL, last_seen_writes};
+use crate::replication::repair::recovery::pairs::{co_owners, owned_trees};
+use crate::replication::repair::recovery::{MACHINE_CRASHED, RETRY_INTERVAL, awaited, last_seen_writes};
 use crate::replication::replica::read_gate::{GateSnapshot, RecoveryPhase};
 use crate::replication::replica::storage_error;
 use crate::replication::replica::system::OwnCheckpoint;
@@ -26,13 +28,15 @@ use crate::storage::StoreError;
 use crate::wire::recovery::{Checkpoint, LastSeen, SeenWrite};
 use crate::wire::rpc::{Reply, Request, ServeError};
 
-/// The longest time for which a starting node waits for the other members to report what they have seen in its store
+/// The longest time for which requests wait while the other members report what they have seen in this node's store
 /// (the startup query).
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time after which responses from half of the other members are enough.
 const MAJORITY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay between two attempts of the startup query.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
+/// The delay between two later attempts, while the node cannot vote without further responses.
+const SLOW_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The timeout for one checkpoint request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval between checkpoints while there are writes.
@@ -49,23 +53,25 @@ const MISSED_PURGE: u64 = u64::MAX;
 /// Runs the startup query, and then the loop that writes and sends checkpoints and detects lost writes.
 pub(crate) async fn run(repairer: Arc<Repairer>) {
     let repairer = &*repairer;
-    assess_store(repairer).await;
+    let mut started_from = assess_store(repairer).await;
 
-    // Wait until gossip knows whether another process uses this node's name, and then send the first checkpoint at
-    // once.
-    let is_known = async {
+    // The first checkpoint is sent as soon as gossip knows whether another process uses this node's name.
+    let name_check = async {
         tokio::select! {
             biased;
             () = repairer.gossip.lost_name_conflict.cancelled() => {}
             () = repairer.gossip.name_checked.cancelled() => {}
         }
     };
-    wait_idle(is_known).await;
+    let mut name_check = std::pin::pin!(name_check.fuse());
 
     let mut sent: BTreeMap<NodeId, Checkpoint> = BTreeMap::new();
     let mut checkpoint_at = Instant::now() + CHECKPOINT_INTERVAL;
     loop {
         detect_loss(repairer).await;
+        if let Err(error) = check_late_reports(repairer, &mut started_from).await {
+            tracing::debug!(%error, "failed to compare the store with the report of a member; will retry");
+        }
         if Instant::now() >= checkpoint_at {
             checkpoint_at = Instant::now() + CHECKPOINT_INTERVAL;
             if let Err(error) = write_checkpoint(repairer).await {
@@ -75,7 +81,13 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
 
         sent.retain(|peer, _| repairer.peer(*peer).is_connected());
         send_checkpoint(repairer, &mut sent).await;
-        repairer.env.idle_tick(limits::POLL_INTERVAL).await;
+        let is_abstaining = repairer.replica.gate().has_unverified();
+        tokio::select! {
+            biased;
+            () = &mut name_check => {}
+            () = pause(SLOW_RETRY_DELAY), if is_abstaining => {}
+            () = repairer.env.idle_tick(limits::POLL_INTERVAL), if !is_abstaining => {}
+        }
     }
 }
 
@@ -95,70 +107,117 @@ async fn exchange_checkpoint(peers: &Peers, peer: NodeId, checkpoint: Option<Che
 /// The checkpoints and writes that the other members remember for this node's store.
 #[derive(Default)]
 struct Observations {
+    /// The members that have responded.
+    members: BTreeSet<NodeId>,
     checkpoints: Vec<Checkpoint>,
     writes: Vec<SeenWrite>,
 }
 
 impl Observations {
-    fn of(responses: impl Iterator<Item = LastSeen>) -> Self {
-        let mut seen = Self::default();
-        for response in responses {
-            seen.checkpoints.extend(response.checkpoint);
-            seen.writes.extend(response.writes);
+    /// Queries the connected members that have not responded yet, and adds their responses.
+    async fn collect(&mut self, repairer: &Repairer) {
+        let view = repairer.view();
+        let is_pending = |peer: &NodeId| !repairer.recovery.has_reported(*peer) && repairer.peer(*peer).is_connected();
+        let query = |peer| async move { (peer, exchange_checkpoint(&repairer.peers, peer, None).await) };
+        for (peer, response) in join_all(view.others().filter(is_pending).map(query)).await {
+            let Some(response) = response else { continue };
+            self.members.insert(peer);
+            self.checkpoints.extend(response.checkpoint);
+            self.writes.extend(response.writes);
         }
-        seen
+    }
+
+    /// Keeps the members that have responded from being queried again.
+    fn mark_reported(&self, repairer: &Repairer) {
+        repairer.recovery.reported_members.lock().extend(&self.members);
+    }
+
+    fn is_complete(&self, base: &NodeHandles) -> bool {
+        base.view().others().all(|member| self.members.contains(&member))
+    }
+
+    /// Checks whether at least half of the other members have responded.
+    fn has_majority(&self, base: &NodeHandles) -> bool {
+        !self.members.is_empty() && 2 * self.members.len() >= base.view().others().count()
     }
 }
 
-/// Collects the observations of the members that respond in time, and returns whether every member responded.
-async fn collect_observations(repairer: &Repairer) -> (Observations, bool) {
-    let began = Instant::now();
-    let mut responses: BTreeMap<NodeId, LastSeen> = BTreeMap::new();
-    loop {
-        let others: Vec<NodeId> = repairer.view().others().collect();
-        let pending =
-            others.iter().filter(|peer| !responses.contains_key(peer) && repairer.peer(**peer).is_connected());
-        let received =
-            join_all(pending.map(|peer| async { (*peer, exchange_checkpoint(&repairer.peers, *peer, None).await) }))
-                .await;
-        responses.extend(received.into_iter().filter_map(|(peer, response)| Some((peer, response?))));
-
-        let has_majority =
-            !responses.is_empty() && 2 * responses.len() >= others.len() && began.elapsed() >= MAJORITY_TIMEOUT;
-        if responses.len() >= others.len() || has_majority || began.elapsed() >= STARTUP_TIMEOUT {
-            let is_complete = responses.len() >= others.len();
-            repairer.recovery.reported_members().extend(responses.keys());
-            return (Observations::of(responses.into_values()), is_complete);
-        }
-        pause(RETRY_DELAY).await;
-    }
+/// Lets this node vote on exactly the trees of which a majority of the owners, including this node, has reported. A
+/// rolled-back node could otherwise form a majority with an owner that knows of the rollback, before it has asked.
+fn update_unverified(repairer: &Repairer) {
+    let is_unverified = |tree: &_| {
+        let others = co_owners(repairer, *tree);
+        2 * others.iter().filter(|owner| repairer.recovery.has_reported(**owner)).count() < others.len()
+    };
+    repairer.replica.gate().set_unverified(owned_trees(repairer).into_iter().filter(is_unverified).collect());
 }
 
-/// Returns the reason why the store must catch up, or `None` if it can be trusted. `lacks_writes` is set if the store
-/// is missing a write that another member has seen in it.
+/// Returns the reason why the store must catch up, or `None` if there is no sign of a loss. `lacks_writes` is set if
+/// the store is missing a write that another member has seen in it.
 fn catch_up_reason(
     stored: Option<&OwnCheckpoint>,
-    epoch_kept: bool,
+    epoch: Epoch,
+    epoch_before_machine_crash: Option<Epoch>,
     known: &[Checkpoint],
     lacks_writes: bool,
 ) -> Option<&'static str> {
     match stored {
-        // If no member has seen this node, this is its first start. The node may have accepted writes and then
-        // lost its store before sending any checkpoint, so a write that a member remembers also proves the loss.
+        // The node may have accepted writes and then lost its store before sending any checkpoint, so a write that a
+        // member remembers also proves the loss.
         None => (lacks_writes || !known.is_empty()).then_some("the store was lost"),
         Some(stored) if lacks_writes || known.iter().any(|known| known.is_ahead_of(&stored.checkpoint)) => {
             Some(ROLLED_BACK)
         }
-        Some(_) if !epoch_kept => Some("the store may have lost writes"),
+        Some(stored) if stored.serving_reads && Some(stored.epoch) == epoch_before_machine_crash => {
+            Some(MACHINE_CRASHED)
+        }
+        Some(stored) if stored.epoch != epoch => Some("the store may have lost writes"),
         Some(stored) => (!stored.serving_reads).then_some("the node had not caught up when it stopped"),
     }
 }
 
-async fn assess_store(repairer: &Repairer) {
-    let (seen, is_complete) = collect_observations(repairer).await;
+/// The result of one attempt to assess the store.
+enum Assessment {
+    /// The store is empty, and the members that have not responded may remember an earlier store.
+    Undecided,
+    /// The store is known to have lost writes.
+    Behind,
+    /// No member that has responded remembers more than this checkpoint, which the store had when the node started.
+    Current(Checkpoint),
+}
+
+/// Runs the startup check. Returns the checkpoint with which later reports must be compared, or `None` if the store is
+/// already known to have lost writes.
+async fn assess_store(repairer: &Repairer) -> Option<Checkpoint> {
+    let began = Instant::now();
+    let view = repairer.view();
+    let owns_data = view.layout().current.has(&view.info().node);
+    drop(view);
+
+    let mut seen = Observations::default();
     loop {
-        match try_assess_store(repairer, &seen, is_complete).await {
-            Ok(()) => return,
+        seen.collect(repairer).await;
+        seen.mark_reported(repairer);
+        let timeout = if seen.has_majority(repairer) { MAJORITY_TIMEOUT } else { STARTUP_TIMEOUT };
+        if !seen.is_complete(repairer) && began.elapsed() < timeout {
+            pause(RETRY_DELAY).await;
+            continue;
+        }
+
+        // An empty store is a first start only if no member remembers the node. Members that have lost their own disks
+        // remember nothing either, so even a majority proves nothing. A node that has yet to join is the exception: it
+        // owns nothing that it could have lost, and a majority is enough to admit it.
+        let may_be_new = awaited::unreported(repairer).is_empty() || !owns_data && seen.has_majority(repairer);
+        match try_assess_store(repairer, &seen, may_be_new).await {
+            Ok(Assessment::Current(checkpoint)) => return Some(checkpoint),
+            Ok(Assessment::Behind) => return None,
+            Ok(Assessment::Undecided) => {
+                if began.elapsed() >= STARTUP_TIMEOUT {
+                    let epoch = repairer.replica.epoch();
+                    repairer.replica.gate().enter(RecoveryPhase::AwaitingMembers, epoch, Checkpoint::default());
+                }
+                pause(SLOW_RETRY_DELAY).await;
+            }
             Err(error) => {
                 tracing::debug!(%error, "failed to read or write the startup checkpoint; will retry");
                 pause(RETRY_INTERVAL).await;
@@ -167,19 +226,24 @@ async fn assess_store(repairer: &Repairer) {
     }
 }
 
-async fn try_assess_store(base: &NodeHandles, seen: &Observations, is_complete: bool) -> Result<(), StoreError> {
+async fn try_assess_store(base: &Repairer, seen: &Observations, may_be_new: bool) -> Result<Assessment, StoreError> {
     let mut epoch = base.replica.epoch();
     let stored = base.replica.own_checkpoint().await?;
     let lacks_writes = last_seen_writes::lacks_any(base, &seen.writes).await?;
-    let reason = catch_up_reason(
-        stored.as_ref(),
-        stored.is_some_and(|stored| stored.epoch == epoch),
-        &seen.checkpoints,
-        lacks_writes,
-    );
+    let before_crash = base.replica.epoch_before_machine_crash();
+    let reason = catch_up_reason(stored.as_ref(), epoch, before_crash, &seen.checkpoints, lacks_writes);
     // The lost records may include the store's own checkpoint, in which case the store looks new.
     let has_lost_records = base.replica.has_lost_records();
     let reason = if has_lost_records { Some(LOST_RECORDS) } else { reason };
+    if stored.is_none() && reason.is_none() && !may_be_new {
+        return Ok(Assessment::Undecided);
+    }
+    if reason.is_some() && base.replica.gate().is_blocked_by_full_disk() {
+        // An earlier attempt let the node serve reads, before the member that knows better had responded.
+        base.replica.gate().enter(RecoveryPhase::Checking, epoch, Checkpoint::default());
+    }
+    update_unverified(base);
+
     // The frontiers would make the lost records look garbage-collected. They must not outlive the loss marker, which
     // an operator can remove while other owners still have the records.
     if has_lost_records {
@@ -191,7 +255,7 @@ async fn try_assess_store(base: &NodeHandles, seen: &Observations, is_complete: 
     // every member has responded and the last shutdown was clean. The shutdown matters because a coordinator sends a
     // version to the other owners before its own copy is synced. A node without peers has sent nothing.
     let has_crashed = base.replica.had_unclean_shutdown() && base.view().others().next().is_some();
-    let may_be_rolled_back = reason.is_some() || !is_complete || has_crashed;
+    let may_be_rolled_back = reason.is_some() || !seen.is_complete(base) || has_crashed;
     if let Some(stored) = stored.filter(|stored| may_be_rolled_back && stored.epoch == epoch && stored.serving_reads) {
         // Write the checkpoint first to find out whether the disk is full. Starting the new epoch on a full disk could
         // fail, and would then leave the node unable even to serve reads.
@@ -232,6 +296,49 @@ async fn try_assess_store(base: &NodeHandles, seen: &Observations, is_complete: 
             base.replica.gate().enter(RecoveryPhase::CatchingUp(reason), epoch, own);
         }
     }
+
+    Ok(match reason {
+        None | Some(MACHINE_CRASHED) => Assessment::Current(stored.map(|stored| stored.checkpoint).unwrap_or_default()),
+        Some(_) => Assessment::Behind,
+    })
+}
+
+/// Queries the members that did not respond at startup, and starts catching up if one of them remembers more than the
+/// store holds. `started_from` is the result of [`assess_store`]. The current checkpoint would reveal nothing, because
+/// each start moves it ahead of the checkpoints of all earlier starts.
+async fn check_late_reports(repairer: &Repairer, started_from: &mut Option<Checkpoint>) -> Result<(), StoreError> {
+    let mut seen = Observations::default();
+    seen.collect(repairer).await;
+
+    if let Some(stored) = *started_from {
+        let GateSnapshot { checkpoint: own, epoch, .. } = repairer.replica.gate().snapshot();
+        // What a member has seen of this process is no evidence, and may still be on its way to the store.
+        seen.checkpoints.retain(|known| known.start_id != own.start_id && known.is_ahead_of(&stored));
+        for write in &mut seen.writes {
+            write.dots.retain(|dot| (dot.actor.node, dot.actor.epoch) != (repairer.id, epoch));
+        }
+
+        if !seen.checkpoints.is_empty() || last_seen_writes::lacks_any(repairer, &seen.writes).await? {
+            let starts = seen.checkpoints.iter().map(|known| known.starts).fold(own.starts, u64::max);
+            recover_from_rollback(repairer, starts).await?;
+            *started_from = None;
+        }
+    }
+
+    seen.mark_reported(repairer);
+    if repairer.replica.gate().has_unverified() {
+        update_unverified(repairer);
+    }
+    Ok(())
+}
+
+/// Stops serving reads, renews the epoch and starts catching up. `starts` is the highest start count of any known
+/// checkpoint.
+async fn recover_from_rollback(repairer: &Repairer, starts: u64) -> Result<(), StoreError> {
+    let from = repairer.replica.epoch();
+    repairer.replica.gate().stop_serving(ROLLED_BACK);
+    repairer.replica.renew(from, ROLLED_BACK).await?;
+    start_catching_up(repairer, ROLLED_BACK, starts).await;
     Ok(())
 }
 
@@ -289,8 +396,8 @@ pub(super) async fn caught_up(repairer: &Repairer, start_id: u64) -> Result<bool
     Ok(true)
 }
 
-/// Sends the current checkpoint to the members that lack it. Each member responds with the checkpoint that it had for
-/// this node. The responses are checked for evidence of a rollback. Nothing is sent until gossip has confirmed that no
+/// Sends the current checkpoint to the members that lack it. A member gets it only after it has reported, because the
+/// new checkpoint overwrites the member's evidence of a rollback. Nothing is sent until gossip has confirmed that no
 /// other process uses this node's name, because the members' checkpoints could otherwise describe the other process's
 /// store.
 async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkpoint>) {
@@ -300,7 +407,8 @@ async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkp
 
     let own = repairer.replica.gate().checkpoint();
     let view = repairer.view();
-    let pending = view.others().filter(|peer| sent.get(peer) != Some(&own) && repairer.peer(*peer).is_connected());
+    let is_due = |peer: &NodeId| sent.get(peer) != Some(&own) && repairer.recovery.has_reported(*peer);
+    let pending = view.others().filter(|peer| is_due(peer) && repairer.peer(*peer).is_connected());
     let responses = join_all(
         pending.map(|peer| async move { (peer, exchange_checkpoint(&repairer.peers, peer, Some(own)).await) }),
     )
@@ -308,19 +416,12 @@ async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkp
 
     for (peer, seen) in responses {
         let Some(seen) = seen else { continue };
-        let had_reported = !repairer.recovery.reported_members().insert(peer);
         if let Some(known) = seen.checkpoint.filter(|known| known.is_ahead_of(&own)) {
-            if had_reported && known.sequence != MISSED_PURGE {
+            if known.sequence != MISSED_PURGE {
                 return supersede_checkpoint(repairer, &own, &known).await;
             }
-
-            // This member did not respond at startup. It remembers a later checkpoint than the members that did
-            // respond, so the store was rolled back.
-            let from = repairer.replica.epoch();
-            repairer.replica.gate().stop_serving(ROLLED_BACK);
-            match repairer.replica.renew(from, ROLLED_BACK).await {
-                Ok(_) => start_catching_up(repairer, ROLLED_BACK, known.starts.max(own.starts)).await,
-                Err(error) => tracing::debug!(%error, "failed to renew the storage epoch; will retry"),
+            if let Err(error) = recover_from_rollback(repairer, known.starts.max(own.starts)).await {
+                tracing::debug!(%error, "failed to renew the storage epoch; will retry");
             }
             return;
         }
@@ -427,34 +528,42 @@ pub(crate) async fn store_checkpoints(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::types::Epoch;
 
     #[test]
     fn only_a_current_store_is_trusted() {
         let checkpoint = |starts, start_id, sequence| Checkpoint { starts, start_id, sequence };
         let own = |serving_reads| OwnCheckpoint { checkpoint: checkpoint(3, 7, 5), epoch: Epoch(1), serving_reads };
+        let reason = |stored: Option<&OwnCheckpoint>, epoch_kept: bool, known: &[Checkpoint], lacks_writes| {
+            catch_up_reason(stored, Epoch(if epoch_kept { 1 } else { 2 }), None, known, lacks_writes)
+        };
         let trusted = [
-            catch_up_reason(None, false, &[], false),
-            catch_up_reason(Some(&own(true)), true, &[], false),
-            catch_up_reason(Some(&own(true)), true, &[checkpoint(3, 7, 4), checkpoint(2, 1, 9)], false),
+            reason(None, false, &[], false),
+            reason(Some(&own(true)), true, &[], false),
+            reason(Some(&own(true)), true, &[checkpoint(3, 7, 4), checkpoint(2, 1, 9)], false),
         ];
         assert_eq!(trusted, [None; 3]);
         let untrusted = [
-            catch_up_reason(None, false, &[checkpoint(1, 1, 0)], false),
-            catch_up_reason(None, false, &[], true),
-            catch_up_reason(Some(&own(true)), true, &[checkpoint(3, 7, 5)], true),
-            catch_up_reason(Some(&own(true)), true, &[checkpoint(2, 1, 9), checkpoint(4, 1, 0)], false),
-            catch_up_reason(Some(&own(true)), true, &[checkpoint(3, 7, 6)], false),
-            catch_up_reason(Some(&own(true)), true, &[checkpoint(3, 8, 0)], false),
-            catch_up_reason(
+            reason(None, false, &[checkpoint(1, 1, 0)], false),
+            reason(None, false, &[], true),
+            reason(Some(&own(true)), true, &[checkpoint(3, 7, 5)], true),
+            reason(Some(&own(true)), true, &[checkpoint(2, 1, 9), checkpoint(4, 1, 0)], false),
+            reason(Some(&own(true)), true, &[checkpoint(3, 7, 6)], false),
+            reason(Some(&own(true)), true, &[checkpoint(3, 8, 0)], false),
+            reason(
                 Some(&own(true)),
                 true,
                 &[checkpoint(1, 7, 0), Checkpoint { sequence: MISSED_PURGE, ..checkpoint(3, 7, 0) }],
                 false,
             ),
-            catch_up_reason(Some(&own(true)), false, &[], false),
-            catch_up_reason(Some(&own(false)), true, &[], false),
+            reason(Some(&own(true)), false, &[], false),
+            reason(Some(&own(false)), true, &[], false),
         ];
         assert!(untrusted.iter().all(Option::is_some), "{untrusted:?}");
+
+        let after_crash =
+            |stored, known: &[Checkpoint]| catch_up_reason(Some(&stored), Epoch(2), Some(Epoch(1)), known, false);
+        assert_eq!(after_crash(own(true), &[]), Some(MACHINE_CRASHED));
+        assert_eq!(after_crash(own(true), &[checkpoint(3, 7, 6)]), Some(ROLLED_BACK));
+        assert_ne!(after_crash(own(false), &[]), Some(MACHINE_CRASHED));
     }
 }

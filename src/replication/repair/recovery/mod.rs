@@ -9,7 +9,11 @@
 //! A store that is behind, or that may have lost writes, gets a new epoch and *catches up* ([`catch_up`]). The node
 //! discards the versions that the other owners have garbage collected, keeps any other versions that those owners lack,
 //! and synchronizes its hash trees with theirs.
+//!
+//! A member's silence proves nothing, so a node that may have lost data waits for the members that are down
+//! ([`awaited`]).
 
+pub(super) mod awaited;
 pub(super) mod catch_up;
 pub(super) mod checkpoints;
 mod last_seen_writes;
@@ -18,28 +22,51 @@ mod pairs;
 pub(super) mod promises;
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::time::Duration;
 
+pub(crate) use awaited::not_ready_reason;
 pub(crate) use checkpoints::{send_final_checkpoint, serve_checkpoint, store_checkpoints, write_checkpoint};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
+use crate::common::log_limiter::LogLimiter;
 use crate::model::types::NodeId;
 
 /// The delay between retries during recovery.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The minimum interval between warnings about the files that list the awaited members.
+const FILE_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// The reason for catching up when nothing points to a loss, except that the disk may have lied about a sync.
+const MACHINE_CRASHED: &str = "the machine crashed, so the store may have lost writes";
 
-/// The state for exchanging checkpoints.
-#[derive(Debug, Default)]
+/// The state that the recovery jobs share.
+#[derive(Debug)]
 pub(crate) struct Recovery {
     /// The members that have reported to this node since the process started. A report lists the checkpoint and the
     /// writes that the member remembers for this node's store.
     reported_members: Mutex<BTreeSet<NodeId>>,
     /// Serializes access to the stored checkpoints.
     checkpoint_lock: tokio::sync::Mutex<()>,
+    /// The members that an operator has abandoned during the current recovery.
+    abandoned: Mutex<BTreeSet<NodeId>>,
+    /// The directory of the files that list the awaited and the abandoned members.
+    data_dir: Option<PathBuf>,
+    /// Rate-limits the warnings about those files.
+    file_errors: LogLimiter,
 }
 
 impl Recovery {
-    fn reported_members(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
-        self.reported_members.lock()
+    pub(super) fn new(data_dir: Option<PathBuf>) -> Self {
+        Self {
+            reported_members: Mutex::default(),
+            checkpoint_lock: tokio::sync::Mutex::default(),
+            abandoned: Mutex::default(),
+            data_dir,
+            file_errors: LogLimiter::new(1, FILE_WARNING_INTERVAL),
+        }
+    }
+
+    fn has_reported(&self, member: NodeId) -> bool {
+        self.reported_members.lock().contains(&member)
     }
 }

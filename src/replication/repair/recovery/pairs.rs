@@ -64,7 +64,7 @@ pub(super) fn covers_owned_trees(base: &NodeHandles, pairs: &BTreeSet<Pair>) -> 
     owned_trees(base).iter().all(|tree| covered.contains(tree))
 }
 
-fn owned_trees(base: &NodeHandles) -> Vec<TreeId> {
+pub(super) fn owned_trees(base: &NodeHandles) -> Vec<TreeId> {
     let view = base.view();
     let rings = view.all_copies().filter_map(|copies| Some((copies, view.ring(copies)?)));
     rings.flat_map(|(copies, ring)| ring.owned(base.id).map(move |partition| TreeId { partition, copies })).collect()

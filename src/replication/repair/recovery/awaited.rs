@@ -1,0 +1,139 @@
+//! The members that a recovering node waits for, and the operator's decision to stop waiting.
+//!
+//! A member that does not respond may hold the only remaining copy of an acknowledged write, so no timeout ends the
+//! wait. It ends when the member responds, when the layout declares the member dead, or when an operator abandons the
+//! member with `dynamomini accept-loss`.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::common::env::{pause, wait_idle};
+use crate::common::limits;
+use crate::model::hash::ClusterHash;
+use crate::model::types::{NodeId, NodeName};
+use crate::replication::repair::Repairer;
+use crate::replication::repair::recovery::pairs::pairs;
+use crate::replication::replica::read_gate::{ReadGate, RecoveryPhase};
+use crate::storage;
+use crate::wire::status::STARTUP_CHECK_PENDING;
+
+/// Checks whether the layout has declared a member dead, or an operator has abandoned it.
+pub(super) fn is_given_up(repairer: &Repairer, member: NodeId) -> bool {
+    repairer.recovery.abandoned.lock().contains(&member)
+        || repairer.view().layout().dead().any(|name| ClusterHash::node_id(name) == member)
+}
+
+/// Returns the members that have not reported what they remember of this node's store, except those that were given up.
+pub(super) fn unreported(repairer: &Repairer) -> Vec<NodeId> {
+    let is_awaited = |member: &NodeId| !repairer.recovery.has_reported(*member) && !is_given_up(repairer, *member);
+    repairer.view().others().filter(is_awaited).collect()
+}
+
+/// Returns the members that keep this node from finishing its recovery.
+fn awaited(repairer: &Repairer) -> BTreeSet<NodeName> {
+    let members = match repairer.replica.gate().phase() {
+        RecoveryPhase::Checking | RecoveryPhase::AwaitingMembers => unreported(repairer),
+        RecoveryPhase::CatchingUp(_) => {
+            let owners: BTreeSet<NodeId> = pairs(repairer).into_iter().map(|(_, owner)| owner).collect();
+            let is_missing = |owner: &NodeId| !repairer.peer(*owner).is_connected() && !is_given_up(repairer, *owner);
+            owners.into_iter().filter(is_missing).collect()
+        }
+        RecoveryPhase::StartNotRecorded | RecoveryPhase::Serving => Vec::new(),
+    };
+    let view = repairer.view();
+    members.into_iter().map(|member| view.name_of(member)).collect()
+}
+
+fn list(names: &BTreeSet<NodeName>) -> String {
+    names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ")
+}
+
+/// Returns the reason why recovery keeps this node from being ready, if it does.
+pub(crate) fn not_ready_reason(repairer: &Repairer) -> Option<String> {
+    let gate = repairer.replica.gate();
+    let waiting = || {
+        let awaited = awaited(repairer);
+        if awaited.is_empty() { String::new() } else { format!("; waiting for {}", list(&awaited)) }
+    };
+    let is_about_to_report = |member: &NodeId| repairer.peer(*member).accepts_reads();
+
+    match gate.phase() {
+        // Without other members, the check is over at once.
+        RecoveryPhase::Checking if repairer.view().others().next().is_none() => None,
+        RecoveryPhase::Checking => Some(format!("{STARTUP_CHECK_PENDING}{}", waiting())),
+        RecoveryPhase::AwaitingMembers => Some(format!(
+            "{STARTUP_CHECK_PENDING}: the store is empty, which is a first start only if no member remembers \
+             this node{}",
+            waiting()
+        )),
+        RecoveryPhase::CatchingUp(reason) => {
+            Some(format!("the node serves no reads until it has caught up: {reason}{}", waiting()))
+        }
+        RecoveryPhase::StartNotRecorded | RecoveryPhase::Serving => {
+            let is_pending = gate.has_unverified() && unreported(repairer).iter().any(is_about_to_report);
+            is_pending.then(|| format!("{STARTUP_CHECK_PENDING}: some members have only just connected"))
+        }
+    }
+}
+
+/// Runs the loop that reports the awaited members during a recovery, and reads the operator's decision.
+pub(crate) async fn run(repairer: Arc<Repairer>) {
+    let repairer = &*repairer;
+    let gate = repairer.replica.gate();
+    let is_recovering =
+        |gate: &ReadGate| gate.phase() == RecoveryPhase::AwaitingMembers || gate.catching_up().is_some();
+    // An operator may have decided while the node was stopped, so keep the files until the startup check has a result.
+    wait_idle(gate.wait_until(|gate| gate.phase() != RecoveryPhase::Checking)).await;
+
+    loop {
+        let (mut logged, mut saved) = (BTreeSet::new(), None);
+        while is_recovering(gate) {
+            let abandoned = access(repairer, storage::awaited::read_abandoned).await.unwrap_or_default();
+            for name in abandoned {
+                if repairer.recovery.abandoned.lock().insert(ClusterHash::node_id(&name)) {
+                    tracing::warn!(member = %name, "an operator accepted the loss; no longer waiting for the member");
+                }
+            }
+
+            // The pause also gives the members that are up time to connect.
+            pause(limits::POLL_INTERVAL).await;
+            let awaited = awaited(repairer);
+            if awaited != logged && !awaited.is_empty() {
+                tracing::warn!(
+                    members = list(&awaited),
+                    "waiting for members that may hold data which this node lacks; start them, or run `dynamomini \
+                     accept-loss` on this host if they are permanently lost"
+                );
+            }
+            logged.clone_from(&awaited);
+            if saved.as_ref() != Some(&awaited) {
+                let write = move |data_dir: &Path| storage::awaited::write(data_dir, &awaited).map(|()| awaited);
+                saved = access(repairer, write).await;
+            }
+        }
+
+        // The decision must not apply to a later loss.
+        repairer.recovery.abandoned.lock().clear();
+        while repairer.recovery.data_dir.is_some() && access(repairer, storage::awaited::clear).await.is_none() {
+            pause(limits::POLL_INTERVAL).await;
+        }
+        wait_idle(gate.wait_until(is_recovering)).await;
+    }
+}
+
+/// Reads or writes the files in the data directory. Returns `None` if that fails, or if the node has no data directory.
+async fn access<T: Send + 'static>(
+    repairer: &Repairer,
+    work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+) -> Option<T> {
+    let data_dir = repairer.recovery.data_dir.clone()?;
+    let result = repairer.env.blocking(move || work(&data_dir)).await?;
+    if let Err(error) = &result
+        && let Some(suppressed) = repairer.recovery.file_errors.may_log()
+    {
+        tracing::warn!(%error, suppressed, "failed to access the list of awaited members; will retry");
+    }
+    result.ok()
+}
