@@ -58,6 +58,8 @@ use crate::common::env::Env;
 use crate::common::limits;
 use crate::common::log_limiter::LogLimiter;
 use crate::membership::members::gossip::{self, DriverCommand, Gossip, GossipError, GossipParts};
+#[cfg(feature = "cli")]
+pub(crate) use crate::membership::members::outages::Outage;
 use crate::membership::members::peers::Peers;
 use crate::membership::members::views::{Views, override_warnings};
 use crate::model::hash::ClusterHash;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::membership::members::outages::Outage;
+use crate::node::Outage;
 use crate::resp::server::Server;
 
 /// The time within which the rest of some delayed input follows its first part, and within which the listener accepts
