@@ -57,7 +57,12 @@ async fn gossip_keys(admin: &Client) -> Vec<KeyId> {
 }
 
 /// Performs a gossip handshake with the certificate of node `from`, and returns the keyring in the response.
-async fn exchange_keys(cluster: &Cluster, from: usize, to: usize, keyring: &EpochKeyring) -> EpochKeyring {
+async fn exchange_keys(
+    cluster: &Cluster,
+    from: usize,
+    to: usize,
+    keyring: &EpochKeyring,
+) -> Result<EpochKeyring, String> {
     let hello = Hello {
         cluster: cluster.info.cluster.clone(),
         process_id: 1,
@@ -69,9 +74,9 @@ async fn exchange_keys(cluster: &Cluster, from: usize, to: usize, keyring: &Epoc
         want_all: false,
     };
     let request = Request::Gossip(GossipRequest::Hello(Box::new(hello)));
-    match cluster.request_as(&format!("node/n{from}"), to, request).await {
-        Ok(Reply::Gossip(GossipReply::Hello(reply))) => EpochKeyring::decode(&reply.keyring.0).unwrap(),
-        other => panic!("{other:?}"),
+    match cluster.request_as(&format!("node/n{from}"), to, request).await? {
+        Reply::Gossip(GossipReply::Hello(reply)) => Ok(EpochKeyring::decode(&reply.keyring.0).unwrap()),
+        other => Err(format!("{other:?}")),
     }
 }
 
@@ -89,7 +94,7 @@ async fn assert_closed(connection: &mut Connection, error: &str) {
 
 #[test]
 fn revocation_under_load_with_a_node_down() {
-    for_each_seed(seeds(1, 1), |seed| {
+    for_each_seed(seeds(1, 2), |seed| {
         simulate(seed, 0.0, |simulation| async move {
             let mut cluster = start(simulation, 5).await;
             let (admin, leaked, other) = (cluster.pinned(1, 1).await, cluster.client(2).await, cluster.client(3).await);
@@ -147,14 +152,22 @@ fn lagging_member_does_not_leak_the_new_gossip_key() {
         cluster.crash(1);
         sleep(DETECTION_TIME).await;
         let none = EpochKeyring::default();
-        let (old, new) = (exchange_keys(&cluster, 4, 5, &none).await, exchange_keys(&cluster, 3, 2, &none).await);
+        let old = exchange_keys(&cluster, 4, 5, &none).await.unwrap();
+        let new = exchange_keys(&cluster, 3, 2, &none).await.unwrap();
         assert!(!old.ring.is_empty() && !new.ring.is_empty() && old.ring != new.ring);
 
-        exchange_keys(&cluster, 3, 5, &new).await;
-        assert_eq!(exchange_keys(&cluster, 4, 5, &none).await, old, "n5 has sent a new key to n4");
+        exchange_keys(&cluster, 3, 5, &new).await.unwrap();
+        assert_eq!(exchange_keys(&cluster, 4, 5, &none).await.unwrap(), old, "n5 has sent a new key to n4");
 
+        // After a restart, n5 meets the other members, and serves n4 until it learns of the revocation.
         cluster.restart_node(1).await;
+        cluster.crash(5);
         cluster.partition(&[5], &[1, 2, 3], false);
+        cluster.restart_node(5).await;
+        while let Ok(sent) = exchange_keys(&cluster, 4, 5, &none).await {
+            assert!(sent.ring.entries().all(|(key, _)| old_keys.contains(&key)), "n5 has sent a new key to n4");
+        }
+
         let has_spread =
             async || observer.gossip_keys(KeyringCommand::List).await.is_ok_and(|report| report.agree.len() == 4);
         until("all other members have one keyring", has_spread).await;
