@@ -79,12 +79,21 @@ pub(super) fn choose(
 /// settings and keyspace of each namespace come from the backup that the namespace is read from.
 pub(super) fn combined_metadata(chosen: &[ChosenBackup]) -> BackupMetadata {
     let newest = chosen[0].backup.manifest.metadata.clone();
-    let mut combined = BackupMetadata { namespaces: Vec::new(), settings: [].into(), keyspaces: [].into(), ..newest };
+    let mut combined = BackupMetadata {
+        namespaces: Vec::new(),
+        settings: [].into(),
+        site_copies: [].into(),
+        rate_limits: [].into(),
+        keyspaces: [].into(),
+        ..newest
+    };
     for ChosenBackup { backup, namespaces } in chosen {
-        let BackupMetadata { settings, keyspaces, .. } = &backup.manifest.metadata;
+        let BackupMetadata { settings, site_copies, rate_limits, keyspaces, .. } = &backup.manifest.metadata;
         for name in namespaces {
             combined.namespaces.push(name.clone());
             combined.settings.extend(settings.get(name).map(|policy| (name.clone(), policy.clone())));
+            combined.site_copies.extend(site_copies.get(name).map(|sites| (name.clone(), sites.clone())));
+            combined.rate_limits.extend(rate_limits.get(name).map(|limit| (name.clone(), *limit)));
             combined.keyspaces.extend(keyspaces.get(name).map(|keyspace| (name.clone(), keyspace.clone())));
         }
     }

@@ -8,7 +8,7 @@
 //!    is saved in the manifest.
 //! 4. If an incremental backup finds that one of the earlier backups is corrupt, the job starts over as a full backup.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::Path;
 use std::pin::{Pin, pin};
@@ -80,14 +80,29 @@ pub(crate) async fn create(
     let lineages = lineage::get_or_assign(env, client).await?;
     let view = client.view();
     let (cluster, partitions) = (view.info().cluster.clone(), view.info().partitions);
-    let settings = namespaces.iter().filter_map(|name| Some((name.clone(), view.policy(name)?.clone()))).collect();
-    let NamespaceSurvey { mut keyspaces, configured_elsewhere } =
+    let (mut settings, mut site_copies) = (BTreeMap::new(), BTreeMap::new());
+    for (name, policy) in view.info().namespaces.iter().filter(|(name, _)| namespaces.contains(name)) {
+        let copies = view.layout().last_placement().site_copies(name, policy.n);
+        settings.insert(name.clone(), policy.with_copies(copies.default));
+        site_copies.insert(name.clone(), copies.overrides);
+    }
+    let NamespaceSurvey { mut keyspaces, mut rate_limits, configured_elsewhere } =
         namespaces::survey(client, &lineages.unresponsive).await?;
     keyspaces.retain(|name, _| namespaces.contains(name));
+    rate_limits.retain(|name, _| namespaces.contains(name));
     let omitted = if scope == Scope::All { configured_elsewhere } else { BTreeSet::new() };
     let begun_ms = env.wall_ms();
-    let metadata =
-        BackupMetadata { cluster, lineages: lineages.ids, partitions, namespaces, begun_ms, settings, keyspaces };
+    let metadata = BackupMetadata {
+        cluster,
+        lineages: lineages.ids,
+        partitions,
+        namespaces,
+        begun_ms,
+        settings,
+        site_copies,
+        rate_limits,
+        keyspaces,
+    };
 
     let mut interrupt = pin!(interrupt);
     let report = match destination {

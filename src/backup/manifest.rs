@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::backup::block::FileDigest;
 use crate::backup::order::KeyPosition;
 use crate::model::keyspace::Keyspace;
-use crate::model::types::{Bucket, ClusterName, Namespace, NamespacePolicy, Partitions};
+use crate::model::types::{Bucket, ClusterName, Namespace, NamespacePolicy, Partitions, RateLimit, Site};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::ScanCursor;
 
@@ -51,6 +51,13 @@ pub struct BackupMetadata {
     /// b06a88b do not contain these settings.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<Namespace, NamespacePolicy>,
+    /// The sites that have their own number of copies. Every namespace has an entry, and `n` in its settings applies to
+    /// each other site. Backups of release 0.2.0 have no entries, and their `n` is the total of all sites.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub site_copies: BTreeMap<Namespace, BTreeMap<Site, u8>>,
+    /// The rate limits of the namespaces. Backups of release 0.2.0 do not contain them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub rate_limits: BTreeMap<Namespace, RateLimit>,
     /// The keyspace of each namespace that was created at run time. A namespace gets a new keyspace when it is dropped
     /// and created again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

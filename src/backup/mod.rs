@@ -8,7 +8,7 @@
 //! | `block`, `manifest`, `order` | The backup format. These modules do no I/O. |
 //! | `directory`, `writer`, `data_file` | Backups on disk. |
 //! | `choose`, `reader` | The backups that a restore reads, merged into one sequence of keys. |
-//! | `create`, `plan`, `incremental`, `restore`, `verify`, `lineage` | The backup jobs. |
+//! | `create`, `plan`, `incremental`, `restore`, `recreate`, `verify`, `lineage` | The backup jobs. |
 //! | `source`, `format`, `json_objects` | Opening an input file and detecting its format. |
 //! | `jsonl`, `dump`, [`rdb`] | The export formats: JSON and Redis dumps. |
 //! | `export`, `import`, `batch`, `chunk_timeout` | The export and import jobs. |
@@ -36,6 +36,7 @@ mod plan;
 pub(crate) mod progress;
 pub mod rdb;
 pub(crate) mod reader;
+pub(crate) mod recreate;
 pub(crate) mod restore;
 pub(crate) mod source;
 #[cfg(test)]

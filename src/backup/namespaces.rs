@@ -11,7 +11,7 @@ use crate::backup::waiting;
 use crate::client::{Client, ClientError};
 use crate::common::escape::join;
 use crate::model::keyspace::Keyspace;
-use crate::model::types::{Namespace, NamespacePolicy, NodeName};
+use crate::model::types::{Namespace, NodeName, RateLimit};
 use crate::placement::catalog::{CatalogChange, NamespaceSettings};
 use crate::wire::catalog::NamespacesReport;
 use crate::wire::rpc::ServeError;
@@ -40,6 +40,7 @@ pub(super) struct NamespaceSurvey {
     /// The keyspace of each namespace that was created at run time. The keyspace changes when a namespace is dropped
     /// and created again.
     pub(super) keyspaces: BTreeMap<Namespace, Keyspace>,
+    pub(super) rate_limits: BTreeMap<Namespace, RateLimit>,
     /// The namespaces that the client does not know, but that some node has in its configuration file.
     pub(super) configured_elsewhere: BTreeSet<Namespace>,
 }
@@ -52,11 +53,13 @@ pub(super) async fn survey(client: &Client, unresponsive: &[NodeName]) -> anyhow
     let reports = waiting::explain(client, list_on(client, &nodes)).await.context("failed to list the namespaces")?;
 
     let newest = reports.iter().max_by_key(|report| report.version);
-    let created = newest.iter().flat_map(|report| &report.namespaces).filter(|info| !info.keyspace.is_configured());
+    let current = newest.map_or(&[][..], |report| &report.namespaces);
+    let created = current.iter().filter(|info| !info.keyspace.is_configured());
     let all = reports.iter().flat_map(|report| &report.namespaces);
     let unknown = all.filter(|info| !info.is_in_catalog && view.policy(&info.name).is_none());
     Ok(NamespaceSurvey {
         keyspaces: created.map(|info| (info.name.clone(), info.keyspace.clone())).collect(),
+        rate_limits: current.iter().map(|info| (info.name.clone(), info.rate_limit)).collect(),
         configured_elsewhere: unknown.map(|info| info.name.clone()).collect(),
     })
 }
@@ -85,73 +88,20 @@ async fn list_on(client: &Client, nodes: &[&NodeName]) -> Result<Vec<NamespacesR
     }
 }
 
-/// Checks that the target namespaces of a restore or import exist. If any are missing, the error message shows the
-/// advice in `alternative`, followed by the commands that would create the missing namespaces. The commands use the
-/// settings in `saved`.
-pub(crate) fn require_targets(
-    client: &Client,
-    names: &[Namespace],
-    saved: &BTreeMap<Namespace, NamespacePolicy>,
-    alternative: &str,
-) -> anyhow::Result<()> {
-    let view = client.view();
-    let missing: Vec<&Namespace> = names.iter().filter(|name| view.policy(name).is_none()).collect();
-    if missing.is_empty() {
-        return Ok(());
+/// Checks that the target namespace of an import exists.
+pub(crate) fn require_target(client: &Client, name: &Namespace) -> anyhow::Result<()> {
+    if client.view().policy(name).is_none() {
+        bail!("the cluster has no namespace {name}; check --namespace, or run:\n  dynamomini namespace create {name}");
     }
-    // A new namespace inherits the settings of the default namespace, so the command needs flags only for the settings
-    // that differ from those.
-    let inherited = view.policy(&Namespace::default()).map(flags).unwrap_or_default();
-    let command = |name: &&Namespace| {
-        let own = saved.get(*name).map(flags).unwrap_or_default();
-        let differences: String = own.into_iter().filter(|flag| !inherited.contains(flag)).collect();
-        format!("\n  dynamomini namespace create {name}{differences}")
-    };
-    let commands: String = missing.iter().map(command).collect();
-    bail!("the cluster has no namespace {}; {alternative}, or run:{commands}", join(&missing))
+    Ok(())
 }
 
-/// Formats a namespace's settings as flags of `namespace create`, each preceded by a space.
-fn flags(NamespacePolicy { n, r, w, conflict, ttl, sloppy }: &NamespacePolicy) -> Vec<String> {
-    let ttl = ttl.map_or_else(|| "never".to_owned(), exact_duration);
-    vec![
-        format!(" -n {n}"),
-        format!(" -r {r}"),
-        format!(" -w {w}"),
-        format!(" --conflict {conflict}"),
-        format!(" --ttl {ttl}"),
-        format!(" --sloppy {sloppy}"),
-    ]
-}
-
-/// Formats a duration in the largest unit that represents it exactly.
-fn exact_duration(duration: Duration) -> String {
-    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
-    let millis = duration.as_millis();
-    let (size, unit) = units.into_iter().find(|(size, _)| millis.is_multiple_of(*size)).unwrap_or((1, "ms"));
-    format!("{}{unit}", millis / size)
-}
-
-/// Creates a namespace unless it exists, and returns whether it was created. Without a `policy`, the namespace inherits
-/// the settings of the default namespace.
-pub(crate) async fn create_if_missing(
-    client: &Client,
-    name: &Namespace,
-    policy: Option<&NamespacePolicy>,
-) -> anyhow::Result<bool> {
-    if client.view().policy(name).is_some() {
-        return Ok(false);
+/// Creates a namespace with the settings and the copies per site of the namespace `like`, unless it exists.
+pub(crate) async fn create_if_missing(client: &Client, name: &Namespace, like: &Namespace) -> anyhow::Result<()> {
+    if client.view().policy(name).is_none() {
+        let (namespace, like, settings) = (name.clone(), Some(like.clone()), NamespaceSettings::default());
+        let change = CatalogChange::CreateNamespace { namespace, like, n: None, settings };
+        client.change_catalog(change).await.with_context(|| format!("failed to create namespace {name}"))?;
     }
-    let settings = policy.map(|policy| NamespaceSettings {
-        r: Some(policy.r),
-        w: Some(policy.w),
-        conflict: Some(policy.conflict),
-        ttl: Some(policy.ttl.unwrap_or(NamespaceSettings::NO_TTL)),
-        sloppy: Some(policy.sloppy),
-        ..NamespaceSettings::default()
-    });
-    let (n, settings) = (policy.map(|policy| policy.n), settings.unwrap_or_default());
-    let change = CatalogChange::CreateNamespace { namespace: name.clone(), like: None, n, settings };
-    client.change_catalog(change).await.with_context(|| format!("failed to create namespace {name}"))?;
-    Ok(true)
+    Ok(())
 }

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use crate::backup::lineage::Lineages;
 use crate::backup::progress::{Progress, fraction_before};
 use crate::backup::reader::{BackupReader, SavedRecord};
-use crate::backup::{KeyPosition, ResumePoint, lineage, namespaces, waiting};
+use crate::backup::{KeyPosition, ResumePoint, lineage, namespaces, recreate, waiting};
 use crate::client::Client;
 use crate::common::env::Env;
 use crate::common::limits;
@@ -78,7 +78,7 @@ pub(crate) async fn restore(
     mut on_progress: impl FnMut(Progress) -> anyhow::Result<()>,
 ) -> anyhow::Result<RestoreReport> {
     let metadata = reader.metadata.clone();
-    namespaces::require_targets(client, &metadata.namespaces, &metadata.settings, "pass --create-namespaces")?;
+    recreate::require_all(client, &metadata).await?;
     let Lineages { ids: lineages, unresponsive } = lineage::get_or_assign(env, client).await?;
     let mut keyspaces = namespaces::survey(client, &unresponsive).await?.keyspaces;
     keyspaces.retain(|name, _| metadata.namespaces.contains(name));
@@ -92,7 +92,7 @@ pub(crate) async fn restore(
     // checkpoint.
     let name = format!("restoring-{}.json", lineages.first().map_or("", String::as_str));
     let path = reader.directory.as_ref().map(|dir| dir.join(name));
-    let mut checkpoint = Checkpoint { path, selection, keyspaces, last_restored: None };
+    let mut checkpoint = Checkpoint { path, selection, keyspaces: keyspaces.clone(), last_restored: None };
     let mut report = RestoreReport::default();
     if let Some(resume) = checkpoint.load()? {
         report.resumed = true;
@@ -101,7 +101,14 @@ pub(crate) async fn restore(
         }
     }
 
-    let mut batcher = Batcher { reader, selection, target_hash: *client.view().hash(), originals, carried_over: None };
+    let mut batcher = Batcher {
+        reader,
+        selection,
+        target_hash: *client.view().hash(),
+        keyspaces: &keyspaces,
+        originals,
+        carried_over: None,
+    };
     let batches = std::iter::from_fn(|| batcher.next().transpose());
     let requests = stream::iter(batches.enumerate()).map(|(node_index, batch)| async move {
         let Batch { namespace, items, last, bytes } = batch?;
@@ -219,6 +226,8 @@ struct Batcher<'a> {
     reader: &'a mut BackupReader,
     selection: &'a Selection,
     target_hash: ClusterHash,
+    /// The keyspaces of the target namespaces that were created at run time.
+    keyspaces: &'a BTreeMap<Namespace, Keyspace>,
     /// The namespaces that were backed up from the target cluster and have not been recreated since.
     originals: &'a BTreeSet<Namespace>,
     /// The record that did not fit into the previous batch.
@@ -256,12 +265,16 @@ impl Batcher<'_> {
             return Ok(None);
         };
         let SavedRecord { position, storage_key, record, state } = saved;
-        let record = if !self.originals.contains(position.namespace.as_str()) && state.ballot() > Ballot::NONE {
-            // A ballot orders overwrites only within the cluster that issued it, so the record's ballot must not be
-            // copied to the target cluster.
+        let name = Namespace::new(&position.namespace)?;
+        let [from, to] = [&self.reader.metadata.keyspaces, self.keyspaces]
+            .map(|keyspaces| keyspaces.get(&name).cloned().unwrap_or_else(|| Keyspace::configured(&name)));
+
+        let record = if !self.originals.contains(&name) && (state.ballot() > Ballot::NONE || from != to) {
+            // Ballots and counters order writes only within the cluster and the keyspace that issued them, so they must
+            // not be compared with those of the target.
             let lineage = self.reader.metadata.lineages.first().map_or("", String::as_str);
             let origin = self.reader.hash.checksum(lineage.as_bytes(), &[]);
-            record::encode(&self.target_hash, &storage_key, &state.imported_from(origin))
+            record::encode(&self.target_hash, &storage_key, &state.imported_from(origin).moved(&from, &to))
         } else if self.reader.hash == self.target_hash {
             record
         } else {

@@ -72,21 +72,15 @@ impl Args {
         // The target namespace of each additional Redis database that `--all-databases` imports.
         let mut databases = BTreeMap::new();
         let result = connect.run(context, async |client, config| {
-            namespaces::require_targets(
-                client,
-                std::slice::from_ref(&config.namespace),
-                &BTreeMap::new(),
-                "check --namespace",
-            )?;
+            namespaces::require_target(client, &config.namespace)?;
             if is_regular_file {
                 let others = check(open(database)?)?.other_databases.into_keys().filter(|_| all_databases);
                 databases.extend(others.map(|number| (number, Namespace::of_redis_database(number))));
             }
             // Create the namespaces of the additional databases with the settings of database 0's namespace, as the
             // Redis listener does.
-            let view = client.view();
             for namespace in databases.values() {
-                namespaces::create_if_missing(client, namespace, view.policy(&config.namespace)).await?;
+                namespaces::create_if_missing(client, namespace, &config.namespace).await?;
             }
 
             let others = databases.iter().map(|(number, namespace)| (open(*number), namespace));

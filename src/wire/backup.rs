@@ -79,7 +79,7 @@ pub enum BackupReply {
     Read(Vec<Fetched>),
     /// All records were merged, except for those that were skipped.
     Merged {
-        /// The number of records that were skipped because all their versions had been deleted.
+        /// The number of records whose values were not restored, because the cluster has deleted them.
         #[serde(rename = "left_out")]
         skipped: u32,
     },

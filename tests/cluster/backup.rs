@@ -257,6 +257,7 @@ async fn commands_report_exactly_what_they_did() {
     check_export_from_backup(&cluster, &backups, &path("export.jsonl")).await;
     check_restore_of_dropped_namespace(&cluster, &backups).await;
     check_import_of_dump(&cluster, &path("dump.rdb")).await;
+    check_restore_into_recreated_namespace(&cluster, &path("recreated")).await;
 
     // If an earlier backup is corrupt, the next backup is full instead of incremental.
     fs::write(&files(Path::new(&backups), "0001")[0], "").unwrap();
@@ -286,6 +287,62 @@ async fn check_restore_of_dropped_namespace(cluster: &Cluster, backups: &str) {
     let restored = cli(cluster, &["backup", "restore", backups, "--create-namespaces"]).await;
     assert_eq!((&restored["keys"], &restored["namespaces"]), (&json!(2), &json!(["default", "orders"])));
     assert_eq!(cli(cluster, &["get", "o", "--namespace", "orders"]).await["siblings"][0]["value"], "2");
+}
+
+/// The only node coordinates the writes to all three incarnations of the namespace.
+async fn check_restore_into_recreated_namespace(cluster: &Cluster, backups: &str) {
+    for value in ["first", "second", "third"] {
+        cli(cluster, &["namespace", "create", "carts"]).await;
+        for command in ["put", "set"] {
+            cli(cluster, &[command, command, value, "--namespace", "carts"]).await;
+        }
+        if value != "third" {
+            cli(cluster, &["backup", "create", backups, "--namespace", "carts"]).await;
+            cli(cluster, &["namespace", "drop", "carts", "--yes"]).await;
+        }
+    }
+
+    for run in ["2", "1", "2"] {
+        assert_eq!(cli(cluster, &["backup", "restore", backups, "--run", run]).await["keys"], 2);
+    }
+    let client = cluster.client().await;
+    let all = ["first", "second", "third"].map(|value| (Bytes::from(value), None)).to_vec();
+    let expected = Contents::from([("put".into(), all.clone()), ("set".into(), all)]);
+    assert_eq!(contents(&client.in_namespace("carts".parse().unwrap())).await, expected);
+    client.close().await;
+}
+
+/// The site west has no members, as after its loss. The other site has its own number of copies.
+#[tokio::test]
+async fn namespaces_are_created_with_their_copies_and_settings() {
+    let cluster = Cluster::start(&[&["--nodes", "2", "--storage", "memory"], &PARTITIONS[..]].concat()).await;
+    let run = async |command: &str| cli(&cluster, &command.split(' ').collect::<Vec<_>>()).await;
+    let backups = cluster.dir().join("backups").to_str().unwrap().to_owned();
+    let client = cluster.client().await;
+    let settings = async || {
+        let namespaces = client.namespaces().await.unwrap().namespaces.into_iter();
+        namespaces.map(|info| (info.name, info.policy, info.site_copies, info.rate_limit)).collect::<Vec<_>>()
+    };
+
+    run("namespace create private -n 2 --ttl 1h --sloppy false --requests-per-second 500").await;
+    run("cluster copies private 0 --site west --force --yes --wait").await;
+    run("cluster copies private 1 --site default --force --yes --wait").await;
+    run("set key value --namespace private").await;
+    let before = settings().await;
+    cli(&cluster, &["backup", "create", &backups]).await;
+
+    run("namespace drop private --yes").await;
+    let error = failure(&cluster, &["backup", "restore", &backups]).await;
+    for command in error.lines().filter_map(|line| line.strip_prefix("  dynamomini ")) {
+        run(command).await;
+    }
+    assert_eq!(settings().await, before, "{error}");
+
+    run("namespace drop private --yes").await;
+    assert_eq!(cli(&cluster, &["backup", "restore", &backups, "--create-namespaces"]).await["keys"], 1);
+    assert_eq!(settings().await, before);
+    assert_eq!(run("get key --namespace private").await["siblings"][0]["value"], "value");
+    client.close().await;
 }
 
 async fn check_import_of_dump(cluster: &Cluster, file: &str) {

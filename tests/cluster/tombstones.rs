@@ -177,10 +177,10 @@ async fn rollback_of_redis_and_node_files_resurrects_nothing() {
 }
 
 /// Returns the number of deleted keys that exist again.
-async fn count_restored(client: &Client) -> usize {
+async fn count_restored(client: &Client) -> u64 {
     let mut count = 0;
     for number in (0..KEYS).filter(|number| is_deleted(*number)) {
-        count += usize::from(client.get(key(number)).await.unwrap().exists());
+        count += u64::from(client.get(key(number)).await.unwrap().exists());
     }
     count
 }
@@ -191,7 +191,7 @@ async fn restore_skips_collected_keys_unless_told_to_include_them() {
     if !has_redis() {
         return;
     }
-    let (mut cluster, client) = start_filled().await;
+    let (cluster, client) = start_filled().await;
     let dir = tempfile::tempdir().unwrap();
     let admin = cluster.authority.issue(&[ADMIN]);
     let config = format!(
@@ -222,20 +222,8 @@ async fn restore_skips_collected_keys_unless_told_to_include_them() {
     delete(&client).await;
     wait_until_collected(&cluster, &client).await;
 
-    // A running node remembers which writes were recently overwritten or deleted. Restart the nodes to clear that
-    // memory, so that the deleted keys look like lost keys.
-    for index in 0..3 {
-        cluster.stop(index).await;
-        cluster.start_node(index).await;
-        eventually("the node serves reads", async || has_expected_keys(&cluster, index).await).await;
-    }
-    cluster.wait_until_connected().await;
-    let client = cluster.client().await;
-
     assert_eq!(backup(&["restore"]).await["left_out"], deleted());
     assert_eq!(count_restored(&client).await, 0);
     assert_eq!(backup(&["restore", "--include-deleted"]).await["left_out"], 0);
-    // A key may stay deleted if its original put was retried, because the nodes remember across restarts that a retried
-    // put was deleted. The test therefore does not require every key to be restored.
-    assert!(count_restored(&client).await > 0);
+    assert_eq!(count_restored(&client).await, deleted());
 }

@@ -14,6 +14,8 @@ pub(super) fn metadata() -> BackupMetadata {
         namespaces: vec![Namespace::default()],
         begun_ms: 7,
         settings: [].into(),
+        site_copies: [].into(),
+        rate_limits: [].into(),
         keyspaces: [].into(),
     }
 }

@@ -2,6 +2,7 @@
 
 mod create;
 mod list;
+mod namespaces;
 mod progress;
 mod restore;
 mod verify;

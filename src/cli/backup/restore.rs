@@ -4,11 +4,10 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use crate::backup::namespaces;
 use crate::backup::reader::{BackupReader, ReadOptions};
 use crate::backup::restore::{RestoreReport, Selection, restore};
 use crate::cli::backup::progress::ProgressDisplay;
-use crate::cli::backup::{corruptions_json, describe_sources, warn_if_partial};
+use crate::cli::backup::{corruptions_json, describe_sources, namespaces, warn_if_partial};
 use crate::cli::connect::{Connect, KeyEncoding};
 use crate::cli::{Context, output};
 use crate::common::env::millis;
@@ -77,10 +76,8 @@ impl Args {
         let selection = Selection { numbers, namespace, prefix, started_ms, include_deleted, force };
 
         let (report, elapsed) = connect.run(context, async |client, config| {
-            for name in reader.metadata.namespaces.iter().filter(|_| create_namespaces) {
-                if namespaces::create_if_missing(client, name, reader.metadata.settings.get(name)).await? {
-                    output::note(&format!("created namespace {name}"));
-                }
+            if create_namespaces {
+                Box::pin(namespaces::create_missing(client, &reader.metadata)).await?;
             }
             let mut display = ProgressDisplay::new(context, true);
             let on_progress = |progress| display.update(progress);
@@ -107,10 +104,11 @@ impl Args {
             }
             if deleted_since > 0 {
                 let keys = output::count(deleted_since, "key");
-                text.push_str(&format!(
-                    "skipped {keys} that the cluster has deleted since the backup; if data was lost instead, repeat \
-                     the restore with --include-deleted\n"
-                ));
+                let advice = match include_deleted {
+                    true => "to undo a delete, pipe `dynamomini export --backup DIR` into `dynamomini import -`",
+                    false => "if data was lost instead, repeat the restore with --include-deleted",
+                };
+                text.push_str(&format!("skipped {keys} that the cluster has deleted since the backup; {advice}\n"));
             }
             text
         })

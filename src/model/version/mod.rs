@@ -12,6 +12,7 @@ mod dot;
 mod hlc;
 mod register;
 pub mod request_ids;
+mod restored;
 mod siblings;
 #[cfg(test)]
 mod tests;

@@ -496,10 +496,12 @@ impl Siblings {
     }
 
     /// Removes the delayed duplicates of superseded requests. A version is removed if another version lists its request
-    /// as superseded, or if it is not a proposal and `replaced` returns true for it. The context still covers the
-    /// removed versions, so the removal spreads to all replicas. Returns whether any version was removed.
+    /// as superseded, or if it is neither a proposal nor restored and `replaced` returns true for it. The context still
+    /// covers the removed versions, so the removal spreads to all replicas. Returns whether any version was removed.
     pub fn forget_replaced(&mut self, replaced: impl Fn(&Version) -> bool) -> bool {
-        let is_replaced = |version: &&Version| self.is_replaced(version) || !version.is_proposal() && replaced(version);
+        let is_replaced = |version: &&Version| {
+            self.is_replaced(version) || !version.is_proposal() && !self.is_restored(version) && replaced(version)
+        };
         let removed: Vec<Dot> = self.versions.iter().filter(is_replaced).map(|version| version.dot).collect();
         !removed.is_empty() && self.forget(&removed)
     }

@@ -5,9 +5,10 @@
 //! another cluster is therefore never mistaken for a version of this cluster, even if the node names are the same.
 //!
 //! A value that was deleted after the backup is superseded by its tombstone. The tombstone may already have been
-//! garbage collected, so the owners are first asked which versions they have collected (see `query_collected`). They
-//! can answer only for records that were backed up from this cluster. The restore request counts as in-flight work,
-//! which prevents any tombstone from being collected between that query and the end of the merge.
+//! garbage collected, so the owners are first asked which versions they have collected (see `query_collected`). The
+//! request decides whether those versions are skipped or restored. It counts as in-flight work, which prevents any
+//! tombstone from being collected between that query and the end of the merge. After the merge, the records are read
+//! back, so that a key that stays deleted is not reported as restored.
 //!
 //! Owners that are down receive the records through anti-entropy.
 
@@ -23,6 +24,7 @@ use crate::model::types::{Copies, NodeId};
 use crate::model::version::{Dot, Siblings, Stamp};
 use crate::placement::quorum::Quorum;
 use crate::replication::base::NodeHandles;
+use crate::replication::coordinate::get::{self, FetchOptions};
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{has_quorums, joint_quorums, policy, quorum_error, quorums};
 use crate::replication::quorum::ReplicaFailure;
@@ -32,14 +34,32 @@ use crate::storage::StorageKey;
 use crate::wire::backup::{BackupReply, MergeRequest};
 use crate::wire::blob::Blob;
 use crate::wire::recovery::{DroppedReply, DroppedRequest, KeyVersions};
-use crate::wire::rpc::{self, ReplicaWrite, ServeError, Verb};
+use crate::wire::rpc::{self, Fetched, ReplicaWrite, ServeError, Verb};
 use crate::wire::sync::TreeId;
+
+/// The number of whole records that are read from an owner in one request.
+const FETCH_KEYS: usize = 16;
+
+/// The handling of versions that the cluster has deleted and garbage collected. Versions that were lost, or that come
+/// from another cluster, look the same if they are old enough.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Collected {
+    Skip,
+    Restore,
+}
 
 /// A record that is being restored.
 struct RestoredRecord {
     storage_key: StorageKey,
     tree: TreeId,
     record: Bytes,
+}
+
+impl RestoredRecord {
+    fn decode(&self, base: &NodeHandles) -> Result<Siblings, ServeError> {
+        let state = record::decode(base.locator.hash(), &self.storage_key.key, &self.record);
+        state.map_err(|error| ServeError::Invalid(error.to_string()))
+    }
 }
 
 /// Merges records into their owners.
@@ -71,10 +91,8 @@ pub(crate) async fn merge(
     }
 
     let requested = records.len();
-    if is_same_cluster {
-        records = without_collected(base, records, scope).await?;
-    }
-    let left_out = u32::try_from(requested - records.len()).unwrap_or(u32::MAX);
+    let collected = if is_same_cluster { Collected::Skip } else { Collected::Restore };
+    let records = handle_collected(base, records, collected, scope).await?;
 
     let mut targets: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
     for (index, record) in records.iter().enumerate() {
@@ -108,7 +126,74 @@ pub(crate) async fn merge(
             return Err(quorum_error(base, Verb::Write, needed[0], stored_by, &failures, true));
         }
     }
-    Ok(BackupReply::Merged { skipped: left_out })
+
+    let skipped = requested - records.len() + count_deleted(base, &records, &targets, options).await?;
+    Ok(BackupReply::Merged { skipped: u32::try_from(skipped).unwrap_or(u32::MAX) })
+}
+
+/// Returns the number of records that had a value in the backup, and have none after the merge. `targets` lists the
+/// indexes of the records that each owner was sent.
+async fn count_deleted(
+    base: &NodeHandles,
+    records: &[RestoredRecord],
+    targets: &BTreeMap<NodeId, Vec<usize>>,
+    options: CallOptions,
+) -> Result<usize, ServeError> {
+    let reads = targets.iter().map(|(node, indexes)| read_differing(base, *node, records, indexes, options));
+    let mut stored: BTreeMap<usize, Siblings> = BTreeMap::new();
+    for (index, state) in join_all(reads).await.into_iter().flatten() {
+        stored.entry(index).or_default().merge(&state);
+    }
+
+    let wall_ms = base.env.wall_ms();
+    let mut deleted = 0;
+    for (index, stored) in stored {
+        let mut state = records[index].decode(base)?;
+        let had_value = state.live(wall_ms).next().is_some();
+        state.merge(&stored);
+        deleted += usize::from(had_value && state.live(wall_ms).next().is_none());
+    }
+    Ok(deleted)
+}
+
+/// Returns the records of an owner that differ from the restored records, with their indexes. A record that the owner
+/// fails to read is left out, because the records of the other owners usually show the same delete.
+async fn read_differing(
+    base: &NodeHandles,
+    node: NodeId,
+    records: &[RestoredRecord],
+    indexes: &[usize],
+    options: CallOptions,
+) -> Vec<(usize, Siblings)> {
+    let fetch = async |indexes: &[usize], digest_only| {
+        let keys = indexes.iter().map(|index| &records[*index].storage_key);
+        if node == base.id {
+            get::fetch(base, keys.cloned().collect(), FetchOptions { digest_only, confirmed: false }, options.deadline)
+                .await
+        } else if base.peer(node).accepts_reads() {
+            base.peers.fetch(node, keys.map(key_ref).collect(), digest_only, options).await.unwrap_or_default()
+        } else {
+            Vec::new()
+        }
+    };
+
+    let mut differing = Vec::new();
+    for (index, fetched) in indexes.iter().zip(fetch(indexes, true).await) {
+        let restored = record::digest(&records[*index].record);
+        differing.extend(matches!(fetched, Ok(Fetched::Digest(digest)) if Some(digest) != restored).then_some(*index));
+    }
+
+    let mut states = Vec::new();
+    for chunk in differing.chunks(FETCH_KEYS) {
+        for (index, fetched) in chunk.iter().zip(fetch(chunk, false).await) {
+            if let Ok(Fetched::Record(Blob(stored))) = fetched
+                && let Ok(state) = record::decode(base.locator.hash(), &records[*index].storage_key.key, &stored)
+            {
+                states.push((*index, state));
+            }
+        }
+    }
+    states
 }
 
 /// Verifies a record whose checksum covers the key `from`, and returns it with a checksum that covers the key `to`.
@@ -154,11 +239,12 @@ async fn send(
     }
 }
 
-/// Removes the versions that this cluster has deleted and garbage collected since the backup. A version is removed if
-/// at least one owner reports it as collected.
-async fn without_collected(
+/// Removes the versions that this cluster has garbage collected since the backup, or marks them as restored.
+/// A version counts as collected if at least one owner reports it.
+async fn handle_collected(
     base: &NodeHandles,
     records: Vec<RestoredRecord>,
+    handling: Collected,
     scope: RequestScope<'_>,
 ) -> Result<Vec<RestoredRecord>, ServeError> {
     let mut trees: BTreeMap<TreeId, Vec<RestoredRecord>> = BTreeMap::new();
@@ -166,18 +252,13 @@ async fn without_collected(
     let mut remaining = Vec::new();
 
     for (tree, records) in trees {
-        let frontier = query_collected(base, tree, Vec::new(), scope).await?.frontier;
+        let frontier = query_collected(base, tree, Vec::new(), handling, scope).await?.frontier;
         if frontier == Stamp::default() {
             remaining.extend(records);
             continue;
         }
 
-        let mut states = Vec::with_capacity(records.len());
-        for record in &records {
-            let state = record::decode(base.locator.hash(), &record.storage_key.key, &record.record);
-            states.push(state.map_err(|error| ServeError::Invalid(error.to_string()))?);
-        }
-
+        let states = records.iter().map(|record| record.decode(base)).collect::<Result<Vec<_>, _>>()?;
         let candidates = |(record, state): (&RestoredRecord, &Siblings)| {
             DroppedRequest::candidates(record.storage_key.key.clone(), state, frontier)
         };
@@ -185,14 +266,16 @@ async fn without_collected(
 
         let mut collected: BTreeMap<Blob, Vec<Dot>> = BTreeMap::new();
         for chunk in keys.chunks(limits::DROPPED_KEYS_MAX) {
-            let response = query_collected(base, tree, chunk.to_vec(), scope).await?;
+            let response = query_collected(base, tree, chunk.to_vec(), handling, scope).await?;
             collected.extend(chunk.iter().map(|(key, _)| key.clone()).zip(response.dropped));
         }
 
         for (mut record, mut state) in records.into_iter().zip(states) {
             let dots = collected.get(&Blob(record.storage_key.key.clone())).map_or(&[][..], Vec::as_slice);
-            if state.forget(dots) {
-                if state.versions().is_empty() {
+            if !dots.is_empty() {
+                if handling == Collected::Restore {
+                    state = state.marked_as_restored();
+                } else if state.forget(dots) && state.versions().is_empty() {
                     continue;
                 }
                 record.record = record::encode(base.locator.hash(), &record.storage_key.key, &state);
@@ -203,12 +286,13 @@ async fn without_collected(
     Ok(remaining)
 }
 
-/// Asks the owners of a partition which of the versions in `keys` they have garbage collected. A majority of the owners
-/// must respond.
+/// Asks the owners of a partition which of the versions in `keys` they have garbage collected. Skipping those
+/// versions requires a majority of the owners, so that no deleted key comes back. Restoring them must work at any W.
 async fn query_collected(
     base: &NodeHandles,
     tree: TreeId,
     keys: Vec<KeyVersions>,
+    handling: Collected,
     scope: RequestScope<'_>,
 ) -> Result<DroppedReply, ServeError> {
     let view = base.view();
@@ -217,6 +301,9 @@ async fn query_collected(
         let request = DroppedRequest { partition: tree.partition, copies: tree.copies, keys: keys.clone() };
         if *owner == base.id {
             return base.replica.dropped(&view, request).await.map_err(PeerError::from);
+        }
+        if base.peer(*owner).is_down() {
+            return Err(PeerError { reason: "is down".to_owned(), maybe_executed: false });
         }
         base.peers.query_dropped_versions(*owner, request, scope.call_options(scope.deadline)).await
     });
@@ -238,7 +325,7 @@ async fn query_collected(
         }
     }
 
-    if responded * 2 > owners.len() {
+    if responded * 2 > owners.len() || handling == Collected::Restore && responded > 0 {
         return Ok(merged);
     }
 

@@ -33,6 +33,8 @@
 //! every replica that receives the later version, the write is superseded, whether or not the replica has the
 //! duplicate.
 //!
+//! - A restore may bring back a write after the later version has been garbage collected. It marks the record, which
+//!   exempts the write from this table (see `Siblings::marked_as_restored`).
 //! - If the store may have lost data, its epoch changes. The table then keeps only the IDs that are still in the store.
 //! - A corrupt record may have held the only copy of the replacing version. The batch that overwrites the corrupt
 //!   record therefore invalidates all IDs for its key.

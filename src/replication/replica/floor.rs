@@ -6,7 +6,7 @@
 //!
 //! Dropping a namespace removes all its records at once. If the namespace is created again, a context or backup from
 //! the dropped namespace must not cover the new writes. Every catalog change therefore raises the floor above all
-//! assigned dots.
+//! assigned dots. The new writes then cover the old dots, so a restore gives those other actors (`Siblings::moved`).
 
 use crate::common::limits;
 

@@ -265,23 +265,28 @@ fn successor_does_not_reuse_the_dots_of_a_dropped_namespace() {
         assert_eq!(cluster.counter(1, "trees_built").await, built);
 
         orders.set("other", "restored").await.unwrap();
+        let dropped = orders.catalog().await.unwrap().keyspace(&name);
         let keys = vec![Blob::copy(b"key"), Blob::copy(b"other")];
         let read = BackupRequest::Read(ReadRequest { namespace: name.clone(), keys: keys.clone(), r: None });
         let BackupReply::Read(backup) = orders.backup(0, &read).await.unwrap() else { panic!("wrong reply") };
+
+        orders.drop_namespace(name.clone()).await.unwrap();
+        let created = orders.create_namespace(name.clone(), None, ttl(1)).await.unwrap().catalog.keyspace(&name);
+        orders.put("key", "new", PutOptions::default()).await.unwrap();
+
+        // Convert the records as `backup restore` does for a namespace with another keyspace.
         let mut items = Vec::new();
         for (key, fetched) in keys.into_iter().zip(backup) {
             let Fetched::Record(saved) = fetched else { panic!("the backup lacks {key:?}") };
-            record::check(orders.view().hash(), &record::namespaced_key(&name, &key), &saved.0).unwrap();
-            items.push((key, saved));
+            let (hash, namespaced_key) = (*orders.view().hash(), record::namespaced_key(&name, &key));
+            let state = record::decode(&hash, &namespaced_key, &saved.0).unwrap();
+            let moved = state.imported_from(1).moved(&dropped, &created);
+            items.push((key, Blob(record::encode(&hash, &namespaced_key, &moved))));
         }
-
-        orders.drop_namespace(name.clone()).await.unwrap();
-        orders.create_namespace(name.clone(), None, ttl(1)).await.unwrap();
-        orders.put("key", "new", PutOptions::default()).await.unwrap();
-        let restore = MergeRequest { namespace: name, items, w: None, is_same_cluster: true };
+        let restore = MergeRequest { namespace: name, items, w: None, is_same_cluster: false };
         orders.backup(0, &BackupRequest::Merge(restore)).await.unwrap();
         let sorted = async || BTreeSet::from_iter(values(&orders).await).into_iter().collect::<Vec<_>>();
-        assert_eq!(sorted().await, ["new", "restored"]);
+        assert_eq!(sorted().await, ["new", "old", "restored"]);
         orders.put("key", "newer", PutOptions::after(&old.context)).await.unwrap();
         assert_eq!(sorted().await, ["new", "newer", "restored"]);
     });
@@ -402,5 +407,5 @@ async fn concurrent_changes(simulation: Simulation) {
 /// `SIM_SEEDS` sets the number of seeds.
 #[test]
 fn concurrent_changes_survive_faults() {
-    for_each_seed(seeds(4_201, 1), |seed| simulate(seed, 0.0, concurrent_changes));
+    for_each_seed(seeds(4_200, 2), |seed| simulate(seed, 0.0, concurrent_changes));
 }

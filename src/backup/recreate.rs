@@ -1,0 +1,136 @@
+//! Derives from a backup how to create the namespaces that the target cluster lacks.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use anyhow::bail;
+
+use crate::backup::BackupMetadata;
+use crate::client::Client;
+use crate::common::escape::join;
+use crate::model::types::{Namespace, NamespacePolicy, RateLimit, Site};
+use crate::placement::catalog::NamespaceSettings;
+use crate::placement::site_copies::SiteCopies;
+use crate::placement::view::ClusterView;
+
+/// The steps that create a namespace of a backup.
+pub(crate) struct NewNamespace {
+    pub(crate) name: Namespace,
+    /// The number of copies in each site to begin with. `None` takes the copies of the default namespace.
+    pub(crate) n: Option<u8>,
+    pub(crate) settings: NamespaceSettings,
+    /// The numbers of copies to set afterwards, in order, each for one site or for all sites.
+    pub(crate) copies: Vec<(Option<Site>, u8)>,
+}
+
+/// Returns the namespaces of the backup that the cluster lacks.
+pub(crate) fn missing(view: &ClusterView, metadata: &BackupMetadata) -> anyhow::Result<Vec<NewNamespace>> {
+    let names = metadata.namespaces.iter().filter(|name| view.policy(name).is_none());
+    names.map(|name| NewNamespace::new(view, metadata, name)).collect()
+}
+
+/// Checks that the cluster has all namespaces of a backup. If not, the error lists the commands that create them.
+pub(super) async fn require_all(client: &Client, metadata: &BackupMetadata) -> anyhow::Result<()> {
+    let view = client.view();
+    let missing = missing(&view, metadata)?;
+    if missing.is_empty() {
+        return Ok(());
+    }
+
+    // A new namespace inherits the settings of the default namespace, so a command needs flags only for the settings
+    // that differ from those. If the nodes do not report them, the commands have all flags.
+    let namespaces = client.namespaces().await.map(|report| report.namespaces).unwrap_or_default();
+    let default = namespaces.iter().find(|info| info.name == Namespace::default());
+    let inherited = default.map(|info| flags(&settings(&info.policy, Some(info.rate_limit)))).unwrap_or_default();
+    let commands: String = missing.iter().map(|new| new.commands(&inherited)).collect();
+    let names = join(missing.iter().map(|new| &new.name));
+    bail!("the cluster has no namespace {names}; pass --create-namespaces, or run:{commands}")
+}
+
+impl NewNamespace {
+    fn new(view: &ClusterView, metadata: &BackupMetadata, name: &Namespace) -> anyhow::Result<Self> {
+        let mut new = Self { name: name.clone(), n: None, settings: NamespaceSettings::default(), copies: Vec::new() };
+        let Some(policy) = metadata.settings.get(name) else { return Ok(new) };
+        let sites = view.layout().last_placement().sites();
+        let at_most = |nodes: usize| u8::try_from(nodes).map_or(policy.n, |nodes| policy.n.min(nodes));
+
+        let saved = match metadata.site_copies.get(name) {
+            Some(overrides) => SiteCopies { default: policy.n, overrides: overrides.clone() },
+            // This backup has only the total of all sites, which is too high for one site if there were several.
+            None => SiteCopies::uniform(at_most(sites.values().copied().max().unwrap_or(1))),
+        };
+        if !sites.iter().any(|(site, nodes)| *nodes > 0 && saved.of(site) > 0) {
+            bail!(
+                "namespace {name} had no copies in the sites of this cluster ({}); to restore it here anyway, first \
+                 run `dynamomini namespace create {name}`",
+                join(sites.keys())
+            );
+        }
+
+        let default = view.info().namespaces.iter().find(|(name, _)| *name == Namespace::default());
+        let inherited = default.map(|(name, policy)| view.layout().last_placement().site_copies(name, policy.n));
+        if inherited.as_ref() != Some(&saved) {
+            // A namespace cannot be created with more copies than there are nodes, but its copies can be raised.
+            let n = at_most(sites.values().sum()).min(saved.default);
+            new.n = Some(n);
+            new.copies.extend((n < saved.default).then_some((None, saved.default)));
+            // Some site must hold a copy after every step, so the sites without copies come last.
+            let mut overrides: Vec<_> = saved.overrides.iter().filter(|(_, n)| **n != saved.default).collect();
+            overrides.sort_by_key(|(_, n)| Reverse(**n));
+            new.copies.extend(overrides.into_iter().map(|(site, n)| (Some(site.clone()), *n)));
+        }
+        let policy = policy.with_copies(new.n.unwrap_or(saved.default));
+        new.settings = settings(&policy, metadata.rate_limits.get(name).copied());
+        Ok(new)
+    }
+
+    /// Formats the steps as commands, each preceded by a line break. The `inherited` flags are left out.
+    fn commands(&self, inherited: &[String]) -> String {
+        let name = &self.name;
+        let n = self.n.map(|n| format!(" -n {n}")).unwrap_or_default();
+        let flags: String = flags(&self.settings).into_iter().filter(|flag| !inherited.contains(flag)).collect();
+        let set_copies = |(site, n): &(Option<Site>, u8)| {
+            let site = site.as_ref().map(|site| format!(" --site {site}")).unwrap_or_default();
+            format!("\n  dynamomini cluster copies {name} {n}{site} --force --yes --wait")
+        };
+        let changes: String = self.copies.iter().map(set_copies).collect();
+        format!("\n  dynamomini namespace create {name}{n}{flags}{changes}")
+    }
+}
+
+/// Returns the settings that reproduce a policy and a rate limit. Without a rate limit, the limit is inherited.
+fn settings(policy: &NamespacePolicy, rate_limit: Option<RateLimit>) -> NamespaceSettings {
+    NamespaceSettings {
+        r: Some(policy.r),
+        w: Some(policy.w),
+        conflict: Some(policy.conflict),
+        ttl: Some(policy.ttl.unwrap_or(NamespaceSettings::NO_TTL)),
+        sloppy: Some(policy.sloppy),
+        requests_per_second: rate_limit.map(|limit| limit.requests.unwrap_or(NamespaceSettings::UNLIMITED)),
+        bytes_per_second: rate_limit.map(|limit| limit.bytes.unwrap_or(NamespaceSettings::UNLIMITED)),
+    }
+}
+
+/// Formats settings as flags of `namespace create`, each preceded by a space.
+fn flags(settings: &NamespaceSettings) -> Vec<String> {
+    let ttl = |ttl| if ttl == NamespaceSettings::NO_TTL { "never".to_owned() } else { exact_duration(ttl) };
+    let rate = |rate: u64| if rate == NamespaceSettings::UNLIMITED { "unlimited".to_owned() } else { rate.to_string() };
+    let flags = [
+        settings.r.map(|r| format!(" -r {r}")),
+        settings.w.map(|w| format!(" -w {w}")),
+        settings.conflict.map(|conflict| format!(" --conflict {conflict}")),
+        settings.ttl.map(|duration| format!(" --ttl {}", ttl(duration))),
+        settings.sloppy.map(|sloppy| format!(" --sloppy {sloppy}")),
+        settings.requests_per_second.map(|requests| format!(" --requests-per-second {}", rate(requests))),
+        settings.bytes_per_second.map(|bytes| format!(" --bytes-per-second {}", rate(bytes))),
+    ];
+    flags.into_iter().flatten().collect()
+}
+
+/// Formats a duration in the largest unit that represents it exactly.
+fn exact_duration(duration: Duration) -> String {
+    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
+    let millis = duration.as_millis();
+    let (size, unit) = units.into_iter().find(|(size, _)| millis.is_multiple_of(*size)).unwrap_or((1, "ms"));
+    format!("{}{unit}", millis / size)
+}
