@@ -21,6 +21,9 @@ A node whose store is empty or outdated also waits for the members that are down
 copy of some writes. If those members are permanently lost, this command ends the wait. The same applies to a new \
 cluster that must start without one of its founding members.
 
+The command also gives up the node's corrupt values, which fail reads of their keys, scans, exports and backups. Each \
+such key then reads as missing, unless another replica has an intact copy.
+
 Run the command on the node's host, with the node's configuration. If the node's data directory is set by a flag or an \
 environment variable, also pass --node-data-dir. You need this flag if the systemd unit runs the node. The node may be \
 running or stopped.
@@ -38,7 +41,7 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// Asks for confirmation, and then removes the store's lost-records marker and abandons the awaited members.
+    /// Asks for confirmation, and then marks the store's loss as accepted and abandons the awaited members.
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let config = load_node(&self.flags.inputs(), HostChecks::None, context.env.wall_ms()).into_result()?;
         let (node, store) = (&config.name, config.store_dir());
@@ -60,7 +63,8 @@ impl Args {
 
         let is_accepted = has_lost_records || !awaited.is_empty();
         if is_accepted {
-            let stale = format!("node {node} may serve stale values and deleted keys afterwards");
+            let corrupt = if has_lost_records { "gives up any corrupt values, and " } else { "" };
+            let stale = format!("node {node} {corrupt}may serve stale values and deleted keys afterwards");
             let effect = match names.join(", ").as_str() {
                 "" => stale,
                 names => format!("{stale}, and writes that remain only on {names} may be lost"),

@@ -276,9 +276,16 @@ pub const STORE_CLEAN_MIN: u64 = 1024;
 pub const STORE_CLEAN_PIECE: u64 = 256 * 1024;
 /// Maximum number of background log cleaning steps per maintenance interval.
 pub const STORE_CLEAN_PIECES: usize = 64;
-/// Number of attempts to read a value during log cleaning before the value counts as lost.
-pub const STORE_READ_TRIES: u32 = 64;
-/// Immediate retries of a read that failed with EIO, before the embedded engine treats the data as corrupt.
+/// Number of spaced attempts in a row that must fail before the embedded engine treats unreadable data as corrupt. They
+/// span at least three minutes.
+pub const STORE_READ_TRIES: u32 = 19;
+/// Minimum time between two of the attempts that [`STORE_READ_TRIES`] counts.
+pub const STORE_READ_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of unreadable values whose attempts are counted at the same time.
+pub const STORE_FAILING_VALUES_MAX: usize = 16_384;
+/// Maximum number of unreadable values that are read again per maintenance interval.
+pub const STORE_READ_RETRIES_PER_TICK: usize = 256;
+/// Immediate retries of a read that failed with EIO.
 pub const STORE_MEDIA_ERROR_RETRIES: u32 = 2;
 /// Bytes of the next log file that are preallocated between two syncs.
 pub const STORE_FILL_PIECE: u64 = 1024 * 1024;

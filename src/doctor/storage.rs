@@ -38,7 +38,8 @@ fn check_node(report: &NodeReport) -> Vec<Finding> {
         ));
     }
     if *damaged > 0 {
-        let remedy = "other replicas will repair the data; check the kernel log for disk errors, and replace the disk";
+        let remedy = "other replicas will repair the data, or run `dynamomini accept-loss` if there are none; check \
+                      the kernel log for disk errors, and replace the disk";
         let evidence = format!("{damaged} records failed their checksum in the last hour");
         let summary = format!("the disk of {node} returns corrupt data");
         findings.push(finding(Kind::StorageUnhealthy, Severity::Critical, summary, evidence, remedy.to_owned()));

@@ -16,6 +16,9 @@ pub enum StoreError {
     /// The store is temporarily unavailable. A write may or may not have been applied. Retry on another node.
     #[error("the store is unavailable: {0}")]
     Unavailable(String),
+    /// The disk failed to read one of the requested records. Nothing was written, and other records may be readable.
+    #[error("failed to read from the disk: {0}")]
+    ReadFailed(String),
     /// The store is out of space. Nothing was written, and reads still work. Retry on another node.
     #[error("the store is full: {0}")]
     Full(String),

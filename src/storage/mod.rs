@@ -311,6 +311,16 @@ impl Engine {
         if let Self::Embedded(engine) = self { engine.mark_repaired().await } else { Ok(()) }
     }
 
+    /// Returns whether an operator has [accepted a loss](accept_loss), and corrupt records may remain.
+    pub(crate) fn is_loss_accepted(&self) -> bool {
+        matches!(self, Self::Embedded(engine) if engine.is_loss_accepted())
+    }
+
+    /// Makes all writes durable, and then records that the corrupt records of an accepted loss have been replaced.
+    pub(crate) async fn complete_accepted_loss(&self) -> Result<(), StoreError> {
+        if let Self::Embedded(engine) = self { engine.complete_accepted_loss().await } else { Ok(()) }
+    }
+
     /// Returns whether the previous session ended uncleanly: the node crashed, or the store was copied while open.
     pub(crate) fn had_unclean_shutdown(&self) -> bool {
         match self {

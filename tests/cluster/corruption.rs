@@ -109,16 +109,19 @@ async fn only_copy_serves_no_reads_until_loss_is_accepted() {
     let client = cluster.client().await;
     client.set("deleted", "stale").await.unwrap();
     client.remove("deleted").await.unwrap();
+    client.set("corrupt", "a value that rots ".repeat(20)).await.unwrap();
     client.set("later", "intact").await.unwrap();
     cluster.kill(0).await;
 
-    // Destroy the frame that holds the tombstone.
+    // Destroy the frame that holds the tombstone, and one value in another frame.
     let log = PathBuf::from(cluster.field(0, "dir")).join("data/store/log");
     for path in std::fs::read_dir(log).unwrap().map(|entry| entry.unwrap().path()) {
         let mut bytes = std::fs::read(&path).unwrap();
-        if let Some(offset) = bytes.windows(7).rposition(|window| window == b"deleted") {
-            bytes[offset] ^= 1;
-            std::fs::write(&path, bytes).unwrap();
+        for text in [b"deleted", b"at rots"] {
+            if let Some(offset) = bytes.windows(7).rposition(|window| window == text) {
+                bytes[offset] ^= 1;
+                std::fs::write(&path, &bytes).unwrap();
+            }
         }
     }
 
@@ -147,4 +150,10 @@ async fn only_copy_serves_no_reads_until_loss_is_accepted() {
     assert!(accepted.status.success(), "{}", stderr(&accepted));
     eventually("the node serves reads", async || client.get("later").await.is_ok()).await;
     assert!(doctor(&cluster).await.iter().all(|finding| finding["finding"] != "records_lost"));
+
+    let (config, saved) = (cluster.client_config(), cluster.dir().join("saved"));
+    for command in [&["export", "-"][..], &["backup", "create", saved.to_str().unwrap()]] {
+        let result = run(&[command, &["--config", &config]].concat()).await;
+        assert!(result.status.success(), "{command:?}: {}", stderr(&result));
+    }
 }

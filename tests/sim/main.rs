@@ -54,6 +54,7 @@ mod redis_connections;
 mod redis_errors;
 mod redis_server;
 mod refill;
+mod restore;
 mod revocation;
 mod round_trips;
 mod scripts;

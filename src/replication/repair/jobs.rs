@@ -16,5 +16,6 @@ pub(crate) fn start(repairer: &Arc<Repairer>) {
     repairer.env.job("recovery", recovery::checkpoints::run(repairer.clone()));
     repairer.env.job("catch_up", recovery::catch_up::run(repairer.clone()));
     repairer.env.job("awaited", recovery::awaited::run(repairer.clone()));
+    repairer.env.job("accepted_loss", recovery::accepted_loss::run(repairer.clone()));
     repairer.env.job("settle", recovery::promises::run(repairer.clone()));
 }

@@ -105,9 +105,9 @@ fn lineage(partition: PartitionId, initial: Partitions) -> impl Iterator<Item = 
 }
 
 /// Returns those of `versions` that were garbage collected, judging by this owner's record. If the record is unreadable
-/// (`local` is `None`), no version is reported.
+/// (`local` is `None`) or was lost, no version is reported.
 fn dropped(versions: &[(Dot, Stamp)], local: Option<&Siblings>, frontier: Stamp) -> Vec<Dot> {
-    let Some(local) = local else { return Vec::new() };
+    let Some(local) = local.filter(|local| !local.may_lack_versions()) else { return Vec::new() };
     // A consensus value that is proposed again keeps its stamp but gets a new ballot, and hence a new dot. A proposal's
     // dot may therefore be unknown here although the proposal was not collected. If the local record has any ballot,
     // report none of the key's proposals as collected.

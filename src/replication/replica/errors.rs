@@ -19,7 +19,11 @@ pub(crate) fn storage_error(error: &StoreError) -> ServeError {
 pub(super) fn is_uncertain(error: &StoreError) -> bool {
     match error {
         StoreError::Unavailable(_) | StoreError::Timeout(_) | StoreError::Corrupt(_) => true,
-        StoreError::EpochChanged | StoreError::Full(_) | StoreError::ReadOnly(_) | StoreError::Misuse(_) => false,
+        StoreError::EpochChanged
+        | StoreError::ReadFailed(_)
+        | StoreError::Full(_)
+        | StoreError::ReadOnly(_)
+        | StoreError::Misuse(_) => false,
     }
 }
 

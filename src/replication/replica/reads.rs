@@ -57,6 +57,13 @@ pub(super) async fn serve_reads(engine: Engine, mut inbox: mpsc::Receiver<Queued
                     drop(read.reply.send(Ok(values)));
                 }
             }
+            // One unreadable record must not fail the reads that merely share its batch.
+            Err(StoreError::ReadFailed(_)) if reads.len() > 1 => {
+                for read in reads {
+                    let values = read_all(&engine, &read.storage_keys).await;
+                    drop(read.reply.send(values.map_err(|error| storage_error(&error))));
+                }
+            }
             Err(error) => {
                 let error = storage_error(&error);
                 for read in reads {

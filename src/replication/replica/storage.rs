@@ -53,6 +53,16 @@ impl Replica {
         self.engine.mark_repaired().await
     }
 
+    /// Returns whether an operator has accepted a loss, and corrupt records may still have to be replaced.
+    pub(crate) fn is_loss_accepted(&self) -> bool {
+        self.engine.is_loss_accepted()
+    }
+
+    /// Records that the corrupt records of an accepted loss have been replaced.
+    pub(crate) async fn complete_accepted_loss(&self) -> Result<(), StoreError> {
+        self.engine.complete_accepted_loss().await
+    }
+
     /// Waits until all completed writes are on disk.
     pub(crate) async fn flush(&self) -> Result<(), StoreError> {
         self.engine.flush().await

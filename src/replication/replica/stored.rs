@@ -136,10 +136,24 @@ pub(crate) fn decode_one(
     if is_checked { record::decode_checked(record) } else { record::decode(hash, key, record) }
 }
 
-/// Counts the corrupt records. Overwriting a corrupt record destroys the information about which dots this node has
-/// assigned for its key. The caller must therefore start a new epoch first, so that no dot is reused.
-pub(crate) fn count_corrupt(stored: &[StoredRecord]) -> usize {
+/// Counts the corrupt records that `ops` may overwrite or remove. That destroys the information about which dots this
+/// node has assigned for a key. The caller must therefore start a new epoch first, so that no dot is reused. A new
+/// epoch fails the reads in flight, so operations that leave a corrupt record alone do not count.
+pub(crate) fn count_corrupt(ops: &[Op], keys: &[StorageKey], stored: &[StoredRecord]) -> usize {
     let is_corrupt =
-        |stored: &&StoredRecord| matches!(stored.state, Some(Err(RecordError::Corrupt | RecordError::Malformed)));
-    stored.iter().filter(is_corrupt).count()
+        |stored: &StoredRecord| matches!(stored.state, Some(Err(RecordError::Corrupt | RecordError::Malformed)));
+    let may_replace = |op: &Op, key: &StorageKey| match op {
+        Op::Mint(..) | Op::Apply(..) | Op::Accept(..) => op.records_with_hints().any(|(written, _)| written == key),
+        Op::RemoveHint(removal, _) => removal.storage_key == *key,
+        Op::Discard(discarded, _) => discarded.contains(key),
+        Op::Hint(..)
+        | Op::Cleanup(..)
+        | Op::Purge(..)
+        | Op::Strip(..)
+        | Op::Forget(..)
+        | Op::Prepare(..)
+        | Op::RaiseCeiling(..) => false,
+    };
+    let corrupt = keys.iter().zip(stored).filter(|(_, stored)| is_corrupt(stored));
+    corrupt.filter(|(key, _)| ops.iter().any(|op| may_replace(op, key))).count()
 }

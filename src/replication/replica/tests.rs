@@ -350,7 +350,9 @@ fn corrupt_records_are_detected() {
     assert!(matches!(replica.apply(&storage_key, &corrupted, &[]), Err(ServeError::Invalid(_))));
     let storage_keys = std::slice::from_ref(&storage_key);
     for stored in [corrupted, UNREADABLE] {
-        assert_eq!(count_corrupt(&decode(&replica.hash, storage_keys, vec![Some(stored)])), 1);
+        let stored = decode(&replica.hash, storage_keys, vec![Some(stored)]);
+        assert_eq!(count_corrupt(&[replica.mint_op(&storage_key, None, &[])], storage_keys, &stored), 1);
+        assert_eq!(count_corrupt(&[replica.mint_op(&key("b"), None, &[])], storage_keys, &stored), 0);
     }
 }
 

@@ -59,13 +59,19 @@ enum AttemptError {
     /// Nothing was written because the storage epoch or the deduplication table changed, so the batch can be
     /// planned again.
     EpochChanged,
+    /// Nothing was written because the disk failed to read one of the batch's records.
+    ReadFailed(ServeError),
     Failed(ServeError),
 }
 
 impl From<StoreError> for AttemptError {
     /// Converts the error of a storage call that wrote no part of the batch.
     fn from(error: StoreError) -> Self {
-        if error == StoreError::EpochChanged { Self::EpochChanged } else { Self::Failed(storage_error(&error)) }
+        match error {
+            StoreError::EpochChanged => Self::EpochChanged,
+            StoreError::ReadFailed(_) => Self::ReadFailed(storage_error(&error)),
+            _ => Self::Failed(storage_error(&error)),
+        }
     }
 }
 
@@ -102,14 +108,13 @@ impl Writer {
 
             let ops: Vec<Op> = gathered.into_iter().map(|write| write.op).collect();
             let span = tracing::debug_span!("write_batch", operations = ops.len());
-            if matches!(committer.engine.health(), Health::ReadOnly { .. }) {
-                // A full store accepts only batches that consist of deletes. Write each operation separately, so that
-                // the deletes do not fail together with other writes.
-                for op in ops {
-                    self.write(&committer, vec![op]).instrument(span.clone()).await;
-                }
-            } else {
-                self.write(&committer, ops).instrument(span).await;
+            // A full store accepts only batches that consist of deletes. Write each operation separately, so that the
+            // deletes do not fail together with other writes.
+            let is_full = matches!(committer.engine.health(), Health::ReadOnly { .. });
+            let separate = if is_full { ops } else { self.write(&committer, ops).instrument(span.clone()).await };
+            for op in separate {
+                let unanswered = self.write(&committer, vec![op]).instrument(span.clone()).await;
+                debug_assert!(unanswered.is_empty(), "a single operation is always answered");
             }
         }
     }
@@ -122,8 +127,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Plans and stores one batch, then replies to every operation.
-    async fn write(&mut self, committer: &Committer, mut ops: Vec<Op>) {
+    /// Plans and stores one batch, then replies to every operation. If an unreadable record fails a batch of several
+    /// operations, they are returned instead, so that the caller can write them separately.
+    async fn write(&mut self, committer: &Committer, mut ops: Vec<Op>) -> Vec<Op> {
         // A put whose coordinator has given up would create a version that is never replicated.
         ops.retain(|op| !op.is_abandoned());
         committer.meters.store_batches.increment();
@@ -144,6 +150,9 @@ impl Writer {
             Err(_) => BatchResult::NotStored,
         };
         committer.acceptor.end_batch(self.shard, batch_result);
+        if matches!(result, Err(AttemptError::ReadFailed(_))) && ops.len() > 1 {
+            return ops;
+        }
 
         // Count the hints even after a failure, because they may have been stored.
         let hints = ops.iter().flat_map(Op::records_with_hints).flat_map(|(_, hints)| hints);
@@ -151,11 +160,15 @@ impl Writer {
         self.hint_budget.stored(&targets);
 
         let error = match result {
-            Ok(plan) => return send_outcomes(ops, plan),
+            Ok(plan) => {
+                send_outcomes(ops, plan);
+                return Vec::new();
+            }
             Err(AttemptError::EpochChanged) => storage_error(&StoreError::EpochChanged),
-            Err(AttemptError::Failed(error)) => error,
+            Err(AttemptError::ReadFailed(error) | AttemptError::Failed(error)) => error,
         };
         ops.into_iter().for_each(|op| send_error(op, &error));
+        Vec::new()
     }
 
     /// Plans and stores a batch in one storage epoch.
@@ -187,7 +200,7 @@ impl Writer {
         let storage_keys = stored::storage_keys(ops);
         let by_headers = HeaderOnlyRecords::is_allowed(ops);
         let (_epoch_lock, CurrentRecords { epoch, stored, is_cached }) =
-            read_for_batch(committer, &storage_keys, |key| by_headers && !full_records.contains(key)).await?;
+            read_for_batch(committer, ops, &storage_keys, |key| by_headers && !full_records.contains(key)).await?;
         committer.load_dedup_table(epoch).await?;
 
         let start_floor = gate.start_floor();
@@ -258,12 +271,13 @@ impl Writer {
 /// returns the shared lock that keeps the other write loops from changing the epoch.
 async fn read_for_batch<'a>(
     committer: &'a Committer,
+    ops: &[Op],
     storage_keys: &[StorageKey],
     is_header_enough: impl Fn(&StorageKey) -> bool,
 ) -> Result<(RwLockReadGuard<'a, ()>, CurrentRecords), StoreError> {
     let shared = committer.epoch_lock.read().await;
     let current = read_current(committer, storage_keys, is_header_enough).await?;
-    if stored::count_corrupt(&current.stored) == 0 {
+    if stored::count_corrupt(ops, storage_keys, &current.stored) == 0 {
         return Ok((shared, current));
     }
 
@@ -272,7 +286,7 @@ async fn read_for_batch<'a>(
     // Read again, because another loop may have renewed the epoch in the meantime. Read the full records, so that the
     // batch is not planned a second time, which would start yet another epoch.
     let mut current = read_current(committer, storage_keys, |_| false).await?;
-    let corrupt = stored::count_corrupt(&current.stored);
+    let corrupt = stored::count_corrupt(ops, storage_keys, &current.stored);
     if corrupt > 0 {
         committer.meters.records_corrupt.count(corrupt);
         tracing::warn!(corrupt, "overwriting corrupt records");

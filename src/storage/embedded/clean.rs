@@ -7,10 +7,11 @@
 use std::io;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use crate::common::limits;
 use crate::model::types::Bucket;
-use crate::storage::embedded::disk::{DiskFile, is_media_error};
+use crate::storage::embedded::disk::{DiskFile, is_reachable};
 use crate::storage::embedded::format;
 use crate::storage::embedded::format::{
     Content, Entry, EntryCursor, EntryKind, FRAME_HEAD_LEN, FrameHead, Framing, HeaderLength,
@@ -24,7 +25,7 @@ const READ_AHEAD: u64 = 4096;
 /// `collect_remaining` searches the index for leftover live records. Each step visits this many index rows.
 const SEARCH_ROWS: usize = 16_384;
 
-/// A live record that is to be copied to the newest log file. Its value is `None` if the value could not be read.
+/// A live record that is to be copied to the newest log file. Its value is `None` if the value is lost.
 pub(super) struct Relocated {
     bucket: Bucket,
     key: Key,
@@ -63,6 +64,10 @@ impl Log {
     /// `space`. The caller writes those records with the next frame. If that write fails, `collect_remaining` finds
     /// them again.
     pub(super) fn clean(&mut self, shared: &SharedIndex, bytes: u64, space: u64) -> Vec<Relocated> {
+        if self.cleaner.paused_until.is_some_and(|until| Instant::now() < until) {
+            return Vec::new();
+        }
+
         let mut batch = CleanBatch { relocated: Vec::new(), space, is_full: false };
         let mut scanned = 0;
         while scanned < bytes && !batch.is_full {
@@ -75,6 +80,7 @@ impl Log {
                 continue;
             }
             if self.cleaner.file != file {
+                shared.read_errors.forget_before(file);
                 self.cleaner = Cleaner { file, offset: log_file.framing.first_frame(), ..Cleaner::default() };
             }
 
@@ -83,8 +89,10 @@ impl Log {
             drop(index);
 
             if self.cleaner.entries.is_none() && self.cleaner.offset >= end {
-                if batch.relocated.is_empty() {
-                    self.cleaner.collect_remaining(shared, bytes - scanned, &mut batch);
+                if batch.relocated.is_empty()
+                    && let Err(error) = self.cleaner.collect_remaining(shared, bytes - scanned, &mut batch)
+                {
+                    self.cleaner.pause(&error);
                 }
                 break;
             }
@@ -96,10 +104,11 @@ impl Log {
             match read {
                 Ok(bytes) => scanned += bytes,
                 Err(error) => {
-                    tracing::warn!(%error, "failed to read the oldest log file for cleaning; will retry");
-                    if self.cleaner.entries.is_none() {
-                        self.cleaner.on_read_error(end, &error);
+                    // If only this frame is unreadable, `collect_remaining` finds the rest of the file's records.
+                    if self.cleaner.entries.is_none() && is_reachable(&*disk_file) {
+                        self.cleaner.offset = end;
                     }
+                    self.cleaner.pause(&error);
                     break;
                 }
             }
@@ -110,9 +119,9 @@ impl Log {
 
 impl Cleaner {
     /// Searches the index for live records that are still in the oldest file, and collects up to `bytes` of them. The
-    /// earlier scan of the file's frames can leave records behind: a frame may be corrupt, or the write that carried
-    /// the copied records may have failed.
-    fn collect_remaining(&mut self, shared: &SharedIndex, bytes: u64, batch: &mut CleanBatch) {
+    /// earlier scan of the file's frames can leave records behind: a frame may be corrupt, a value may have been
+    /// unreadable, or the write that carried the copied records may have failed.
+    fn collect_remaining(&mut self, shared: &SharedIndex, bytes: u64, batch: &mut CleanBatch) -> io::Result<()> {
         if self.missed.is_empty() {
             self.missed = shared.read().keys_in(self.file, &mut self.search, SEARCH_ROWS);
         }
@@ -131,15 +140,12 @@ impl Cleaner {
 
             if !batch.try_reserve(location.size(&key)) {
                 self.missed.push((bucket, key));
-                return;
+                break;
             }
             scanned += location.bytes() as u64;
-            match read_for_relocation(shared, bucket, &key, &mut self.failures) {
-                Ok(Some(value)) => batch.relocated.push(Relocated { bucket, key, value, header }),
-                Ok(None) => {}
-                Err(error) => tracing::warn!(%error, "failed to read a record for cleaning; will retry"),
-            }
+            batch.relocated.extend(read_for_relocation(shared, bucket, key, header)?);
         }
+        Ok(())
     }
 
     fn next_frame(&mut self, disk_file: &dyn DiskFile, framing: Framing, end: u64) -> io::Result<()> {
@@ -162,7 +168,6 @@ impl Cleaner {
 
         if framing.verify(self.offset, &self.frame) {
             self.entries = Some(EntryCursor::new(&head));
-            self.failures = 0;
             self.offset += head.length();
         } else {
             // The length in a corrupt head cannot be trusted either.
@@ -171,14 +176,10 @@ impl Cleaner {
         Ok(())
     }
 
-    /// Handles a failed read of a frame. If the error persists, the rest of the file is skipped, and
-    /// `collect_remaining` finds the skipped records through the index.
-    fn on_read_error(&mut self, end: u64, error: &io::Error) {
-        self.failures += 1;
-        if is_media_error(error) || self.failures > limits::STORE_READ_TRIES {
-            self.offset = end;
-            self.failures = 0;
-        }
+    /// Pauses cleaning after a failed read, so that the following batches do not all wait for a failing device.
+    fn pause(&mut self, error: &io::Error) {
+        tracing::warn!(%error, "failed to read the oldest log file for cleaning; will retry");
+        self.paused_until = Some(Instant::now() + limits::STORE_MAINTENANCE_INTERVAL);
     }
 
     /// Advances by one entry and collects the record if it is live. Returns the length of the entry and its value.
@@ -200,11 +201,12 @@ impl Cleaner {
             if !batch.try_reserve(location.size(entry.key)) {
                 return Ok(0);
             }
-            let bucket = entry.bucket;
-            let key = Key::from_slice(entry.key);
-            if let Some(value) = read_for_relocation(shared, bucket, &key, &mut self.failures)? {
-                batch.relocated.push(Relocated { bucket, key, value, header: entry.header });
-            }
+            batch.relocated.extend(read_for_relocation(
+                shared,
+                entry.bucket,
+                Key::from_slice(entry.key),
+                entry.header,
+            )?);
         }
 
         self.entries = Some(entries);
@@ -212,28 +214,27 @@ impl Cleaner {
     }
 }
 
-/// Reads a record for relocation. Returns `None` if it has been deleted, and `Some(None)` if its value is lost. A
-/// failed read is retried a limited number of times, so that a permanent error cannot block cleaning.
+/// Reads a record for relocation. Returns `None` if the record has been deleted, or if its value is unreadable but does
+/// not count as lost yet. The file then stays in the log, while maintenance retries the value.
 fn read_for_relocation(
     shared: &SharedIndex,
     bucket: Bucket,
-    key: &[u8],
-    failures: &mut u32,
-) -> io::Result<Option<Option<Bytes>>> {
-    let lookup = shared.read().find(bucket, key);
-    let read = match lookup {
+    key: Key,
+    header: HeaderLength,
+) -> io::Result<Option<Relocated>> {
+    let lookup = shared.read().find(bucket, &key);
+    let value = match lookup {
         Lookup::Absent => return Ok(None),
-        Lookup::InMemory(value, _) => Ok(Some(value)),
-        Lookup::Lost => Ok(None),
-        // After a media error, a normal read treats the value as corrupt. Doing so here would lose the value
-        // permanently. `read_strictly` returns the error instead, so that the read is retried.
-        Lookup::OnDisk(location, file) => location.read_strictly(&*file),
+        Lookup::InMemory(value, _) => Some(value),
+        Lookup::Lost => None,
+        Lookup::OnDisk(location, _) if shared.read_errors.is_undecided(&location) => return Ok(None),
+        Lookup::OnDisk(location, file) => match shared.read_errors.read(&location, &*file) {
+            Err(_) if shared.read_errors.is_undecided(&location) => return Ok(None),
+            read => {
+                shared.read_errors.forget(&location);
+                read?
+            }
+        },
     };
-
-    if read.is_err() && *failures < limits::STORE_READ_TRIES {
-        *failures += 1;
-        return read.map(Some);
-    }
-    *failures = 0;
-    Ok(Some(read.unwrap_or(None)))
+    Ok(Some(Relocated { bucket, key, value, header }))
 }

@@ -50,6 +50,10 @@ pub(crate) struct EngineCore {
     /// Whether the store has lost records, and the loss has been neither repaired nor accepted by an operator. See
     /// [`super::loss`].
     pub(super) has_lost_records: AtomicBool,
+    /// Whether the [corruption marker](super::loss) was created, so that an operator can accept the loss.
+    pub(super) has_corrupt_records: AtomicBool,
+    /// Whether the [acceptance marker](super::loss) exists.
+    pub(super) is_loss_accepted: AtomicBool,
     pub(super) budget: MemoryLimiter,
     /// The machine's boot ID. See [`epoch::next_position_on_disk`].
     pub(super) run_id: String,
@@ -117,7 +121,7 @@ impl EngineCore {
             let lookup = self.shared.read().find(storage_key.bucket, &storage_key.key);
             self.fetch(storage_key.bucket, &storage_key.key, lookup, true).map(T::from)
         };
-        storage_keys.iter().map(read).collect::<io::Result<_>>().map_err(|error| unavailable(&error))
+        storage_keys.iter().map(read).collect::<io::Result<_>>().map_err(|error| read_failed(&error))
     }
 
     /// Reads a page of a bucket. It bypasses the cache, so that scans detect corruption on disk.
@@ -135,7 +139,7 @@ impl EngineCore {
 
             // Look the key up again, because the cleaner may have moved the record.
             let lookup = self.shared.read().find_stored(range.bucket, &key);
-            let value = self.fetch(range.bucket, &key, lookup, false).map_err(|error| unavailable(&error))?;
+            let value = self.fetch(range.bucket, &key, lookup, false).map_err(|error| read_failed(&error))?;
             page.items.extend(value.value.map(|value| (key, value)));
         }
 
@@ -150,11 +154,11 @@ impl EngineCore {
             let (location, file) = match lookup {
                 Lookup::Absent => return Ok(StoredValue::default()),
                 Lookup::InMemory(value, is_checked) => return Ok(StoredValue { is_checked, ..Some(value).into() }),
-                Lookup::Lost => return Ok(Some(UNREADABLE).into()),
+                Lookup::Lost => return Ok(self.report_corrupt_record()),
                 Lookup::OnDisk(location, file) => (location, file),
             };
 
-            if let Some(value) = location.read(&*file)? {
+            if let Some(value) = self.shared.read_errors.read(&location, &*file)? {
                 if should_cache && value.len() <= limits::STORE_CACHED_VALUE_MAX {
                     self.shared.write().cache_value(bucket, key, &location, &value);
                 }
@@ -166,9 +170,33 @@ impl EngineCore {
             if self.shared.write().invalidate(bucket, key, &location) {
                 tracing::warn!(%bucket, "found a corrupt record in the log");
                 self.remove_key_file(location.file);
-                return Ok(Some(UNREADABLE).into());
+                return Ok(self.report_corrupt_record());
             }
             lookup = self.shared.read().find(bucket, key);
+        }
+    }
+
+    /// Creates the corruption marker if necessary, and returns the value that stands for a corrupt record.
+    fn report_corrupt_record(&self) -> StoredValue {
+        if !self.has_corrupt_records.swap(true, Ordering::AcqRel)
+            && let Err(error) = self.disk.create(loss::CORRUPT_FILE_NAME)
+        {
+            self.has_corrupt_records.store(false, Ordering::Release);
+            tracing::warn!(%error, "failed to create the corruption marker; will retry at the next corrupt record");
+        }
+        Some(UNREADABLE).into()
+    }
+
+    /// Reads the unreadable values again that are due, so that each of them soon either recovers or counts as lost.
+    pub(super) fn retry_failed_reads(&self) {
+        let read_errors = &self.shared.read_errors;
+        for location in read_errors.due(limits::STORE_READ_RETRIES_PER_TICK) {
+            let file = self.shared.read().files.get(&location.file).map(|log_file| log_file.file.clone());
+            match file {
+                // `read_errors` records the outcome.
+                Some(file) => drop(read_errors.read(&location, &*file)),
+                None => read_errors.forget(&location),
+            }
         }
     }
 
@@ -421,21 +449,36 @@ impl EngineCore {
         Ok(())
     }
 
-    /// Checks whether an operator has accepted the loss of records by removing the loss marker file, and if so clears
-    /// `has_lost_records`.
-    pub(super) fn poll_loss_marker(&self) {
-        if !self.has_lost_records() || self.writer().must_mark_loss {
-            return;
+    /// Checks whether the store has a loss that an operator could accept.
+    pub(super) fn has_marked_loss(&self) -> bool {
+        self.has_lost_records() || self.has_corrupt_records.load(Ordering::Acquire)
+    }
+
+    /// Checks whether an operator has accepted the loss of records by renaming a marker file.
+    pub(super) fn poll_loss_markers(&self) -> io::Result<()> {
+        if !self.has_marked_loss() || self.writer().must_mark_loss {
+            return Ok(());
         }
-        match loss::is_marked(&*self.disk) {
-            Ok(true) => {}
-            Ok(false) => {
-                if self.has_lost_records.swap(false, Ordering::AcqRel) {
-                    tracing::warn!("an operator accepted the loss of records; stale values may be served");
-                }
-            }
-            Err(error) => tracing::warn!(%error, "failed to check the loss marker; will retry"),
+        // Look at the loss marker first and clear its flag last, so that a node never ends its wait for an operator
+        // without learning that it must replace the corrupt records.
+        let is_still_lost = loss::is_marked(&*self.disk, loss::FILE_NAME)?;
+        if loss::is_marked(&*self.disk, loss::ACCEPTED_FILE_NAME)? {
+            self.is_loss_accepted.store(true, Ordering::Release);
         }
+        if !is_still_lost && self.has_lost_records.swap(false, Ordering::AcqRel) {
+            tracing::warn!("an operator accepted the loss of records; stale values may be served");
+        }
+        Ok(())
+    }
+
+    /// Removes the acceptance marker. Call this after the corrupt records have been replaced.
+    pub(super) fn complete_accepted_loss(&self) -> Result<(), StoreError> {
+        self.flush()?;
+        self.disk.remove(loss::CORRUPT_FILE_NAME).map_err(|error| unavailable(&error))?;
+        self.has_corrupt_records.store(false, Ordering::Release);
+        self.disk.remove(loss::ACCEPTED_FILE_NAME).map_err(|error| unavailable(&error))?;
+        self.is_loss_accepted.store(false, Ordering::Release);
+        Ok(())
     }
 
     /// Writes the current position to the position file.
@@ -583,9 +626,13 @@ fn in_memory(index: &Index, storage_key: &StorageKey) -> Option<StoredValue> {
     match index.find(storage_key.bucket, &storage_key.key) {
         Lookup::Absent => Some(StoredValue::default()),
         Lookup::InMemory(value, is_checked) => Some(StoredValue { is_checked, ..Some(value).into() }),
-        Lookup::Lost => Some(Some(UNREADABLE).into()),
-        Lookup::OnDisk(..) => None,
+        // A lost value must be reported, which may write to the disk.
+        Lookup::Lost | Lookup::OnDisk(..) => None,
     }
+}
+
+fn read_failed(error: &io::Error) -> StoreError {
+    StoreError::ReadFailed(error.to_string())
 }
 
 fn unavailable(error: &io::Error) -> StoreError {

@@ -48,6 +48,10 @@ pub(crate) trait DiskFile: Send + Sync {
     }
     /// Fills the buffer, starting at `offset`. Fails with [`io::ErrorKind::UnexpectedEof`] if the file is too short.
     fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
+    /// Like [`Self::read`], but bypasses the page cache where that is possible.
+    fn read_uncached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.read(offset, buffer)
+    }
     /// Writes at `offset`. The bytes are durable only after a successful sync.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
     /// Makes earlier writes durable. After a failure their state is unknown, even if a later sync succeeds.
@@ -56,10 +60,16 @@ pub(crate) trait DiskFile: Send + Sync {
     fn truncate(&self, length: u64) -> io::Result<()>;
 }
 
-/// Checks whether a read failed because the stored data is bad. Disks report a bad sector as EIO, and so do btrfs and
-/// ZFS when their own checksum fails.
+/// Checks whether a read may have failed because the stored data is bad. Disks report a bad sector as EIO, and so do
+/// btrfs and ZFS when their own checksum fails. An outage of the device causes the same error.
 pub(crate) fn is_media_error(error: &io::Error) -> bool {
     error.raw_os_error() == Some(EIO)
+}
+
+/// Checks whether the device can read any part of a log file: one of the two copies of its head, or its end.
+pub(crate) fn is_reachable(file: &dyn DiskFile) -> bool {
+    let Ok(length) = file.length() else { return false };
+    [0, BLOCK as u64, length.saturating_sub(1)].into_iter().any(|offset| file.read_uncached(offset, &mut [0]).is_ok())
 }
 
 /// Reads like [`DiskFile::read`], and retries a few times after a media error.
@@ -161,6 +171,15 @@ impl DiskFile for File {
             // error.
             #[cfg(target_os = "linux")]
             Err(error) if is_media_error(&error) => read_direct(self, offset, buffer).or(Err(error)),
+            result => result,
+        }
+    }
+
+    #[cfg(target_os = "linux")]
+    fn read_uncached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        match read_direct(self, offset, buffer) {
+            // The file system does not support direct reads, or `/proc` is not accessible.
+            Err(error) if !is_media_error(&error) => self.read_exact_at(buffer, offset),
             result => result,
         }
     }

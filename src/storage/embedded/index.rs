@@ -13,7 +13,7 @@ use bytes::Bytes;
 use crate::model::record;
 use crate::model::types::{Bucket, Partitions};
 use crate::storage::cache::Cache;
-use crate::storage::embedded::disk::{DiskFile, is_media_error, read_with_retries};
+use crate::storage::embedded::disk::{DiskFile, read_with_retries};
 use crate::storage::embedded::format;
 use crate::storage::embedded::format::{
     DecodedEntry, ENTRY_LEN, EntryCursor, EntryKind, FRAME_HEAD_LEN, FileHead, FrameHead, Framing,
@@ -433,16 +433,8 @@ impl Location {
         }
     }
 
-    /// Reads the value from its file. Returns `None` if the value is corrupt or lies in an unreadable block.
+    /// Reads the value from its file. Returns `None` if the value is corrupt.
     pub(super) fn read(&self, file: &dyn DiskFile) -> io::Result<Option<Bytes>> {
-        match self.read_strictly(file) {
-            Err(error) if is_media_error(&error) => Ok(None),
-            read => read,
-        }
-    }
-
-    /// Like [`Self::read`], but returns the error for an unreadable block.
-    pub(super) fn read_strictly(&self, file: &dyn DiskFile) -> io::Result<Option<Bytes>> {
         let mut value = vec![0; self.bytes()];
         match read_with_retries(file, u64::from(self.offset), &mut value) {
             // The file has been truncated.

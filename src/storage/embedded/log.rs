@@ -13,6 +13,7 @@ use bytes::Bytes;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use rand::RngExt;
 use rand::rngs::StdRng;
+use tokio::time::Instant;
 
 use crate::common::limits;
 use crate::model::types::Bucket;
@@ -21,26 +22,30 @@ use crate::storage::embedded::format::{
     Entry, EntryCursor, FIRST_FRAME_OFFSET, FileHead, FrameHead, Framing, Gap, Salt,
 };
 use crate::storage::embedded::index::{Index, IndexCursor, LogFile, Payload, UnsyncedFrame};
+use crate::storage::embedded::read_errors::ReadErrors;
 use crate::storage::embedded::table::Key;
 use crate::storage::embedded::watermark::Watermark;
 use crate::storage::embedded::{format, loss};
 use crate::storage::epoch::BatchTrailer;
 use crate::storage::{BeforeSync, WriteOptions};
 
-/// The index behind a read-write lock.
-pub(crate) struct SharedIndex(RwLock<Index>);
+/// The state that readers and the writer share: the index behind a read-write lock, and the failing values.
+pub(crate) struct SharedIndex {
+    index: RwLock<Index>,
+    pub(super) read_errors: ReadErrors,
+}
 
 impl SharedIndex {
     pub(super) fn new(index: Index) -> Self {
-        Self(RwLock::new(index))
+        Self { index: RwLock::new(index), read_errors: ReadErrors::default() }
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Index> {
-        self.0.read()
+        self.index.read()
     }
 
     pub(super) fn write(&self) -> RwLockWriteGuard<'_, Index> {
-        self.0.write()
+        self.index.write()
     }
 }
 
@@ -94,10 +99,10 @@ pub(super) struct Cleaner {
     /// The head and entries of the frame being cleaned. The `entries` field is the cleaner's position in these bytes.
     pub(super) frame: Vec<u8>,
     pub(super) entries: Option<EntryCursor>,
-    /// The number of consecutive failed reads.
-    pub(super) failures: u32,
-    /// Live records that the scan of the file's frames left behind. Either their frame is corrupt, or copying them
-    /// failed. They have yet to be copied to the newest file.
+    /// The end of the pause after a failed read.
+    pub(super) paused_until: Option<Instant>,
+    /// Live records that the scan of the file's frames left behind. Either their frame is corrupt, or reading or
+    /// copying them failed.
     pub(super) missed: Vec<(Bucket, Key)>,
     /// The cursor of the index scan that finds the records for `missed`.
     pub(super) search: IndexCursor,

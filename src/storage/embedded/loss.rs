@@ -1,20 +1,26 @@
-//! The loss marker: an empty file which records that recovery found frames to be missing.
+//! The markers of lost data. Each marker is an empty file in the log directory.
 //!
-//! The keys in those frames are unknown, so any record may be stale and any deleted key may have reappeared. Recovery
-//! detects each loss only once. The marker preserves that knowledge across restarts, until the node has repaired its
-//! data from other replicas or an operator has accepted the loss.
+//! The *loss marker* records that recovery found frames to be missing. The keys in those frames are unknown, so any
+//! record may be stale and any deleted key may have reappeared. Recovery detects each loss only once. The marker
+//! preserves that knowledge across restarts, until the node has repaired its data from other replicas or an operator
+//! has accepted the loss.
+//!
+//! The *corruption marker* records that a read found a corrupt value. An operator accepts either kind of loss by
+//! renaming its marker to the *acceptance marker*, which exists until the node has replaced its corrupt records.
 
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use crate::storage::embedded::LOG_DIRECTORY;
 use crate::storage::embedded::disk::Disk;
-use crate::storage::files::remove_file;
 
 pub(crate) const FILE_NAME: &str = "lost.mark";
+pub(crate) const CORRUPT_FILE_NAME: &str = "corrupt.mark";
+pub(crate) const ACCEPTED_FILE_NAME: &str = "accepted.mark";
 
-/// Checks whether the embedded store in `directory` has lost records. A loss no longer counts once the node has
-/// repaired it or an operator has accepted it.
+/// Checks whether the embedded store in `directory` has a loss that an operator can accept: missing records that the
+/// node has not repaired, or corrupt values that it has found since the last acceptance.
 ///
 /// # Errors
 /// Fails if there is no store in `directory`, or if it cannot be read.
@@ -22,20 +28,29 @@ pub fn has_lost_records(directory: &Path) -> io::Result<bool> {
     let log = directory.join(LOG_DIRECTORY);
     // A wrong path must not look like a healthy store.
     log.metadata()?;
-    log.join(FILE_NAME).try_exists()
+    Ok(log.join(FILE_NAME).try_exists()? || log.join(CORRUPT_FILE_NAME).try_exists()?)
 }
 
 /// Accepts the loss of records in the embedded store in `directory`. The store may be open in another process, which
 /// notices within about a second.
 ///
 /// # Errors
-/// Fails if the marker file cannot be removed.
+/// Fails if a marker file cannot be renamed.
 pub fn accept_loss(directory: &Path) -> io::Result<()> {
-    remove_file(&directory.join(LOG_DIRECTORY).join(FILE_NAME))
+    let log = directory.join(LOG_DIRECTORY);
+    // Unlike a new file, a renamed file still belongs to the node's user if root runs the command.
+    for marker in [CORRUPT_FILE_NAME, FILE_NAME] {
+        match fs::rename(log.join(marker), log.join(ACCEPTED_FILE_NAME)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            renamed => renamed?,
+        }
+    }
+    File::open(log)?.sync_all()
 }
 
-pub(super) fn is_marked(disk: &dyn Disk) -> io::Result<bool> {
-    match disk.open(FILE_NAME) {
+/// Checks whether the marker with this file name exists.
+pub(super) fn is_marked(disk: &dyn Disk, marker: &str) -> io::Result<bool> {
+    match disk.open(marker) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         opened => opened.map(|_| true),
     }

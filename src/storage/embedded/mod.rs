@@ -13,7 +13,8 @@
 //! | `log`, `clean`, `maintenance`, `space` | appending, cleaning, spare files and the disk space policy |
 //! | `open`, `recovery`, `walk`, `key_file`, `watermark` | recovery at startup |
 //! | `budget` | enforcement of the memory limit |
-//! | `loss` | the marker for lost records |
+//! | `read_errors` | the decision whether an unreadable value is lost |
+//! | `loss` | the markers for lost records |
 //! | `migration` | conversion of fjall stores, with the `fjall-migration` feature |
 
 mod budget;
@@ -29,6 +30,7 @@ mod maintenance;
 #[cfg(feature = "fjall-migration")]
 mod migration;
 pub(crate) mod open;
+mod read_errors;
 pub(crate) mod recovery;
 mod space;
 mod table;
@@ -45,13 +47,13 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::time::{Interval, MissedTickBehavior};
+use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use crate::common::env::{Env, StopOnDrop};
 use crate::common::limits;
 use crate::model::types::{Bucket, Epoch, Partitions};
 use crate::storage::embedded::core::{Batch, EngineCore};
-use crate::storage::embedded::disk::Directory;
+use crate::storage::embedded::disk::{Directory, is_media_error};
 use crate::storage::embedded::open::OpenParams;
 use crate::storage::files::create_directory;
 use crate::storage::memory_limit::{MemoryPressure, MemoryProbe, MemoryReport};
@@ -100,17 +102,30 @@ impl Embedded {
         env: &Env,
     ) -> Result<(Self, Vec<Warning>), OpenError> {
         let scope = env.child();
-        let database = directory.join("db");
-        let directory = directory.to_owned();
-        let identity = identity.clone();
-        let engine_env = scope.clone();
-        let opened = env.blocking(move || open_directory(&directory, options, identity, engine_env)).await;
+        // Recovery would treat unreadable blocks as lost, so first give the disk as long to recover as a read gets.
+        let deadline = Instant::now() + limits::STORE_READ_RETRY_INTERVAL * (limits::STORE_READ_TRIES - 1);
+        loop {
+            let may_salvage = Instant::now() >= deadline;
+            let (path, options, identity, engine_env) =
+                (directory.to_owned(), options.clone(), identity.clone(), scope.clone());
+            let opened = env.blocking(move || open_directory(&path, options, identity, engine_env, may_salvage)).await;
 
-        match opened {
-            Some(opened) => opened.map(|(core, warnings)| (Self::start(core, scope), warnings)),
-            None if env.is_stopping() => Err(OpenError::Stopping),
-            // fjall panics on some kinds of corruption.
-            None => Err(OpenError::Corrupt { directory: database, reason: "reading it caused a panic".to_owned() }),
+            match opened {
+                Some(Err(OpenError::File { path, error })) if is_media_error(&error) && !may_salvage => {
+                    tracing::warn!(%error, path = %path.display(), "failed to read the store; will retry");
+                    env.until_stopped(tokio::time::sleep(limits::STORE_READ_RETRY_INTERVAL)).await;
+                    if env.is_stopping() {
+                        return Err(OpenError::Stopping);
+                    }
+                }
+                Some(opened) => return opened.map(|(core, warnings)| (Self::start(core, scope), warnings)),
+                None if env.is_stopping() => return Err(OpenError::Stopping),
+                // fjall panics on some kinds of corruption.
+                None => {
+                    let reason = "reading it caused a panic".to_owned();
+                    return Err(OpenError::Corrupt { directory: directory.join("db"), reason });
+                }
+            }
         }
     }
 
@@ -154,6 +169,14 @@ impl Embedded {
 
     pub(super) fn epoch_before_machine_crash(&self) -> Option<Epoch> {
         self.core.epoch_before_machine_crash
+    }
+
+    pub(super) fn is_loss_accepted(&self) -> bool {
+        !self.core.has_lost_records() && self.core.is_loss_accepted.load(Ordering::Acquire)
+    }
+
+    pub(super) async fn complete_accepted_loss(&self) -> Result<(), StoreError> {
+        self.run(EngineCore::complete_accepted_loss).await
     }
 
     pub(super) fn had_unclean_shutdown(&self) -> bool {
@@ -271,6 +294,7 @@ fn open_directory(
     options: EmbeddedOptions,
     identity: StoreIdentity,
     env: Env,
+    may_salvage: bool,
 ) -> Result<(EngineCore, Vec<Warning>), OpenError> {
     let failed = |error| OpenError::File { path: directory.to_owned(), error };
     create_directory(directory).map_err(failed)?;
@@ -288,9 +312,20 @@ fn open_directory(
     let file_min = limits::STORE_FILE_MIN;
     let run_id = open::boot_id();
     let EmbeddedOptions { durability, cache_bytes, memory_probe } = options;
-    let (core, mut warnings) =
-        OpenParams { disk, log_dir, lock, durability, cache_bytes, memory_probe, identity, file_min, run_id, env }
-            .open()?;
+    let (core, mut warnings) = OpenParams {
+        disk,
+        log_dir,
+        lock,
+        durability,
+        cache_bytes,
+        memory_probe,
+        identity,
+        file_min,
+        run_id,
+        env,
+        may_salvage,
+    }
+    .open()?;
     warnings.extend(migration_warning);
     Ok((core, warnings))
 }
@@ -392,7 +427,8 @@ fn needs_maintenance(core: &EngineCore) -> bool {
     core.is_reclaiming.load(Ordering::Acquire)
         || core.monitor.fault().is_some()
         || core.budget.pressure() != MemoryPressure::Normal
-        || core.has_lost_records()
+        || core.has_marked_loss()
+        || !core.shared.read_errors.due(1).is_empty()
 }
 
 fn run_maintenance(core: &EngineCore) {
@@ -400,7 +436,10 @@ fn run_maintenance(core: &EngineCore) {
     // The index is locked for one small step at a time.
     while core.shared.write().cache.shrink_step() {}
 
-    core.poll_loss_marker();
+    if let Err(error) = core.poll_loss_markers() {
+        tracing::warn!(%error, "failed to check the loss marker; will retry");
+    }
+    core.retry_failed_reads();
     reclaim_space(core);
     core.recover_from_fault();
 }

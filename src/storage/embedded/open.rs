@@ -13,7 +13,7 @@ use crate::common::env::Env;
 use crate::model::hash::ClusterHash;
 use crate::storage::embedded::budget::MemoryLimiter;
 use crate::storage::embedded::core::{EngineCore, is_full};
-use crate::storage::embedded::disk::{Disk, is_media_error};
+use crate::storage::embedded::disk::{Disk, EIO, is_media_error};
 use crate::storage::embedded::format::{Gap, VERSION, checksum};
 use crate::storage::embedded::log::Purpose;
 use crate::storage::embedded::loss;
@@ -45,6 +45,8 @@ pub(crate) struct OpenParams {
     /// The machine's boot ID. See [`epoch::next_position_on_disk`].
     pub(crate) run_id: String,
     pub(crate) env: Env,
+    /// Whether to open the store even if unreadable blocks cost it frames. If not, opening fails with EIO.
+    pub(crate) may_salvage: bool,
 }
 
 /// Describes the store in `directory`, for use in messages.
@@ -88,7 +90,13 @@ impl OpenParams {
         };
 
         let recovered = recover(self.disk.clone(), options).map_err(|error| self.open_error(error))?;
-        let is_marked = loss::is_marked(&*self.disk).map_err(|error| self.file_error(error))?;
+        if recovered.may_have_unreadable_frames() && !(self.may_salvage && recovered.is_device_reachable()) {
+            return Err(self.file_error(io::Error::from_raw_os_error(EIO)));
+        }
+        let is_marked = |marker| loss::is_marked(&*self.disk, marker).map_err(|error| self.file_error(error));
+        let has_lost_records = is_marked(loss::FILE_NAME)? || recovered.has_lost_frames;
+        let has_corrupt_records = is_marked(loss::CORRUPT_FILE_NAME)?;
+        let is_loss_accepted = is_marked(loss::ACCEPTED_FILE_NAME)?;
         let (trailer, warnings) = self.decide_epoch(&recovered, &saved);
 
         let Recovered { log, shared, trailer: last, has_lost_frames, .. } = recovered;
@@ -101,7 +109,9 @@ impl OpenParams {
         let core = EngineCore {
             epoch_before_machine_crash,
             had_unclean_shutdown: last.is_some_and(|last| !last.clean),
-            has_lost_records: AtomicBool::new(has_lost_frames || is_marked),
+            has_lost_records: AtomicBool::new(has_lost_records),
+            has_corrupt_records: AtomicBool::new(has_corrupt_records),
+            is_loss_accepted: AtomicBool::new(is_loss_accepted),
             budget: MemoryLimiter::new(self.memory_probe, self.cache_bytes),
             disk: self.disk,
             durability: self.durability,

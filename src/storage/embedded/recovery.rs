@@ -1,7 +1,8 @@
 //! Recovery: reads the log at startup, rebuilds the index, and determines whether anything was lost.
 //!
 //! Nothing is written here. Frames that may not have been synced stay in memory, and the next file starts with a copy
-//! of them. An unreadable block (EIO) counts as corrupt bytes throughout.
+//! of them. An unreadable block (EIO) counts as corrupt bytes throughout. The caller discards such a result until the
+//! error has lasted for minutes.
 //!
 //! A file is *sealed* if the head of a later file records the number of its last frame. A frame is *known synced* if
 //! its file is sealed, if a later frame records that it was synced, or if its number is at or below the [sync
@@ -44,7 +45,7 @@ use rand::rngs::StdRng;
 
 use crate::model::types::Partitions;
 use crate::storage::embedded::budget::{Overflow, RecoveryBudget};
-use crate::storage::embedded::disk::{Disk, DiskFile, EIO, read_salvaging};
+use crate::storage::embedded::disk::{Disk, DiskFile, EIO, is_reachable, read_salvaging};
 use crate::storage::embedded::format::{
     EntryCursor, EntryKind, FIRST_FRAME_OFFSET, FileHead, FileStart, FrameHead, Gap,
 };
@@ -71,6 +72,22 @@ pub(crate) struct Recovered {
     pub(crate) has_lost_frames: bool,
     /// The sync watermark, or 0.
     pub(crate) watermark: u64,
+    /// Whether any block of a log file was unreadable.
+    has_unreadable_blocks: bool,
+}
+
+impl Recovered {
+    /// Checks whether unreadable blocks may have hidden frames. After a crash, a hidden frame at the end of the log can
+    /// look like a torn write instead of a loss.
+    pub(crate) fn may_have_unreadable_frames(&self) -> bool {
+        self.has_unreadable_blocks && (self.has_lost_frames || !self.trailer.is_some_and(|last| last.clean))
+    }
+
+    /// Checks whether the device still reads any log file. If not, the blocks that were read came from the page cache.
+    pub(crate) fn is_device_reachable(&self) -> bool {
+        let files: Vec<_> = self.shared.read().files.values().map(|log_file| log_file.file.clone()).collect();
+        files.iter().any(|file| is_reachable(&**file))
+    }
 }
 
 /// The reason why recovery failed.
@@ -126,7 +143,14 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
 
     let mut index = Index::new(buckets, cache_bytes);
     let budget = RecoveryBudget::new(memory_probe);
-    let mut replay = Replay { index: &mut index, budget, trailer: None, gaps, has_unverified_tail: false };
+    let mut replay = Replay {
+        index: &mut index,
+        budget,
+        trailer: None,
+        gaps,
+        has_unverified_tail: false,
+        has_unreadable_blocks: skipped > 0,
+    };
     let mut follows = live.values().map(|live| live.head.follows).skip(1);
     for (number, OpenedFile { name, file, head }) in &live {
         let chain = ExpectedFrames { framing: head.framing, follows: head.follows, last: follows.next(), evidence };
@@ -134,7 +158,7 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
         replay.apply_file(&*disk, *number, name, &**file, chain).map_err(failed(name))?;
     }
 
-    let Replay { trailer, gaps, has_unverified_tail, budget, .. } = replay;
+    let Replay { trailer, gaps, has_unverified_tail, has_unreadable_blocks, budget, .. } = replay;
     budget.finish().map_err(RecoveryError::OutOfMemory)?;
     let last_frame = trailer.map_or(0, |trailer| trailer.position.commits);
     let has_lost_tail = has_unverified_tail || last_frame < evidence.watermark;
@@ -162,7 +186,14 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
         next_salt: rng.random(),
         rng,
     };
-    Ok(Recovered { log, shared: SharedIndex::new(index), trailer, has_lost_frames, watermark: evidence.watermark })
+    Ok(Recovered {
+        log,
+        shared: SharedIndex::new(index),
+        trailer,
+        has_lost_frames,
+        watermark: evidence.watermark,
+        has_unreadable_blocks,
+    })
 }
 
 /// The log files, classified by their heads.
@@ -249,6 +280,7 @@ struct Replay<'a> {
     trailer: Option<BatchTrailer>,
     gaps: Vec<Gap>,
     has_unverified_tail: bool,
+    has_unreadable_blocks: bool,
 }
 
 impl Replay<'_> {
@@ -309,6 +341,7 @@ impl Replay<'_> {
 
         self.gaps.extend(walked.gaps);
         self.has_unverified_tail |= walked.has_unverified_tail;
+        self.has_unreadable_blocks |= reader.has_unreadable_blocks;
         Ok(())
     }
 }

@@ -155,6 +155,8 @@ pub(super) struct Reader<'a> {
     length: u64,
     /// Whether unreadable blocks read as zeros instead of failing.
     salvages: bool,
+    /// Whether any block has read as zeros because it was unreadable.
+    pub(super) has_unreadable_blocks: bool,
     /// The file offset of the buffer.
     buffer_offset: u64,
     buffer: Vec<u8>,
@@ -163,7 +165,14 @@ pub(super) struct Reader<'a> {
 impl<'a> Reader<'a> {
     /// Creates a reader that returns every read error.
     pub(super) fn strict(file: &'a dyn DiskFile) -> io::Result<Self> {
-        Ok(Self { file, length: file.length()?, salvages: false, buffer_offset: 0, buffer: Vec::new() })
+        Ok(Self {
+            file,
+            length: file.length()?,
+            salvages: false,
+            has_unreadable_blocks: false,
+            buffer_offset: 0,
+            buffer: Vec::new(),
+        })
     }
 
     /// Creates a reader that returns zeros for unreadable blocks, so that they are handled like any other corruption.
@@ -186,7 +195,8 @@ impl<'a> Reader<'a> {
             if self.salvages {
                 let blocks = read_salvaging(self.file, offset, &mut self.buffer)?;
                 if blocks > 0 {
-                    tracing::warn!(offset, blocks, "a log file has unreadable blocks; treating them as corrupt");
+                    self.has_unreadable_blocks = true;
+                    tracing::warn!(offset, blocks, "a log file has unreadable blocks");
                 }
             } else {
                 self.file.read(offset, &mut self.buffer)?;

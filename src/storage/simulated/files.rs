@@ -55,8 +55,10 @@ impl Files {
         lost
     }
 
-    pub(super) fn remove(&mut self, name: &str) {
-        self.0.remove(name);
+    pub(super) fn rename(&mut self, from: &str, to: &str) {
+        if let Some(content) = self.0.remove(from) {
+            self.0.insert(to.to_owned(), content);
+        }
     }
 
     pub(super) fn sync_all(&mut self) {
@@ -299,6 +301,10 @@ impl Files {
 
     pub(super) fn insert(&mut self, name: &str, bytes: Vec<u8>) {
         self.0.insert(name.to_owned(), Content { cached: bytes.clone(), durable: bytes, ..Content::default() });
+    }
+
+    pub(super) fn remove(&mut self, name: &str) {
+        self.0.remove(name);
     }
 
     /// Makes the sector that contains `offset` unreadable.

@@ -133,6 +133,17 @@ impl Disk {
         identity: &StoreIdentity,
         env: &Env,
     ) -> Result<(Embedded, Vec<Warning>), OpenError> {
+        self.open_with(durability, identity, env, true)
+    }
+
+    /// Like [`Self::open`]. See `OpenParams` for `may_salvage`.
+    fn open_with(
+        &self,
+        durability: Durability,
+        identity: &StoreIdentity,
+        env: &Env,
+        may_salvage: bool,
+    ) -> Result<(Embedded, Vec<Warning>), OpenError> {
         let (run_id, disk) = {
             let state = &mut *self.lock();
             state.process += 1;
@@ -152,6 +163,7 @@ impl Disk {
             file_min: FILE_MIN,
             run_id,
             env: env.child(),
+            may_salvage,
         };
 
         let scope = params.env.clone();
@@ -169,9 +181,11 @@ impl Disk {
         self.lock().memory_probe = Some(probe);
     }
 
-    /// Removes the loss marker, like [`crate::storage::accept_loss`] on a real disk.
+    /// Renames the markers of lost data, like [`crate::storage::accept_loss`] on a real disk.
     pub fn accept_loss(&self) {
-        self.lock().files.remove(loss::FILE_NAME);
+        for marker in [loss::CORRUPT_FILE_NAME, loss::FILE_NAME] {
+            self.lock().files.rename(marker, loss::ACCEPTED_FILE_NAME);
+        }
     }
 
     /// Replaces the injected faults.

@@ -1,13 +1,13 @@
 //! Tests of recovery from logs with forged frames, logs in format 2, and logs with corrupt or unreadable parts.
 
-use super::tests::open;
+use super::tests::{open, read_error_limit};
 use super::*;
 use crate::model::hash::ClusterHash;
 use crate::model::types::Epoch;
 use crate::storage::contract::{contents, delete, eventually, get, identity, put, storage_key};
 use crate::storage::embedded::format::{self, Content, Entry, FileHead, FileStart, Framing, Gap, HeaderLength};
 use crate::storage::epoch::{BatchTrailer, SavedPosition, StoragePosition};
-use crate::storage::{Engine, UNREADABLE, position_file};
+use crate::storage::{Engine, StoreError, UNREADABLE, position_file};
 
 const SYNCED: Durability = Durability::EveryBatch;
 /// The epoch of the format 2 stores that these tests build.
@@ -257,17 +257,68 @@ async fn lost_end_of_log_is_reported_once() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn unreadable_block_in_a_value_costs_only_its_record() {
+/// Returns a store in which the value of the key "victim" has an unreadable sector.
+async fn open_with_bad_sector() -> (Disk, Engine) {
     let disk = Disk::new([6; 32]);
     let engine = open(&disk, SYNCED);
-    let epoch = engine.epoch();
     let value = [&[b'.'; 5_000][..], b"bad sector", &[b'.'; 5_000]].concat();
     for (key, value) in [("before", &b"intact"[..]), ("victim", &value), ("after", b"intact")] {
-        engine.write(epoch, vec![put(1, key, value)]).await.unwrap();
+        engine.write(engine.epoch(), vec![put(1, key, value)]).await.unwrap();
     }
     let (name, at) = locate(&disk, b"bad sector");
     disk.lock().files.break_sector(&name, at);
+    (disk, engine)
+}
+
+/// Writes 1 MB of garbage, which makes the cleaner work on the oldest file. The writes are spread over `duration`.
+async fn churn(engine: &Engine, duration: Duration) {
+    for _ in 0..500 {
+        engine.write(engine.epoch(), vec![put(2, "churn", vec![1; 2_000])]).await.unwrap();
+        tokio::time::sleep(duration / 500).await;
+    }
+}
+
+/// A single sector fails for two minutes, or the whole device fails for longer than a value is retried.
+#[tokio::test(start_paused = true)]
+async fn passing_read_error_destroys_nothing() {
+    for (failing_reads, outage) in [(0.0, Duration::from_secs(120)), (1.0, 3 * read_error_limit())] {
+        let (disk, engine) = open_with_bad_sector().await;
+        disk.set_faults(DiskFaults { failing_reads, ..DiskFaults::default() });
+        churn(&engine, outage).await;
+        let read = engine.get_many(&[storage_key(1, "victim")]).await;
+        assert!(matches!(read, Err(StoreError::ReadFailed(_))), "{read:?}");
+
+        disk.set_faults(DiskFaults::default());
+        disk.lock().files.repair_sectors();
+        churn(&engine, Duration::from_secs(30)).await;
+        assert!(engine.size().await.unwrap().bytes < 400_000, "cleaning did not resume");
+        assert_eq!(get(&engine, 1, "victim").await.unwrap().len(), 10_010);
+        assert_eq!(get(&engine, 1, "before").await.unwrap(), "intact");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn passing_read_error_at_startup_destroys_nothing() {
+    let (disk, epoch) = killed_after_three_batches().await;
+    let (name, at) = locate(&disk, b"third key");
+    disk.lock().files.break_sector(&name, at);
+    let open_strictly = || disk.open_with(SYNCED, &identity("n1"), &Env::real(), false);
+    assert!(matches!(open_strictly(), Err(OpenError::File { .. })));
+
+    disk.lock().files.repair_sectors();
+    let engine = Engine::Embedded(open_strictly().unwrap().0);
+    assert_eq!((contents(&engine).await.len(), engine.epoch(), engine.has_lost_records()), (6, epoch, false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn unreadable_block_in_a_value_costs_only_its_record() {
+    let (disk, engine) = open_with_bad_sector().await;
+    let epoch = engine.epoch();
+    let wait_until_lost = async |engine: &Engine| {
+        assert!(engine.get_many(&[storage_key(1, "victim")]).await.is_err(), "the first error counted as a loss");
+        assert_eq!(get(engine, 1, "before").await.unwrap(), "intact");
+        tokio::time::sleep(read_error_limit()).await;
+    };
 
     let check = async |engine: &Engine| {
         let keys = ["before", "victim", "after"].map(|key| storage_key(1, key));
@@ -275,15 +326,15 @@ async fn unreadable_block_in_a_value_costs_only_its_record() {
         assert_eq!((engine.get_many(&keys).await.unwrap(), engine.epoch()), (expected.to_vec(), epoch));
         assert!(engine.scan(Bucket(1), b"", None, 10, usize::MAX).await.unwrap().has_corruption());
     };
+    wait_until_lost(&engine).await;
     check(&engine).await;
     disk.kill();
     let engine = open(&disk, SYNCED);
+    wait_until_lost(&engine).await;
     check(&engine).await;
 
     // The unreadable block must not stop the cleaner from reclaiming space either.
-    for _ in 0..500 {
-        engine.write(epoch, vec![put(2, "churn", vec![1; 2_000])]).await.unwrap();
-    }
+    churn(&engine, Duration::ZERO).await;
     assert!(engine.size().await.unwrap().bytes < 400_000);
     check(&engine).await;
 }

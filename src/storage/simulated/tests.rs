@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 use crate::common::env::World;
+use crate::common::limits;
 use crate::model::types::Epoch;
 use crate::storage::contract::{check, check_reopening, contents, delete, eventually, get, identity, put, storage_key};
 use crate::storage::{Engine, Health, Mutation, StoreError, UNREADABLE};
@@ -31,6 +32,11 @@ impl World for OneThread {
 
 pub(super) fn open(disk: &Disk, durability: Durability) -> Engine {
     Engine::Embedded(disk.open(durability, &identity("n1"), &Env::new(Arc::new(OneThread))).unwrap().0)
+}
+
+/// Returns the time after which an unreadable value counts as lost.
+pub(super) fn read_error_limit() -> Duration {
+    (limits::STORE_READ_RETRY_INTERVAL + 2 * limits::STORE_MAINTENANCE_INTERVAL) * limits::STORE_READ_TRIES
 }
 
 /// Writes numbered batches of two records each, and returns how many were acknowledged.
@@ -571,6 +577,14 @@ async fn corrupt_files_never_yield_wrong_values() {
             }
         };
         let engine = Engine::Embedded(engine);
+        // A value in a bad sector causes an error at first, and is reported as unreadable once the error has lasted.
+        let mut has_read_errors = false;
+        for (bucket, key) in model.history.keys() {
+            has_read_errors |= engine.get_many(&[storage_key(*bucket, key)]).await.is_err();
+        }
+        if has_read_errors {
+            tokio::time::sleep(read_error_limit()).await;
+        }
         let found = contents(&engine).await;
         if engine.epoch() == epoch {
             kept += 1;

@@ -31,7 +31,7 @@ use crate::replication::repair::recovery::pairs::{
     EXCHANGE_CONCURRENCY, Pair, co_owners, compare, covers_owned_trees, pairs,
 };
 use crate::replication::repair::recovery::{
-    MACHINE_CRASHED, RETRY_INTERVAL, awaited, checkpoints, lost_hints, promises,
+    MACHINE_CRASHED, RETRY_INTERVAL, accepted_loss, awaited, checkpoints, lost_hints, promises,
 };
 use crate::replication::repair::sync::records::{LeafRange, LeafRecord, walk};
 use crate::replication::repair::sync::{DescentResult, descend, refill};
@@ -81,6 +81,7 @@ async fn catch_up(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Re
     if repairer.replica.has_lost_records() {
         repairer.replica.mark_repaired().await.map_err(|error| error.to_string())?;
     }
+    accepted_loss::replace_corrupt_records(repairer).await;
     lost_hints::recreate(repairer).await.map_err(|error| error.to_string())?;
     if checkpoints::caught_up(repairer, start_id).await.map_err(|error| error.to_string())? {
         tracing::info!(took = ?began.elapsed(), "caught up; serving reads again");

@@ -13,6 +13,7 @@
 //! A member's silence proves nothing, so a node that may have lost data waits for the members that are down
 //! ([`awaited`]).
 
+pub(super) mod accepted_loss;
 pub(super) mod awaited;
 pub(super) mod catch_up;
 pub(super) mod checkpoints;

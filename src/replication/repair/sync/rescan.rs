@@ -58,6 +58,10 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
 
         if let Err(error) = scan_partition(&repairer, partition, pause_factor).await {
             tracing::debug!(%partition, %error, "failed to scan a partition for its hash trees; will retry");
+            if matches!(error, StoreError::ReadFailed(_)) {
+                // Keep scanning until the value recovers or counts as corrupt, instead of waiting for the next round.
+                repairer.replica.trees().suspect(partition);
+            }
             env::pause(RETRY_DELAY).await;
         }
     }
