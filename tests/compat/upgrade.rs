@@ -101,7 +101,7 @@ async fn rolling_upgrade() {
     let load = run_until(&client, LOAD, "steady", async { ended.await.unwrap() });
     let (report, released, (), ()) = tokio::join!(load, released_clients(&config, &workload), workload.run(), steps);
     assert!(report.mismatches.is_empty() && report.errors.is_empty(), "{:?} {:?}", report.mismatches, report.errors);
-    assert!(report.latencies.len() > 100 && released > 2, "{} {released}", report.latencies.len());
+    assert!(report.latencies.len() > 250 && released > 2, "{} {released}", report.latencies.len());
     workload.check().await;
 
     let check = [&["bench", "check", "--every-node"][..], &DATA_SET].concat();
