@@ -23,6 +23,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sd_notify::NotifyState;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::Instant;
 
 use crate::common::env::Env;
 use crate::common::limits;
@@ -308,7 +309,19 @@ async fn open_storage(
 ) -> anyhow::Result<Engine> {
     let identity =
         StoreIdentity { cluster: config.cluster.clone(), node: config.name.clone(), buckets: cluster.partitions };
-    let opening = async || Ok(Engine::open(&parts::store_config(config)?, &identity, env).await?);
+    // Recovery treats unreadable blocks as lost, so first give the disk as long to recover as any other read gets.
+    let mut first_read_error: Option<Instant> = None;
+    let opening = async || {
+        let limit = limits::STORE_READ_RETRY_INTERVAL * (limits::STORE_READ_TRIES - 1);
+        let may_salvage = first_read_error.is_some_and(|at| at.elapsed() >= limit);
+        match Engine::open_with(&parts::store_config(config)?, &identity, env, may_salvage).await {
+            Err(error) if error.is_read_error() && !may_salvage => {
+                first_read_error.get_or_insert_with(Instant::now);
+                Err(TransientError("the disk failed to read the store".to_owned()).into())
+            }
+            opened => Ok(opened?),
+        }
+    };
     let (engine, warnings) = startup.step(opening).await?;
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     Ok(engine)

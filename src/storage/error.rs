@@ -6,6 +6,9 @@
 use std::fmt;
 use std::path::PathBuf;
 
+/// The error number of "Input/output error", which is the same on every Unix.
+pub(crate) const EIO: i32 = 5;
+
 /// An error from an operation on an open store.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
@@ -119,6 +122,13 @@ pub enum OpenError {
     /// The process is shutting down.
     #[error("the store was not opened because the process is shutting down")]
     Stopping,
+}
+
+impl OpenError {
+    /// Checks whether the disk reported EIO, which may pass.
+    pub fn is_read_error(&self) -> bool {
+        matches!(self, Self::File { error, .. } if error.raw_os_error() == Some(EIO))
+    }
 }
 
 /// A problem that does not prevent the store from opening, but that the operator should know about.

@@ -249,6 +249,17 @@ impl Engine {
         identity: &StoreIdentity,
         env: &Env,
     ) -> Result<(Self, Vec<Warning>), OpenError> {
+        Self::open_with(config, identity, env, false).await
+    }
+
+    /// Like [`Self::open`]. If `may_salvage` is set, unreadable blocks of the log count as lost instead of causing a
+    /// [read error](OpenError::is_read_error).
+    pub(crate) async fn open_with(
+        config: &StoreConfig,
+        identity: &StoreIdentity,
+        env: &Env,
+        may_salvage: bool,
+    ) -> Result<(Self, Vec<Warning>), OpenError> {
         match config {
             StoreConfig::Memory => Ok((Self::Memory(Memory::new(identity, env)), Vec::new())),
             StoreConfig::Embedded { path, durability, cache_bytes, memory_probe } => {
@@ -257,7 +268,7 @@ impl Engine {
                     cache_bytes: *cache_bytes,
                     memory_probe: memory_probe.clone(),
                 };
-                let (engine, warnings) = Embedded::open(path, options, identity, env).await?;
+                let (engine, warnings) = Embedded::open(path, options, identity, env, may_salvage).await?;
                 Ok((Self::Embedded(engine), warnings))
             }
             #[cfg(feature = "redis")]

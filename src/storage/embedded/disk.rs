@@ -11,11 +11,9 @@ use std::{fs, io};
 
 use crate::common::limits;
 use crate::storage::embedded::format::BLOCK;
+use crate::storage::error::EIO;
 use crate::storage::files::{create_directory, remove_file, replace_file};
 use crate::storage::position_file::PositionFile;
-
-/// The error number of "Input/output error", which is the same on every Unix.
-pub(crate) const EIO: i32 = 5;
 
 /// The log directory, and the position file next to it.
 pub(crate) trait Disk: Send + Sync + 'static {

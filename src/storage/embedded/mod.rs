@@ -47,13 +47,13 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::time::{Instant, Interval, MissedTickBehavior};
+use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::common::env::{Env, StopOnDrop};
 use crate::common::limits;
 use crate::model::types::{Bucket, Epoch, Partitions};
 use crate::storage::embedded::core::{Batch, EngineCore};
-use crate::storage::embedded::disk::{Directory, is_media_error};
+use crate::storage::embedded::disk::Directory;
 use crate::storage::embedded::open::OpenParams;
 use crate::storage::files::create_directory;
 use crate::storage::memory_limit::{MemoryPressure, MemoryProbe, MemoryReport};
@@ -100,32 +100,20 @@ impl Embedded {
         options: EmbeddedOptions,
         identity: &StoreIdentity,
         env: &Env,
+        may_salvage: bool,
     ) -> Result<(Self, Vec<Warning>), OpenError> {
         let scope = env.child();
-        // Recovery would treat unreadable blocks as lost, so first give the disk as long to recover as a read gets.
-        let deadline = Instant::now() + limits::STORE_READ_RETRY_INTERVAL * (limits::STORE_READ_TRIES - 1);
-        loop {
-            let may_salvage = Instant::now() >= deadline;
-            let (path, options, identity, engine_env) =
-                (directory.to_owned(), options.clone(), identity.clone(), scope.clone());
-            let opened = env.blocking(move || open_directory(&path, options, identity, engine_env, may_salvage)).await;
+        let database = directory.join("db");
+        let directory = directory.to_owned();
+        let identity = identity.clone();
+        let engine_env = scope.clone();
+        let opened = env.blocking(move || open_directory(&directory, options, identity, engine_env, may_salvage)).await;
 
-            match opened {
-                Some(Err(OpenError::File { path, error })) if is_media_error(&error) && !may_salvage => {
-                    tracing::warn!(%error, path = %path.display(), "failed to read the store; will retry");
-                    env.until_stopped(tokio::time::sleep(limits::STORE_READ_RETRY_INTERVAL)).await;
-                    if env.is_stopping() {
-                        return Err(OpenError::Stopping);
-                    }
-                }
-                Some(opened) => return opened.map(|(core, warnings)| (Self::start(core, scope), warnings)),
-                None if env.is_stopping() => return Err(OpenError::Stopping),
-                // fjall panics on some kinds of corruption.
-                None => {
-                    let reason = "reading it caused a panic".to_owned();
-                    return Err(OpenError::Corrupt { directory: directory.join("db"), reason });
-                }
-            }
+        match opened {
+            Some(opened) => opened.map(|(core, warnings)| (Self::start(core, scope), warnings)),
+            None if env.is_stopping() => Err(OpenError::Stopping),
+            // fjall panics on some kinds of corruption.
+            None => Err(OpenError::Corrupt { directory: database, reason: "reading it caused a panic".to_owned() }),
         }
     }
 

@@ -45,7 +45,7 @@ use rand::rngs::StdRng;
 
 use crate::model::types::Partitions;
 use crate::storage::embedded::budget::{Overflow, RecoveryBudget};
-use crate::storage::embedded::disk::{Disk, DiskFile, EIO, is_reachable, read_salvaging};
+use crate::storage::embedded::disk::{Disk, DiskFile, is_reachable, read_salvaging};
 use crate::storage::embedded::format::{
     EntryCursor, EntryKind, FIRST_FRAME_OFFSET, FileHead, FileStart, FrameHead, Gap,
 };
@@ -55,6 +55,7 @@ use crate::storage::embedded::walk::{Evidence, ExpectedFrames, Reader, walk};
 use crate::storage::embedded::watermark::Watermark;
 use crate::storage::embedded::{format, key_file, watermark};
 use crate::storage::epoch::{BatchTrailer, SavedPosition};
+use crate::storage::error::EIO;
 use crate::storage::memory_limit::MemoryProbe;
 
 /// The count of file numbers to skip when a file's head cannot be read. That file may be the newest one, so its number

@@ -11,6 +11,7 @@ use rand::rngs::StdRng;
 
 use crate::storage::embedded::disk::DiskFile;
 use crate::storage::embedded::{disk, watermark};
+use crate::storage::error::EIO;
 use crate::storage::simulated::{Disk, DiskState};
 
 /// The unit that the disk writes atomically.
@@ -212,7 +213,7 @@ impl DiskFile for FileHandle {
             let offset = usize::try_from(offset).map_err(io::Error::other)?;
             let bytes = content.cached.get(offset..offset + buffer.len()).ok_or(ErrorKind::UnexpectedEof)?;
             if content.bad.range(offset / SECTOR..(offset + buffer.len()).div_ceil(SECTOR)).next().is_some() {
-                return Err(io::Error::from_raw_os_error(disk::EIO));
+                return Err(io::Error::from_raw_os_error(EIO));
             }
             buffer.copy_from_slice(bytes);
             Ok(())
