@@ -124,6 +124,8 @@ impl Siblings {
     #[must_use]
     pub fn propose(&self, ballot: Ballot, new: NewValue, wall_ms: u64) -> Self {
         let NewValue { value, expires_at, requests, mut seen, is_overwrite } = new;
+        debug_assert!(ballot > self.ballot(), "a proposal has a higher ballot than its base");
+        debug_assert!((1..=limits::PROPOSAL_REQUESTS_MAX).contains(&requests.len()), "the next proposal can list them");
         seen.limit(Actor::REGISTER, 0);
         seen.merge(self.context());
         seen.add(ballot.dot());
@@ -153,6 +155,7 @@ impl Siblings {
     /// Returns this record under a higher ballot, with the same values.
     #[must_use]
     pub fn propose_again(&self, ballot: Ballot) -> Self {
+        debug_assert!(ballot >= self.ballot(), "a record's ballot never decreases");
         let mut context = self.context().clone();
         context.add(ballot.dot());
         let mut versions = self.versions().to_vec();

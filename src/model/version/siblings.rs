@@ -141,19 +141,25 @@ impl Siblings {
     /// Creates a state from untrusted parts. Returns `None` unless the versions are strictly sorted by dot and covered
     /// by the context.
     pub fn from_parts(context: Context, versions: Vec<Version>) -> Option<Self> {
-        let valid = context.is_valid()
-            && versions.is_sorted_by(|a, b| a.dot < b.dot)
-            && versions.iter().all(|version| {
+        let state = Self { context, versions };
+        (state.context.is_valid() && state.is_canonical()).then_some(state)
+    }
+
+    /// Checks the invariant of every state: the versions are strictly sorted by dot, and the context covers them.
+    fn is_canonical(&self) -> bool {
+        self.versions.is_sorted_by(|a, b| a.dot < b.dot)
+            && self.versions.iter().all(|version| {
                 version.dot.counter > 0
-                    && context.covers(version.dot)
+                    && self.context.covers(version.dot)
                     && version.supersedes.len() <= limits::SUPERSEDED_MAX
-            });
-        valid.then_some(Self { context, versions })
+            })
     }
 
     /// Like [`Self::from_parts`], for parts that are valid by construction.
     pub(super) fn assemble(context: Context, versions: Vec<Version>) -> Self {
-        Self { context, versions }
+        let state = Self { context, versions };
+        debug_assert!(state.is_canonical(), "{state:?}");
+        state
     }
 
     /// Returns the context, which covers all writes seen so far, including superseded ones.
@@ -336,6 +342,7 @@ impl Siblings {
         let version = Version { dot, stamp, request, expires_at, value, supersedes };
         let index = self.versions.partition_point(|other| other.dot < dot);
         self.versions.insert(index, version);
+        debug_assert!(self.is_canonical(), "a new dot is unique");
         PutOutcome::Added(dot)
     }
 
@@ -397,6 +404,8 @@ impl Siblings {
         versions.sort_by_key(|version| version.dot);
         self.versions = versions;
         self.context.merge(&other.context);
+        debug_assert!(self.is_canonical(), "a merge keeps each dot once");
+        debug_assert!(self.context.includes(&other.context), "a merge forgets no write");
     }
 
     /// Finds the versions that an overwrite missed. An overwrite is a write that is meant to replace all earlier

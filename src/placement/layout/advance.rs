@@ -116,7 +116,13 @@ pub fn advance(layout: &Layout, view: &LeaderView, forms_quorum: impl Fn(&[&Node
             return Progress::Wait(obstacles);
         }
     }
-    Progress::Advance(Box::new(next_stage(layout, next)))
+    let following = next_stage(layout, next);
+    debug_assert_eq!(following.version, layout.version + 1, "each stage is decided as the next version");
+    debug_assert!(
+        following.next.is_some() || next.stage == Stage::Reading,
+        "owners change only after they serve reads"
+    );
+    Progress::Advance(Box::new(following))
 }
 
 fn next_stage(layout: &Layout, next: &Next) -> Layout {

@@ -93,6 +93,10 @@ impl Vote {
         if ballot <= self.promised {
             return Err(VoteRejection::Promised(self.promised));
         }
+        debug_assert!(
+            self.accepted.as_ref().is_none_or(|(accepted, layout)| *accepted < ballot && layout.version == version),
+            "a promise reports only an earlier proposal for the same version"
+        );
         self.promised = ballot;
         Ok(Prepared { accepted: self.accepted.clone() })
     }

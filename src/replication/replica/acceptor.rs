@@ -126,6 +126,7 @@ impl Acceptor {
     pub(crate) fn next_ballot(&self, above: Ballot, steps: u64) -> Ballot {
         let mut state = self.state();
         state.highest = state.highest.max(above).plus(steps);
+        debug_assert!(state.highest >= state.fence, "a proposer never picks a ballot that its own node has fenced");
         state.highest
     }
 
@@ -175,6 +176,7 @@ impl Acceptor {
         base: Ballot,
         ballot: Ballot,
     ) -> Result<(), Unconfirmed> {
+        debug_assert!(base < ballot, "a proposal has a higher ballot than its base");
         let mut state = self.state();
         state.check_unchanged(key, ticket)?;
         state.check_no_promise_above(key, base)?;
@@ -205,6 +207,7 @@ impl Acceptor {
         }
         let confirmed = accepted == Ballot::NONE || state.check_no_promise_above(key, accepted).is_ok();
         state.promise(key, ballot);
+        debug_assert!(state.floor(key, accepted) >= ballot, "a ballot is promised at most once");
         Ok(confirmed)
     }
 
@@ -332,6 +335,7 @@ impl Acceptor {
     /// must then have exchanged their records with this node.
     pub(crate) fn complete_recovery(&self, pending: &PendingRecovery) {
         let mut state = self.state();
+        debug_assert!(state.forgotten <= state.fence, "a ballot whose promise may be forgotten is never accepted");
         if state.forgotten <= pending.ballot {
             state.forgotten = Ballot::NONE;
         }

@@ -205,6 +205,7 @@ impl Index {
         self.live_bytes += size;
         if let Some(log_file) = self.files.get_mut(&file) {
             log_file.live_bytes += size;
+            debug_assert!(log_file.live_bytes <= self.live_bytes, "the total includes the live bytes of every file");
         }
     }
 
@@ -246,6 +247,7 @@ impl Index {
         let Some(old) = self.update_table(bucket, |table| table.remove(key)) else { return };
         self.keys -= 1;
         subtract_live(&mut self.files, &mut self.live_bytes, &Location::decode(&old), key);
+        debug_assert!(self.keys > 0 || self.live_bytes == 0, "an empty index has no live bytes");
     }
 
     /// Returns a record's header instead of its value. For a short record, the header is the whole value.

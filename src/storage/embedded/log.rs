@@ -195,6 +195,7 @@ impl Log {
 
     fn write(&self, frame: &mut [u8], synced: bool) -> io::Result<()> {
         let current = self.current_file()?;
+        debug_assert!(frame.len() as u64 <= current.remaining(), "a frame never extends beyond its file");
         current.head.framing.seal(frame, current.end);
         current.file.write(current.end, frame)?;
         if synced { current.file.sync() } else { Ok(()) }
@@ -216,6 +217,10 @@ impl Log {
         if options.synced {
             index.unsynced = Vec::new();
         } else {
+            debug_assert!(
+                index.unsynced.last().is_none_or(|last| last.file == file && last.offset < offset),
+                "the unsynced frames are in order, and all in the newest file"
+            );
             index.unsynced.push(UnsyncedFrame { file, offset, frame: Bytes::from(frame) });
         }
     }
@@ -330,6 +335,7 @@ impl Log {
     /// so that recovery no longer reads these files.
     fn retire_cleaned(&mut self, index: &mut Index) {
         while let Some(first) = index.files.first_entry().filter(|first| *first.key() <= self.cleaned_through) {
+            debug_assert!(!first.get().has_live_records(), "a file is reused only after its records were copied");
             let LogFile { name, file, .. } = first.remove();
             let capacity = file.allocated().unwrap_or(0);
             self.spares.push(SpareFile { name, file, capacity, is_preallocated: true });
