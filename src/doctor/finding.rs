@@ -54,6 +54,8 @@ pub enum Kind {
     ReplicasDiffer,
     /// Garbage collection is blocked: tombstones that are old enough to be removed remain in the store.
     TombstonesBlocked,
+    /// A background job keeps failing.
+    JobFailing,
     /// Settings that must match differ between nodes.
     SettingsDiffer,
     /// A key has too many siblings.
@@ -66,7 +68,7 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds, in reporting order.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 21] = [
         Self::NoQuorum,
         Self::MemberDown,
         Self::MemberFlaps,
@@ -83,6 +85,7 @@ impl Kind {
         Self::PortBlocked,
         Self::ReplicasDiffer,
         Self::TombstonesBlocked,
+        Self::JobFailing,
         Self::SettingsDiffer,
         Self::TooManySiblings,
         Self::OpenFileLimit,
@@ -108,6 +111,7 @@ impl Kind {
             Self::PortBlocked => "port_blocked",
             Self::ReplicasDiffer => "replicas_differ",
             Self::TombstonesBlocked => "tombstones_blocked",
+            Self::JobFailing => "job_failing",
             Self::SettingsDiffer => "settings_differ",
             Self::TooManySiblings => "siblings_pile_up",
             Self::OpenFileLimit => "few_open_files",

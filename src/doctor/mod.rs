@@ -8,6 +8,7 @@ mod certificates;
 mod clocks;
 mod finding;
 mod format;
+mod jobs;
 mod members;
 mod paths;
 mod replicas;
@@ -86,6 +87,7 @@ fn examine(queries: &[QueryResult]) -> Vec<Finding> {
     findings.extend(storage::find(queries));
     findings.extend(settings::find(queries));
     findings.extend(replicas::find(queries));
+    findings.extend(jobs::find(queries, &findings));
     let explained: Vec<NodeName> = critical(&findings).flat_map(|finding| finding.nodes.iter().cloned()).collect();
     findings.extend(members::not_ready(queries, &explained));
     findings.sort_by(|a, b| (a.severity, a.kind, &a.nodes).cmp(&(b.severity, b.kind, &b.nodes)));

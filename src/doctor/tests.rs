@@ -46,6 +46,7 @@ fn healthy(node: &str) -> QueryResult {
         hints: 0,
         tasks: Vec::new(),
         gc: GcReport::default(),
+        failing_jobs: Vec::new(),
     };
     QueryResult { node: name(node), report: Ok(report), at_ms: NOW_MS, uncertainty_ms: 3, process: None }
 }
@@ -497,6 +498,21 @@ fn blocked_tombstones_are_one_finding_with_counts_and_reason() {
     assert_eq!((finding.kind, finding.nodes), (Kind::TombstonesBlocked, vec![name("n1"), name("n2")]));
     assert_eq!(finding.summary, "tombstones cannot be removed: n3 is down");
     assert!(finding.evidence.ends_with("70 on n1 and 80 on n2"), "{}", finding.evidence);
+}
+
+#[test]
+fn failing_job_is_reported_unless_explained() {
+    let [job, step, error] = ["hints", "read hints", "corrupt"].map(str::to_owned);
+    let failing = crate::wire::examine::FailingJob { job, step, attempts: 9, duration_ms: 90_000, error };
+    let finding = single_finding(|report| report.failing_jobs.push(failing.clone()));
+    assert_eq!(finding.summary, "the background job `hints` of n1 keeps failing");
+    assert!(finding.evidence.starts_with("failed to read hints 9 times") && finding.evidence.ends_with(": corrupt"));
+
+    let finding = single_finding(|report| {
+        report.failing_jobs.push(failing);
+        report.storage.health = "down".to_owned();
+    });
+    assert_eq!(finding.kind, Kind::StorageUnhealthy);
 }
 
 #[test]

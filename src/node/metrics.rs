@@ -219,8 +219,10 @@ fn site_lag(core: &Core) -> impl Iterator<Item = Family> {
     [writes, seconds].into_iter().filter(|family| !family.samples.is_empty())
 }
 
-/// Returns the activity of the background jobs.
-fn jobs(env: &Env) -> [Family; 2] {
+/// Returns the activity and the failures of the background jobs.
+fn jobs(env: &Env) -> [Family; 4] {
+    let mut failures = Family::new("dynamomini_job_failures_total", "Steps of each background job that have failed.");
+    let mut failing = Family::new("dynamomini_job_failing", "1 while a step of a background job keeps failing.");
     let mut running = Family::new("dynamomini_job_working", "1 while a background job is running, 0 while it is idle.");
     let mut busy_seconds =
         Family::new("dynamomini_job_working_seconds_total", "Time that each background job has spent running.");
@@ -228,8 +230,10 @@ fn jobs(env: &Env) -> [Family; 2] {
         let labels = [("job", job.name)];
         running = running.with(labels, Value::Gauge(f64::from(u8::from(job.is_busy))));
         busy_seconds = busy_seconds.with(labels, Value::Counter(job.busy_time.as_secs_f64()));
+        failures = failures.with(labels, Value::Counter(job.failures as f64));
+        failing = failing.with(labels, Value::Gauge(f64::from(u8::from(job.failing.is_some()))));
     }
-    [running, busy_seconds]
+    [running, busy_seconds, failures, failing]
 }
 
 /// Returns the lengths and capacities of the queues, and the hint totals.

@@ -38,6 +38,8 @@ pub enum ExamineRequest {
     Load,
     /// Protocol 3: report the address of the node's Redis listener.
     RedisAddress,
+    /// Report the background jobs that keep failing. See [`NodeReport::reports_jobs`].
+    Jobs,
 }
 
 /// The requests that can be explained. This is a separate type so that requests cannot be nested recursively.
@@ -69,6 +71,22 @@ pub enum ExamineReply {
     Load(NodeLoad),
     /// The `host:port` that Redis clients connect to, or `None` if the node does not serve them.
     RedisAddress(Option<String>),
+    Jobs(Vec<FailingJob>),
+}
+
+/// A background job that keeps failing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailingJob {
+    /// The name of the job, as in the metrics.
+    pub job: String,
+    /// The step that fails, with the peer or partition that it concerns.
+    pub step: String,
+    /// The number of consecutive failures.
+    pub attempts: u32,
+    /// The time since the first of those failures.
+    pub duration_ms: u64,
+    /// The last error.
+    pub error: String,
 }
 
 /// A node's memory use and recent client traffic.
@@ -127,6 +145,17 @@ pub struct NodeReport {
     /// release.
     #[serde(skip)]
     pub gc: GcReport,
+    /// The jobs that keep failing. Like `gc`, the caller fills this field in, from [`ExamineRequest::Jobs`].
+    #[serde(skip)]
+    pub failing_jobs: Vec<FailingJob>,
+}
+
+impl NodeReport {
+    /// Checks whether the node can decode [`ExamineRequest::Jobs`]. The protocol number does not show this, because
+    /// release 0.2.0 also speaks protocol 3.
+    pub fn reports_jobs(&self) -> bool {
+        !self.version.starts_with("0.1.") && !self.version.starts_with("0.2.")
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -403,6 +432,7 @@ mod tests {
     fn node_report_encoding_is_stable() {
         let report = NodeReport {
             gc: GcReport::default(),
+            failing_jobs: Vec::new(),
             node: name("n"),
             version: "v".to_owned(),
             quic: "q".to_owned(),

@@ -111,9 +111,9 @@ impl Request {
             Self::View => (1, RequestKind::View, GarbageCollection, All, 0),
             Self::Members => (1, RequestKind::Members, GarbageCollection, All, 0),
             Self::Status => (1, RequestKind::Status, GarbageCollection, All, 0),
-            Self::Examine(ExamineRequest::Tombstones | ExamineRequest::Load | ExamineRequest::RedisAddress) => {
-                (3, RequestKind::Status, GarbageCollection, Admins, 0)
-            }
+            Self::Examine(
+                ExamineRequest::Tombstones | ExamineRequest::Load | ExamineRequest::RedisAddress | ExamineRequest::Jobs,
+            ) => (3, RequestKind::Status, GarbageCollection, Admins, 0),
             Self::Examine(_) => (2, RequestKind::Status, GarbageCollection, Admins, 0),
             Self::Log(_) => (1, RequestKind::Log, GarbageCollection, Admins, 0),
             Self::Keys(_) => (1, RequestKind::Keys, GarbageCollection, Admins, 0),

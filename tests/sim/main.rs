@@ -38,6 +38,7 @@ mod expiry;
 mod gc;
 mod gossip;
 mod hints;
+mod jobs;
 mod kv;
 mod linearizable;
 mod locks;

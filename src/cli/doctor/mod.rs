@@ -87,6 +87,13 @@ async fn examine_all(
         {
             node_report.gc = report;
         }
+        if let Ok(node_report) = &mut result
+            && node_report.reports_jobs()
+            && let Ok(Ok(ExamineReply::Jobs(jobs))) =
+                timeout(node_timeout, client.examine(&member.name, ExamineRequest::Jobs)).await
+        {
+            node_report.failing_jobs = jobs;
+        }
         Ok(QueryResult {
             node: member.name.clone(),
             report: result,

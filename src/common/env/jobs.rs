@@ -7,8 +7,12 @@
 //!
 //! A job counts as idle while it waits in `Env::tick`, `Env::idle_tick`, the background rate limiter or [`wait_idle`].
 //! Waiting for a disk or for another node counts as busy.
+//!
+//! A job passes the result of every step that it retries to [`track`]. Failures are counted, and a step that keeps
+//! failing becomes a warning, a metric and a `doctor` finding.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -18,13 +22,18 @@ use futures_util::{Stream, StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use crate::common::env::failures::{Failures, PersistentFailure};
+
+/// The minimum time between two warnings about one job.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10 * 60);
+
 tokio::task_local! {
     /// The job that the current task belongs to.
     static CURRENT: Arc<Job>;
 }
 
 /// A snapshot of a job's activity.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JobStatus {
     /// The job's name. Tasks with the same name are reported as one job.
     pub name: &'static str,
@@ -32,14 +41,21 @@ pub struct JobStatus {
     pub is_busy: bool,
     /// The job's total busy time.
     pub busy_time: Duration,
+    /// The number of failed steps since the job started.
+    pub failures: u64,
+    /// The step that has kept failing for the longest time, if any.
+    pub failing: Option<PersistentFailure>,
 }
 
 /// All jobs that were ever started, by name. Tasks with the same name share an entry.
 #[derive(Debug, Default)]
 pub(super) struct Jobs(Mutex<BTreeMap<&'static str, Arc<Job>>>);
 
-#[derive(Debug, Default)]
-struct Job(Mutex<State>);
+#[derive(Debug)]
+struct Job {
+    name: &'static str,
+    state: Mutex<State>,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -49,6 +65,9 @@ struct State {
     /// Time at which `parts` last changed.
     since: Option<Instant>,
     busy_time: Duration,
+    failures: Failures,
+    /// Time of the last warning about a persistent failure.
+    warned: Option<Instant>,
 }
 
 impl State {
@@ -61,16 +80,22 @@ impl State {
 impl Jobs {
     /// Wraps `work` so that its busy time is counted towards the job called `name`.
     pub(super) fn run<F: Future>(&self, name: &'static str, work: F) -> impl Future<Output = F::Output> + use<F> {
-        let job = self.0.lock().entry(name).or_default().clone();
+        let job = self.0.lock().entry(name).or_insert_with(|| Arc::new(Job { name, state: Mutex::default() })).clone();
         CURRENT.scope(job, counted(1, work))
     }
 
     pub(super) fn status(&self) -> Vec<JobStatus> {
-        let status = |(name, job): (&&'static str, &Arc<Job>)| {
-            let state = job.0.lock();
-            JobStatus { name, is_busy: state.parts > 0, busy_time: state.busy_time() }
+        let status = |job: &Arc<Job>| {
+            let state = job.state.lock();
+            JobStatus {
+                name: job.name,
+                is_busy: state.parts > 0,
+                busy_time: state.busy_time(),
+                failures: state.failures.total(),
+                failing: state.failures.persistent(Instant::now()),
+            }
         };
-        self.0.lock().iter().map(status).collect()
+        self.0.lock().values().map(status).collect()
     }
 }
 
@@ -98,7 +123,7 @@ impl Drop for BusyGuard {
 
 impl Job {
     fn add(&self, delta: i32) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.busy_time = state.busy_time();
         state.since = Some(Instant::now());
         state.parts += delta;
@@ -113,6 +138,38 @@ async fn counted<T>(delta: i32, work: impl Future<Output = T>) -> T {
 /// Awaits `wait`, counting the time as idle for the current job, if there is one.
 pub async fn wait_idle<T>(wait: impl Future<Output = T>) -> T {
     counted(-1, wait).await
+}
+
+/// Records the result of a step that the current job retries until it succeeds. `step` completes the phrase "failed to".
+/// `subject` names the peer or partition if the job runs the step for several of them, and is empty otherwise.
+///
+/// Outside a job, a failure is only logged.
+pub fn track<T, E: Display>(step: &'static str, subject: impl Display, result: &Result<T, E>) {
+    if let Err(error) = result {
+        tracing::debug!(%subject, %error, "failed to {step}; will retry");
+    }
+    let Ok(job) = CURRENT.try_with(Arc::clone) else { return };
+    let (mut state, now) = (job.state.lock(), Instant::now());
+    match result {
+        Ok(_) if state.failures.is_empty() => {}
+        Ok(_) => state.failures.record_success(step, subject.to_string()),
+        Err(error) => {
+            state.failures.record_failure(step, subject.to_string(), error.to_string(), now);
+            if state.warned.is_none_or(|warned| now - warned >= WARNING_INTERVAL)
+                && let Some(PersistentFailure { step, subject, attempts, error, .. }) = state.failures.persistent(now)
+            {
+                state.warned = Some(now);
+                tracing::warn!(
+                    job = job.name,
+                    step,
+                    subject,
+                    attempts,
+                    error,
+                    "a background job keeps failing; will retry"
+                );
+            }
+        }
+    }
 }
 
 /// Sleeps for `duration`, counting the time as idle.
@@ -164,7 +221,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn only_job(env: &Env) -> (bool, Duration) {
-        let [status] = env.jobs()[..] else { panic!("one job was started") };
+        let [status] = &env.jobs()[..] else { panic!("one job was started") };
         (status.is_busy, status.busy_time)
     }
 
@@ -207,6 +264,24 @@ mod tests {
             sleep(SECOND / 2).await;
         }
         assert_eq!(only_job(&env), (false, 3 * SECOND));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failing_step_is_reported_until_it_succeeds() {
+        let env = Env::real();
+        env.job("test", async {
+            for attempt in 0.. {
+                track("write", "", &if attempt < 100 { Err(attempt) } else { Ok(()) });
+                pause(SECOND).await;
+            }
+        });
+        sleep(90 * SECOND + SECOND / 2).await;
+        let failing = env.jobs().remove(0).failing.unwrap();
+        assert_eq!((failing.step, failing.attempts, failing.error.as_str()), ("write", 91, "90"));
+
+        sleep(10 * SECOND).await;
+        let status = env.jobs().remove(0);
+        assert_eq!((status.failures, status.failing), (100, None));
     }
 
     #[tokio::test(start_paused = true)]

@@ -8,6 +8,7 @@
 //! any that remain.
 
 mod backoff;
+mod failures;
 #[cfg(test)]
 pub(crate) mod frozen;
 mod idle;
@@ -21,9 +22,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 pub(crate) use backoff::Backoff;
+pub use failures::PersistentFailure;
 use futures_util::FutureExt;
 pub use idle::PollScheduler;
-pub use jobs::{JobStatus, pause, run_concurrently, wait_idle};
+pub use jobs::{JobStatus, pause, run_concurrently, track, wait_idle};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::sync::oneshot;

@@ -29,7 +29,8 @@ use crate::wire::rpc::{Fetched, PageRequest, ReplicaWrite, Reply, Request, Serve
 use crate::wire::status::PeerStatus;
 
 /// A failed request to a peer.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{reason}")]
 pub(crate) struct PeerError {
     /// The reason, for use in error messages.
     pub(crate) reason: String,

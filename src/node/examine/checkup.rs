@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::common::env::{Env, JobStatus, PersistentFailure, millis};
 use crate::common::limits;
 use crate::common::meter::quantity;
 use crate::doctor::renewal_deadline;
@@ -16,7 +17,7 @@ use crate::replication::repair::{gc, sync};
 use crate::replication::transfer::tasks;
 use crate::storage::{MemoryPressure, MemoryReport};
 use crate::wire::examine::{
-    CertificateExpiry, NodeLoad, NodeReport, OpenFiles, PeerReport, StorageAlert, StorageState,
+    CertificateExpiry, FailingJob, NodeLoad, NodeReport, OpenFiles, PeerReport, StorageAlert, StorageState,
 };
 use crate::wire::gossip::MemberState;
 use crate::wire::tasks::Task;
@@ -49,6 +50,7 @@ pub(super) async fn build_report(core: &Core) -> NodeReport {
         peers: peers(core, others),
         repair: sync::repair_state(&core.repairer),
         gc: gc::status(&core.repairer).into(),
+        failing_jobs: failing_jobs(&core.env),
         siblings: core.meters.sibling_peak.read(),
         hints: core.replica.hint_budget().total(),
         tasks: tasks::list(&core.rebalancer)
@@ -57,6 +59,16 @@ pub(super) async fn build_report(core: &Core) -> NodeReport {
             .filter(is_active)
             .collect(),
     }
+}
+
+/// Returns the background jobs that keep failing.
+pub(super) fn failing_jobs(env: &Env) -> Vec<FailingJob> {
+    let describe = |job: JobStatus| {
+        let PersistentFailure { step, subject, attempts, duration, error } = job.failing?;
+        let step = if subject.is_empty() { step.to_owned() } else { format!("{step} ({subject})") };
+        Some(FailingJob { job: job.name.to_owned(), step, attempts, duration_ms: millis(duration), error })
+    };
+    env.jobs().into_iter().filter_map(describe).collect()
 }
 
 /// Returns this node's memory use and recent client traffic.

@@ -65,6 +65,12 @@ async fn examine(core: &Core) -> Examination {
         {
             node_report.gc = report;
         }
+        if let Ok(node_report) = &mut result
+            && node_report.reports_jobs()
+            && let Ok(ExamineReply::Jobs(jobs)) = query_member(&core.peers, node, ExamineRequest::Jobs).await
+        {
+            node_report.failing_jobs = jobs;
+        }
         QueryResult {
             node: name,
             report: result,

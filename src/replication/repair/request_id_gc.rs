@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::common::env::{millis, pause};
+use crate::common::env::{millis, pause, track};
 use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, Peers, unexpected};
 use crate::model::types::NodeId;
@@ -44,6 +44,7 @@ pub(crate) async fn run(base: NodeHandles, sync: Arc<SyncState>) {
         let Some(until) = needed else { continue };
 
         let result = rule_out_duplicates(&base, &sync).await;
+        track("release the request IDs of retried writes", "", &result);
         let request_ids = dedup.lock().persisted.len();
         match result {
             Ok(()) => dedup.lock().release(until),
@@ -54,9 +55,7 @@ pub(crate) async fn run(base: NodeHandles, sync: Arc<SyncState>) {
                     "request IDs of retried writes are accumulating; start or remove the members that are down"
                 );
             }
-            Err(reason) => {
-                tracing::debug!(request_ids, reason, "failed to release the request IDs of retried writes; will retry")
-            }
+            Err(_) => {}
         }
     }
 }

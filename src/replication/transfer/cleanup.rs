@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 
-use crate::common::env::{self, run_concurrently};
+use crate::common::env::{self, run_concurrently, track};
 use crate::common::limits;
 use crate::model::record;
 use crate::model::types::NodeId;
@@ -57,8 +57,9 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
 
         // Confirm the layout. From now on, this node rejects requests that use an earlier layout. The call also waits
         // for the requests that are already in flight.
-        if let Err(error) = rebalancer.confirm(view.version()).await {
-            tracing::debug!(%error, "failed to confirm the layout; postponing cleanup");
+        let confirmed = rebalancer.confirm(view.version()).await;
+        track("confirm the layout", "", &confirmed);
+        if confirmed.is_err() {
             continue;
         }
 
@@ -135,8 +136,7 @@ async fn clean_up(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId
 
     let root_before = rebalancer.replica.current_root(tree);
     for owner in owners {
-        if let Err(error) = sync::hand_over(&rebalancer.repairer, *owner, tree).await {
-            tracing::debug!(node = %owner, partition = %tree.partition, %error, "failed to hand a partition over to an owner; keeping its records");
+        if sync::hand_over(&rebalancer.repairer, *owner, tree).await.is_err() {
             return false;
         }
     }
@@ -146,12 +146,10 @@ async fn clean_up(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId
         return false;
     }
 
-    match delete_records(rebalancer, view, tree).await {
-        Ok(0) => {}
-        Ok(dropped) => tracing::debug!(partition = %tree.partition, dropped, "deleted records that were handed over"),
-        Err(error) => {
-            tracing::debug!(partition = %tree.partition, error, "failed to delete records that were handed over")
-        }
+    let deleted = delete_records(rebalancer, view, tree).await;
+    track("delete records that were handed over", tree.partition, &deleted);
+    if let Ok(dropped @ 1..) = deleted {
+        tracing::debug!(partition = %tree.partition, dropped, "deleted records that were handed over");
     }
     rebalancer.replica.current_root(tree) == Some(0)
 }

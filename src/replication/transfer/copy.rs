@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 
-use crate::common::env::{pause, run_concurrently};
+use crate::common::env::{pause, run_concurrently, track};
 use crate::common::limits;
 use crate::membership::members::peers::CallOptions;
 use crate::model::hash::ClusterHash;
@@ -61,8 +61,9 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
 /// Fetches all gained trees. Returns whether the copy is complete.
 async fn copy(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>) -> bool {
     // Deletions started under an earlier layout must finish before the local trees can be trusted.
-    if let Err(error) = rebalancer.confirm(view.version()).await {
-        tracing::debug!(%error, "failed to confirm the layout; postponing the copy");
+    let confirmed = rebalancer.confirm(view.version()).await;
+    track("confirm the layout", "", &confirmed);
+    if confirmed.is_err() {
         return false;
     }
 
@@ -199,14 +200,13 @@ async fn confirmed_owners(rebalancer: &Rebalancer, view: &ClusterView, gained: &
             Err(error) => Err(error),
         };
 
+        track("get an owner's confirmation of the layout", &name, &response);
         match response {
             Ok(LayoutReply::Report(report)) if report.confirmed >= view.version() => {
                 ready.insert(owner);
             }
             Ok(_) => tracing::debug!(%name, "an owner has not confirmed the layout yet"),
-            Err(error) => {
-                tracing::debug!(%name, error = error.reason, "failed to get an owner's confirmation of the layout")
-            }
+            Err(_) => {}
         }
     }
     ready
@@ -218,13 +218,11 @@ async fn confirmed_owners(rebalancer: &Rebalancer, view: &ClusterView, gained: &
 async fn open_promises(base: &NodeHandles, owners: &mut BTreeSet<NodeId>) -> Vec<Fenced> {
     let mut promises = Vec::new();
     for owner in owners.clone() {
-        match base.peers.fence(owner, Ballot::NONE, CallOptions::internal(limits::FENCE_TIMEOUT)).await {
+        let fenced = base.peers.fence(owner, Ballot::NONE, CallOptions::internal(limits::FENCE_TIMEOUT)).await;
+        track("get an owner's consensus promises", owner, &fenced);
+        match fenced {
             Ok(fenced) => promises.push(fenced),
-            Err(error) => {
-                tracing::debug!(node = %owner, error = error.reason, "an owner did not report its consensus state \
-                    (Paxos promises)");
-                owners.remove(&owner);
-            }
+            Err(_) => _ = owners.remove(&owner),
         }
     }
     promises
@@ -256,10 +254,7 @@ async fn fetch(
         }
         match sync::copy_tree(&rebalancer.repairer, *owner, target.tree).await {
             Ok(_) => sources.push(*owner),
-            Err(error) => {
-                tracing::debug!(node = %owner, partition = %target.tree.partition, %error, "failed to copy a partition; will retry");
-                pause(RETRY_DELAY).await;
-            }
+            Err(_) => pause(RETRY_DELAY).await,
         }
     }
     if sources.len() == target.owners.len() {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::common::env::track;
 use crate::common::limits;
 use crate::model::keyspace::Keyspace;
 use crate::model::record;
@@ -27,10 +28,8 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
     let rebalancer = &rebalancer;
     loop {
         let view = rebalancer.view();
-        if !pending(rebalancer, view.catalog()).is_empty()
-            && let Err(error) = discard_all(rebalancer, view.catalog()).await
-        {
-            tracing::warn!(%error, "failed to delete the data of a dropped namespace; will retry");
+        if !pending(rebalancer, view.catalog()).is_empty() {
+            track("delete the data of a dropped namespace", "", &discard_all(rebalancer, view.catalog()).await);
         }
         wait_for_change(rebalancer, &view, poll_interval(rebalancer)).await;
     }

@@ -14,6 +14,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::common::env::track;
 use crate::membership::members::peers::{PeerError, unexpected};
 use crate::model::hash::ClusterHash;
 use crate::model::types::NodeId;
@@ -190,9 +191,9 @@ pub(super) async fn spread(rebalancer: Arc<Rebalancer>) {
         let offers = join_all(unchecked.map(async |node| (node, offer(rebalancer, node, version).await))).await;
 
         for (node, outcome) in offers {
-            match outcome {
-                Ok(()) => drop(known.insert(node, version)),
-                Err(error) => tracing::debug!(%node, error = error.reason, "failed to send the catalog; will retry"),
+            track("send the catalog", node, &outcome);
+            if outcome.is_ok() {
+                known.insert(node, version);
             }
         }
     }

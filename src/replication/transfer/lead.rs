@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use rand::RngExt;
 use tokio::time::Instant;
 
-use crate::common::env::pause;
+use crate::common::env::{pause, track};
 use crate::membership::members::peers::Peers;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{NodeId, NodeName};
@@ -88,9 +88,7 @@ async fn refresh(rebalancer: &Arc<Rebalancer>, others: &[NodeId]) {
         return;
     }
     let other = others[rebalancer.env.rng("ownership/refresh").random_range(0..others.len())];
-    if let Err(error) = rebalancer.pull(other).await {
-        tracing::debug!(node = %other, error = error.reason, "failed to poll a member for a newer layout; will retry");
-    }
+    track("poll a member for a newer layout", other, &rebalancer.pull(other).await);
 }
 
 /// The leader's state for one layout version.

@@ -3,6 +3,7 @@
 //! Hints for nodes that are still members need no redirection. Such a hint is delivered even if its target no longer
 //! owns the record, because the target's cleanup then hands the record over to the owners.
 
+use crate::common::env::track;
 use crate::common::limits;
 use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
@@ -29,8 +30,9 @@ pub(super) async fn redirect(base: &NodeHandles, view: &ClusterView) -> bool {
         Ok::<(), ServeError>(())
     };
 
-    if let Err(error) = outcome.await {
-        tracing::debug!(%error, "failed to redirect the hints for removed members; will retry");
+    let outcome = outcome.await;
+    track("redirect the hints for removed members", "", &outcome);
+    if outcome.is_err() {
         return false;
     }
 

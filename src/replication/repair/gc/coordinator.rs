@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::common::env::pause;
+use crate::common::env::{pause, track};
 use crate::common::limits;
 use crate::membership::members::peers::{PeerError, unexpected};
 use crate::model::types::NodeId;
@@ -45,15 +45,15 @@ async fn run_round(repairer: &Arc<Repairer>, grace: Duration) -> bool {
 
     let result = round::run(&Cluster { repairer, view, grace }).await;
     repairer.gc.lock().last_error = result.as_ref().err().cloned();
+    track("complete a garbage collection round", "", &result);
     match result {
         Ok(completed) => {
             repairer.meters.gc_trees_skipped.count(completed.due - completed.purged);
             tracing::debug!(due = completed.due, purged = completed.purged, "garbage collection round completed");
             completed.purged > 0
         }
-        Err(reason) => {
+        Err(_) => {
             repairer.meters.gc_rounds_aborted.increment();
-            tracing::debug!(reason, "failed to complete a garbage collection round; will retry");
             false
         }
     }

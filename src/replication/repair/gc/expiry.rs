@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::common::env::{millis, pause, wait_idle};
+use crate::common::env::{millis, pause, track, wait_idle};
 use crate::model::types::NodeId;
 use crate::replication::repair::Repairer;
 use crate::replication::replica::STRIPPED_KEYS_MAX;
@@ -56,11 +56,11 @@ async fn strip(repairer: &Repairer, now_ms: u64) {
             return;
         }
 
-        match repairer.replica.strip(keys, now_ms).await {
-            Ok(stripped) => repairer.meters.values_stripped.count(stripped),
-            // The next survey (the scan that looks for garbage) queues these records again.
-            Err(error) => return tracing::debug!(%error, "failed to strip expired values; will retry"),
-        }
+        let stripped = repairer.replica.strip(keys, now_ms).await;
+        track("strip expired values", "", &stripped);
+        // After a failure, the next survey (the scan that looks for garbage) queues these records again.
+        let Ok(stripped) = stripped else { return };
+        repairer.meters.values_stripped.count(stripped);
     }
 }
 
@@ -107,12 +107,7 @@ async fn agreed_time(repairer: &Repairer, reading: &mut Option<ClockReading>) ->
 }
 
 async fn read_clock(repairer: &Repairer, member: NodeId) -> Option<u64> {
-    match repairer.peers.request_in_bulk(member, Request::Clock, Instant::now() + CLOCK_TIMEOUT).await {
-        Ok((Reply::Clock(wall_ms), _)) => Some(wall_ms),
-        Ok(_) => None,
-        Err(error) => {
-            tracing::debug!(%member, error = error.reason, "failed to read the clock of a member; will retry");
-            None
-        }
-    }
+    let response = repairer.peers.request_in_bulk(member, Request::Clock, Instant::now() + CLOCK_TIMEOUT).await;
+    track("read the clock of a member", member, &response);
+    if let Ok((Reply::Clock(wall_ms), _)) = response { Some(wall_ms) } else { None }
 }

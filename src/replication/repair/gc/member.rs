@@ -218,11 +218,8 @@ impl Member<'_> {
                 if Instant::now() >= deadline {
                     break;
                 }
-                match sync::exchange(self.repairer, peer, tree).await {
-                    Ok(_) => drop(pending.remove(&tree)),
-                    Err(error) => {
-                        tracing::debug!(%peer, partition = %tree.partition, %error, "failed to synchronize a tree for garbage collection");
-                    }
+                if sync::exchange(self.repairer, peer, tree).await.is_ok() {
+                    pending.remove(&tree);
                 }
             }
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::common::env::{millis, pause};
+use crate::common::env::{millis, pause, track};
 use crate::common::limits;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::gc::{HeaderScan, owned_trees};
@@ -43,8 +43,9 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         trees.garbage(|garbage| garbage.retain(&owned));
         let mut worked = Duration::ZERO;
         for tree in owned {
-            if let Err(error) = survey(&repairer, tree, &mut worked).await {
-                tracing::debug!(partition = %tree.partition, %error, "failed to count tombstones; will retry");
+            let surveyed = survey(&repairer, tree, &mut worked).await;
+            track("count tombstones", tree.partition, &surveyed);
+            if surveyed.is_err() {
                 break;
             }
         }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use crate::common::env::wait_idle;
+use crate::common::env::{track, wait_idle};
 use crate::common::limits;
 use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
@@ -98,11 +98,12 @@ async fn deliver_to(repairer: &Arc<Repairer>, target: NodeId) -> bool {
     let mut delivering = None;
 
     loop {
-        let page = match walk.next().await {
+        let page = walk.next().await;
+        track("read hints", target, &page);
+        let page = match page {
             Ok(Some(page)) => page,
             Ok(None) => break,
-            Err(error) => {
-                tracing::debug!(%error, "failed to read hints; will retry");
+            Err(_) => {
                 repairer.replica.hint_budget().stored(&[target]);
                 return false;
             }
@@ -154,8 +155,8 @@ async fn deliver_bucket_hint(
     }
 
     let delivered = bucket::deliver(repairer, target, bucket, bucket_hint).await;
-    if let Err(reason) = &delivered {
-        tracing::debug!(%target, %bucket, reason, "failed to deliver a bucket hint completely; will retry");
+    track("deliver a bucket hint", format_args!("bucket {bucket} for {target}"), &delivered);
+    if delivered.is_err() {
         remaining.add_bucket_hint(bucket, created_ms);
     }
     delivered.is_ok()

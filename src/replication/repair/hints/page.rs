@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
+use crate::common::env::track;
 use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, unexpected};
 use crate::model::record;
@@ -55,23 +56,17 @@ pub(super) async fn deliver_page(
 ) -> DeliveryCounts {
     let mut counts = DeliveryCounts::default();
     let work = repairer.in_flight.begin();
-    let hints = match load_deliveries(repairer, target, items, may_delete).await {
-        Ok(hints) => hints,
-        Err(error) => {
-            tracing::debug!(%target, %error, "failed to read hinted records; will retry");
-            return DeliveryCounts { failed: 1, ..counts };
-        }
-    };
+    let hints = load_deliveries(repairer, target, items, may_delete).await;
+    track("read hinted records", target, &hints);
+    let Ok(hints) = hints else { return DeliveryCounts { failed: 1, ..counts } };
 
     let size = |hint: &Delivery| hint.record.as_ref().map_or(0, Bytes::len);
     for message in pack(hints, limits::HINTS_IN_MESSAGE_MAX, size) {
         for outcome in deliver_message(repairer, target, message).await {
+            track("deliver a hint", target, &outcome);
             match outcome {
                 Ok(()) => counts.delivered += 1,
-                Err(ServeError::Unavailable(reason)) => {
-                    counts.failed += 1;
-                    tracing::debug!(%target, reason, "failed to deliver a hint; will retry");
-                }
+                Err(ServeError::Unavailable(_)) => counts.failed += 1,
                 // The error concerns only this record, so the remaining records can still be delivered.
                 Err(error) => tracing::warn!(%target, %error, "the target rejected a hinted record; will retry"),
             }

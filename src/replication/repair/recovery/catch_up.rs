@@ -18,7 +18,7 @@ use futures_util::{StreamExt, TryFutureExt};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::common::env::{pause, run_concurrently, wait_idle};
+use crate::common::env::{pause, run_concurrently, track, wait_idle};
 use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, Peers, unexpected};
 use crate::model::record;
@@ -60,9 +60,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         wait_idle(repairer.replica.gate().wait_until(|gate| gate.catching_up().is_some())).await;
         let began = Instant::now();
         let start_id = repairer.replica.gate().checkpoint().start_id;
-        if let Err(reason) = catch_up(repairer, began, start_id).await {
-            tracing::debug!(reason, "failed to catch up with the other replicas; will retry");
-        }
+        track("catch up with the other replicas", "", &catch_up(repairer, began, start_id).await);
         pause(RETRY_INTERVAL).await;
     }
 }
@@ -116,13 +114,10 @@ async fn fence(base: &Repairer, began: Instant, start_id: u64) -> Result<(), Str
         let is_awaited = |owner: &NodeId| is_needed(base, *owner, began);
         let owners = pairs(base).into_iter().map(|(_, owner)| owner).collect::<BTreeSet<NodeId>>();
         let owners = owners.into_iter().filter(is_awaited).collect();
-        match check_layout(base, &owners).and_then(|()| promises::fence_lost_votes(base, &owners)).await {
-            Ok(()) => return Ok(()),
-            Err(reason) => tracing::debug!(
-                reason,
-                "failed to invalidate the consensus ballots that this node may have voted on before it lost data; will \
-                 retry"
-            ),
+        let fenced = check_layout(base, &owners).and_then(|()| promises::fence_lost_votes(base, &owners)).await;
+        track("invalidate the consensus votes that were lost", "", &fenced);
+        if fenced.is_ok() {
+            return Ok(());
         }
         pause(RETRY_INTERVAL / 5).await;
     }
@@ -203,12 +198,11 @@ async fn check_tree(
             continue;
         }
 
-        match discard_removed(repairer, (tree, peer), began.elapsed() < GRACE_PERIOD, scans).await {
+        let discarded = discard_removed(repairer, (tree, peer), began.elapsed() < GRACE_PERIOD, scans).await;
+        track("ask an owner for removed versions", format_args!("partition {} at {peer}", tree.partition), &discarded);
+        match discarded {
             Ok(()) => checked.push(peer),
-            Err(reason) => {
-                tracing::debug!(%peer, partition = %tree.partition, reason, "failed to ask an owner for removed versions; will retry");
-                must_retry = true;
-            }
+            Err(_) => must_retry = true,
         }
     }
     (tree, checked, must_retry)

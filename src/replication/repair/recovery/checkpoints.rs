@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use rand::Rng;
 use tokio::time::{Instant, timeout};
 
-use crate::common::env::pause;
+use crate::common::env::{pause, track};
 use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, Peers};
 use crate::model::hash::ClusterHash;
@@ -69,14 +69,10 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     let mut checkpoint_at = Instant::now() + CHECKPOINT_INTERVAL;
     loop {
         detect_loss(repairer).await;
-        if let Err(error) = check_late_reports(repairer, &mut started_from).await {
-            tracing::debug!(%error, "failed to compare the store with the report of a member; will retry");
-        }
+        track("compare the store with a member's report", "", &check_late_reports(repairer, &mut started_from).await);
         if Instant::now() >= checkpoint_at {
             checkpoint_at = Instant::now() + CHECKPOINT_INTERVAL;
-            if let Err(error) = write_checkpoint(repairer).await {
-                tracing::debug!(%error, "failed to write a checkpoint; will retry");
-            }
+            track("write a checkpoint", "", &write_checkpoint(repairer).await);
         }
 
         sent.retain(|peer, _| repairer.peer(*peer).is_connected());
@@ -94,14 +90,9 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
 /// Sends `checkpoint` to a member. Returns the latest checkpoint and the latest writes that the member remembers for
 /// this node.
 async fn exchange_checkpoint(peers: &Peers, peer: NodeId, checkpoint: Option<Checkpoint>) -> Option<LastSeen> {
-    match peers.request(peer, Request::Checkpoint(checkpoint), CallOptions::internal(REQUEST_TIMEOUT)).await {
-        Ok(Reply::Checkpoint(seen)) => Some(seen),
-        Ok(_) => None,
-        Err(error) => {
-            tracing::debug!(%peer, error = error.reason, "failed to exchange checkpoints with a member; will retry");
-            None
-        }
-    }
+    let response = peers.request(peer, Request::Checkpoint(checkpoint), CallOptions::internal(REQUEST_TIMEOUT)).await;
+    track("exchange checkpoints with a member", peer, &response);
+    if let Ok(Reply::Checkpoint(seen)) = response { Some(seen) } else { None }
 }
 
 /// The checkpoints and writes that the other members remember for this node's store.
@@ -208,7 +199,9 @@ async fn assess_store(repairer: &Repairer) -> Option<Checkpoint> {
         // remember nothing either, so even a majority proves nothing. A node that has yet to join is the exception: it
         // owns nothing that it could have lost, and a majority is enough to admit it.
         let may_be_new = awaited::unreported(repairer).is_empty() || !owns_data && seen.has_majority(repairer);
-        match try_assess_store(repairer, &seen, may_be_new).await {
+        let assessment = try_assess_store(repairer, &seen, may_be_new).await;
+        track("read or write the startup checkpoint", "", &assessment);
+        match assessment {
             Ok(Assessment::Current(checkpoint)) => return Some(checkpoint),
             Ok(Assessment::Behind) => return None,
             Ok(Assessment::Undecided) => {
@@ -218,10 +211,7 @@ async fn assess_store(repairer: &Repairer) -> Option<Checkpoint> {
                 }
                 pause(SLOW_RETRY_DELAY).await;
             }
-            Err(error) => {
-                tracing::debug!(%error, "failed to read or write the startup checkpoint; will retry");
-                pause(RETRY_INTERVAL).await;
-            }
+            Err(_) => pause(RETRY_INTERVAL).await,
         }
     }
 }
@@ -373,13 +363,13 @@ async fn start_catching_up(repairer: &Repairer, reason: &'static str, starts: u6
     let own =
         Checkpoint { starts: starts.saturating_add(1), start_id: repairer.env.rng("life").next_u64(), sequence: 0 };
 
-    match repairer.replica.write_own_checkpoint(OwnCheckpoint { checkpoint: own, epoch, serving_reads: false }).await {
-        Ok(()) => {
-            tracing::warn!(reason, "catching up; this node accepts writes but serves no reads until it is done");
-            repairer.meters.catch_ups.increment();
-            repairer.replica.gate().enter(RecoveryPhase::CatchingUp(reason), epoch, own);
-        }
-        Err(error) => tracing::debug!(%error, "failed to store the catching-up state; will retry"),
+    let state = OwnCheckpoint { checkpoint: own, epoch, serving_reads: false };
+    let written = repairer.replica.write_own_checkpoint(state).await;
+    track("store the catching-up state", "", &written);
+    if written.is_ok() {
+        tracing::warn!(reason, "catching up; this node accepts writes but serves no reads until it is done");
+        repairer.meters.catch_ups.increment();
+        repairer.replica.gate().enter(RecoveryPhase::CatchingUp(reason), epoch, own);
     }
 }
 
@@ -420,9 +410,7 @@ async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkp
             if known.sequence != MISSED_PURGE {
                 return supersede_checkpoint(repairer, &own, &known).await;
             }
-            if let Err(error) = recover_from_rollback(repairer, known.starts.max(own.starts)).await {
-                tracing::debug!(%error, "failed to renew the storage epoch; will retry");
-            }
+            track("renew the storage epoch", "", &recover_from_rollback(repairer, known.starts.max(own.starts)).await);
             return;
         }
         sent.insert(peer, own);
@@ -436,11 +424,10 @@ async fn supersede_checkpoint(repairer: &Repairer, own: &Checkpoint, known: &Che
     let _guard = repairer.recovery.checkpoint_lock.lock().await;
     let GateSnapshot { epoch, serves: serving_reads, batches_at_checkpoint, .. } = repairer.replica.gate().snapshot();
     let checkpoint = Checkpoint { starts: known.starts.max(own.starts).saturating_add(1), ..*own };
-    match repairer.replica.write_own_checkpoint(OwnCheckpoint { checkpoint, epoch, serving_reads }).await {
-        Ok(()) => repairer.replica.gate().advance(checkpoint, batches_at_checkpoint),
-        Err(error) => {
-            tracing::debug!(%error, "failed to supersede the checkpoint of another process with this node's name; will retry")
-        }
+    let written = repairer.replica.write_own_checkpoint(OwnCheckpoint { checkpoint, epoch, serving_reads }).await;
+    track("supersede the checkpoint of another process with this node's name", "", &written);
+    if written.is_ok() {
+        repairer.replica.gate().advance(checkpoint, batches_at_checkpoint);
     }
 }
 

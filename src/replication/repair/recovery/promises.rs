@@ -13,7 +13,7 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::common::env::{pause, run_concurrently};
+use crate::common::env::{pause, run_concurrently, track};
 use crate::common::limits;
 use crate::membership::members::peers::CallOptions;
 use crate::model::types::NodeId;
@@ -41,13 +41,10 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         }
 
         let Some(pending_recovery) = acceptor.pending_recovery(abandoned) else { continue };
-        match recover(&repairer, &pending_recovery).await {
-            Ok(()) => acceptor.complete_recovery(&pending_recovery),
-            Err(reason) => tracing::debug!(
-                reason,
-                "failed to recover forgotten consensus promises; will retry, and linearizable operations may need \
-             extra round trips until then"
-            ),
+        let recovered = recover(&repairer, &pending_recovery).await;
+        track("recover forgotten consensus promises", "", &recovered);
+        if recovered.is_ok() {
+            acceptor.complete_recovery(&pending_recovery);
         }
     }
 }

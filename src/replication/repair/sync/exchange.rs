@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::common::env::track;
 use crate::common::limits;
 use crate::membership::members::peers::{PeerError, unexpected};
 use crate::model::record;
@@ -122,6 +123,17 @@ impl Exchange<'_> {
 
     /// Compares a tree outside the schedule, and synchronizes it if it differs.
     pub(crate) async fn sync_once(&self, tree: TreeId) -> Result<Transferred, SyncError> {
+        let result = self.compare_and_run(tree).await;
+        self.track(tree, &result);
+        result
+    }
+
+    /// Records the result of an exchange for the job that runs it.
+    pub(super) fn track<T>(&self, tree: TreeId, result: &Result<T, SyncError>) {
+        track("synchronize a partition", format_args!("partition {} with {}", tree.partition, self.peer), result);
+    }
+
+    async fn compare_and_run(&self, tree: TreeId) -> Result<Transferred, SyncError> {
         let busy = || SyncError::Local("another exchange of the partition is in progress".to_owned());
         let _guard = self.repairer.sync.locks.try_lock(tree.partition).ok_or_else(busy)?;
         let _work = self.repairer.in_flight.begin();

@@ -91,14 +91,7 @@ pub(crate) async fn reserve(repairer: &Repairer, partition: PartitionId) -> Opti
 /// Synchronizes a tree with a peer after this node has lost data. Returns `true` once the exchange has covered the
 /// whole tree. Records that fail to merge are left to later comparisons.
 pub(crate) async fn refill(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> bool {
-    match exchange(repairer, peer, tree).await {
-        Ok(_) | Err(SyncError::Records(..)) => true,
-        Err(error) => {
-            tracing::debug!(%peer, partition = %tree.partition, %error, "failed to recover a partition from a peer; \
-                will retry");
-            false
-        }
-    }
+    matches!(exchange(repairer, peer, tree).await, Ok(_) | Err(SyncError::Records(..)))
 }
 
 /// Compares the roots of `trees` with the peer's, and returns the verdicts. One message compares hundreds of roots.

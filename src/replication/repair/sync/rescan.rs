@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::common::env::track;
 use crate::common::{env, limits};
 use crate::model::types::PartitionId;
 use crate::replication::base::NodeHandles;
@@ -56,8 +57,9 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
             }
         };
 
-        if let Err(error) = scan_partition(&repairer, partition, pause_factor).await {
-            tracing::debug!(%partition, %error, "failed to scan a partition for its hash trees; will retry");
+        let scanned = scan_partition(&repairer, partition, pause_factor).await;
+        track("scan a partition for its hash trees", partition, &scanned);
+        if let Err(error) = scanned {
             if matches!(error, StoreError::ReadFailed(_)) {
                 // Keep scanning until the value recovers or counts as corrupt, instead of waiting for the next round.
                 repairer.replica.trees().suspect(partition);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use rand::RngExt;
 use tokio::time::Instant;
 
-use crate::common::env::pause;
+use crate::common::env::{pause, track};
 use crate::common::limits;
 use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
@@ -112,13 +112,11 @@ async fn round(repairer: &Arc<Repairer>, peer: NodeId, trees: Vec<TreeId>) -> bo
     unknown.into_iter().for_each(|tree| repairer.sync.schedule().retry_soon(peer, tree, Instant::now(), jitter()));
     let roots: Vec<TreeRoot> = known.into_iter().filter_map(root).collect();
 
-    let verdicts = match exchange.roots(roots.clone()).await {
-        Ok(verdicts) => verdicts,
-        Err(error) => {
-            tracing::debug!(%peer, %error, "failed to compare hash trees; will retry");
-            roots.iter().for_each(|root| repairer.sync.schedule().postpone(peer, root.tree, Instant::now(), jitter()));
-            return false;
-        }
+    let verdicts = exchange.roots(roots.clone()).await;
+    track("compare hash trees", peer, &verdicts);
+    let Ok(verdicts) = verdicts else {
+        roots.iter().for_each(|root| repairer.sync.schedule().postpone(peer, root.tree, Instant::now(), jitter()));
+        return false;
     };
 
     let mut differ = Vec::new();
@@ -157,8 +155,9 @@ async fn sync_tree(exchange: &Exchange<'_>, tree: TreeId) {
     };
     drop((guard, work));
 
+    exchange.track(tree, &outcome);
     let verdict = outcome.unwrap_or_else(|error| {
-        log_failure(repairer, peer, tree, &error);
+        report_rejections(repairer, peer, tree, &error);
         RootVerdict::Differs
     });
 
@@ -173,18 +172,16 @@ async fn sync_tree(exchange: &Exchange<'_>, tree: TreeId) {
     }
 }
 
-/// Logs a failed exchange. If records were rejected, retries may keep failing, so this logs a warning, but only once
-/// per peer and tree.
-fn log_failure(repairer: &Repairer, peer: NodeId, tree: TreeId, error: &SyncError) {
+/// Counts the records that an exchange has rejected. Retries may keep failing, so this logs a warning only once per peer
+/// and tree.
+fn report_rejections(repairer: &Repairer, peer: NodeId, tree: TreeId, error: &SyncError) {
     let TreeId { partition, copies } = tree;
     if let SyncError::Records(count, _) = error {
         repairer.meters.sync_rejected.count(*count);
         if repairer.sync.record_rejection(peer, tree, true) {
             tracing::warn!(%peer, %partition, %copies, %error, "replicas differ because records were rejected; will retry without further warnings");
-            return;
         }
     }
-    tracing::debug!(%peer, %partition, %copies, %error, "anti-entropy exchange failed; will retry");
 }
 
 /// Schedules the next comparison according to the verdict. `root` is the compared root, if known.
