@@ -444,6 +444,10 @@ impl Batch<'_> {
         }
 
         let Evaluation { outcomes, new, id } = self.evaluate(round, &local.state, |_, _| History::New).await?;
+        if is_overwrite && !matches!(outcomes[0], Outcome::Written(_)) {
+            // The overwrite was overdue, so the other operations have run on a base whose values were not read.
+            return Ok(Progress::NeedsFullRound);
+        }
         let Some(new) = new else {
             return match round.confirm(&local).await {
                 Ok(()) => Ok(Progress::Decided(Decision::unchanged(outcomes, local.bytes, &local.state))),
@@ -555,6 +559,7 @@ impl Batch<'_> {
             let empty = Siblings::new();
             if let Evaluation { outcomes, new: Some(new), id } =
                 self.evaluate(round, &empty, |_, _| History::New).await?
+                && matches!(outcomes[0], Outcome::Written(_))
             {
                 let state = self.apply(&empty, ballot, new)?;
                 return self.commit(round, round.propose(state, Ballot::NONE, None), id, outcomes).await;
