@@ -10,7 +10,7 @@
 //!   proposal, and ends with the proposal's *own* requests, which are the requests that the proposal applies.
 //! - `request` is not a real request ID. Its `client` is the number of own requests. Its `sequence` is the ballot if
 //!   the proposal contains an overwrite. If not, it is the time of the key's last overwrite, marked with
-//!   [`READ_MODIFY_WRITE`].
+//!   [`READ_MODIFY_WRITE`], or the time of the key's creation, marked with [`CREATED`] as well.
 
 use std::fmt;
 
@@ -26,6 +26,9 @@ use crate::model::version::siblings::{Siblings, Version};
 
 /// The bit that marks the `request.sequence` of a proposal as a timestamp. Neither ballots nor timestamps reach it.
 const READ_MODIFY_WRITE: u64 = 1 << 62;
+/// Marks a read-modify-write whose key had no record when an earlier read-modify-write created it.
+const CREATED: u64 = 1 << 61;
+const STAMP_MASK: u64 = CREATED - 1;
 
 /// A Paxos ballot. Zero means "no proposal".
 ///
@@ -80,15 +83,21 @@ pub struct NewValue {
 }
 
 impl Version {
-    /// Returns the timestamp of the last overwrite that this version contains or builds on.
+    /// Checks whether this version is a read-modify-write that must be ordered before its sibling `other`.
     ///
     /// An overwrite at `local-quorum` or with a sloppy quorum bypasses consensus, so a read-modify-write can miss it.
     /// If the two were ordered by their own timestamps, a later `EXPIRE` would bring back the value that the overwrite
     /// replaced. As in Gryff (Burke, Cheng and Lloyd, NSDI 2020), a read-modify-write is therefore ordered directly
     /// after the value that it read. Its `stamp` is still the time of the write, on which watches and garbage
     /// collection rely.
-    pub(super) fn overwritten_at(&self) -> Stamp {
-        if self.is_read_modify_write() { Stamp(self.request.sequence & !READ_MODIFY_WRITE) } else { self.stamp }
+    pub(super) fn has_missed(&self, other: &Self) -> bool {
+        if !self.is_read_modify_write() || other.is_proposal() {
+            return false;
+        }
+        // A version that was already dead when the key was created agrees with what the creator has read. It may be a
+        // record that only some owners have garbage collected so far.
+        let since = Stamp(self.request.sequence & STAMP_MASK);
+        other.stamp >= since || self.request.sequence & CREATED != 0 && other.is_live(since.wall_ms())
     }
 
     fn is_read_modify_write(&self) -> bool {
@@ -145,8 +154,11 @@ impl Siblings {
         let sequence = if is_overwrite {
             ballot.0
         } else {
-            let overwritten_at = self.winner().map_or(Stamp::default(), Version::overwritten_at);
-            READ_MODIFY_WRITE | overwritten_at.0.min(READ_MODIFY_WRITE - 1)
+            match self.winner() {
+                Some(read) if read.is_read_modify_write() => read.request.sequence,
+                Some(read) => READ_MODIFY_WRITE | read.stamp.0.min(STAMP_MASK),
+                None => READ_MODIFY_WRITE | CREATED | stamp.0.min(STAMP_MASK),
+            }
         };
         let request = RequestId { client: requests.len() as u64, sequence };
         Self::assemble(seen, vec![Version { dot: ballot.dot(), stamp, request, expires_at, value, supersedes }])
@@ -368,6 +380,14 @@ mod tests {
         let mut missed = Siblings::new();
         put_after(&Siblings::new(), &mut missed, 5);
         assert_eq!(latest(&merged(&missed, &modify(&propose(&Siblings::new(), 1, 1), 2, 2))), "2");
+    }
+
+    #[test]
+    fn partly_collected_tombstone_does_not_hide_new_key() {
+        let mut tombstone = Siblings::new();
+        let delete = NewVersion { request: id(1), after: Vec::new(), stamp: Stamp(1), expires_at: None, value: None };
+        tombstone.put(&Context::new(), delete, WRITER, 0);
+        assert_eq!(latest(&merged(&tombstone, &modify(&modify(&Siblings::new(), 1, 2), 2, 3))), "3");
     }
 
     #[test]

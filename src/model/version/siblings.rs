@@ -195,13 +195,14 @@ impl Siblings {
     }
 
     /// Returns the timestamp by which readers order a version among its siblings. It is the version's own timestamp,
-    /// except for a read-modify-write that missed an overwrite. That version is ordered by the value that it read, so
-    /// that it does not undo the overwrite (see [`Version::overwritten_at`]).
+    /// except that a read-modify-write is ordered just before the first overwrite that it has missed.
     pub fn visible_stamp(&self, version: &Version) -> Stamp {
-        let overwritten_at = version.overwritten_at();
-        // A version that was restored from the backup of another cluster is not an overwrite of this cluster's value.
-        let is_missed = |other: &Version| !other.is_proposal() && !other.is_imported() && other.stamp >= overwritten_at;
-        if overwritten_at < version.stamp && self.current().any(is_missed) { overwritten_at } else { version.stamp }
+        // A version that was restored from a backup is older than the writes that it was merged with.
+        let missed = self
+            .versions
+            .iter()
+            .filter(|other| version.has_missed(other) && !self.is_replaced(other) && !other.is_imported());
+        missed.map(|other| Stamp(other.stamp.0.saturating_sub(1))).fold(version.stamp, Stamp::min)
     }
 
     /// Returns whether the key looks absent only because a value has expired. A node with another clock may still see
