@@ -77,6 +77,22 @@ fn native_reads_decide_expiry() {
     });
 }
 
+/// Redis clients see only the newer of two siblings, which is the one that has expired.
+#[test]
+fn delete_decides_expiry_of_newest_sibling() {
+    simulate(1, 0.0, |simulation| async move {
+        let mut cluster = start(simulation, three_nodes()).await;
+        let client = cluster.pinned(1, 2).await;
+        client.put("key", "older", PutOptions::default()).await.unwrap();
+        client.put("key", "newer", PutOptions { ttl: Some(millis(30_000)), ..PutOptions::default() }).await.unwrap();
+        sleep(millis(100)).await;
+
+        cluster.skew(1, SKEW_MS);
+        assert_eq!(call(&cluster, 1, "DEL key").await, Reply::Integer(0));
+        assert_gone(&cluster, "key", "DEL").await;
+    });
+}
+
 /// All clocks agree, and the keys expire during each step of a renewal.
 #[test]
 fn renewal_in_flight_does_not_revive_key() {

@@ -213,6 +213,24 @@ fn distant_client_reads_in_one_round_trip() {
 }
 
 #[test]
+fn direct_reads_leave_expiry_to_a_coordinator() {
+    simulate(1, 0.0, |simulation| async move {
+        let mut cluster = start(simulation).await;
+        let client = distant_client(&cluster).await;
+        let mut redis = cluster.listeners.connection(1);
+        assert!(!redis.call("PEXPIRE k0 100").await.is_error());
+        sleep(8 * ROUND_TRIP + Duration::from_millis(100)).await;
+
+        let direct_before = cluster.metric(3, "dynamomini_direct_gets_total").await;
+        assert!(!client.get("k0").await.unwrap().exists());
+        assert!(cluster.metric(3, "dynamomini_direct_gets_total").await > direct_before);
+
+        (1..=3).for_each(|node| cluster.skew(node, -60_000));
+        assert!(!client.get("k0").await.unwrap().exists(), "the value returned when the clocks were set back");
+    });
+}
+
+#[test]
 fn direct_reads_never_return_a_stale_copy() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = start(simulation).await;

@@ -43,8 +43,11 @@ pub(crate) async fn direct_get(
     let decode = |record| coordinator.replica.decode(&storage_key.key, record);
     let state = stored.as_ref().map_or_else(|| Ok(Siblings::new()), decode)?;
     let conflict = policy(&view, &namespace)?.conflict;
+    let wall_ms = coordinator.env.wall_ms();
+    if state.has_expired(conflict, wall_ms) {
+        return Err(ServeError::Unavailable("the key has expired, and a coordinator must delete it".to_owned()));
+    }
     let is_small = stored.as_ref().is_none_or(|record| record.len() <= limits::DIRECT_READ_BYTES_MAX);
-    let read =
-        (is_primary || is_small).then(|| get::to_get_result(conflict, &location, &state, coordinator.env.wall_ms()));
+    let read = (is_primary || is_small).then(|| get::to_get_result(conflict, &location, &state, wall_ms));
     Ok(DirectRead { digest: stored.as_deref().and_then(record::digest), read })
 }

@@ -134,10 +134,10 @@ impl Evaluator<'_> {
     /// Deletes the key if its value has expired. This precedes every look at the value. The proposal then
     /// contains the tombstone, so no node can read or renew a value that an operation has reported as absent.
     fn expire(&mut self) {
-        let Environment { policy, now_ms, .. } = self.environment;
+        let now_ms = self.environment.now_ms;
         let has_expired = match &self.written {
             Some(written) => written.entry.as_ref().and_then(|entry| entry.expires_at).is_some_and(|at| at <= now_ms),
-            None => self.base.has_expired(policy.conflict, now_ms),
+            None => self.base.has_expired(ConflictPolicy::LastWriteWins, now_ms),
         };
         if has_expired {
             self.written = Some(Written { entry: None, has_request_id: false });
