@@ -442,7 +442,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     self.update_subscriber(command);
                 }
             }
-            Run::Keyless(run) => self.end_call(call, run(&args, self.session.server.scripts.clock.next_us()).into()),
+            Run::Keyless(run) => {
+                self.end_call(call, run(&args, dispatch::keyless_time(&self.session.server, command)).into())
+            }
             _ => {
                 match rate_limit::admit(&self.session.server, &self.session.state, command.keys_of(&args), claim.bytes)
                 {

@@ -6,12 +6,11 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use crate::common::limits;
-use crate::net::Permission;
-use crate::resp::commands::keys;
 use crate::resp::eval;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
+use crate::resp::server::Server;
 use crate::resp::table::{Command, Run};
 use crate::resp::update::{KeyState, Put};
 use crate::wire::command::Expiry;
@@ -22,7 +21,7 @@ pub(super) fn run(command: &'static Command, scope: CommandScope, args: Args) ->
     match command.run {
         Run::Async(run) | Run::Composite(run, _) => run(scope, args),
         Run::Script => Box::pin(eval::eval(scope, args)),
-        Run::Keyless(run) => Box::pin(async move { run(&args, scope.server.scripts.clock.next_us()) }),
+        Run::Keyless(run) => Box::pin(async move { run(&args, keyless_time(&scope.server, command)) }),
         Run::Read(read) => Box::pin(async move {
             let current = scope.read(&args[1]).await?;
             scope.server.stats.record_lookup(current.value.is_some());
@@ -42,12 +41,7 @@ pub(super) fn run(command: &'static Command, scope: CommandScope, args: Args) ->
             let sources: Vec<Bytes> = command.keys_of(&args).skip(1).cloned().collect();
             let value = compute(&args, scope.read_all(&sources).await?)?;
             let size = Reply::count(value.len());
-            if value.is_empty() && scope.validate(&args[1], &[Permission::Get]).is_ok() {
-                // Unlike an overwrite, this writes nothing if the key is absent, and so does not end a `WATCH`.
-                keys::delete(&scope, &args[1]).await?;
-            } else {
-                scope.set(&args[1], value, Expiry::NamespaceDefault).await?;
-            }
+            scope.set(&args[1], value, Expiry::NamespaceDefault).await?;
             Ok(size)
         }),
         Run::Put(parse) => Box::pin(async move { put(&scope, &args[1], parse(&args, scope.now_ms())?).await }),
@@ -60,6 +54,11 @@ pub(super) fn run(command: &'static Command, scope: CommandScope, args: Args) ->
             Err(CommandError::err(format!("'{}' can only run directly on a client connection", command.name)))
         }),
     }
+}
+
+/// Returns the time in microseconds for a command without a key. Only `TIME` uses it, and reading the clock takes a lock.
+pub(super) fn keyless_time(server: &Server, command: &Command) -> u64 {
+    if command.name == "time" { server.scripts.clock.next_us() } else { 0 }
 }
 
 /// Returns the state of each key argument. If they all name the same key, they all get the same state.

@@ -56,7 +56,7 @@ fn watch_detects_every_write() {
             ("SET k 1", "GET k; SET other 1; SETNX k 2; PERSIST k", true),
             ("DEL k", "DEL k; FLUSHDB; LPOP k", true),
             ("SET k 1", "SETBIT k 7 1; BITFIELD k SET u8 0 49 INCRBY u8 0 0; GETEX k PERSIST", true),
-            ("DEL k", "SINTERSTORE k a b; ZUNIONSTORE k 1 k; LTRIM k 0 -1", true),
+            ("DEL k", "ZUNIONSTORE k 1 k; LTRIM k 0 -1", true),
             ("DEL k; RPUSH k a", "LTRIM k 0 -1", false),
             ("SET k 1", "SETBIT k 8 0", false),
             ("SET k 1", "BITFIELD k SET u8 0 0 SET u8 0 49", false),

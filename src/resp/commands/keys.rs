@@ -61,7 +61,7 @@ pub(in crate::resp) async fn del(scope: CommandScope, args: Args) -> CommandResu
 }
 
 /// Deletes a key. Returns whether it existed.
-pub(in crate::resp) async fn delete(scope: &CommandScope, key: &Bytes) -> Result<bool, CommandError> {
+async fn delete(scope: &CommandScope, key: &Bytes) -> Result<bool, CommandError> {
     if scope.writes_locally(key) {
         // Counting the key atomically would need the other sites. Delete it even if it seems absent, because the read
         // may use a smaller quorum than the write.
