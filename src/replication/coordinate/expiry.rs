@@ -11,9 +11,9 @@ use tokio::time::Instant;
 
 use crate::model::types::{Condition, ConflictPolicy};
 use crate::model::version::Siblings;
-use crate::replication::coordinate::Coordinator;
-use crate::replication::coordinate::get::{self, ReadLevel};
+use crate::placement::quorum::Quorum;
 use crate::replication::coordinate::scope::RequestScope;
+use crate::replication::coordinate::{Coordinator, consensus_read};
 use crate::replication::replica::locator::KeyLocation;
 use crate::wire::consensus::{Applied, Operation, Write};
 use crate::wire::rpc::{KeyContext, KeyRead, ServeError};
@@ -23,7 +23,8 @@ pub(super) struct ExpiredRead<'a> {
     pub(super) location: &'a KeyLocation,
     /// The conflict policy of the namespace.
     pub(super) conflict: ConflictPolicy,
-    pub(super) level: ReadLevel,
+    /// The quorum of the read.
+    pub(super) needed: Quorum,
     /// Whether the read must be answered even if the key cannot be deleted, as with a sloppy quorum.
     pub(super) is_sloppy: bool,
 }
@@ -56,7 +57,7 @@ impl ExpiredRead<'_> {
                 Ok(context) => return Ok(KeyRead { context, ..read }),
                 // The key was renewed, replaced or deleted in the meantime.
                 Err(ServeError::Condition(_)) => {
-                    match get::read_by_consensus(coordinator, &self.location.storage_key, self.level, scope).await {
+                    match consensus_read::read(coordinator, &self.location.storage_key, self.needed, scope).await {
                         Ok(current) => {
                             state = current;
                             continue;
@@ -92,7 +93,8 @@ impl ExpiredRead<'_> {
             context: context.clone(),
             sees_newest_only: false,
         });
-        let applied = get::submit(coordinator, &self.location.storage_key, delete, self.level, scope).await?;
+        let applied =
+            consensus_read::submit(coordinator, &self.location.storage_key, delete, self.needed, scope).await?;
         let Applied::Written { ballot, is_current, .. } = applied else {
             return Err(ServeError::Internal("a write returned an unexpected result type".to_owned()));
         };

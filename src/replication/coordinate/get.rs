@@ -21,16 +21,18 @@ use tracing::Span;
 use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, PeerError, empty_response};
 use crate::model::record;
-use crate::model::types::{ConflictPolicy, Namespace, NamespacePolicy, NodeId, TraceId};
+use crate::model::types::{ConflictPolicy, NamespacePolicy, NodeId, TraceId};
 use crate::model::version::{Siblings, Version, request_ids};
-use crate::placement::quorum::{Quorum, SiteMajorities};
+use crate::placement::quorum::Quorum;
 use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::consensus::{self, Availability};
 use crate::replication::coordinate::expiry::ExpiredRead;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, dedup, policy, quorum, quorum_error, ring, timed_out};
+use crate::replication::coordinate::{
+    Coordinator, consensus_read, dedup, policy, quorum, quorum_error, ring, timed_out,
+};
 use crate::replication::quorum::{GetQuorum, GetStep, ReplicaFailure, Role};
 use crate::replication::replica::locator::{KeyLocation, Owners, key_ref};
 use crate::replication::replica::stored::decode_one;
@@ -38,7 +40,6 @@ use crate::replication::replica::{Apply, check_keyspace};
 use crate::replication::stats::Stage;
 use crate::storage::{StorageKey, StoredValue};
 use crate::wire::blob::Blob;
-use crate::wire::consensus::{Applied, Operation, Submission};
 use crate::wire::rpc::{self, Fetched, GetRequest, KeyContext, KeyRead, ReplicaWrite, ServeError, SiblingInfo, Verb};
 
 /// The number of a request's keys that are read concurrently.
@@ -134,7 +135,7 @@ pub(super) async fn respond(
         let level = ReadLevel::strongest(coordinator, view, request, location.position, needed)?;
         if matches!(level.mode, ReadMode::Linearizable | ReadMode::Joint) {
             let is_sloppy = policy.sloppy && !request.strict;
-            let read = ExpiredRead { location, conflict: policy.conflict, level, is_sloppy };
+            let read = ExpiredRead { location, conflict: policy.conflict, needed, is_sloppy };
             return Box::pin(read.finish(coordinator, state, scope, to_result)).await;
         }
     }
@@ -293,7 +294,7 @@ pub(super) async fn read(
     scope: RequestScope<'_>,
 ) -> Result<Siblings, ServeError> {
     if level.mode == ReadMode::Joint {
-        return Box::pin(read_by_consensus(coordinator, storage_key, level, scope)).await;
+        return Box::pin(consensus_read::read(coordinator, storage_key, level.needed, scope)).await;
     }
 
     if !level.needed.needs_several_sites() {
@@ -396,7 +397,7 @@ async fn finish_read(
     }
     if level.is_confirmed() {
         drop(quorum_read);
-        return Box::pin(read_by_consensus(coordinator, storage_key, level, scope)).await;
+        return Box::pin(consensus_read::read(coordinator, storage_key, level.needed, scope)).await;
     }
 
     // Either the replicas differ, or the replica that was asked for the full record failed. Fetch full records,
@@ -408,44 +409,6 @@ async fn finish_read(
     let full = QuorumRead::start(coordinator, storage_key, scope, level, rtt, &first, true);
     // Boxed to keep the future small, because most reads never get here.
     Box::pin(full.merge_and_repair(owners())).await
-}
-
-/// Reads a key through its proposer.
-pub(super) async fn read_by_consensus(
-    coordinator: &Arc<Coordinator>,
-    storage_key: &StorageKey,
-    level: ReadLevel,
-    scope: RequestScope<'_>,
-) -> Result<Siblings, ServeError> {
-    let started = Instant::now();
-    let applied = submit(coordinator, storage_key, Operation::Read, level, scope).await;
-    coordinator.record_stage(scope.stages, Stage::GetMerge, started);
-    match applied? {
-        Applied::Read(None) => Ok(Siblings::new()),
-        Applied::Read(Some(record)) => {
-            record::decode(coordinator.locator.hash(), &storage_key.key, &record.0).map_err(|error| {
-                ServeError::Unavailable(format!("the record that the replicas agreed on is unreadable: {error}"))
-            })
-        }
-        _ => Err(ServeError::Internal("a read returned an unexpected result type".to_owned())),
-    }
-}
-
-/// Submits an operation to consensus on behalf of a read, with the quorum of that read.
-pub(super) async fn submit(
-    coordinator: &Arc<Coordinator>,
-    storage_key: &StorageKey,
-    operation: Operation,
-    level: ReadLevel,
-    scope: RequestScope<'_>,
-) -> Result<Applied, ServeError> {
-    let (namespace, key): (Namespace, Bytes) = record::split_namespaced_key(&storage_key.key)
-        .ok_or_else(|| ServeError::Internal("a key has no namespace".to_owned()))?;
-    let majority = Quorum::any(policy(&coordinator.view(), &namespace)?.n / 2 + 1);
-    let replicas = consensus::extra_replicas(level.needed, majority);
-    let sites = if level.needed.is_per_site() { SiteMajorities::Each } else { SiteMajorities::None };
-    let submission = Submission { namespace, key: Blob(key), operation, replicas, sites, sloppy: false, age_ms: 0 };
-    consensus::run(coordinator, submission, None, scope).await
 }
 
 /// Returns the nodes to query in order of preference: this node, nearby owners, recently unresponsive owners, fallback

@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | put | `put` | `put_context`, `key_write`, `fanout`; `overwrite` and `peer_read` for special cases |
 //! | overwrite, conditional write, command | `consensus` | `consensus_queue`, `accepts` |
-//! | get | `get` | `fast_get`, `digests`, `hedge`, `expiry`; `direct_get` serves clients that coordinate a read themselves |
+//! | get | `get` | `fast_get`, `digests`, `hedge`, `consensus_read`, `expiry`; `direct_get` serves clients that coordinate a read themselves |
 //! | scan, watch | `scan`, `changes` | |
 //! | backup, restore | `records`, `restore` | |
 //!
@@ -16,6 +16,7 @@ mod accepts;
 mod changes;
 pub(crate) mod consensus;
 mod consensus_queue;
+mod consensus_read;
 mod coordinator;
 pub(crate) mod dedup;
 mod digests;
