@@ -171,6 +171,12 @@ pub(super) fn limit(args: &[Bytes]) -> Result<usize, CommandError> {
     }
 }
 
+/// Returns whether `count` arguments satisfy an arity. A negative arity `-n` means at least `n`.
+pub(super) fn matches_arity(arity: i32, count: usize) -> bool {
+    let count = i32::try_from(count).unwrap_or(i32::MAX);
+    if arity < 0 { count >= -arity } else { count == arity }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -688,7 +688,7 @@ fn find_command(args: &Args) -> Result<&'static Command, CommandError> {
     if !command.accepts_arity(args.len()) {
         return Err(CommandError::wrong_arity(command.name));
     }
-    subcommands::check(command, args).map_err(|mistake| mistake.error(command, &args[1]))?;
+    subcommands::check(command.name, args).map_err(|mistake| mistake.error(command.name, &args[1]))?;
     Ok(command)
 }
 

@@ -154,7 +154,7 @@ impl CommandHost {
         })?;
 
         let publishes = channel_kind(command).is_some();
-        let mistake = subcommands::check(command, args).err();
+        let mistake = subcommands::check(command.name, args).err();
         if mistake == Some(Mistake::Unknown) {
             Err(CommandError::err(UNKNOWN))
         } else if mistake.is_some() || !command.accepts_arity(args.len()) {

@@ -3,9 +3,8 @@
 
 use bytes::Bytes;
 
-use crate::resp::args::is;
+use crate::resp::args::{is, matches_arity};
 use crate::resp::reply::CommandError;
-use crate::resp::table::{self, Command};
 
 /// A mistake in a subcommand.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,26 +15,26 @@ pub(super) enum Mistake {
 
 impl Mistake {
     /// Returns the error for a client that has sent `subcommand`.
-    pub(super) fn error(self, command: &Command, subcommand: &[u8]) -> CommandError {
+    pub(super) fn error(self, command: &str, subcommand: &[u8]) -> CommandError {
         let subcommand = String::from_utf8_lossy(subcommand);
         match self {
             Self::Unknown => CommandError::err(format!(
                 "unknown subcommand '{subcommand:.128}'. Try {} HELP.",
-                command.name.to_uppercase()
+                command.to_uppercase()
             )),
-            Self::WrongArity => CommandError::wrong_arity(&format!("{}|{}", command.name, subcommand.to_lowercase())),
+            Self::WrongArity => CommandError::wrong_arity(&format!("{command}|{}", subcommand.to_lowercase())),
         }
     }
 }
 
 /// Checks the subcommand in `args[1]`, if the command takes one.
-pub(super) fn check(command: &Command, args: &[Bytes]) -> Result<(), Mistake> {
-    let (known @ [_, ..], Some(given)) = (of(command.name), args.get(1)) else { return Ok(()) };
+pub(super) fn check(command: &str, args: &[Bytes]) -> Result<(), Mistake> {
+    let (known @ [_, ..], Some(given)) = (of(command), args.get(1)) else { return Ok(()) };
     let (_, arity) = known.iter().find(|(name, _)| is(given, name)).ok_or(Mistake::Unknown)?;
-    if table::matches_arity(*arity, args.len()) { Ok(()) } else { Err(Mistake::WrongArity) }
+    if matches_arity(*arity, args.len()) { Ok(()) } else { Err(Mistake::WrongArity) }
 }
 
-/// Returns the subcommands of a command, each with its arity as in [`Command::arity`]. The list includes the
+/// Returns the subcommands of a command, each with an arity that counts all arguments. The list includes the
 /// subcommands of Redis that are not supported, so that the command's handler can explain the alternative.
 #[rustfmt::skip]
 pub(super) fn of(command: &str) -> &'static [(&'static str, i32)] {

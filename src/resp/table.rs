@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use crate::resp::args::{integer, is};
+use crate::resp::args::{integer, is, matches_arity};
 use crate::resp::commands::{
     bitfield, bits, dump, expiry, hashes, joins, keyless, keys, lcs, lists, ranges, scores, sets, strings,
 };
@@ -197,12 +197,6 @@ impl Command {
             Reply::Array(Vec::new()),
         ])
     }
-}
-
-/// Returns whether `count` arguments satisfy an arity as in [`Command::arity`].
-pub(super) fn matches_arity(arity: i32, count: usize) -> bool {
-    let count = i32::try_from(count).unwrap_or(i32::MAX);
-    if arity < 0 { count >= -arity } else { count == arity }
 }
 
 /// Looks up a command by name, ignoring case.
