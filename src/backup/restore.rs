@@ -27,7 +27,6 @@ use crate::model::hash::ClusterHash;
 use crate::model::keyspace::Keyspace;
 use crate::model::record;
 use crate::model::types::{Consistency, Namespace};
-use crate::model::version::Ballot;
 use crate::storage;
 use crate::wire::backup::{BackupReply, BackupRequest, MergeRequest};
 use crate::wire::blob::Blob;
@@ -269,12 +268,13 @@ impl Batcher<'_> {
         let [from, to] = [&self.reader.metadata.keyspaces, self.keyspaces]
             .map(|keyspaces| keyspaces.get(&name).cloned().unwrap_or_else(|| Keyspace::configured(&name)));
 
-        let record = if !self.originals.contains(&name) && (state.ballot() > Ballot::NONE || from != to) {
+        let record = if !self.originals.contains(&name) {
             // Ballots and counters order writes only within the cluster and the keyspace that issued them, so they must
             // not be compared with those of the target.
             let lineage = self.reader.metadata.lineages.first().map_or("", String::as_str);
             let origin = self.reader.hash.checksum(lineage.as_bytes(), &[]);
-            record::encode(&self.target_hash, &storage_key, &state.imported_from(origin).moved(&from, &to))
+            let state = state.imported_from(origin).moved(&from, &to).marked_as_restored();
+            record::encode(&self.target_hash, &storage_key, &state)
         } else if self.reader.hash == self.target_hash {
             record
         } else {

@@ -103,11 +103,6 @@ impl Version {
     fn is_read_modify_write(&self) -> bool {
         self.is_proposal() && self.request.sequence & READ_MODIFY_WRITE != 0
     }
-
-    /// Checks whether the version comes from [`Siblings::imported_from`].
-    pub(super) fn is_imported(&self) -> bool {
-        self.dot.actor.node == Actor::REGISTER.node && !self.is_proposal()
-    }
 }
 
 impl Siblings {
@@ -392,7 +387,7 @@ mod tests {
 
     #[test]
     fn restored_value_does_not_hide_later_read_modify_write() {
-        let restored = propose(&Siblings::new(), 5, 1).imported_from(3);
+        let restored = propose(&Siblings::new(), 5, 1).imported_from(3).marked_as_restored();
         assert_eq!(latest(&merged(&restored, &modify(&Siblings::new(), 1, 2))), "2");
     }
 

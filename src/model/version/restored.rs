@@ -9,7 +9,8 @@ use crate::model::version::context::Context;
 use crate::model::version::dot::{Actor, Dot};
 use crate::model::version::siblings::{Siblings, Version};
 
-/// The count of this actor is the latest timestamp of any version that was restored after its garbage collection.
+/// The count of this actor is the latest timestamp of any version that was restored after its garbage collection, or
+/// from another cluster or keyspace.
 const RESTORED: Actor = Actor { node: NodeId(0), epoch: Epoch(u64::MAX) };
 /// This actor marks a key of which a replica has lost its record.
 const LOST: Actor = Actor { node: NodeId(0), epoch: Epoch(u64::MAX - 1) };
@@ -30,7 +31,8 @@ impl Siblings {
     }
 
     /// Exempts the current versions from deduplication. Replicas remember the requests of deleted versions for longer
-    /// than their tombstones, and would otherwise drop a restored version as a delayed duplicate.
+    /// than their tombstones, and would otherwise drop a restored version as a delayed duplicate. The versions also no
+    /// longer count as overwrites that a read-modify-write has missed (see [`Self::visible_stamp`]).
     #[must_use]
     pub fn marked_as_restored(self) -> Self {
         let mut mark = Context::new();
@@ -120,7 +122,7 @@ mod tests {
         let imported = |number: u64| {
             let (value, requests) =
                 (Some(Bytes::from(number.to_string())), vec![RequestId { client: 9, sequence: number }]);
-            let new = NewValue { value, expires_at: None, requests, seen: Context::new() };
+            let new = NewValue { value, expires_at: None, requests, seen: Context::new(), is_overwrite: true };
             Siblings::new().propose(Ballot(number), new, 0).imported_from(5).moved(&keyspace(number), &keyspace(3))
         };
         assert_eq!(merged_values([imported(1), imported(2)]), ["1", "2"]);

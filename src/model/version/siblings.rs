@@ -201,7 +201,7 @@ impl Siblings {
         let missed = self
             .versions
             .iter()
-            .filter(|other| version.has_missed(other) && !self.is_replaced(other) && !other.is_imported());
+            .filter(|other| version.has_missed(other) && !self.is_replaced(other) && !self.is_restored(other));
         missed.map(|other| Stamp(other.stamp.0.saturating_sub(1))).fold(version.stamp, Stamp::min)
     }
 
