@@ -440,6 +440,8 @@ impl EngineCore {
     /// Removes the loss marker, a file that exists while the store is missing records. Call this after the lost records
     /// have been repaired.
     pub(super) fn mark_repaired(&self) -> Result<(), StoreError> {
+        // Notice an acceptance that has raced with the repair. Otherwise its marker would apply to a later loss.
+        self.poll_loss_markers().map_err(|error| unavailable(&error))?;
         // The repairs must be durable before the marker is gone.
         self.flush()?;
         let mut log = self.writer();

@@ -100,9 +100,11 @@ impl OpenParams {
         let is_loss_accepted = is_marked(loss::ACCEPTED_FILE_NAME)?;
         let (trailer, warnings) = self.decide_epoch(&recovered, &saved);
 
-        let Recovered { log, shared, trailer: last, has_lost_frames, .. } = recovered;
+        // An unreadable last frame looks like a torn write, although it may have been synced.
+        let may_have_lost_frames = recovered.has_lost_frames || recovered.may_have_unreadable_frames();
+        let Recovered { log, shared, trailer: last, .. } = recovered;
         let saved = if let PositionFileState::Valid(saved) = &saved { Some(saved) } else { None };
-        let synced = last.filter(|last| last.synced && !has_lost_frames).map(|last| last.position);
+        let synced = last.filter(|last| last.synced && !may_have_lost_frames).map(|last| last.position);
         let epoch_before_machine_crash = match epoch::decide(synced.as_ref(), saved, true) {
             EpochDecision::Keep(before) if before != trailer.position.epoch => Some(before),
             EpochDecision::Keep(_) | EpochDecision::Renew(_) => None,

@@ -181,10 +181,6 @@ enum Assessment {
 /// already known to have lost writes.
 async fn assess_store(repairer: &Repairer) -> Option<Checkpoint> {
     let began = Instant::now();
-    let view = repairer.view();
-    let owns_data = view.layout().current.has(&view.info().node);
-    drop(view);
-
     let mut seen = Observations::default();
     loop {
         seen.collect(repairer).await;
@@ -198,6 +194,7 @@ async fn assess_store(repairer: &Repairer) -> Option<Checkpoint> {
         // An empty store is a first start only if no member remembers the node. Members that have lost their own disks
         // remember nothing either, so even a majority proves nothing. A node that has yet to join is the exception: it
         // owns nothing that it could have lost, and a majority is enough to admit it.
+        let owns_data = repairer.view().layout().current.has(&repairer.own_name());
         let may_be_new = awaited::unreported(repairer).is_empty() || !owns_data && seen.has_majority(repairer);
         let assessment = try_assess_store(repairer, &seen, may_be_new).await;
         track("read or write the startup checkpoint", "", &assessment);
