@@ -22,7 +22,7 @@ use crate::backup::namespaces::NamespaceSurvey;
 use crate::backup::plan::{Plan, plan};
 use crate::backup::progress::{Progress, fraction_before};
 use crate::backup::writer::{BackupSize, BackupWriter, DirWriter};
-use crate::backup::{BackupMetadata, Entry, ResumePoint, Scope, lineage, namespaces, waiting};
+use crate::backup::{BackupMetadata, Entry, ResumePoint, Scope, lineage, namespaces, recreate, waiting};
 use crate::client::Client;
 use crate::common::env::Env;
 use crate::model::record;
@@ -83,7 +83,7 @@ pub(crate) async fn create(
     let (mut settings, mut site_copies) = (BTreeMap::new(), BTreeMap::new());
     for (name, policy) in view.info().namespaces.iter().filter(|(name, _)| namespaces.contains(name)) {
         let copies = view.layout().last_placement().site_copies(name, policy.n);
-        settings.insert(name.clone(), policy.with_copies(copies.default));
+        settings.insert(name.clone(), recreate::with_copies(policy, copies.default));
         site_copies.insert(name.clone(), copies.overrides);
     }
     let NamespaceSurvey { mut keyspaces, mut rate_limits, configured_elsewhere } =

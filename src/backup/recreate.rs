@@ -8,7 +8,7 @@ use anyhow::bail;
 use crate::backup::BackupMetadata;
 use crate::client::Client;
 use crate::common::escape::join;
-use crate::model::types::{Namespace, NamespacePolicy, RateLimit, Site};
+use crate::model::types::{Consistency, Namespace, NamespacePolicy, RateLimit, Site};
 use crate::placement::catalog::NamespaceSettings;
 use crate::placement::site_copies::SiteCopies;
 use crate::placement::view::ClusterView;
@@ -79,7 +79,7 @@ impl NewNamespace {
             overrides.sort_by_key(|(_, n)| Reverse(**n));
             new.copies.extend(overrides.into_iter().map(|(site, n)| (Some(site.clone()), *n)));
         }
-        let policy = policy.with_copies(new.n.unwrap_or(saved.default));
+        let policy = with_copies(policy, new.n.unwrap_or(saved.default));
         new.settings = settings(&policy, metadata.rate_limits.get(name).copied());
         Ok(new)
     }
@@ -96,6 +96,18 @@ impl NewNamespace {
         let changes: String = self.copies.iter().map(set_copies).collect();
         format!("\n  dynamomini namespace create {name}{n}{flags}{changes}")
     }
+}
+
+/// Returns `policy` with `n` copies. A majority count for R or W that exceeds `n` becomes `quorum` or `all`, so that it is
+/// a majority again once the namespace has all its copies.
+pub(super) fn with_copies(policy: &NamespacePolicy, n: u8) -> NamespacePolicy {
+    let majority = policy.n / 2 + 1;
+    let convert = |level: Consistency| match level {
+        Consistency::Count(count) if level.within(n) != level && count == majority => Consistency::Quorum,
+        Consistency::Count(count) if level.within(n) != level && count > majority => Consistency::All,
+        level => level.within(n),
+    };
+    NamespacePolicy { n, r: convert(policy.r), w: convert(policy.w), ..policy.clone() }
 }
 
 /// Returns the settings that reproduce a policy and a rate limit. Without a rate limit, the limit is inherited.
@@ -133,4 +145,18 @@ fn exact_duration(duration: Duration) -> String {
     let millis = duration.as_millis();
     let (size, unit) = units.into_iter().find(|(size, _)| millis.is_multiple_of(*size)).unwrap_or((1, "ms"));
     format!("{}{unit}", millis / size)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fewer_copies_keep_majorities() {
+        let (r, w) = (Consistency::Count(2), Consistency::Count(3));
+        let policy = NamespacePolicy { n: 3, r, w, ..NamespacePolicy::default() };
+        let single = with_copies(&policy, 1);
+        assert_eq!((single.r, single.w), (Consistency::Quorum, Consistency::All));
+        assert_eq!(with_copies(&policy, 3), policy);
+    }
 }
