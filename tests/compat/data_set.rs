@@ -314,6 +314,6 @@ pub(crate) async fn check_revocation(cluster: &Cluster) {
     let file = |name: &str| cluster.dir().join("certs").join(name);
     let files = TlsFiles { ca: file("ca.crt"), cert: file("leaked.crt"), key: file("leaked.key") };
     let builder = Client::builder(TlsMaterial::load(&files).unwrap()).node(cluster.field(0, "quic"));
-    let error = builder.connect().await.err().expect("a revoked certificate was accepted").to_string();
+    let error = builder.connect().await.expect_err("a revoked certificate was accepted").to_string();
     assert!(error.contains("revoked"), "{error}");
 }

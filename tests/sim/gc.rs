@@ -81,8 +81,8 @@ fn single_node_collects_many_keys_within_15_minutes() {
 /// Returns a stopped cluster of three nodes. Node 1 has lost the record of the key "live", which is older than that
 /// node's garbage collection frontier.
 async fn stop_with_lost_record(simulation: Simulation) -> Cluster {
-    let setup =
-        Setup { nodes: 3, reap_after: Some(REAP_AFTER), durability: Some(Durability::EveryBatch), ..Setup::default() };
+    let durability = Some(Durability::EveryBatch);
+    let setup = Setup { nodes: 3, reap_after: Some(REAP_AFTER), durability, survives_crash: true, ..Setup::default() };
     let mut cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
     sleep(Duration::from_secs(10)).await;
     let client = cluster.client(1).await;
@@ -128,7 +128,9 @@ fn accepted_loss_does_not_remove_other_copies() {
         cluster.start_node(1).await;
         sleep(MINUTE).await;
         cluster.host(1).disk.accept_loss();
+        assert_eq!(cluster.abandon_awaited(1), [node(2), node(3)]);
         sleep(MINUTE).await;
+        assert_eq!(read(&cluster.pinned(1, 1).await, "live", Consistency::One).await.0, [""; 0]);
         for number in 2..=3 {
             cluster.start_node(number).await;
         }
