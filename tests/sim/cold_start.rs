@@ -72,6 +72,20 @@ async fn wait_until_ready(cluster: &Cluster) {
             sleep(Duration::from_millis(100)).await;
         }
     }
+
+    // A node announces the end of its recovery only after its store has stayed healthy for a few seconds.
+    let running: Vec<_> = cluster.running().into_iter().map(node).collect();
+    for number in cluster.running() {
+        loop {
+            let mut members = cluster.node(number).members().await.unwrap().members;
+            members.retain(|member| running.contains(&member.name) && member.storage != "ok");
+            if members.is_empty() {
+                break;
+            }
+            assert!(Instant::now() < deadline, "n{number}: {members:?}");
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
     sleep(Duration::from_secs(5)).await;
 }
 

@@ -130,7 +130,7 @@ fn accepted_loss_does_not_remove_other_copies() {
         cluster.host(1).disk.accept_loss();
         assert_eq!(cluster.abandon_awaited(1), [node(2), node(3)]);
         sleep(MINUTE).await;
-        assert_eq!(read(&cluster.pinned(1, 1).await, "live", Consistency::One).await.0, [""; 0]);
+        assert_eq!(read(&cluster.pinned(3, 1).await, "live", Consistency::One).await.0, [""; 0]);
         for number in 2..=3 {
             cluster.start_node(number).await;
         }
