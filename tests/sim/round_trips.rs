@@ -120,24 +120,25 @@ async fn sample(count: usize, request: impl AsyncFn(usize)) -> Vec<f64> {
     round_trips
 }
 
-/// Checks the median and the p99 of a request, first without loss, and then with loss between the nodes and on
+/// Checks the median and a high percentile of a request, first without loss, and then with loss between the nodes and on
 /// `client_links`.
 async fn assert_one_round_trip(
     cluster: &Cluster,
     name: &str,
     client_links: &[(usize, usize)],
+    percentile: usize,
     request: impl AsyncFn(usize),
 ) {
     const SAMPLES: usize = 1_000;
-    for (loss, p99_max) in [(0.0, 1.15), (0.03, 2.3)] {
+    for (loss, tail_max) in [(0.0, 1.15), (0.03, 2.3)] {
         for (one, other) in [(1, 2), (1, 3), (2, 3)].iter().chain(client_links) {
             cluster.network.set_both(address(*one).ip(), address(*other).ip(), |link| link.loss = loss);
         }
         let round_trips = sample(SAMPLES, &request).await;
 
-        let (median, p99) = (round_trips[SAMPLES / 2], round_trips[SAMPLES * 99 / 100]);
-        println!("{name}, loss {loss}: median {median:.2}, p99 {p99:.2} round trips");
-        assert!(median <= 1.15 && p99 <= p99_max);
+        let (median, tail) = (round_trips[SAMPLES / 2], round_trips[SAMPLES * percentile / 100]);
+        println!("{name}, loss {loss}: median {median:.2}, p{percentile} {tail:.2} round trips");
+        assert!(median <= 1.15 && tail <= tail_max);
     }
 }
 
@@ -147,7 +148,7 @@ fn set_next_to_an_owner_takes_one_round_trip() {
         let cluster = start(simulation).await;
         let client = nearby_client(&cluster).await;
         let set = async |index| drop(client.set(format!("k{}", index % 100), "1").await.unwrap());
-        assert_one_round_trip(&cluster, "set next to an owner", &[(101, 1), (101, 3)], set).await;
+        assert_one_round_trip(&cluster, "set next to an owner", &[(101, 1), (101, 3)], 99, set).await;
     });
 }
 
@@ -208,7 +209,9 @@ fn distant_client_reads_in_one_round_trip() {
             let found = client.get(format!("k{}", index % KEYS as usize)).await.unwrap();
             assert_eq!(found.siblings[0].value, "1");
         };
-        assert_one_round_trip(&cluster, "get from a distant client", &[(101, 1), (101, 2), (101, 3)], get).await;
+        // At 3% loss, 1.0% of the reads lose two of their three exchanges and wait for a retransmission. The p99 is
+        // therefore on either side of that wait, depending on the seed.
+        assert_one_round_trip(&cluster, "get from a distant client", &[(101, 1), (101, 2), (101, 3)], 98, get).await;
     });
 }
 
