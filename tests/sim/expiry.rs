@@ -2,6 +2,7 @@
 
 use dynamomini::client::{GetOptions, PutOptions};
 use dynamomini::storage::DiskFaults;
+use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup, address};
@@ -127,6 +128,22 @@ fn renewal_in_flight_does_not_revive_key() {
             }
         });
     }
+}
+
+/// Readers on all nodes find a hot key expired at the same time.
+#[test]
+fn readers_of_expiring_key_do_not_compete() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = &start(simulation, three_nodes()).await;
+        assert_eq!(call(cluster, 1, "SET key old PX 200").await, Reply::ok());
+        sleep(millis(300)).await;
+        let conflicts = async || join_all((1..=3).map(|node| cluster.counter(node, "consensus_conflicts"))).await;
+
+        let before = conflicts().await;
+        let replies = join_all((1..=3).map(|node| call(cluster, node, "GET key"))).await;
+        assert_eq!(replies, [Reply::Nil, Reply::Nil, Reply::Nil]);
+        assert_eq!(conflicts().await, before);
+    });
 }
 
 /// A read that cannot delete the expired key fails in a strict namespace, and is served in a sloppy one.

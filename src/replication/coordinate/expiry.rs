@@ -9,17 +9,22 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use crate::model::types::{Condition, ConflictPolicy};
+use crate::model::types::{Condition, ConflictPolicy, Namespace};
 use crate::model::version::Siblings;
 use crate::placement::quorum::Quorum;
+use crate::replication::coordinate::consensus_queue::Key;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, consensus_read};
 use crate::replication::replica::locator::KeyLocation;
 use crate::wire::consensus::{Applied, Operation, Write};
 use crate::wire::rpc::{KeyContext, KeyRead, ServeError};
 
+/// A key that expired at most this many milliseconds ago is treated as contended.
+const JUST_EXPIRED_MS: u64 = 1_000;
+
 /// A read that has found an expired value.
 pub(super) struct ExpiredRead<'a> {
+    pub(super) namespace: &'a Namespace,
     pub(super) location: &'a KeyLocation,
     /// The conflict policy of the namespace.
     pub(super) conflict: ConflictPolicy,
@@ -52,6 +57,14 @@ impl ExpiredRead<'_> {
                 return Ok(read);
             }
             debug_assert!(read.siblings.is_empty(), "an expired key has no visible value");
+
+            // A key that is read right after its expiry is in active use: other nodes may be deleting or renewing it too.
+            // Queue the delete behind their operations at the key's preferred owner, instead of competing with them.
+            let is_recent = |at: u64| wall_ms.saturating_sub(at) <= JUST_EXPIRED_MS;
+            if state.versions().iter().filter_map(|version| version.expires_at).any(is_recent) {
+                let key = Key { namespace: self.namespace.clone(), location: self.location.clone() };
+                coordinator.queues.mark_contended(&key);
+            }
 
             let error = match self.delete(coordinator, read.context.clone(), scope).await {
                 Ok(context) => return Ok(KeyRead { context, ..read }),

@@ -135,7 +135,8 @@ pub(super) async fn respond(
         let level = ReadLevel::strongest(coordinator, view, request, location.position, needed)?;
         if matches!(level.mode, ReadMode::Linearizable | ReadMode::Joint) {
             let is_sloppy = policy.sloppy && !request.strict;
-            let read = ExpiredRead { location, conflict: policy.conflict, needed, is_sloppy };
+            let read =
+                ExpiredRead { namespace: &request.namespace, location, conflict: policy.conflict, needed, is_sloppy };
             return Box::pin(read.finish(coordinator, state, scope, to_result)).await;
         }
     }
