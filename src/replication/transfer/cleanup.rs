@@ -18,7 +18,7 @@ use crate::model::record;
 use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
-use crate::replication::repair::sync;
+use crate::replication::repair::sync::{self, Purpose};
 use crate::replication::replica::Cleanup;
 use crate::replication::replica::locator::Owners;
 use crate::replication::transfer::{Rebalancer, orphans, poll_interval, tasks, wait_for_change};
@@ -136,7 +136,7 @@ async fn clean_up(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId
 
     let root_before = rebalancer.replica.current_root(tree);
     for owner in owners {
-        if sync::hand_over(&rebalancer.repairer, *owner, tree).await.is_err() {
+        if sync::sync_pair(&rebalancer.repairer, Purpose::HandOver, (tree, *owner)).await.is_err() {
             return false;
         }
     }

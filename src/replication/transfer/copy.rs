@@ -25,7 +25,7 @@ use crate::placement::quorum::Quorum;
 use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
-use crate::replication::repair::sync;
+use crate::replication::repair::sync::{Purpose, sync_pair};
 use crate::replication::transfer::{Rebalancer, poll_interval, request_by_name, wait_for_change};
 use crate::wire::consensus::Fenced;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
@@ -200,13 +200,13 @@ async fn confirmed_owners(rebalancer: &Rebalancer, view: &ClusterView, gained: &
             Err(error) => Err(error),
         };
 
-        track("get an owner's confirmation of the layout", &name, &response);
-        match response {
-            Ok(LayoutReply::Report(report)) if report.confirmed >= view.version() => {
-                ready.insert(owner);
-            }
-            Ok(_) => tracing::debug!(%name, "an owner has not confirmed the layout yet"),
-            Err(_) => {}
+        let confirmed = response.map_err(|error| error.reason).and_then(|reply| match reply {
+            LayoutReply::Report(report) if report.confirmed >= view.version() => Ok(()),
+            _ => Err("the owner has not confirmed the layout yet".to_owned()),
+        });
+        track("get an owner's confirmation of the layout", &name, &confirmed);
+        if confirmed.is_ok() {
+            ready.insert(owner);
         }
     }
     ready
@@ -247,13 +247,14 @@ async fn fetch(
         pause(TREE_POLL_INTERVAL).await;
     }
 
+    let copy_from = |owner: NodeId| sync_pair(&rebalancer.repairer, Purpose::Copy, (target.tree, owner));
     let mut sources = Vec::new();
     for owner in target.owners.iter().filter(|owner| ready.contains(owner)) {
         if is_cancelled() {
             return false;
         }
-        match sync::copy_tree(&rebalancer.repairer, *owner, target.tree).await {
-            Ok(_) => sources.push(*owner),
+        match copy_from(*owner).await {
+            Ok(()) => sources.push(*owner),
             Err(_) => pause(RETRY_DELAY).await,
         }
     }
@@ -270,7 +271,7 @@ async fn fetch(
     let mut intact = 0;
     for source in sources {
         let is_intact = serves_reads(rebalancer, source).await
-            && sync::copy_tree(&rebalancer.repairer, source, target.tree).await.is_ok()
+            && copy_from(source).await.is_ok()
             && serves_reads(rebalancer, source).await;
         intact += usize::from(is_intact);
     }
@@ -280,8 +281,8 @@ async fn fetch(
 /// Checks whether an owner serves reads, by reading no keys from it.
 async fn serves_reads(base: &NodeHandles, owner: NodeId) -> bool {
     let read = base.peers.fetch(owner, Vec::new(), true, CallOptions::internal(CONFIRM_TIMEOUT)).await;
-    read.inspect_err(|error| tracing::debug!(node = %owner, error = error.reason, "an owner is no source for the copy"))
-        .is_ok()
+    track("check that an owner serves reads", owner, &read);
+    read.is_ok()
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::common::env::{Backoff, pause};
+use crate::common::env::{Backoff, pause, track};
 use crate::model::types::Zone;
 use crate::placement::layout::Change;
 use crate::replication::transfer::{Rebalancer, propose};
@@ -54,7 +54,9 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>, JoinRole { quic, zone, weig
             pause(BACKOFF.1).await;
             continue;
         }
-        match propose::join(&rebalancer, &change, Instant::now() + JOIN_TIMEOUT).await {
+        let joined = propose::join(&rebalancer, &change, Instant::now() + JOIN_TIMEOUT).await;
+        track("join the layout", "", &joined);
+        match joined {
             Ok(layout) => {
                 return tracing::info!(
                     version = layout.version,

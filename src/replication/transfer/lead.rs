@@ -168,9 +168,7 @@ impl Leader {
                 response.map(drop).map_err(|error| error.reason)
             };
 
-            if let Err(error) = outcome {
-                tracing::debug!(member = %name, error, "a member has not confirmed the layout yet");
-            }
+            track("get a member's confirmation of the layout", name, &outcome);
         }))
         .await;
     }

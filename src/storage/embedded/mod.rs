@@ -52,7 +52,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 use crate::common::env::{Env, StopOnDrop};
 use crate::common::limits;
 use crate::model::types::{Bucket, Epoch, Partitions};
-use crate::storage::embedded::core::{Batch, EngineCore};
+use crate::storage::embedded::core::{Batch, EngineCore, is_full};
 use crate::storage::embedded::disk::Directory;
 use crate::storage::embedded::open::OpenParams;
 use crate::storage::files::create_directory;
@@ -457,8 +457,11 @@ fn prepare(core: &EngineCore) {
     if let Err(error) = core.trim() {
         tracing::warn!(%error, "failed to truncate a log file; will retry");
     }
-    if let Err(error) = core.prepare_spares().and_then(|()| core.write_key_files()) {
-        tracing::debug!(%error, "failed to prepare a spare file or a key file; will retry");
+    match core.prepare_spares().and_then(|()| core.write_key_files()) {
+        Ok(()) => {}
+        // The health monitor reports a full disk once writes need the space.
+        Err(error) if is_full(&error) => tracing::debug!(%error, "no space for a spare file or a key file"),
+        Err(error) => tracing::warn!(%error, "failed to prepare a spare file or a key file; will retry"),
     }
 }
 

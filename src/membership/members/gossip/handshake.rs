@@ -18,11 +18,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 
-use crate::common::env::{Backoff, pause};
+use crate::common::env::{Backoff, pause, track};
 use crate::common::limits;
 use crate::membership::members::gossip::command::DriverCommand;
 use crate::membership::members::gossip::{Gossip, Handshake};
-use crate::membership::members::peers::{CallOptions, encode};
+use crate::membership::members::peers::{CallOptions, encode, unexpected};
 use crate::membership::seal::{EpochKeyring, ProcessId};
 use crate::model::types::{NodeId, NodeName};
 use crate::net::{Connection, Expect, Identity, link};
@@ -234,22 +234,18 @@ impl Gossip {
         let request = Request::Gossip(GossipRequest::Hello(Box::new(hello)));
         let response = self.peers.request(node, request, CallOptions::internal(HANDSHAKE_TIMEOUT)).await;
 
-        match response {
-            Ok(Reply::Gossip(GossipReply::Hello(hello))) => {
-                let name = self.views.name_of(node);
-                self.complete_handshake(node, &name, &hello, sent_digest, (timing.0, timing.1.elapsed())).await;
-                true
-            }
-            Ok(Reply::Error(error)) => {
-                tracing::debug!(peer = %node, %error, "peer rejected gossip handshake");
-                false
-            }
-            Ok(_) => false,
-            Err(error) => {
-                tracing::debug!(peer = %node, reason = error.reason, "no response to gossip handshake");
-                false
-            }
-        }
+        let hello = match response {
+            Ok(Reply::Gossip(GossipReply::Hello(hello))) => Ok(hello),
+            Ok(Reply::Error(error)) => Err(error.to_string()),
+            Ok(other) => Err(unexpected(other).reason),
+            Err(error) => Err(error.reason),
+        };
+        track("complete a gossip handshake", node, &hello);
+        let Ok(hello) = hello else { return false };
+
+        let name = self.views.name_of(node);
+        self.complete_handshake(node, &name, &hello, sent_digest, (timing.0, timing.1.elapsed())).await;
+        true
     }
 }
 

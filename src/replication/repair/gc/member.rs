@@ -14,13 +14,14 @@ use crate::model::record;
 use crate::model::types::{Epoch, NodeId};
 use crate::placement::view::ClusterView;
 use crate::replication::repair::gc::{ExpiringRecord, HeaderScan, grace_period, owned_trees};
-use crate::replication::repair::{Repairer, recovery, sync};
+use crate::replication::repair::sync::{self, Purpose};
+use crate::replication::repair::{Repairer, recovery};
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::{PURGED_KEYS_MAX, storage_error};
 use crate::storage::Health;
 use crate::wire::gc::{GcReply, GcRequest, GcStep};
 use crate::wire::rpc::ServeError;
-use crate::wire::sync::{RootVerdict, TreeId};
+use crate::wire::sync::TreeId;
 
 /// After this time, the sync step starts no further anti-entropy exchanges. The trees that are not yet synchronized
 /// wait for the next round.
@@ -201,27 +202,10 @@ impl Member<'_> {
                 sleep(self.repairer.env.rng("gc").random_range(Duration::ZERO..max_delay)).await;
             }
 
-            let trees: Vec<TreeId> = pending.iter().copied().collect();
-            let mut different = Vec::new();
-            for (tree, verdict) in sync::compare_roots(self.repairer, peer, &trees).await {
-                match verdict {
-                    RootVerdict::Equal => drop(pending.remove(&tree)),
-                    RootVerdict::Differs => different.push(tree),
-                    RootVerdict::NotOwner | RootVerdict::NotReady => {}
-                }
-            }
-            if attempt < ROOT_ONLY_ATTEMPTS {
-                continue;
-            }
-
-            for tree in different {
-                if Instant::now() >= deadline {
-                    break;
-                }
-                if sync::exchange(self.repairer, peer, tree).await.is_ok() {
-                    pending.remove(&tree);
-                }
-            }
+            let pairs = pending.iter().map(|tree| (*tree, peer)).collect();
+            let select = |_, differs| differs && attempt >= ROOT_ONLY_ATTEMPTS && Instant::now() < deadline;
+            let synced = sync::sync_pairs(self.repairer, Purpose::Repair, pairs, select).await;
+            pending.retain(|tree| !synced.contains(&(*tree, peer)));
         }
         pending
     }

@@ -14,8 +14,9 @@ use crate::common::limits;
 use crate::model::record;
 use crate::model::types::{Bucket, NodeId};
 use crate::placement::view::ClusterView;
+use crate::replication::repair::Repairer;
 use crate::replication::repair::hints::page::deliver_page;
-use crate::replication::repair::{Repairer, sync};
+use crate::replication::repair::sync::{Purpose, sync_pair};
 use crate::replication::replica::RemoveHint;
 use crate::replication::replica::hint_record::{self, HintRecord};
 use crate::replication::replica::locator::Owners;
@@ -35,7 +36,9 @@ pub(super) async fn deliver(
             let tree = TreeId { partition, copies };
             let owners = Owners::of(&view, tree);
             match (owners.contains(target), owners.contains(repairer.id)) {
-                (true, true) => drop(sync::hand_over(repairer, target, tree).await.map_err(|error| error.to_string())?),
+                (true, true) => {
+                    sync_pair(repairer, Purpose::HandOver, (tree, target)).await.map_err(|error| error.to_string())?
+                }
                 (true, false) => deliver_unowned(repairer, &view, target, tree).await?,
                 (false, _) => {}
             }

@@ -27,14 +27,12 @@ use crate::model::version::Stamp;
 use crate::replication::base::NodeHandles;
 use crate::replication::merkle::Leaves;
 use crate::replication::repair::Repairer;
-use crate::replication::repair::recovery::pairs::{
-    EXCHANGE_CONCURRENCY, Pair, co_owners, compare, covers_owned_trees, pairs,
-};
+use crate::replication::repair::recovery::pairs::{co_owners, covers_owned_trees, pairs};
 use crate::replication::repair::recovery::{
     MACHINE_CRASHED, RETRY_INTERVAL, accepted_loss, awaited, checkpoints, lost_hints, promises,
 };
 use crate::replication::repair::sync::records::{LeafRange, LeafRecord, walk};
-use crate::replication::repair::sync::{DescentResult, descend, refill};
+use crate::replication::repair::sync::{DescentResult, Pair, Purpose, descend, sync_pairs};
 use crate::replication::replica::Replica;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::recovery::{DroppedReply, DroppedRequest, KeyVersions};
@@ -245,27 +243,16 @@ async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> 
         pending.retain(|(tree, owner)| {
             repairer.peer(*owner).is_connected() && repairer.replica.current_root(*tree).is_some()
         });
-        // A pair without a verdict stays pending. On a slow link, comparing many roots at once can time out even though
-        // an exchange succeeds.
-        filled.extend(compare(repairer, &pending).await.equal);
-        pending.retain(|pair| !filled.contains(pair));
 
         // The first attempt synchronizes a tree with only one owner, preferably in this site. Most trees then match on
-        // the remaining owners too, and need no further exchange.
+        // the remaining owners too, and need no further exchange. A pair whose roots could not be compared is exchanged
+        // as well: on a slow link, comparing many roots at once can time out even though an exchange succeeds.
         let view = repairer.view();
         pending.sort_by_key(|(_, peer)| view.is_remote(*peer));
         let mut first_attempts = BTreeSet::new();
-        pending.retain(|(tree, _)| attempted.contains(tree) || first_attempts.insert(*tree));
+        let select = |(tree, _): Pair, _| attempted.contains(&tree) || first_attempts.insert(tree);
+        filled.extend(sync_pairs(repairer, Purpose::Refill, pending, select).await);
         attempted.append(&mut first_attempts);
-
-        let fills =
-            pending.into_iter().map(|(tree, peer)| async move { ((tree, peer), refill(repairer, peer, tree).await) });
-        let mut fills = std::pin::pin!(run_concurrently(fills, EXCHANGE_CONCURRENCY));
-        while let Some((pair, done)) = fills.next().await {
-            if done {
-                filled.insert(pair);
-            }
-        }
         pause_after_pass(repairer, &owners, began).await;
     }
 }

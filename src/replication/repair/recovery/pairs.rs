@@ -1,45 +1,13 @@
 //! Lists the (hash tree, peer) pairs that recovery must synchronize. There is one pair for each tree that this node
 //! owns and each other owner of that tree.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-
-use futures_util::future::join_all;
+use std::collections::BTreeSet;
 
 use crate::model::types::NodeId;
 use crate::replication::base::NodeHandles;
-use crate::replication::repair::{Repairer, sync};
+use crate::replication::repair::sync::Pair;
 use crate::replication::replica::locator::Owners;
-use crate::wire::sync::{RootVerdict, TreeId};
-
-/// The number of pairs that are exchanged concurrently.
-pub(super) const EXCHANGE_CONCURRENCY: usize = 16;
-
-/// A hash tree, and one of its owners other than this node.
-pub(super) type Pair = (TreeId, NodeId);
-
-/// The result of comparing the roots of some pairs. A pair that cannot be compared yet is in neither list.
-pub(super) struct Compared {
-    pub(super) equal: BTreeSet<Pair>,
-    pub(super) different: Vec<Pair>,
-}
-
-/// Compares the local tree of each pair with the peer's tree.
-pub(super) async fn compare(repairer: &Arc<Repairer>, pairs: &[Pair]) -> Compared {
-    let mut by_peer: BTreeMap<NodeId, Vec<TreeId>> = BTreeMap::new();
-    pairs.iter().for_each(|(tree, peer)| by_peer.entry(*peer).or_default().push(*tree));
-    let comparisons = by_peer.iter().map(|(peer, trees)| async {
-        let verdicts = sync::compare_roots(repairer, *peer, trees).await;
-        verdicts.into_iter().map(|(tree, verdict)| ((tree, *peer), verdict))
-    });
-    let verdicts: BTreeMap<Pair, RootVerdict> = join_all(comparisons).await.into_iter().flatten().collect();
-
-    let with = |verdict| {
-        let verdicts = &verdicts;
-        pairs.iter().copied().filter(move |pair| verdicts.get(pair) == Some(&verdict))
-    };
-    Compared { equal: with(RootVerdict::Equal).collect(), different: with(RootVerdict::Differs).collect() }
-}
+use crate::wire::sync::TreeId;
 
 /// Returns every owned tree with each of its other owners. The pairs are sorted by the owner's rank in the preference
 /// list, which spreads the work over the owners.

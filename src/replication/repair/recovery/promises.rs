@@ -9,11 +9,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::common::env::{pause, run_concurrently, track};
+use crate::common::env::{pause, track};
 use crate::common::limits;
 use crate::membership::members::peers::CallOptions;
 use crate::model::types::NodeId;
@@ -21,8 +20,8 @@ use crate::model::version::Ballot;
 use crate::replication::base::NodeHandles;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::recovery::RETRY_INTERVAL;
-use crate::replication::repair::recovery::pairs::{Compared, EXCHANGE_CONCURRENCY, compare, pairs};
-use crate::replication::repair::sync::refill;
+use crate::replication::repair::recovery::pairs::pairs;
+use crate::replication::repair::sync::{Purpose, sync_pairs};
 use crate::replication::replica::acceptor::{CEILING_MARGIN, PendingRecovery};
 use crate::wire::consensus::Fenced;
 
@@ -71,13 +70,8 @@ async fn recover(repairer: &Arc<Repairer>, pending_recovery: &PendingRecovery) -
 
     loop {
         // A pair that cannot be compared yet, for example because a tree is being built, waits for the next pass.
-        let Compared { equal, different } = compare(repairer, &pending).await;
-        let fills = different
-            .into_iter()
-            .map(|(tree, owner)| async move { refill(repairer, owner, tree).await.then_some((tree, owner)) });
-        let filled: BTreeSet<_> =
-            run_concurrently(fills, EXCHANGE_CONCURRENCY).filter_map(std::future::ready).collect().await;
-        pending.retain(|pair| !equal.contains(pair) && !filled.contains(pair));
+        let synced = sync_pairs(repairer, Purpose::Refill, pending.clone(), |_, differs| differs).await;
+        pending.retain(|pair| !synced.contains(pair));
 
         check()?;
         if pending.is_empty() {

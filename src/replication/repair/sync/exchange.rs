@@ -78,10 +78,14 @@ pub(crate) struct Exchange<'a> {
     pub(crate) purpose: Purpose,
 }
 
+/// The reason for an exchange.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// Each side receives the records that it lacks.
     Repair,
+    /// Like `Repair`, but after this node has lost data or promises. The exchange succeeds once it has covered the
+    /// whole tree. Records that fail to merge are left to later comparisons.
+    Refill,
     /// Like `Repair`, but for data gained in an ownership change. An administrator can pause it between pages.
     Copy,
     /// Only the peer receives the records that it lacks.
@@ -105,8 +109,15 @@ struct LocalRecord {
 }
 
 impl Exchange<'_> {
+    /// Compares many roots in one message. Returns the verdicts, or records the failure for the job.
+    pub(super) async fn compare_roots(&self, roots: &[TreeRoot]) -> Option<Vec<RootVerdict>> {
+        let verdicts = self.send_roots(roots.to_vec()).await;
+        track("compare hash trees", self.peer, &verdicts);
+        verdicts.ok()
+    }
+
     /// Sends roots to the peer and returns its verdict on each.
-    pub(crate) async fn roots(&self, roots: Vec<TreeRoot>) -> Result<Vec<RootVerdict>, SyncError> {
+    async fn send_roots(&self, roots: Vec<TreeRoot>) -> Result<Vec<RootVerdict>, SyncError> {
         let expected = roots.len();
         match self.call_peer(Request::SyncRoots(roots), self.repairer.replica_timeout).await? {
             Reply::SyncRoots(verdicts) if verdicts.len() == expected => Ok(verdicts),
@@ -117,35 +128,13 @@ impl Exchange<'_> {
     /// Compares the current root of one tree.
     pub(crate) async fn compare_root(&self, tree: TreeId) -> Result<RootVerdict, SyncError> {
         let Some(root) = self.repairer.replica.current_root(tree) else { return Ok(RootVerdict::NotReady) };
-        let verdicts = self.roots(vec![TreeRoot { tree, root }]).await?;
+        let verdicts = self.send_roots(vec![TreeRoot { tree, root }]).await?;
         Ok(verdicts.first().copied().unwrap_or(RootVerdict::NotReady))
-    }
-
-    /// Compares a tree outside the schedule, and synchronizes it if it differs.
-    pub(crate) async fn sync_once(&self, tree: TreeId) -> Result<Transferred, SyncError> {
-        let result = self.compare_and_run(tree).await;
-        self.track(tree, &result);
-        result
     }
 
     /// Records the result of an exchange for the job that runs it.
     pub(super) fn track<T>(&self, tree: TreeId, result: &Result<T, SyncError>) {
         track("synchronize a partition", format_args!("partition {} with {}", tree.partition, self.peer), result);
-    }
-
-    async fn compare_and_run(&self, tree: TreeId) -> Result<Transferred, SyncError> {
-        let busy = || SyncError::Local("another exchange of the partition is in progress".to_owned());
-        let _guard = self.repairer.sync.locks.try_lock(tree.partition).ok_or_else(busy)?;
-        let _work = self.repairer.in_flight.begin();
-
-        match self.compare_root(tree).await? {
-            RootVerdict::Equal => Ok(Transferred::default()),
-            RootVerdict::Differs => self.run(tree).await,
-            RootVerdict::NotOwner => Err(SyncError::Peer("the peer does not own the partition".to_owned())),
-            RootVerdict::NotReady => {
-                Err(SyncError::Peer("one side is busy or has not built its hash tree yet".to_owned()))
-            }
-        }
     }
 
     /// Synchronizes a tree whose roots differ.

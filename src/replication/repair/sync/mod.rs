@@ -9,7 +9,10 @@
 //! its duration. When a peer reconnects or a partition is rescanned, the affected comparisons move to the front of the
 //! schedule, but the pauses still apply. Records that this node holds as a fallback node are not compared, because
 //! hinted handoff delivers them.
+//!
+//! Other jobs cannot wait for the schedule, and run their exchanges through `driver`.
 
+mod driver;
 mod exchange;
 mod partition_locks;
 pub(crate) mod records;
@@ -24,17 +27,18 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use driver::{Pair, sync_pair, sync_pairs};
+pub(crate) use exchange::Purpose;
 pub(crate) use report::{all_trees_built, repair, repair_state, repair_task, status};
 pub(crate) use state::SyncState;
 
-use crate::common::limits;
 use crate::model::types::{NodeId, PartitionId};
 use crate::replication::merkle::Leaves;
 use crate::replication::repair::Repairer;
-use crate::replication::repair::sync::exchange::{Exchange, Purpose, SyncError, Transferred};
+use crate::replication::repair::sync::exchange::Exchange;
 use crate::replication::repair::sync::partition_locks::PartitionGuard;
 use crate::replication::replica::locator::Owners;
-use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
+use crate::wire::sync::TreeId;
 
 /// Random jitter for the interval between comparisons, which spreads them over time.
 const JITTER: Range<Duration> = Duration::ZERO..Duration::from_secs(8);
@@ -66,17 +70,6 @@ pub(crate) async fn descend(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId
     }
 }
 
-/// Synchronizes a tree in both directions, as part of the copy task of an ownership change.
-pub(crate) async fn copy_tree(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Transferred, SyncError> {
-    (Exchange { repairer, peer, purpose: Purpose::Copy }).sync_once(tree).await
-}
-
-/// Synchronizes a tree in both directions. On success, each node has merged every record that the other node held when
-/// the exchange began.
-pub(crate) async fn exchange(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Transferred, SyncError> {
-    (Exchange { repairer, peer, purpose: Purpose::Repair }).sync_once(tree).await
-}
-
 /// Prevents exchanges of a partition until the guard is dropped. Returns `None` if the partition stays busy.
 pub(crate) async fn reserve(repairer: &Repairer, partition: PartitionId) -> Option<PartitionGuard<'_>> {
     for _ in 0..RESERVE_ATTEMPTS {
@@ -86,36 +79,4 @@ pub(crate) async fn reserve(repairer: &Repairer, partition: PartitionId) -> Opti
         tokio::time::sleep(RESERVE_DELAY).await;
     }
     None
-}
-
-/// Synchronizes a tree with a peer after this node has lost data. Returns `true` once the exchange has covered the
-/// whole tree. Records that fail to merge are left to later comparisons.
-pub(crate) async fn refill(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> bool {
-    matches!(exchange(repairer, peer, tree).await, Ok(_) | Err(SyncError::Records(..)))
-}
-
-/// Compares the roots of `trees` with the peer's, and returns the verdicts. One message compares hundreds of roots.
-/// A tree is left out if the comparison fails, or if this node has not built the tree yet.
-pub(crate) async fn compare_roots(
-    repairer: &Arc<Repairer>,
-    peer: NodeId,
-    trees: &[TreeId],
-) -> Vec<(TreeId, RootVerdict)> {
-    let exchange = Exchange { repairer, peer, purpose: Purpose::Repair };
-    let known =
-        trees.iter().filter_map(|tree| Some(TreeRoot { tree: *tree, root: repairer.replica.current_root(*tree)? }));
-    let known: Vec<TreeRoot> = known.collect();
-
-    let mut compared = Vec::new();
-    for chunk in known.chunks(limits::SYNC_ROOTS_MAX) {
-        let Ok(verdicts) = exchange.roots(chunk.to_vec()).await else { break };
-        compared.extend(chunk.iter().map(|root| root.tree).zip(verdicts));
-    }
-    compared
-}
-
-/// Sends a peer the records that it is missing from a tree. On success, the peer has all of this node's records in the
-/// tree.
-pub(crate) async fn hand_over(repairer: &Arc<Repairer>, peer: NodeId, tree: TreeId) -> Result<Transferred, SyncError> {
-    (Exchange { repairer, peer, purpose: Purpose::HandOver }).sync_once(tree).await
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use rand::RngExt;
 use tokio::time::Instant;
 
-use crate::common::env::{pause, track};
+use crate::common::env::pause;
 use crate::common::limits;
 use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
@@ -112,9 +112,7 @@ async fn round(repairer: &Arc<Repairer>, peer: NodeId, trees: Vec<TreeId>) -> bo
     unknown.into_iter().for_each(|tree| repairer.sync.schedule().retry_soon(peer, tree, Instant::now(), jitter()));
     let roots: Vec<TreeRoot> = known.into_iter().filter_map(root).collect();
 
-    let verdicts = exchange.roots(roots.clone()).await;
-    track("compare hash trees", peer, &verdicts);
-    let Ok(verdicts) = verdicts else {
+    let Some(verdicts) = exchange.compare_roots(&roots).await else {
         roots.iter().for_each(|root| repairer.sync.schedule().postpone(peer, root.tree, Instant::now(), jitter()));
         return false;
     };
@@ -135,6 +133,9 @@ async fn round(repairer: &Arc<Repairer>, peer: NodeId, trees: Vec<TreeId>) -> bo
 }
 
 /// Runs one exchange, checks whether the trees are now equal, and schedules the next comparison.
+///
+/// Unlike the driver, this compares the roots after the exchange instead of before it, because the schedule needs that
+/// verdict. A busy partition is no failure here: the comparison is simply due again.
 async fn sync_tree(exchange: &Exchange<'_>, tree: TreeId) {
     let repairer = exchange.repairer;
     let peer = exchange.peer;
