@@ -4,6 +4,7 @@
 //! [`mod@env`]: all other modules get their clock, random numbers and tasks from it, which makes simulations
 //! deterministic.
 
+pub mod coverage;
 pub mod env;
 pub mod escape;
 pub mod limits;

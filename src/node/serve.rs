@@ -7,6 +7,7 @@ use futures_util::FutureExt;
 use tokio::time::Instant;
 use tracing::Instrument;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::limits;
 use crate::membership::members::gossip;
 use crate::membership::members::peers::encode;
@@ -208,6 +209,7 @@ impl Serve {
 
         // The sender has given up on an overdue write, and may have written or deleted the key since.
         if request.starts_write() && scope.deadline <= Instant::now() {
+            coverage::reached(Branch::OverdueWrite);
             core.meters.overdue_writes.increment();
             let text = "the write was delayed beyond its timeout, and was not applied";
             return Err(ServeError::Overloaded(text.to_owned()));

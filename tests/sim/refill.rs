@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions, PutOptions};
+use dynamomini::common::coverage::{self, Branch};
 use dynamomini::types::Consistency;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -47,6 +48,8 @@ fn lost_replica_is_refilled_quickly_under_writes() {
             () = write_continuously(&writer) => unreachable!("the writer never stops"),
         }
         assert!(start.elapsed() < REFILL_TIMEOUT, "the refill took {:?}", start.elapsed());
+        assert!(coverage::take().contains(&(Branch::CaughtUp, 1)), "exactly one node must have caught up");
+        assert_eq!(coverage::take(), Branch::ALL.iter().map(|branch| (*branch, 0)).collect::<Vec<_>>());
 
         let pinned = cluster.pinned(3, 3).await;
         let one = || GetOptions { r: Some(Consistency::One), ..GetOptions::default() };

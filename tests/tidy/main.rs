@@ -1,6 +1,6 @@
-//! Checks the rules that neither the compiler nor Clippy can enforce: the layering of `src`, deterministic `select!`s
-//! and the links between documents. The checks read the sources as text. Each check is also tested on a deliberate
-//! violation.
+//! Checks the rules that neither the compiler nor Clippy can enforce: the layering of `src`, deterministic `select!`s,
+//! the counters of rare branches and the links between documents. The checks read the sources as text. Each check is
+//! also tested on a deliberate violation.
 
 mod cycles;
 mod layers;
@@ -9,6 +9,8 @@ mod source;
 
 use std::fs;
 use std::path::Path;
+
+use dynamomini::common::coverage::Branch;
 
 use crate::layers::LAYERS;
 use crate::source::{Source, Violation};
@@ -59,6 +61,15 @@ fn unbiased_selects(source: &Source) -> Vec<Violation> {
     offsets.map(|offset| source.violation(offset, "start with `biased;`, and poll cancellation first")).collect()
 }
 
+/// Returns the branches that no code outside tests counts. The simulation would report them as never reached.
+fn uncounted_branches(sources: &[Source]) -> Vec<Branch> {
+    let is_counted = |branch: &Branch| {
+        let token = format!("Branch::{}", branch.name());
+        sources.iter().any(|source| source.find_token(&token).any(|offset| !source.is_test(offset)))
+    };
+    Branch::ALL.iter().copied().filter(|branch| !is_counted(branch)).collect()
+}
+
 #[test]
 fn imports_follow_the_layers() {
     assert_none(read_crate("src").iter().flat_map(layers::illegal_imports));
@@ -95,6 +106,19 @@ fn unbiased_select_is_detected() {
     let count = |text| unbiased_selects(&Source::new("src/net/link.rs", text)).len();
     assert_eq!(count("tokio::select! {\n    a = b => {}\n}\n"), 1);
     assert_eq!(count("tokio::select! {\n    // A comment.\n    biased;\n    a = b => {}\n}\n"), 0);
+}
+
+#[test]
+fn every_branch_is_counted() {
+    assert_eq!(uncounted_branches(&read_crate("src")), []);
+}
+
+#[test]
+fn uncounted_branch_is_detected() {
+    let is_missed = |text| uncounted_branches(&[Source::new("src/node/mod.rs", text)]).contains(&Branch::CaughtUp);
+    assert!(!is_missed("fn f() { reached(Branch::CaughtUp); }"));
+    assert!(is_missed("// reached(Branch::CaughtUp);"));
+    assert!(is_missed("#[cfg(test)]\nmod tests {\n    fn f() { reached(Branch::CaughtUp); }\n}\n"));
 }
 
 #[test]

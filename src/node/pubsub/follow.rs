@@ -12,6 +12,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::Env;
 use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
@@ -247,6 +248,7 @@ impl Following {
             match self.poll(node, cursor, receivers.clone(), deadline).await {
                 Ok(batch) => {
                     if batch.follows_gap {
+                        coverage::reached(Branch::PubsubGap);
                         self.disconnect_subscribers(node, "the peer could not resume from the last message received");
                     }
                     let subscribers = self.subscribers();
@@ -266,6 +268,7 @@ impl Following {
                         self.set_state(node, &mut state, SourceState::Unsupported);
                     } else if Instant::now() >= due || state == SourceState::Attaching && peer.is_down() {
                         if state == SourceState::Current {
+                            coverage::reached(Branch::PubsubPeerLost);
                             self.disconnect_subscribers(node, &error.reason);
                         }
                         self.set_state(node, &mut state, SourceState::Lost);

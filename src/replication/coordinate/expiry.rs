@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
+use crate::common::coverage::{self, Branch};
 use crate::model::types::{Condition, ConflictPolicy, Namespace};
 use crate::model::version::Siblings;
 use crate::placement::quorum::Quorum;
@@ -66,10 +67,12 @@ impl ExpiredRead<'_> {
                 coordinator.queues.mark_contended(&key);
             }
 
+            coverage::reached(Branch::ExpiredKeyRead);
             let error = match self.delete(coordinator, read.context.clone(), scope).await {
                 Ok(context) => return Ok(KeyRead { context, ..read }),
                 // The key was renewed, replaced or deleted in the meantime.
                 Err(ServeError::Condition(_)) => {
+                    coverage::reached(Branch::ExpiredKeyChanged);
                     match consensus_read::read(coordinator, &self.location.storage_key, self.needed, scope).await {
                         Ok(current) => {
                             state = current;

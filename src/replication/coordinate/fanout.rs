@@ -17,6 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 use tracing::{Id, Instrument, Span};
 
+use crate::common::coverage::{self, Branch};
 use crate::membership::members::peers::{CallOptions, PeerError, Peers, empty_response, unexpected};
 use crate::model::types::{Copies, NodeId, PartitionId, Site};
 use crate::model::version::Context;
@@ -255,6 +256,7 @@ impl Replication {
         }
 
         if send.hint.is_some() {
+            coverage::reached(Branch::FallbackWrite);
             base.meters.fallback_writes.increment();
         }
         state.outstanding += 1;

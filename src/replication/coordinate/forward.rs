@@ -2,6 +2,7 @@
 
 use tokio::time::Instant;
 
+use crate::common::coverage::{self, Branch};
 use crate::membership::members::peers::PeerError;
 use crate::model::types::{Consistency, NodeId};
 use crate::placement::cluster_info::MemberInfo;
@@ -30,6 +31,7 @@ impl PutContext<'_> {
         }
 
         coordinator.replica.wait_for_startup_check(self.scope.deadline).await?;
+        coverage::reached(Branch::FallbackCoordinator);
         coordinator.meters.fallback_writes.increment();
         Ok(false)
     }
@@ -143,6 +145,7 @@ impl PutContext<'_> {
                 Err(error) => error,
             };
 
+            coverage::reached(Branch::PutForwardFailed);
             failures.push(ReplicaFailure { node: owner, reason, maybe_applied: maybe_executed });
             if maybe_executed {
                 break;

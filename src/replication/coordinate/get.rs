@@ -18,6 +18,7 @@ use futures_util::stream::{self, Stream};
 use tokio::time::{Instant, sleep_until};
 use tracing::Span;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, PeerError, empty_response};
 use crate::model::record;
@@ -392,7 +393,10 @@ async fn finish_read(
                 return if state.is_empty() { quorum_read.unless_only_fallbacks(owners(), state) } else { Ok(state) };
             }
         }
-        GetStep::Differ(_) => coordinator.meters.digest_mismatches.increment(),
+        GetStep::Differ(_) => {
+            coverage::reached(Branch::DigestMismatch);
+            coordinator.meters.digest_mismatches.increment();
+        }
         GetStep::GiveUp if level.is_confirmed() => {}
         GetStep::Wait | GetStep::GiveUp => return Err(quorum_read.error(level.needed)),
     }
@@ -635,6 +639,7 @@ impl<'a> QuorumRead<'a> {
     /// Queries one extra replica, if any is left.
     fn hedge(&mut self, digest_only: bool, now: Instant) {
         if let Some(node) = self.quorum.next_candidate() {
+            coverage::reached(Branch::ReadHedged);
             self.coordinator.meters.hedges.increment();
             self.send_request(node, digest_only, now);
         }
@@ -725,6 +730,7 @@ impl<'a> QuorumRead<'a> {
         let repair = repair(self.coordinator.clone(), self.scope.trace, self.storage_key.clone(), merged, stale);
         // If the limit on background work is reached, skip the repair. The next read will try again.
         if self.coordinator.spawn_background("read-repair", self.scope.work, repair).is_none() {
+            coverage::reached(Branch::ReadRepairInBackground);
             self.coordinator.meters.read_repairs.count(count);
         }
     }
@@ -735,6 +741,7 @@ impl<'a> QuorumRead<'a> {
         let (merged, stale) = self.stale_owners(owners, state);
         let replied: Vec<NodeId> = self.quorum.replies().iter().map(|(node, _)| *node).collect();
         let Self { coordinator, storage_key, scope, .. } = self;
+        coverage::reached_if(!stale.is_empty(), Branch::ReadRepairBeforeReply);
         coordinator.meters.read_repairs.count(stale.len());
 
         let options = scope.call_options(Instant::now() + coordinator.timeouts.replica);

@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 use tracing::Instrument;
 
+use crate::common::coverage::{self, Branch};
 use crate::model::version::{Context, RequestId};
 use crate::replication::coordinate::consensus_queue::Pending;
 use crate::replication::coordinate::key_write::KeyWrite;
@@ -144,6 +145,7 @@ async fn read_peers(write: &KeyWrite<'_>, request_id: RequestId) -> Result<bool,
 /// Stores a version again, with a context that also covers the versions that the coordinator had missed.
 async fn rewrite(write: &KeyWrite<'_>, missed: &Context, minted: &Minted) -> Result<Minted, ServeError> {
     let PutContext { coordinator, settings, scope, .. } = write.request;
+    coverage::reached(Branch::OverwriteRepeated);
     coordinator.meters.replaced_again.increment();
     // Read the missed versions from the other owners. This node thereby learns their request IDs, and can recognize
     // delayed duplicates of those writes.

@@ -19,6 +19,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tracing::{Id, Span};
 
+use crate::common::coverage::{self, Branch};
 use crate::membership::members::peers::{CallOptions, PeerError, Peers, unexpected};
 use crate::model::types::{NodeId, Site};
 use crate::placement::view::ClusterView;
@@ -102,10 +103,11 @@ impl Relays {
                 }
                 Ok(Some((relay, Err(error)))) => {
                     maybe_executed |= error.maybe_executed;
+                    coverage::reached(Branch::RelayFailed);
                     errors.insert(relay, error.reason);
                 }
                 Ok(None) => break,
-                Err(_slow) => {}
+                Err(_slow) => coverage::reached(Branch::RelaySlow),
             }
         }
 

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::millis;
 use crate::common::limits;
 use crate::model::hash::ClusterHash;
@@ -533,7 +534,10 @@ impl Planner<'_, '_> {
 
         let confirmed = match acceptor.prepare(storage_key, entry.ballot(), ballot) {
             Ok(confirmed) => confirmed,
-            Err(floor) => return Ok(PrepareVote::Rejected(floor)),
+            Err(floor) => {
+                coverage::reached(Branch::PrepareRejected);
+                return Ok(PrepareVote::Rejected(floor));
+            }
         };
         let encode = |state| entry.record.clone().unwrap_or_else(|| record::encode(hash, &storage_key.key, state));
         let record = entry.state.as_ref().map(encode);
@@ -563,6 +567,7 @@ impl Planner<'_, '_> {
                 if is_covered && is_new && !entry.is_corrupt() {
                     acceptor.accept_unprepared(key, accepted, *base, ballot)
                 } else {
+                    coverage::reached(Branch::FastProposalStale);
                     Err(acceptor.floor(key, accepted))
                 }
             }
@@ -582,7 +587,10 @@ impl Planner<'_, '_> {
                 self.system.replaced.extend(displaced.map(|request| dedup_store::fingerprint(hash, key, *request)));
                 Ok(Vote::Accepted)
             }
-            Err(floor) => Ok(Vote::Rejected(floor)),
+            Err(floor) => {
+                coverage::reached(Branch::ProposalRejected);
+                Ok(Vote::Rejected(floor))
+            }
         }
     }
 
@@ -592,6 +600,7 @@ impl Planner<'_, '_> {
         if self.context.is_out_of_memory {
             let entry = self.entry(storage_key)?;
             if entry.before == PreviousRecord::Absent && entry.state.is_none() {
+                coverage::reached(Branch::OutOfMemoryRejected);
                 let text =
                     "out of memory: this node rejects new keys until keys are deleted or its memory limit is raised";
                 return Err(ServeError::Unavailable(text.to_owned()));
@@ -643,6 +652,7 @@ impl Planner<'_, '_> {
         let deduplicated = state.forget_replaced(|version| {
             is_intact && is_new(version) && dedup.lock().was_replaced(hash, &apply.storage_key, version.request)
         });
+        coverage::reached_if(deduplicated, Branch::DelayedDuplicateRemoved);
         if !state.context().is_valid() || state.value_bytes() > limits::RECORD_MAX - limits::RECORD_OVERHEAD_MAX {
             return Err(ServeError::Limit("the merged record for this key exceeds the record size limits".to_owned()));
         }

@@ -57,6 +57,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tracing::Instrument;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::{Env, millis};
 use crate::common::limits;
 use crate::model::record::{self, RecordError};
@@ -278,6 +279,7 @@ impl Replica {
             if self.hint_budget.reserve(*target, storage_key, self.env.wall_ms()) {
                 return hint_record::storage_key(*target, storage_key);
             }
+            coverage::reached(Branch::BucketHintStored);
             self.meters.hints_collapsed.increment();
             hint_record::storage_key(*target, &hint_record::whole_bucket(storage_key.bucket))
         };
@@ -299,6 +301,7 @@ impl Replica {
 
         self.meters.hints_created.count(targets.len());
         if let Err(error) = self.store_hints(storage_key, &targets).await {
+            coverage::reached(Branch::HintNotStored);
             self.meters.hints_failed.increment();
             tracing::warn!(%error, "failed to store a hint; anti-entropy will repair the owner");
         }

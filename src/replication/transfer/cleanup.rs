@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::{self, run_concurrently, track};
 use crate::common::limits;
 use crate::model::record;
@@ -142,6 +143,7 @@ async fn clean_up(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId
     }
 
     if rebalancer.replica.current_root(tree) != root_before {
+        coverage::reached(Branch::HandoverRaced);
         tracing::debug!(partition = %tree.partition, "the partition changed during the handover; keeping its records");
         return false;
     }

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::{pause, run_concurrently, track};
 use crate::common::limits;
 use crate::membership::members::peers::CallOptions;
@@ -268,6 +269,7 @@ async fn fetch(
     // An owner that is catching up takes part in exchanges, but may lack writes that it has acknowledged. Gossip
     // reports that state too late, so ask each source before and after a second exchange, which has little left to
     // transfer.
+    coverage::reached(Branch::CopyWithoutAllOwners);
     let mut intact = 0;
     for source in sources {
         let is_intact = serves_reads(rebalancer, source).await

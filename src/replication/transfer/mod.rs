@@ -43,6 +43,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::log_limiter::LogLimiter;
 use crate::membership::members::gossip::ownership_phase;
 use crate::membership::members::peers::{CallOptions, PeerError, Peers, unexpected};
@@ -339,7 +340,10 @@ impl Ownership {
     pub(crate) fn check(&self, coordinator_version: Option<u64>) -> Result<(), ServeError> {
         let min_version = self.state().min_version;
         match coordinator_version {
-            Some(version) if version < min_version => Err(ServeError::OldLayout(min_version)),
+            Some(version) if version < min_version => {
+                coverage::reached(Branch::StaleLayoutRejected);
+                Err(ServeError::OldLayout(min_version))
+            }
             _ => Ok(()),
         }
     }

@@ -3,6 +3,7 @@
 //! Hints for nodes that are still members need no redirection. Such a hint is delivered even if its target no longer
 //! owns the record, because the target's cleanup then hands the record over to the owners.
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::track;
 use crate::common::limits;
 use crate::model::types::NodeId;
@@ -18,6 +19,7 @@ pub(super) async fn redirect(base: &NodeHandles, view: &ClusterView) -> bool {
     let outcome = async {
         for target in targets(&base.replica).await? {
             if target != base.id && !view.members().contains_key(&target) {
+                coverage::reached(Branch::HintsRedirected);
                 let redirected = redirect_one(base, target).await?;
                 tracing::info!(
                     %target,

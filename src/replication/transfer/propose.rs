@@ -19,6 +19,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::Backoff;
 use crate::model::hash::ClusterHash;
 use crate::model::types::NodeName;
@@ -233,6 +234,7 @@ impl Attempt<'_> {
 
         let proposal = value.map_or_else(|| desired.clone(), |(_, proposal)| proposal);
         self.has_proposed = proposal == desired;
+        coverage::reached_if(!self.has_proposed, Branch::LayoutProposalAdopted);
         let layout = Box::new(proposal.layout.clone());
         let accept = match proposal.catalog.clone() {
             Some(catalog) => LayoutRequest::AcceptWithCatalog { ballot, layout, catalog },

@@ -3,6 +3,7 @@
 //! `task_file` stores the paused and recently finished tasks. The progress of running tasks is derived from
 //! [`ProgressTracker`](super::progress::ProgressTracker) and the layout.
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::millis;
 use crate::placement::layout::{Change, Layout, Stage};
 use crate::replication::base::NodeHandles;
@@ -147,6 +148,7 @@ pub(super) fn ended_by(rebalancer: &Rebalancer, before: &Layout, layout: &Layout
     // This node may have missed some layout versions. It therefore infers whether the change completed or was cancelled
     // by comparing the new placement with the one that the change aimed for.
     let state = if layout.current.is_equivalent_to(&next.placement) { TaskState::Done } else { TaskState::Cancelled };
+    coverage::reached_if(state == TaskState::Cancelled, Branch::ChangeCancelled);
     let ended_ms = rebalancer.env.wall_ms();
     let what: Vec<String> = before.differences().iter().map(Change::describe).collect();
 

@@ -9,6 +9,7 @@ use std::io;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::limits;
 use crate::model::types::Bucket;
 use crate::storage::embedded::disk::{DiskFile, is_reachable};
@@ -113,6 +114,7 @@ impl Log {
                 }
             }
         }
+        coverage::reached_if(!batch.relocated.is_empty(), Branch::LogRecordsRelocated);
         batch.relocated
     }
 }

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::Env;
 use crate::common::limits;
 use crate::model::hash::ClusterHash;
@@ -168,6 +169,7 @@ impl EngineCore {
             // The checksum failed. If the index still has the same location, the record is corrupt. If the location has
             // changed, the record was moved during the read and its old file was reused, so look it up again.
             if self.shared.write().invalidate(bucket, key, &location) {
+                coverage::reached(Branch::LogRecordCorrupt);
                 tracing::warn!(%bucket, "found a corrupt record in the log");
                 self.remove_key_file(location.file);
                 return Ok(self.report_corrupt_record());
@@ -318,8 +320,10 @@ impl EngineCore {
             || log.admits_when_full(&index, batch.effect(&index), format::length(batch.entries()));
         drop(index);
         if is_admitted {
+            coverage::reached(Branch::DiskReserveUsed);
             self.append(log, &[], batch, options, Purpose::Maintenance, None)
         } else {
+            coverage::reached(Branch::DiskFullRejected);
             Err(StoreError::Full(reason))
         }
     }
@@ -425,6 +429,7 @@ impl EngineCore {
 
         match recovered {
             Ok(()) => {
+                coverage::reached(Branch::DiskFaultRecovered);
                 self.recovery_attempts.store(0, Ordering::Release);
                 self.monitor.report(None);
                 self.files_changed.notify_one();

@@ -15,6 +15,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::limits;
 use crate::model::types::Bucket;
 use crate::storage::embedded::disk::{Disk, DiskFile};
@@ -165,6 +166,7 @@ impl Log {
         let before_sync = before_sync.filter(|_| synced);
         let syncs_at_once = synced && before_sync.is_none();
         if let Err(error) = self.write(&mut frame, syncs_at_once) {
+            coverage::reached(Branch::LogWriteRetried);
             tracing::warn!(%error, "failed to write to the log; retrying in a new file");
             self.current = None;
             self.start_file(shared, bytes, purpose)?;

@@ -43,6 +43,7 @@ use bytes::Bytes;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
+use crate::common::coverage::{self, Branch};
 use crate::model::types::Partitions;
 use crate::storage::embedded::budget::{Overflow, RecoveryBudget};
 use crate::storage::embedded::disk::{Disk, DiskFile, is_reachable, read_salvaging};
@@ -167,6 +168,7 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
         tracing::warn!(last_frame, "the end of the log is corrupt or missing; acknowledged writes may be lost");
     }
     let has_lost_frames = has_lost_tail || gaps.iter().any(|gap| !evidence.gaps.contains(gap));
+    coverage::reached_if(has_lost_frames, Branch::LogFramesLost);
     let unsynced = index.unsynced.first().and_then(|unsynced| FrameHead::decode(&unsynced.frame));
 
     let log = Log {
@@ -325,6 +327,7 @@ impl Replay<'_> {
             if head.number() > durable {
                 let Some(frame) = reader.bytes(offset, head.length())?.filter(|frame| has_intact_values(head, frame))
                 else {
+                    coverage::reached(Branch::LogTornFrame);
                     return Ok(false);
                 };
                 let frame = Bytes::copy_from_slice(frame);

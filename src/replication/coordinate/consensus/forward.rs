@@ -2,6 +2,7 @@
 
 use tokio::time::Instant;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::millis;
 use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
 use crate::model::types::NodeId;
@@ -69,6 +70,7 @@ pub(super) async fn forward(coordinator: &Coordinator, key: &Key, pending: &Pend
             Ok(other) => unexpected(other),
             Err(error) => error,
         };
+        coverage::reached(Branch::SubmissionForwardFailed);
         failures.push(ReplicaFailure { node, reason, maybe_applied: maybe_executed && !is_read });
         if maybe_executed && !is_read {
             break;

@@ -13,6 +13,7 @@ use rand::RngExt;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::Instrument;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::millis;
 use crate::common::limits;
 use crate::model::types::NamespacePolicy;
@@ -247,12 +248,14 @@ impl Batch<'_> {
                     sleep(BACKOFF_MIN).await;
                 }
                 Ok(Progress::Busy) | Err(Failure::Conflict) => {
+                    coverage::reached_if(is_fast, Branch::FullRoundAfterConflict);
                     self.coordinator.meters.consensus_conflicts.increment();
                     self.coordinator.queues.mark_contended(self.key);
                     if self.exposed == 0 && prefers_another(self.coordinator, round.owners().read) {
                         self.forward();
                     }
                     if !std::mem::replace(&mut is_fast, false) && !self.back_off(round, &mut failures).await {
+                        coverage::reached(Branch::ContentionTimeout);
                         let text = "timed out because of contention: other nodes are writing the same key";
                         return self.fail(&ServeError::Overloaded(text.to_owned()));
                     }
@@ -508,6 +511,7 @@ impl Batch<'_> {
             // Propose the existing record (the base) again, unchanged. This ensures that the base is chosen, prevents
             // this batch's undecided attempts from being chosen later, and clears the owners' promises.
             _ => {
+                coverage::reached_if(!promises.is_base_chosen(round), Branch::UnchosenValueAdopted);
                 let mut proposed = round.propose(base.propose_again(ballot), base.ballot(), None);
                 round.await_majority(&mut proposed).await?;
                 if new.is_none() {
@@ -524,18 +528,23 @@ impl Batch<'_> {
     /// batch was already applied, returns the outcomes of that proposal instead.
     async fn evaluate_after_prepare(&self, round: &Round, promises: &Promises) -> Result<Evaluation, ServeError> {
         if let Some(attempt) = self.undecided.iter().find(|attempt| promises.is_applied(attempt.id)) {
+            coverage::reached(Branch::UndecidedProposalApplied);
             return Ok(Evaluation { outcomes: attempt.outcomes.clone(), new: None, id: attempt.id });
         }
         let is_ruled_out = |attempt: &Attempt| {
             promises.base.ballot() < attempt.ballot || promises.history_covers(round, attempt.sent.elapsed())
         };
         if !self.undecided.iter().all(is_ruled_out) {
+            coverage::reached(Branch::UndecidedProposalUnknown);
             let text = "the owners have restarted and cannot tell whether the write was applied";
             return Err(ServeError::Uncertain(text.to_owned()));
         }
 
         let history = |write: &Write, pending: &Pending| match () {
-            () if promises.is_applied(write.request) => History::Applied,
+            () if promises.is_applied(write.request) => {
+                coverage::reached(Branch::DuplicateInHistory);
+                History::Applied
+            }
             () if promises.history_covers(round, pending.age()) => History::New,
             () => History::Unknown,
         };
@@ -600,6 +609,7 @@ impl Batch<'_> {
             return Ok(Progress::Decided(Decision::proposed(outcomes, proposed)));
         };
         if proposed.tally.may_be_stored() {
+            coverage::reached(Branch::ProposalUndecided);
             self.exposed = self.exposed.max(outcomes.len());
             self.undecided.push(Attempt { id, ballot: proposed.ballot, sent, outcomes });
         }

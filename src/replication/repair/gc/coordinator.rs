@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::{pause, track};
 use crate::common::limits;
 use crate::membership::members::peers::{PeerError, unexpected};
@@ -48,11 +49,13 @@ async fn run_round(repairer: &Arc<Repairer>, grace: Duration) -> bool {
     track("complete a garbage collection round", "", &result);
     match result {
         Ok(completed) => {
+            coverage::reached_if(completed.purged < completed.due, Branch::GcTreeSkipped);
             repairer.meters.gc_trees_skipped.count(completed.due - completed.purged);
             tracing::debug!(due = completed.due, purged = completed.purged, "garbage collection round completed");
             completed.purged > 0
         }
         Err(_) => {
+            coverage::reached(Branch::GcRoundAborted);
             repairer.meters.gc_rounds_aborted.increment();
             false
         }

@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use rand::RngExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::millis;
 use crate::common::limits;
 use crate::model::record;
@@ -333,6 +334,7 @@ impl Member<'_> {
         }
 
         let removed = join_all(purges).await.into_iter().sum::<Result<usize, ServeError>>()?;
+        coverage::reached_if(removed > 0, Branch::GcPurged);
         self.repairer.meters.gc_removed.count(removed);
         Ok(removed as u64)
     }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::limits;
 use crate::model::record;
 use crate::model::types::{Bucket, NodeId};
@@ -90,6 +91,7 @@ async fn deliver_unowned(
         };
         let items: Vec<(Bytes, Bytes)> = records.into_iter().filter_map(as_hint).collect();
 
+        coverage::reached_if(!items.is_empty(), Branch::BucketHintFromFallback);
         let count = items.len();
         let counts = deliver_page(repairer, target, items, may_delete).await;
         drop(layout_guard);

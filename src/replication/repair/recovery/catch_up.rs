@@ -18,6 +18,7 @@ use futures_util::{StreamExt, TryFutureExt};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::{pause, run_concurrently, track, wait_idle};
 use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, Peers, unexpected};
@@ -80,6 +81,7 @@ async fn catch_up(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Re
     accepted_loss::replace_corrupt_records(repairer).await;
     lost_hints::recreate(repairer).await.map_err(|error| error.to_string())?;
     if checkpoints::caught_up(repairer, start_id).await.map_err(|error| error.to_string())? {
+        coverage::reached(Branch::CaughtUp);
         tracing::info!(took = ?began.elapsed(), "caught up; serving reads again");
     }
     Ok(())
@@ -141,6 +143,7 @@ fn check_same_start(replica: &Replica, start_id: u64) -> Result<(), String> {
     if replica.gate().checkpoint().start_id == start_id {
         Ok(())
     } else {
+        coverage::reached(Branch::CatchUpRestarted);
         Err("the store has lost writes again".to_owned())
     }
 }
@@ -340,6 +343,7 @@ async fn discard_versions(
         }
         let Some(storage_key) = base.locator.storage_key_in(tree.partition, key.0) else { continue };
         let discarded = base.replica.forget(storage_key, dots).await.map_err(|error| error.to_string())?;
+        coverage::reached_if(discarded, Branch::CollectedVersionDiscarded);
         base.meters.rollback_removed.count(usize::from(discarded));
     }
     Ok(())

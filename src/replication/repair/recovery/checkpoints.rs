@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use rand::Rng;
 use tokio::time::{Instant, timeout};
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::{pause, track};
 use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, Peers};
@@ -223,6 +224,7 @@ async fn try_assess_store(base: &Repairer, seen: &Observations, may_be_new: bool
     let has_lost_records = base.replica.has_lost_records();
     let reason = if has_lost_records { Some(LOST_RECORDS) } else { reason };
     if stored.is_none() && reason.is_none() && !may_be_new {
+        coverage::reached(Branch::EmptyStoreUndecided);
         return Ok(Assessment::Undecided);
     }
     if reason.is_some() && base.replica.gate().is_blocked_by_full_disk() {
@@ -276,6 +278,7 @@ async fn try_assess_store(base: &Repairer, seen: &Observations, may_be_new: bool
         None => base.replica.gate().enter(RecoveryPhase::Serving, epoch, own),
         Some(reason) => {
             tracing::warn!(reason, "catching up; this node accepts writes but serves no reads until it is done");
+            coverage::reached_if(reason == ROLLED_BACK, Branch::RollbackFoundAtStartup);
             base.meters.catch_ups.increment();
             // Count the loss as corruption, so that `doctor` still reports the failing disk after the records have been
             // repaired.
@@ -322,6 +325,7 @@ async fn check_late_reports(repairer: &Repairer, started_from: &mut Option<Check
 /// Stops serving reads, renews the epoch and starts catching up. `starts` is the highest start count of any known
 /// checkpoint.
 async fn recover_from_rollback(repairer: &Repairer, starts: u64) -> Result<(), StoreError> {
+    coverage::reached(Branch::RollbackFoundLate);
     let from = repairer.replica.epoch();
     repairer.replica.gate().stop_serving(ROLLED_BACK);
     repairer.replica.renew(from, ROLLED_BACK).await?;
@@ -339,6 +343,7 @@ async fn store_startup_checkpoint(base: &NodeHandles, own: OwnCheckpoint, is_tru
                 %error,
                 "failed to write the startup checkpoint; this node is read-only until the store accepts writes"
             );
+            coverage::reached(Branch::StartedOnFullDisk);
             base.replica.gate().enter(RecoveryPhase::StartNotRecorded, own.epoch, Checkpoint::default());
         }
     })

@@ -3,6 +3,7 @@
 
 use futures_util::future::try_join_all;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::limits;
 use crate::model::types::PartitionId;
 use crate::replication::base::NodeHandles;
@@ -34,6 +35,7 @@ pub(super) async fn recreate(base: &NodeHandles) -> Result<(), ServeError> {
             let prefix = keyspace.key(&[]);
             let mut walk = base.replica.walk_bucket(bucket, &prefix, (limits::HINT_PAGE_MAX, limits::SYNC_BYTES));
             while let Some(records) = walk.next().await.map_err(|error| storage_error(&error))? {
+                coverage::reached_if(!records.is_empty(), Branch::LostHintsRecreated);
                 let hint = |(key, _)| base.replica.store_hints(StorageKey { bucket, key }, owners);
                 try_join_all(records.into_iter().map(hint)).await?;
             }

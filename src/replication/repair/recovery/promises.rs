@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::{pause, track};
 use crate::common::limits;
 use crate::membership::members::peers::CallOptions;
@@ -43,6 +44,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         let recovered = recover(&repairer, &pending_recovery).await;
         track("recover forgotten consensus promises", "", &recovered);
         if recovered.is_ok() {
+            coverage::reached(Branch::PromisesRecovered);
             acceptor.complete_recovery(&pending_recovery);
         }
     }

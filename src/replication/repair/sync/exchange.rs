@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::track;
 use crate::common::limits;
 use crate::membership::members::peers::{PeerError, unexpected};
@@ -189,6 +190,7 @@ impl Exchange<'_> {
             traffic.records_out += transferred.sent;
         });
 
+        coverage::reached_if(failed.count > 0, Branch::ExchangeRejectedRecords);
         if failed.count > 0 { Err(SyncError::Records(failed.count, failed.first)) } else { Ok(transferred) }
     }
 

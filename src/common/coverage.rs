@@ -1,0 +1,192 @@
+//! Counts how often the branches that only faults or races lead to are reached. A simulation that never reaches a
+//! branch proves nothing about it, and the counts show which branches those are.
+//!
+//! To count a branch, add it to [`Branch`] and call [`reached`] in it. `tests/tidy` fails if a variant is not used.
+//! Without the `simulation` feature, the calls compile to nothing. With it, each thread has its own counts, because a
+//! simulation runs a whole cluster in one thread.
+
+/// Defines [`Branch`] together with the list and the names of its variants.
+macro_rules! branches {
+    ($($(#[$doc:meta])+ $name:ident,)+) => {
+        /// A rare branch.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Branch {
+            $($(#[$doc])+ $name,)+
+        }
+
+        impl Branch {
+            /// All branches, in the order of their declaration.
+            pub const ALL: &[Self] = &[$(Self::$name),+];
+
+            /// Returns the name of the variant, under which the branch can be found in the source.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$name => stringify!($name),)+
+                }
+            }
+        }
+    };
+}
+
+branches! {
+    // Consensus
+    /// An acceptor rejected a prepare, because it had promised a higher ballot.
+    PrepareRejected,
+    /// An acceptor rejected a proposal.
+    ProposalRejected,
+    /// A proposal that skipped phase 1 lacked a version of the acceptor, or may have been a duplicate.
+    FastProposalStale,
+    /// A fast round met a conflict, so the proposer fell back to a full round.
+    FullRoundAfterConflict,
+    /// A batch ran out of time while other nodes were writing its key.
+    ContentionTimeout,
+    /// A proposal got no majority, but an owner may have stored it.
+    ProposalUndecided,
+    /// Phase 1 showed that an undecided proposal of the same batch had been applied.
+    UndecidedProposalApplied,
+    /// The owners could not tell whether an undecided proposal had been applied.
+    UndecidedProposalUnknown,
+    /// A proposer found a value that was not known to be chosen, and proposed it again.
+    UnchosenValueAdopted,
+    /// The owners' request history showed that a write had already been applied.
+    DuplicateInHistory,
+    /// An owner failed to run a consensus operation that was forwarded to it.
+    SubmissionForwardFailed,
+    /// A node recovered from forgotten or abandoned promises.
+    PromisesRecovered,
+
+    // Writes and hints
+    /// A write went to a fallback node instead of an owner.
+    FallbackWrite,
+    /// A node coordinated a write as a fallback node, because no owner was connected.
+    FallbackCoordinator,
+    /// An owner failed to coordinate a write that was forwarded to it.
+    PutForwardFailed,
+    /// An overwrite was stored again to cover versions that its coordinator had missed.
+    OverwriteRepeated,
+    /// A write arrived after its deadline and was rejected.
+    OverdueWrite,
+    /// A merge removed a delayed duplicate of a write that had been replaced.
+    DelayedDuplicateRemoved,
+    /// The hint budget was exhausted, so a hint for the whole bucket was used.
+    BucketHintStored,
+    /// A fallback node delivered records because of a bucket hint.
+    BucketHintFromFallback,
+    /// A hint could not be stored.
+    HintNotStored,
+    /// A node that had lost writes created hints again for records that it does not own.
+    LostHintsRecreated,
+    /// The hints for a removed member were redirected to the current owners.
+    HintsRedirected,
+
+    // Reads and expiry
+    /// The replicas of a read returned different digests.
+    DigestMismatch,
+    /// A read queried an extra replica.
+    ReadHedged,
+    /// A read started to repair stale replicas in the background.
+    ReadRepairInBackground,
+    /// A read repaired stale replicas before it responded.
+    ReadRepairBeforeReply,
+    /// A read found an expired key, and tried to delete it by consensus.
+    ExpiredKeyRead,
+    /// An expired key changed before the read could delete it.
+    ExpiredKeyChanged,
+
+    // Anti-entropy, recovery and garbage collection
+    /// An exchange found its partition reserved by another exchange.
+    ExchangeCollided,
+    /// An exchange failed to merge some records.
+    ExchangeRejectedRecords,
+    /// A starting node found that its store was an older copy.
+    RollbackFoundAtStartup,
+    /// A running node learned from a member's report that its store was an older copy.
+    RollbackFoundLate,
+    /// A node with an empty store had to wait for members that may remember an earlier store.
+    EmptyStoreUndecided,
+    /// A node started read-only, because it could not store its startup checkpoint.
+    StartedOnFullDisk,
+    /// A node finished catching up.
+    CaughtUp,
+    /// A store lost writes again while it was catching up.
+    CatchUpRestarted,
+    /// A node that was catching up discarded a version that the other owners had garbage collected.
+    CollectedVersionDiscarded,
+    /// A round of garbage collection was aborted.
+    GcRoundAborted,
+    /// A round of garbage collection left out a tree that was due.
+    GcTreeSkipped,
+    /// A purge removed tombstones.
+    GcPurged,
+
+    // Ownership changes
+    /// A node learned that an ownership change had been cancelled.
+    ChangeCancelled,
+    /// A node rejected a request from a coordinator with an outdated layout.
+    StaleLayoutRejected,
+    /// A proposer of a layout had to complete another node's proposal first.
+    LayoutProposalAdopted,
+    /// A node tried to complete the copy of a tree without some of its owners.
+    CopyWithoutAllOwners,
+    /// A tree changed while it was handed over, so its records were kept.
+    HandoverRaced,
+
+    // Sites and pub/sub
+    /// The relay of another site failed to take a record.
+    RelayFailed,
+    /// The relay of another site was slow to respond.
+    RelaySlow,
+    /// A peer could not resume its pub/sub messages from the last one received.
+    PubsubGap,
+    /// A peer whose pub/sub messages were being read became unreachable.
+    PubsubPeerLost,
+
+    // Storage
+    /// Recovery dropped an unsynced frame whose values were incomplete.
+    LogTornFrame,
+    /// Recovery found that synced frames were corrupt or missing.
+    LogFramesLost,
+    /// A write to the log failed, and was retried in a new file.
+    LogWriteRetried,
+    /// A record in the log failed its checksum.
+    LogRecordCorrupt,
+    /// The cleaner collected live records from an old log file.
+    LogRecordsRelocated,
+    /// A full disk accepted a batch into its reserved space.
+    DiskReserveUsed,
+    /// A full disk rejected a batch.
+    DiskFullRejected,
+    /// A store accepted writes again after a disk fault.
+    DiskFaultRecovered,
+    /// A node at its memory limit rejected a new key.
+    OutOfMemoryRejected,
+}
+
+#[cfg(feature = "simulation")]
+thread_local! {
+    static COUNTS: [std::cell::Cell<u64>; Branch::ALL.len()] =
+        const { [const { std::cell::Cell::new(0) }; Branch::ALL.len()] };
+}
+
+/// Counts that `branch` was reached.
+#[inline]
+#[cfg_attr(not(feature = "simulation"), expect(unused_variables, reason = "only simulations count"))]
+pub fn reached(branch: Branch) {
+    #[cfg(feature = "simulation")]
+    COUNTS.with(|counts| counts[branch as usize].update(|count| count + 1));
+}
+
+/// Counts that `branch` was reached if `condition` holds. The condition must be cheap, because a release build may
+/// still evaluate it.
+#[inline]
+pub fn reached_if(condition: bool, branch: Branch) {
+    if condition {
+        reached(branch);
+    }
+}
+
+/// Returns this thread's count of every branch, including zeros, and resets the counts.
+#[cfg(feature = "simulation")]
+pub fn take() -> Vec<(Branch, u64)> {
+    COUNTS.with(|counts| Branch::ALL.iter().copied().zip(counts.iter().map(std::cell::Cell::take)).collect())
+}
