@@ -47,6 +47,9 @@ impl Default for Options {
 pub(super) fn define(library: &Library<'_>) -> mlua::Result<Rc<Cell<Options>>> {
     let options = Rc::new(Cell::new(Options::default()));
     library.table.raw_set("null", Value::NULL)?;
+    library.table.raw_set("_NAME", "cjson")?;
+    library.table.raw_set("_VERSION", "2.1.0")?;
+    library.define_constructor("new", |library| define(library).map(drop))?;
     define_with(library, &options, "encode", |call, options| {
         check_one_argument(call)?;
         let mut encoder = Encoder { budget: call.budget, options: *options, output: call.budget.buffer() };

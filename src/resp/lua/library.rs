@@ -46,6 +46,19 @@ impl<'a> Library<'a> {
         })?;
         self.table.raw_set(name, function)
     }
+
+    /// Adds a function that returns a new table, to which `fill` has added functions.
+    pub(super) fn define_constructor(
+        &self,
+        name: &'static str,
+        fill: fn(&Library<'_>) -> mlua::Result<()>,
+    ) -> mlua::Result<()> {
+        let budget = self.budget.clone();
+        self.define(name, move |call| {
+            let library = Library { lua: call.lua, table: call.lua.create_table()?, budget: &budget };
+            fill(&library).map(|()| library.table)
+        })
+    }
 }
 
 /// A call of a library function. Arguments are numbered from 1, as in Lua.

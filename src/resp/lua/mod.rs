@@ -4,7 +4,7 @@
 //! `sandbox` creates and reuses Lua states, `sandbox.lua` builds the read-only globals, and `budget` enforces the
 //! limits on time and memory. Lua's own pattern matcher can neither be interrupted nor limited in depth, so `strings`
 //! replaces it. `redis`, `cjson`, `cmsgpack`, `packing` (the `struct` library) and `bit` are the libraries that Redis
-//! adds.
+//! adds. `full_hash.h` changes how Lua hashes strings.
 
 mod bit;
 mod budget;

@@ -3,7 +3,7 @@
 use mlua::{Error, IntoLua, LuaString, MultiValue, Value};
 
 use crate::resp::lua::budget::Budget;
-use crate::resp::lua::library::{Call, Library, as_number, to_single, truncate};
+use crate::resp::lua::library::{Call, Library, to_single, truncate};
 
 /// The maximum size of an integer in bytes.
 const INTEGER_SIZE_MAX: usize = 32;
@@ -187,7 +187,7 @@ fn unpack(call: Call<'_>) -> mlua::Result<MultiValue> {
             size =
                 rest.iter().position(|byte| *byte == 0).ok_or_else(|| Error::runtime("unfinished string in data"))?;
         } else if size == 0 {
-            let previous = values.pop_back().as_ref().and_then(as_number);
+            let previous = call.lua.coerce_number(values.pop_back().unwrap_or_default())?;
             let previous = previous.ok_or_else(|| Error::runtime("format 'c0' needs a previous size"))?;
             size = usize::try_from(truncate(previous)).map_err(|_| too_short())?;
         }

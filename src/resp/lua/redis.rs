@@ -83,7 +83,7 @@ pub(super) fn define(library: &Library<'_>) -> mlua::Result<Rc<Session>> {
         }
         _ => Err(Raised::err("wrong number of arguments").into()),
     })?;
-    library.define("status_reply", |call| reply_table(&call, "ok", str::to_owned))?;
+    library.define("status_reply", |call| reply_table(&call, "ok", <[u8]>::to_vec))?;
     library.define("error_reply", |call| reply_table(&call, "err", with_error_code))?;
 
     // The result of a script is always replicated as a whole, so these two functions have no effect.
@@ -95,18 +95,23 @@ pub(super) fn define(library: &Library<'_>) -> mlua::Result<Rc<Session>> {
     Ok(session)
 }
 
-fn reply_table(call: &Call<'_>, field: &str, format: fn(&str) -> String) -> mlua::Result<Value> {
+fn reply_table(call: &Call<'_>, field: &str, format: fn(&[u8]) -> Vec<u8>) -> mlua::Result<Value> {
     match call.value(1) {
-        Value::String(text) if call.args.len() == 1 => tagged(call.lua, field, format(&text.to_string_lossy())),
+        Value::String(text) if call.args.len() == 1 => {
+            tagged(call.lua, field, call.lua.create_string(format(&text.as_bytes()))?)
+        }
         _ => tagged(call.lua, "err", "ERR wrong number or type of arguments"),
     }
 }
 
 /// Ensures that an error message starts with an error code. A one-word message gets the prefix `ERR`. The first word of
 /// a longer message is taken to be its code.
-fn with_error_code(text: &str) -> String {
-    let text = text.strip_prefix('-').unwrap_or(text).trim_end_matches(['\r', '\n']);
-    if text.contains(' ') { text.to_owned() } else { format!("ERR {text}") }
+fn with_error_code(text: &[u8]) -> Vec<u8> {
+    let mut text = text.strip_prefix(b"-").unwrap_or(text);
+    while let [rest @ .., b'\r' | b'\n'] = text {
+        text = rest;
+    }
+    if text.contains(&b' ') { text.to_vec() } else { [b"ERR ", text].concat() }
 }
 
 impl Session {

@@ -9,10 +9,14 @@
 local host = host
 local error, next, pairs, pcall, rawget, rawset = error, next, pairs, pcall, rawget, rawset
 local select, setmetatable, tonumber, tostring, type, unpack = select, setmetatable, tonumber, tostring, type, unpack
-local concat, sort, next_match, modf = table.concat, table.sort, string.next_match, math.modf
+local concat, insert, remove, sort = table.concat, table.insert, table.remove, table.sort
+local next_match, modf = string.next_match, math.modf
 
 local READ_ONLY = 'Attempt to modify a readonly table'
-local INDEX_MAX = 2 ^ 30
+-- Indices must stay below this bound, so that the C functions can add 1 to them.
+local INDEX_MAX = 2 ^ 31 - 1
+-- The number of elements that a C function may move or return. Moving that many takes a few milliseconds.
+local RANGE_MAX = 2 ^ 18
 
 -- Maps each proxy to the table that it hides.
 local hidden = {}
@@ -96,7 +100,11 @@ end
 -- The range check of the original overflows (CVE-2025-46817).
 function globals.unpack(t, first, last)
   check_table(t, 'unpack')
-  return unpack(t, check_index(first or 1, 2, 'unpack'), check_index(last or #t, 3, 'unpack'))
+  first, last = check_index(first or 1, 2, 'unpack'), check_index(last or #t, 3, 'unpack')
+  if last - first > RANGE_MAX then
+    error('too many results to unpack', 2)
+  end
+  return unpack(t, first, last)
 end
 
 -- Catching errors. `host.caught` raises the error again if the script has exceeded a limit.
@@ -160,6 +168,9 @@ function table.insert(t, ...)
   elseif count == 2 then
     local position, value = ...
     position = check_index(position, 2, 'insert')
+    if #t - position <= RANGE_MAX then
+      return insert(t, position, value)
+    end
     for index = #t, position, -1 do
       rawset(t, index + 1, rawget(t, index))
     end
@@ -173,7 +184,9 @@ function table.remove(t, position)
   check_writable(t, 'remove')
   local length = #t
   position = check_index(position or length, 2, 'remove')
-  if 1 <= position and position <= length then
+  if length - position <= RANGE_MAX then
+    return remove(t, position)
+  elseif 1 <= position then
     local removed = rawget(t, position)
     for index = position, length - 1 do
       rawset(t, index, rawget(t, index + 1))

@@ -82,6 +82,13 @@ fn converts_return_values() {
 }
 
 #[test]
+fn long_tables_are_shifted_too() {
+    let source = "local t = {} for i = 1, 3e5 do t[i] = i end
+                  table.insert(t, 2, 0) return {table.remove(t, 1), t[1], t[2], #t, select('#', table.remove(t, 0))}";
+    assert_eq!(eval(source), "*5 :1 :0 :2 :300000 :0");
+}
+
+#[test]
 fn dangerous_globals_are_absent() {
     let names = "os io debug package require module load loadstring loadfile dofile getfenv setfenv newproxy coroutine \
                  collectgarbage gcinfo print host call_replacement";
@@ -135,6 +142,7 @@ fn time_limit_cannot_be_caught() {
         "for _ in string.gmatch(('('):rep(1e6), '%b()') do end",
         "string.find(('a'):rep(2e6), ('a'):rep(1e6) .. 'b', 1, true)",
         "table.insert({}, -2^29, 1)",
+        "local t = {} for i = 1, 1e4 do t[i] = i end while true do table.insert(t, 1, table.remove(t, 1)) end",
         "local s, t = ('a'):rep(1e6), {} for i = 1, 1e4 do t[i] = s end while true do table.sort(t) end",
     ] {
         assert_aborted(body, limits, Abort::Time);
@@ -201,6 +209,7 @@ fn recursion_is_limited() {
         (at_depth("cmsgpack.unpack(('\\145'):rep(1e5))"), "levels deep"),
         (at_depth("string.find(('a'):rep(1e5), ('a?'):rep(1e5))"), "pattern too complex"),
         ("return unpack({1}, -2, 2147483647)".to_owned(), "bad argument"),
+        ("return unpack({1}, -2e9, 2e9)".to_owned(), "too many results"),
         ("return unpack({1}, 1, 1e6)".to_owned(), "too many results"),
     ] {
         let reply = eval(&source);

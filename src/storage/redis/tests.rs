@@ -458,6 +458,12 @@ async fn minimal_acl_works_and_auth_errors_have_remedies() {
 
 #[tokio::test]
 async fn connects_with_mutual_tls() {
+    for protocol in ["TLSv1.2", "TLSv1.3"] {
+        check_mutual_tls(protocol).await;
+    }
+}
+
+async fn check_mutual_tls(protocol: &str) {
     let ca_key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::new(Vec::new()).unwrap();
     // With the default name, the CA and the server would share a subject, and the certificate would look self-signed.
@@ -477,7 +483,8 @@ async fn connects_with_mutual_tls() {
     let (ca, cert, secret) = (path("ca", &ca_pem), path("cert", &certificate), path("key", &key.serialize_pem()));
     let port = free_port().to_string();
     let tls = ["--port", "0", "--tls-port", &port, "--tls-cert-file", &cert, "--tls-key-file", &secret];
-    let Some(server) = TestServer::start(&[&tls[..], &["--tls-ca-cert-file", &ca]].concat()).await else { return };
+    let options = ["--tls-ca-cert-file", &ca, "--tls-protocols", protocol];
+    let Some(server) = TestServer::start(&[&tls[..], &options].concat()).await else { return };
 
     let mut config = server.config();
     config.url = format!("rediss://localhost:{port}");
