@@ -543,6 +543,16 @@ pub const REDIS_WATCH_COMMIT_MAX: Duration = Duration::from_secs(30);
 pub const REDIS_DATABASES: usize = 16;
 /// Maximum number of entries in a node's `SLOWLOG`.
 pub const REDIS_SLOWLOG_MAX: usize = 1024;
+/// Maximum number of times that `RENAME` starts over because one of its keys has changed.
+pub const REDIS_RENAME_ATTEMPTS_MAX: usize = 16;
+/// The time for which a node reports a limitation after a Redis client last hit it.
+pub const REDIS_LIMITATION_RETENTION: Duration = Duration::from_secs(3600);
+/// Maximum number of different commands or scripts that a node lists for one limitation. The rest are counted together.
+pub const REDIS_LIMITATION_SUBJECTS_MAX: usize = 16;
+/// Maximum number of clients that a node lists for each of those commands or scripts.
+pub const REDIS_LIMITATION_CLIENTS_MAX: usize = 3;
+/// Maximum number of bytes that are kept of the name of such a command or client.
+pub const REDIS_LIMITATION_NAME_MAX: usize = 64;
 /// Number of records of a namespace that `INFO` examines before it extrapolates the number of keys.
 pub const REDIS_KEYSPACE_SAMPLE: u64 = 10_000;
 /// Maximum number of keys in a reply.
@@ -573,7 +583,7 @@ pub const PUBSUB_QUEUED_BYTES: usize = 256 * 1024 * 1024;
 /// Maximum memory of the subscriptions on a node.
 pub const PUBSUB_SUBSCRIPTION_BYTES: usize = 64 * 1024 * 1024;
 /// Maximum total length of the distinct subscription patterns on a node. Only the part of each pattern from its first
-/// wildcard onwards is counted. Matching a message takes at most this many steps for each byte of the channel name.
+/// to its last wildcard is counted. Matching a message takes at most this many steps for each byte of the channel name.
 pub const PUBSUB_PATTERN_BYTES: usize = 8 * 1024;
 /// Maximum number of steps that matching the pattern of `PUBSUB CHANNELS` could take on one node.
 pub const PUBSUB_QUERY_STEPS: usize = 128 * 1024 * 1024;

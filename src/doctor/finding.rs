@@ -58,6 +58,8 @@ pub enum Kind {
     JobFailing,
     /// Settings that must match differ between nodes.
     SettingsDiffer,
+    /// Redis clients have tried something that is not supported.
+    RedisLimitation,
     /// A key has too many siblings.
     TooManySiblings,
     /// A process's open file limit is too low or almost reached.
@@ -68,7 +70,7 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds, in reporting order.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 22] = [
         Self::NoQuorum,
         Self::MemberDown,
         Self::MemberFlaps,
@@ -87,6 +89,7 @@ impl Kind {
         Self::TombstonesBlocked,
         Self::JobFailing,
         Self::SettingsDiffer,
+        Self::RedisLimitation,
         Self::TooManySiblings,
         Self::OpenFileLimit,
         Self::SiteHoldsMajority,
@@ -113,6 +116,7 @@ impl Kind {
             Self::TombstonesBlocked => "tombstones_blocked",
             Self::JobFailing => "job_failing",
             Self::SettingsDiffer => "settings_differ",
+            Self::RedisLimitation => "redis_limitation",
             Self::TooManySiblings => "siblings_pile_up",
             Self::OpenFileLimit => "few_open_files",
             Self::SiteHoldsMajority => "site_holds_majority",

@@ -11,6 +11,7 @@ mod format;
 mod jobs;
 mod members;
 mod paths;
+mod redis_clients;
 mod replicas;
 mod settings;
 mod sites;
@@ -87,6 +88,7 @@ fn examine(queries: &[QueryResult]) -> Vec<Finding> {
     findings.extend(storage::find(queries));
     findings.extend(settings::find(queries));
     findings.extend(replicas::find(queries));
+    findings.extend(redis_clients::find(queries));
     findings.extend(jobs::find(queries, &findings));
     let explained: Vec<NodeName> = critical(&findings).flat_map(|finding| finding.nodes.iter().cloned()).collect();
     findings.extend(members::not_ready(queries, &explained));

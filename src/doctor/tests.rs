@@ -47,6 +47,7 @@ fn healthy(node: &str) -> QueryResult {
         tasks: Vec::new(),
         gc: GcReport::default(),
         failing_jobs: Vec::new(),
+        redis_limitations: Vec::new(),
     };
     QueryResult { node: name(node), report: Ok(report), at_ms: NOW_MS, uncertainty_ms: 3, process: None }
 }
@@ -527,4 +528,24 @@ fn storage_alerts_have_their_own_findings() {
         let finding = single_finding(|report| report.storage.risks.push((alert.encode("details"), "fix".to_owned())));
         assert_eq!(((finding.kind, finding.severity), finding.evidence.as_str()), (expected, "details"));
     }
+}
+
+#[test]
+fn redis_limitations_are_grouped_by_remedy() {
+    let hit = |subject: &str, remedy: &str, client: &str, count| crate::wire::examine::RedisLimitation {
+        subject: subject.to_owned(),
+        remedy: remedy.to_owned(),
+        clients: vec![client.to_owned()],
+        count,
+        ago_ms: 1_000 * count,
+    };
+    let findings = examine_with(|queries| {
+        report(&mut queries[0]).redis_limitations = vec![hit("BLPOP", "poll", "a", 3), hit("BRPOP", "poll", "a", 1)];
+        report(&mut queries[2]).redis_limitations = vec![hit("BLPOP", "poll", "b", 4), hit("MOVE", "copy", "b", 2)];
+    });
+    let [polling, copying] = &findings[..] else { panic!("{findings:#?}") };
+    assert_eq!((polling.kind, &polling.nodes), (Kind::RedisLimitation, &vec![name("n1"), name("n3")]));
+    assert_eq!(polling.summary, "Redis clients hit a limitation: BLPOP (7 times), BRPOP (once)");
+    assert!(polling.evidence.ends_with("the clients include a and b"), "{}", polling.evidence);
+    assert_eq!((polling.remedy.as_str(), copying.remedy.as_str()), ("poll", "copy"));
 }

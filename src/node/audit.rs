@@ -75,6 +75,7 @@ impl Action {
                                 | ExamineRequest::Load
                                 | ExamineRequest::RedisAddress
                                 | ExamineRequest::Jobs
+                                | ExamineRequest::RedisLimitations
                         )
                     ) =>
             {

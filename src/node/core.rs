@@ -14,6 +14,7 @@ use crate::node::exclusion::ExclusionState;
 use crate::node::process_host::ProcessHost;
 use crate::node::pubsub::Relay;
 use crate::node::rate_limit::RateLimiter;
+use crate::node::redis_limitations::RedisLimitations;
 use crate::node::redis_meters::RedisMeters;
 use crate::node::report_cache::ReportCache;
 use crate::node::timeouts::Timeouts;
@@ -46,6 +47,7 @@ pub(crate) struct Core {
     pub(crate) process: ProcessHost,
     pub(crate) slow_log: LogLimiter,
     pub(crate) redis_meters: Arc<RedisMeters>,
+    pub(crate) redis_limitations: Arc<RedisLimitations>,
     pub(crate) pubsub: Arc<Relay>,
     /// The `host:port` of the node's Redis listener. It is set when that listener starts serving.
     pub(crate) redis_address: OnceLock<String>,

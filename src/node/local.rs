@@ -26,6 +26,7 @@ use crate::node::exclusion::Exclusion;
 use crate::node::key_count::{self, KeyCount};
 use crate::node::pubsub::Relay;
 use crate::node::rate_limit::{Receipt, Usage};
+use crate::node::redis_limitations::RedisLimitations;
 use crate::node::redis_meters::RedisMeters;
 use crate::node::request::Caller;
 use crate::node::serve::Serve;
@@ -365,6 +366,11 @@ impl LocalClient {
     /// Returns the counters of the Redis listener.
     pub fn redis_meters(&self) -> &Arc<RedisMeters> {
         &self.core().redis_meters
+    }
+
+    /// Returns the record of the limitations that Redis clients have hit.
+    pub fn redis_limitations(&self) -> &Arc<RedisLimitations> {
+        &self.core().redis_limitations
     }
 
     /// Returns the service that carries pub/sub messages between the nodes.

@@ -26,6 +26,7 @@ mod process_host;
 mod pubsub;
 mod rate_limit;
 mod readiness;
+mod redis_limitations;
 mod redis_meters;
 mod report_cache;
 mod request;
@@ -50,6 +51,7 @@ pub use observer::{Observer, Overview, Share};
 pub use process_host::{Host, NoHost, ProcessHost};
 pub use pubsub::{Coverage, Interest, Relay, Subscribers};
 pub use rate_limit::Receipt;
+pub use redis_limitations::RedisLimitations;
 pub use redis_meters::{DisconnectReason, RedisMeters, ScriptAbortReason};
 pub use report_cache::{Activity, Examination};
 pub use timeouts::Timeouts;
@@ -308,6 +310,7 @@ impl Node {
             process,
             slow_log: LogLimiter::new(limits::SLOW_LOGGED_PER_SECOND, Duration::from_secs(1)),
             redis_meters: Arc::default(),
+            redis_limitations: Arc::default(),
             redis_address: OnceLock::new(),
             reports: ReportCache::default(),
             timeouts,

@@ -4,6 +4,7 @@ use ring::digest;
 
 use crate::model::types::NodeName;
 use crate::resp::args::is;
+use crate::resp::limitation;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
@@ -14,6 +15,15 @@ pub(super) async fn cluster(scope: CommandScope, args: Args) -> CommandResult {
     if server.settings.mode == Mode::Standalone {
         // Client libraries recognize a standalone server by this text.
         return Err(CommandError::from_static("ERR This instance has cluster support disabled"));
+    }
+
+    // No reply suits every application of such a library: an error would take failover away from those that work as
+    // cluster clients, and rueidis fails to start after an error if it was given several addresses.
+    if server.settings.mode == Mode::Mixed
+        && let Some(library) = limitation::cluster_detecting_library(&scope.state)
+    {
+        let subject = format!("{library} switched to cluster mode");
+        server.report_limitation(&scope.state, &subject, limitation::CLUSTER_DETECTED);
     }
 
     let subcommand = &args[1];
@@ -32,11 +42,14 @@ pub(super) async fn cluster(scope: CommandScope, args: Args) -> CommandResult {
             Ok(Reply::Text(text))
         }
         [key] if is(subcommand, "keyslot") => Ok(Reply::Integer(i64::from(slot(key)))),
-        _ => Err(CommandError::err(format!(
-            "CLUSTER {} is not supported; the supported subcommands are SLOTS, SHARDS, NODES, INFO, MYID and \
-             KEYSLOT. Use `dynamomini cluster` to change membership",
-            String::from_utf8_lossy(subcommand).to_uppercase()
-        ))),
+        _ => {
+            let name = format!("CLUSTER {}", limitation::command_name(subcommand));
+            server.report_limitation(&scope.state, &name, limitation::UNKNOWN_COMMAND);
+            Err(CommandError::err(format!(
+                "{name} is not supported; the supported subcommands are SLOTS, SHARDS, NODES, INFO, MYID and \
+                 KEYSLOT. Use `dynamomini cluster` to change membership"
+            )))
+        }
     }
 }
 

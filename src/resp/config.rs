@@ -5,6 +5,7 @@ use bytes::Bytes;
 
 use crate::common::limits;
 use crate::resp::args::{glob_matches, integer, is};
+use crate::resp::limitation;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::server::Server;
@@ -49,7 +50,8 @@ pub(super) fn config(session: &mut Session, args: &Args) -> CommandResult {
             Ok(Reply::Map(found.map(|(name, value)| (Reply::bulk_str(name), Reply::bulk_str(value))).collect()))
         }
         [subcommand, pairs @ ..] if is(subcommand, "set") && !pairs.is_empty() && pairs.len().is_multiple_of(2) => {
-            let changes = pairs.chunks(2).filter_map(|pair| parse_change(&settings, &pair[0], &pair[1]).transpose());
+            let changes =
+                pairs.chunks(2).filter_map(|pair| parse_change(session, &settings, &pair[0], &pair[1]).transpose());
             for change in changes.collect::<Result<Vec<_>, _>>()? {
                 session.state.require_full_access("CONFIG SET")?;
                 match change {
@@ -65,7 +67,12 @@ pub(super) fn config(session: &mut Session, args: &Args) -> CommandResult {
 
 /// Validates one name and value of `CONFIG SET`. Returns the change to apply, or `None` if the value is accepted but
 /// has no effect.
-fn parse_change(settings: &[(&str, String)], name: &Bytes, value: &Bytes) -> Result<Option<Change>, CommandError> {
+fn parse_change(
+    session: &Session,
+    settings: &[(&str, String)],
+    name: &Bytes,
+    value: &Bytes,
+) -> Result<Option<Change>, CommandError> {
     let is_current = settings.iter().any(|(setting, current)| is(name, setting) && is(value, current));
     // `maxmemory 0` disables eviction, and a node never evicts.
     let disables_eviction = is(name, "maxmemory") && is(value, "0");
@@ -79,6 +86,9 @@ fn parse_change(settings: &[(&str, String)], name: &Bytes, value: &Bytes) -> Res
         let error = || CommandError::err(format!("{SLOWLOG_CAPACITY} must be between 0 and the limit of {limit}"));
         Ok(Some(Change::SlowlogCapacity(capacity.ok_or_else(error)?)))
     } else {
+        let remedy =
+            if is(name, "notify-keyspace-events") { limitation::KEYSPACE_EVENTS } else { limitation::CONFIG_SET };
+        session.report_limitation(&format!("CONFIG SET {}", limitation::printable(name)), remedy);
         Err(CommandError::from_static("ERR CONFIG SET failed: a node is configured by its file, flags and environment"))
     }
 }

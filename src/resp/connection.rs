@@ -37,7 +37,7 @@ use crate::resp::session::Session;
 use crate::resp::state::ReplyMode;
 use crate::resp::table::{Command, Run};
 use crate::resp::transaction::{Action, Transaction};
-use crate::resp::{dispatch, pubsub, rate_limit, subcommands, table, unsupported};
+use crate::resp::{dispatch, limitation, pubsub, rate_limit, subcommands, table, unsupported};
 
 /// The number of commands that are parsed before the connection lets other tasks run.
 const COMMANDS_PER_TURN: usize = 1024;
@@ -392,6 +392,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let command = match found {
             Ok(command) => command,
             Err(error) => {
+                self.report_if_unknown(&args[0]);
                 let error = self.transaction.reject(&args[0], error);
                 return self.queue_reply(Reply::Error(error));
             }
@@ -405,6 +406,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
         let claim = Claim::for_command(command, &args);
         self.blocked = Some((command, args, claim));
+    }
+
+    /// Reports a command to the operator if it is not implemented. Only authenticated clients can cause a report.
+    fn report_if_unknown(&self, name: &[u8]) {
+        if self.is_authenticated() && table::find(name).is_none() && !limitation::is_probe(&self.session.state, name) {
+            let remedy = unsupported::reason_for(name).unwrap_or(limitation::UNKNOWN_COMMAND);
+            self.session.report_limitation(&limitation::command_name(name), remedy);
+        }
     }
 
     fn start(&mut self, command: &'static Command, args: Args, claim: Claim) {

@@ -6,13 +6,13 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use crate::common::limits;
-use crate::resp::eval;
 use crate::resp::parse::Args;
-use crate::resp::reply::{CommandError, CommandResult, Reply};
+use crate::resp::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::server::Server;
 use crate::resp::table::{Command, Run};
 use crate::resp::update::{KeyState, Put};
+use crate::resp::{eval, unsupported};
 use crate::wire::command::Expiry;
 
 /// Starts a command whose number of arguments has been checked. Commands that need the connection's session cannot run
@@ -44,15 +44,28 @@ pub(super) fn run(command: &'static Command, scope: CommandScope, args: Args) ->
             scope.set(&args[1], value, Expiry::NamespaceDefault).await?;
             Ok(size)
         }),
-        Run::Put(parse) => Box::pin(async move { put(&scope, &args[1], parse(&args, scope.now_ms())?).await }),
+        Run::Put(parse) => Box::pin(async move {
+            let parsed = parse(&args, scope.now_ms()).inspect_err(|error| report_several_keys(&scope, command, error));
+            put(&scope, &args[1], parsed?).await
+        }),
         Run::Update(parse) => Box::pin(async move {
             // Argument errors are reported without contacting an owner.
-            parse(&args).map(drop)?;
+            parse(&args).map(drop).inspect_err(|error| report_several_keys(&scope, command, error))?;
             scope.update(&args[1], &args).await
         }),
         Run::Immediate(_) | Run::Transaction(_) => Box::pin(async move {
             Err(CommandError::err(format!("'{}' can only run directly on a client connection", command.name)))
         }),
+    }
+}
+
+/// Reports to the operator that a command such as `LMOVE` was rejected, if the cause is that it has several keys.
+fn report_several_keys(scope: &CommandScope, command: &Command, error: &CommandError) {
+    if error.kind == ErrorKind::CrossSlot
+        && let Some(remedy) = unsupported::reason_for(command.name.as_bytes())
+    {
+        let subject = format!("{} on several keys", command.name.to_uppercase());
+        scope.server.report_limitation(&scope.state, &subject, remedy);
     }
 }
 

@@ -1,6 +1,8 @@
 //! The listener's part of `EVAL`, its variants and `SCRIPT`: checking grants, maintaining the script cache, and
 //! choosing where a script runs. A script runs on an owner of the key that it uses.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use futures_util::future::join_all;
 
@@ -14,7 +16,7 @@ use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::script::{EvalKind, Origin};
-use crate::resp::{envelope, lua, pubsub, script};
+use crate::resp::{envelope, limitation, lua, pubsub, script};
 use crate::wire::blob;
 use crate::wire::blob::Blob;
 use crate::wire::command::Watch;
@@ -41,8 +43,9 @@ const HELP: [&str; 11] = [
 
 /// Runs `EVAL`, `EVALSHA`, `EVAL_RO` or `EVALSHA_RO`.
 ///
-/// The script is expected to use `KEYS[1]`. If the first key that it uses is a different one, the script is aborted
-/// before it has had any effect, and starts again at an owner of that key.
+/// The script is expected to use its first declared key, leaving out those that it could not use. If the first key that
+/// it uses is a different one, the script is aborted before it has had any effect, and starts again at an owner of that
+/// key.
 pub(super) async fn eval(scope: CommandScope, args: Args) -> CommandResult {
     eval_with_restarts(scope, args, RESTARTS_MAX).await
 }
@@ -53,68 +56,87 @@ pub(super) async fn eval_without_keys(scope: CommandScope, args: Args) -> Comman
     eval_with_restarts(scope, args, 0).await
 }
 
-async fn eval_with_restarts(mut scope: CommandScope, mut args: Args, mut restarts: usize) -> CommandResult {
-    let mut key = script::keys_and_args(&args)?.0.first().cloned();
-    authorize(&scope, key.as_deref())?;
+async fn eval_with_restarts(scope: CommandScope, mut args: Args, restarts: usize) -> CommandResult {
+    let (declared, _) = script::keys_and_args(&args)?;
+    authorize(&scope, None)?;
+    let key = declared.iter().find(|key| scope.validate(key, &[Permission::Script, Permission::Get]).is_ok()).cloned();
     if !resolve(&scope, &mut args).await {
         return Err(script::NO_SCRIPT);
     }
 
     let commands = [args];
-    loop {
-        let reply =
-            submit(&scope, key.as_ref(), &commands, None).await.map_err(|error| match EvalKind::of(&commands[0]) {
-                Some(kind) if kind.is_read_only && error.is_uncertain() => CommandError::READ_UNAVAILABLE,
-                _ => error,
-            })?;
-        let mut reply = reply.ok_or(CommandError::MALFORMED_REPLY)?;
-
-        let Some(Blob(first_key)) = reply.report.first_key.take().filter(|_| restarts > 0) else {
-            let output = complete(&scope, key.as_deref(), &commands, reply)?.pop();
-            let CommandOutput { reply, messages } = output.ok_or(CommandError::MALFORMED_REPLY)?;
-            publish(&scope, &messages).await?;
-            return match reply {
-                Reply::Error(error) => Err(error),
-                reply => Ok(reply),
-            };
-        };
-        authorize(&scope, Some(&first_key))?;
-        // So far, the script has waited only for those earlier commands of the connection that use the script's
-        // declared keys. Earlier commands on `first_key` may still be in flight, so wait for them before restarting the
-        // script.
-        scope = scope.after_earlier_commands().await;
-        (key, restarts) = (Some(first_key), restarts - 1);
+    let outputs =
+        run(&scope, key, &commands, None, restarts).await.map_err(|error| match EvalKind::of(&commands[0]) {
+            Some(kind) if kind.is_read_only && error.is_uncertain() => CommandError::READ_UNAVAILABLE,
+            _ => error,
+        })?;
+    let output = outputs.and_then(|mut outputs| outputs.pop());
+    let CommandOutput { reply, messages } = output.ok_or(CommandError::MALFORMED_REPLY)?;
+    publish(&scope, &messages).await?;
+    match reply {
+        Reply::Error(error) => Err(error),
+        reply => Ok(reply),
     }
 }
 
-/// Like [`CommandScope::transact`], for commands that include scripts. The caller has called [`authorize`], and
-/// must [`publish`] the messages.
+/// Like [`CommandScope::transact`], for commands that include scripts. `may_restart` is allowed only if all commands
+/// are scripts. The caller has called [`authorize`], and must [`publish`] the messages.
 pub(super) async fn transact(
     scope: &CommandScope,
     key: &Bytes,
     commands: &[Args],
     watch: Option<Watch>,
+    may_restart: bool,
 ) -> Result<Option<Vec<CommandOutput>>, CommandError> {
+    debug_assert!(!may_restart || watch.is_none() && commands.iter().all(|args| EvalKind::of(args).is_some()));
     let mut commands = commands.to_vec();
     for args in &mut commands {
         // If an `EVALSHA` names an unknown script, the command is left unchanged. It fails when the transaction
         // executes it.
         resolve(scope, args).await;
     }
-    match submit(scope, Some(key), &commands, watch).await? {
-        Some(reply) => complete(scope, Some(key), &commands, reply).map(Some),
-        None => Ok(None),
+    run(scope, Some(key.clone()), &commands, watch, if may_restart { RESTARTS_MAX } else { 0 }).await
+}
+
+/// Runs commands on `key`. If a script first uses another key, runs them again on that key, up to `restarts` times.
+/// Returns `None` if the watched key has changed.
+async fn run(
+    scope: &CommandScope,
+    mut key: Option<Bytes>,
+    commands: &[Args],
+    mut watch: Option<Watch>,
+    mut restarts: usize,
+) -> Result<Option<Vec<CommandOutput>>, CommandError> {
+    let mut scope = Cow::Borrowed(scope);
+    loop {
+        let Some(mut reply) = submit(&scope, key.as_ref(), commands, watch.take()).await? else { return Ok(None) };
+        let Some(Blob(first_key)) = reply.report.first_key.take().filter(|_| restarts > 0) else {
+            return complete(&scope, key.as_deref(), commands, reply).map(Some);
+        };
+        authorize(&scope, Some(&first_key))?;
+        // So far, the script has waited only for those earlier commands of the connection that use the script's
+        // declared keys. Earlier commands on `first_key` may still be in flight, so wait for them before restarting the
+        // script.
+        scope = Cow::Owned(scope.after_earlier_commands().await);
+        (key, restarts) = (Some(first_key), restarts - 1);
     }
 }
 
 /// Checks that the client may run scripts on `key`. If `key` is `None`, the `script` grant on any key is sufficient.
 pub(super) fn authorize(scope: &CommandScope, key: Option<&[u8]>) -> Result<(), CommandError> {
-    let Identity::Client { name, grants } = &scope.principal()?.identity else { return Ok(()) };
-    if !grants.allows_anywhere(Permission::Script) {
+    if !has_script_grant(scope)? {
+        scope.server.report_limitation(&scope.state, "a script without the script grant", limitation::SCRIPT_GRANT);
+        let name = scope.state.user();
         let text = format!("client {name} needs the script grant, which * does not include; grant *+script");
         return Err(CommandError::denied(text));
     }
     key.map_or(Ok(()), |key| scope.validate(key, &[Permission::Script]))
+}
+
+/// Checks whether the client has the `script` grant on any key.
+fn has_script_grant(scope: &CommandScope) -> Result<bool, CommandError> {
+    let Identity::Client { grants, .. } = &scope.principal()?.identity else { return Ok(true) };
+    Ok(grants.allows_anywhere(Permission::Script))
 }
 
 /// Caches the script of an `EVAL`, and rewrites an `EVALSHA` as an `EVAL`. Returns false if the script is unknown.
@@ -212,6 +234,7 @@ fn complete(
 ) -> Result<Vec<CommandOutput>, CommandError> {
     if let Some(reason) = reply.report.abort {
         scope.server.local.redis_meters().script_aborts(label(reason)).increment();
+        report_abort(scope, commands, reason);
     }
     let outputs = reply.into_outputs(commands).map_err(|error| scope.explain(key.unwrap_or_default(), error))?;
     for (args, output) in commands.iter().zip(&outputs) {
@@ -244,6 +267,23 @@ pub(super) async fn publish(scope: &CommandScope, messages: &[Message]) -> Resul
     }
 }
 
+/// Reports an aborted script to the operator. The script is named by the start of its SHA-1, if only one can be meant.
+fn report_abort(scope: &CommandScope, commands: &[Args], reason: Abort) {
+    let (problem, remedy) = match reason {
+        Abort::Time => ("ran for too long", limitation::SCRIPT_TIME),
+        Abort::Memory => ("ran out of memory", limitation::SCRIPT_MEMORY),
+        Abort::Output => ("had too much output", limitation::SCRIPT_OUTPUT),
+        Abort::OtherKey => ("used a second key", limitation::SCRIPT_KEYS),
+        Abort::Killed => return,
+    };
+    let mut scripts = commands.iter().filter(|args| EvalKind::of(args).is_some());
+    let subject = match (scripts.next(), scripts.next()) {
+        (Some(args), None) => format!("script {:.8} {problem}", lua::hex(&lua::sha1(&args[1]))),
+        _ => format!("a script inside MULTI {problem}"),
+    };
+    scope.server.report_limitation(&scope.state, &subject, remedy);
+}
+
 fn label(reason: Abort) -> ScriptAbortReason {
     match reason {
         Abort::Time => ScriptAbortReason::Time,
@@ -268,7 +308,7 @@ pub(super) async fn script(scope: CommandScope, args: Args) -> CommandResult {
                 return Err(CommandError::err("SCRIPT FLUSH only support SYNC|ASYNC option"));
             }
             // Some clients flush at startup. A client without the grant has no scripts, so it has nothing to flush.
-            if authorize(&scope, None).is_ok() {
+            if has_script_grant(&scope)? {
                 scripts.cache.clear();
                 scope.server.local.send_to_script_caches(ScriptRequest::Flush).await;
                 scope.audit("SCRIPT FLUSH", &Ok(Reply::OK));

@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use crate::common::env::Env;
 use crate::common::limits;
+use crate::node::LocalClient;
 use crate::resp::args::is;
 use crate::resp::envelope::{Caller, Payload, ScriptedReply, ScriptedTransaction, TransactionReply};
 use crate::resp::lua::ScriptLimits;
@@ -33,9 +34,12 @@ pub struct CommandInterpreter {
 }
 
 impl CommandInterpreter {
-    /// Creates an interpreter that runs scripts within these limits.
-    pub fn new(limits: ScriptLimits, env: &Env) -> Arc<Self> {
-        Arc::new(Self { scripts: Arc::new(ScriptState::new(limits, env)) })
+    /// Creates an interpreter that runs scripts within these limits, and makes it the interpreter of `node`.
+    pub fn register(node: &LocalClient, limits: ScriptLimits, env: &Env) -> Arc<Self> {
+        let scripts = Arc::new(ScriptState::new(limits, node.redis_limitations().clone(), env));
+        let interpreter = Arc::new(Self { scripts });
+        node.set_interpreter(interpreter.clone());
+        interpreter
     }
 
     fn run_scripted(&self, caller: Caller, transaction: ScriptedTransaction, inputs: Inputs<'_>) -> Effect {
@@ -178,7 +182,8 @@ mod tests {
     const ADMIN: Caller = Caller { resp3: false, may_put: true, may_delete: true };
 
     fn interpret(inputs: Inputs<'_>) -> Effect {
-        CommandInterpreter::new(ScriptLimits::default(), &Env::real()).interpret(inputs)
+        let scripts = Arc::new(ScriptState::new(ScriptLimits::default(), Arc::default(), &Env::real()));
+        CommandInterpreter { scripts }.interpret(inputs)
     }
 
     fn encode(caller: Caller, line: &str) -> Bytes {

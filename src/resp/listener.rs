@@ -121,8 +121,7 @@ impl StreamListener {
 
 /// Registers an interpreter with the node, and creates the state that the connections share.
 fn new_server(node: LocalClient, settings: Settings, port: u16, env: &Env) -> Arc<Server> {
-    let interpreter = CommandInterpreter::new(settings.scripts, env);
-    node.set_interpreter(interpreter.clone());
+    let interpreter = CommandInterpreter::register(&node, settings.scripts, env);
     Server::new(node, interpreter.scripts.clone(), settings, port, env)
 }
 
@@ -178,9 +177,18 @@ async fn handle_connection(
     };
 
     let acceptor = tls.acceptor(server.local.endpoint()).map_err(io::Error::other)?;
-    let Ok(accepted) = timeout(limits::REDIS_LOGIN_TIMEOUT, acceptor.accept(stream)).await else {
+    let handshake = async {
+        // The health check of a load balancer closes its connection without sending anything, which is not a failure.
+        if stream.peek(&mut [0]).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        acceptor.accept(stream).await.inspect_err(|error| server.warn_about_handshake(address, error))
+    };
+    let Ok(accepted) = timeout(limits::REDIS_LOGIN_TIMEOUT, handshake).await else {
         server.local.redis_meters().disconnects(DisconnectReason::LoginTimeout).increment();
-        return Err(io::Error::other("TLS handshake timed out"));
+        let error = io::Error::other("the handshake timed out");
+        server.warn_about_handshake(address, &error);
+        return Err(error);
     };
     let stream = accepted?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();

@@ -17,9 +17,9 @@ use crate::resp::scope::CommandScope;
 use crate::resp::server::Server;
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
-use crate::resp::subcommands;
 use crate::resp::subscriptions::{Subscriber, Topic};
 use crate::resp::topology::Mode;
+use crate::resp::{limitation, subcommands};
 use crate::wire::blob::Blob;
 use crate::wire::pubsub::{ChannelKind, Message, SubscriptionQuery};
 use crate::wire::rpc::check_value;
@@ -112,6 +112,11 @@ fn add(session: &Session, topic: Topic, args: &Args) -> CommandResult {
     authorize_subscription(session, topic, &args[1..])?;
     let subscriber = session.subscriber.as_ref();
     subscriber.ok_or(CommandError::from_static("ERR subscribing is not allowed here"))?.subscribe(topic, &args[1..])?;
+    // The subscription is accepted, because some applications subscribe although they can do without the events.
+    let prefixes = [&b"__keyspace@"[..], b"__keyevent@", b"__keyspace*", b"__keyevent*", b"__key*"];
+    if args[1..].iter().any(|name| prefixes.iter().any(|prefix| name.starts_with(prefix))) {
+        session.report_limitation("a subscription to keyspace notifications", limitation::KEYSPACE_EVENTS);
+    }
     Ok(NO_REPLY)
 }
 

@@ -53,6 +53,8 @@ pub(super) enum ErrorKind {
     Uncertain,
     /// The client lacks a grant.
     Denied,
+    /// The command cannot run on several keys.
+    CrossSlot,
     /// Any other error, including every error reply that an owner of the key has produced.
     Other,
 }
@@ -104,6 +106,12 @@ impl CommandError {
 
     pub(super) fn denied(text: impl std::fmt::Display) -> Self {
         Self { kind: ErrorKind::Denied, ..Self::prefixed("NOPERM", text) }
+    }
+
+    /// Creates the error for something that cannot be atomic because it uses several keys. The prefix is that of Redis
+    /// Cluster. It must not be `ERR`, which phpredis turns into the value `false` instead of an exception.
+    pub(super) fn cross_slot(text: impl std::fmt::Display) -> Self {
+        Self { kind: ErrorKind::CrossSlot, ..Self::prefixed("CROSSSLOT", text) }
     }
 
     pub(super) fn wrong_arity(command: &str) -> Self {

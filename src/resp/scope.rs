@@ -250,10 +250,22 @@ impl CommandScope {
 
     /// Reads a key for `WATCH`. Returns the state that the key must still have when the transaction commits.
     pub(super) async fn watch(&self, key: &Bytes) -> Result<Watch, CommandError> {
+        Ok(watch_of(&self.get_one(key).await?))
+    }
+
+    /// Like [`Self::watch`], and also returns the state of the key.
+    pub(super) async fn read_and_watch(&self, key: &Bytes) -> Result<(KeyState, Watch), CommandError> {
+        debug_assert!(self.state.is_watching, "the read must be linearizable");
+        let found = self.get_one(key).await?;
+        let watch = watch_of(&found);
+        let state = key_state(Ok(found))?;
+        self.budget.check_server_limit(state.size())?;
+        Ok((state, watch))
+    }
+
+    async fn get_one(&self, key: &Bytes) -> Result<KeyRead, CommandError> {
         let outcome = self.get(self.namespace(key), vec![Blob(key.clone())]).await?.pop();
-        let found =
-            outcome.unwrap_or_else(|| Err(missing_outcome())).map_err(|error| CommandError::from_read(&error))?;
-        Ok(Watch { existed: !found.siblings.is_empty(), context: found.context })
+        outcome.unwrap_or_else(|| Err(missing_outcome())).map_err(|error| CommandError::from_read(&error))
     }
 
     /// Runs commands atomically at an owner of `key` and returns their replies, or `None` if the watched key has
@@ -461,6 +473,10 @@ fn key_state(outcome: Result<KeyRead, ServeError>) -> Result<KeyState, CommandEr
     let found = outcome.map_err(|error| CommandError::from_read(&error))?;
     let newest = found.siblings.into_iter().max_by_key(|sibling| (sibling.stamp, sibling.dot));
     KeyState::new(newest.map(|sibling| LiveValue { value: sibling.value.0, expires_at: sibling.expires_at }))
+}
+
+fn watch_of(found: &KeyRead) -> Watch {
+    Watch { existed: !found.siblings.is_empty(), context: found.context.clone() }
 }
 
 fn total_size(states: &[KeyState]) -> usize {

@@ -10,12 +10,13 @@ use tokio::time::Instant;
 use crate::common::limits;
 use crate::resp::envelope::{ChannelRule, DELETE_DENIED, PUT_DENIED, ScriptReport};
 use crate::resp::lua::{Abort, Host, Invocation, ScriptLimits};
+use crate::resp::member_index::IndexingRunner;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::script::{Declared, EvalKind, ScriptState};
 use crate::resp::subcommands::Mistake;
 use crate::resp::table::{Command, KeyAccess, Run};
 use crate::resp::workspace::Workspace;
-use crate::resp::{lua, script, subcommands, table, unsupported};
+use crate::resp::{limitation, lua, script, subcommands, table, unsupported};
 use crate::wire::blob::Blob;
 use crate::wire::pubsub::{ChannelKind, Message};
 use crate::wire::rpc::{check_key, check_value};
@@ -64,6 +65,7 @@ impl ScriptRunner {
         let host = Rc::new(RefCell::new(CommandHost {
             state: self.state.clone(),
             workspace: workspace.clone(),
+            runner: IndexingRunner::default(),
             is_read_only,
             has_used_key: false,
             time_us: None,
@@ -89,6 +91,7 @@ impl ScriptRunner {
         match outcome {
             Ok(reply) => {
                 std::mem::swap(workspace, &mut host.workspace);
+                host.runner.flush(workspace)?;
                 self.report.messages.append(&mut host.messages);
                 self.publishers.resize(self.report.messages.len(), index);
                 Ok(reply)
@@ -131,6 +134,7 @@ fn message_size(message: &Message) -> usize {
 struct CommandHost {
     state: Arc<ScriptState>,
     workspace: Workspace,
+    runner: IndexingRunner,
     is_read_only: bool,
     has_used_key: bool,
     /// The script's `TIME`, which is read at its first use.
@@ -148,10 +152,13 @@ impl CommandHost {
     fn find(&self, args: &[Bytes]) -> Result<&'static Command, CommandError> {
         const NOT_ALLOWED: &str = "This Redis command is not allowed from script";
         const UNKNOWN: &str = "Unknown Redis command called from script";
-        let command = table::find(&args[0]).ok_or_else(|| match unsupported::reason_for(&args[0]) {
-            Some(reason) => CommandError::err(format!("{NOT_ALLOWED}: {reason}")),
-            None => CommandError::err(UNKNOWN),
-        })?;
+        let Some(command) = table::find(&args[0]) else {
+            self.report_command(&args[0]);
+            return Err(match unsupported::reason_for(&args[0]) {
+                Some(reason) => CommandError::err(format!("{NOT_ALLOWED}: {reason}")),
+                None => CommandError::err(UNKNOWN),
+            });
+        };
 
         let publishes = channel_kind(command).is_some();
         let mistake = subcommands::check(command.name, args).err();
@@ -160,12 +167,20 @@ impl CommandHost {
         } else if mistake.is_some() || !command.accepts_arity(args.len()) {
             Err(CommandError::err("Wrong number of args calling Redis command from script"))
         } else if !command.run.is_pure() && !publishes {
+            self.report_command(&args[0]);
             Err(CommandError::err(NOT_ALLOWED))
         } else if self.is_read_only && (command.access == KeyAccess::Write || publishes) {
             Err(CommandError::err("Write commands are not allowed from read-only scripts."))
         } else {
             Ok(command)
         }
+    }
+
+    /// Reports to the operator that the script needs a command that it cannot run. The listener cannot do that, because
+    /// the script may catch the error. This node does not know which client has sent the script.
+    fn report_command(&self, name: &[u8]) {
+        let subject = format!("{} inside a script", limitation::command_name(name));
+        self.state.limitations.record(&subject, "a script".to_owned(), limitation::SCRIPT_COMMAND);
     }
 
     /// Records a message, which the listener publishes after the commit. The number of receivers is not known yet, so
@@ -214,7 +229,7 @@ impl Host for CommandHost {
             }
             self.has_used_key = true;
         }
-        Ok(self.workspace.run(command, args).map_err(|error| match () {
+        Ok(self.runner.run(&mut self.workspace, command, args).map_err(|error| match () {
             () if error == PUT_DENIED => {
                 CommandError::from_static("NOPERM the client needs the put grant for this key")
             }

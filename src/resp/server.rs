@@ -15,20 +15,21 @@ use crate::common::meter::Gauge;
 use crate::model::types::Namespace;
 use crate::node::{DisconnectReason, LocalClient};
 use crate::resp::access::AccessControl;
-use crate::resp::databases;
 use crate::resp::lua::ScriptLimits;
 use crate::resp::measurements::Measurements;
 use crate::resp::script::ScriptState;
 use crate::resp::slowlog::Slowlog;
+use crate::resp::state::ConnectionState;
 use crate::resp::stats::Stats;
 use crate::resp::subscriptions::Registry;
 use crate::resp::topology::{Mode, Topology};
 use crate::resp::users::Users;
+use crate::resp::{databases, limitation};
 use crate::wire::rpc::ServeError;
 
 /// Minimum interval between two warnings about HTTP requests.
 const HTTP_WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// Minimum interval between two warnings about failed logins, and between two warnings about closed connections.
+/// Minimum interval between two warnings of one kind about failed handshakes, failed logins or closed connections.
 const CLIENT_WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The handling of a transaction that uses several keys.
@@ -111,6 +112,7 @@ pub(super) struct Server {
     pub(super) buffered_bytes: AtomicUsize,
     pub(super) subscriptions: Arc<Registry>,
     http_warnings: LogLimiter,
+    handshake_warnings: LogLimiter,
     login_warnings: LogLimiter,
     disconnect_warnings: LogLimiter,
 }
@@ -148,6 +150,7 @@ impl Server {
             buffered_bytes: AtomicUsize::new(0),
             subscriptions,
             http_warnings: LogLimiter::new(1, HTTP_WARNING_INTERVAL),
+            handshake_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
             login_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
             disconnect_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),
         });
@@ -167,6 +170,21 @@ impl Server {
                 "received an HTTP request on the Redis port, possibly a cross-protocol attack; closing the connection"
             );
         }
+    }
+
+    /// Logs a failed TLS handshake.
+    pub(super) fn warn_about_handshake(&self, address: SocketAddr, error: &std::io::Error) {
+        if let Some(suppressed) = self.handshake_warnings.may_log() {
+            tracing::warn!(
+                %address, %error, suppressed,
+                "the TLS handshake with a Redis client failed; the client must use TLS 1.2 or 1.3 and trust the cluster's CA"
+            );
+        }
+    }
+
+    /// Reports to the operator that a client has tried something that is not supported.
+    pub(super) fn report_limitation(&self, client: &ConnectionState, subject: &str, remedy: &'static str) {
+        self.local.redis_limitations().record(subject, limitation::describe_client(client), remedy);
     }
 
     /// Counts and logs an attempt to authenticate with a wrong name or password.

@@ -14,7 +14,7 @@ use crate::resp::server::Server;
 use crate::resp::state::{ConnectionState, ReplyMode};
 use crate::resp::subscriptions::Subscriber;
 use crate::resp::topology::Mode;
-use crate::resp::{databases, unsupported, users};
+use crate::resp::{databases, limitation, unsupported, users};
 
 /// The Redis version that is emulated and reported to clients.
 pub(super) const REDIS_VERSION: &str = "7.0.15";
@@ -36,6 +36,11 @@ pub(super) struct Session {
 impl Session {
     fn state_mut(&mut self) -> &mut ConnectionState {
         Arc::make_mut(&mut self.state)
+    }
+
+    /// Reports to the operator that this client has tried something that is not supported.
+    pub(super) fn report_limitation(&self, subject: &str, remedy: &'static str) {
+        self.server.report_limitation(&self.state, subject, remedy);
     }
 
     /// Returns a `MOVED` error if the key's slot belongs to another node and the client's slot map may be outdated. The
@@ -259,11 +264,18 @@ pub(super) fn client(session: &mut Session, args: &Args) -> CommandResult {
             };
             Ok(Reply::OK)
         }
-        _ => Err(CommandError::err(format!(
-            "CLIENT {} is not supported; the supported subcommands are ID, GETNAME, SETNAME, SETINFO, INFO, LIST, \
-             REPLY, NO-EVICT and NO-TOUCH",
-            String::from_utf8_lossy(&args[1]).to_uppercase()
-        ))),
+        _ if is_subcommand("tracking") => {
+            session.report_limitation("CLIENT TRACKING", limitation::CLIENT_TRACKING);
+            Err(CommandError::err(format!("CLIENT TRACKING is not supported: {}", limitation::CLIENT_TRACKING)))
+        }
+        _ => {
+            let name = format!("CLIENT {}", limitation::command_name(&args[1]));
+            session.report_limitation(&name, limitation::UNKNOWN_COMMAND);
+            Err(CommandError::err(format!(
+                "{name} is not supported; the supported subcommands are ID, GETNAME, SETNAME, SETINFO, INFO, LIST, \
+                 REPLY, NO-EVICT and NO-TOUCH"
+            )))
+        }
     }
 }
 
@@ -283,12 +295,13 @@ fn client_info(session: &Session) -> String {
 
 /// Runs `FUNCTION`. Functions are unsupported, but `FLUSH` and `LIST` succeed because some clients send them at
 /// startup.
-pub(super) fn function(_: &mut Session, args: &Args) -> CommandResult {
+pub(super) fn function(session: &mut Session, args: &Args) -> CommandResult {
     match &args[1..] {
         [subcommand, ..] if is(subcommand, "flush") => Ok(Reply::OK),
         [subcommand] if is(subcommand, "list") => Ok(Reply::Array(Vec::new())),
         _ => {
             let reason = unsupported::reason_for(b"fcall").unwrap_or_default();
+            session.report_limitation("FUNCTION", reason);
             Err(CommandError::err(format!("FUNCTION is not supported: {reason}")))
         }
     }

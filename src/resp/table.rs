@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 
 use crate::resp::args::{integer, is, matches_arity};
 use crate::resp::commands::{
-    bitfield, bits, dump, expiry, hashes, joins, keyless, keys, lcs, lists, ranges, scores, sets, strings,
+    bitfield, bits, dump, expiry, hashes, joins, keyless, keys, lcs, lists, ranges, rename, scores, sets, strings,
 };
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
@@ -396,6 +396,8 @@ static COMMANDS: &[Command] = &[
     row!("randomkey", 1, Read, (0, 0, 0), keys::randomkey),
     immediate("readonly", 1, session::ok),
     immediate("readwrite", 1, session::ok),
+    row!("rename", 3, Write, (1, 2, 1), rename::rename, rename::rename_update),
+    row!("renamenx", 3, Write, (1, 2, 1), rename::rename, rename::rename_update),
     immediate("reset", 1, session::reset),
     put("restore", -4, dump::restore),
     immediate("role", 1, info::role),

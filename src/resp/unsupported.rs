@@ -31,15 +31,13 @@ pub(super) const UNSUPPORTED: &[(&[&str], &str)] = &[
         ],
         "job queues are out of scope, because streams need a leader; use Redis or a message broker",
     ),
-    (
-        &["rename", "renamenx", "move"],
-        "the old and new key have different owners, so the change cannot be atomic; use COPY and then DEL",
-    ),
+    (&["move"], "the old and new key have different owners, so the change cannot be atomic; use COPY and then DEL"),
     (
         &["rpoplpush", "lmove", "smove"],
         "atomic changes of several keys are not supported, because the keys have different owners; remove from one key \
          and add to the other (moves within one list work)",
     ),
+    (&["msetnx"], "different keys have different owners; use SET with NX for each key (MSETNX with one key works)"),
     (&["sync", "psync"], "a node has no Redis replicas; `dynamomini export dump.rdb` writes a dump"),
     (&["swapdb"], "databases map to fixed namespaces; change redis.databases in the configuration"),
     (
@@ -52,7 +50,12 @@ pub(super) const UNSUPPORTED: &[(&[&str], &str)] = &[
 pub(super) fn error(name: &[u8]) -> CommandError {
     let reason = reason_for(name).unwrap_or_default();
     let name = String::from_utf8_lossy(name).to_uppercase();
-    CommandError::err(format!("{name} is not supported: {reason}"))
+    match &*name {
+        "RPOPLPUSH" | "LMOVE" | "SMOVE" | "MSETNX" => {
+            CommandError::cross_slot(format!("{name} is not supported on several keys: {reason}"))
+        }
+        _ => CommandError::err(format!("{name} is not supported: {reason}")),
+    }
 }
 
 /// Returns the reason why a command is unsupported, or `None` if it is not in the list.
@@ -81,6 +84,6 @@ mod tests {
     fn unsupported_commands_are_not_in_table() {
         let names = UNSUPPORTED.iter().flat_map(|(names, _)| *names);
         let overlap: Vec<_> = names.filter(|name| table::find(name.as_bytes()).is_some()).collect();
-        assert_eq!(overlap, [&"rpoplpush", &"lmove"], "these are supported within a single list");
+        assert_eq!(overlap, [&"rpoplpush", &"lmove", &"msetnx"], "these are supported on one key");
     }
 }

@@ -58,6 +58,22 @@ impl Workspace {
         self.key.as_ref()
     }
 
+    /// Returns the current value of the key.
+    pub(super) fn value(&self) -> Option<&EncodedValue> {
+        self.state.value.as_ref()
+    }
+
+    /// Returns whether the client has the `put` grant for the key.
+    pub(super) fn may_put(&self) -> bool {
+        self.caller.may_put
+    }
+
+    /// Returns what a command would write and reply if the key held `collection`.
+    pub(super) fn evaluate_on(&self, collection: EncodedValue, command: &Command, args: &[Bytes]) -> UpdateResult {
+        let state = KeyState { value: (!collection.is_empty()).then_some(collection), ..self.state };
+        Self { key: self.key.clone(), state, ..*self }.evaluate(command, args)
+    }
+
     /// Returns the seed of the current command, and advances to that of the next command.
     pub(super) fn next_seed(&mut self) -> u64 {
         let next = self.context.seed.wrapping_add(SEED_STEP);
@@ -120,7 +136,8 @@ impl Workspace {
         }
     }
 
-    fn apply(&mut self, write: Write) -> Result<(), CommandError> {
+    /// Applies the write of a command. An error leaves the key unchanged.
+    pub(super) fn apply(&mut self, write: Write) -> Result<(), CommandError> {
         let (value, expiry) = match write {
             Write::Nothing => return Ok(()),
             Write::Delete => (None, self.expiry),

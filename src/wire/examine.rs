@@ -38,8 +38,10 @@ pub enum ExamineRequest {
     Load,
     /// Protocol 3: report the address of the node's Redis listener.
     RedisAddress,
-    /// Report the background jobs that keep failing. See [`NodeReport::reports_jobs`].
+    /// Report the background jobs that keep failing. See [`NodeReport::supplements`].
     Jobs,
+    /// Report the limitations that Redis clients have recently hit. See [`NodeReport::supplements`].
+    RedisLimitations,
 }
 
 /// The requests that can be explained. This is a separate type so that requests cannot be nested recursively.
@@ -72,6 +74,22 @@ pub enum ExamineReply {
     /// The `host:port` that Redis clients connect to, or `None` if the node does not serve them.
     RedisAddress(Option<String>),
     Jobs(Vec<FailingJob>),
+    RedisLimitations(Vec<RedisLimitation>),
+}
+
+/// Something that Redis clients have tried and that this server does not support.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RedisLimitation {
+    /// The command, script or feature.
+    pub subject: String,
+    /// The recommended action.
+    pub remedy: String,
+    /// The most recent clients.
+    pub clients: Vec<String>,
+    /// The number of attempts.
+    pub count: u64,
+    /// The time since the last attempt.
+    pub ago_ms: u64,
 }
 
 /// A background job that keeps failing.
@@ -148,13 +166,30 @@ pub struct NodeReport {
     /// The jobs that keep failing. Like `gc`, the caller fills this field in, from [`ExamineRequest::Jobs`].
     #[serde(skip)]
     pub failing_jobs: Vec<FailingJob>,
+    /// The limitations that Redis clients have hit, from [`ExamineRequest::RedisLimitations`].
+    #[serde(skip)]
+    pub redis_limitations: Vec<RedisLimitation>,
 }
 
 impl NodeReport {
-    /// Checks whether the node can decode [`ExamineRequest::Jobs`]. The protocol number does not show this, because
-    /// release 0.2.0 also speaks protocol 3.
-    pub fn reports_jobs(&self) -> bool {
-        !self.version.starts_with("0.1.") && !self.version.starts_with("0.2.")
+    /// Returns the requests for the fields that are not sent with the report.
+    pub fn supplements(&self) -> Vec<ExamineRequest> {
+        // Release 0.2.0 cannot decode the later requests. The protocol number does not show this, because that release
+        // also speaks protocol 3.
+        if self.version.starts_with("0.1.") || self.version.starts_with("0.2.") {
+            return vec![ExamineRequest::Tombstones];
+        }
+        vec![ExamineRequest::Tombstones, ExamineRequest::Jobs, ExamineRequest::RedisLimitations]
+    }
+
+    /// Fills in a field from the reply to one of the [`Self::supplements`].
+    pub fn supplement(&mut self, reply: ExamineReply) {
+        match reply {
+            ExamineReply::Tombstones(gc) => self.gc = gc,
+            ExamineReply::Jobs(jobs) => self.failing_jobs = jobs,
+            ExamineReply::RedisLimitations(limitations) => self.redis_limitations = limitations,
+            _ => {}
+        }
     }
 }
 
@@ -433,6 +468,7 @@ mod tests {
         let report = NodeReport {
             gc: GcReport::default(),
             failing_jobs: Vec::new(),
+            redis_limitations: Vec::new(),
             node: name("n"),
             version: "v".to_owned(),
             quic: "q".to_owned(),

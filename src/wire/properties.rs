@@ -112,7 +112,11 @@ impl Request {
             Self::Members => (1, RequestKind::Members, GarbageCollection, All, 0),
             Self::Status => (1, RequestKind::Status, GarbageCollection, All, 0),
             Self::Examine(
-                ExamineRequest::Tombstones | ExamineRequest::Load | ExamineRequest::RedisAddress | ExamineRequest::Jobs,
+                ExamineRequest::Tombstones
+                | ExamineRequest::Load
+                | ExamineRequest::RedisAddress
+                | ExamineRequest::Jobs
+                | ExamineRequest::RedisLimitations,
             ) => (3, RequestKind::Status, GarbageCollection, Admins, 0),
             Self::Examine(_) => (2, RequestKind::Status, GarbageCollection, Admins, 0),
             Self::Log(_) => (1, RequestKind::Log, GarbageCollection, Admins, 0),

@@ -11,8 +11,10 @@ use std::time::{Duration, Instant};
 use dynamomini::resp::{RespListener, Settings};
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
+use crate::doctor::doctor;
 use crate::processes::{Cluster, eventually, has_redis, report_skip, send_signal};
 use crate::redis::Server;
+use crate::revocation::redis_config_with;
 use crate::{inprocess, resp_client};
 
 /// Commands whose replies must match those of Redis.
@@ -381,6 +383,44 @@ async fn slow_start_closes_queued_connections() {
     listener.serve(node.local(), settings, env);
     assert!(queued.receive().await.is_err());
     assert_eq!(connect().await.call("PING").await.to_string(), "PONG");
+}
+
+#[tokio::test]
+async fn tls_1_2_works_and_problems_reach_the_operator() {
+    let cluster = Cluster::start(&["--nodes", "1", "--storage", "memory", "--", "--set=redis.tls=true"]).await;
+    let address = cluster.field(0, "redis");
+    // A load balancer's health check connects and sends nothing.
+    drop(TcpStream::connect(address).unwrap());
+
+    for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
+        let connector = tokio_rustls::TlsConnector::from(redis_config_with(&cluster.admin_tls_files(), &[version]));
+        let stream = tokio::net::TcpStream::connect(address).await.unwrap();
+        let stream = connector.connect("localhost".try_into().unwrap(), stream).await.unwrap();
+        let replies =
+            resp_client::Connection::new(stream).pipeline(&["CLIENT SETNAME web", "SET k v", "BLPOP k 0"]).await;
+        assert!(replies[1] == resp_client::Reply::ok() && replies[2].is_error(), "{replies:?}");
+    }
+
+    let mut unencrypted = TcpStream::connect(address).unwrap();
+    unencrypted.write_all(b"PING\r\n").unwrap();
+    let log = std::path::Path::new(cluster.field(0, "dir")).join("node.log");
+    let logged = |text: &str| {
+        std::fs::read_to_string(&log)
+            .unwrap()
+            .lines()
+            .filter(|line| line.contains(text))
+            .map(str::to_owned)
+            .collect::<Vec<_>>()
+    };
+    let failure = "the TLS handshake with a Redis client failed";
+    eventually("the handshake is logged", async || !logged(failure).is_empty()).await;
+    assert!(logged(failure)[0].contains(&unencrypted.local_addr().unwrap().to_string()), "{:?}", logged(failure));
+    let lines = logged("a Redis client hit a limitation");
+    assert!(matches!(&lines[..], [line] if line.contains("BLPOP") && line.contains("web at 127.0.0.1")), "{lines:?}");
+
+    let findings = doctor(&cluster).await;
+    let finding = findings.iter().find(|finding| finding["finding"] == "redis_limitation").unwrap();
+    assert_eq!(finding["what"], "Redis clients hit a limitation: BLPOP (2 times)");
 }
 
 #[tokio::test]

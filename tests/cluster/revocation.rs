@@ -68,10 +68,17 @@ impl Fixture {
 }
 
 fn redis_config(files: &TlsFiles) -> Arc<ClientConfig> {
+    redis_config_with(files, rustls::DEFAULT_VERSIONS)
+}
+
+pub(crate) fn redis_config_with(
+    files: &TlsFiles,
+    versions: &[&'static rustls::SupportedProtocolVersion],
+) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(&files.ca).unwrap()).unwrap();
     let builder = ClientConfig::builder_with_provider(dynamomini::net::tls::ring_provider());
-    let builder = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+    let builder = builder.with_protocol_versions(versions).unwrap().with_root_certificates(roots);
     let chain = vec![CertificateDer::from_pem_file(&files.cert).unwrap()];
     Arc::new(builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(&files.key).unwrap()).unwrap())
 }

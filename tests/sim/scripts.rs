@@ -75,13 +75,14 @@ fn errors_keep_writes_and_aborts_discard_them() {
         let mut client = cluster.listeners.connection(1);
 
         let aborted = "-ERR the script wrote nothing because it";
+        let second_key = "-CROSSSLOT the script wrote nothing because it used a second key, 'other'";
         for (tail, error) in [
             ("error('stop', 0)", "-ERR stop script: ".to_owned()),
             ("while true do pcall(error) end", format!("{aborted} exceeded its time limit of 1 ms")),
             ("pcall(string.rep, 'x', 1e6 * 2)", format!("{aborted} exceeded its memory limit of 1 MiB")),
             ("string.rep('x', 1e12)", format!("{aborted} exceeded its memory limit of 1 MiB")),
-            ("redis.pcall('set', 'other', 1)", format!("{aborted} used a second key, 'other'")),
-            ("redis.pcall('mget', 'n', 'other')", format!("{aborted} used a second key, 'other'")),
+            ("redis.pcall('set', 'other', 1)", second_key.to_owned()),
+            ("redis.pcall('mget', 'n', 'other')", second_key.to_owned()),
         ] {
             assert_replies(&mut client, &eval(&format!("redis.call('incr', 'n') {tail}"), "1 n"), &error).await;
             assert_replies(&mut client, "MGET n other", "[\"1\" nil]").await;
@@ -194,9 +195,49 @@ fn scripts_run_inside_transactions() {
         assert!(
             transact(&[&eval(&INCREMENT.replace("KEYS", "ARGV"), "0 n")])
                 .await
-                .starts_with("[-ERR the script wrote nothing")
+                .starts_with("[-CROSSSLOT the script wrote nothing")
         );
         assert_eq!(transact(&["GET n"]).await, "[\"6\"]");
+    });
+}
+
+#[test]
+fn unused_declared_keys_do_not_matter() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let users = "default nopass default:*+script:n".parse().unwrap();
+        cluster.configure_listener(2, Settings { users: Some(users), ..settings() });
+        let (mut client, mut restricted) = (cluster.listeners.connection(1), cluster.listeners.connection(2));
+        let with_first_key = |unused: &str| eval(&INCREMENT.replace("[1]", "[2]"), &format!("2 {unused} n"));
+        let too_long = with_first_key(&"x".repeat(5_000));
+        let unused = with_first_key("unused");
+
+        assert_replies(&mut client, &too_long, "1").await;
+        assert_replies(&mut restricted, &unused, "2").await;
+        for (commands, expected) in [
+            (&["MULTI", &too_long, "EXEC"][..], "[3]"),
+            (&["MULTI", &unused, &unused, "EXEC"], "[4 5]"),
+            (&["MULTI", &unused, "INCR n", &unused, "EXEC"], "[6 7 8]"),
+            (&["WATCH n", "MULTI", &unused, "EXEC"], "[9]"),
+            // The other command ties the transaction to its key, so the script cannot move it to `n`.
+            (&["MULTI", "INCR unused", &unused, "EXEC"], "-EXECABORT"),
+            (&["WATCH unused", "MULTI", &unused, "EXEC"], "-EXECABORT"),
+            (&["MGET n unused"], "[\"9\" nil]"),
+        ] {
+            let reply = client.pipeline(commands).await.pop().unwrap().to_string();
+            assert!(reply.starts_with(expected), "expected {expected}, got {reply}");
+        }
+    });
+}
+
+/// The time limit counts Lua instructions here, so it is exceeded if Lua code moves the elements.
+#[test]
+fn shifting_a_table_takes_few_instructions() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 1).await;
+        let source = "local t = {} for i = 1, 2000 do table.insert(t, 1, i) end \
+                      for i = 2, 2000 do table.remove(t, 1) end return t";
+        assert_replies(&mut cluster.listeners.connection(1), &eval(source, "0"), "[1]").await;
     });
 }
 

@@ -155,6 +155,33 @@ fn several_keys_need_the_setting() {
 }
 
 #[test]
+fn second_key_is_rejected_when_it_is_queued() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, three_nodes()).await;
+        cluster.configure_listener(2, per_key());
+        for (node, commands) in [
+            (1, "MULTI; SET a 1; SET b 1"),
+            (1, "MULTI; MSET a 1 b 1"),
+            (1, "MULTI; SET a 1; SELECT 1; SET a 1"),
+            (1, "MULTI; EVAL return 1 a; EVAL return 2 b c"),
+            (2, "WATCH b; MULTI; SET a 1"),
+            (2, "WATCH a b"),
+            (2, "MULTI; SET a 1; RENAME a b"),
+        ] {
+            let mut client = cluster.listeners.connection(node);
+            let reply = run(&mut client, commands).await;
+            assert!(reply.starts_with("-CROSSSLOT "), "{commands}: {reply}");
+            assert_aborts(&mut client, "MULTI; PING; EXEC", "CROSSSLOT").await;
+            assert_eq!(run(&mut client, "EXISTS a b").await, "0");
+        }
+
+        let commands = "MULTI; SELECT 1; SELECT 0; SET a 1; SELECT 99; PUBLISH b m; MGET a a; EXEC";
+        let reply = run(&mut cluster.listeners.connection(1), commands).await;
+        assert!(reply.ends_with(r#" 0 ["1" "1"]]"#), "{reply}");
+    });
+}
+
+#[test]
 fn select_takes_effect_only_with_the_commit() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = start(simulation, Setup { copies: Some(3), ..three_nodes() }).await;

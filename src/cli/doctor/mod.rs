@@ -80,19 +80,13 @@ async fn examine_all(
             Err(_) => Err(format!("no response within {} ms", node_timeout.as_millis())),
         };
         let half_rtt_ms = u64::try_from(started.elapsed().as_millis() / 2).unwrap_or(u64::MAX);
-        // Ignore a failure of this second request, because nodes of older releases do not support it.
-        if let Ok(node_report) = &mut result
-            && let Ok(Ok(ExamineReply::Tombstones(report))) =
-                timeout(node_timeout, client.examine(&member.name, ExamineRequest::Tombstones)).await
-        {
-            node_report.gc = report;
-        }
-        if let Ok(node_report) = &mut result
-            && node_report.reports_jobs()
-            && let Ok(Ok(ExamineReply::Jobs(jobs))) =
-                timeout(node_timeout, client.examine(&member.name, ExamineRequest::Jobs)).await
-        {
-            node_report.failing_jobs = jobs;
+        if let Ok(node_report) = &mut result {
+            for request in node_report.supplements() {
+                // Ignore a failure, because nodes of older releases do not support all of these requests.
+                if let Ok(Ok(reply)) = timeout(node_timeout, client.examine(&member.name, request)).await {
+                    node_report.supplement(reply);
+                }
+            }
         }
         Ok(QueryResult {
             node: member.name.clone(),

@@ -51,6 +51,7 @@ pub(super) async fn build_report(core: &Core) -> NodeReport {
         repair: sync::repair_state(&core.repairer),
         gc: gc::status(&core.repairer).into(),
         failing_jobs: failing_jobs(&core.env),
+        redis_limitations: core.redis_limitations.report(),
         siblings: core.meters.sibling_peak.read(),
         hints: core.replica.hint_budget().total(),
         tasks: tasks::list(&core.rebalancer)

@@ -58,18 +58,13 @@ async fn examine(core: &Core) -> Examination {
             Err(reason) => Err(reason),
         };
         let half_rtt_ms = millis(began.elapsed()) / 2;
-        // A node of an older release cannot report its tombstones.
-        if let Ok(node_report) = &mut result
-            && let Ok(ExamineReply::Tombstones(report)) =
-                query_member(&core.peers, node, ExamineRequest::Tombstones).await
-        {
-            node_report.gc = report;
-        }
-        if let Ok(node_report) = &mut result
-            && node_report.reports_jobs()
-            && let Ok(ExamineReply::Jobs(jobs)) = query_member(&core.peers, node, ExamineRequest::Jobs).await
-        {
-            node_report.failing_jobs = jobs;
+        if let Ok(node_report) = &mut result {
+            for request in node_report.supplements() {
+                // Ignore a failure, because nodes of older releases do not support all of these requests.
+                if let Ok(reply) = query_member(&core.peers, node, request).await {
+                    node_report.supplement(reply);
+                }
+            }
         }
         QueryResult {
             node: name,

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use ring::digest;
 
-use crate::model::collection::Value;
+use crate::model::collection::{EncodedValue, Value};
 use crate::resp::args::{integer, is};
 use crate::resp::commands::expiry::ExpiryUnit;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
@@ -18,8 +18,12 @@ fn checksum(stored: &[u8]) -> Vec<u8> {
 }
 
 pub(in crate::resp) fn dump(_: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
-    let Some(value) = current.value else { return Ok(Reply::Null) };
-    Ok(Reply::Bulk([&value.stored()[..], &checksum(value.stored())].concat().into()))
+    Ok(Reply::bulk_or_null(current.value.as_ref().map(payload)))
+}
+
+/// Returns the payload from which `RESTORE` recreates a value.
+pub(super) fn payload(value: &EncodedValue) -> Bytes {
+    [&value.stored()[..], &checksum(value.stored())].concat().into()
 }
 
 pub(in crate::resp) fn restore(args: &[Bytes], now_ms: u64) -> Result<Put, CommandError> {

@@ -10,7 +10,7 @@ use crate::resp::unsupported;
 use crate::resp::update::{KeyState, Parsed, UpdateContext, Write, update};
 
 /// Resolves a list index, where a negative index counts from the end. Returns `None` if it is out of range.
-fn resolve_index(index: i64, length: usize) -> Option<usize> {
+pub(in crate::resp) fn resolve_index(index: i64, length: usize) -> Option<usize> {
     let length = i64::try_from(length).ok()?;
     let index = if index < 0 { index.checked_add(length)? } else { index };
     usize::try_from(index).ok().filter(|_| index < length)

@@ -11,6 +11,7 @@ pub(super) mod keys;
 pub(super) mod lcs;
 pub(super) mod lists;
 pub(super) mod ranges;
+pub(super) mod rename;
 pub(super) mod scores;
 pub(super) mod sets;
 pub(super) mod strings;

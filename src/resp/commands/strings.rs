@@ -13,6 +13,7 @@ use crate::resp::decimal;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::{CommandScope, KeyWrite};
+use crate::resp::unsupported;
 use crate::resp::update::{KeyState, Parsed, Put, UpdateContext, Write, update};
 use crate::wire::command::Expiry;
 
@@ -198,10 +199,7 @@ pub(in crate::resp) fn msetnx(args: &[Bytes], _: u64) -> Result<Put, CommandErro
         return Err(CommandError::wrong_arity("msetnx"));
     }
     if args[1..].chunks(2).any(|pair| pair[0] != args[1]) {
-        return Err(CommandError::from_static(
-            "ERR MSETNX supports only one key, because different keys have different owners; use SET with NX for \
-             each key",
-        ));
+        return Err(unsupported::error(&args[0]));
     }
 
     // If the key is listed twice, its last value wins.

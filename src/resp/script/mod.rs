@@ -8,6 +8,7 @@ mod cache;
 mod clock;
 mod running;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,12 +17,14 @@ pub(super) use cache::Origin;
 use crate::common::env::Env;
 use crate::common::limits;
 use crate::common::log_limiter::LogLimiter;
+use crate::node::RedisLimitations;
 use crate::resp::args::{integer, is};
 use crate::resp::lua::{Abort, ScriptLimits};
 use crate::resp::reply::CommandError;
 use crate::resp::script::cache::Cache;
 use crate::resp::script::clock::Clock;
 use crate::resp::script::running::Running;
+use crate::wire::rpc::check_key;
 
 pub(super) const NO_SCRIPT: CommandError = CommandError::from_static("NOSCRIPT No matching script. Please use EVAL.");
 
@@ -37,12 +40,20 @@ pub(super) struct ScriptState {
     pub(super) clock: Clock,
     /// Limits the rate at which `redis.log` writes to the node's log.
     pub(super) log_limiter: LogLimiter,
+    pub(super) limitations: Arc<RedisLimitations>,
 }
 
 impl ScriptState {
-    pub(super) fn new(limits: ScriptLimits, env: &Env) -> Self {
+    pub(super) fn new(limits: ScriptLimits, limitations: Arc<RedisLimitations>, env: &Env) -> Self {
         let log_limiter = LogLimiter::new(limits::SCRIPT_LOGGED_PER_SECOND, Duration::from_secs(1));
-        Self { limits, cache: Cache::default(), running: Running::default(), clock: Clock::new(env), log_limiter }
+        Self {
+            limits,
+            cache: Cache::default(),
+            running: Running::default(),
+            clock: Clock::new(env),
+            log_limiter,
+            limitations,
+        }
     }
 }
 
@@ -69,6 +80,11 @@ pub(super) fn keys_and_args(args: &[Bytes]) -> Result<(&[Bytes], &[Bytes]), Comm
     args[3..]
         .split_at_checked(count)
         .ok_or_else(|| CommandError::err("Number of keys can't be greater than number of args"))
+}
+
+/// Checks whether a declared key can be a key at all. Some libraries pass other text in `KEYS`, such as an empty prefix.
+pub(super) fn is_usable_key(key: &[u8]) -> bool {
+    check_key(key).is_ok()
 }
 
 /// The access that a script declares in its shebang line.
@@ -130,11 +146,12 @@ pub(super) fn abort_error(reason: Abort, limits: ScriptLimits, other_key: Option
         Abort::OtherKey => {
             let key = other_key.unwrap_or_default();
             format!(
-                "used a second key, '{}'; a script can use only one key (KEYS[1] inside MULTI), because different keys \
-                 have different owners",
+                "used a second key, '{}'; different keys have different owners, even with hash tags, so keep the \
+                 script's data in one key",
                 key[..key.len().min(KEY_SHOWN)].escape_ascii()
             )
         }
     };
-    CommandError::err(format!("the script wrote nothing because it {problem}"))
+    let text = format!("the script wrote nothing because it {problem}");
+    if reason == Abort::OtherKey { CommandError::cross_slot(text) } else { CommandError::err(text) }
 }

@@ -48,9 +48,23 @@ impl Topic {
 }
 
 /// Estimates the cost of matching a pattern, as the number of pattern bytes that may be compared with each byte of a
-/// channel name. The literal prefix of the pattern is not counted.
+/// channel name. The literal prefix and suffix of the pattern are compared only once, and are not counted.
 fn pattern_cost(pattern: &[u8]) -> usize {
-    (pattern.len() - literal_prefix(pattern).len()).max(1)
+    let (head, _) = split_literal_suffix(pattern);
+    (head.len() - literal_prefix(head).len()).max(1)
+}
+
+/// Splits off the literal text that a pattern ends with. Patterns with classes or escapes are not split.
+fn split_literal_suffix(pattern: &[u8]) -> (&[u8], &[u8]) {
+    let is_simple = !pattern.iter().any(|byte| b"[\\".contains(byte));
+    let last_wildcard = pattern.iter().rposition(|byte| b"*?".contains(byte)).filter(|_| is_simple);
+    pattern.split_at(last_wildcard.map_or(pattern.len(), |index| index + 1))
+}
+
+/// Matches a channel name at the cost that [`pattern_cost`] states.
+fn pattern_matches(pattern: &[u8], channel: &[u8]) -> bool {
+    let (head, suffix) = split_literal_suffix(pattern);
+    channel.strip_suffix(suffix).is_some_and(|rest| glob_matches(head, rest))
 }
 
 /// The subscriptions of one connection.
@@ -103,7 +117,7 @@ impl Tables {
         if cost > limits::PUBSUB_PATTERN_BYTES {
             let limit = limits::PUBSUB_PATTERN_BYTES;
             return Err(CommandError::err(format!(
-                "the patterns on this node would exceed {limit} bytes, counted from the first wildcard of each pattern"
+                "the patterns on this node would exceed {limit} bytes, counted from the first to the last wildcard of each"
             )));
         }
         Ok(())
@@ -282,7 +296,7 @@ impl Subscribers for Registry {
         }
         if *kind == ChannelKind::Plain {
             for (pattern, mailboxes) in &tables.mailboxes[Topic::Pattern as usize] {
-                if glob_matches(pattern, channel) {
+                if pattern_matches(pattern, channel) {
                     send(vec![label("pmessage"), Reply::Bulk(pattern.clone())], mailboxes);
                 }
             }
@@ -322,7 +336,7 @@ impl Subscribers for Registry {
                         limits::PUBSUB_QUERY_STEPS
                     )));
                 }
-                rows.retain(|(name, _)| glob_matches(pattern, name));
+                rows.retain(|(name, _)| pattern_matches(pattern, name));
                 Ok(rows)
             }
         }
@@ -377,6 +391,16 @@ mod tests {
         let is_evicted =
             |(_, mailbox): &(usize, &Arc<Mailbox>)| mailbox.closed() == Some(DisconnectReason::SlowSubscriber);
         assert_eq!(mailboxes.iter().enumerate().filter(is_evicted).map(|(id, _)| id).collect::<Vec<_>>(), [3]);
+    }
+
+    #[test]
+    fn literal_suffix_is_free_and_matches_alike() {
+        assert_eq!(pattern_cost(b"tenant:*:order:0123456789"), 1);
+        let patterns = ["*", "*b", "a*b", "a?b", "*a*ab", "?", "ab", "", "a\\*b", "*[ab]b", "*[ab"];
+        for (pattern, channel) in patterns.iter().flat_map(|p| ["", "b", "ab", "aab", "a*b", "aba"].map(|c| (p, c))) {
+            let (pattern, channel) = (pattern.as_bytes(), channel.as_bytes());
+            assert_eq!(pattern_matches(pattern, channel), glob_matches(pattern, channel), "{pattern:?} {channel:?}");
+        }
     }
 
     #[test]

@@ -40,7 +40,7 @@ pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<R
         }
     }
     let mut unit_outputs = match &plan.units[..] {
-        [unit] => match commit_unit(scope, unit, plan.watched).await {
+        [unit] => match commit_unit(scope, unit, plan.watched, unit.is_key_guessed).await {
             Ok(Some(outputs)) => vec![outputs.into_iter()],
             Ok(None) => return Ok(None),
             Err(error) => return Err(if error.is_uncertain() { error } else { aborted(&error) }),
@@ -121,11 +121,13 @@ fn authorize(scope: &CommandScope, plan: &Plan) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Commits one unit. Returns `None` if the watched key has changed.
+/// Commits one unit. Returns `None` if the watched key has changed. If `may_restart` is set, scripts that use another
+/// key than the unit's start again on that key.
 async fn commit_unit(
     scope: &CommandScope,
     unit: &Unit,
     watched: Option<Watched>,
+    may_restart: bool,
 ) -> Result<Option<Vec<CommandOutput>>, CommandError> {
     let mut scope = scope_for(scope, &unit.state);
     if let Some(valid_until) = watched.as_ref().and_then(|watched| watched.valid_until) {
@@ -136,7 +138,7 @@ async fn commit_unit(
     }
     let watch = watched.map(|watched| watched.watch);
     let outcome = match unit.has_script {
-        true => Box::pin(eval::transact(&scope, &unit.key, &unit.commands, watch)).await,
+        true => Box::pin(eval::transact(&scope, &unit.key, &unit.commands, watch, may_restart)).await,
         false => scope.transact(&unit.key, &unit.commands, watch).await,
     };
     // A unit that only reads has changed nothing, so its error need not be `UNCERTAIN`.
@@ -151,7 +153,8 @@ async fn commit_separately(scope: &CommandScope, units: &[Unit]) -> Result<UnitO
 
     for batch in units.chunks(CONCURRENT_UNITS) {
         let mut errors = Vec::new();
-        for (unit, outcome) in batch.iter().zip(join_all(batch.iter().map(|unit| commit_unit(scope, unit, None))).await)
+        for (unit, outcome) in
+            batch.iter().zip(join_all(batch.iter().map(|unit| commit_unit(scope, unit, None, false))).await)
         {
             match outcome.and_then(|outputs| outputs.ok_or(CommandError::MALFORMED_REPLY)) {
                 Ok(outputs) => {

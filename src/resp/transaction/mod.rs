@@ -6,6 +6,7 @@
 
 mod commit;
 mod plan;
+mod single_key;
 mod watch;
 
 use std::sync::Arc;
@@ -21,11 +22,11 @@ use crate::resp::budget::MemoryBudget;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
-use crate::resp::server::TransactionMode;
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
 use crate::resp::table::{Command, Control, Run};
 use crate::resp::transaction::plan::Plan;
+use crate::resp::transaction::single_key::SingleKey;
 use crate::resp::transaction::watch::WatchState;
 use crate::resp::unsupported;
 
@@ -96,7 +97,7 @@ impl Transaction {
     ) -> Action {
         let result = match (command.run, &mut self.queue) {
             (Run::Transaction(Control::Multi), None) => {
-                self.queue = Some(Queue::new(budget));
+                self.queue = Some(Queue::new(budget, SingleKey::new(session, self.watch.watched())));
                 Ok(Reply::OK)
             }
             (Run::Transaction(Control::Multi), Some(_)) => Err(CommandError::err("MULTI calls can not be nested")),
@@ -115,7 +116,7 @@ impl Transaction {
                 *self = Self::default();
                 return Action::Run(args);
             }
-            (_, Some(queue)) if command.name != "quit" => queue.push(command, args),
+            (_, Some(queue)) if command.name != "quit" => queue.push(session, command, args),
             _ => return Action::Run(args),
         };
         Action::Reply(result.into())
@@ -148,12 +149,8 @@ impl Transaction {
         let commands = std::mem::replace(&mut queue.commands, Ok(Vec::new()))?;
 
         let before = session.state.clone();
-        let mode = session.server.settings.transactions;
-        let plan = watch.into_watched().and_then(|watched| Plan::new(session, commands, watched));
-        let plan = plan.and_then(|plan| match mode {
-            TransactionMode::SingleKey => plan.require_single_key(),
-            TransactionMode::PerKey => Ok(plan),
-        });
+        let single_key = queue.single_key.as_ref().and_then(SingleKey::key);
+        let plan = watch.into_watched().and_then(|watched| Plan::new(session, commands, watched, single_key));
         let admitted = plan.and_then(|plan| Ok((plan.admit(session, queue.bytes)?, plan)));
         let (receipt, plan) =
             admitted.map_err(|error| aborted(&error)).inspect_err(|_| session.state = before.clone())?;
@@ -188,28 +185,33 @@ fn aborted(reason: &CommandError) -> CommandError {
 struct Queue {
     /// The queued commands. After a command is rejected, this field instead holds the error that `EXEC` will return.
     commands: Result<Vec<(&'static Command, Args)>, CommandError>,
+    /// `None` if the transaction may use several keys.
+    single_key: Option<SingleKey>,
     /// The memory that the commands take, which is charged to `budget`.
     bytes: usize,
     budget: Arc<MemoryBudget>,
 }
 
 impl Queue {
-    fn new(budget: &Arc<MemoryBudget>) -> Self {
-        Self { commands: Ok(Vec::new()), bytes: 0, budget: budget.clone() }
+    fn new(budget: &Arc<MemoryBudget>, single_key: Option<SingleKey>) -> Self {
+        Self { commands: Ok(Vec::new()), single_key, bytes: 0, budget: budget.clone() }
     }
 
-    fn push(&mut self, command: &'static Command, args: Args) -> CommandResult {
-        if let Err(error) = self.try_push(command, args) {
+    fn push(&mut self, session: &Session, command: &'static Command, args: Args) -> CommandResult {
+        if let Err(error) = self.try_push(session, command, args) {
             self.fail(aborted(&error));
             return Err(error);
         }
         Ok(Reply::Simple("QUEUED"))
     }
 
-    fn try_push(&mut self, command: &'static Command, args: Args) -> Result<(), CommandError> {
-        plan::check_allowed(command, &args)?;
+    fn try_push(&mut self, session: &Session, command: &'static Command, args: Args) -> Result<(), CommandError> {
+        plan::check_allowed(session, command, &args)?;
         // As in Redis, commands are still answered with `QUEUED` after the transaction has failed.
         let Ok(commands) = &mut self.commands else { return Ok(()) };
+        if let Some(single_key) = &mut self.single_key {
+            single_key.admit(session, command, &args)?;
+        }
 
         let added: usize = args.iter().map(|arg| size_of::<Bytes>() + arg.len()).sum();
         let (commands_max, bytes_max) = (limits::REDIS_TRANSACTION_COMMANDS_MAX, limits::REDIS_TRANSACTION_BYTES_MAX);

@@ -14,16 +14,10 @@ use crate::resp::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
 use crate::resp::table::{Command, Control, KeyAccess, Run};
-use crate::resp::transaction::watch::{self, Watched};
-use crate::resp::{envelope, rate_limit};
+use crate::resp::transaction::watch::Watched;
+use crate::resp::{envelope, limitation, rate_limit, script};
 
 pub(super) const NOT_ALLOWED: CommandError = CommandError::from_static("ERR Command not allowed inside a transaction");
-
-const SEVERAL_KEYS: CommandError = CommandError::from_static(
-    "ERR the transaction uses several keys, which have different owners and cannot change atomically; set \
-     redis.transactions = \"per-key\" to run the commands of each key as a separate transaction, or use a pipeline \
-     without MULTI",
-);
 
 /// The commands of one key, which run atomically.
 #[derive(Debug)]
@@ -35,11 +29,13 @@ pub(super) struct Unit {
     pub(super) commands: Vec<Args>,
     pub(super) may_write: bool,
     pub(super) has_script: bool,
+    /// Whether the key is only a guess, because all commands are scripts. They may turn out to use another key.
+    pub(super) is_key_guessed: bool,
 }
 
 impl Unit {
     fn new(state: Arc<ConnectionState>, key: Bytes) -> Self {
-        Self { state, key, commands: Vec::new(), may_write: false, has_script: false }
+        Self { state, key, commands: Vec::new(), may_write: false, has_script: false, is_key_guessed: true }
     }
 }
 
@@ -104,7 +100,7 @@ fn splitting(command: &Command) -> Option<(Combine, usize)> {
 }
 
 /// Checks that a command may be queued.
-pub(super) fn check_allowed(command: &Command, args: &[Bytes]) -> Result<(), CommandError> {
+pub(super) fn check_allowed(session: &Session, command: &Command, args: &[Bytes]) -> Result<(), CommandError> {
     let changes_protocol = matches!(command.name, "auth" | "hello")
         || command.name == "client" && is(&args[1], "reply")
         || command.changes_subscriptions();
@@ -118,10 +114,10 @@ pub(super) fn check_allowed(command: &Command, args: &[Bytes]) -> Result<(), Com
     let mut keys = command.keys_of(args);
     let first = keys.next();
     if !command.run.is_pure() || splitting(command).is_none() && keys.any(|key| Some(key) != first) {
-        return Err(CommandError::err(format!(
-            "{} cannot be part of a transaction, because it uses several keys at once; atomic changes of several keys \
-             are not supported",
-            command.name.to_uppercase()
+        let (name, remedy) = (command.name.to_uppercase(), limitation::TRANSACTION_COMMAND);
+        session.report_limitation(&format!("{name} inside MULTI"), remedy);
+        return Err(CommandError::cross_slot(format!(
+            "{name} cannot be part of a transaction, because atomic changes of several keys are not supported; {remedy}"
         )));
     }
     Ok(())
@@ -129,15 +125,16 @@ pub(super) fn check_allowed(command: &Command, args: &[Bytes]) -> Result<(), Com
 
 impl Plan {
     /// Plans a transaction. Commands that act on the connection, such as `SELECT`, run during planning, because they
-    /// affect the commands after them.
+    /// affect the commands after them. `single_key` is the key of a transaction that may use only one.
     pub(super) fn new(
         session: &mut Session,
         commands: Vec<(&'static Command, Args)>,
         watched: Option<Watched>,
+        single_key: Option<&Bytes>,
     ) -> Result<Self, CommandError> {
         let mut plan = Self { steps: Vec::with_capacity(commands.len()), ..Self::default() };
         if let Some(Watched { state, key, .. }) = &watched {
-            plan.units.push(Unit::new(state.clone(), key.clone()));
+            plan.units.push(Unit { is_key_guessed: false, ..Unit::new(state.clone(), key.clone()) });
         }
 
         let mut reply_size = 0;
@@ -146,7 +143,7 @@ impl Plan {
                 Run::Immediate(run) => Step::from_early_result(run(session, &args))?,
                 // `EXEC` checks the watched key before it runs any command, so `UNWATCH` has no effect.
                 Run::Transaction(Control::Unwatch) => Step::Done(Reply::OK),
-                _ => plan.assign(session, command, args),
+                _ => plan.assign(session, command, args, single_key),
             };
             if let Step::Done(reply) = &step {
                 reply_size += reply.size();
@@ -157,14 +154,8 @@ impl Plan {
             plan.steps.push(step);
         }
 
-        if watched.is_some() && plan.units.len() > 1 {
-            return Err(watch::OTHER_KEY);
-        }
+        debug_assert!(single_key.is_none() || plan.units.len() <= 1, "a second key is rejected when it is queued");
         Ok(Self { watched, ..plan })
-    }
-
-    pub(super) fn require_single_key(self) -> Result<Self, CommandError> {
-        if self.units.len() > 1 { Err(SEVERAL_KEYS) } else { Ok(self) }
     }
 
     /// Charges the transaction to the rate limits. Each command counts as it would in a pipeline.
@@ -181,8 +172,14 @@ impl Plan {
     }
 
     /// Adds a command to the units of its keys.
-    fn assign(&mut self, session: &Session, command: &'static Command, args: Args) -> Step {
-        let key = command.keys_of(&args).next().filter(|_| command.access != KeyAccess::Nothing).cloned();
+    fn assign(&mut self, session: &Session, command: &'static Command, args: Args, single_key: Option<&Bytes>) -> Step {
+        let key = match command.run {
+            Run::Script => {
+                command.keys_of(&args).find(|key| script::is_usable_key(key)).map(|key| single_key.unwrap_or(key))
+            }
+            _ => command.keys_of(&args).next().filter(|_| command.access != KeyAccess::Nothing),
+        };
+        let key = key.cloned();
         let Some(key) = key else { return Step::Deferred(command, args, session.state.clone()) };
         let splitting = splitting(command).filter(|_| command.keys_of(&args).any(|other| *other != key));
         let Some((combine, width)) = splitting else { return Step::Unit(self.push(session, key, command, args)) };
@@ -210,6 +207,7 @@ impl Plan {
         let unit = &mut self.units[index];
         unit.commands.push(args);
         unit.has_script |= matches!(command.run, Run::Script);
+        unit.is_key_guessed &= matches!(command.run, Run::Script) && unit.state.database == session.state.database;
         unit.may_write |= command.access == KeyAccess::Write;
         index
     }

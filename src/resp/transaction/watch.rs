@@ -7,17 +7,25 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::common::limits;
-use crate::resp::rate_limit;
 use crate::resp::reply::{CommandError, Reply};
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
 use crate::resp::transaction::{Action, Task};
+use crate::resp::{limitation, rate_limit};
 use crate::wire::command::Watch;
 
-pub(super) const OTHER_KEY: CommandError = CommandError::from_static(
-    "ERR WATCH supports one key, and its transaction can use only that key, because different keys have different \
-     owners; atomic changes of several keys are not supported",
-);
+/// Reports to the operator that a client needs a key besides the watched one, and returns the error for the client.
+pub(super) fn reject_second_key(session: &Session) -> CommandError {
+    session.report_limitation("WATCH with several keys", limitation::WATCH_KEYS);
+    second_key()
+}
+
+fn second_key() -> CommandError {
+    CommandError::cross_slot(format!(
+        "WATCH supports one key, because different keys have different owners; {}",
+        limitation::WATCH_KEYS
+    ))
+}
 
 /// A key with the state in which `WATCH` found it.
 #[derive(Debug, Clone)]
@@ -48,13 +56,13 @@ impl WatchState {
     pub(super) fn add(&mut self, session: &Session, keys: &[Bytes]) -> Action {
         let key = keys[0].clone();
         let namespace = |state: &ConnectionState| session.server.namespace(state.database, &key);
-        let watched = if let Self::Started(cell) = &*self { cell.get() } else { None };
+        let watched = self.watched();
         let is_other = |watched: &Watched| watched.key != key || namespace(&watched.state) != namespace(&session.state);
 
         if matches!(self, Self::SeveralKeys) || watched.is_some_and(is_other) || keys.iter().any(|other| *other != key)
         {
             *self = Self::SeveralKeys;
-            return Action::Reply(Reply::Error(OTHER_KEY));
+            return Action::Reply(Reply::Error(reject_second_key(session)));
         }
         if watched.is_some() {
             // As in Redis, watching the same key again has no effect.
@@ -84,6 +92,11 @@ impl WatchState {
         Action::Submit(task, receipt)
     }
 
+    /// Returns the watched key, if `WATCH` has succeeded.
+    pub(super) fn watched(&self) -> Option<&Watched> {
+        if let Self::Started(cell) = self { cell.get() } else { None }
+    }
+
     /// Returns the watched key, if any. Fails if `WATCH` has failed, because the transaction must not run unguarded. A
     /// pipelining client sends `EXEC` before it sees the error from `WATCH`.
     pub(super) fn into_watched(self) -> Result<Option<Watched>, CommandError> {
@@ -91,7 +104,7 @@ impl WatchState {
         match self {
             Self::Nothing => Ok(None),
             Self::Started(cell) => cell.get().cloned().map(Some).ok_or(failed),
-            Self::SeveralKeys => Err(OTHER_KEY),
+            Self::SeveralKeys => Err(second_key()),
         }
     }
 }

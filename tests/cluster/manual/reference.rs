@@ -196,7 +196,10 @@ fn limit_tables() {
                 "Subscriptions on a node, each counted as its name plus 256 bytes",
                 size(limits::PUBSUB_SUBSCRIPTION_BYTES),
             ),
-            ("Distinct patterns on a node, each counted from its first wildcard", size(limits::PUBSUB_PATTERN_BYTES)),
+            (
+                "Distinct patterns on a node, each counted from its first to its last wildcard",
+                size(limits::PUBSUB_PATTERN_BYTES),
+            ),
         ],
     );
     check(

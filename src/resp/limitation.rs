@@ -1,0 +1,64 @@
+//! The limitations that the listener reports to the operator, with their remedies. See
+//! [`crate::node::RedisLimitations`]. The commands in [`crate::resp::unsupported`] have their own remedies.
+
+use crate::common::limits;
+use crate::resp::state::ConnectionState;
+
+pub(super) const UNKNOWN_COMMAND: &str =
+    "the command is not implemented; turn off the feature that sends it, or keep that feature on Redis";
+pub(super) const CLIENT_TRACKING: &str = "turn off client-side caching, for example with DisableCache in rueidis";
+pub(super) const CONFIG_SET: &str =
+    "a node is configured by its file, flags and environment; stop the application from sending CONFIG SET";
+pub(super) const KEYSPACE_EVENTS: &str = "no keyspace notification is ever sent; make the writer PUBLISH its changes, \
+     poll the keys, or keep this application on Redis";
+pub(super) const CLUSTER_DETECTED: &str = "set redis.mode = \"standalone\", because this library otherwise rejects \
+     commands on several keys and other databases; if the application is written for Redis Cluster, set redis.mode = \
+     \"cluster\" instead";
+pub(super) const TRANSACTION_KEYS: &str = "set redis.transactions = \"per-key\" to run the commands of each key as a \
+     separate transaction, or use a pipeline without MULTI";
+pub(super) const TRANSACTION_COMMAND: &str = "send the command outside MULTI";
+pub(super) const WATCH_KEYS: &str = "watch one key and use only that key, or keep this application on Redis";
+pub(super) const SCRIPT_KEYS: &str = "a script can use only one key, even with hash tags; choose a mode of the library \
+     that uses one key, or keep that library on Redis";
+pub(super) const SCRIPT_COMMAND: &str =
+    "a script can run only the supported commands on one key; change the script, or keep its library on Redis";
+pub(super) const SCRIPT_GRANT: &str = "give the user the script grant, which * does not include: write *+script";
+pub(super) const SCRIPT_TIME: &str = "make the script do less work, or raise redis.script_timeout_ms";
+pub(super) const SCRIPT_MEMORY: &str = "make the script use less memory, or raise redis.script_memory_mib";
+pub(super) const SCRIPT_OUTPUT: &str = "make the script return and publish less data";
+
+/// The start of the name with which StackExchange.Redis identifies itself.
+const STACK_EXCHANGE: &[u8] = b"SE.Redis";
+
+/// Returns a name that a client has chosen, truncated and with every byte other than printable ASCII escaped.
+pub(super) fn printable(name: &[u8]) -> String {
+    let shown = &name[..name.len().min(limits::REDIS_LIMITATION_NAME_MAX)];
+    format!("{}{}", shown.escape_ascii(), if shown.len() < name.len() { "..." } else { "" })
+}
+
+/// Like [`printable`], for the name of a command.
+pub(super) fn command_name(name: &[u8]) -> String {
+    printable(&name[..name.len().min(limits::REDIS_LIMITATION_NAME_MAX + 1)].to_ascii_uppercase())
+}
+
+/// Describes a client, such as `web-1 at 10.0.0.7 (user app, redis-py)`. The port is left out, so that all connections
+/// of a pool count as one client.
+pub(super) fn describe_client(client: &ConnectionState) -> String {
+    let name = if client.name.is_empty() { String::new() } else { format!("{} at ", printable(&client.name)) };
+    let library = &client.library[0];
+    let library = if library.is_empty() { String::new() } else { format!(", {}", printable(library)) };
+    format!("{name}{} (user {}{library})", client.address.ip(), printable(client.user().as_bytes()))
+}
+
+/// Checks whether a client's library sends a command on every connection only to find out what kind of server this is.
+pub(super) fn is_probe(client: &ConnectionState, command: &[u8]) -> bool {
+    command.eq_ignore_ascii_case(b"sentinel") && client.library[0].starts_with(STACK_EXCHANGE)
+}
+
+/// Returns the name of a client's library if it switches to Redis Cluster's rules whenever `CLUSTER` commands work.
+pub(super) fn cluster_detecting_library(client: &ConnectionState) -> Option<&'static str> {
+    match &client.library[0][..] {
+        b"rueidis" => Some("rueidis"),
+        library => library.starts_with(STACK_EXCHANGE).then_some("StackExchange.Redis"),
+    }
+}
