@@ -1,23 +1,43 @@
 //! Ownership changes on real processes, driven through the CLI: nodes join, leave, and are replaced or removed while
 //! clients verify the data.
 
+use std::time::Duration;
+
 use dynamomini::client::{Client, PutOptions};
 use dynamomini::placement::layout::Change;
 use dynamomini::wire::layout::SafetyOverride;
 use rustix::process::Signal;
 use serde_json::Value;
+use tokio::sync::oneshot;
+use tokio::time::sleep;
 
 use crate::processes::{Cluster, eventually, run, send_signal, stderr};
-use crate::steady::{self, Load};
+use crate::steady::{self, Load, Report};
 
 /// The number of keys in the data set.
 const KEYS: usize = 300;
 /// A low partition count keeps each change short on a busy machine.
 const SETTINGS: [&str; 3] = ["--", "--set", "cluster.partitions=64"];
 
-/// The background load, whose results are verified. It lasts 20 s, which is longer than the ownership changes take on
-/// an idle machine.
-const LOAD: Load = Load { requests: 600, per_second: 30, keys: 60 };
+/// The background load, whose results are verified.
+const LOAD: Load = Load { requests: usize::MAX, per_second: 30, keys: 60 };
+/// The time for which the load continues after a change. The previous owners start to delete their data within it.
+const LOAD_TAIL: Duration = Duration::from_secs(3);
+
+/// Runs the background load from the start of `change` until shortly after its end.
+pub(crate) async fn under_load<T>(client: &Client, change: impl Future<Output = T>) -> (Report, T) {
+    let (ended, end) = oneshot::channel();
+    let change = async {
+        let result = change.await;
+        ended.send(()).unwrap();
+        result
+    };
+    let end = async {
+        end.await.unwrap();
+        sleep(LOAD_TAIL).await;
+    };
+    tokio::join!(steady::run_until(client, LOAD, "steady", end), change)
+}
 
 fn value_of(key: usize) -> String {
     format!("value {key} {}", "x".repeat(200))
@@ -96,9 +116,9 @@ async fn cluster_grows_shrinks_and_restarts() {
     let mut cluster = Cluster::start(&strict).await;
     let client = cluster.client().await;
     fill(&client).await;
-    let (report, ()) = tokio::join!(steady::run(&client, LOAD, "steady"), grow_and_shrink(&mut cluster, &client));
+    let (report, ()) = under_load(&client, grow_and_shrink(&mut cluster, &client)).await;
     assert!(report.mismatches.is_empty() && report.errors.is_empty(), "{:?} {:?}", report.mismatches, report.errors);
-    assert_eq!(report.latencies.len(), LOAD.requests);
+    assert!(report.latencies.len() > LOAD.keys, "the load made only {} requests", report.latencies.len());
 
     client.close().await;
     assert!(cluster.terminate().await.success());
@@ -171,7 +191,6 @@ async fn concurrent_joins_and_leaves_stay_balanced() {
     for _ in 0..2 {
         add_node(&mut cluster, &["--approve"]).await;
     }
-    let (ended, end) = tokio::sync::oneshot::channel();
     let changes = async {
         let join = async |name| cli(&cluster, &format!("cluster join {name} --yes --wait")).await;
         let (one, other) = tokio::join!(join("n4"), join("n5"));
@@ -181,11 +200,8 @@ async fn concurrent_joins_and_leaves_stay_balanced() {
             cli(&cluster, &format!("cluster leave {leaving} --yes --wait")).await;
             assert_balanced(&cluster, remaining).await;
         }
-        ended.send(()).unwrap();
     };
-    let end = async { end.await.unwrap() };
-    let load = Load { requests: usize::MAX, ..LOAD };
-    let (report, ()) = tokio::join!(steady::run_until(&client, load, "steady", end), changes);
+    let (report, ()) = under_load(&client, changes).await;
     assert!(report.mismatches.is_empty() && report.errors.is_empty(), "{:?} {:?}", report.mismatches, report.errors);
     verify_data(&client, "two have joined and two have left").await;
 }

@@ -3,12 +3,8 @@
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::ownership::{cli, fill, task, try_cli, verify_data};
+use crate::ownership::{cli, fill, task, try_cli, under_load, verify_data};
 use crate::processes::{Cluster, eventually, has_redis, send_signal};
-use crate::steady::{self, Load};
-
-/// The background load, whose results are verified.
-const LOAD: Load = Load { requests: 500, per_second: 25, keys: 60 };
 
 #[tokio::test]
 async fn split_survives_killed_node() {
@@ -43,7 +39,7 @@ async fn split_under_load(storage: &[&str]) {
     );
     assert_eq!(partitions(&cluster).await, 64, "a plan changes nothing");
 
-    let (report, id) = tokio::join!(steady::run(&client, LOAD, "steady"), split(&mut cluster));
+    let (report, id) = under_load(&client, split(&mut cluster)).await;
     assert!(report.mismatches.is_empty(), "{:?}", report.mismatches);
     // Requests in flight on the killed node may fail, although most are retried elsewhere.
     assert!(report.errors.len() <= 3, "{:?}", report.errors);
