@@ -14,9 +14,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::exposition::Family;
+use crate::exposition::{self, Family};
 use crate::processes::{Cluster, eventually, report_skip, run, send_signal, stderr};
-use crate::{exposition, inprocess};
 
 /// The page that documents the alerts.
 const PAGE: &str = include_str!("../../docs/monitoring.md");
@@ -220,23 +219,6 @@ async fn logs_carry_request_ids_and_filter_changes_at_runtime() {
     tokio::join!(writing, resume);
     let slow = wait_for_log(&cluster, 0, &["slow request", "kind=\"put\"", "put_quorum"]).await;
     assert!(slow.contains("outcome=\"ok\""), "{slow}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn only_admin_can_change_log_filter() {
-    let cluster = inprocess::Cluster::start(inprocess::Setup::default()).await;
-    let uris = ["dynamomini://client/app", "dynamomini://grant/*/*/"];
-    let app = cluster.builder(&uris).connect().await.unwrap();
-    let error = app.log_filters(&cluster.name(0), Some("trace".to_owned())).await.unwrap_err();
-    assert!(error.to_string().contains("administrator certificate"), "{error}");
-    let admin = cluster.client().await;
-    // The log filter of an in-process node cannot be changed, so the request fails even for an administrator. Getting
-    // this particular error shows that the request passed the permission check.
-    let error = admin.log_filters(&cluster.name(0), None).await.unwrap_err();
-    assert!(error.to_string().contains("cannot be changed"), "{error}");
-    let long = "a".repeat(limits::LOG_FILTER_MAX + 1);
-    let error = admin.log_filters(&cluster.name(0), Some(long)).await.unwrap_err();
-    assert!(error.to_string().contains("the limit is"), "{error}");
 }
 
 #[tokio::test]

@@ -1,13 +1,10 @@
 //! Injected problems are reported by `doctor`, `/health`, the metrics and the status page. Also tests `key inspect` and
 //! `--explain`.
 
-use bytes::Bytes;
-use dynamomini::client::{GetOptions, PutOptions, SetOptions};
-use dynamomini::wire::examine::ExamineRequest;
+use dynamomini::client::PutOptions;
 use serde_json::{Value, json};
 
 use crate::admin::{exchange, get, metrics};
-use crate::inprocess;
 use crate::processes::{Cluster, eventually, run, stderr};
 
 /// Returns the findings in a report, except those about the test machine's own disk.
@@ -128,28 +125,4 @@ async fn check_key_diagnostics(cluster: &Cluster) {
         holders.count() == 2 && nodes.iter().any(|node| node["hints_for"] == json!(["n3"]))
     })
     .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn diagnostics_require_admin() {
-    let cluster = inprocess::Cluster::start(inprocess::Setup::default()).await;
-    let app = cluster.builder(&["dynamomini://client/app", "dynamomini://grant/*/*/"]).connect().await.unwrap();
-    let key = Bytes::from_static(b"k");
-    for request in [ExamineRequest::Node, ExamineRequest::Hour] {
-        let error = app.examine(&cluster.name(0), request).await.unwrap_err();
-        assert!(error.to_string().contains("app is not an administrator"), "{error}");
-    }
-    let error = app.explain_get(key.clone(), GetOptions::default()).await.unwrap_err();
-    assert!(error.to_string().contains("app is not an administrator"), "{error}");
-
-    let admin = cluster.client().await;
-    let explanation = admin.explain_set(key.clone(), Bytes::from_static(b"v"), SetOptions::default()).await.unwrap();
-    explanation.outcome.unwrap();
-    assert!(
-        explanation.explained.peer_calls.iter().any(|peer| peer.responded_us.is_some()),
-        "{:?}",
-        explanation.explained
-    );
-    let explanation = admin.explain_get(key, GetOptions::default()).await.unwrap();
-    assert_eq!(explanation.outcome.unwrap().value().unwrap().unwrap(), "v");
 }

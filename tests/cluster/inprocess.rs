@@ -1,4 +1,4 @@
-//! An in-process cluster with real QUIC and any storage engine. Tests can stop, kill and restart its nodes.
+//! An in-process cluster with real QUIC and any storage engine. Tests can stop and restart its nodes.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
@@ -90,18 +90,8 @@ struct Member {
     socket: UdpSocket,
     keys: EndpointKeys,
     running: Option<(Node, Env)>,
-    faults: Arc<SocketFaults>,
-}
-
-/// Flags that inject faults into a node's socket. The flags are created anew each time the node starts.
-#[derive(Debug, Default)]
-struct SocketFaults {
-    /// Outgoing packets are dropped.
-    mute: AtomicBool,
-    /// The node has stopped, so the socket neither sends nor receives. The node's endpoint lives on until its
-    /// connections have drained, and the test keeps the port open. Without this flag, the old endpoint would receive
-    /// packets meant for the restarted node and reply with resets.
-    closed: AtomicBool,
+    /// The flag of the socket that the node was last started with.
+    closed: Arc<AtomicBool>,
 }
 
 impl Member {
@@ -111,7 +101,7 @@ impl Member {
             socket: UdpSocket::bind("127.0.0.1:0").unwrap(),
             keys: EndpointKeys::generate(env),
             running: None,
-            faults: Arc::default(),
+            closed: Arc::default(),
         }
     }
 
@@ -121,21 +111,22 @@ impl Member {
     }
 }
 
-/// A socket that obeys [`SocketFaults`].
+/// A socket that neither sends nor receives once its node has stopped. The node's endpoint lives on until its
+/// connections have drained, and the test keeps the port open. The old endpoint would otherwise receive packets meant for
+/// the restarted node, and reply with resets.
 #[derive(Debug)]
-struct FaultySocket {
+struct ClosableSocket {
     inner: Arc<dyn AsyncUdpSocket>,
-    faults: Arc<SocketFaults>,
+    closed: Arc<AtomicBool>,
 }
 
-impl AsyncUdpSocket for FaultySocket {
+impl AsyncUdpSocket for ClosableSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         self.inner.clone().create_io_poller()
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let lost = self.faults.mute.load(Ordering::Relaxed) || self.faults.closed.load(Ordering::Relaxed);
-        if lost { Ok(()) } else { self.inner.try_send(transmit) }
+        if self.closed.load(Ordering::Relaxed) { Ok(()) } else { self.inner.try_send(transmit) }
     }
 
     fn poll_recv(
@@ -144,7 +135,7 @@ impl AsyncUdpSocket for FaultySocket {
         buffers: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        if self.faults.closed.load(Ordering::Relaxed) { Poll::Pending } else { self.inner.poll_recv(cx, buffers, meta) }
+        if self.closed.load(Ordering::Relaxed) { Poll::Pending } else { self.inner.poll_recv(cx, buffers, meta) }
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -213,7 +204,7 @@ impl Cluster {
         let identity =
             StoreIdentity { cluster: self.info.cluster.clone(), node: name.clone(), buckets: self.info.partitions };
         let config = self.store_config(index);
-        // A killed node may hold its file locks for a moment.
+        // A stopped node may hold its file locks for a moment.
         let mut opened = None;
         eventually("the storage engine opens", async || {
             opened = Engine::open(&config, &identity, &env).await.ok();
@@ -223,10 +214,10 @@ impl Cluster {
         let (engine, _) = opened.unwrap();
         let member = &mut self.members[index];
         let issued = self.authority.issue(&[&format!("dynamomini://node/{name}")]);
-        member.faults = Arc::default();
+        member.closed = Arc::default();
         let inner = TokioRuntime.wrap_udp_socket(member.socket.try_clone().unwrap()).unwrap();
         let bind = BindConfig {
-            socket: Socket::Abstract(Arc::new(FaultySocket { inner, faults: member.faults.clone() })),
+            socket: Socket::Abstract(Arc::new(ClosableSocket { inner, closed: member.closed.clone() })),
             material: material(&issued, &self.authority.root),
             provider: tls::ring_provider(),
             keys: member.keys.clone(),
@@ -284,24 +275,6 @@ impl Cluster {
         self.dir.path().join(self.members[index].name.as_str())
     }
 
-    /// Adds a node and updates the membership of all other nodes.
-    pub(crate) async fn add(&mut self) {
-        let member = Member::new(self.members.len() + 1, &Env::real());
-        self.info.members.push(member.info());
-        self.members.push(member);
-        self.update_membership();
-        self.start_node(self.members.len() - 1).await;
-        self.wait_until_connected().await;
-    }
-
-    /// Shuts down the last node and removes it from the membership of the other nodes.
-    pub(crate) async fn remove_last(&mut self) {
-        self.stop(self.members.len() - 1).await;
-        self.info.members.pop();
-        self.members.pop();
-        self.update_membership();
-    }
-
     /// Restarts a node at a new address and updates the membership of all other nodes.
     pub(crate) async fn relocate(&mut self, index: usize) {
         self.stop(index).await;
@@ -326,20 +299,7 @@ impl Cluster {
         let (node, env) = self.members[index].running.take().unwrap();
         node.shutdown().await.unwrap();
         env.shutdown(TIMEOUT).await;
-        self.members[index].faults.closed.store(true, Ordering::Relaxed);
-    }
-
-    /// Starts or stops dropping a node's outgoing packets. A muted node still receives and executes requests.
-    pub(crate) fn mute(&self, index: usize, mute: bool) {
-        self.members[index].faults.mute.store(mute, Ordering::Relaxed);
-    }
-
-    /// Aborts a node's tasks without notifying its peers.
-    pub(crate) async fn kill(&mut self, index: usize) {
-        self.members[index].faults.closed.store(true, Ordering::Relaxed);
-        let (node, env) = self.members[index].running.take().unwrap();
-        env.shutdown(Duration::ZERO).await;
-        drop(node);
+        self.members[index].closed.store(true, Ordering::Relaxed);
     }
 
     /// Waits until all running nodes are connected to each other.
@@ -406,13 +366,8 @@ impl Cluster {
         self.builder(&[ADMIN]).pin(self.name(index)).connect().await.unwrap()
     }
 
-    /// Connects one pinned client per node.
-    pub(crate) async fn pinned_each(&self) -> Vec<Client> {
-        futures_util::future::join_all((0..self.members.len()).map(|index| self.pinned(index))).await
-    }
-
-    /// Opens a raw link to each node.
-    pub(crate) fn raw_links(&self) -> Vec<RawLink> {
+    /// Opens a raw link to the first node.
+    pub(crate) fn raw_link(&self) -> RawLink {
         let env = Env::real();
         let issued = self.authority.issue(&[ADMIN]);
         let bind = BindConfig {
@@ -423,11 +378,7 @@ impl Cluster {
             settings: TransportSettings::default(),
         };
         let endpoint = Endpoint::bind(bind, &env).unwrap();
-        let link = |index| {
-            let expect = Expect::Node(self.name(index));
-            RawLink(Link::new(&endpoint, expect, vec![self.address(index)], link_settings(), &env))
-        };
-        (0..self.members.len()).map(link).collect()
+        RawLink(Link::new(&endpoint, Expect::Node(self.name(0)), vec![self.address(0)], link_settings(), &env))
     }
 }
 
@@ -459,7 +410,7 @@ fn link_settings() -> LinkSettings {
     LinkSettings { backoff_max: Duration::from_millis(200), ..LinkSettings::default() }
 }
 
-pub(crate) fn namespace(name: &str) -> Namespace {
+fn namespace(name: &str) -> Namespace {
     Namespace::new(name).unwrap()
 }
 

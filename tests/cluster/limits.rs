@@ -1,17 +1,16 @@
-//! Every limit has a specific error message, whether the client or the node enforces it.
+//! The limits whose tests need large messages, real CPU time or name resolution. `tests/sim/library` tests the others.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use dynamomini::client::{ClientError, GetOptions, PutOptions, ScanOptions};
+use dynamomini::client::{ClientError, PutOptions, ScanOptions};
 use dynamomini::common::limits;
 use dynamomini::model::version::RequestId;
-use dynamomini::types::{Consistency, Namespace};
+use dynamomini::types::Namespace;
 use dynamomini::wire::blob::Blob;
 use dynamomini::wire::rpc::{GetRequest, KeyContext, PutItem, PutRequest, Reply, Request, ServeError};
 
-use crate::inprocess::{Cluster, RawLink, Setup, namespace};
-use crate::processes::eventually;
+use crate::inprocess::{Cluster, RawLink, Setup};
 
 fn item(key: &[u8], value: usize, sequence: u64) -> PutItem {
     PutItem {
@@ -47,32 +46,9 @@ async fn rejection(link: &RawLink, request: Request) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn client_rejects_oversized_input() {
-    let cluster = Cluster::start(Setup::default()).await;
-    let client = cluster.client().await;
-    let options = PutOptions::default;
-    let long = vec![b'k'; limits::KEY_MAX + 1];
-    let large = vec![0; limits::VALUE_MAX + 1];
-    let cases = [
-        (client.put("", "v", options()).await.unwrap_err(), "the key is empty; keys must have at least 1 byte"),
-        (client.delete("", options()).await.unwrap_err(), "the key is empty; keys must have at least 1 byte"),
-        (client.get("").await.unwrap_err(), "the key is empty; keys must have at least 1 byte"),
-        (client.put(long.clone(), "v", options()).await.unwrap_err(), "the key has 4097 bytes, the limit is 4096"),
-        (client.get(long).await.unwrap_err(), "the key has 4097 bytes, the limit is 4096"),
-        (client.put("k", large, options()).await.unwrap_err(), "the value has 8388609 bytes, the limit is 8388608"),
-    ];
-    for (error, text) in cases {
-        assert_eq!(error.to_string(), text);
-        assert!(!error.is_retryable() && !error.may_have_applied());
-    }
-    client.put(vec![b'k'; limits::KEY_MAX], "v", options()).await.unwrap();
-    assert!(client.get(vec![b'k'; limits::KEY_MAX]).await.unwrap().exists());
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn node_rejects_oversized_input() {
     let cluster = Cluster::start(Setup::default()).await;
-    let link = &cluster.raw_links()[0];
+    let link = &cluster.raw_link();
     let long = [b'k'; limits::KEY_MAX + 1];
     assert_eq!(rejection(link, put(vec![item(b"", 1, 1)])).await, "the key is empty; keys must have at least 1 byte");
     assert_eq!(rejection(link, put(vec![item(&long, 1, 2)])).await, "the key has 4097 bytes, the limit is 4096");
@@ -123,54 +99,6 @@ async fn siblings_are_limited_in_count_and_size() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn context_of_another_key_is_rejected() {
-    let cluster = Cluster::start(Setup::default()).await;
-    let client = cluster.client().await;
-    let other = client.put("one", "v", PutOptions::default()).await.unwrap().context;
-    let error = client.put("two", "v", PutOptions::after(&other)).await.unwrap_err();
-    // Match only the end of the message. On a busy machine the client may have sent a second attempt, and the error
-    // message then starts by mentioning that.
-    assert!(error.to_string().ends_with("the causal context belongs to another key: read this key first"), "{error}");
-    assert!(!error.is_retryable());
-    let parsed = other.to_string().parse().unwrap();
-    client.put("one", "w", PutOptions::after(&parsed)).await.unwrap();
-    assert!(client.get("one").await.unwrap().single().is_some());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn quorums_above_n_are_rejected() {
-    let cluster = Cluster::start(Setup::default()).await;
-    let client = cluster.client().await;
-    let w = |w| PutOptions { w: Some(w), ..PutOptions::default() };
-    let r = |r| GetOptions { r: Some(r), ..GetOptions::default() };
-    let four = Consistency::Count(4);
-    let error = client.put("k", "v", w(four)).await.unwrap_err();
-    assert_eq!(error.to_string(), "W: replica count \"4\" is not valid: 1 to 3, the N of the namespace");
-    let error = client.get_with("k", r(four)).await.unwrap_err();
-    assert_eq!(error.to_string(), "R: replica count \"4\" is not valid: 1 to 3, the N of the namespace");
-    let mut scan = client.scan("", ScanOptions { r: Some(four), ..ScanOptions::default() });
-    assert!(scan.next().await.unwrap_err().to_string().starts_with("R: replica count"));
-    for (level, count) in [(Consistency::One, 1), (Consistency::Quorum, 2), (Consistency::All, 3)] {
-        let written = client.put("k", "v", w(level)).await.unwrap();
-        assert!(written.acks >= count, "{level}: {}", written.acks);
-        // With R = 1, the read may at first go to a replica that does not have the write yet.
-        let description = format!("the key is readable with R = {level}");
-        eventually(&description, async || client.get_with("k", r(level)).await.unwrap().exists()).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn unknown_namespace_error_lists_existing_ones() {
-    let cluster = Cluster::start(Setup::default()).await;
-    let client = cluster.client().await.in_namespace(namespace("nowhere"));
-    let text =
-        "there is no namespace nowhere: this cluster has default; to add it, run `dynamomini namespace create nowhere`";
-    assert_eq!(client.put("k", "v", PutOptions::default()).await.unwrap_err().to_string(), text);
-    assert_eq!(client.get("k").await.unwrap_err().to_string(), text);
-    assert_eq!(client.scan("", ScanOptions::default()).next().await.unwrap_err().to_string(), text);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn scan_of_many_partitions_meets_short_deadline() {
     let cluster = Cluster::start(Setup { partitions: 16_384, ..Setup::default() }).await;
     let client = cluster.client().await;
@@ -184,7 +112,7 @@ async fn scan_of_many_partitions_meets_short_deadline() {
 #[tokio::test(flavor = "multi_thread")]
 async fn status_works_when_gossip_address_does_not_resolve() {
     let cluster = Cluster::start(Setup { gossip: Some("nowhere.invalid:7"), ..Setup::default() }).await;
-    let link = &cluster.raw_links()[0];
+    let link = &cluster.raw_link();
     let timeout = Duration::from_secs(10);
     let reply = tokio::time::timeout(timeout, link.request(&Request::Status)).await;
     let Reply::Status(status) = reply.expect("the status request timed out") else { panic!("no status") };

@@ -18,11 +18,8 @@ mod resp_client;
 mod steady;
 
 mod client;
-mod conditional;
 mod faults;
 mod limits;
-mod retries;
-mod trust;
 
 mod processes;
 

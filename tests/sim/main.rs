@@ -40,6 +40,7 @@ mod gossip;
 mod hints;
 mod jobs;
 mod kv;
+mod library;
 mod linearizable;
 mod locks;
 mod membership;

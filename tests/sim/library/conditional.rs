@@ -1,0 +1,133 @@
+//! Conditional writes: exactly one of several competing writers wins, and a rejected write has no effect.
+
+use bytes::Bytes;
+use dynamomini::client::{CausalContext, Client, ClientError, PutOptions};
+use futures_util::future::join_all;
+
+use crate::cluster::Setup;
+use crate::library::{bytes, eventually, on_disks, pinned_each, three_nodes, wait_until_connected, with_cluster};
+use crate::ownership::node;
+
+fn is_condition_failure(error: &ClientError) -> bool {
+    matches!(error, ClientError::Condition(_)) && !error.may_have_applied() && !error.is_retryable()
+}
+
+#[test]
+fn one_concurrent_if_absent_put_wins() {
+    with_cluster(Setup { nodes: 4, ..Setup::default() }, async |cluster| {
+        let clients = pinned_each(&cluster).await;
+        for round in 0..10 {
+            let key = format!("lock {round}");
+            let puts = clients.iter().enumerate().map(|(index, client)| {
+                let (key, value) = (key.clone(), index.to_string());
+                async move { client.put(key, value, PutOptions::if_absent()).await }
+            });
+            let outcomes = join_all(puts).await;
+            let winners: Vec<usize> = (0..clients.len()).filter(|index| outcomes[*index].is_ok()).collect();
+            assert_eq!(winners.len(), 1, "{outcomes:?}");
+            assert!(
+                outcomes.iter().filter_map(|outcome| outcome.as_ref().err()).all(is_condition_failure),
+                "{outcomes:?}"
+            );
+            for client in &clients {
+                let found = client.get(key.clone()).await.unwrap();
+                assert_eq!(found.single(), Some(&Bytes::from(winners[0].to_string())));
+            }
+        }
+    });
+}
+
+#[test]
+fn deleted_key_counts_as_absent() {
+    with_cluster(three_nodes(), async |cluster| {
+        let client = cluster.client(1).await;
+        client.put("k", "first", PutOptions::if_absent()).await.unwrap();
+        assert!(is_condition_failure(&client.put("k", "second", PutOptions::if_absent()).await.unwrap_err()));
+        client.delete("k", PutOptions::default()).await.unwrap();
+        client.put("k", "second", PutOptions::if_absent()).await.unwrap();
+        assert_eq!(client.get("k").await.unwrap().single(), Some(&bytes("second")));
+    });
+}
+
+/// Increments the counter with a compare-and-set loop. Returns the number of conflicts.
+async fn increment(client: &Client) -> usize {
+    for conflicts in 0.. {
+        let found = client.get("n").await.unwrap();
+        let number: u64 = found.single().map_or(0, |value| std::str::from_utf8(value).unwrap().parse().unwrap());
+        match client.put("n", (number + 1).to_string(), PutOptions::if_current(&found.context)).await {
+            Ok(_) => return conflicts,
+            Err(error) => assert!(is_condition_failure(&error), "{error:?}"),
+        }
+    }
+    unreachable!("the loop only ends by returning")
+}
+
+#[test]
+fn compare_and_set_counter_is_exact() {
+    with_cluster(three_nodes(), async |cluster| {
+        const INCREMENTS: usize = 10;
+        let clients = pinned_each(&cluster).await;
+        let counting = clients.iter().map(async |client| {
+            for _ in 0..INCREMENTS {
+                increment(client).await;
+            }
+        });
+        join_all(counting).await;
+        let total = (clients.len() * INCREMENTS).to_string();
+        assert_eq!(clients[0].get("n").await.unwrap().single(), Some(&Bytes::from(total)));
+    });
+}
+
+#[test]
+fn if_current_fails_only_after_unseen_write() {
+    with_cluster(three_nodes(), async |cluster| {
+        let client = cluster.client(1).await;
+        let first = client.put("k", "first", PutOptions::if_current(&CausalContext::default())).await.unwrap();
+        let second = client.put("k", "second", PutOptions::if_current(&first.context)).await.unwrap();
+        assert!(is_condition_failure(
+            &client.put("k", "late", PutOptions::if_current(&first.context)).await.unwrap_err()
+        ));
+        client.put("k", "beside", PutOptions::default()).await.unwrap();
+        assert!(is_condition_failure(&client.delete("k", PutOptions::if_current(&second.context)).await.unwrap_err()));
+        let found = client.get("k").await.unwrap();
+        assert_eq!(found.siblings.len(), 2);
+        client.delete("k", PutOptions::if_current(&found.context)).await.unwrap();
+        assert!(!client.get("k").await.unwrap().exists());
+    });
+}
+
+#[test]
+fn conditional_write_needs_majority_of_owners() {
+    with_cluster(on_disks(), async |mut cluster| {
+        let client = cluster.pinned(1, 1).await;
+        cluster.stop(3).await;
+        let wait_for_peers_up = async |peer_count: usize| {
+            eventually("n1 sees that the peer is down", async || {
+                let Ok(status) = client.status(&node(1)).await else { return false };
+                let count_in = |state: &str| status.peers.iter().filter(|peer| peer.state == state).count();
+                // A write would wait for peers that are still connecting.
+                count_in("up") == peer_count && count_in("connecting") == 0
+            })
+            .await;
+        };
+        wait_for_peers_up(1).await;
+        let written = client.put("k", "first", PutOptions::if_absent()).await.unwrap();
+        assert_eq!(written.acks, 2);
+        cluster.stop(2).await;
+        // Wait until n1 knows that both peers are down. If it did not, the next write would wait until the client's
+        // deadline, and its outcome would be unknown.
+        wait_for_peers_up(0).await;
+        let options = PutOptions { timeout: Some(std::time::Duration::from_secs(1)), ..PutOptions::if_absent() };
+        let error = client.put("l", "first", options).await.unwrap_err();
+        assert!(error.is_retryable() && !error.may_have_applied(), "{error:?}");
+        cluster.start_node(2).await;
+        // The third owner was down during the first put, and receives it through hinted handoff. The `if_absent` condition
+        // must then fail through every node, including that owner.
+        cluster.start_node(3).await;
+        wait_until_connected(&cluster).await;
+        for client in pinned_each(&cluster).await {
+            let error = client.put("k", "second", PutOptions::if_absent()).await.unwrap_err();
+            assert!(is_condition_failure(&error), "{error:?}");
+        }
+    });
+}

@@ -1,0 +1,249 @@
+//! Reads, writes, siblings, namespaces, scans and batches in a healthy cluster.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use dynamomini::client::{
+    CausalContext, Client, ClientError, Found, GetOptions, LastWriteWins, PutOptions, ScanOptions, UnionOfSets,
+};
+use dynamomini::placement::catalog::NamespaceSettings;
+use dynamomini::wire::rpc::ServeError;
+use futures_util::StreamExt;
+
+use crate::cluster::{Setup, second_namespace};
+use crate::library::{batch, bytes, eventually, namespace, pinned_each, three_nodes, with_cluster};
+use crate::ownership::checks::wait_until_stable;
+
+fn values(found: &Found) -> BTreeSet<Bytes> {
+    found.siblings.iter().map(|sibling| sibling.value.clone()).collect()
+}
+
+async fn all_keys(client: &Client, prefix: &'static str, options: ScanOptions) -> Vec<Bytes> {
+    let mut scan = client.scan(prefix, options);
+    let mut keys = Vec::new();
+    while let Some((key, _)) = scan.next().await.unwrap() {
+        keys.push(key);
+    }
+    keys
+}
+
+#[test]
+fn write_is_readable_through_every_node() {
+    with_cluster(Setup { nodes: 5, ..Setup::default() }, async |cluster| {
+        let clients = pinned_each(&cluster).await;
+        for (index, writer) in clients.iter().enumerate() {
+            for number in 0..10 {
+                let key = format!("key {index} {number}");
+                let written = writer.put(key.clone(), key.clone(), PutOptions::default()).await.unwrap();
+                assert!(written.acks >= 2);
+                for reader in &clients {
+                    assert_eq!(reader.get(key.clone()).await.unwrap().single(), Some(&Bytes::from(key.clone())));
+                }
+            }
+        }
+    });
+}
+
+#[test]
+fn concurrent_puts_create_siblings_and_context_resolves_them() {
+    with_cluster(three_nodes(), async |cluster| {
+        let clients = pinned_each(&cluster).await;
+        let first = clients[0].put("k", "first", PutOptions::default()).await.unwrap();
+        let after = PutOptions::after(&first.context);
+        let (left, right) =
+            tokio::join!(clients[1].put("k", "left", after.clone()), clients[2].put("k", "right", after));
+        let (left, right) = (left.unwrap(), right.unwrap());
+        assert_ne!(left.dot, right.dot);
+        let mut merged = CausalContext::default();
+        for reader in &clients {
+            let found = reader.get("k").await.unwrap();
+            assert_eq!(values(&found), BTreeSet::from([bytes("left"), bytes("right")]));
+            assert_eq!(found.single(), None);
+            merged = found.context;
+        }
+        clients[0].put("k", "one", PutOptions::after(&merged)).await.unwrap();
+        for reader in &clients {
+            assert_eq!(reader.get("k").await.unwrap().single(), Some(&bytes("one")));
+        }
+    });
+}
+
+#[test]
+fn put_context_does_not_cover_unseen_writes() {
+    with_cluster(three_nodes(), async |cluster| {
+        let clients = pinned_each(&cluster).await;
+        for (key, other) in [("through another node", 1), ("through the same node", 0)] {
+            clients[0].put(key, "unseen", PutOptions::default()).await.unwrap();
+            let mine = clients[other].put(key, "mine", PutOptions::default()).await.unwrap();
+            clients[other].put(key, "mine again", PutOptions::after(&mine.context)).await.unwrap();
+            for reader in &clients {
+                let found = values(&reader.get(key).await.unwrap());
+                assert!(found.contains("unseen".as_bytes()), "{key}: an acknowledged write is lost: {found:?}");
+                assert!(found.contains("mine again".as_bytes()), "{key}: {found:?}");
+            }
+        }
+        // A single writer creates no siblings if it passes the context of each put to the next put, even without reading.
+        let mut context = CausalContext::default();
+        for (number, client) in clients.iter().cycle().take(9).enumerate() {
+            context = client.put("alone", format!("{number}"), PutOptions::after(&context)).await.unwrap().context;
+            assert_eq!(client.get("alone").await.unwrap().siblings.len(), 1);
+        }
+    });
+}
+
+#[test]
+fn delete_keeps_concurrent_write() {
+    with_cluster(three_nodes(), async |cluster| {
+        let clients = pinned_each(&cluster).await;
+        clients[0].put("blind", "value", PutOptions::default()).await.unwrap();
+        clients[1].delete("blind", PutOptions::default()).await.unwrap();
+        for reader in &clients {
+            let found = reader.get("blind").await.unwrap();
+            assert!(!found.exists(), "a delete without a context must remove the value: {found:?}");
+        }
+        let seen = clients[0].put("k", "seen", PutOptions::default()).await.unwrap().context;
+        clients[1].put("k", "unseen", PutOptions::default()).await.unwrap();
+        clients[2].delete("k", PutOptions::after(&seen)).await.unwrap();
+        for reader in &clients {
+            assert_eq!(reader.get("k").await.unwrap().single(), Some(&bytes("unseen")));
+        }
+        clients[0].delete("never written", PutOptions::default()).await.unwrap();
+    });
+}
+
+#[test]
+fn last_write_wins_namespace_has_no_siblings() {
+    with_cluster(Setup { last_write_wins: true, copies: Some(3), ..three_nodes() }, async |cluster| {
+        let clients: Vec<Client> =
+            pinned_each(&cluster).await.iter().map(|client| client.in_namespace(second_namespace())).collect();
+        for (index, writer) in clients.iter().enumerate() {
+            writer.put("k", format!("{index}"), PutOptions::default()).await.unwrap();
+        }
+        for reader in &clients {
+            assert_eq!(reader.get("k").await.unwrap().single(), Some(&bytes("2")));
+        }
+        // Namespaces do not see each other's keys.
+        assert!(!clients[0].in_namespace(namespace("default")).get("k").await.unwrap().exists());
+        clients[1].delete("k", PutOptions::default()).await.unwrap();
+        assert!(!clients[0].get("k").await.unwrap().exists());
+    });
+}
+
+#[test]
+fn values_expire() {
+    with_cluster(three_nodes(), async |cluster| {
+        let client = cluster.client(1).await;
+        let mut settings = NamespaceSettings::default();
+        settings.ttl = Some(Duration::from_millis(300));
+        client.create_namespace(namespace("brief"), None, settings).await.unwrap();
+        wait_until_stable(&cluster).await;
+        let brief = client.in_namespace(namespace("brief"));
+        let options = PutOptions { ttl: Some(Duration::from_millis(300)), ..PutOptions::default() };
+        let long = PutOptions { ttl: Some(Duration::from_secs(3600)), ..PutOptions::default() };
+        client.put("k", "v", options).await.unwrap();
+        brief.put("k", "v", PutOptions::default()).await.unwrap();
+        brief.put("longer", "v", long).await.unwrap();
+        let found = client.get("k").await.unwrap();
+        assert!(found.exists() && found.siblings.iter().all(|sibling| sibling.expires_at.is_some()));
+        for client in [&client, &brief] {
+            eventually("the value expires", async || !client.get("k").await.unwrap().exists()).await;
+        }
+        assert!(brief.get("longer").await.unwrap().exists());
+        assert_eq!(all_keys(&brief, "", ScanOptions::default()).await, ["longer"]);
+    });
+}
+
+#[test]
+fn scan_returns_stable_keys_once_during_writes() {
+    with_cluster(three_nodes(), async |cluster| {
+        let client = cluster.client(1).await;
+        let stable: Vec<Bytes> = (0..500).map(|number| Bytes::from(format!("stay/{number:04}"))).collect();
+        let puts = stable.iter().map(|key| batch(key.clone(), "v")).collect();
+        assert!(client.multi_put(puts, PutOptions::default()).await.iter().all(Result::is_ok));
+        let mut scan = client.scan("stay/", ScanOptions { page: 7, ..ScanOptions::default() });
+        let mut keys = Vec::new();
+        while let Some((key, found)) = scan.next().await.unwrap() {
+            assert!(found.exists());
+            let number = keys.len();
+            client.put(format!("stay/late {number}"), "v", PutOptions::default()).await.unwrap();
+            client.put(format!("other/{number}"), "v", PutOptions::default()).await.unwrap();
+            client.put(key.clone(), "again", PutOptions::after(&found.context)).await.unwrap();
+            keys.push(key);
+            assert!(keys.len() < 10_000, "the scan does not end");
+        }
+        let set: BTreeSet<Bytes> = keys.iter().cloned().collect();
+        assert_eq!(set.len(), keys.len(), "the scan returned a key twice");
+        assert!(stable.iter().all(|key| set.contains(key)));
+        assert!(keys.iter().all(|key| key.starts_with(b"stay/")));
+        let options = ScanOptions { keys_only: true, page: 3, ..ScanOptions::default() };
+        let again = all_keys(&cluster.pinned(2, 2).await, "stay/0", options).await;
+        assert_eq!(again.len(), 500, "{again:?}");
+    });
+}
+
+#[test]
+fn batch_results_are_in_request_order() {
+    with_cluster(Setup { nodes: 5, ..Setup::default() }, async |cluster| {
+        let client = cluster.client(1).await;
+        let keys: Vec<Bytes> = (0..2_500).map(|number| Bytes::from(format!("k{number}"))).collect();
+        let puts = keys.iter().map(|key| batch(key.clone(), key.clone())).collect();
+        let written = client.multi_put(puts, PutOptions::default()).await;
+        let error = written.iter().find_map(|outcome| outcome.as_ref().err());
+        assert!(error.is_none(), "{error:?}");
+        let mut requested = keys.clone();
+        requested.insert(7, bytes("absent"));
+        requested.insert(8, bytes(""));
+        for client in [client, cluster.pinned(2, 5).await] {
+            let found = client.multi_get(&requested, GetOptions::default()).await;
+            for (key, found) in requested.iter().zip(&found) {
+                match (&key[..], found) {
+                    (b"absent", Ok(found)) => assert!(!found.exists()),
+                    (b"", Err(ClientError::Rejected(ServeError::Invalid(_)))) => {}
+                    (_, Ok(found)) => assert_eq!(found.single(), Some(key)),
+                    (_, Err(error)) => panic!("{error}"),
+                }
+            }
+        }
+    });
+}
+
+#[test]
+fn session_reads_its_writes_with_quorum_of_one() {
+    with_cluster(Setup { quorum_of_one: true, ..three_nodes() }, async |cluster| {
+        let client = cluster.client(1).await;
+        let session = client.session();
+        for number in 0..300 {
+            let value = format!("{number}");
+            session.put("k", value.clone(), PutOptions::default()).await.unwrap();
+            let found = session.get("k").await.unwrap();
+            assert_eq!(found.single(), Some(&Bytes::from(value)), "after {number} writes");
+        }
+        session.delete("k", PutOptions::default()).await.unwrap();
+        assert!(!session.get("k").await.unwrap().exists());
+    });
+}
+
+#[test]
+fn resolver_merges_siblings_in_gets_batches_and_scans() {
+    with_cluster(three_nodes(), async |cluster| {
+        let client = cluster.client(1).await;
+        for value in ["milk\napples", "milk\npears"] {
+            client.put("cart", value, PutOptions::default()).await.unwrap();
+        }
+        let union = client.with_resolver(UnionOfSets::default());
+        let merged = bytes("apples\nmilk\npears");
+        assert_eq!(client.get("cart").await.unwrap().siblings.len(), 2);
+        let found = union.get("cart").await.unwrap();
+        assert_eq!(found.single(), Some(&merged));
+        let batch = union.multi_get(&[bytes("cart")], GetOptions::default()).await;
+        assert_eq!(batch[0].as_ref().unwrap().single(), Some(&merged));
+        let scanned: Vec<_> = union.scan("", ScanOptions::default()).into_stream().collect().await;
+        assert_eq!(scanned[0].as_ref().unwrap().1.single(), Some(&merged));
+        let last = client.with_resolver(LastWriteWins).get("cart").await.unwrap();
+        assert!(last.single().is_some());
+        // The context covers all siblings, so writing the merged value replaces them all.
+        union.put("cart", merged.clone(), PutOptions::after(&found.context)).await.unwrap();
+        assert_eq!(client.get("cart").await.unwrap().single(), Some(&merged));
+    });
+}
