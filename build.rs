@@ -24,8 +24,9 @@ fn compile_lua() -> std::io::Result<()> {
     let lua = lua_src::Build::new().opt_level("2").build(lua_src::Lua51);
     println!("cargo::rustc-link-search=native={}", lua.lib_dir().display());
     for library in lua.libs() {
-        // A bundled library would precede `mlua` on the linker's command line, where GNU ld would not find its symbols.
-        println!("cargo::rustc-link-lib=static:-bundle={library}");
+        // The library can precede `mlua` on the linker's command line. GNU ld would then leave out the parts that only
+        // `mlua` uses.
+        println!("cargo::rustc-link-lib=static:-bundle,+whole-archive={library}");
     }
     Ok(())
 }

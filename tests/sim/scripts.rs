@@ -209,10 +209,10 @@ fn unused_declared_keys_do_not_matter() {
         cluster.configure_listener(2, Settings { users: Some(users), ..settings() });
         let (mut client, mut restricted) = (cluster.listeners.connection(1), cluster.listeners.connection(2));
         let with_first_key = |unused: &str| eval(&INCREMENT.replace("[1]", "[2]"), &format!("2 {unused} n"));
-        let too_long = with_first_key(&"x".repeat(5_000));
+        let (empty, too_long) = (with_first_key(""), with_first_key(&"x".repeat(5_000)));
         let unused = with_first_key("unused");
 
-        assert_replies(&mut client, &too_long, "1").await;
+        assert_replies(&mut client, &empty, "1").await;
         assert_replies(&mut restricted, &unused, "2").await;
         for (commands, expected) in [
             (&["MULTI", &too_long, "EXEC"][..], "[3]"),
@@ -227,6 +227,24 @@ fn unused_declared_keys_do_not_matter() {
             let reply = client.pipeline(commands).await.pop().unwrap().to_string();
             assert!(reply.starts_with(expected), "expected {expected}, got {reply}");
         }
+    });
+}
+
+/// Such a script works on an index of the collection, which must neither lose writes nor skip the check of grants.
+#[test]
+fn long_sequences_of_commands_keep_their_semantics() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let users = "default nopass default:get+script".parse().unwrap();
+        cluster.configure_listener(2, Settings { users: Some(users), ..settings() });
+        let (mut client, mut reader) = (cluster.listeners.connection(1), cluster.listeners.connection(2));
+
+        let fill = "for i = 1, 200 do redis.call('hset', KEYS[1], i, i) end error('stop', 0)";
+        assert_replies(&mut client, &eval(fill, "1 h"), "-ERR stop").await;
+        let edit = "for i = 1, 200 do redis.call('hget', KEYS[1], i) end return redis.call('hdel', KEYS[1], 1)";
+        assert_replies(&mut reader, &eval(edit, "1 h"), "-NOPERM the client needs the put grant").await;
+        let replies = client.pipeline(&["MULTI", "EXPIRE h 100", &eval(edit, "1 h"), "HLEN h", "TTL h", "EXEC"]).await;
+        assert_eq!(replies[5].to_string(), "[1 1 199 100]");
     });
 }
 
