@@ -9,7 +9,7 @@ use dynamomini::resp::Settings;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, address};
 use crate::consistency::{millis, start, three_nodes};
 use crate::listeners::settings;
 use crate::resp_client::Reply;
@@ -98,7 +98,7 @@ fn concurrent_set_and_delete_are_noticed() {
 }
 
 /// Node 1 is paused at every step of its `RENAME`. Meanwhile a client writes to the source, and repeats the command at
-/// another node. The late steps of node 1 must neither delete the source nor overwrite the newer copy.
+/// another node. The late steps of node 1 must not lose those writes.
 #[test]
 fn paused_node_loses_no_write() {
     // The first pause is too short for the node to notice it.
@@ -138,6 +138,29 @@ fn paused_node_loses_no_write() {
             }
         });
     }
+}
+
+/// Node 1 is far from the others. While its `RENAME` is in flight, another client renames a newer value.
+#[test]
+fn slow_rename_does_not_replace_a_newer_copy() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = &start(simulation, three_nodes()).await;
+        join_all((0..KEYS).map(|key| call(cluster, 2, 0, format!("SET from{key} old")))).await;
+        for other in [2, 3] {
+            cluster.network.set_both(address(1).ip(), address(other).ip(), |link| link.latency = millis(80));
+        }
+        join_all((0..KEYS).map(async |key| {
+            let rename = format!("RENAME from{key} to{key}");
+            let rival = async {
+                assert_eq!(call(cluster, 2, key * 5, format!("SET from{key} new")).await, Reply::ok());
+                call(cluster, 2, 0, rename.clone()).await
+            };
+            let replies = tokio::join!(call(cluster, 1, 0, rename.clone()), rival);
+            let values = call(cluster, 3, 0, format!("MGET from{key} to{key}")).await.to_string();
+            assert!(values.contains("new"), "key {key}: {replies:?}, {values}");
+        }))
+        .await;
+    });
 }
 
 #[test]
