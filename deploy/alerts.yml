@@ -7,10 +7,18 @@ groups:
         expr: up{job="dynamomini"} == 0 or dynamomini_ready == 0
         for: 1m
       - alert: SomethingIsWrong
-        expr: max by (finding) (dynamomini_findings) > 0
+        expr: max by (finding) (dynamomini_findings{finding!="redis_limitation"}) > 0
         for: 5m
         annotations:
           summary: "{{ $labels.finding }}: `dynamomini doctor` shows the affected nodes and the remedy"
+      # The cluster is healthy, and the application may be too. Route this alert to a ticket queue, not to a pager.
+      - alert: RedisClientsHitLimitation
+        expr: max(dynamomini_findings{finding="redis_limitation"}) > 0
+        for: 5m
+        labels:
+          severity: info
+        annotations:
+          summary: "Redis clients tried an unsupported feature: `dynamomini doctor` shows the clients and the remedy"
       - alert: QuorumsNotMet
         expr: rate(dynamomini_requests_total{outcome="quorum_not_met"}[5m]) > 0
         for: 1m
