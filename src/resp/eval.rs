@@ -79,21 +79,37 @@ async fn eval_with_restarts(scope: CommandScope, mut args: Args, restarts: usize
     }
 }
 
-/// Like [`CommandScope::transact`], for commands that include scripts. `may_restart` is allowed only if all commands
-/// are scripts. The caller has called [`authorize`], and must [`publish`] the messages.
+/// The reaction of a transaction to a script that uses another key than the transaction's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum OnOtherKey {
+    Fail,
+    /// Starts again on that key. It is allowed only if all commands are scripts.
+    Restart,
+    /// Returns `None` without reporting an error, because the caller has another way to run the commands.
+    Cancel,
+}
+
+/// Like [`CommandScope::transact`], for commands that include scripts. The caller has called [`authorize`], and must
+/// [`publish`] the messages.
 pub(super) async fn transact(
     scope: &CommandScope,
     key: &Bytes,
     commands: &[Args],
     watch: Option<Watch>,
-    may_restart: bool,
+    on_other_key: OnOtherKey,
 ) -> Result<Option<Vec<CommandOutput>>, CommandError> {
+    let may_restart = on_other_key == OnOtherKey::Restart;
     debug_assert!(!may_restart || watch.is_none() && commands.iter().all(|args| EvalKind::of(args).is_some()));
     let mut commands = commands.to_vec();
     for args in &mut commands {
         // If an `EVALSHA` names an unknown script, the command is left unchanged. It fails when the transaction
         // executes it.
         resolve(scope, args).await;
+    }
+    if on_other_key == OnOtherKey::Cancel {
+        let reply = submit(scope, Some(key), &commands, watch).await?;
+        let reply = reply.filter(|reply| reply.report.abort != Some(Abort::OtherKey));
+        return reply.map(|reply| complete(scope, Some(key), &commands, reply)).transpose();
     }
     run(scope, Some(key.clone()), &commands, watch, if may_restart { RESTARTS_MAX } else { 0 }).await
 }
@@ -232,11 +248,16 @@ fn complete(
     commands: &[Args],
     reply: ScriptedReply,
 ) -> Result<Vec<CommandOutput>, CommandError> {
-    if let Some(reason) = reply.report.abort {
+    let abort = reply.report.abort;
+    if let Some(reason) = abort {
         scope.server.local.redis_meters().script_aborts(label(reason)).increment();
         report_abort(scope, commands, reason);
     }
-    let outputs = reply.into_outputs(commands).map_err(|error| scope.explain(key.unwrap_or_default(), error))?;
+    let outputs = reply.into_outputs(commands).map_err(|error| match error.text.strip_prefix("ERR ") {
+        // The listener chooses this error code, so that it does not depend on the owner's version.
+        Some(text) if abort == Some(Abort::OtherKey) => CommandError::cross_slot(text),
+        _ => scope.explain(key.unwrap_or_default(), error),
+    })?;
     for (args, output) in commands.iter().zip(&outputs) {
         if matches!(&output.reply, Reply::Error(error) if error.text.starts_with(lua::COMPILE_ERROR)) {
             scope.server.scripts.cache.remove(&args[1]);

@@ -13,7 +13,7 @@ pub(super) const KEYSPACE_EVENTS: &str = "no keyspace notification is ever sent;
      poll the keys, or keep this application on Redis";
 pub(super) const CLUSTER_DETECTED: &str = "set redis.mode = \"standalone\", because this library otherwise rejects \
      commands on several keys and other databases; if the application is written for Redis Cluster, set redis.mode = \
-     \"cluster\" instead";
+     \"cluster\" instead, in which SCAN and KEYS cover only one node's share of the keys, for every client";
 pub(super) const TRANSACTION_KEYS: &str = "set redis.transactions = \"per-key\" to run the commands of each key as a \
      separate transaction, or use a pipeline without MULTI";
 pub(super) const TRANSACTION_COMMAND: &str = "send the command outside MULTI";

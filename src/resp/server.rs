@@ -177,7 +177,8 @@ impl Server {
         if let Some(suppressed) = self.handshake_warnings.may_log() {
             tracing::warn!(
                 %address, %error, suppressed,
-                "the TLS handshake with a Redis client failed; the client must use TLS 1.2 or 1.3 and trust the cluster's CA"
+                "the TLS handshake with a Redis client failed; the client must use TLS 1.2 or 1.3 and trust the cluster's \
+                 CA; if it does not support Ed25519, give the node and the CA ECDSA or RSA keys"
             );
         }
     }

@@ -33,9 +33,14 @@ pub(super) const UNSUPPORTED: &[(&[&str], &str)] = &[
     ),
     (&["move"], "the old and new key have different owners, so the change cannot be atomic; use COPY and then DEL"),
     (
-        &["rpoplpush", "lmove", "smove"],
+        &["rpoplpush", "lmove"],
         "atomic changes of several keys are not supported, because the keys have different owners; remove from one key \
          and add to the other (moves within one list work)",
+    ),
+    (
+        &["smove"],
+        "it normally changes two keys, which have different owners, and is not implemented for one key either; use \
+         SREM and then SADD",
     ),
     (&["msetnx"], "different keys have different owners; use SET with NX for each key (MSETNX with one key works)"),
     (&["sync", "psync"], "a node has no Redis replicas; `dynamomini export dump.rdb` writes a dump"),
@@ -51,9 +56,10 @@ pub(super) fn error(name: &[u8]) -> CommandError {
     let reason = reason_for(name).unwrap_or_default();
     let name = String::from_utf8_lossy(name).to_uppercase();
     match &*name {
-        "RPOPLPUSH" | "LMOVE" | "SMOVE" | "MSETNX" => {
+        "RPOPLPUSH" | "LMOVE" | "MSETNX" => {
             CommandError::cross_slot(format!("{name} is not supported on several keys: {reason}"))
         }
+        "SMOVE" => CommandError::cross_slot(format!("{name} is not supported: {reason}")),
         _ => CommandError::err(format!("{name} is not supported: {reason}")),
     }
 }

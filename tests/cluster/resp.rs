@@ -415,6 +415,7 @@ async fn tls_1_2_works_and_problems_reach_the_operator() {
     let failure = "the TLS handshake with a Redis client failed";
     eventually("the handshake is logged", async || !logged(failure).is_empty()).await;
     assert!(logged(failure)[0].contains(&unencrypted.local_addr().unwrap().to_string()), "{:?}", logged(failure));
+    assert!(logged(failure)[0].contains("Ed25519"), "{:?}", logged(failure));
     let lines = logged("a Redis client hit a limitation");
     assert!(matches!(&lines[..], [line] if line.contains("BLPOP") && line.contains("web at 127.0.0.1")), "{lines:?}");
 

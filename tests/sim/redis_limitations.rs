@@ -26,7 +26,7 @@ async fn send(cluster: &Cluster, commands: &str) {
     cluster.listeners.connection(1).pipeline(&commands.split("; ").collect::<Vec<_>>()).await;
 }
 
-async fn limitations(client: &Client) -> Vec<RedisLimitation> {
+pub(crate) async fn limitations(client: &Client) -> Vec<RedisLimitation> {
     match client.examine(&node(1), ExamineRequest::RedisLimitations).await.unwrap() {
         ExamineReply::RedisLimitations(limitations) => limitations,
         other => panic!("{other:?}"),
@@ -61,7 +61,7 @@ fn each_kind_is_recorded_with_its_remedy() {
             ("EVAL repeat\tuntil\tfalse 0", "ran for too long", "redis.script_timeout_ms"),
             ("EVAL string.rep('x',1e9) 0", "ran out of memory", "redis.script_memory_mib"),
             ("AUTH plain any; SCRIPT FLUSH; EVAL return 0", "without the script grant", "*+script"),
-            ("CLIENT SETINFO lib-name rueidis; CLUSTER SLOTS", "rueidis switched to cluster mode", "redis.mode"),
+            ("CLIENT SETINFO lib-name rueidis; CLUSTER SLOTS", "rueidis switched to cluster mode", "SCAN and KEYS"),
             (
                 "CLIENT SETINFO lib-name SE.Redis; CLUSTER NODES",
                 "StackExchange.Redis switched to cluster mode",
@@ -79,6 +79,30 @@ fn each_kind_is_recorded_with_its_remedy() {
             assert!(recorded.iter().any(|hit| matches(hit) && hit.count == 1), "{commands}: {recorded:#?}");
         }
     });
+}
+
+#[test]
+fn errors_give_the_true_reason() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation).await;
+        for (command, reason) in [
+            ("SMOVE k k m", "SMOVE is not supported: it normally changes two keys"),
+            ("DBSIZE", "because it covers a whole database"),
+            ("COPY a b", "because atomic changes of several keys"),
+            ("COPY a a", "because it runs in several steps"),
+        ] {
+            let reply = cluster.listeners.connection(1).pipeline(&["MULTI", command]).await.pop().unwrap();
+            assert!(reply.is_error_with("CROSSSLOT") && reply.to_string().contains(reason), "{command}: {reply}");
+        }
+    });
+}
+
+#[test]
+fn finding_has_its_own_alert() {
+    let rules = include_str!("../../deploy/alerts.yml").split("- alert: ");
+    for rule in rules.filter(|rule| rule.contains("dynamomini_findings")) {
+        assert!(rule.contains(r#"finding!="redis_limitation""#) || rule.contains("severity: info"), "{rule}");
+    }
 }
 
 #[test]

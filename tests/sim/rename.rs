@@ -97,6 +97,32 @@ fn concurrent_set_and_delete_are_noticed() {
     });
 }
 
+/// Only one command succeeds. The other leaves a copy only if it replies `UNCERTAIN`.
+#[test]
+fn two_destinations_have_one_winner() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = &start(simulation, three_nodes()).await;
+        let outcomes = join_all((0..KEYS).map(async |key| {
+            call(cluster, 2, 0, format!("SET s{key} v")).await;
+            let replies = tokio::join!(
+                call(cluster, 1, KEYS, format!("RENAME s{key} x{key}")),
+                call(cluster, 2, key * 2, format!("RENAME s{key} y{key}"))
+            );
+            let code = |reply: Reply| reply.to_string().split(' ').next().unwrap().to_owned();
+            let values = call(cluster, 3, 0, format!("MGET s{key} x{key} y{key}")).await;
+            format!("{} {} {values}", code(replies.0), code(replies.1))
+        }))
+        .await;
+        let expected = [
+            r#"OK -ERR [nil "v" nil]"#,
+            r#"OK -UNCERTAIN [nil "v" "v"]"#,
+            r#"-UNCERTAIN OK [nil "v" "v"]"#,
+            r#"-ERR OK [nil nil "v"]"#,
+        ];
+        assert_eq!(outcomes.iter().map(String::as_str).collect::<BTreeSet<_>>(), expected.into());
+    });
+}
+
 /// Node 1 is paused at every step of its `RENAME`. Meanwhile a client writes to the source, and repeats the command at
 /// another node. The late steps of node 1 must not lose those writes.
 #[test]

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use dynamomini::placement::quorum::SiteMajorities;
-use dynamomini::resp::Settings;
+use dynamomini::resp::{Settings, TransactionMode};
 use dynamomini::types::Namespace;
 use dynamomini::wire::blob::Blob;
 use dynamomini::wire::consensus::{KeyCommand, Operation, Submission};
@@ -16,6 +16,7 @@ use tokio::time::sleep;
 use crate::cluster::{Cluster, Setup};
 use crate::listeners::settings;
 use crate::network::Conditions;
+use crate::redis_limitations::limitations;
 use crate::resp_client::{Connection, Reply};
 use crate::world::{Simulation, simulate};
 
@@ -245,6 +246,94 @@ fn long_sequences_of_commands_keep_their_semantics() {
         assert_replies(&mut reader, &eval(edit, "1 h"), "-NOPERM the client needs the put grant").await;
         let replies = client.pipeline(&["MULTI", "EXPIRE h 100", &eval(edit, "1 h"), "HLEN h", "TTL h", "EXEC"]).await;
         assert_eq!(replies[5].to_string(), "[1 1 199 100]");
+    });
+}
+
+/// Runs commands in a transaction, and checks the start of the reply to `EXEC`.
+async fn assert_exec(client: &mut Connection, commands: &[&str], expected: &str) {
+    let reply = client.pipeline(&[&["MULTI"][..], commands, &["EXEC"]].concat()).await.pop().unwrap().to_string();
+    assert!(reply.starts_with(expected), "{:.200}: expected {expected}, got {reply}", commands.join("; "));
+}
+
+#[test]
+fn script_without_usable_keys_is_not_deferred() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        cluster.configure_listener(2, Settings { transactions: TransactionMode::PerKey, ..settings() });
+        let script = eval("return redis.call('incr', ARGV[1])", &format!("1 {} k", "x".repeat(5_000)));
+        for node in [1, 2] {
+            let client = &mut cluster.listeners.connection(node);
+            // The two spaces enclose an empty key.
+            assert_exec(client, &["SET k 1", &eval("return redis.call('incr', ARGV[1])", "1  k")], "[OK 2]").await;
+            assert_exec(client, &["SET k 1", &script], "[OK 2]").await;
+            assert_exec(client, &["SET other 1", &script], "-EXECABORT").await;
+            assert_exec(client, &["SET k 7", &script, "SET other 1"], "-EXECABORT").await;
+            assert_exec(client, &["SET k 7", "SELECT 1", &script], "-EXECABORT").await;
+            let replies = client.pipeline(&["MULTI", &script, "SET k 7", "EXEC"]).await;
+            assert!(replies[1].is_error_with("ERR") && replies[3].is_error_with("EXECABORT"), "{replies:?}");
+            assert_replies(client, "MGET k other", "[\"2\" nil]").await;
+        }
+    });
+}
+
+#[test]
+fn per_key_transaction_prefers_a_common_key() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        cluster.configure_listener(1, Settings { transactions: TransactionMode::PerKey, ..settings() });
+        let client = &mut cluster.listeners.connection(1);
+        let second = eval(&INCREMENT.replace("[1]", "[2]"), "2 unused n");
+        assert_exec(client, &["INCR n", &second], "[1 2]").await;
+        assert_exec(client, &[&second, "PING", "INCR n", &second], "[3 PONG 4 5]").await;
+
+        // These scripts do not use the common key, so each belongs to its first key.
+        let (a, b) = (eval(INCREMENT, "2 a n"), eval(INCREMENT, "2 b n"));
+        assert_exec(client, &["INCR n", &a], "[6 1]").await;
+        assert_exec(client, &[&a, &b], "[2 1]").await;
+        assert_exec(client, &["INCR a", "INCR b", "INCR a", &b], "[3 2 4 3]").await;
+        assert_eq!(limitations(&cluster.client(1).await).await, []);
+    });
+}
+
+#[test]
+fn transaction_skips_declared_keys_without_grants() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let script = eval(&INCREMENT.replace("[1]", "[2]"), "2 unused n");
+        for (transactions, expected) in [(TransactionMode::SingleKey, "[1]"), (TransactionMode::PerKey, "[2]")] {
+            let users = "default nopass default:*+script:n".parse().unwrap();
+            cluster.configure_listener(1, Settings { users: Some(users), transactions, ..settings() });
+            let client = &mut cluster.listeners.connection(1);
+            assert_exec(client, &[&script], expected).await;
+            assert_exec(client, &[&eval(INCREMENT, "2 a b")], "-EXECABORT").await;
+            assert_exec(client, &[&eval("return redis.call('incr', 'other')", "1 n")], "-EXECABORT").await;
+        }
+        assert_exec(&mut cluster.listeners.connection(1), &["INCR n2", &script], "[1 3]").await;
+    });
+}
+
+#[test]
+fn transaction_of_scripts_may_use_an_undeclared_key() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let client = &mut cluster.listeners.connection(1);
+        let undeclared = eval("return redis.call('incr', 'other')", "1 k");
+        assert_exec(client, &[&undeclared, &undeclared], "[1 2]").await;
+        assert_exec(client, &[&undeclared, &eval(INCREMENT, "1 k")], "-EXECABORT").await;
+        assert_replies(client, "MGET k other", "[nil \"2\"]").await;
+    });
+}
+
+#[test]
+fn first_script_offers_sixteen_keys() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let client = &mut cluster.listeners.connection(1);
+        let keys: Vec<_> = (1..=17).map(|number| format!("k{number}")).collect();
+        let script = eval("return 0", &format!("17 {}", keys.join(" ")));
+        assert_exec(client, &[&script, "INCR k16"], "[0 1]").await;
+        assert_exec(client, &[&script, "INCR k17"], "-EXECABORT").await;
+        assert_exec(client, &["INCR k17", &script], "[1 0]").await;
     });
 }
 

@@ -138,10 +138,11 @@ fn several_keys_need_the_setting() {
 
         cluster.configure_listener(1, per_key());
         let mut client = cluster.listeners.connection(1);
-        for command in ["SUNIONSTORE a b", "RPOPLPUSH a b", "MSETNX a 1 b 1", "COPY a b", "FLUSHDB"] {
+        for command in ["SUNIONSTORE a b", "RPOPLPUSH a b", "MSETNX a 1 b 1", "COPY a b"] {
             let reason = "atomic changes of several keys are not supported";
             assert_aborts(&mut client, &format!("MULTI; SET a 1; {command}; EXEC"), reason).await;
         }
+        assert_aborts(&mut client, "MULTI; SET a 1; FLUSHDB; EXEC", "it covers a whole database").await;
         assert_aborts(&mut client, "MULTI; SET a 1; BLPOP a 0; EXEC", "job queues are out of scope").await;
         for watch in ["WATCH b", "WATCH a b", "WATCH a; WATCH b"] {
             assert_aborts(&mut client, &format!("{watch}; MULTI; SET a 1; EXEC"), "WATCH supports one key").await;

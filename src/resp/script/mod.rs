@@ -152,6 +152,5 @@ pub(super) fn abort_error(reason: Abort, limits: ScriptLimits, other_key: Option
             )
         }
     };
-    let text = format!("the script wrote nothing because it {problem}");
-    if reason == Abort::OtherKey { CommandError::cross_slot(text) } else { CommandError::err(text) }
+    CommandError::err(format!("the script wrote nothing because it {problem}"))
 }

@@ -6,12 +6,14 @@
 use std::sync::Arc;
 use std::vec;
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::common::limits;
 use crate::net::Permission;
 use crate::resp::envelope::CommandOutput;
+use crate::resp::eval::OnOtherKey;
 use crate::resp::reply::{CommandError, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::state::ConnectionState;
@@ -40,12 +42,16 @@ pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<R
         }
     }
     let mut unit_outputs = match &plan.units[..] {
-        [unit] => match commit_unit(scope, unit, plan.watched, unit.is_key_guessed).await {
-            Ok(Some(outputs)) => vec![outputs.into_iter()],
-            Ok(None) => return Ok(None),
-            Err(error) => return Err(if error.is_uncertain() { error } else { aborted(&error) }),
+        [unit] => {
+            let on_other_key = if unit.is_key_guessed { OnOtherKey::Restart } else { OnOtherKey::Fail };
+            let outputs = commit_unit(scope, unit, plan.watched, on_other_key).await.map_err(exec_error)?;
+            let Some(outputs) = outputs else { return Ok(None) };
+            vec![outputs.into_iter()]
+        }
+        units => match Box::pin(commit_together(scope, units, &mut plan.steps, plan.common_key)).await? {
+            Some(outputs) => vec![outputs.into_iter()],
+            None => Box::pin(commit_separately(scope, units)).await?,
         },
-        units => Box::pin(commit_separately(scope, units)).await?,
     };
 
     let mut next_output = |unit: usize| unit_outputs[unit].next().ok_or(CommandError::MALFORMED_REPLY);
@@ -84,6 +90,11 @@ pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<R
     Ok(Some(Reply::Array(replies)))
 }
 
+/// Returns the error of an `EXEC` whose only unit has failed.
+fn exec_error(error: CommandError) -> CommandError {
+    if error.is_uncertain() { error } else { aborted(&error) }
+}
+
 /// Returns the scope for one part of a transaction. Each part has its own deadline, so that the number of keys is not
 /// limited by the request timeout.
 fn scope_for(scope: &CommandScope, state: &Arc<ConnectionState>) -> CommandScope {
@@ -100,16 +111,7 @@ fn scope_for(scope: &CommandScope, state: &Arc<ConnectionState>) -> CommandScope
 /// Validates all keys and channels before anything is written, and checks the client's grants for them. Whether a
 /// command needs a particular grant can depend on the key's value. The key's owner checks such grants later.
 fn authorize(scope: &CommandScope, plan: &Plan) -> Result<(), CommandError> {
-    for Unit { state, key, may_write, has_script, .. } in &plan.units {
-        let scope = scope_for(scope, state);
-        scope.validate(key, &[Permission::Get])?;
-        if *has_script {
-            eval::authorize(&scope, Some(key))?;
-        }
-        if *may_write && scope.validate(key, &[Permission::Delete]).is_err() {
-            scope.validate(key, &[Permission::Put])?;
-        }
-    }
+    plan.units.iter().try_for_each(|unit| authorize_unit(scope, unit))?;
     for step in &plan.steps {
         let Step::Deferred(command, args, state) = step else { continue };
         if matches!(command.name, "publish" | "spublish") {
@@ -121,13 +123,24 @@ fn authorize(scope: &CommandScope, plan: &Plan) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Commits one unit. Returns `None` if the watched key has changed. If `may_restart` is set, scripts that use another
-/// key than the unit's start again on that key.
+fn authorize_unit(scope: &CommandScope, unit: &Unit) -> Result<(), CommandError> {
+    let (scope, key) = (scope_for(scope, &unit.state), &unit.key);
+    scope.validate(key, &[Permission::Get])?;
+    if unit.has_script {
+        eval::authorize(&scope, Some(key))?;
+    }
+    if unit.may_write && scope.validate(key, &[Permission::Delete]).is_err() {
+        scope.validate(key, &[Permission::Put])?;
+    }
+    Ok(())
+}
+
+/// Commits one unit. Returns `None` if the watched key has changed, or if a script has cancelled the unit.
 async fn commit_unit(
     scope: &CommandScope,
     unit: &Unit,
     watched: Option<Watched>,
-    may_restart: bool,
+    on_other_key: OnOtherKey,
 ) -> Result<Option<Vec<CommandOutput>>, CommandError> {
     let mut scope = scope_for(scope, &unit.state);
     if let Some(valid_until) = watched.as_ref().and_then(|watched| watched.valid_until) {
@@ -138,12 +151,50 @@ async fn commit_unit(
     }
     let watch = watched.map(|watched| watched.watch);
     let outcome = match unit.has_script {
-        true => Box::pin(eval::transact(&scope, &unit.key, &unit.commands, watch, may_restart)).await,
+        true => Box::pin(eval::transact(&scope, &unit.key, &unit.commands, watch, on_other_key)).await,
         false => scope.transact(&unit.key, &unit.commands, watch).await,
     };
     // A unit that only reads has changed nothing, so its error need not be `UNCERTAIN`.
     outcome
         .map_err(|error| if error.is_uncertain() && !unit.may_write { CommandError::READ_UNAVAILABLE } else { error })
+}
+
+/// Tries to commit all units as one unit on their common key, and on success points the steps to that unit. Returns
+/// `None`, and writes nothing, if the units must be committed separately.
+async fn commit_together(
+    scope: &CommandScope,
+    units: &[Unit],
+    steps: &mut [Step],
+    common_key: Option<Bytes>,
+) -> Result<Option<Vec<CommandOutput>>, CommandError> {
+    let (Some(key), Some(first)) = (common_key, units.first()) else { return Ok(None) };
+    debug_assert!(!steps.iter().any(|step| matches!(step, Step::Split(..))), "only scripts have several keys");
+    let mut remaining: Vec<_> = units.iter().map(|unit| unit.commands.iter()).collect();
+    let commands = steps.iter().filter_map(|step| match step {
+        Step::Unit(index) => remaining[*index].next().cloned(),
+        Step::Done(_) | Step::Deferred(..) | Step::Split(..) => None,
+    });
+    let unit = Unit {
+        state: first.state.clone(),
+        key,
+        commands: commands.collect(),
+        may_write: units.iter().any(|unit| unit.may_write),
+        has_script: true,
+        is_key_guessed: false,
+    };
+    if authorize_unit(scope, &unit).is_err() {
+        return Ok(None);
+    }
+
+    let outputs = commit_unit(scope, &unit, None, OnOtherKey::Cancel).await.map_err(exec_error)?;
+    if outputs.is_some() {
+        for step in steps {
+            if let Step::Unit(index) = step {
+                *index = 0;
+            }
+        }
+    }
+    Ok(outputs)
 }
 
 /// Commits each unit as a transaction of its own. No further units start after a failure.
@@ -154,7 +205,7 @@ async fn commit_separately(scope: &CommandScope, units: &[Unit]) -> Result<UnitO
     for batch in units.chunks(CONCURRENT_UNITS) {
         let mut errors = Vec::new();
         for (unit, outcome) in
-            batch.iter().zip(join_all(batch.iter().map(|unit| commit_unit(scope, unit, None, false))).await)
+            batch.iter().zip(join_all(batch.iter().map(|unit| commit_unit(scope, unit, None, OnOtherKey::Fail))).await)
         {
             match outcome.and_then(|outputs| outputs.ok_or(CommandError::MALFORMED_REPLY)) {
                 Ok(outputs) => {

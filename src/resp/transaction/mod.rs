@@ -149,8 +149,7 @@ impl Transaction {
         let commands = std::mem::replace(&mut queue.commands, Ok(Vec::new()))?;
 
         let before = session.state.clone();
-        let single_key = queue.single_key.as_ref().and_then(SingleKey::key);
-        let plan = watch.into_watched().and_then(|watched| Plan::new(session, commands, watched, single_key));
+        let plan = watch.into_watched().and_then(|watched| Plan::new(session, commands, watched, &queue.single_key));
         let admitted = plan.and_then(|plan| Ok((plan.admit(session, queue.bytes)?, plan)));
         let (receipt, plan) =
             admitted.map_err(|error| aborted(&error)).inspect_err(|_| session.state = before.clone())?;
@@ -185,15 +184,14 @@ fn aborted(reason: &CommandError) -> CommandError {
 struct Queue {
     /// The queued commands. After a command is rejected, this field instead holds the error that `EXEC` will return.
     commands: Result<Vec<(&'static Command, Args)>, CommandError>,
-    /// `None` if the transaction may use several keys.
-    single_key: Option<SingleKey>,
+    single_key: SingleKey,
     /// The memory that the commands take, which is charged to `budget`.
     bytes: usize,
     budget: Arc<MemoryBudget>,
 }
 
 impl Queue {
-    fn new(budget: &Arc<MemoryBudget>, single_key: Option<SingleKey>) -> Self {
+    fn new(budget: &Arc<MemoryBudget>, single_key: SingleKey) -> Self {
         Self { commands: Ok(Vec::new()), single_key, bytes: 0, budget: budget.clone() }
     }
 
@@ -209,9 +207,7 @@ impl Queue {
         plan::check_allowed(session, command, &args)?;
         // As in Redis, commands are still answered with `QUEUED` after the transaction has failed.
         let Ok(commands) = &mut self.commands else { return Ok(()) };
-        if let Some(single_key) = &mut self.single_key {
-            single_key.admit(session, command, &args)?;
-        }
+        self.single_key.admit(session, command, &args)?;
 
         let added: usize = args.iter().map(|arg| size_of::<Bytes>() + arg.len()).sum();
         let (commands_max, bytes_max) = (limits::REDIS_TRANSACTION_COMMANDS_MAX, limits::REDIS_TRANSACTION_BYTES_MAX);

@@ -14,8 +14,9 @@ use crate::resp::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
 use crate::resp::table::{Command, Control, KeyAccess, Run};
+use crate::resp::transaction::single_key::SingleKey;
 use crate::resp::transaction::watch::Watched;
-use crate::resp::{envelope, limitation, rate_limit, script};
+use crate::resp::{envelope, limitation, rate_limit};
 
 pub(super) const NOT_ALLOWED: CommandError = CommandError::from_static("ERR Command not allowed inside a transaction");
 
@@ -83,6 +84,8 @@ pub(super) struct Plan {
     pub(super) steps: Vec<Step>,
     /// The watched key, if any. A transaction with a watched key has exactly one unit, which is for that key.
     pub(super) watched: Option<Watched>,
+    /// A key that suits all commands although there are several units, because scripts declare several keys.
+    pub(super) common_key: Option<Bytes>,
     /// The position in `units` of each unit, by namespace and key. The first unit is left out, so that a transaction on
     /// one key never allocates this map.
     indices: BTreeMap<(Namespace, Bytes), usize>,
@@ -113,11 +116,17 @@ pub(super) fn check_allowed(session: &Session, command: &Command, args: &[Bytes]
 
     let mut keys = command.keys_of(args);
     let first = keys.next();
-    if !command.run.is_pure() || splitting(command).is_none() && keys.any(|key| Some(key) != first) {
+    let has_several_keys = keys.any(|key| Some(key) != first);
+    if !command.run.is_pure() || has_several_keys && splitting(command).is_none() {
         let (name, remedy) = (command.name.to_uppercase(), limitation::TRANSACTION_COMMAND);
+        let reason = match first {
+            None => "it covers a whole database, whose keys have different owners",
+            Some(_) if has_several_keys => "atomic changes of several keys are not supported",
+            Some(_) => "it runs in several steps, even on one key",
+        };
         session.report_limitation(&format!("{name} inside MULTI"), remedy);
         return Err(CommandError::cross_slot(format!(
-            "{name} cannot be part of a transaction, because atomic changes of several keys are not supported; {remedy}"
+            "{name} cannot be part of a transaction, because {reason}; {remedy}"
         )));
     }
     Ok(())
@@ -125,12 +134,12 @@ pub(super) fn check_allowed(session: &Session, command: &Command, args: &[Bytes]
 
 impl Plan {
     /// Plans a transaction. Commands that act on the connection, such as `SELECT`, run during planning, because they
-    /// affect the commands after them. `single_key` is the key of a transaction that may use only one.
+    /// affect the commands after them.
     pub(super) fn new(
         session: &mut Session,
         commands: Vec<(&'static Command, Args)>,
         watched: Option<Watched>,
-        single_key: Option<&Bytes>,
+        single_key: &SingleKey,
     ) -> Result<Self, CommandError> {
         let mut plan = Self { steps: Vec::with_capacity(commands.len()), ..Self::default() };
         if let Some(Watched { state, key, .. }) = &watched {
@@ -154,8 +163,9 @@ impl Plan {
             plan.steps.push(step);
         }
 
-        debug_assert!(single_key.is_none() || plan.units.len() <= 1, "a second key is rejected when it is queued");
-        Ok(Self { watched, ..plan })
+        debug_assert!(!single_key.is_required || plan.units.len() <= 1, "a second key is rejected when it is queued");
+        let common_key = if plan.units.len() > 1 { single_key.key(session).cloned() } else { None };
+        Ok(Self { watched, common_key, ..plan })
     }
 
     /// Charges the transaction to the rate limits. Each command counts as it would in a pipeline.
@@ -172,14 +182,11 @@ impl Plan {
     }
 
     /// Adds a command to the units of its keys.
-    fn assign(&mut self, session: &Session, command: &'static Command, args: Args, single_key: Option<&Bytes>) -> Step {
+    fn assign(&mut self, session: &Session, command: &'static Command, args: Args, single_key: &SingleKey) -> Step {
         let key = match command.run {
-            Run::Script => {
-                command.keys_of(&args).find(|key| script::is_usable_key(key)).map(|key| single_key.unwrap_or(key))
-            }
-            _ => command.keys_of(&args).next().filter(|_| command.access != KeyAccess::Nothing),
+            Run::Script => single_key.key_for_script(session, command, &args),
+            _ => command.keys_of(&args).next().filter(|_| command.access != KeyAccess::Nothing).cloned(),
         };
-        let key = key.cloned();
         let Some(key) = key else { return Step::Deferred(command, args, session.state.clone()) };
         let splitting = splitting(command).filter(|_| command.keys_of(&args).any(|other| *other != key));
         let Some((combine, width)) = splitting else { return Step::Unit(self.push(session, key, command, args)) };
