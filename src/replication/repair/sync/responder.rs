@@ -38,7 +38,7 @@ fn verdict(repairer: &Repairer, peer: NodeId, root: &TreeRoot) -> RootVerdict {
     match repairer.replica.current_root(tree) {
         Some(local_root) if local_root == root.root => {
             let jitter = repairer.sync.random(|rng| rng.random_range(super::JITTER));
-            repairer.sync.schedule().verified(peer, tree, Some(local_root), Instant::now(), jitter);
+            repairer.sync.record_equal(peer, tree, Some(local_root), jitter);
             RootVerdict::Equal
         }
         Some(_)

@@ -162,9 +162,6 @@ async fn sync_tree(exchange: &Exchange<'_>, tree: TreeId) {
         RootVerdict::Differs
     });
 
-    if verdict == RootVerdict::Equal {
-        repairer.sync.record_rejection(peer, tree, false);
-    }
     reschedule(&repairer.sync, peer, tree, None, verdict);
 
     if verdict != RootVerdict::Equal {
@@ -179,7 +176,7 @@ fn report_rejections(repairer: &Repairer, peer: NodeId, tree: TreeId, error: &Sy
     let TreeId { partition, copies } = tree;
     if let SyncError::Records(count, _) = error {
         repairer.meters.sync_rejected.count(*count);
-        if repairer.sync.record_rejection(peer, tree, true) {
+        if repairer.sync.record_rejection(peer, tree) {
             tracing::warn!(%peer, %partition, %copies, %error, "replicas differ because records were rejected; will retry without further warnings");
         }
     }
@@ -191,10 +188,9 @@ fn reschedule(sync: &SyncState, peer: NodeId, tree: TreeId, root: Option<u128>, 
     let interval_jitter = sync.random(|rng| rng.random_range(JITTER));
     let retry_jitter = sync.random(|rng| rng.random_range(RETRY_JITTER));
 
-    let mut schedule = sync.schedule();
     match verdict {
-        RootVerdict::Equal => schedule.verified(peer, tree, root, now, interval_jitter),
-        RootVerdict::NotReady => schedule.retry_soon(peer, tree, now, retry_jitter),
-        RootVerdict::Differs | RootVerdict::NotOwner => schedule.postpone(peer, tree, now, retry_jitter),
+        RootVerdict::Equal => sync.record_equal(peer, tree, root, interval_jitter),
+        RootVerdict::NotReady => sync.schedule().retry_soon(peer, tree, now, retry_jitter),
+        RootVerdict::Differs | RootVerdict::NotOwner => sync.schedule().postpone(peer, tree, now, retry_jitter),
     }
 }

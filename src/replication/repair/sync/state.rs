@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
@@ -106,15 +107,17 @@ impl SyncState {
         self.schedule().has_received_all_since(since)
     }
 
-    /// Sets or clears the mark that records were rejected for this peer and tree. Returns `true` only if the mark is
-    /// newly set. The caller uses the result to warn once instead of on every retry.
-    pub(super) fn record_rejection(&self, peer: NodeId, tree: TreeId, rejected: bool) -> bool {
-        let mut pairs = self.rejected.lock();
-        if rejected {
-            return pairs.insert((peer, tree));
-        }
-        pairs.remove(&(peer, tree));
-        false
+    /// Marks that records were rejected for this peer and tree. Returns whether the mark is new, so that the caller can
+    /// warn once instead of on every retry.
+    pub(super) fn record_rejection(&self, peer: NodeId, tree: TreeId) -> bool {
+        self.rejected.lock().insert((peer, tree))
+    }
+
+    /// Records that a comparison by either node has found a tree equal to the peer's copy. Records that were rejected
+    /// earlier have then arrived in some way, such as through hints.
+    pub(super) fn record_equal(&self, peer: NodeId, tree: TreeId, root: Option<u128>, jitter: Duration) {
+        self.rejected.lock().remove(&(peer, tree));
+        self.schedule().verified(peer, tree, root, Instant::now(), jitter);
     }
 
     /// Updates the schedule to compare each tree that this node owns in `view` with the tree's other owners.
@@ -151,9 +154,9 @@ mod tests {
     fn repeated_rejection_warns_once_until_trees_are_equal() {
         let sync = SyncState::new(StdRng::seed_from_u64(1));
         let tree = |partition: u32| TreeId { partition: PartitionId(partition), copies: Copies::settled(3) };
-        let note = |peer, at, rejected| sync.record_rejection(NodeId(peer), tree(at), rejected);
-        assert_eq!([note(1, 1, true), note(1, 1, true), note(1, 2, true), note(2, 1, true)], [true, false, true, true]);
-        assert!(!note(1, 1, false));
-        assert_eq!([note(1, 1, true), note(1, 2, true)], [true, false]);
+        let note = |peer, at| sync.record_rejection(NodeId(peer), tree(at));
+        assert_eq!([note(1, 1), note(1, 1), note(1, 2), note(2, 1)], [true, false, true, true]);
+        sync.record_equal(NodeId(1), tree(1), None, Duration::ZERO);
+        assert_eq!([note(1, 1), note(1, 2)], [true, false]);
     }
 }
