@@ -4,7 +4,7 @@
 //! Each replica does this on its own. No coordination is needed, because the write loop rejects writes to a dropped
 //! keyspace and no request reads from a dropped keyspace. After deleting a namespace's data, the node saves its
 //! progress in its store. The node therefore resumes after a restart, and repeats the deletion if the store was rolled
-//! back.
+//! back or has lost records.
 
 use std::sync::Arc;
 
@@ -46,7 +46,12 @@ async fn discard_all(rebalancer: &Rebalancer, catalog: &Catalog) -> Result<(), S
     let replica = &rebalancer.replica;
     let epoch = replica.epoch();
     let record_progress = |epoch: Epoch, version| rebalancer.ownership.state().discarded = Some((epoch, version));
-    let discarded = replica.discarded().await.map_err(|error| storage_error(&error))?;
+    // A log that has lost frames may have kept the saved progress, but not the deletions before it.
+    let discarded = if replica.has_lost_records() {
+        0
+    } else {
+        replica.discarded().await.map_err(|error| storage_error(&error))?
+    };
     record_progress(epoch, discarded);
 
     for (version, keyspace) in catalog.dropped_after(discarded) {
