@@ -38,7 +38,18 @@ fn number_from_environment(name: &str, default: u64) -> u64 {
 fn options(timeout: Duration) -> Options {
     // Keep reconnects rare. A client that connects to a paused node has to wait, so with frequent reconnects all
     // clients would soon be waiting.
-    Options { hot_keys: 5, plain: true, tombstones_removable: false, reconnect_probability: 0.005, timeout }
+    Options {
+        hot_keys: 5,
+        plain: true,
+        expiry: true,
+        transactions: true,
+        scripts: true,
+        tombstones_removable: false,
+        reconnect_probability: 0.005,
+        timeout,
+        // The scheduler of a busy machine can delay a process by any amount.
+        start_timeout: Duration::MAX,
+    }
 }
 
 /// The addresses of the Redis listeners of a cluster's nodes.

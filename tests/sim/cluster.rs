@@ -5,6 +5,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
@@ -20,7 +21,10 @@ use dynamomini::net::{BindConfig, Endpoint, EndpointKeys, Expect, PemFile, Socke
 use dynamomini::node::{AdmissionLimits, Node, OwnershipParts, Parts, ProcessHost, Timeouts};
 use dynamomini::placement::layout::{Change, Layout};
 use dynamomini::replication::transfer::JoinRole;
-use dynamomini::storage::{Disk, Durability, Engine, Memory, MemorySnapshot, StoreConfig, StoreIdentity, awaited};
+use dynamomini::storage::{
+    Disk, Durability, Engine, Memory, MemoryProbe, MemorySnapshot, MemoryUsage, OpenError, StoreConfig, StoreError,
+    StoreIdentity, awaited,
+};
 use dynamomini::types::{ConflictPolicy, Consistency, Namespace, NamespacePolicy, NodeName, Partitions, Site, Zone};
 use dynamomini::wire::blob;
 use dynamomini::wire::gossip::MemberState;
@@ -31,7 +35,7 @@ use rand::RngExt;
 use tempfile::TempDir;
 
 use crate::certs::{Authority, IssuedCert};
-use crate::listeners::Listeners;
+use crate::listeners::{self, Listeners};
 use crate::network::{Conditions, Network};
 use crate::provider::provider;
 use crate::world::{SimWorld, Simulation};
@@ -85,6 +89,13 @@ pub(crate) struct Setup {
     pub(crate) level: Option<Consistency>,
     /// Overrides the `lan` gossip preset.
     pub(crate) gossip: Option<Config>,
+    /// Additional namespaces. The Redis listener routes keys with the prefix `NAME:` to the namespace `NAME`.
+    pub(crate) namespaces: Vec<(Namespace, NamespacePolicy)>,
+    /// Gives nodes on simulated disks a memory limit, which [`Host::set_low_memory`] makes them reach.
+    pub(crate) limits_memory: bool,
+    /// Makes a start fail if the disk has read errors, as the first attempts of a real node do. Otherwise the node gives
+    /// up the unreadable blocks at once.
+    pub(crate) waits_for_unreadable_disk: bool,
 }
 
 impl Setup {
@@ -118,6 +129,26 @@ pub(crate) struct Host {
     /// The node's files outside the storage engine. They are real files, but their path does not affect the run.
     files: TempDir,
     skew_ms: i64,
+    is_memory_low: Arc<AtomicBool>,
+}
+
+impl Host {
+    fn new(seed: [u8; 32], limits_memory: bool) -> Self {
+        let (disk, is_memory_low) = (Disk::new(seed), Arc::new(AtomicBool::new(false)));
+        if limits_memory {
+            let is_low = is_memory_low.clone();
+            disk.set_memory_probe(MemoryProbe::new(move || {
+                let used_mib = if is_low.load(Ordering::Relaxed) { 940 } else { 100 };
+                Some(MemoryUsage { used: used_mib << 20, limit: 1_000 << 20 })
+            }));
+        }
+        Self { disk, files: TempDir::new().unwrap(), skew_ms: 0, is_memory_low }
+    }
+
+    /// Makes the node measure a memory usage of 94% of its limit, or of 10%.
+    pub(crate) fn set_low_memory(&self, is_low: bool) {
+        self.is_memory_low.store(is_low, Ordering::Relaxed);
+    }
 }
 
 /// A simulated cluster, with the state that is needed to restart its nodes.
@@ -177,14 +208,15 @@ impl Cluster {
             zone: setup.zone(number),
             weight: 100,
         };
+        let namespaces = match setup.copies {
+            Some(n) => vec![(Namespace::default(), policy.with_copies(n)), (second_namespace(), policy)],
+            None => vec![(Namespace::default(), policy)],
+        };
         let info = ClusterInfo {
             cluster: "simulated".parse().unwrap(),
             partitions: Partitions::new(64).unwrap(),
             members: (1..=nodes).map(member).collect(),
-            namespaces: match setup.copies {
-                Some(n) => vec![(Namespace::default(), policy.with_copies(n)), (second_namespace(), policy)],
-                None => vec![(Namespace::default(), policy)],
-            },
+            namespaces: [namespaces, setup.namespaces.clone()].concat(),
             node: "n1".parse().unwrap(),
             layout: Layout::default(),
         }
@@ -277,7 +309,7 @@ impl Cluster {
     /// Starts a second process, on another host, with the name and certificate of node `original`. Tests refer to the
     /// new process as node `number`.
     pub(crate) async fn start_duplicate(&mut self, original: usize, number: usize) {
-        self.run_as(original, number, None, false).await;
+        self.run_as(original, number, None, false).await.unwrap();
     }
 
     /// Checks whether a node detects within `timeout` that another process has its name, and decides to exit.
@@ -288,6 +320,11 @@ impl Cluster {
     /// Restarts a crashed node with the state that `Setup::survives_crash` preserves.
     pub(crate) async fn restart_node(&mut self, number: usize) {
         self.run_node(number, None, false).await;
+    }
+
+    /// Like [`Self::restart_node`], for a node whose disk has faults that may keep it from starting.
+    pub(crate) async fn try_restart_node(&mut self, number: usize) -> Result<(), String> {
+        self.run_as(number, number, None, false).await
     }
 
     /// Deletes the layout and votes of a node that is down.
@@ -304,10 +341,17 @@ impl Cluster {
     }
 
     async fn run_node(&mut self, number: usize, snapshot: Option<MemorySnapshot>, joins: bool) {
-        self.run_as(number, number, snapshot, joins).await;
+        self.run_as(number, number, snapshot, joins).await.unwrap();
     }
 
-    async fn run_as(&mut self, name_number: usize, number: usize, snapshot: Option<MemorySnapshot>, joins: bool) {
+    /// Starts a process. If the start fails, the process exits and its error is returned.
+    async fn run_as(
+        &mut self,
+        name_number: usize,
+        number: usize,
+        snapshot: Option<MemorySnapshot>,
+        joins: bool,
+    ) -> Result<(), String> {
         self.incarnations += 1;
         let surviving =
             self.setup.survives_crash.then(|| self.surviving.entry(number).or_insert_with(SurvivingState::empty));
@@ -324,7 +368,9 @@ impl Cluster {
         let engine = match (snapshot, surviving.flatten()) {
             (Some(snapshot), _) => Engine::Memory(Memory::restore(snapshot, &identity, &world.env())),
             (None, Some(surviving)) => surviving,
-            (None, None) => self.open(number, &identity, &world).await,
+            (None, None) => {
+                self.open(number, &identity, &world).await.map_err(|error| self.exit(number, &world, error))?
+            }
         };
         // Only a memory engine is kept across a crash. An engine on a simulated disk is reopened from the disk instead.
         if let Some(surviving) = self.surviving.get_mut(&number).filter(|_| self.setup.durability.is_none()) {
@@ -356,23 +402,37 @@ impl Cluster {
             process: ProcessHost::default(),
             trees: None,
         };
-        let node = Node::start(parts, &world.env()).await.unwrap();
-        self.listeners.open(number, &node, &world.env());
+        let node = Node::start(parts, &world.env()).await.map_err(|error| self.exit(number, &world, error))?;
+        let prefixes = self.setup.namespaces.iter().map(|(name, _)| (format!("{name}:"), name.clone())).collect();
+        let settings = dynamomini::resp::Settings { prefixes, ..listeners::settings() };
+        self.listeners.open(number, &node, settings, &world.env());
         self.running.insert(number, RunningNode { world, address: address(number), engine, node });
+        Ok(())
     }
 
-    async fn open(&mut self, number: usize, identity: &StoreIdentity, world: &Arc<SimWorld>) -> Engine {
+    /// Ends a process that failed to start, and returns the text of its error.
+    fn exit(&self, number: usize, world: &SimWorld, error: impl ToString) -> String {
+        self.network.close(address(number));
+        self.network.close(gossip_address(number));
+        world.crash();
+        error.to_string()
+    }
+
+    async fn open(
+        &mut self,
+        number: usize,
+        identity: &StoreIdentity,
+        world: &Arc<SimWorld>,
+    ) -> Result<Engine, OpenError> {
         let Some(durability) = self.setup.durability else {
-            return Engine::open(&StoreConfig::Memory, identity, &world.env()).await.unwrap().0;
+            return Ok(Engine::open(&StoreConfig::Memory, identity, &world.env()).await?.0);
         };
-        let simulation = &self.simulation;
-        let host = self.hosts.entry(number).or_insert_with(|| {
-            let disk = Disk::new(simulation.derive(&format!("disk {number}")));
-            Host { disk, files: TempDir::new().unwrap(), skew_ms: 0 }
-        });
+        let seed = self.simulation.derive(&format!("disk {number}"));
+        let host = self.hosts.entry(number).or_insert_with(|| Host::new(seed, self.setup.limits_memory));
         world.skew(host.skew_ms);
         host.disk.set_cache(self.setup.cache_bytes);
-        Engine::Embedded(host.disk.open(durability, identity, &world.env()).unwrap().0)
+        let may_salvage = !self.setup.waits_for_unreadable_disk;
+        Ok(Engine::Embedded(host.disk.open_with(durability, identity, &world.env(), may_salvage)?.0))
     }
 
     /// Returns the host of a node with a simulated disk.
@@ -383,7 +443,7 @@ impl Cluster {
     /// Replaces the Redis listener of a running node with one that has other settings.
     pub(crate) fn configure_listener(&self, number: usize, settings: dynamomini::resp::Settings) {
         let RunningNode { node, world, .. } = &self.running[&number];
-        self.listeners.open_with(number, node, settings, &world.env());
+        self.listeners.open(number, node, settings, &world.env());
     }
 
     /// Erases all data of a node, which must be down.
@@ -497,6 +557,23 @@ impl Cluster {
         &self.running[&number].node
     }
 
+    pub(crate) fn setup(&self) -> &Setup {
+        &self.setup
+    }
+
+    /// Adds an event to the trace, and prints it if a single seed is being replayed.
+    pub(crate) fn log(&self, event: &str) {
+        self.network.event(event);
+        if std::env::var_os("SIM_SEED").is_some() {
+            println!("{:9.3}  {event}", self.simulation.elapsed().as_secs_f64());
+        }
+    }
+
+    /// Returns the process of a running node.
+    pub(crate) fn world(&self, number: usize) -> &SimWorld {
+        &self.running[&number].world
+    }
+
     /// Returns the numbers of the running nodes.
     pub(crate) fn running(&self) -> Vec<usize> {
         self.running.keys().copied().collect()
@@ -553,12 +630,18 @@ impl Cluster {
 
     /// Shuts a node down gracefully.
     pub(crate) async fn stop(&mut self, number: usize) {
+        self.try_stop(number).await.unwrap();
+    }
+
+    /// Like [`Self::stop`], for a node whose disk has faults. The node also exits if the shutdown returns an error.
+    pub(crate) async fn try_stop(&mut self, number: usize) -> Result<(), StoreError> {
         let running = self.running.remove(&number).unwrap();
         self.listeners.close(number);
-        running.node.shutdown().await.unwrap();
+        let result = running.node.shutdown().await;
         self.network.close(running.address);
         self.network.close(gossip_address(number));
         running.world.crash();
+        result
     }
 
     fn endpoint(&self, env: &Env, uri: &str, address: SocketAddr) -> Endpoint {

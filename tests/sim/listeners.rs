@@ -31,11 +31,7 @@ pub(crate) fn settings() -> Settings {
 pub(crate) struct Listeners(Rc<RefCell<BTreeMap<usize, StreamListener>>>);
 
 impl Listeners {
-    pub(crate) fn open(&self, number: usize, node: &Node, env: &Env) {
-        self.open_with(number, node, settings(), env);
-    }
-
-    pub(crate) fn open_with(&self, number: usize, node: &Node, settings: Settings, env: &Env) {
+    pub(crate) fn open(&self, number: usize, node: &Node, settings: Settings, env: &Env) {
         self.0.borrow_mut().insert(number, StreamListener::new(node.local(), settings, 6379, &env.child()));
     }
 

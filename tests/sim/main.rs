@@ -1,15 +1,13 @@
 //! Deterministic simulation: the production code runs on a virtual network and clock, and all randomness comes from one
 //! seed.
 //!
-//! Start with `world` (clock and tasks), `network` and `cluster`, which make up the harness. `history` records what
-//! clients did, and `checks` verifies it. The remaining modules are scenarios; `chaos` combines all faults.
+//! Start with `world` (clock and tasks), `network` and `cluster`, which make up the harness. `swarm` combines features and
+//! faults at random, and judges each run with general checkers. The remaining modules are hand-written scenarios.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "this crate is tests only")]
 
 #[path = "../support/certs.rs"]
 mod certs;
-mod checks;
-mod history;
 #[path = "../support/linearizability/mod.rs"]
 mod linearizability;
 mod listeners;
@@ -28,7 +26,7 @@ mod cluster;
 mod anti_entropy;
 mod availability;
 mod batching;
-mod chaos;
+mod checker_tests;
 mod cold_start;
 mod consistency;
 mod dedup;
@@ -41,7 +39,6 @@ mod hints;
 mod jobs;
 mod kv;
 mod library;
-mod linearizable;
 mod locks;
 mod membership;
 mod overdue;
@@ -63,16 +60,9 @@ mod revocation;
 mod round_trips;
 mod scripts;
 mod sites;
+mod swarm;
 mod tombstones;
 mod traces;
 mod transactions;
 mod transport;
 mod watch;
-
-/// `SIM_SEED=7 cargo test --release --test sim seed_from_environment -- --exact --nocapture` runs one seed of the chaos
-/// test. `SIM_LOG=FILE` writes every packet and event to a file, so that diverging runs can be compared.
-#[test]
-fn seed_from_environment() {
-    let seed = std::env::var("SIM_SEED").map_or(1, |text| text.parse().expect("SIM_SEED must be a number"));
-    println!("trace {:016x}", chaos::run(seed));
-}

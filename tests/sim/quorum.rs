@@ -1,4 +1,4 @@
-//! Quorum reads and writes under network faults and crashes. The `chaos` module adds disk and clock faults.
+//! Quorum reads and writes under network faults and crashes. The swarm adds disk and clock faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -62,7 +62,9 @@ pub(crate) async fn difference_for_view(cluster: &Cluster, view: &ClusterView) -
             return Some(format!("a hint remains: {key:?}"));
         }
         let (namespace, _) = record::split_namespaced_key(&key.1).unwrap();
-        let ring = view.ring(view.copies(&namespace).unwrap()).unwrap();
+        let Some(ring) = view.ring_of(&namespace) else {
+            return Some(format!("a record of a dropped namespace remains: {key:?}"));
+        };
         let owners = ring.preference_list(ring.partitions().of(record::position(view.hash(), &key.1).unwrap()));
         let non_owner = by_node.iter().find(|(id, (_, records))| !owners.contains(id) && records.contains_key(&key));
         if let Some((_, (number, _))) = non_owner {

@@ -9,7 +9,7 @@ use std::future::Future;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -20,6 +20,9 @@ use rand::{RngExt, SeedableRng};
 use ring::digest;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
+use tracing::subscriber::DefaultGuard;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::time::FormatTime;
 
 /// The initial wall-clock time: 2026-01-01, in milliseconds since the Unix epoch.
 pub(crate) const EPOCH_MS: u64 = 1_767_225_600_000;
@@ -47,6 +50,7 @@ where
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         runtime.block_on(async move {
             let simulation = Simulation { seed, start: Instant::now(), panics: Arc::default(), reordering };
+            let _subscriber = std::env::var("SIM_TRACE").ok().map(|filter| print_logs(&filter, &simulation));
             let result = tokio::time::timeout(TIME_LIMIT, scenario(simulation.clone())).await;
             let panics = simulation.panics.lock().unwrap().clone();
             assert!(panics.is_empty(), "seed {seed}: tasks panicked: {panics:?}");
@@ -56,7 +60,20 @@ where
     thread.join().unwrap_or_else(|panic| panic!("seed {seed}: {}", panic_message(&*panic)))
 }
 
-fn panic_message(panic: &(dyn Any + Send)) -> String {
+/// Prints the log records of this thread that match a filter, with their virtual time, until the result is dropped.
+fn print_logs(filter: &str, simulation: &Simulation) -> DefaultGuard {
+    let subscriber =
+        tracing_subscriber::fmt().with_env_filter(filter).with_timer(simulation.clone()).with_test_writer();
+    tracing::subscriber::set_default(subscriber.with_ansi(false).finish())
+}
+
+impl FormatTime for Simulation {
+    fn format_time(&self, writer: &mut Writer<'_>) -> std::fmt::Result {
+        write!(writer, "{:9.3}", self.elapsed().as_secs_f64())
+    }
+}
+
+pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().cloned();
     text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string)).unwrap_or_else(|| "a panic".to_owned())
 }
@@ -128,6 +145,7 @@ impl Simulation {
             skew_ms: AtomicI64::new(0),
             scheduling: Arc::new(Mutex::new(scheduling)),
             suspended: Arc::default(),
+            polls: Arc::default(),
         })
     }
 
@@ -148,6 +166,7 @@ pub(crate) struct SimWorld {
     skew_ms: AtomicI64,
     scheduling: Arc<Mutex<StdRng>>,
     suspended: Suspended,
+    polls: Arc<AtomicU64>,
 }
 
 /// The wakers of the tasks that have become runnable while their process is paused. `None` while the process runs.
@@ -177,6 +196,16 @@ impl SimWorld {
         suspended.into_iter().flatten().for_each(Waker::wake);
     }
 
+    /// Returns the number of tasks that have not finished.
+    pub(crate) fn tasks(&self) -> usize {
+        self.tasks.lock().unwrap().iter().flatten().filter(|task| !task.is_finished()).count()
+    }
+
+    /// Returns the number of times that a task of this process has run. It stands in for CPU time.
+    pub(crate) fn polls(&self) -> u64 {
+        self.polls.load(Ordering::Relaxed)
+    }
+
     /// Sets the offset of the wall clock.
     pub(crate) fn skew(&self, milliseconds: i64) {
         self.skew_ms.store(milliseconds, Ordering::Relaxed);
@@ -198,6 +227,7 @@ impl World for SimWorld {
             scheduling: self.scheduling.clone(),
             suspended: self.suspended.clone(),
             panics: self.simulation.panics.clone(),
+            polls: self.polls.clone(),
         };
         tasks.push(tokio::spawn(wrapped).abort_handle());
     }
@@ -227,6 +257,7 @@ struct SimTask {
     scheduling: Arc<Mutex<StdRng>>,
     suspended: Suspended,
     panics: Arc<Mutex<Vec<String>>>,
+    polls: Arc<AtomicU64>,
 }
 
 impl Future for SimTask {
@@ -241,6 +272,7 @@ impl Future for SimTask {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+        self.polls.fetch_add(1, Ordering::Relaxed);
         match catch_unwind(AssertUnwindSafe(|| self.task.as_mut().poll(cx))) {
             Ok(poll) => poll,
             Err(panic) => {

@@ -136,8 +136,11 @@ impl Disk {
         self.open_with(durability, identity, env, true)
     }
 
-    /// Like [`Self::open`]. See `OpenParams` for `may_salvage`.
-    fn open_with(
+    /// Like [`Self::open`]. Unless `may_salvage` is set, unreadable blocks fail the call instead of being given up.
+    ///
+    /// # Errors
+    /// See [`crate::storage::Engine::open`].
+    pub fn open_with(
         &self,
         durability: Durability,
         identity: &StoreIdentity,

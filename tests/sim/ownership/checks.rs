@@ -19,7 +19,7 @@ const TOLERANCE: f64 = 1.05;
 
 /// Describes why the ownership change is unfinished, ignoring the nodes in `without`. Returns `None` if all other
 /// running nodes have confirmed the same layout and no change is in progress.
-fn instability(cluster: &Cluster, without: &[usize]) -> Option<String> {
+pub(crate) fn instability(cluster: &Cluster, without: &[usize]) -> Option<String> {
     let running: Vec<usize> = cluster.running().into_iter().filter(|number| !without.contains(number)).collect();
     let first = cluster.layout_of(running[0]);
     for number in running {

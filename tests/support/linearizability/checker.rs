@@ -31,11 +31,11 @@ pub(crate) enum Outcome {
     /// The operation took effect before it completed, and produced this normalized reply.
     Reply(Reply),
     /// The operation took effect before it completed, but its own result is unknown. It was part of a command on
-    /// several keys, such as `DEL`, whose reply is only a total count.
+    /// several keys, such as `DEL`, whose reply is only a total count, or of a script that returned an error.
     Applied,
     /// The operation failed with this error and must never take effect.
     NotApplied(String),
-    /// The operation failed with this error. It may take effect once, at any time after its invocation, or never.
+    /// The operation failed with this error. It may take effect once, until a later write settles it, or never.
     Indeterminate(String),
 }
 
@@ -76,11 +76,21 @@ pub(crate) struct Operation {
     /// Indexes of earlier operations in the same pipeline. If such an operation has a definite outcome, it must take
     /// effect before this operation.
     pub(crate) after: Vec<usize>,
+    /// The time by which the operation has started, if it ever does. An indeterminate write cannot take effect after an
+    /// overwrite that was invoked later than this.
+    pub(crate) deadline: Duration,
 }
 
 impl Operation {
     pub(crate) fn is_indeterminate_write(&self) -> bool {
         matches!(self.outcome, Outcome::Indeterminate(_)) && !self.command.is_read()
+    }
+
+    /// Checks whether this operation is a successful write that `earlier` can no longer follow.
+    pub(crate) fn settles(&self, earlier: &Self) -> bool {
+        self.invoked.elapsed > earlier.deadline
+            && self.outcome == Outcome::Reply(Reply::ok())
+            && self.command.settles_uncertain_writes()
     }
 
     /// Checks whether the operation leaves the state unchanged, given the reply that it produced, unless the key expires.
@@ -110,7 +120,11 @@ pub(crate) fn check(operations: &[Operation]) -> Result<usize, String> {
     let optional: Vec<usize> = indexes(Operation::is_indeterminate_write).collect();
     assert!(optional.len() <= 64, "{} indeterminate writes on one key are too many to check", optional.len());
 
+    let settled_by = |write: &usize| {
+        required.iter().copied().filter(|later| operations[*later].settles(&operations[*write])).collect()
+    };
     let mut search = Search {
+        settled_by: optional.iter().map(settled_by).collect(),
         operations,
         required: &required,
         optional: &optional,
@@ -129,6 +143,8 @@ struct Search<'a> {
     required: &'a [usize],
     /// Indexes of the indeterminate writes.
     optional: &'a [usize],
+    /// For each write in `optional`, the indexes of the operations after which it cannot take effect.
+    settled_by: Vec<Vec<usize>>,
     /// For each operation, 1 if it is listed in `required` and has been linearized, and 0 if not. The flags are bytes
     /// because bytes compare faster than booleans.
     linearized: Vec<u8>,
@@ -165,7 +181,9 @@ impl Search<'_> {
             let operation = &operations[*index];
             self.linearized[*index] == 0 && operation.invoked < oldest.completed && operation.after.iter().all(is_done)
         };
-        let unused = self.optional.iter().enumerate().filter(|(bit, index)| used & 1 << bit == 0 && is_ready(index));
+        let is_settled = |bit: usize| self.settled_by[bit].iter().any(|later| self.linearized[*later] == 1);
+        let unused = self.optional.iter().enumerate();
+        let unused = unused.filter(|(bit, index)| used & 1 << bit == 0 && is_ready(index) && !is_settled(*bit));
         let unused: Vec<(usize, usize)> = unused.map(|(bit, index)| (bit, *index)).collect();
 
         let mut moves = Vec::new();

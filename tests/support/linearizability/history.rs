@@ -2,6 +2,7 @@
 
 use std::fmt::{self, Write};
 use std::ops::AddAssign;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -29,7 +30,11 @@ pub(crate) struct Tally {
 impl Tally {
     /// Returns the percentage of operations with a definite outcome, or 0 if there are no operations.
     pub(crate) fn definite_percent(&self) -> usize {
-        100 * self.definite / (self.definite + self.not_applied + self.indeterminate).max(1)
+        100 * self.definite / self.total().max(1)
+    }
+
+    pub(crate) fn total(&self) -> usize {
+        self.definite + self.not_applied + self.indeterminate
     }
 }
 
@@ -55,13 +60,15 @@ pub(crate) fn key_name(key: usize) -> String {
 /// The operations on all keys of a test.
 pub(crate) struct History {
     start: Instant,
+    /// The time after its invocation within which a write starts, if it ever does.
+    start_timeout: Duration,
     events: u64,
     keys: Vec<Vec<Operation>>,
 }
 
 impl History {
-    pub(crate) fn new() -> Self {
-        Self { start: Instant::now(), events: 0, keys: Vec::new() }
+    pub(crate) fn new(start_timeout: Duration) -> Self {
+        Self { start: Instant::now(), start_timeout, events: 0, keys: Vec::new() }
     }
 
     /// Adds a key without operations and returns its index.
@@ -72,6 +79,21 @@ impl History {
 
     pub(crate) fn operations(&self, key: usize) -> &[Operation] {
         &self.keys[key]
+    }
+
+    /// Iterates over the operations of each key, in the order of the keys' indexes.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &[Operation]> {
+        self.keys.iter().map(Vec::as_slice)
+    }
+
+    /// Returns the keys with an indeterminate write that an overwrite would settle now.
+    pub(crate) fn unsettled_keys(&self) -> Vec<usize> {
+        let now = self.start.elapsed();
+        let is_unsettled = |operations: &[Operation]| {
+            let last = operations.iter().rfind(|write| write.is_indeterminate_write() && write.deadline < now);
+            last.is_some_and(|write| !operations.iter().any(|later| later.settles(write)))
+        };
+        self.keys().enumerate().filter(|(_, operations)| is_unsettled(operations)).map(|(key, _)| key).collect()
     }
 
     /// Records the invocation of an operation. Call this before sending the request. The operation's outcome is
@@ -90,7 +112,8 @@ impl History {
         let conflicts = |index: &usize| !(is_shared(&command) && is_shared(&operations[*index].command));
         let after = pipeline.iter().filter(|id| id.key == key).map(|id| id.index).filter(conflicts).collect();
         let outcome = Outcome::Indeterminate("no reply".to_owned());
-        operations.push(Operation { client: client.to_owned(), command, outcome, invoked, completed: invoked, after });
+        let (client, deadline) = (client.to_owned(), invoked.elapsed.saturating_add(self.start_timeout));
+        operations.push(Operation { client, command, outcome, invoked, completed: invoked, after, deadline });
         OperationId { key, index: operations.len() - 1 }
     }
 

@@ -103,6 +103,15 @@ impl Command {
         }
     }
 
+    /// Checks whether the manual names this command as a way to settle an uncertain write.
+    pub(crate) fn settles_uncertain_writes(&self) -> bool {
+        match self {
+            Self::Redis(arguments) => arguments[0] == "SET",
+            Self::Set(_) | Self::PutIfAbsent(_) | Self::PutIfCurrent { value: Some(_), .. } => true,
+            _ => false,
+        }
+    }
+
     /// Converts a server's reply to the form that the model produces. Returns `None` for an error that says nothing
     /// about the key's state.
     pub(crate) fn normalize(&self, reply: &Reply) -> Option<Reply> {
@@ -368,6 +377,7 @@ impl Entry {
             ["SETEX", seconds, value] => self.set(value, &["EX", seconds]),
             ["GETSET", value] => self.set(value, &["GET"]),
             ["SETNX", value] => self.set(value, &["NX"]).map(|_| flag(!exists)),
+            [name @ ("SUNIONSTORE" | "ZUNIONSTORE"), ..] => self.store_onto_itself(name),
             ["SADD" | "SREM" | "SPOP" | "SMEMBERS" | "SISMEMBER" | "SCARD", ..] => {
                 on_collection!(self, Set, execute_on_set, arguments)
             }
@@ -376,6 +386,21 @@ impl Entry {
             [name, ..] if name.starts_with('Z') => on_collection!(self, SortedSet, execute_on_sorted_set, arguments),
             _ => self.execute_on_string(arguments),
         }
+    }
+
+    /// Replaces the key with the union of itself, which removes its TTL. A sorted union gives set members the score 1.
+    fn store_onto_itself(&mut self, name: &str) -> Executed {
+        if let ("ZUNIONSTORE", Value::Set(members)) = (name, &self.value) {
+            self.value = Value::SortedSet(members.iter().map(|member| (member.clone(), 1)).collect());
+        }
+        let members = match (name, &self.value) {
+            (_, Value::Absent) => 0,
+            ("SUNIONSTORE", Value::Set(members)) => members.len(),
+            ("ZUNIONSTORE", Value::SortedSet(scores)) => scores.len(),
+            _ => return Err(WRONG_TYPE),
+        };
+        self.ttl = None;
+        Ok(count(members))
     }
 
     fn string(&self) -> Result<Option<Vec<u8>>, &'static str> {

@@ -33,16 +33,21 @@ const SHORT_TTLS: [&str; 4] = ["5", "20", "100", "400"];
 /// The time within which every request must succeed once the faults are healed.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A Lua script that runs commands and returns their replies as an array, like `EXEC`. Each argument of the script is
-/// one command, written with commas instead of spaces.
+/// The start of a Lua script that runs commands and collects their replies in an array, like `EXEC`. Each argument of the
+/// script is one command, written with commas instead of spaces.
 const SCRIPT: &str = "local replies = {} for index, line in ipairs(ARGV) do local command = {} \
                       for argument in string.gmatch(line, '[^,]+') do table.insert(command, argument) end \
-                      replies[index] = redis.pcall(unpack(command)) end return replies";
+                      replies[index] = redis.pcall(unpack(command)) end";
+/// An error that a script returns after its commands have run. It resembles an error of the server that means "not
+/// applied".
+const SCRIPT_ERROR: &str = "UNAVAILABLE script";
+/// A command that is rejected when it is queued, which aborts its transaction.
+const INVALID_COMMAND: &str = "CLIENT NOSUCH";
 
 /// Templates of Redis commands. A template that is listed twice is chosen twice as often.
 ///
-/// `$k` is a key, `$v` a unique integer, `$m` one of three members, `$n` a small number, `$t` a long TTL in seconds,
-/// and `$s` a short TTL in milliseconds.
+/// `$k` is a key, `$K` the same key again, `$v` a unique integer, `$m` one of three members, `$n` a small number, `$t` a
+/// long TTL in seconds, and `$s` a short TTL in milliseconds.
 type Templates = &'static [&'static str];
 
 const ANY_TYPE: Templates = &[
@@ -110,8 +115,17 @@ const HASH: Templates = &[
     "HDEL $k $m",
     "HINCRBY $k $m $n",
 ];
-const SET: Templates =
-    &["SMEMBERS $k", "SISMEMBER $k $m", "SCARD $k", "SADD $k $m", "SADD $k $v", "SADD $k $v", "SREM $k $m", "SPOP $k"];
+const SET: Templates = &[
+    "SMEMBERS $k",
+    "SISMEMBER $k $m",
+    "SCARD $k",
+    "SADD $k $m",
+    "SADD $k $v",
+    "SADD $k $v",
+    "SREM $k $m",
+    "SPOP $k",
+    "SUNIONSTORE $k $K",
+];
 const LIST: Templates = &[
     "LRANGE $k 0 -1",
     "LLEN $k",
@@ -138,6 +152,7 @@ const SORTED_SET: Templates = &[
     "ZREM $k $m",
     "ZPOPMIN $k",
     "ZPOPMAX $k",
+    "ZUNIONSTORE $k 1 $K",
 ];
 /// The command families, which are groups of related templates. Each key gets most of its commands from one family.
 const STRING_FAMILIES: [Templates; 3] = [REGISTER, COUNTER, BYTES];
@@ -158,12 +173,20 @@ pub(crate) struct Options {
     pub(crate) hot_keys: usize,
     /// Whether to send plain reads and writes. They are only linearizable with `sloppy = false`.
     pub(crate) plain: bool,
+    /// Whether to set TTLs that run out during the test.
+    pub(crate) expiry: bool,
+    /// Whether to send transactions, with and without `WATCH`.
+    pub(crate) transactions: bool,
+    /// Whether to send scripts.
+    pub(crate) scripts: bool,
     /// Whether the cluster may remove tombstones during the test.
     pub(crate) tombstones_removable: bool,
     /// The probability that a Redis client connects to another node before a step.
     pub(crate) reconnect_probability: f64,
     /// The time after which a client gives up on a request.
     pub(crate) timeout: Duration,
+    /// The time after which no node may start a write any more. `Duration::MAX` leaves this unchecked.
+    pub(crate) start_timeout: Duration,
 }
 
 /// The state that all clients of a test share. The clients must run on one thread.
@@ -193,7 +216,8 @@ struct Request {
 
 impl Workload {
     pub(crate) fn new(options: Options, rng: &mut StdRng) -> Self {
-        let workload = Self { options, history: RefCell::new(History::new()), keys: RefCell::default() };
+        let workload =
+            Self { options, history: RefCell::new(History::new(options.start_timeout)), keys: RefCell::default() };
         let hot = (0..options.hot_keys).map(|_| workload.add_key(random_family(rng))).collect();
         workload.keys.borrow_mut().hot = hot;
         workload
@@ -260,7 +284,15 @@ impl Workload {
     }
 
     fn allows(&self, template: &str) -> bool {
-        self.options.plain || !is_plain(template)
+        (self.options.plain || !is_plain(template)) && (self.options.expiry || !template.contains("$s"))
+    }
+
+    /// Sometimes returns a key whose uncertain write should be settled with an overwrite, as the manual advises.
+    fn key_to_settle(&self, rng: &mut StdRng) -> Option<usize> {
+        if !self.options.plain || !rng.random_bool(0.3) {
+            return None;
+        }
+        self.history().unsettled_keys().choose(rng).copied().filter(|key| self.accepts_write(*key))
     }
 
     fn random_template(&self, key: usize, rng: &mut StdRng) -> &'static str {
@@ -299,7 +331,7 @@ impl Workload {
         let mut request = Request { queued: Vec::new(), text: name.to_owned(), operations: Vec::new() };
         for (part, key) in parts.zip(keys) {
             let arguments = self.fill_in(part, rng);
-            request.text += &format!(" {}{arguments}", key_name(key));
+            request.text += &format!(" $K{arguments}").replace("$K", &key_name(key));
             let command = Command::redis(&format!("{name}{arguments}"));
             request.operations.push(self.history.borrow_mut().invoke(client, key, command, &earlier));
         }
@@ -337,19 +369,23 @@ impl Workload {
         let commands = lines.iter().map(|line| Command::redis(&line.replace(" $k", ""))).collect();
         let command = Command::Atomic { commands, watch, tombstone_removable: self.options.tombstones_removable };
         let operations = vec![self.history.borrow_mut().invoke(client, key, command, &operations_of(pipeline))];
-        let queued = lines.iter().map(|line| line.replace("$k", &key_name(key)));
+        let queued = lines.iter().map(|line| line.replace("$K", "$k").replace("$k", &key_name(key)));
         // Lua rounds integers above 2^53, as it does in Redis. Only keys that are extended digit by digit get that large.
         let extends = |template: &&str| template.starts_with("APPEND") || template.starts_with("SETRANGE");
         let may_round = self.keys.borrow().families[key].iter().any(extends)
             && lines.iter().any(|line| line.starts_with("INCR") || line.starts_with("DECR"));
-        if watch.is_none() && rng.random_bool(0.4) && !may_round {
+        let prefers_script = self.options.scripts && (!self.options.transactions || rng.random_bool(0.4));
+        if watch.is_none() && prefers_script && !may_round {
             // The test client splits commands at spaces, so replace the spaces inside the script and inside each of its
             // arguments.
             let arguments: Vec<String> = queued.map(|line| line.replace(' ', ",")).collect();
-            let text = format!("EVAL {} 1 {} {}", SCRIPT.replace(' ', "\t"), key_name(key), arguments.join(" "));
+            let error = format!("redis.error_reply('{}')", SCRIPT_ERROR.replace(' ', "\\32"));
+            let script = format!("{SCRIPT} return {}", if rng.random_bool(0.1) { &error } else { "replies" });
+            let text = format!("EVAL {} 1 {} {}", script.replace(' ', "\t"), key_name(key), arguments.join(" "));
             pipeline.push(Request { queued: Vec::new(), text, operations });
         } else {
-            let queued = ["MULTI".to_owned()].into_iter().chain(queued).collect();
+            let invalid = rng.random_bool(0.03).then(|| INVALID_COMMAND.to_owned());
+            let queued = ["MULTI".to_owned()].into_iter().chain(queued).chain(invalid).collect();
             pipeline.push(Request { queued, text: "EXEC".to_owned(), operations });
         }
     }
@@ -398,6 +434,7 @@ fn random_family(rng: &mut StdRng) -> Templates {
 fn redis_outcome(command: &Command, reply: &Reply, position: usize, keys: usize) -> Outcome {
     match (command.normalize(reply), reply) {
         (None, Reply::Error(text)) if text.starts_with("UNCERTAIN") => Outcome::Indeterminate(text.clone()),
+        (None, Reply::Error(text)) if text.starts_with(SCRIPT_ERROR) => Outcome::Applied,
         // A failed write may take effect only if its error is `UNCERTAIN`. Every other error guarantees that the write
         // had no effect.
         (None, _) => Outcome::NotApplied(reply.to_string()),
@@ -448,7 +485,11 @@ impl<'a, S: Servers> RedisClient<'a, S> {
         let Some(name) = self.connect().await else { return };
         let (workload, rng) = (self.workload, &mut self.rng);
         let mut pipeline = Vec::new();
-        if rng.random_bool(0.15) {
+        if let Some(key) = workload.key_to_settle(rng) {
+            self.run_template("SET $k $v", [key, key]).await;
+            return;
+        }
+        if workload.options.transactions && rng.random_bool(0.15) {
             let [key, _] = workload.hot_pair(rng);
             let context = workload.invoke_watch(&name, key, rng, &mut pipeline);
             if !self.exchange(&pipeline).await {
@@ -464,7 +505,8 @@ impl<'a, S: Servers> RedisClient<'a, S> {
 
         for _ in 0..if rng.random_bool(0.2) { rng.random_range(2..=3) } else { 1 } {
             let keys = workload.hot_pair(rng);
-            if rng.random_bool(0.2) && workload.accepts_write(keys[0]) {
+            let is_atomic = (workload.options.transactions || workload.options.scripts) && rng.random_bool(0.2);
+            if is_atomic && workload.accepts_write(keys[0]) {
                 workload.invoke_atomic(&name, keys[0], None, rng, &mut pipeline);
                 continue;
             }
@@ -547,7 +589,7 @@ impl<'a, S: Servers> RedisClient<'a, S> {
         let texts: Vec<&String> =
             pipeline.iter().flat_map(|request| request.queued.iter().chain([&request.text])).collect();
         let mut failure = connection.send(&texts).await.err().map(|error| error.kind());
-        let mut all_definite = true;
+        let (mut all_definite, mut is_closed) = (true, false);
         for request in pipeline {
             let reply = match failure {
                 Some(kind) => Err(kind.into()),
@@ -556,9 +598,10 @@ impl<'a, S: Servers> RedisClient<'a, S> {
                     .unwrap_or_else(|elapsed| Err(elapsed.into())),
             };
             failure = reply.as_ref().err().map(io::Error::kind);
+            is_closed |= matches!(&reply, Ok(Reply::Error(text)) if text.contains("on a new connection"));
             all_definite &= self.workload.complete(request, &reply);
         }
-        if failure.is_none() {
+        if failure.is_none() && !is_closed {
             self.connection = Some((node, connection));
         }
         all_definite
@@ -573,7 +616,11 @@ async fn receive(connection: &mut Connection, request: &Request) -> io::Result<R
         if reply.is_error() && reply.to_string().contains("was removed from the cluster") {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
-        assert!(matches!(reply, Reply::Status(_)), "{command}: {reply}");
+        // After a late command, the node closes the connection without running the transaction.
+        if reply.is_error_with("UNAVAILABLE") {
+            return Ok(reply);
+        }
+        assert!(matches!(reply, Reply::Status(_)) || command == INVALID_COMMAND, "{command}: {reply}");
     }
     connection.receive().await
 }
@@ -607,6 +654,10 @@ impl<'a> NativeClient<'a> {
         }
 
         let workload = self.workload;
+        if let Some(key) = workload.key_to_settle(&mut self.rng) {
+            self.write(key, Command::Set(workload.unique_value()), None).await;
+            return;
+        }
         let [key, _] = workload.hot_pair(&mut self.rng);
         // A native write turns a collection into a string, after which most commands on the key fail.
         let is_collection = COLLECTION_FAMILIES.contains(&workload.keys.borrow().families[key]);

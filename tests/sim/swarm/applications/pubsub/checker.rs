@@ -25,6 +25,7 @@ pub(super) struct Publication {
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Subscription {
+    pub(super) node: usize,
     pub(super) confirmed_at: Duration,
     pub(super) received: Vec<MessageId>,
     /// Pairs of a received message and the number that the subscriber then read from the publisher's key.
@@ -43,8 +44,9 @@ impl History {
     /// Returns the first violation.
     pub(super) fn check(&self) -> Result<(), String> {
         self.subscriptions.iter().try_for_each(|subscription| {
-            let since = subscription.confirmed_at;
-            self.check_subscription(subscription).map_err(|error| format!("subscriber since {since:?}: {error}"))
+            let (node, since) = (subscription.node, subscription.confirmed_at);
+            self.check_subscription(subscription)
+                .map_err(|error| format!("subscriber on n{node} since {since:?}: {error}"))
         })
     }
 

@@ -1,4 +1,4 @@
-//! Simulated clients, and the history of their operations that `checks` verifies.
+//! Simulated clients, and the history of their operations that `checker` verifies.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,11 +9,14 @@ use dynamomini::client::{CausalContext, Client, ClientError, Found, PutOptions, 
 use dynamomini::model::version::Dot;
 use rand::RngExt;
 use rand::rngs::StdRng;
+use tokio::time::Instant;
 
 use crate::network::Network;
 
 /// The number of keys that the clients share.
 const KEYS: usize = 6;
+/// The time after which a client abandons a series of writes to one key.
+const REWRITE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The outcome of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -138,23 +141,20 @@ impl Worker {
         }
     }
 
-    /// Runs random operations until `stopped` is set.
-    pub(crate) async fn run(&mut self, stopped: &RefCell<bool>) {
-        while !*stopped.borrow() {
-            let key = key(self.rng.random_range(0..KEYS));
-            match self.rng.random_range(0..20) {
-                0..8 => self.read(key).await,
-                8..12 => self.put(key).await,
-                12 => self.put_without_context(key).await,
-                13 => self.set(key).await,
-                14..16 => self.rewrite(key, stopped).await,
-                16 => self.remove(key).await,
-                _ => self.delete(key).await,
-            }
-            self.steps += 1;
-            self.network.event(&format!("client {} did step {}", self.number, self.steps));
-            tokio::time::sleep(Duration::from_millis(self.rng.random_range(1..150))).await;
+    /// Runs a random operation.
+    pub(crate) async fn step(&mut self) {
+        let key = key(self.rng.random_range(0..KEYS));
+        match self.rng.random_range(0..20) {
+            0..8 => self.read(key).await,
+            8..12 => self.put(key).await,
+            12 => self.put_without_context(key).await,
+            13 => self.set(key).await,
+            14..16 => self.rewrite(key).await,
+            16 => self.remove(key).await,
+            _ => self.delete(key).await,
         }
+        self.steps += 1;
+        self.network.event(&format!("client {} did step {}", self.number, self.steps));
     }
 
     async fn read(&mut self, key: String) {
@@ -205,9 +205,10 @@ impl Worker {
 
     /// Writes a key repeatedly, and then deletes it with a probability of one half. Each version has a bounded list of
     /// the writes that it replaced. This method writes often enough to overflow that list.
-    async fn rewrite(&mut self, key: String, stopped: &RefCell<bool>) {
+    async fn rewrite(&mut self, key: String) {
+        let deadline = Instant::now() + REWRITE_TIME_MAX;
         for _ in 0..self.rng.random_range(9..20) {
-            if *stopped.borrow() {
+            if Instant::now() > deadline {
                 return;
             }
             self.steps += 1;

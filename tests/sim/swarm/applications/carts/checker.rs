@@ -5,10 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use dynamomini::client::CausalContext;
 use dynamomini::model::version::Dot;
 
-use crate::history::{FinalState, History, Outcome, Write};
+use crate::swarm::applications::carts::history::{FinalState, History, Outcome, Write};
 
 /// A check of the client history against the final state and the wall-clock time at the end.
 type Check = fn(&History, &FinalState, u64) -> Vec<String>;
+
+pub(super) const MONOTONIC_CONTEXTS: &str = "contexts are monotonic";
 
 const CHECKS: [(&str, Check); 7] = [
     ("acknowledged writes survive", acknowledged_writes_survive),
@@ -16,7 +18,7 @@ const CHECKS: [(&str, Check); 7] = [
     ("expired values stay gone", expired_values_stay_gone),
     ("only written values appear", only_written_values_appear),
     ("rejected writes have no effect", rejected_writes_have_no_effect),
-    ("contexts are monotonic", contexts_are_monotonic),
+    (MONOTONIC_CONTEXTS, contexts_are_monotonic),
     ("dots are unique", dots_are_unique),
 ];
 
@@ -126,7 +128,7 @@ mod tests {
     use dynamomini::wire::rpc::KeyContext;
 
     use super::find_violations;
-    use crate::history::{FinalState, History, Outcome, Read, Write};
+    use crate::swarm::applications::carts::history::{FinalState, History, Outcome, Read, Write};
 
     const NOW_MS: u64 = 1_000;
 

@@ -1,8 +1,5 @@
-//! Pub/sub across nodes. This file tests individual scenarios. The `chaos` module injects random faults, and verifies
-//! the resulting history with the `checker` module.
-
-mod chaos;
-mod checker;
+//! Pub/sub across nodes. This file tests individual scenarios. The swarm checks the delivery guarantees under
+//! random faults.
 
 use std::time::Duration;
 

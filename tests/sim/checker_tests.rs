@@ -14,7 +14,15 @@ use crate::world::rng;
 fn operation(invoked: u64, completed: u64, command: Command, outcome: Outcome) -> Operation {
     let [invoked, completed] =
         [invoked, completed].map(|sequence| Moment { sequence, elapsed: Duration::from_millis(sequence) });
-    Operation { client: "client".to_owned(), command, outcome, invoked, completed, after: Vec::new() }
+    Operation {
+        client: "client".to_owned(),
+        command,
+        outcome,
+        invoked,
+        completed,
+        after: Vec::new(),
+        deadline: Duration::MAX,
+    }
 }
 
 fn command(text: &str) -> Command {
@@ -241,4 +249,20 @@ fn accepts_long_concurrent_histories() {
         let configurations = check(&random_history(100, &mut rng)).unwrap_or_else(|report| panic!("{report}"));
         assert!(configurations < 50_000, "the search visited {configurations} configurations");
     }
+}
+
+/// The steps of a history are 100 ms apart, and a write must start within 150 ms.
+#[test]
+fn overwrite_settles_an_uncertain_write_after_its_deadline() {
+    let is_valid = |text: &str| {
+        let with_deadline = |operation: Operation| Operation {
+            deadline: operation.invoked.elapsed + Duration::from_millis(150),
+            ..operation
+        };
+        check(&history(text).into_iter().map(with_deadline).collect::<Vec<_>>()).is_ok()
+    };
+    assert!(is_valid("SET 1 = UNCERTAIN; SET 2 = OK; GET = $1"));
+    assert!(is_valid("SET 1 = UNCERTAIN; GET = nil; GET = nil; GET = $1"));
+    assert!(is_valid("SET 1 = UNCERTAIN; GET = nil; SET 2 = OK; GET = $2"));
+    assert!(!is_valid("SET 1 = UNCERTAIN; GET = nil; SET 2 = OK; GET = $1"));
 }

@@ -1,0 +1,83 @@
+//! A client keeps overwriting a few values of several KiB, so that log files fill up and the cleaner runs. A read must
+//! return the last acknowledged value or an uncertain one, intact.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use dynamomini::client::{Client, Found, GetOptions, SetOptions};
+use rand::RngExt;
+
+use crate::swarm::applications::{Aftermath, Application, CLIENT_TIMEOUT, Round, Verdict, ensure};
+use crate::swarm::plan::{SHARED, namespace};
+use crate::swarm::violation::Violation;
+
+const KEYS: usize = 4;
+
+/// The values that a key may have.
+#[derive(Default)]
+struct Candidates {
+    acknowledged: Option<Bytes>,
+    uncertain: Vec<Bytes>,
+}
+
+pub(super) struct LargeValues {
+    client: Client,
+    keys: BTreeMap<String, Candidates>,
+}
+
+impl LargeValues {
+    pub(super) fn new(client: &Client) -> Self {
+        Self { client: client.in_namespace(namespace(SHARED)), keys: BTreeMap::new() }
+    }
+}
+
+fn strict() -> GetOptions {
+    GetOptions { strict: true, timeout: Some(CLIENT_TIMEOUT), r: None }
+}
+
+fn check(key: &str, found: &Found, candidates: &Candidates) -> Result<(), Violation> {
+    let is_uncertain = found.single().is_some_and(|value| candidates.uncertain.contains(value));
+    ensure(found.siblings.len() <= 1 && found.single() == candidates.acknowledged.as_ref() || is_uncertain, || {
+        let lengths: Vec<usize> = found.siblings.iter().map(|sibling| sibling.value.len()).collect();
+        format!(
+            "{key} has values of {lengths:?} bytes instead of {:?}",
+            candidates.acknowledged.as_ref().map(Bytes::len)
+        )
+    })
+}
+
+impl Application for LargeValues {
+    fn run<'a>(&'a mut self, round: &'a Round) -> Verdict<'a> {
+        Box::pin(async move {
+            let mut rng = round.rng("large values");
+            while round.next_burst(&mut rng).await {
+                let key = format!("large{}", rng.random_range(0..KEYS));
+                let candidates = self.keys.entry(key.clone()).or_default();
+                if let Ok(found) = self.client.get_with(key.clone(), strict()).await {
+                    check(&key, &found, candidates)?;
+                }
+
+                let mut value = vec![0; rng.random_range(2_000..12_000)];
+                rng.fill(&mut value[..]);
+                let value = Bytes::from(value);
+                match self.client.set_with(key, value.clone(), SetOptions::default().timeout(CLIENT_TIMEOUT)).await {
+                    Ok(_) => candidates.acknowledged = Some(value),
+                    Err(error) if error.may_have_applied() => candidates.uncertain.push(value),
+                    Err(_) => {}
+                }
+            }
+            Ok(())
+        })
+    }
+
+    fn verify<'a>(&'a mut self, round: &'a Round, _: Aftermath) -> Verdict<'a> {
+        Box::pin(async move {
+            for (key, candidates) in &self.keys {
+                let found =
+                    round.retry("read a value", async || self.client.get_with(key.clone(), strict()).await).await?;
+                check(key, &found, candidates)?;
+            }
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,158 @@
+//! The applications that use the cluster during a run. Each one checks its own results against the manual.
+//!
+//! To cover a new feature, add an application here or a command to `registers`, and a [`Feature`] that selects it.
+
+mod backups;
+mod carts;
+mod large_values;
+mod locks;
+pub(super) mod logins;
+mod namespaces;
+mod pubsub;
+pub(super) mod registers;
+
+use std::cell::Cell;
+use std::fmt::Debug;
+use std::time::Duration;
+
+use dynamomini::client::Client;
+use futures_util::future::LocalBoxFuture;
+use rand::RngExt;
+use rand::rngs::StdRng;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cluster::Cluster;
+use crate::linearizability::workload::Servers;
+use crate::listeners::{COMMAND_TIMEOUT, Listeners};
+use crate::resp_client::Reply;
+use crate::swarm::plan::{Feature, Plan};
+use crate::swarm::violation::{Symptom, Violation};
+use crate::world::Simulation;
+
+/// The time after which a client gives up on a request.
+pub(super) const CLIENT_TIMEOUT: Duration = COMMAND_TIMEOUT.saturating_add(Duration::from_millis(500));
+/// The time within which a request must succeed once the cluster is healthy.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) type Verdict<'a> = LocalBoxFuture<'a, Result<(), Violation>>;
+
+pub(super) trait Application {
+    /// Uses the cluster until the round is over.
+    fn run<'a>(&'a mut self, round: &'a Round) -> Verdict<'a>;
+
+    /// Checks the results after a round, when all replicas agree.
+    fn verify<'a>(&'a mut self, _round: &'a Round, _aftermath: Aftermath) -> Verdict<'a> {
+        Box::pin(async { Ok(()) })
+    }
+}
+
+/// The facts about a finished round that applications need for their checks.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Aftermath {
+    pub(super) wall_ms: u64,
+    /// Whether any node may have lost data so far.
+    pub(super) has_lost_data: bool,
+}
+
+/// Returns the selected applications that only check their own results.
+pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client) -> Vec<Box<dyn Application>> {
+    let applications: [(Feature, Box<dyn Application>); 6] = [
+        (Feature::Carts, Box::new(carts::Carts::new(plan, cluster, client))),
+        (Feature::Locks, Box::new(locks::Locks::new(client))),
+        (Feature::PubSub, Box::new(pubsub::PubSub::new(plan, cluster))),
+        (Feature::Backups, Box::new(backups::Backups::new(client))),
+        (Feature::Namespaces, Box::new(namespaces::Namespaces::new(client))),
+        (Feature::LargeValues, Box::new(large_values::LargeValues::new(client))),
+    ];
+    applications.into_iter().filter(|(feature, _)| plan.has(*feature)).map(|(_, application)| application).collect()
+}
+
+/// One round of a run, as the applications see it.
+///
+/// Clients send their requests in bursts, and faults begin and end in the middle of a burst. Contention is therefore high
+/// at those moments, and a run can last for many timeouts with only a few hundred operations.
+pub(super) struct Round {
+    /// The index of the round in its run.
+    pub(super) index: usize,
+    pub(super) simulation: Simulation,
+    /// The approximate duration of a burst.
+    pub(super) width: Duration,
+    changed: Notify,
+    is_finished: Cell<bool>,
+}
+
+impl Round {
+    pub(super) fn new(index: usize, plan: &Plan, simulation: Simulation) -> Self {
+        let conditions = plan.conditions();
+        let width = 6 * (conditions.latency + conditions.jitter / 2).max(Duration::from_millis(1));
+        Self { index, simulation, width, changed: Notify::new(), is_finished: Cell::new(false) }
+    }
+
+    pub(super) fn rng(&self, label: &str) -> StdRng {
+        self.simulation.rng(&format!("round {}/{label}", self.index))
+    }
+
+    pub(super) fn begin_burst(&self) {
+        self.changed.notify_waiters();
+    }
+
+    /// Ends the round. The cluster is healthy from now on.
+    pub(super) fn finish(&self) {
+        self.is_finished.set(true);
+        self.changed.notify_waiters();
+    }
+
+    /// Sleeps until a random moment of the next burst. Returns `false` if the round is over.
+    pub(super) async fn next_burst(&self, rng: &mut StdRng) -> bool {
+        if !self.is_finished.get() {
+            self.changed.notified().await;
+            sleep(self.width.mul_f64(rng.random())).await;
+        }
+        !self.is_finished.get()
+    }
+
+    /// Makes a client take one or two steps in each burst.
+    pub(super) async fn drive(&self, label: &str, mut step: impl AsyncFnMut()) {
+        let mut rng = self.rng(label);
+        while self.next_burst(&mut rng).await {
+            for _ in 0..rng.random_range(1..=2) {
+                step().await;
+            }
+        }
+    }
+
+    /// Repeats an attempt in each burst until it succeeds. Fails if it keeps failing on a healthy cluster.
+    pub(super) async fn retry<T, E: Debug>(
+        &self,
+        what: &str,
+        attempt: impl AsyncFn() -> Result<T, E>,
+    ) -> Result<T, Violation> {
+        let mut healthy_since = None;
+        loop {
+            let error = match attempt().await {
+                Ok(value) => return Ok(value),
+                Err(error) => error,
+            };
+            if !self.is_finished.get() {
+                self.changed.notified().await;
+            } else if healthy_since.get_or_insert_with(Instant::now).elapsed() < RETRY_TIMEOUT {
+                sleep(Duration::from_secs(1)).await;
+            } else {
+                return Err(Symptom::NoRecovery.with(format!("failed to {what} on a healthy cluster: {error:?}")));
+            }
+        }
+    }
+}
+
+/// Sends one Redis command on a new connection. Returns `None` if there is no reply in time.
+async fn call(listeners: &Listeners, node: usize, command: &str) -> Option<Reply> {
+    let mut connection = listeners.nodes().contains(&node).then(|| listeners.connection(node))?;
+    connection.send(&[command]).await.ok()?;
+    timeout(CLIENT_TIMEOUT, connection.receive()).await.ok()?.ok()
+}
+
+/// Fails with the text of `details` unless the condition holds.
+fn ensure(condition: bool, details: impl FnOnce() -> String) -> Result<(), Violation> {
+    if condition { Ok(()) } else { Err(Symptom::WrongResult.with(details())) }
+}

@@ -1,0 +1,217 @@
+//! Compares readiness, the findings of `doctor`, key counts and the replication lag with the timeline and the stores.
+
+use std::collections::BTreeSet;
+
+use dynamomini::client::Client;
+use dynamomini::doctor::{self, Finding, Kind, QueryResult};
+use dynamomini::model::record;
+use dynamomini::types::{Bucket, Consistency, Namespace};
+use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
+use futures_util::future::join_all;
+
+use crate::cluster::Cluster;
+use crate::ownership::node;
+use crate::replicas::records;
+use crate::resp_client::Reply;
+use crate::swarm::faults::{Fault, Injector, Layer};
+use crate::swarm::plan::{Feature, LOGINS, Plan, namespace};
+use crate::swarm::timeline::{Impairment, Scope, Window, component, has_healthy_group, is_quorum, number, numbers};
+use crate::swarm::violation::{Symptom, Violation};
+
+/// A look at the cluster at one moment.
+pub(super) struct Inspection<'a> {
+    plan: &'a Plan,
+    cluster: &'a Cluster,
+    injector: &'a Injector,
+    members: Vec<usize>,
+    /// The impairments that the cluster may still be reacting to.
+    recent: Vec<&'a Impairment>,
+    /// The impairments that the cluster must have noticed.
+    lasting: Vec<&'a Impairment>,
+    is_layout_changing: bool,
+}
+
+impl<'a> Inspection<'a> {
+    pub(super) fn new(plan: &'a Plan, cluster: &'a Cluster, injector: &'a Injector) -> Self {
+        let (now, timeline) = (cluster.simulation.elapsed(), &injector.timeline);
+        let (window, view) = (Window::new(now, now), timeline.view());
+        let members = numbers(view, view.members().keys());
+        let [mut recent, mut lasting] = [timeline.overlapping(window), timeline.spanning(window)];
+        for impairments in [&mut recent, &mut lasting] {
+            impairments.retain(|impairment| impairment.affects(&members));
+        }
+        let is_layout_changing = timeline.views(window).len() > 1 || view.layout().next.is_some();
+        Self { plan, cluster, injector, members, recent, lasting, is_layout_changing }
+    }
+
+    /// Returns the running members whose process, disk and memory have no fault.
+    pub(super) fn sound_members(&self) -> Vec<usize> {
+        let is_sound = |member: &usize| {
+            self.cluster.running().contains(member)
+                && !self.recent.iter().any(|one| one.affects(&[*member]) && one.fault != Fault::ClockJump)
+        };
+        self.members.iter().copied().filter(is_sound).collect()
+    }
+
+    /// Checks that a node is ready if all of its partitions have a quorum, and is not ready if it is alone.
+    pub(super) fn check_readiness(&self) -> Vec<Violation> {
+        if self.is_layout_changing {
+            return Vec::new();
+        }
+        let view = self.injector.timeline.view();
+        let check = |member: usize| {
+            let reasons = self.cluster.node(member).observer().not_ready_reasons();
+            let has_quorums = |name: &Namespace, level| {
+                let ring = view.ring_of(name).unwrap();
+                let lists = view.partitions().iter().map(|partition| numbers(view, ring.preference_list(partition)));
+                lists.collect::<BTreeSet<_>>().iter().all(|owners| {
+                    let is_enough = |group: &[usize]| is_quorum(self.plan, level, member, owners, group);
+                    has_healthy_group(&self.recent, &[member], owners, is_enough)
+                })
+            };
+
+            let symptom = if reasons.is_empty() {
+                (component(&self.lasting, member, &self.members) == [member]).then_some(Symptom::UselessNodeIsReady)
+            } else if view.namespaces().all(|(name, policy)| has_quorums(name, policy.w)) {
+                Some(Symptom::UsefulNodeIsUnready)
+            } else {
+                has_quorums(&Namespace::default(), Consistency::Quorum).then_some(Symptom::OneNamespaceMakesNodeUnready)
+            };
+            symptom.map(|symptom| symptom.with(format!("n{member} reports {reasons:?}")))
+        };
+        self.sound_members().into_iter().filter_map(check).collect()
+    }
+
+    /// Runs `doctor` on a host that reaches every node. Each finding needs a cause, and each lasting fault that takes a
+    /// node out of service needs a finding.
+    pub(super) async fn check_doctor(&self, client_number: usize) -> Vec<Violation> {
+        // Like the command, connect anew.
+        let admin = match self.cluster.builder(client_number).connect().await {
+            Ok(admin) => admin,
+            Err(_) if self.sound_members().is_empty() => return Vec::new(),
+            Err(error) => return vec![Symptom::MissingFinding.with(format!("doctor failed to connect: {error}"))],
+        };
+        let queries = join_all(self.members.iter().map(|member| self.query(&admin, *member))).await;
+        admin.close().await;
+        let mut findings = doctor::diagnose(self.injector.timeline.view(), &queries).findings;
+        findings.retain(|finding| finding.kind != Kind::SiteHoldsMajority);
+
+        let unfounded = findings.iter().filter(|finding| !self.has_cause(finding));
+        let mut violations: Vec<Violation> =
+            unfounded.map(|finding| Symptom::FalseFinding.with(format!("{finding:?}"))).collect();
+
+        for impairment in self.lasting.iter().filter(|impairment| impairment.scope != Scope::Recovery) {
+            let is_named = findings.iter().any(|finding| finding.nodes.contains(&node(impairment.node)));
+            let symptom = match (impairment.fault, impairment.fault.layer()) {
+                (Fault::LowMemory, _) | (_, Layer::Process) if !is_named => Symptom::MissingFinding,
+                (fault, Layer::Network) if fault.is_total() && findings.is_empty() => Symptom::MissingFindingAboutCut,
+                _ => continue,
+            };
+            violations.push(symptom.with(format!("{:?} at n{}: {findings:?}", impairment.fault, impairment.node)));
+        }
+        violations
+    }
+
+    async fn query(&self, admin: &Client, member: usize) -> QueryResult {
+        let (name, sent_ms) = (node(member), self.injector.wall_ms(self.cluster));
+        let mut report = match admin.examine(&name, ExamineRequest::Node).await {
+            Ok(ExamineReply::Node(report)) => Ok(*report),
+            other => Err(format!("{other:?}")),
+        };
+        let uncertainty_ms = (self.injector.wall_ms(self.cluster) - sent_ms) / 2;
+        if let Ok(report) = &mut report
+            && let Ok(ExamineReply::Jobs(jobs)) = admin.examine(&name, ExamineRequest::Jobs).await
+        {
+            report.failing_jobs = jobs;
+        }
+        QueryResult { node: name, report, at_ms: sent_ms + uncertainty_ms, uncertainty_ms, process: None }
+    }
+
+    fn has_cause(&self, finding: &Finding) -> bool {
+        let named: Vec<usize> = finding.nodes.iter().map(number).collect();
+        let has_recent = |layer| self.recent.iter().any(|one| one.fault.layer() == layer && named.contains(&one.node));
+        let history = &self.injector.timeline.impairments;
+        match finding.kind {
+            // These findings stay for up to an hour, or until the key is written.
+            Kind::MemberFlaps => history.iter().any(|one| matches!(one.fault.layer(), Layer::Network | Layer::Process)),
+            Kind::RecordsLost => named.iter().all(|node| self.injector.has_lost_data(*node)),
+            Kind::TooManySiblings => self.plan.has(Feature::Carts) || self.plan.has(Feature::Locks),
+            Kind::StorageUnhealthy if named.iter().all(|node| self.injector.has_lost_data(*node)) => true,
+            Kind::StorageUnhealthy | Kind::DiskAlmostFull => has_recent(Layer::Disk) || has_recent(Layer::Memory),
+            Kind::MemoryLow => has_recent(Layer::Memory),
+            Kind::ClockSkew => self.recent.iter().any(|one| one.fault == Fault::ClockJump),
+            Kind::MemberDown => named.iter().all(|node| {
+                let involves = |one: &&Impairment| {
+                    self.members.iter().any(|peer| one.affects(&[*node, *peer]) && !one.affects(&[*peer]))
+                };
+                self.recent.iter().any(|one| one.affects(&[*node]) || involves(one))
+            }),
+            _ => !self.recent.is_empty() || self.is_layout_changing,
+        }
+    }
+
+    /// Checks that no node has given up a record or reported one as corrupt, unless its disk has lost data.
+    pub(super) async fn check_corruption(&self) -> Vec<Violation> {
+        let mut violations = Vec::new();
+        // An intact node also counts the corrupt records that a peer sends it.
+        if !self.members.iter().any(|member| self.injector.has_lost_data(*member)) {
+            for member in self.sound_members() {
+                let corrupt = self.cluster.metric_sum(member, "dynamomini_records_damaged_total").await;
+                let details = format!("n{member} counts {corrupt} corrupt records");
+                violations.extend((corrupt > 0.0).then(|| Symptom::FalseFinding.with(details)));
+            }
+        }
+        violations
+    }
+
+    /// Checks that the nodes of the first site report a lag if another site lacks one of these acknowledged logins.
+    pub(super) async fn check_lag(&self, logins: &[String]) -> Option<Violation> {
+        let has_only_link_faults =
+            self.injector.timeline.impairments.iter().all(|one| one.fault.layer() == Layer::Network);
+        if !has_only_link_faults || !self.plan.has(Feature::Sites) || self.plan.has(Feature::OwnershipChange) {
+            return None;
+        }
+
+        let mut lag = 0.0;
+        let mut stored = BTreeSet::new();
+        for (member, engine) in self.cluster.engines() {
+            lag += self.cluster.metric_sum(member, "dynamomini_site_lag_writes").await;
+            let records = records(&engine, self.cluster.info.partitions.buckets()).await;
+            stored.extend(records.into_keys().map(|(_, key)| (self.plan.site_of(member), key)));
+        }
+        let sites: BTreeSet<usize> = self.members.iter().map(|member| self.plan.site_of(*member)).collect();
+        let missing = logins.iter().find(|login| {
+            let key = record::namespaced_key(&namespace(LOGINS), login.as_bytes());
+            sites.iter().any(|site| !stored.contains(&(*site, key.clone())))
+        })?;
+        (lag == 0.0).then(|| Symptom::WrongLag.with(format!("a site lacks {missing}, but no node reports a lag")))
+    }
+
+    /// Checks the counts of a cluster whose replicas agree. `live_keys` is the number of keys in the default namespace.
+    pub(super) async fn check_counts(&self, live_keys: usize) -> Vec<Violation> {
+        let mut violations = Vec::new();
+        for member in self.sound_members() {
+            let engine = &self.cluster.engines()[&member];
+            let status = self.cluster.node(member).observer().status().await;
+            let data = records(engine, self.cluster.info.partitions.buckets()).await.len();
+            let all = data + records(engine, [Bucket::SYSTEM].into_iter()).await.len();
+            if !(data..=all).contains(&usize::try_from(status.keys).unwrap()) || status.hints > 0 {
+                let details =
+                    format!("n{member} has {data} records, but reports {} and {} hints", status.keys, status.hints);
+                violations.push(Symptom::WrongKeyCount.with(details));
+            }
+
+            if self.plan.has(Feature::Sites) {
+                let lag = self.cluster.metric_sum(member, "dynamomini_site_lag_writes").await;
+                violations
+                    .extend((lag > 0.0).then(|| Symptom::WrongLag.with(format!("n{member} reports {lag} writes"))));
+            }
+        }
+
+        let size = self.cluster.listeners.connection(1).call("DBSIZE").await;
+        if size != Reply::Integer(live_keys.try_into().unwrap()) {
+            violations.push(Symptom::WrongKeyCount.with(format!("{live_keys} keys exist, but DBSIZE returns {size}")));
+        }
+        violations
+    }
+}

@@ -1,0 +1,282 @@
+//! Paces a round: begins the bursts, injects and heals the faults, and inspects the cluster in between.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use dynamomini::client::{Client, GetOptions};
+use dynamomini::model::record;
+use dynamomini::placement::view::ClusterView;
+use dynamomini::types::Consistency;
+use rand::RngExt;
+use rand::seq::{IndexedRandom, SliceRandom};
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::Cluster;
+use crate::ownership::checks::instability;
+use crate::replicas::{CONVERGENCE_TIMEOUT, difference_for_view, records};
+use crate::swarm::applications::{CLIENT_TIMEOUT, Round};
+use crate::swarm::change::{LEAVING_NODE, OwnershipChange};
+use crate::swarm::diagnostics::Inspection;
+use crate::swarm::faults::{Fault, Injector};
+use crate::swarm::plan::{Feature, Plan};
+use crate::swarm::resources;
+use crate::swarm::timeline::{SETTLE_TIME, Scope, numbers};
+use crate::swarm::violation::{Symptom, Violation};
+
+/// The time between the starts of two bursts while faults come and go, and while the cluster is left alone.
+const FAST: Duration = Duration::from_millis(250);
+const SLOW: Duration = Duration::from_secs(2);
+/// The number of bursts in a storm. The first two have no faults.
+const STORM_BURSTS: usize = 24;
+/// The time within which all members must be ready once the faults have ended.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
+/// The client number of the first run of `doctor`. Each run has a host of its own.
+const FIRST_DOCTOR: usize = 10;
+/// The time for which `doctor` may still report a problem that has ended.
+const FINDINGS_CLEAR_WITHIN: Duration = Duration::from_secs(60);
+/// A delay that outlasts every timeout of catching up.
+const LONG_DELAY: Duration = Duration::from_secs(65);
+
+pub(super) struct Director {
+    plan: Plan,
+    pub(super) cluster: Cluster,
+    pub(super) injector: Injector,
+    admin: Client,
+    /// The violations after which the run has continued.
+    pub(super) violations: Vec<Violation>,
+}
+
+/// One step of a cold start.
+#[derive(Debug, Clone, Copy)]
+enum ColdStep {
+    Start(usize),
+    /// The link between two nodes comes up.
+    Link(usize, usize),
+}
+
+impl Director {
+    pub(super) fn new(plan: &Plan, cluster: Cluster, admin: Client) -> Self {
+        let mut injector = Injector::new(plan, OwnershipChange::of(plan).is_some_and(OwnershipChange::loses_node));
+        injector.timeline.views.push((Duration::ZERO, ClusterView::new(cluster.info.clone()).unwrap()));
+        injector.update_links(&cluster);
+        Self { plan: plan.clone(), cluster, injector, admin, violations: Vec::new() }
+    }
+
+    /// Lets the applications run for `count` bursts without starting a fault.
+    async fn bursts(&mut self, round: &Round, count: u64, period: Duration) {
+        for _ in 0..count {
+            round.begin_burst();
+            self.wait(period).await;
+        }
+    }
+
+    /// Sleeps, ends the faults that are due, and records a new layout in the timeline.
+    async fn wait(&mut self, duration: Duration) {
+        sleep(duration).await;
+        let now = self.cluster.simulation.elapsed();
+        self.injector.end_due_faults(&mut self.cluster, now).await;
+
+        let layouts = self.cluster.running().into_iter().map(|node| self.cluster.layout_of(node).layout);
+        let newest = layouts.max_by_key(|layout| layout.version);
+        if let Some(layout) = newest.filter(|layout| layout.version > self.injector.timeline.view().version()) {
+            self.cluster.log(&format!("layout {} in stage {:?}", layout.version, layout.stage()));
+            let view = self.injector.timeline.view().becoming(self.cluster.info.with_layout(layout)).unwrap();
+            self.injector.timeline.views.push((now, view));
+        }
+    }
+
+    /// Injects overlapping faults. With `has_outage`, one or two of them last until the faults are healed.
+    pub(super) async fn storm(&mut self, round: &Round, change: Option<OwnershipChange>, has_outage: bool) {
+        if let Some(change) = change {
+            self.cluster.log(&format!("the ownership change is {change:?}"));
+            if change.adds_node() {
+                self.cluster.start_node(self.plan.nodes() + 1).await;
+            }
+        }
+        let mut rng = round.rng("storm");
+        let lasting: Vec<usize> = (0..rng.random_range(1..=2)).map(|_| rng.random_range(2..STORM_BURSTS)).collect();
+
+        for burst in 0..STORM_BURSTS {
+            round.begin_burst();
+            sleep(round.width.mul_f64(1.5 * rng.random::<f64>())).await;
+            if burst == 2 && change.is_some_and(OwnershipChange::loses_node) {
+                self.injector.lose_node(&mut self.cluster, LEAVING_NODE);
+            } else if burst >= 2 {
+                let is_lasting = has_outage && lasting.contains(&burst);
+                self.injector.step(&mut self.cluster, round.rng(&format!("burst {burst}")), is_lasting).await;
+            }
+            self.wait(FAST).await;
+        }
+    }
+
+    /// Makes one node miss some writes, stops all nodes, and erases the disk of another node. The nodes and some of their
+    /// links then come up in a random order, with random delays.
+    pub(super) async fn cold_start(&mut self, round: &Round) {
+        let mut rng = round.rng("cold start");
+        let mut nodes = self.cluster.running();
+        nodes.shuffle(&mut rng);
+        let (stale, empty) = (nodes[0], nodes[1]);
+        self.injector.begin(&mut self.cluster, Fault::Stop, stale, Duration::MAX, &mut rng).await;
+        self.bursts(round, 4, FAST).await;
+
+        // With weak durability, a power cut would lose data on a second node.
+        let is_synced = !self.plan.has(Feature::WeakDurability);
+        let stops =
+            if is_synced { &[Fault::Stop, Fault::Stop, Fault::Kill, Fault::PowerCut][..] } else { &[Fault::Stop] };
+        for node in &nodes[1..] {
+            let fault = if *node == empty { Fault::LoseDisk } else { *stops.choose(&mut rng).unwrap() };
+            self.injector.begin(&mut self.cluster, fault, *node, Duration::MAX, &mut rng).await;
+        }
+
+        let mut steps: Vec<ColdStep> = nodes.iter().copied().map(ColdStep::Start).collect();
+        for (one, other) in nodes.iter().flat_map(|one| nodes.iter().map(move |other| (*one, *other))) {
+            if one < other && rng.random_bool(if one == empty || other == empty { 0.5 } else { 0.1 }) {
+                self.injector.cut_link(&self.cluster, one, other);
+                steps.push(ColdStep::Link(one, other));
+            }
+        }
+        steps.shuffle(&mut rng);
+        // The most dangerous orders are those in which the nodes that have the missed writes start last.
+        if rng.random_bool(0.6) {
+            steps.sort_by_key(|step| matches!(step, ColdStep::Start(node) if ![stale, empty].contains(node)));
+        }
+
+        for step in steps {
+            match step {
+                ColdStep::Start(node) => self.injector.expire(node, &Scope::Node),
+                ColdStep::Link(one, other) => {
+                    self.injector.expire(one, &Scope::Links(vec![(one, other), (other, one)]))
+                }
+            }
+            self.wait(Duration::ZERO).await;
+            // A single node is no majority, and its errors would only use up the keys' histories.
+            let bursts = if self.cluster.running().len() > 1 { 3 } else { 0 };
+            self.bursts(round, bursts, FAST).await;
+            if bursts > 0 && rng.random_bool(0.2) {
+                self.wait(LONG_DELAY).await;
+                self.bursts(round, bursts, FAST).await;
+            } else {
+                self.wait(Duration::from_secs(6).mul_f64(rng.random())).await;
+            }
+        }
+    }
+
+    /// If some faults are lasting, lets the others end and the cluster settle, and then checks how it copes.
+    pub(super) async fn inspect_outage(&mut self, round: &Round, logins: &RefCell<Vec<String>>) {
+        if !self.injector.has_lasting_fault() {
+            return;
+        }
+        self.bursts(round, 7 + SETTLE_TIME.as_secs() / SLOW.as_secs(), SLOW).await;
+        self.wait(CLIENT_TIMEOUT).await;
+
+        let inspection = Inspection::new(&self.plan, &self.cluster, &self.injector);
+        let (nodes, logins) = (inspection.sound_members(), logins.borrow().clone());
+        self.violations.extend(inspection.check_readiness());
+        self.violations.extend(inspection.check_doctor(FIRST_DOCTOR + 3 * round.index).await);
+        self.violations.extend(resources::check_activity(&self.cluster, &self.cluster.running()).await);
+        self.violations.extend(inspection.check_lag(&logins).await);
+        for node in nodes {
+            self.violations.extend(resources::check_limits(&self.cluster, node).await);
+        }
+    }
+
+    /// Heals all faults, and waits until the ownership change has finished and all members are ready. The applications
+    /// then run on a cluster that has been healthy for long enough that every request must succeed.
+    pub(super) async fn recover(&mut self, round: &Round, is_requesting_change: &Cell<bool>) -> Result<(), Violation> {
+        // Requests are in flight when the faults end.
+        round.begin_burst();
+        sleep(round.width).await;
+        self.injector.heal(&mut self.cluster).await;
+        let healed = Instant::now();
+        self.bursts(round, 3, FAST).await;
+
+        while let Some(problem) = self.find_problem(is_requesting_change.get()) {
+            if healed.elapsed() > RECOVERY_TIMEOUT {
+                return Err(Symptom::NoRecovery.with(problem));
+            }
+            self.bursts(round, 1, 2 * SLOW).await;
+        }
+        // An operator stops a node that has left, or whose join was cancelled.
+        let members = self.members();
+        for node in self.cluster.running().into_iter().filter(|node| !members.contains(node)) {
+            self.injector.retire_node(&mut self.cluster, node).await;
+        }
+
+        self.wait(SETTLE_TIME / 3).await;
+        self.wait(SETTLE_TIME).await;
+        self.bursts(round, 3, FAST).await;
+        Ok(())
+    }
+
+    fn members(&self) -> Vec<usize> {
+        let view = self.injector.timeline.view();
+        numbers(view, view.members().keys())
+    }
+
+    /// Describes why the cluster has not recovered yet.
+    fn find_problem(&self, is_requesting_change: bool) -> Option<String> {
+        let (members, running) = (self.members(), self.cluster.running());
+        let others: Vec<usize> = running.iter().copied().filter(|node| !members.contains(node)).collect();
+        if is_requesting_change {
+            return Some("the ownership change has not been accepted".to_owned());
+        }
+        let unready = members.iter().filter(|member| running.contains(member)).find_map(|member| {
+            let reasons = self.cluster.node(*member).observer().not_ready_reasons();
+            (!reasons.is_empty()).then(|| format!("n{member} is not ready: {reasons:?}"))
+        });
+        unready.or_else(|| instability(&self.cluster, &others))
+    }
+
+    /// Waits until the owners of each partition hold identical records, no other node holds any, and no hints remain.
+    pub(super) async fn await_convergence(&mut self) -> Result<(), Violation> {
+        if self.injector.has_corrupt_records() {
+            self.read_everything().await;
+        }
+        let started = Instant::now();
+        while let Some(difference) = difference_for_view(&self.cluster, self.injector.timeline.view()).await {
+            if started.elapsed() > CONVERGENCE_TIMEOUT {
+                return Err(Symptom::NoRecovery.with(difference));
+            }
+            self.wait(Duration::from_secs(5)).await;
+        }
+        self.injector.forget_losses(self.cluster.simulation.elapsed());
+        self.cluster.log("the replicas agree");
+        Ok(())
+    }
+
+    /// Reads every key from all of its owners. Corruption must be detected before it is repaired, and a node scrubs its
+    /// store only once a day. Scanning the stores first evicts corrupt values from the caches.
+    async fn read_everything(&self) {
+        let mut keys = BTreeSet::new();
+        for engine in self.cluster.engines().values() {
+            let records = records(engine, self.cluster.info.partitions.buckets()).await;
+            keys.extend(records.keys().filter_map(|(_, key)| record::split_namespaced_key(key)));
+        }
+        for (namespace, key) in keys {
+            // The read of a corrupt record fails, and triggers its repair.
+            let all = GetOptions { r: Some(Consistency::All), ..GetOptions::default() };
+            drop(self.admin.in_namespace(namespace).get_with(key, all).await);
+        }
+    }
+
+    /// Checks the reports and the resources of a healthy cluster without clients.
+    pub(super) async fn inspect_healthy(&mut self, round: &Round, live_keys: usize) {
+        let nodes = self.cluster.running();
+        self.violations.extend(resources::check_activity(&self.cluster, &nodes).await);
+        for node in nodes {
+            self.violations.extend(resources::check_limits(&self.cluster, node).await);
+            self.violations.extend(resources::check_leaks(&self.cluster, node).await);
+        }
+
+        let inspection = Inspection::new(&self.plan, &self.cluster, &self.injector);
+        self.violations.extend(inspection.check_readiness());
+        // A finding about a background job or a pair of replicas remains until the next attempt.
+        if !inspection.check_doctor(FIRST_DOCTOR + 3 * round.index + 1).await.is_empty() {
+            sleep(FINDINGS_CLEAR_WITHIN).await;
+            self.violations.extend(inspection.check_doctor(FIRST_DOCTOR + 3 * round.index + 2).await);
+        }
+        self.violations.extend(inspection.check_corruption().await);
+        self.violations.extend(inspection.check_counts(live_keys).await);
+    }
+}

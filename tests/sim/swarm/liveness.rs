@@ -1,0 +1,187 @@
+//! Judges the outcome and the latency of every request in the default namespace against the timeline.
+//!
+//! A request must succeed promptly if its node and a quorum of its key's owners are healthy and reach each other. A
+//! request that cannot succeed must fail before its deadline, once its node has had time to notice.
+
+use std::time::Duration;
+
+use dynamomini::types::Namespace;
+
+use crate::linearizability::checker::{Operation, Outcome};
+use crate::linearizability::history::{History, key_name};
+use crate::listeners::COMMAND_TIMEOUT;
+use crate::ownership;
+use crate::swarm::faults::{CLIENT_HOSTS, Fault, Layer};
+use crate::swarm::plan::{Feature, Plan};
+use crate::swarm::timeline::{Impairment, Scope, Timeline, Window, component, has_healthy_group, is_quorum, numbers};
+use crate::swarm::violation::{Symptom, Violation};
+
+/// The latency from which a request counts as having waited for its deadline.
+const STALL: Duration = Duration::from_millis(COMMAND_TIMEOUT.as_secs() * 900);
+/// The error of a transaction in which the workload has queued an invalid command.
+const DISCARDED: &str = "-EXECABORT Transaction discarded because of previous errors";
+
+/// Part of the error of a native write whose condition has failed in a retry.
+const RETRY_REJECTED: &str = "the retry was rejected: the key ";
+
+/// The verdict on the requests of a run.
+#[derive(Default)]
+pub(super) struct Verdict {
+    pub(super) violations: Vec<Violation>,
+    /// The number of requests that had to succeed.
+    pub(super) judged: usize,
+}
+
+pub(super) fn check(plan: &Plan, timeline: &Timeline, history: &History) -> Verdict {
+    let operations: Vec<(usize, &Operation)> =
+        history.keys().enumerate().flat_map(|(key, all)| all.iter().map(move |operation| (key, operation))).collect();
+    let mut verdict = Verdict::default();
+    for (key, operation) in &operations {
+        // A request also depends on the other keys of its command and of its pipeline.
+        let is_companion = |other: &Operation| {
+            other.invoked < operation.completed
+                && operation.invoked < other.completed
+                && other.client == operation.client
+        };
+        let mut keys: Vec<usize> =
+            operations.iter().filter(|(_, other)| is_companion(other)).map(|(key, _)| *key).collect();
+        keys.dedup();
+        let request = Request::new(plan, timeline, operation, &keys);
+
+        let symptom = if request.has_healthy_quorum(&request.impairments) {
+            verdict.judged += 1;
+            request.has_failed().then(|| request.classify_failure())
+        } else {
+            request.judge_without_quorum()
+        };
+        let details = || format!("{}: {operation}\n  {:?}", key_name(*key), operation.outcome);
+        verdict.violations.extend(symptom.map(|symptom| symptom.with(details())));
+    }
+    verdict
+}
+
+/// A request, with the state of the cluster while it ran.
+struct Request<'a> {
+    plan: &'a Plan,
+    operation: &'a Operation,
+    window: Window,
+    /// The node that the client is connected to. An unpinned native client may use any node.
+    node: Option<usize>,
+    /// The host of a native client. Redis clients do not use the simulated network.
+    client_host: Option<usize>,
+    /// The owners of each key, in each layout that was in use.
+    owner_sets: Vec<Vec<usize>>,
+    /// The nodes that were members in all of those layouts.
+    members: Vec<usize>,
+    is_layout_changing: bool,
+    impairments: Vec<&'a Impairment>,
+}
+
+impl<'a> Request<'a> {
+    fn new(plan: &'a Plan, timeline: &'a Timeline, operation: &'a Operation, keys: &[usize]) -> Self {
+        let window = Window::new(operation.invoked.elapsed, operation.completed.elapsed);
+        let node = operation.client.split_once("@n").map(|(_, node)| node.parse().unwrap());
+        let client_host = operation.client.starts_with("native").then(|| CLIENT_HOSTS[usize::from(node.is_some())]);
+
+        let (views, namespace) = (timeline.views(window), Namespace::default());
+        let mut members = numbers(views[0], views[0].members().keys());
+        let mut owner_sets = Vec::new();
+        for view in &views {
+            members.retain(|member| view.layout().current.has(&ownership::node(*member)));
+            let copies = view.copies(&namespace).unwrap();
+            for key in keys {
+                let (_, partition) = view.place(&namespace, key_name(*key).as_bytes());
+                let sets =
+                    [view.ring(copies).unwrap().preference_list(partition), view.other_owners(copies, partition)];
+                owner_sets.extend(sets.into_iter().filter(|set| !set.is_empty()).map(|set| numbers(view, set)));
+            }
+        }
+        owner_sets.sort();
+        owner_sets.dedup();
+
+        let is_layout_changing = views.len() > 1 || views[0].layout().next.is_some();
+        // No request depends on the clocks.
+        let mut impairments = timeline.overlapping(window);
+        impairments.retain(|impairment| impairment.fault.layer() != Layer::Clock);
+        Self { plan, operation, window, node, client_host, owner_sets, members, is_layout_changing, impairments }
+    }
+
+    fn latency(&self) -> Duration {
+        self.operation.completed.elapsed - self.operation.invoked.elapsed
+    }
+
+    fn has_failed(&self) -> bool {
+        match &self.operation.outcome {
+            Outcome::Reply(_) | Outcome::Applied => self.latency() >= STALL,
+            Outcome::NotApplied(error) => !error.starts_with(DISCARDED),
+            Outcome::Indeterminate(_) => true,
+        }
+    }
+
+    fn is_quorum(&self, owners: &[usize], votes: &[usize]) -> bool {
+        is_quorum(self.plan, self.plan.level(), 1, owners, votes)
+    }
+
+    fn has_healthy_quorum(&self, impairments: &[&Impairment]) -> bool {
+        let origins: Vec<usize> = self.node.into_iter().chain(self.client_host).collect();
+        let has_quorum = |owners: &Vec<usize>| {
+            has_healthy_group(impairments, &origins, owners, |group| self.is_quorum(owners, group))
+        };
+        self.node.is_none_or(|node| self.members.contains(&node)) && self.owner_sets.iter().all(has_quorum)
+    }
+
+    /// Names the circumstances of a failure that should not have happened.
+    fn classify_failure(&self) -> Symptom {
+        let is_recent = |impairment: &&Impairment| !impairment.spans(self.window);
+        // Such an owner still responds to some gossip probes.
+        let is_degraded = |impairment: &&Impairment| {
+            !matches!(impairment.fault.layer(), Layer::Process) && impairment.fault != Fault::Isolate
+                || impairment.scope == Scope::Recovery
+        };
+        if matches!(&self.operation.outcome, Outcome::Indeterminate(error) if error.contains(RETRY_REJECTED)) {
+            Symptom::RetriedConditionIsUncertain
+        } else if self.impairments.iter().any(is_recent) {
+            Symptom::RequestFailsDuringFailover
+        } else if self.is_layout_changing {
+            Symptom::RequestFailsDuringOwnershipChange
+        } else if self.impairments.iter().any(is_degraded) {
+            Symptom::RequestFailsBesideDegradedOwner
+        } else {
+            Symptom::RequestFails
+        }
+    }
+
+    fn judge_without_quorum(&self) -> Option<Symptom> {
+        if !self.has_failed() {
+            return None;
+        }
+
+        let is_reboot = |impairment: &Impairment| {
+            (impairment.fault, &impairment.scope) == (Fault::PowerCut, &Scope::Recovery)
+                && !self.plan.has(Feature::WeakDurability)
+        };
+        let without_reboots: Vec<&Impairment> =
+            self.impairments.iter().copied().filter(|one| !is_reboot(one)).collect();
+        if self.has_healthy_quorum(&without_reboots) {
+            return Some(Symptom::RequestFailsAfterReboot);
+        }
+
+        // Only a running node can reject a request. A native client retries until its deadline by design.
+        let node = self.node.filter(|_| self.client_host.is_none() && self.latency() >= STALL)?;
+        let lasting: Vec<&Impairment> = self.impairments.iter().copied().filter(|one| one.spans(self.window)).collect();
+        let is_suspended = |one: &&Impairment| one.node == node && one.fault.layer() == Layer::Process;
+        if self.impairments.iter().any(is_suspended) || self.is_layout_changing {
+            return None;
+        }
+
+        let lacks_quorum = |votes: &[usize]| self.owner_sets.iter().all(|owners| !self.is_quorum(owners, votes));
+        if lacks_quorum(&component(&lasting, node, &self.members)) {
+            return Some(Symptom::UnreachableQuorumIsAwaited);
+        }
+        let is_full = |member: &usize| {
+            lasting.iter().any(|one| one.node == *member && matches!(one.fault, Fault::FullDisk | Fault::LowMemory))
+        };
+        let with_space: Vec<usize> = self.members.iter().copied().filter(|member| !is_full(member)).collect();
+        lacks_quorum(&with_space).then_some(Symptom::FullQuorumIsAwaited)
+    }
+}

@@ -1,0 +1,132 @@
+//! The swarm simulation (Groce et al., "Swarm Testing", ISSTA 2012). Each seed selects a random subset of features,
+//! settings and faults, and general checkers judge the run. `docs/design/simulation.md` says what they check.
+//!
+//! | Modules | Purpose |
+//! |---|---|
+//! | `plan`, `change` | The choices of a seed. |
+//! | `run`, `director`, `faults` | The course of a run. Start reading at `run`. |
+//! | `applications` | The clients, and the safety checks of their results. |
+//! | `timeline` | The simulation's own record of faults and layouts. |
+//! | `liveness`, `diagnostics`, `resources` | The other checkers. |
+//! | `violation` | The kinds of failure, and the list of known failures. |
+//! | `summary` | The totals of many runs. |
+
+mod applications;
+mod change;
+mod diagnostics;
+mod director;
+mod faults;
+mod liveness;
+mod plan;
+mod resources;
+mod run;
+mod summary;
+mod timeline;
+mod violation;
+
+use std::panic::catch_unwind;
+use std::sync::Mutex;
+use std::thread;
+
+use self::plan::Plan;
+use self::run::Report;
+use self::summary::Summary;
+use self::violation::{Symptom, Violation};
+use crate::world::{env_or, panic_message, seeds, simulate};
+
+/// The number of seeds that CI runs.
+const CI_SEEDS: u64 = 100;
+/// The number of failures that are reduced. A reduction runs its seed a few dozen times.
+const REDUCTIONS_MAX: u64 = 3;
+
+fn run(plan: &Plan) -> Report {
+    let owned = plan.clone();
+    catch_unwind(|| simulate(plan.seed, 0.1, move |simulation| run::run(owned, simulation))).unwrap_or_else(|panic| {
+        Report { violations: vec![Symptom::Panic.with(panic_message(&*panic))], ..Report::default() }
+    })
+}
+
+/// Leaves out one feature or fault after the other, for as long as `find` still returns a violation. Returns a plan from
+/// which nothing more can be left out, with its violation.
+fn reduce(mut plan: Plan, mut violation: Violation, find: impl Fn(&Plan) -> Option<Violation>) -> (Plan, Violation) {
+    loop {
+        let names = plan.names();
+        for name in &names {
+            let smaller = plan.only(|other| other != name);
+            if let Some(found) = find(&smaller) {
+                (plan, violation) = (smaller, found);
+            }
+        }
+        if plan.names() == names {
+            return (plan, violation);
+        }
+    }
+}
+
+/// Runs one plan, and prints its events and all of its violations.
+fn replay(seed: u64) {
+    let mut plan = Plan::new(seed);
+    if let Ok(only) = std::env::var("SIM_ONLY") {
+        let (selected, only) = (plan.names(), only.split_terminator(',').map(str::to_owned).collect::<Vec<_>>());
+        assert!(only.iter().all(|name| selected.contains(name)), "SIM_ONLY: seed {seed} selects only {selected:?}");
+        plan = plan.only(|name| only.iter().any(|other| other == name));
+    }
+    println!("{plan}\n{:?}", plan.setup());
+    let report = run(&plan);
+    for violation in &report.violations {
+        println!("{}{violation}", if violation.symptom.is_known() { "(known) " } else { "" });
+    }
+    println!("trace {:016x}", report.trace);
+    assert!(report.violations.iter().all(|violation| violation.symptom.is_known()), "seed {seed} failed");
+}
+
+/// Runs the seeds that `SIM_FIRST` and `SIM_SEEDS` select on all cores, or replays `SIM_SEED`.
+#[test]
+fn seeds_pass() {
+    if std::env::var_os("SIM_SEED").is_some() {
+        return replay(env_or("SIM_SEED", 0));
+    }
+
+    let pending = Mutex::new(seeds(1, CI_SEEDS));
+    let (summary, failures) = (Mutex::new(Summary::default()), Mutex::new(Vec::new()));
+    let next_seed = || pending.lock().unwrap().next();
+    let work = || {
+        while let Some(seed) = next_seed() {
+            let report = run(&Plan::new(seed));
+            summary.lock().unwrap().add(seed, &report);
+            let unknown: Vec<Violation> = report.violations.into_iter().filter(|one| !one.symptom.is_known()).collect();
+            unknown.iter().for_each(|violation| println!("seed {seed} failed: {violation}"));
+            failures.lock().unwrap().extend(unknown.into_iter().next().map(|first| (seed, first)));
+        }
+    };
+    let threads = env_or("SIM_THREADS", thread::available_parallelism().map_or(1, |cores| cores.get() as u64));
+    thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(work))));
+
+    let (summary, mut failures) = (summary.into_inner().unwrap(), failures.into_inner().unwrap());
+    println!("{summary}");
+    failures.sort_by_key(|(seed, _)| *seed);
+    for ((seed, violation), _) in failures.iter().zip(0..env_or("SIM_REDUCTIONS", REDUCTIONS_MAX)) {
+        let find = |plan: &Plan| run(plan).violations.into_iter().find(|found| found.symptom == violation.symptom);
+        let (plan, violation) = reduce(Plan::new(*seed), violation.clone(), find);
+        println!("seed {seed}, reduced: {violation}\nreplay with: {plan}\n");
+    }
+    let failed: Vec<u64> = failures.iter().map(|(seed, _)| *seed).collect();
+    assert!(failed.is_empty(), "these seeds failed: {failed:?}; replay one with SIM_SEED");
+    summary.assert_thorough();
+}
+
+#[test]
+fn runs_are_deterministic() {
+    for plan in [3, 7].map(Plan::new) {
+        assert_eq!(run(&plan), run(&plan), "{plan}");
+    }
+}
+
+#[test]
+fn reduction_keeps_only_the_causes() {
+    let plan = Plan::new(1);
+    let names = plan.names();
+    let causes = [names[1].clone(), names[names.len() - 1].clone()];
+    let find = |plan: &Plan| causes.iter().all(|cause| plan.names().contains(cause)).then(|| Symptom::Panic.with(""));
+    assert_eq!(reduce(plan, Symptom::Panic.with(""), find).0.names(), causes);
+}

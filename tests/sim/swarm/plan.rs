@@ -1,0 +1,267 @@
+//! The features, settings and faults of one run.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::Duration;
+
+use dynamomini::common::limits;
+use dynamomini::storage::Durability;
+use dynamomini::types::{ConflictPolicy, Consistency, Namespace, NamespacePolicy};
+use rand::RngExt;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+
+use crate::cluster::Setup;
+use crate::network::Conditions;
+use crate::swarm::faults::Fault;
+use crate::world::rng;
+
+/// Something that a run may use or leave out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Feature {
+    /// The cluster has four to six nodes instead of three.
+    MoreNodes,
+    Sites,
+    /// All links lose, duplicate and reorder a few packets throughout the run.
+    LossyNetwork,
+    /// The default namespace has sloppy quorums.
+    Sloppy,
+    /// The default namespace and the carts use `last-write-wins`.
+    LastWriteWins,
+    /// The default namespace uses `each-quorum` if there are sites, and `all` otherwise.
+    StrongerLevel,
+    /// Writes are acknowledged before they are synced.
+    WeakDurability,
+    ValueCache,
+    /// Nodes have room for very few individual hints.
+    FewHints,
+    /// Redis clients contend for the keys of the default namespace.
+    RedisClients,
+    /// Native clients contend for the keys of the default namespace.
+    NativeClients,
+    Expiry,
+    Transactions,
+    Scripts,
+    Carts,
+    Locks,
+    Logins,
+    PubSub,
+    Backups,
+    Namespaces,
+    LargeValues,
+    OwnershipChange,
+    /// A second round of faults begins while the nodes remove the tombstones of the first.
+    GarbageCollection,
+    /// One or two faults of the first round last long enough for every node to notice them.
+    Outage,
+    /// All nodes stop, and start again in a random order with one empty disk.
+    ColdStart,
+}
+
+/// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
+const FEATURES: [(Feature, u32); 25] = [
+    (Feature::MoreNodes, 40),
+    (Feature::Sites, 25),
+    (Feature::LossyNetwork, 40),
+    (Feature::Sloppy, 25),
+    (Feature::LastWriteWins, 40),
+    (Feature::StrongerLevel, 12),
+    (Feature::WeakDurability, 20),
+    (Feature::ValueCache, 60),
+    (Feature::FewHints, 30),
+    (Feature::RedisClients, 75),
+    (Feature::NativeClients, 60),
+    (Feature::Expiry, 60),
+    (Feature::Transactions, 50),
+    (Feature::Scripts, 50),
+    (Feature::Carts, 30),
+    (Feature::Locks, 25),
+    (Feature::Logins, 25),
+    (Feature::PubSub, 20),
+    (Feature::Backups, 25),
+    (Feature::Namespaces, 15),
+    (Feature::LargeValues, 15),
+    (Feature::OwnershipChange, 25),
+    (Feature::GarbageCollection, 8),
+    (Feature::Outage, 45),
+    (Feature::ColdStart, 8),
+];
+
+/// The namespaces of the applications that do not use the default namespace.
+pub(super) const CARTS: &str = "carts";
+pub(super) const LOGINS: &str = "logins";
+pub(super) const ARCHIVE: &str = "archive";
+/// A namespace with siblings and strict quorums, for locks, publishers and large values.
+pub(super) const SHARED: &str = "shared";
+
+pub(super) fn namespace(name: &str) -> Namespace {
+    Namespace::new(name).unwrap()
+}
+
+/// A seed, with the part of its features and faults that a run uses.
+///
+/// Each setting is drawn from its own random stream. Leaving out a feature or a fault therefore changes no other choice.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Plan {
+    pub(super) seed: u64,
+    pub(super) features: BTreeSet<Feature>,
+    pub(super) faults: BTreeSet<Fault>,
+    /// The number of nodes with [`Feature::MoreNodes`], without and with [`Feature::Sites`].
+    more_nodes: [usize; 2],
+    /// The site size of a cluster of at least five nodes.
+    large_site_size: usize,
+}
+
+impl Plan {
+    /// Returns the plan with everything that the seed selects.
+    pub(super) fn new(seed: u64) -> Self {
+        let selects = |feature: &Feature, percent| rng(seed, &format!("{feature:?}")).random_ratio(percent, 100);
+        let features = FEATURES.into_iter().filter(|(feature, percent)| selects(feature, *percent));
+        let mut plan = Self {
+            seed,
+            features: features.map(|(feature, _)| feature).collect(),
+            faults: BTreeSet::new(),
+            more_nodes: [[4, 5, 5], [4, 5, 6]].map(|choices| *choices.choose(&mut rng(seed, "nodes")).unwrap()),
+            large_site_size: rng(seed, "site size").random_range(2..=3),
+        };
+
+        // With only a few kinds of fault, each kind occurs repeatedly and overlaps with each of the others.
+        let mut rng = plan.rng("kinds of fault");
+        let count = rng.random_range(1..=6);
+        plan.faults.extend(Fault::ALL.sample(&mut rng, count));
+        plan.faults.extend([Fault::Pause, Fault::Kill, Fault::ClockJump].into_iter().filter(|_| rng.random_bool(0.2)));
+
+        // Concurrent writes are ordered by the wall clock in these cases, so a wrong clock may lose a write by design.
+        if plan.has(Feature::Carts) && plan.has(Feature::LastWriteWins) || plan.has(Feature::Logins) {
+            plan.faults.remove(&Fault::ClockJump);
+        }
+        plan
+    }
+
+    pub(super) fn has(&self, feature: Feature) -> bool {
+        self.features.contains(&feature)
+    }
+
+    pub(super) fn rng(&self, label: &str) -> StdRng {
+        rng(self.seed, label)
+    }
+
+    /// Returns the names of the features and faults.
+    pub(super) fn names(&self) -> Vec<String> {
+        let features = self.features.iter().map(|feature| format!("{feature:?}"));
+        features.chain(self.faults.iter().map(|fault| format!("{fault:?}"))).collect()
+    }
+
+    /// Returns the plan with only the features and faults whose names `keep` accepts.
+    pub(super) fn only(&self, keep: impl Fn(&str) -> bool) -> Self {
+        let mut plan = self.clone();
+        plan.features.retain(|feature| keep(&format!("{feature:?}")));
+        plan.faults.retain(|fault| keep(&format!("{fault:?}")));
+        plan
+    }
+
+    /// Returns the number of founding members.
+    pub(super) fn nodes(&self) -> usize {
+        if self.has(Feature::MoreNodes) { self.more_nodes[usize::from(self.has(Feature::Sites))] } else { 3 }
+    }
+
+    /// Returns the number of nodes in each site but the last.
+    pub(super) fn site_size(&self) -> Option<usize> {
+        self.has(Feature::Sites).then(|| match self.nodes() {
+            3 => 1,
+            4 => 2,
+            _ => self.large_site_size,
+        })
+    }
+
+    /// Returns the index of a node's site. Clients run in the first site.
+    pub(super) fn site_of(&self, host: usize) -> usize {
+        self.site_size().filter(|_| host <= 100).map_or(0, |size| (host - 1) / size)
+    }
+
+    /// Returns R and W of the default namespace.
+    pub(super) fn level(&self) -> Consistency {
+        match (self.has(Feature::StrongerLevel), self.has(Feature::Sites)) {
+            (false, _) => Consistency::Quorum,
+            (true, false) => Consistency::All,
+            (true, true) => Consistency::EACH_QUORUM,
+        }
+    }
+
+    /// Returns the conditions of a healthy link within a site.
+    pub(super) fn conditions(&self) -> Conditions {
+        let mut rng = self.rng("network conditions");
+        let latency = Duration::from_micros(rng.random_range(200..6_000));
+        let clean =
+            Conditions { latency, jitter: latency.mul_f64(rng.random_range(0.0..2.0)), ..Conditions::default() };
+        if !self.has(Feature::LossyNetwork) {
+            return clean;
+        }
+        let [loss, duplication, reordering] = [0.06, 0.03, 0.02].map(|max| rng.random_range(0.0..max));
+        Conditions { loss, duplication, reordering, ..clean }
+    }
+
+    /// Returns the latency that a link between two sites has in addition to that of [`Self::conditions`].
+    pub(super) fn distance(&self) -> Duration {
+        Duration::from_millis(self.rng("distance").random_range(0..20))
+    }
+
+    pub(super) fn setup(&self) -> Setup {
+        let weak = [Durability::Off, Durability::Interval(Duration::from_millis(100))];
+        let weak = *weak.choose(&mut self.rng("durability")).unwrap();
+        let cache_bytes = *[2_000, 1 << 20].choose(&mut self.rng("cache")).unwrap();
+        Setup {
+            nodes: self.nodes(),
+            site_size: self.site_size(),
+            strict: !self.has(Feature::Sloppy),
+            level: Some(self.level()),
+            last_write_wins: self.has(Feature::LastWriteWins),
+            durability: Some(if self.has(Feature::WeakDurability) { weak } else { Durability::EveryBatch }),
+            cache_bytes: if self.has(Feature::ValueCache) { cache_bytes } else { 0 },
+            hints_max: self.has(Feature::FewHints).then(|| self.rng("hints").random_range(0..4)),
+            reap_after: self.has(Feature::GarbageCollection).then_some(limits::REAP_AFTER_MIN),
+            namespaces: self.namespaces(),
+            survives_crash: true,
+            limits_memory: true,
+            waits_for_unreadable_disk: true,
+            ..Setup::default()
+        }
+    }
+
+    fn namespaces(&self) -> Vec<(Namespace, NamespacePolicy)> {
+        let strict = |level| NamespacePolicy { r: level, w: level, sloppy: false, ..NamespacePolicy::default() };
+        // A write at `local-quorum` survives the loss of a disk only if its site has at least two nodes.
+        let is_first_site_redundant = self.site_size().is_some_and(|size| size > 1);
+        let is_every_site_redundant = self.site_size() == Some(3) && self.nodes() == 6;
+        let local_if = |condition| if condition { Consistency::LOCAL_QUORUM } else { Consistency::Quorum };
+        let carts = NamespacePolicy {
+            sloppy: true,
+            conflict: if self.has(Feature::LastWriteWins) {
+                ConflictPolicy::LastWriteWins
+            } else {
+                ConflictPolicy::default()
+            },
+            ..strict(local_if(is_every_site_redundant && !self.has(Feature::OwnershipChange)))
+        };
+        let namespaces = [
+            (Some(Feature::Carts), CARTS, carts),
+            (Some(Feature::Logins), LOGINS, strict(local_if(is_first_site_redundant))),
+            (Some(Feature::Backups), ARCHIVE, strict(Consistency::Quorum)),
+            (None, SHARED, strict(Consistency::Quorum)),
+        ];
+        let used = namespaces.into_iter().filter(|(user, ..)| user.is_none_or(|feature| self.has(feature)));
+        used.map(|(_, name, policy)| (namespace(name), policy)).collect()
+    }
+}
+
+/// Displays the command that replays the plan.
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "SIM_SEED={} SIM_ONLY={} cargo test --test sim swarm::seeds -- --nocapture",
+            self.seed,
+            self.names().join(",")
+        )
+    }
+}

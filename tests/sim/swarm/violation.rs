@@ -1,0 +1,101 @@
+//! The ways in which a run can fail, and the list of known failures.
+
+use std::fmt;
+
+/// The kind of a violation. A failing plan is reduced for as long as it shows the same symptom.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Symptom {
+    /// An assertion failed, in a node or in a client.
+    Panic,
+
+    // Safety
+    NotLinearizable,
+    /// An application saw a result that the manual rules out.
+    WrongResult,
+
+    // Liveness
+    /// A request failed or stalled although its quorum was healthy, and nothing had changed for a while.
+    RequestFails,
+    /// Like `RequestFails`, but shortly after a fault elsewhere began or ended.
+    RequestFailsDuringFailover,
+    /// Like `RequestFails`, but while an owner that is not needed for the quorum was slow or only partly reachable.
+    RequestFailsBesideDegradedOwner,
+    /// Like `RequestFails`, but while the owners were changing.
+    RequestFailsDuringOwnershipChange,
+    /// Like `RequestFails`, but the quorum included a node that had returned from a power cut with a synced disk.
+    RequestFailsAfterReboot,
+    /// Like `RequestFails`, for a conditional write of a native client whose first attempt was slow.
+    RetriedConditionIsUncertain,
+    /// A request waited for its deadline although most owners had long been unreachable.
+    UnreachableQuorumIsAwaited,
+    /// A request waited for its deadline although most owners had long been out of memory or disk space.
+    FullQuorumIsAwaited,
+    /// The cluster did not return to full health after the faults had ended.
+    NoRecovery,
+
+    // Diagnostics
+    /// A node that can serve every namespace is not ready.
+    UsefulNodeIsUnready,
+    /// A node that can serve `quorum` is not ready, because one namespace has another level.
+    OneNamespaceMakesNodeUnready,
+    /// A node that reaches no other node is ready.
+    UselessNodeIsReady,
+    /// `doctor` or a metric reports a problem that does not exist.
+    FalseFinding,
+    /// `doctor` does not report a node that is down or out of space.
+    MissingFinding,
+    /// `doctor` reports nothing although running nodes cannot reach each other.
+    MissingFindingAboutCut,
+    WrongKeyCount,
+    WrongLag,
+
+    // Resources
+    /// A queue or a table is larger than its limit.
+    LimitExceeded,
+    /// Tasks, requests or queued bytes remain on an idle node.
+    Leak,
+    /// A node without clients keeps its CPU or its network busy.
+    BusyLoop,
+}
+
+/// The symptoms that do not fail a run, each with its cause. Remove an entry together with its fix.
+pub(super) const KNOWN_FAILURES: &[(Symptom, &str)] = &[
+    (
+        Symptom::RequestFailsDuringFailover,
+        "A command that was forwarded to an owner is not sent to another owner when the first one fails.",
+    ),
+    (Symptom::RequestFailsBesideDegradedOwner, "The same, for an owner that gossip still considers alive."),
+    (Symptom::RequestFailsDuringOwnershipChange, "Commands in flight are rejected when the layout changes."),
+    (Symptom::RequestFailsAfterReboot, "A rebooted node waits a minute for an owner that is down before it votes."),
+    (
+        Symptom::RetriedConditionIsUncertain,
+        "A retry whose condition fails cannot rule out that the first attempt applies later.",
+    ),
+    (Symptom::UnreachableQuorumIsAwaited, "Consensus is retried until the deadline even if no majority is connected."),
+    (Symptom::FullQuorumIsAwaited, "A write that does not fit is retried until the deadline."),
+    (Symptom::OneNamespaceMakesNodeUnready, "Readiness requires the quorums of every namespace."),
+    (Symptom::MissingFindingAboutCut, "`doctor` has no rule for a partition that leaves each side some peers."),
+];
+
+impl Symptom {
+    pub(super) fn is_known(self) -> bool {
+        KNOWN_FAILURES.iter().any(|(known, _)| *known == self)
+    }
+
+    pub(super) fn with(self, details: impl Into<String>) -> Violation {
+        Violation { symptom: self, details: details.into() }
+    }
+}
+
+/// A failed check.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Violation {
+    pub(super) symptom: Symptom,
+    pub(super) details: String,
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}: {}", self.symptom, self.details)
+    }
+}
