@@ -224,3 +224,33 @@ fn reading_a_corrupt_record_keeps_the_epoch() {
         assert_eq!(cluster.engines()[&1].epoch(), epoch, "a new epoch fails the concurrent reads of other keys");
     });
 }
+
+/// Node 3 misses a delete. Node 1 then loses its disk and cannot catch up, because node 2 is down. Nodes 1 and 3 can store
+/// the restored record, but no node that serves reads knows of the delete.
+#[test]
+fn restore_fails_if_its_report_could_be_wrong() {
+    simulate(6, 0.0, |simulation| async move {
+        let mut cluster = start(simulation, 3).await;
+        let client = cluster.client(1).await;
+        put_everywhere(&client, "deleted").await;
+        let backup = back_up(&client).await;
+        cluster.stop(3).await;
+        client.remove("deleted").await.unwrap();
+        cluster.stop(2).await;
+        cluster.crash(1);
+        cluster.lose_disk(1);
+        for number in [1, 3] {
+            cluster.start_node(number).await;
+        }
+        sleep(Duration::from_secs(20)).await;
+
+        let merge =
+            MergeRequest { namespace: Namespace::default(), items: backup.clone(), w: None, is_same_cluster: false };
+        let error = client.backup(0, &BackupRequest::Merge(merge)).await.unwrap_err();
+        assert!(error.to_string().contains("too few owners serve reads"), "{error}");
+
+        cluster.start_node(2).await;
+        sleep(MINUTE).await;
+        assert_eq!(restore(&client, &backup, true).await, 1);
+    });
+}

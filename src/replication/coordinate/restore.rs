@@ -120,45 +120,46 @@ pub(crate) async fn merge(
         }
     }
 
-    for (record, stored_by) in records.iter().zip(stored_by) {
+    let has_quorum = |record: &RestoredRecord, nodes: &BTreeSet<NodeId>| {
         let owners = Owners::of(&view, record.tree);
-        if !has_quorums(owners, joint_quorums(needed, owners), |owner| stored_by.contains(owner)) {
+        has_quorums(owners, joint_quorums(needed, owners), |owner| nodes.contains(owner))
+    };
+    for (record, stored_by) in records.iter().zip(stored_by) {
+        if !has_quorum(record, &stored_by) {
             return Err(quorum_error(base, Verb::Write, needed[0], stored_by, &failures, true));
         }
     }
 
-    let skipped = requested - records.len() + count_deleted(base, &records, &targets, options).await?;
-    Ok(BackupReply::Merged { skipped: u32::try_from(skipped).unwrap_or(u32::MAX) })
-}
-
-/// Returns the number of records that had a value in the backup, and have none after the merge. `targets` lists the
-/// indexes of the records that each owner was sent.
-async fn count_deleted(
-    base: &NodeHandles,
-    records: &[RestoredRecord],
-    targets: &BTreeMap<NodeId, Vec<usize>>,
-    options: CallOptions,
-) -> Result<usize, ServeError> {
-    let reads = targets.iter().map(|(node, indexes)| read_differing(base, *node, records, indexes, options));
-    let mut stored: BTreeMap<usize, Siblings> = BTreeMap::new();
-    for (index, state) in join_all(reads).await.into_iter().flatten() {
-        stored.entry(index).or_default().merge(&state);
+    // An owner that is catching up stores a record but serves no read. Too few reads could miss the key's tombstone.
+    let reads = targets.iter().map(|(node, indexes)| read_back(base, *node, &records, indexes, options));
+    let mut stored: Vec<BTreeMap<NodeId, Siblings>> = vec![BTreeMap::new(); records.len()];
+    for (node, states) in targets.keys().zip(join_all(reads).await) {
+        states.into_iter().for_each(|(index, state)| drop(stored[index].insert(*node, state)));
     }
 
     let wall_ms = base.env.wall_ms();
-    let mut deleted = 0;
-    for (index, stored) in stored {
-        let mut state = records[index].decode(base)?;
-        let had_value = state.live(wall_ms).next().is_some();
-        state.merge(&stored);
-        deleted += usize::from(had_value && state.live(wall_ms).next().is_none());
+    let mut skipped = requested - records.len();
+    for (record, stored) in records.iter().zip(stored) {
+        if !has_quorum(record, &stored.keys().copied().collect()) {
+            let text =
+                "too few owners serve reads to confirm the restored keys; restore again when the nodes are ready";
+            return Err(ServeError::Unavailable(text.to_owned()));
+        }
+        if stored.values().any(|state| !state.versions().is_empty()) {
+            let mut state = record.decode(base)?;
+            let had_value = state.live(wall_ms).next().is_some();
+            for stored in stored.values() {
+                state.merge(stored);
+            }
+            skipped += usize::from(had_value && state.live(wall_ms).next().is_none());
+        }
     }
-    Ok(deleted)
+    Ok(BackupReply::Merged { skipped: u32::try_from(skipped).unwrap_or(u32::MAX) })
 }
 
-/// Returns the records of an owner that differ from the restored records, with their indexes. A record that the owner
-/// fails to read is left out, because the records of the other owners usually show the same delete.
-async fn read_differing(
+/// Reads restored records from an owner, and returns those that it could read, with their indexes. The state is empty if
+/// the owner's record equals the restored one.
+async fn read_back(
     base: &NodeHandles,
     node: NodeId,
     records: &[RestoredRecord],
@@ -177,13 +178,17 @@ async fn read_differing(
         }
     };
 
-    let mut differing = Vec::new();
+    let (mut states, mut differing) = (Vec::new(), Vec::new());
     for (index, fetched) in indexes.iter().zip(fetch(indexes, true).await) {
         let restored = record::digest(&records[*index].record);
-        differing.extend(matches!(fetched, Ok(Fetched::Digest(digest)) if Some(digest) != restored).then_some(*index));
+        match fetched {
+            Ok(Fetched::Digest(digest)) if Some(digest) != restored => differing.push(*index),
+            Ok(_) => states.push((*index, Siblings::new())),
+            // The caller checks that enough other owners have responded.
+            Err(_) => {}
+        }
     }
 
-    let mut states = Vec::new();
     for chunk in differing.chunks(FETCH_KEYS) {
         for (index, fetched) in chunk.iter().zip(fetch(chunk, false).await) {
             if let Ok(Fetched::Record(Blob(stored))) = fetched
