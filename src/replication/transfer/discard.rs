@@ -46,7 +46,8 @@ async fn discard_all(rebalancer: &Rebalancer, catalog: &Catalog) -> Result<(), S
     let replica = &rebalancer.replica;
     let epoch = replica.epoch();
     let record_progress = |epoch: Epoch, version| rebalancer.ownership.state().discarded = Some((epoch, version));
-    // A log that has lost frames may have kept the saved progress, but not the deletions before it.
+    // A log that has lost frames may have kept the saved progress, but not the deletions before it. The startup check
+    // resets the progress then, but may not have run yet.
     let discarded = if replica.has_lost_records() {
         0
     } else {

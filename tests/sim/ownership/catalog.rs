@@ -11,6 +11,7 @@ use dynamomini::client::{Client, ClientError, PutOptions, ScanOptions};
 use dynamomini::cluster::{NamespaceSettings, TaskKind, TaskOrder};
 use dynamomini::model::record;
 use dynamomini::placement::layout::Change;
+use dynamomini::storage::{DiskFaults, Durability};
 use dynamomini::types::{Bucket, Consistency, Namespace};
 use dynamomini::wire::backup::{BackupReply, BackupRequest, MergeRequest, ReadRequest};
 use dynamomini::wire::blob::Blob;
@@ -408,4 +409,28 @@ async fn concurrent_changes(simulation: Simulation) {
 #[test]
 fn concurrent_changes_survive_faults() {
     for_each_seed(seeds(4_200, 2), |seed| simulate(seed, 0.0, concurrent_changes));
+}
+
+/// A disk that ignores syncs loses a random part of the log. In some seeds, it keeps the frame that says that a dropped
+/// namespace has been deleted, but not the deletions.
+#[test]
+fn dropped_namespace_is_deleted_again_after_lost_frames() {
+    for_each_seed(seeds(1, 4), |seed| {
+        simulate(seed, 0.0, |simulation| async move {
+            let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..durable_setup(true) };
+            let mut cluster = start_cluster_with(&simulation, setup).await;
+            let (admin, orders) = (cluster.pinned(1, 1).await, namespace("orders"));
+            admin.create_namespace(orders.clone(), None, ttl(1)).await.unwrap();
+            fill(&admin.in_namespace(orders.clone()), "dropped").await;
+
+            let disk = cluster.host(3).disk.clone();
+            disk.set_faults(DiskFaults { lying_syncs: true, ..DiskFaults::default() });
+            admin.drop_namespace(orders).await.unwrap();
+            settle(&cluster, &admin).await;
+            cluster.power_cut(3);
+            disk.set_faults(DiskFaults::default());
+            cluster.restart_node(3).await;
+            settle(&cluster, &admin).await;
+        });
+    });
 }

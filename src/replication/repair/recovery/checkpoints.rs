@@ -237,6 +237,8 @@ async fn try_assess_store(base: &Repairer, seen: &Observations, may_be_new: bool
     // an operator can remove while other owners still have the records.
     if has_lost_records {
         base.replica.delete_frontiers(epoch).await?;
+        // The lost frames may also have deleted the records of a dropped namespace.
+        base.replica.write_discarded(epoch, 0).await?;
     }
 
     // The store may lack versions whose dots this node has already assigned in this epoch. A new dot in the same epoch
