@@ -1,10 +1,12 @@
 //! Compares readiness, the findings of `doctor`, key counts and the replication lag with the timeline and the stores.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use dynamomini::client::Client;
 use dynamomini::doctor::{self, Finding, Kind, QueryResult};
 use dynamomini::model::record;
+use dynamomini::storage::Health;
 use dynamomini::types::{Bucket, Consistency, Namespace};
 use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
 use futures_util::future::join_all;
@@ -13,8 +15,10 @@ use crate::cluster::Cluster;
 use crate::ownership::node;
 use crate::replicas::records;
 use crate::resp_client::Reply;
+use crate::swarm::change::OwnershipChange;
 use crate::swarm::faults::{Fault, Injector, Layer};
 use crate::swarm::plan::{Feature, LOGINS, Plan, namespace};
+use crate::swarm::summary::{Situation, encountered};
 use crate::swarm::timeline::{Impairment, Scope, Window, component, has_healthy_group, is_quorum, number, numbers};
 use crate::swarm::violation::{Symptom, Violation};
 
@@ -45,12 +49,12 @@ impl<'a> Inspection<'a> {
     }
 
     /// Returns the running members whose process, disk and memory have no fault.
-    pub(super) fn sound_members(&self) -> Vec<usize> {
-        let is_sound = |member: &usize| {
+    pub(super) fn intact_members(&self) -> Vec<usize> {
+        let is_intact = |member: &usize| {
             self.cluster.running().contains(member)
                 && !self.recent.iter().any(|one| one.affects(&[*member]) && one.fault != Fault::ClockJump)
         };
-        self.members.iter().copied().filter(is_sound).collect()
+        self.members.iter().copied().filter(is_intact).collect()
     }
 
     /// Checks that a node is ready if all of its partitions have a quorum, and is not ready if it is alone.
@@ -79,16 +83,16 @@ impl<'a> Inspection<'a> {
             };
             symptom.map(|symptom| symptom.with(format!("n{member} reports {reasons:?}")))
         };
-        self.sound_members().into_iter().filter_map(check).collect()
+        self.intact_members().into_iter().filter_map(check).collect()
     }
 
     /// Runs `doctor` on a host that reaches every node. Each finding needs a cause, and each lasting fault that takes a
     /// node out of service needs a finding.
     pub(super) async fn check_doctor(&self, client_number: usize) -> Vec<Violation> {
-        // Like the command, connect anew.
+        // Like the command, use new connections.
         let admin = match self.cluster.builder(client_number).connect().await {
             Ok(admin) => admin,
-            Err(_) if self.sound_members().is_empty() => return Vec::new(),
+            Err(_) if self.intact_members().is_empty() => return Vec::new(),
             Err(error) => return vec![Symptom::MissingFinding.with(format!("doctor failed to connect: {error}"))],
         };
         let queries = join_all(self.members.iter().map(|member| self.query(&admin, *member))).await;
@@ -103,13 +107,19 @@ impl<'a> Inspection<'a> {
         for impairment in self.lasting.iter().filter(|impairment| impairment.scope != Scope::Recovery) {
             let is_named = findings.iter().any(|finding| finding.nodes.contains(&node(impairment.node)));
             let symptom = match (impairment.fault, impairment.fault.layer()) {
-                (Fault::LowMemory, _) | (_, Layer::Process) if !is_named => Symptom::MissingFinding,
+                (Fault::LowMemory | Fault::Isolate, _) | (_, Layer::Process) if !is_named => Symptom::MissingFinding,
+                // A node notices a full disk only when a file has to grow.
+                (Fault::FullDisk, _) if !is_named && self.is_read_only(impairment.node) => Symptom::MissingFinding,
                 (fault, Layer::Network) if fault.is_total() && findings.is_empty() => Symptom::MissingFindingAboutCut,
                 _ => continue,
             };
             violations.push(symptom.with(format!("{:?} at n{}: {findings:?}", impairment.fault, impairment.node)));
         }
         violations
+    }
+
+    fn is_read_only(&self, node: usize) -> bool {
+        self.cluster.engines().get(&node).is_some_and(|engine| matches!(engine.health(), Health::ReadOnly { .. }))
     }
 
     async fn query(&self, admin: &Client, member: usize) -> QueryResult {
@@ -146,7 +156,16 @@ impl<'a> Inspection<'a> {
                 };
                 self.recent.iter().any(|one| one.affects(&[*node]) || involves(one))
             }),
-            _ => !self.recent.is_empty() || self.is_layout_changing,
+            Kind::SettingsDiffer => OwnershipChange::of(self.plan) == Some(OwnershipChange::AddCopies),
+            Kind::NoQuorum
+            | Kind::AddressUnreachable
+            | Kind::QueryFailed
+            | Kind::NotReady
+            | Kind::PortBlocked
+            | Kind::ReplicasDiffer
+            | Kind::TombstonesBlocked
+            | Kind::JobFailing => !self.recent.is_empty() || self.is_layout_changing,
+            _ => false,
         }
     }
 
@@ -155,7 +174,7 @@ impl<'a> Inspection<'a> {
         let mut violations = Vec::new();
         // An intact node also counts the corrupt records that a peer sends it.
         if !self.members.iter().any(|member| self.injector.has_lost_data(*member)) {
-            for member in self.sound_members() {
+            for member in self.intact_members() {
                 let corrupt = self.cluster.metric_sum(member, "dynamomini_records_damaged_total").await;
                 let details = format!("n{member} counts {corrupt} corrupt records");
                 violations.extend((corrupt > 0.0).then(|| Symptom::FalseFinding.with(details)));
@@ -164,11 +183,15 @@ impl<'a> Inspection<'a> {
         violations
     }
 
-    /// Checks that the nodes of the first site report a lag if another site lacks one of these acknowledged logins.
+    /// Checks that some node reports a lag if another site lacks one of these acknowledged logins.
     pub(super) async fn check_lag(&self, logins: &[String]) -> Option<Violation> {
-        let has_only_link_faults =
-            self.injector.timeline.impairments.iter().all(|one| one.fault.layer() == Layer::Network);
-        if !has_only_link_faults || !self.plan.has(Feature::Sites) || self.plan.has(Feature::OwnershipChange) {
+        // A restart or a failed write can lose the record of what a site has yet to receive.
+        let is_harmless = |one: &Impairment| {
+            matches!(one.fault.layer(), Layer::Network | Layer::Clock)
+                || matches!(one.fault, Fault::Pause | Fault::Stall | Fault::SlowDisk) && one.end != Duration::MAX
+        };
+        let has_sites = self.plan.has(Feature::Sites) && !self.plan.has(Feature::OwnershipChange);
+        if !has_sites || !self.injector.timeline.impairments.iter().all(is_harmless) {
             return None;
         }
 
@@ -184,13 +207,14 @@ impl<'a> Inspection<'a> {
             let key = record::namespaced_key(&namespace(LOGINS), login.as_bytes());
             sites.iter().any(|site| !stored.contains(&(*site, key.clone())))
         })?;
+        encountered(Situation::SiteLacksWrite);
         (lag == 0.0).then(|| Symptom::WrongLag.with(format!("a site lacks {missing}, but no node reports a lag")))
     }
 
     /// Checks the counts of a cluster whose replicas agree. `live_keys` is the number of keys in the default namespace.
     pub(super) async fn check_counts(&self, live_keys: usize) -> Vec<Violation> {
         let mut violations = Vec::new();
-        for member in self.sound_members() {
+        for member in self.intact_members() {
             let engine = &self.cluster.engines()[&member];
             let status = self.cluster.node(member).observer().status().await;
             let data = records(engine, self.cluster.info.partitions.buckets()).await.len();

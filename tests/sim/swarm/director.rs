@@ -27,8 +27,8 @@ use crate::swarm::violation::{Symptom, Violation};
 /// The time between the starts of two bursts while faults come and go, and while the cluster is left alone.
 const FAST: Duration = Duration::from_millis(250);
 const SLOW: Duration = Duration::from_secs(2);
-/// The number of bursts in a storm. The first two have no faults.
-const STORM_BURSTS: usize = 24;
+/// The number of bursts in which faults begin. The first two have no faults.
+const FAULTY_BURSTS: usize = 24;
 /// The time within which all members must be ready once the faults have ended.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 /// The client number of the first run of `doctor`. Each run has a host of its own.
@@ -87,7 +87,7 @@ impl Director {
     }
 
     /// Injects overlapping faults. With `has_outage`, one or two of them last until the faults are healed.
-    pub(super) async fn storm(&mut self, round: &Round, change: Option<OwnershipChange>, has_outage: bool) {
+    pub(super) async fn inject_faults(&mut self, round: &Round, change: Option<OwnershipChange>, has_outage: bool) {
         if let Some(change) = change {
             self.cluster.log(&format!("the ownership change is {change:?}"));
             if change.adds_node() {
@@ -95,9 +95,9 @@ impl Director {
             }
         }
         let mut rng = round.rng("storm");
-        let lasting: Vec<usize> = (0..rng.random_range(1..=2)).map(|_| rng.random_range(2..STORM_BURSTS)).collect();
+        let lasting: Vec<usize> = (0..rng.random_range(1..=2)).map(|_| rng.random_range(2..FAULTY_BURSTS)).collect();
 
-        for burst in 0..STORM_BURSTS {
+        for burst in 0..FAULTY_BURSTS {
             round.begin_burst();
             sleep(round.width.mul_f64(1.5 * rng.random::<f64>())).await;
             if burst == 2 && change.is_some_and(OwnershipChange::loses_node) {
@@ -171,7 +171,7 @@ impl Director {
         self.wait(CLIENT_TIMEOUT).await;
 
         let inspection = Inspection::new(&self.plan, &self.cluster, &self.injector);
-        let (nodes, logins) = (inspection.sound_members(), logins.borrow().clone());
+        let (nodes, logins) = (inspection.intact_members(), logins.borrow().clone());
         self.violations.extend(inspection.check_readiness());
         self.violations.extend(inspection.check_doctor(FIRST_DOCTOR + 3 * round.index).await);
         self.violations.extend(resources::check_activity(&self.cluster, &self.cluster.running()).await);
@@ -230,7 +230,8 @@ impl Director {
 
     /// Waits until the owners of each partition hold identical records, no other node holds any, and no hints remain.
     pub(super) async fn await_convergence(&mut self) -> Result<(), Violation> {
-        if self.injector.has_corrupt_records() {
+        let has_corrupt_records = self.injector.has_corrupt_records();
+        if has_corrupt_records {
             self.read_everything().await;
         }
         let started = Instant::now();
@@ -242,6 +243,9 @@ impl Director {
         }
         self.injector.forget_losses(self.cluster.simulation.elapsed());
         self.cluster.log("the replicas agree");
+        if has_corrupt_records {
+            self.wait(SETTLE_TIME).await;
+        }
         Ok(())
     }
 
@@ -269,11 +273,12 @@ impl Director {
             self.violations.extend(resources::check_leaks(&self.cluster, node).await);
         }
 
-        let inspection = Inspection::new(&self.plan, &self.cluster, &self.injector);
+        let mut inspection = Inspection::new(&self.plan, &self.cluster, &self.injector);
         self.violations.extend(inspection.check_readiness());
         // A finding about a background job or a pair of replicas remains until the next attempt.
         if !inspection.check_doctor(FIRST_DOCTOR + 3 * round.index + 1).await.is_empty() {
             sleep(FINDINGS_CLEAR_WITHIN).await;
+            inspection = Inspection::new(&self.plan, &self.cluster, &self.injector);
             self.violations.extend(inspection.check_doctor(FIRST_DOCTOR + 3 * round.index + 2).await);
         }
         self.violations.extend(inspection.check_corruption().await);

@@ -126,7 +126,7 @@ impl Fault {
 
     /// Checks whether the fault leaves an intact but outdated disk. A node can detect that its disk is outdated only by
     /// asking its peers, so the peers must stay up and reachable until the node has asked them.
-    fn needs_witnesses(self) -> bool {
+    fn leaves_stale_disk(self) -> bool {
         matches!(self, Self::RollBack | Self::LyingSyncs)
     }
 }
@@ -186,7 +186,7 @@ impl Injector {
             return;
         }
 
-        let is_lasting = is_lasting && !fault.needs_witnesses();
+        let is_lasting = is_lasting && !fault.leaves_stale_disk();
         let until = if is_lasting { Duration::MAX } else { cluster.simulation.elapsed() + duration };
         // Nodes hold similar amounts of data, so they tend to run out of space together.
         let hits_all = matches!(fault, Fault::FullDisk | Fault::LowMemory) && rng.random_bool(0.3);
@@ -221,10 +221,10 @@ impl Injector {
             return false;
         }
         match &self.loss {
-            Some(loss) if loss.fault.needs_witnesses() => fault == Fault::ClockJump,
+            Some(loss) if loss.fault.leaves_stale_disk() => fault == Fault::ClockJump,
             _ if !self.loses_data(fault) => true,
-            Some(loss) => loss.node == node && !fault.needs_witnesses(),
-            None => !self.loses_node && (self.active.is_empty() || !fault.needs_witnesses()),
+            Some(loss) => loss.node == node && !fault.leaves_stale_disk(),
+            None => !self.loses_node && (self.active.is_empty() || !fault.leaves_stale_disk()),
         }
     }
 
@@ -408,7 +408,7 @@ impl Injector {
         self.update_links(cluster);
 
         let needs_start =
-            (fault.layer() == Layer::Process || fault.needs_witnesses()) && !cluster.running().contains(&node);
+            (fault.layer() == Layer::Process || fault.leaves_stale_disk()) && !cluster.running().contains(&node);
         if needs_start && let Err(error) = cluster.try_restart_node(node).await {
             let has_disk_fault =
                 self.active.iter().any(|other| other.node == node && other.fault.layer() == Layer::Disk);

@@ -24,18 +24,18 @@ const DISCARDED: &str = "-EXECABORT Transaction discarded because of previous er
 /// Part of the error of a native write whose condition has failed in a retry.
 const RETRY_REJECTED: &str = "the retry was rejected: the key ";
 
-/// The verdict on the requests of a run.
+/// The result of checking the requests of a run.
 #[derive(Default)]
-pub(super) struct Verdict {
+pub(super) struct Judgement {
     pub(super) violations: Vec<Violation>,
-    /// The number of requests that had to succeed.
+    /// The number of requests whose failure would have failed the run.
     pub(super) judged: usize,
 }
 
-pub(super) fn check(plan: &Plan, timeline: &Timeline, history: &History) -> Verdict {
+pub(super) fn check(plan: &Plan, timeline: &Timeline, history: &History) -> Judgement {
     let operations: Vec<(usize, &Operation)> =
         history.keys().enumerate().flat_map(|(key, all)| all.iter().map(move |operation| (key, operation))).collect();
-    let mut verdict = Verdict::default();
+    let mut judgement = Judgement::default();
     for (key, operation) in &operations {
         // A request also depends on the other keys of its command and of its pipeline.
         let is_companion = |other: &Operation| {
@@ -49,15 +49,16 @@ pub(super) fn check(plan: &Plan, timeline: &Timeline, history: &History) -> Verd
         let request = Request::new(plan, timeline, operation, &keys);
 
         let symptom = if request.has_healthy_quorum(&request.impairments) {
-            verdict.judged += 1;
-            request.has_failed().then(|| request.classify_failure())
+            let symptom = request.symptom_of_failure();
+            judgement.judged += usize::from(!symptom.is_known());
+            request.has_failed().then_some(symptom)
         } else {
             request.judge_without_quorum()
         };
         let details = || format!("{}: {operation}\n  {:?}", key_name(*key), operation.outcome);
-        verdict.violations.extend(symptom.map(|symptom| symptom.with(details())));
+        judgement.violations.extend(symptom.map(|symptom| symptom.with(details())));
     }
-    verdict
+    judgement
 }
 
 /// A request, with the state of the cluster while it ran.
@@ -130,21 +131,24 @@ impl<'a> Request<'a> {
         self.node.is_none_or(|node| self.members.contains(&node)) && self.owner_sets.iter().all(has_quorum)
     }
 
-    /// Names the circumstances of a failure that should not have happened.
-    fn classify_failure(&self) -> Symptom {
-        let is_recent = |impairment: &&Impairment| !impairment.spans(self.window);
-        // Such an owner still responds to some gossip probes.
-        let is_degraded = |impairment: &&Impairment| {
-            !matches!(impairment.fault.layer(), Layer::Process) && impairment.fault != Fault::Isolate
-                || impairment.scope == Scope::Recovery
+    /// Returns the symptom that a failure of this request would be, given that its quorum is healthy.
+    fn symptom_of_failure(&self) -> Symptom {
+        let hosts: Vec<usize> = self.owner_sets.concat().into_iter().chain(self.node).chain(self.client_host).collect();
+        let nearby: Vec<&Impairment> = self.impairments.iter().copied().filter(|one| one.affects(&hosts)).collect();
+        // Unlike a node that is down or isolated, such an owner still responds to some gossip probes.
+        let is_degraded = |one: &&Impairment| {
+            one.scope == Scope::Recovery || one.fault.layer() != Layer::Process && one.fault != Fault::Isolate
         };
-        if matches!(&self.operation.outcome, Outcome::Indeterminate(error) if error.contains(RETRY_REJECTED)) {
+        let is_rejected_retry =
+            matches!(&self.operation.outcome, Outcome::Indeterminate(error) if error.contains(RETRY_REJECTED));
+
+        if is_rejected_retry && (self.plan.has(Feature::LossyNetwork) || !self.impairments.is_empty()) {
             Symptom::RetriedConditionIsUncertain
-        } else if self.impairments.iter().any(is_recent) {
+        } else if nearby.iter().any(|one| !one.spans(self.window)) {
             Symptom::RequestFailsDuringFailover
         } else if self.is_layout_changing {
             Symptom::RequestFailsDuringOwnershipChange
-        } else if self.impairments.iter().any(is_degraded) {
+        } else if nearby.iter().any(is_degraded) {
             Symptom::RequestFailsBesideDegradedOwner
         } else {
             Symptom::RequestFails
@@ -163,7 +167,8 @@ impl<'a> Request<'a> {
         let without_reboots: Vec<&Impairment> =
             self.impairments.iter().copied().filter(|one| !is_reboot(one)).collect();
         if self.has_healthy_quorum(&without_reboots) {
-            return Some(Symptom::RequestFailsAfterReboot);
+            let has_other_fault = !without_reboots.is_empty();
+            return Some(if has_other_fault { Symptom::RequestFailsAfterReboot } else { Symptom::RequestFails });
         }
 
         // Only a running node can reject a request. A native client retries until its deadline by design.

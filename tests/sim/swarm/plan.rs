@@ -91,6 +91,8 @@ const FEATURES: [(Feature, u32); 25] = [
 pub(super) const CARTS: &str = "carts";
 pub(super) const LOGINS: &str = "logins";
 pub(super) const ARCHIVE: &str = "archive";
+/// An empty namespace into which the backup of the archive is restored.
+pub(super) const COPY: &str = "copy";
 /// A namespace with siblings and strict quorums, for locks, publishers and large values.
 pub(super) const SHARED: &str = "shared";
 
@@ -232,8 +234,12 @@ impl Plan {
         let strict = |level| NamespacePolicy { r: level, w: level, sloppy: false, ..NamespacePolicy::default() };
         // A write at `local-quorum` survives the loss of a disk only if its site has at least two nodes.
         let is_first_site_redundant = self.site_size().is_some_and(|size| size > 1);
-        let is_every_site_redundant = self.site_size() == Some(3) && self.nodes() == 6;
+        let is_every_site_redundant = self.site_size().is_some_and(|size| size > 1 && self.nodes() % size != 1);
         let local_if = |condition| if condition { Consistency::LOCAL_QUORUM } else { Consistency::Quorum };
+        let cart_levels = [
+            local_if(is_every_site_redundant && !self.has(Feature::OwnershipChange)),
+            if self.has(Feature::Sites) { Consistency::EACH_QUORUM } else { Consistency::Quorum },
+        ];
         let carts = NamespacePolicy {
             sloppy: true,
             conflict: if self.has(Feature::LastWriteWins) {
@@ -241,12 +247,13 @@ impl Plan {
             } else {
                 ConflictPolicy::default()
             },
-            ..strict(local_if(is_every_site_redundant && !self.has(Feature::OwnershipChange)))
+            ..strict(cart_levels[usize::from(self.rng("cart level").random_bool(0.3))])
         };
         let namespaces = [
             (Some(Feature::Carts), CARTS, carts),
             (Some(Feature::Logins), LOGINS, strict(local_if(is_first_site_redundant))),
             (Some(Feature::Backups), ARCHIVE, strict(Consistency::Quorum)),
+            (Some(Feature::Backups), COPY, strict(Consistency::Quorum)),
             (None, SHARED, strict(Consistency::Quorum)),
         ];
         let used = namespaces.into_iter().filter(|(user, ..)| user.is_none_or(|feature| self.has(feature)));

@@ -41,6 +41,10 @@ pub(super) async fn check_limits(cluster: &Cluster, node: usize) -> Vec<Violatio
     if cached > setup.cache_bytes as f64 {
         excesses.push(format!("{cached} cached bytes, of {}", setup.cache_bytes));
     }
+    for hints in observer.status().await.hints_for {
+        let max = setup.hints_max.filter(|max| hints.count > *max);
+        excesses.extend(max.map(|max| format!("{} hints for {}, of {max}", hints.count, hints.name)));
+    }
     excesses.into_iter().map(|excess| Symptom::LimitExceeded.with(format!("n{node} has {excess}"))).collect()
 }
 

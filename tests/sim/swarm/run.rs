@@ -15,14 +15,16 @@ use rand::RngExt;
 
 use crate::cluster::Cluster;
 use crate::linearizability::history::Tally;
+use crate::linearizability::model::Command;
 use crate::swarm::applications::logins::Logins;
 use crate::swarm::applications::registers::{self, Registers};
-use crate::swarm::applications::{self, Aftermath, Application, Round};
+use crate::swarm::applications::{self, Application, Round, RoundResult};
 use crate::swarm::change::OwnershipChange;
 use crate::swarm::director::Director;
 use crate::swarm::faults::{CLIENT_HOSTS, Fault};
 use crate::swarm::liveness;
 use crate::swarm::plan::{Feature, Plan};
+use crate::swarm::summary::{SITUATIONS, Situation};
 use crate::swarm::violation::{Symptom, Violation};
 use crate::world::Simulation;
 
@@ -47,8 +49,12 @@ pub(super) struct Report {
     /// The first violation of each symptom.
     pub(super) violations: Vec<Violation>,
     /// The outcomes of the requests in the default namespace.
-    pub(super) requests: Tally,
-    /// The number of those requests that the liveness checker required to succeed.
+    pub(super) reads: Tally,
+    pub(super) writes: Tally,
+    /// The outcomes of the transactions and scripts, which are also counted in `reads` or `writes`.
+    pub(super) atomic: Tally,
+    pub(super) situations: BTreeSet<Situation>,
+    /// The number of requests whose failure would have failed the run.
     pub(super) judged: usize,
     pub(super) faults: Vec<Fault>,
     pub(super) branches: Vec<(Branch, u64)>,
@@ -101,7 +107,10 @@ pub(super) async fn run(plan: Plan, simulation: Simulation) -> Report {
     let mut symptoms = BTreeSet::new();
     Report {
         violations: all.filter(|violation| symptoms.insert(violation.symptom)).collect(),
-        requests: history.tally(|_| true),
+        reads: history.tally(Command::is_read),
+        writes: history.tally(|command| !command.is_read()),
+        atomic: history.tally(|command| matches!(command, Command::Atomic { .. })),
+        situations: SITUATIONS.take(),
         judged: liveness.judged,
         faults: injector.timeline.impairments.iter().map(|impairment| impairment.fault).collect(),
         branches: coverage::take(),
@@ -127,8 +136,8 @@ impl Run {
 
         let faults = async {
             match kind {
-                RoundKind::First => director.storm(round, change, plan.has(Feature::Outage)).await,
-                RoundKind::GarbageCollection => director.storm(round, None, false).await,
+                RoundKind::First => director.inject_faults(round, change, plan.has(Feature::Outage)).await,
+                RoundKind::GarbageCollection => director.inject_faults(round, None, false).await,
                 RoundKind::ColdStart => director.cold_start(round).await,
             }
             director.inspect_outage(round, &acknowledged_logins).await;
@@ -151,9 +160,9 @@ impl Run {
 
         director.await_convergence().await?;
         let has_lost_data = (1..=plan.nodes() + 1).any(|node| director.injector.has_lost_data(node));
-        let aftermath = Aftermath { wall_ms: director.injector.wall_ms(&director.cluster), has_lost_data };
+        let outcome = RoundResult { wall_ms: director.injector.wall_ms(&director.cluster), has_lost_data };
         for application in applications {
-            application.verify(round, aftermath).await?;
+            application.verify(round, outcome).await?;
         }
         director.inspect_healthy(round, self.registers.live_keys()).await;
         Ok(())

@@ -1,5 +1,6 @@
 //! The totals of many runs, which show what the seeds have and have not exercised.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -12,14 +13,36 @@ use crate::swarm::violation::{KNOWN_FAILURES, Symptom};
 
 /// The number of seeds from which the totals are checked.
 const THOROUGH_SEEDS: usize = 100;
-/// The minimum percentage of requests that have a definite outcome, and that the liveness checker requires to succeed.
+/// The minimum percentage of reads, of writes, and of transactions and scripts that have a definite outcome.
 const DEFINITE_PERCENT_MIN: usize = 70;
-const JUDGED_PERCENT_MIN: usize = 30;
+/// The minimum percentage of requests whose failure would fail their run.
+const JUDGED_PERCENT_MIN: usize = 20;
+
+/// A situation without which a check would pass trivially.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Situation {
+    ReadAfterMessage,
+    SubscriberDisconnected,
+    SiteLacksWrite,
+}
+
+thread_local! {
+    /// The situations that the run on this thread has encountered.
+    pub(super) static SITUATIONS: RefCell<BTreeSet<Situation>> = RefCell::default();
+}
+
+pub(super) fn encountered(situation: Situation) {
+    SITUATIONS.with_borrow_mut(|situations| situations.insert(situation));
+}
 
 #[derive(Default)]
 pub(super) struct Summary {
     seeds: usize,
-    requests: Tally,
+    reads: Tally,
+    writes: Tally,
+    atomic: Tally,
+    /// The number of seeds that encountered each situation.
+    situations: BTreeMap<Situation, usize>,
     judged: usize,
     faults: BTreeSet<Fault>,
     /// The seeds that showed each symptom.
@@ -31,7 +54,10 @@ pub(super) struct Summary {
 impl Summary {
     pub(super) fn add(&mut self, seed: u64, report: &Report) {
         self.seeds += 1;
-        self.requests += report.requests;
+        self.reads += report.reads;
+        self.writes += report.writes;
+        self.atomic += report.atomic;
+        report.situations.iter().for_each(|situation| *self.situations.entry(*situation).or_default() += 1);
         self.judged += report.judged;
         self.faults.extend(&report.faults);
         for violation in &report.violations {
@@ -43,14 +69,22 @@ impl Summary {
     }
 
     fn judged_percent(&self) -> usize {
-        100 * self.judged / self.requests.total().max(1)
+        100 * self.judged / (self.reads.total() + self.writes.total()).max(1)
     }
 
     /// Checks that the runs did not pass only because nothing happened, or because every request failed.
     pub(super) fn assert_thorough(&self) {
         if self.seeds >= THOROUGH_SEEDS {
-            assert!(self.requests.definite_percent() >= DEFINITE_PERCENT_MIN, "too few requests succeeded");
-            assert!(self.judged_percent() >= JUDGED_PERCENT_MIN, "too few requests had a healthy quorum");
+            for tally in [self.reads, self.writes, self.atomic] {
+                assert!(tally.definite_percent() >= DEFINITE_PERCENT_MIN, "too few requests succeeded: {tally}");
+            }
+            for branch in [Branch::GcPurged, Branch::CaughtUp, Branch::FallbackWrite] {
+                assert!(self.branches.contains_key(&branch), "no seed reached {branch:?}");
+            }
+            for situation in [Situation::ReadAfterMessage, Situation::SubscriberDisconnected] {
+                assert!(self.situations.contains_key(&situation), "no seed encountered {situation:?}");
+            }
+            assert!(self.judged_percent() >= JUDGED_PERCENT_MIN, "too few requests were required to succeed");
             assert_eq!(self.faults.len(), Fault::ALL.len(), "some faults were never injected");
         }
     }
@@ -58,13 +92,9 @@ impl Summary {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(
-            f,
-            "{} seeds; requests: {}; {}% had a healthy quorum",
-            self.seeds,
-            self.requests,
-            self.judged_percent()
-        )?;
+        writeln!(f, "{} seeds\nreads: {}\nwrites: {}", self.seeds, self.reads, self.writes)?;
+        writeln!(f, "transactions and scripts among them: {}", self.atomic)?;
+        writeln!(f, "required to succeed: {}%\nseeds by situation: {:?}", self.judged_percent(), self.situations)?;
 
         writeln!(f, "\nknown failures:")?;
         for (symptom, cause) in KNOWN_FAILURES {

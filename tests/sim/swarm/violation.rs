@@ -16,7 +16,7 @@ pub(super) enum Symptom {
     // Liveness
     /// A request failed or stalled although its quorum was healthy, and nothing had changed for a while.
     RequestFails,
-    /// Like `RequestFails`, but shortly after a fault elsewhere began or ended.
+    /// Like `RequestFails`, but shortly after a fault of another owner began or ended.
     RequestFailsDuringFailover,
     /// Like `RequestFails`, but while an owner that is not needed for the quorum was slow or only partly reachable.
     RequestFailsBesideDegradedOwner,
@@ -62,7 +62,7 @@ pub(super) enum Symptom {
 pub(super) const KNOWN_FAILURES: &[(Symptom, &str)] = &[
     (
         Symptom::RequestFailsDuringFailover,
-        "A command that was forwarded to an owner is not sent to another owner when the first one fails.",
+        "A request waits for the owner that it was sent or forwarded to, even if that owner has failed.",
     ),
     (Symptom::RequestFailsBesideDegradedOwner, "The same, for an owner that gossip still considers alive."),
     (Symptom::RequestFailsDuringOwnershipChange, "Commands in flight are rejected when the layout changes."),

@@ -1,23 +1,25 @@
 //! An administrator backs up a namespace whose keys are then changed, and restores the backup in every round. The backup
-//! must be complete, and the namespace must match the report of each restore.
+//! must be complete, and the namespace must match the report of each restore. The backup is also restored into an empty
+//! namespace, which must then have every saved value.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use dynamomini::client::{Client, ClientError, GetOptions, PutOptions};
+use dynamomini::model::record;
 use dynamomini::wire::backup::{BackupReply, BackupRequest, MergeRequest, RecordsPageRequest};
 use dynamomini::wire::blob::Blob;
 use dynamomini::wire::rpc::Fetched;
 use rand::RngExt;
 
-use crate::swarm::applications::{Aftermath, Application, Round, Verdict, ensure};
-use crate::swarm::plan::{ARCHIVE, namespace};
+use crate::swarm::applications::{Application, Round, RoundResult, Verdict, ensure};
+use crate::swarm::plan::{ARCHIVE, COPY, namespace};
 use crate::swarm::violation::Violation;
 
 const KEYS: usize = 6;
 const SAVED: &str = "saved";
 
-/// What happened to a key after the backup.
+/// The change that a key got after the backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fate {
     Unchanged,
@@ -68,6 +70,23 @@ impl Backups {
             };
             round.retry("change a key", change).await?;
         }
+
+        // The checksum of a record covers its namespace.
+        let view = client.view();
+        let to_copy = |(key, saved): &(Blob, Blob)| {
+            let [from, to] = [ARCHIVE, COPY].map(|name| record::namespaced_key(&namespace(name), &key.0));
+            (
+                key.clone(),
+                Blob(record::encode(view.hash(), &to, &record::decode(view.hash(), &from, &saved.0).unwrap())),
+            )
+        };
+        let items = self.backup.iter().map(to_copy).collect();
+        let merge =
+            BackupRequest::Merge(MergeRequest { namespace: namespace(COPY), items, w: None, is_same_cluster: false });
+        let reply = round.retry("restore a copy", async || client.backup(0, &merge).await).await?;
+        ensure(reply == BackupReply::Merged { skipped: 0 }, || {
+            format!("a restore into an empty namespace returned {reply:?}")
+        })?;
         Ok(())
     }
 }
@@ -113,13 +132,18 @@ impl Application for Backups {
         })
     }
 
-    fn verify<'a>(&'a mut self, round: &'a Round, _: Aftermath) -> Verdict<'a> {
+    fn verify<'a>(&'a mut self, round: &'a Round, _: RoundResult) -> Verdict<'a> {
         Box::pin(async move {
             let mut missing = 0;
             for (key, fate) in &self.fates {
                 let strict = || GetOptions { strict: true, ..GetOptions::default() };
                 let found =
                     round.retry("read a key", async || self.client.get_with(key.clone(), strict()).await).await?;
+                let copies = self.client.in_namespace(namespace(COPY));
+                let copy = round.retry("read a copy", async || copies.get_with(key.clone(), strict()).await).await?;
+                let is_restored = copy.siblings.iter().any(|sibling| sibling.value == SAVED);
+                ensure(is_restored, || format!("the copy of {key} was not restored: {copy:?}"))?;
+
                 let values: Vec<Bytes> = found.siblings.into_iter().map(|sibling| sibling.value).collect();
                 missing += usize::from(values.is_empty());
                 let is_right = match fate {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use dynamomini::client::{Client, Found, GetOptions, SetOptions};
 use rand::RngExt;
 
-use crate::swarm::applications::{Aftermath, Application, CLIENT_TIMEOUT, Round, Verdict, ensure};
+use crate::swarm::applications::{Application, CLIENT_TIMEOUT, Round, RoundResult, Verdict, ensure};
 use crate::swarm::plan::{SHARED, namespace};
 use crate::swarm::violation::Violation;
 
@@ -70,7 +70,7 @@ impl Application for LargeValues {
         })
     }
 
-    fn verify<'a>(&'a mut self, round: &'a Round, _: Aftermath) -> Verdict<'a> {
+    fn verify<'a>(&'a mut self, round: &'a Round, _: RoundResult) -> Verdict<'a> {
         Box::pin(async move {
             for (key, candidates) in &self.keys {
                 let found =

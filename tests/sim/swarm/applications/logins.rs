@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use crate::cluster::Cluster;
 use crate::listeners::Listeners;
 use crate::resp_client::Reply;
-use crate::swarm::applications::{Aftermath, Application, Round, Verdict, call, ensure};
+use crate::swarm::applications::{Application, Round, RoundResult, Verdict, call, ensure};
 use crate::swarm::plan::{LOGINS, Plan};
 
 /// Commands that depend on the session's value and keep it. Their TTL outlasts the run.
@@ -102,7 +102,7 @@ impl Application for Logins {
         })
     }
 
-    fn verify<'a>(&'a mut self, round: &'a Round, _: Aftermath) -> Verdict<'a> {
+    fn verify<'a>(&'a mut self, round: &'a Round, _: RoundResult) -> Verdict<'a> {
         Box::pin(async move {
             for Login { key, allowed, log } in &self.acknowledged {
                 let read = async || match call(&self.listeners, 1, &format!("GET {key}")).await {

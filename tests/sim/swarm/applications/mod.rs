@@ -42,14 +42,14 @@ pub(super) trait Application {
     fn run<'a>(&'a mut self, round: &'a Round) -> Verdict<'a>;
 
     /// Checks the results after a round, when all replicas agree.
-    fn verify<'a>(&'a mut self, _round: &'a Round, _aftermath: Aftermath) -> Verdict<'a> {
+    fn verify<'a>(&'a mut self, _round: &'a Round, _outcome: RoundResult) -> Verdict<'a> {
         Box::pin(async { Ok(()) })
     }
 }
 
 /// The facts about a finished round that applications need for their checks.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Aftermath {
+pub(super) struct RoundResult {
     pub(super) wall_ms: u64,
     /// Whether any node may have lost data so far.
     pub(super) has_lost_data: bool,

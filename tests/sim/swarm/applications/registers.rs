@@ -15,7 +15,7 @@ use crate::linearizability::history::History;
 use crate::linearizability::workload::{NativeClient, Options, RedisClient, Workload};
 use crate::listeners::{COMMAND_TIMEOUT, Listeners};
 use crate::resp_client::Reply;
-use crate::swarm::applications::{Aftermath, Application, CLIENT_TIMEOUT, Round, Verdict};
+use crate::swarm::applications::{Application, CLIENT_TIMEOUT, Round, RoundResult, Verdict};
 use crate::swarm::faults::CLIENT_HOSTS;
 use crate::swarm::plan::{Feature, Plan};
 use crate::swarm::violation::Symptom;
@@ -97,16 +97,16 @@ impl Application for Registers {
     }
 
     /// Reads every key, which reveals lost and late writes.
-    fn verify<'a>(&'a mut self, round: &'a Round, _: Aftermath) -> Verdict<'a> {
+    fn verify<'a>(&'a mut self, round: &'a Round, _: RoundResult) -> Verdict<'a> {
         Box::pin(async move {
             let failed = |error| Symptom::NoRecovery.with(error);
             // Sending every kind of command takes longer than the rest of a round, so only some rounds do it.
             if round.rng("every command").random_bool(0.05) {
                 let mut client = RedisClient::new(&self.workload, &self.listeners, 0, round.rng("redis verifier"));
                 client.run_every_command().await.map_err(failed)?;
-                // Let the short TTLs run out, so that the number of keys no longer changes.
-                sleep(Duration::from_secs(1)).await;
             }
+            // Let the short TTLs run out, so that the number of keys no longer changes.
+            sleep(Duration::from_secs(1)).await;
             let mut client = NativeClient::new(&self.workload, self.verifier.clone(), "native0", round.rng("verifier"));
             client.run_every_command().await.map_err(failed)
         })

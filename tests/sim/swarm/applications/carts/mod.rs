@@ -14,8 +14,9 @@ use futures_util::future::join_all;
 use self::checker::{MONOTONIC_CONTEXTS, find_violations};
 use self::history::{FinalState, History, Worker, keys, values};
 use crate::cluster::Cluster;
-use crate::swarm::applications::{Aftermath, Application, Round, Verdict, ensure};
+use crate::swarm::applications::{Application, Round, RoundResult, Verdict, ensure};
 use crate::swarm::plan::{CARTS, Feature, Plan, namespace};
+use crate::world::simulate;
 
 pub(super) struct Carts {
     client: Client,
@@ -51,7 +52,7 @@ impl Application for Carts {
         })
     }
 
-    fn verify<'a>(&'a mut self, round: &'a Round, aftermath: Aftermath) -> Verdict<'a> {
+    fn verify<'a>(&'a mut self, round: &'a Round, outcome: RoundResult) -> Verdict<'a> {
         Box::pin(async move {
             self.history.borrow_mut().close_pending_writes();
             let mut found = FinalState::new();
@@ -62,10 +63,37 @@ impl Application for Carts {
                 found.insert(key, values(&read).into_iter().map(|(_, value)| value).zip(expiry).collect());
             }
 
-            let mut violations = find_violations(&self.history.borrow(), &found, aftermath.wall_ms);
+            let mut violations = find_violations(&self.history.borrow(), &found, outcome.wall_ms);
             // A session may have read a write whose only copy was then lost. It continues without that write.
-            violations.retain(|violation| !(aftermath.has_lost_data && violation.starts_with(MONOTONIC_CONTEXTS)));
+            violations.retain(|violation| !(outcome.has_lost_data && violation.starts_with(MONOTONIC_CONTEXTS)));
             ensure(violations.is_empty(), || format!("carts: {violations:#?}, final state {found:?}"))
         })
     }
+}
+
+/// A write is only durable while fewer than W nodes lose it. This test erases W disks, which the checker must notice.
+#[test]
+fn checker_detects_loss_of_w_disks() {
+    let violation = simulate(1, 0.1, |simulation| async move {
+        let mut plan = Plan::new(1).only(|_| false);
+        plan.features.insert(Feature::Carts);
+        let mut cluster = Cluster::start_with(simulation.clone(), plan.conditions(), plan.setup()).await;
+        let mut carts = Carts::new(&plan, &cluster, &cluster.client(1).await);
+        cluster.crash(3);
+        for _ in 0..50 {
+            carts.workers[0].step().await;
+        }
+        for node in [1, 2] {
+            cluster.crash(node);
+            cluster.lose_disk(node);
+        }
+        for node in 1..=3 {
+            cluster.restart_node(node).await;
+        }
+
+        let round = Round::new(0, &plan, simulation);
+        round.finish();
+        carts.verify(&round, RoundResult { wall_ms: 0, has_lost_data: true }).await.unwrap_err()
+    });
+    assert!(violation.details.contains("acknowledged writes survive"), "{violation}");
 }

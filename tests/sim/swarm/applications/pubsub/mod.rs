@@ -19,6 +19,7 @@ use crate::listeners::Listeners;
 use crate::resp_client::{Connection, Reply};
 use crate::swarm::applications::{Application, Round, Verdict, call, ensure};
 use crate::swarm::plan::{Feature, Plan, SHARED};
+use crate::swarm::summary::{Situation, encountered};
 use crate::swarm::violation::Symptom;
 
 const RECONNECT_DELAY: Duration = Duration::from_millis(300);
@@ -140,16 +141,18 @@ impl PubSub {
                 self.history.borrow_mut().subscriptions[index].received.push(id);
                 if let Some(number) = self.read(node, id.0).await {
                     self.history.borrow_mut().subscriptions[index].reads.push((id, number));
+                    encountered(Situation::ReadAfterMessage);
                 }
             }
             self.history.borrow_mut().subscriptions[index].is_disconnected = true;
+            encountered(Situation::SubscriberDisconnected);
         }
     }
 
     /// Reads a publisher's key. Returns `None` if the read fails or is slow.
     async fn read(&self, node: usize, publisher: u64) -> Option<u64> {
         let command = format!("GET {SHARED}:{publisher}");
-        match timeout(Duration::from_millis(50), call(&self.listeners, node, &command)).await.ok()?? {
+        match timeout(Duration::from_millis(100), call(&self.listeners, node, &command)).await.ok()?? {
             Reply::Bulk(number) => Some(String::from_utf8(number).unwrap().parse().unwrap()),
             Reply::Nil => Some(0),
             _ => None,
