@@ -70,7 +70,11 @@ impl Client {
     /// Fails if the namespace does not exist or is the default namespace. The other errors are those of
     /// [`Client::create_namespace`].
     pub async fn drop_namespace(&self, namespace: Namespace) -> Result<CatalogOutcome, ClientError> {
-        self.change_catalog(CatalogChange::DropNamespace { namespace, keyspace: None }).await
+        // With the keyspace, a request that is delayed cannot drop a later namespace of the same name.
+        let node = self.responsive_node().await?;
+        let known = self.namespaces_on(&node).await?.namespaces.into_iter().find(|info| info.name == namespace);
+        let keyspace = known.map(|info| info.keyspace);
+        self.change_catalog_on(&node, CatalogChange::DropNamespace { namespace, keyspace }).await
     }
 
     /// Returns the catalog of the pinned node or of any available node. Requires an administrator certificate.

@@ -6,7 +6,9 @@
 use std::time::Duration;
 
 use crate::model::types::TraceId;
+use crate::wire::catalog::CatalogRequest;
 use crate::wire::data::{ExpiringPutRequest, PutRequest, RetryRequest, WriteMode};
+use crate::wire::layout::LayoutRequest;
 use crate::wire::replica::{ReplicaWrite, StorageKeyRef};
 use crate::wire::rpc::Request;
 
@@ -94,10 +96,14 @@ impl Request {
         }
     }
 
-    /// Checks whether the request asks the receiver to coordinate a write or a consensus operation, as opposed to storing
-    /// a record that another node has coordinated.
+    /// Checks whether the request asks the receiver to coordinate a write, a consensus operation or a change of the
+    /// catalog or the layout, as opposed to storing what another node has coordinated.
     pub fn starts_write(&self) -> bool {
-        self.as_write().is_some() || matches!(self, Self::Submit(_))
+        self.as_write().is_some()
+            || matches!(
+                self,
+                Self::Submit(_) | Self::Catalog(CatalogRequest::Change(_)) | Self::Layout(LayoutRequest::Change(_))
+            )
     }
 
     /// Converts a write into a retry whose first attempt was sent `age_ms` ago. Other requests are returned unchanged.

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use dynamomini::client::SetOptions;
-use dynamomini::types::Consistency;
+use dynamomini::client::{Client, SetOptions};
+use dynamomini::cluster::NamespaceSettings;
+use dynamomini::types::{Consistency, Namespace};
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup};
@@ -80,4 +81,27 @@ fn paused_coordinator_drops_abandoned_writes() {
             assert!(cluster.counter(1, "overdue_writes").await > 0, "no write reached node 1");
         });
     }
+}
+
+/// An administrator gives up on a change that waits in the socket of a paused node, and repeats it through another node.
+#[test]
+fn paused_node_drops_abandoned_namespace_change() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, three_nodes()).await;
+        let (stalled, admin) = (cluster.pinned(1, 1).await, cluster.pinned(2, 2).await);
+        let name = Namespace::new("orders").unwrap();
+        let create =
+            async |client: &Client| client.create_namespace(name.clone(), None, NamespaceSettings::default()).await;
+        stalled.set("warm-up", "").await.unwrap();
+        cluster.pause(1);
+        create(&stalled).await.unwrap_err();
+        sleep(Duration::from_secs(20)).await;
+        create(&admin).await.unwrap();
+        admin.drop_namespace(name.clone()).await.unwrap();
+
+        cluster.resume(1);
+        sleep(Duration::from_secs(20)).await;
+        assert!(admin.namespaces().await.unwrap().namespaces.iter().all(|info| info.name != name));
+        assert!(cluster.counter(1, "overdue_writes").await > 0, "no change reached node 1");
+    });
 }

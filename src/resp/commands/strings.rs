@@ -9,12 +9,11 @@ use crate::common::limits;
 use crate::model::collection::{EncodedValue, Value};
 use crate::resp::args::{float, index_range, integer, is};
 use crate::resp::commands::expiry::ExpiryUnit;
-use crate::resp::decimal;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::{CommandScope, KeyWrite};
-use crate::resp::unsupported;
 use crate::resp::update::{KeyState, Parsed, Put, UpdateContext, Write, update};
+use crate::resp::{decimal, unsupported};
 use crate::wire::command::Expiry;
 
 const TOO_LONG: CommandError =
