@@ -100,9 +100,14 @@ impl<'a> Inspection<'a> {
         let mut findings = doctor::diagnose(self.injector.timeline.view(), &queries).findings;
         findings.retain(|finding| finding.kind != Kind::SiteHoldsMajority);
 
-        let unfounded = findings.iter().filter(|finding| !self.has_cause(finding));
+        let may_have_missed_change = self.plan.has(Feature::Namespaces) && !self.recent.is_empty();
+        let violation = |finding: &Finding| {
+            let is_misdiagnosed = finding.kind == Kind::SettingsDiffer && may_have_missed_change;
+            let symptom = if is_misdiagnosed { Symptom::MissedChangeIsMisdiagnosed } else { Symptom::FalseFinding };
+            symptom.with(format!("{finding:?}"))
+        };
         let mut violations: Vec<Violation> =
-            unfounded.map(|finding| Symptom::FalseFinding.with(format!("{finding:?}"))).collect();
+            findings.iter().filter(|finding| !self.has_cause(finding)).map(violation).collect();
 
         for impairment in self.lasting.iter().filter(|impairment| impairment.scope != Scope::Recovery) {
             let is_named = findings.iter().any(|finding| finding.nodes.contains(&node(impairment.node)));

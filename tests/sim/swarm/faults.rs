@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom;
 use crate::cluster::{Cluster, NODES_MAX, address};
 use crate::network::Conditions;
 use crate::swarm::plan::{Feature, Plan};
-use crate::swarm::timeline::{Scope, Timeline};
+use crate::swarm::timeline::{Impairment, Scope, Timeline};
 use crate::world::EPOCH_MS;
 
 /// The maximum number of short faults that are active at the same time.
@@ -423,7 +423,14 @@ impl Injector {
         let now = cluster.simulation.elapsed();
         self.timeline.impairments[active.impairment].end = now;
         // A node that cannot rule out the loss of a write catches up before it votes.
+        let began = self.timeline.impairments[active.impairment].start;
+        let has_started_meanwhile = |one: &Impairment| {
+            let is_restart = matches!(one.fault, Fault::Stop | Fault::Kill) && one.node == node;
+            is_restart && one.end <= now && began <= one.end + RECOVERY_CHECK
+        };
         let may_catch_up = self.loses_data(fault)
+            || matches!(fault, Fault::FullDisk | Fault::SmallDisk)
+                && self.timeline.impairments.iter().any(has_started_meanwhile)
             || matches!(fault, Fault::PowerCut | Fault::FailingWrites)
             || fault == Fault::Kill && self.plan.has(Feature::WeakDurability);
         if may_catch_up {

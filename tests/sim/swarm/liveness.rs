@@ -160,15 +160,16 @@ impl<'a> Request<'a> {
             return None;
         }
 
-        let is_reboot = |impairment: &Impairment| {
-            (impairment.fault, &impairment.scope) == (Fault::PowerCut, &Scope::Recovery)
-                && !self.plan.has(Feature::WeakDurability)
+        // These nodes have an intact disk, but catch up as a precaution.
+        let is_restart = |one: &Impairment| {
+            let is_synced = one.fault == Fault::PowerCut && !self.plan.has(Feature::WeakDurability);
+            one.scope == Scope::Recovery && (is_synced || matches!(one.fault, Fault::FullDisk | Fault::SmallDisk))
         };
-        let without_reboots: Vec<&Impairment> =
-            self.impairments.iter().copied().filter(|one| !is_reboot(one)).collect();
-        if self.has_healthy_quorum(&without_reboots) {
-            let has_other_fault = !without_reboots.is_empty();
-            return Some(if has_other_fault { Symptom::RequestFailsAfterReboot } else { Symptom::RequestFails });
+        let without_restarts: Vec<&Impairment> =
+            self.impairments.iter().copied().filter(|one| !is_restart(one)).collect();
+        if self.has_healthy_quorum(&without_restarts) {
+            let has_other_fault = !without_restarts.is_empty();
+            return Some(if has_other_fault { Symptom::RequestFailsAfterRestart } else { Symptom::RequestFails });
         }
 
         // Only a running node can reject a request. A native client retries until its deadline by design.

@@ -36,6 +36,8 @@ use crate::world::{env_or, panic_message, seeds, simulate};
 
 /// The number of seeds that CI runs.
 const CI_SEEDS: u64 = 100;
+/// The number of seeds between two progress reports.
+const PROGRESS_SEEDS: usize = 100;
 /// The number of failures that are reduced. A reduction runs its seed a few dozen times.
 const REDUCTIONS_MAX: u64 = 3;
 
@@ -93,7 +95,10 @@ fn seeds_pass() {
     let work = || {
         while let Some(seed) = next_seed() {
             let report = run(&Plan::new(seed));
-            summary.lock().unwrap().add(seed, &report);
+            let finished = summary.lock().unwrap().add(seed, &report);
+            if finished.is_multiple_of(PROGRESS_SEEDS) {
+                println!("{finished} seeds have finished");
+            }
             let unknown: Vec<Violation> = report.violations.into_iter().filter(|one| !one.symptom.is_known()).collect();
             unknown.iter().for_each(|violation| println!("seed {seed} failed: {violation}"));
             failures.lock().unwrap().extend(unknown.into_iter().next().map(|first| (seed, first)));

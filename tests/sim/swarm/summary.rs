@@ -52,7 +52,8 @@ pub(super) struct Summary {
 }
 
 impl Summary {
-    pub(super) fn add(&mut self, seed: u64, report: &Report) {
+    /// Adds a run, and returns the number of runs so far.
+    pub(super) fn add(&mut self, seed: u64, report: &Report) -> usize {
         self.seeds += 1;
         self.reads += report.reads;
         self.writes += report.writes;
@@ -66,6 +67,7 @@ impl Summary {
         for (branch, _) in report.branches.iter().filter(|(_, count)| *count > 0) {
             *self.branches.entry(*branch).or_default() += 1;
         }
+        self.seeds
     }
 
     fn judged_percent(&self) -> usize {

@@ -22,8 +22,8 @@ pub(super) enum Symptom {
     RequestFailsBesideDegradedOwner,
     /// Like `RequestFails`, but while the owners were changing.
     RequestFailsDuringOwnershipChange,
-    /// Like `RequestFails`, but the quorum included a node that had returned from a power cut with a synced disk.
-    RequestFailsAfterReboot,
+    /// Like `RequestFails`, but the quorum included a node that had restarted with an intact disk.
+    RequestFailsAfterRestart,
     /// Like `RequestFails`, for a conditional write of a native client whose first attempt was slow.
     RetriedConditionIsUncertain,
     /// A request waited for its deadline although most owners had long been unreachable.
@@ -42,6 +42,8 @@ pub(super) enum Symptom {
     UselessNodeIsReady,
     /// `doctor` or a metric reports a problem that does not exist.
     FalseFinding,
+    /// `doctor` reports different configurations, although a node has only missed a namespace change.
+    MissedChangeIsMisdiagnosed,
     /// `doctor` does not report a node that is down or out of space.
     MissingFinding,
     /// `doctor` reports nothing although running nodes cannot reach each other.
@@ -66,7 +68,10 @@ pub(super) const KNOWN_FAILURES: &[(Symptom, &str)] = &[
     ),
     (Symptom::RequestFailsBesideDegradedOwner, "The same, for an owner that gossip still considers alive."),
     (Symptom::RequestFailsDuringOwnershipChange, "Commands in flight are rejected when the layout changes."),
-    (Symptom::RequestFailsAfterReboot, "A rebooted node waits a minute for an owner that is down before it votes."),
+    (
+        Symptom::RequestFailsAfterRestart,
+        "After a power cut or a start on a full disk, a node waits for owners that are down before it votes.",
+    ),
     (
         Symptom::RetriedConditionIsUncertain,
         "A retry whose condition fails cannot rule out that the first attempt applies later.",
@@ -74,6 +79,7 @@ pub(super) const KNOWN_FAILURES: &[(Symptom, &str)] = &[
     (Symptom::UnreachableQuorumIsAwaited, "Consensus is retried until the deadline even if no majority is connected."),
     (Symptom::FullQuorumIsAwaited, "A write that does not fit is retried until the deadline."),
     (Symptom::OneNamespaceMakesNodeUnready, "Readiness requires the quorums of every namespace."),
+    (Symptom::MissedChangeIsMisdiagnosed, "`doctor` compares namespace settings without the versions of the catalogs."),
     (Symptom::MissingFindingAboutCut, "`doctor` has no rule for a partition that leaves each side some peers."),
 ];
 
