@@ -169,6 +169,9 @@ async fn read_back(
     let fetch = async |indexes: &[usize], digest_only| {
         let keys = indexes.iter().map(|index| &records[*index].storage_key);
         if node == base.id {
+            if base.replica.wait_until_readable(options.deadline).await.is_err() {
+                return Vec::new();
+            }
             get::fetch(base, keys.cloned().collect(), FetchOptions { digest_only, confirmed: false }, options.deadline)
                 .await
         } else if base.peer(node).accepts_reads() {

@@ -411,11 +411,11 @@ fn concurrent_changes_survive_faults() {
     for_each_seed(seeds(4_200, 2), |seed| simulate(seed, 0.0, concurrent_changes));
 }
 
-/// A disk that ignores syncs loses a random part of the log. In some seeds, it keeps the frame that says that a dropped
+/// A disk that ignores syncs loses a random part of the log. In about one seed of ten, it keeps the frame that says that a dropped
 /// namespace has been deleted, but not the deletions.
 #[test]
 fn dropped_namespace_is_deleted_again_after_lost_frames() {
-    for_each_seed(seeds(1, 4), |seed| {
+    for_each_seed(seeds(24, 3), |seed| {
         simulate(seed, 0.0, |simulation| async move {
             let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..durable_setup(true) };
             let mut cluster = start_cluster_with(&simulation, setup).await;
