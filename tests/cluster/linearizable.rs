@@ -15,7 +15,8 @@ use rustix::process::Signal;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, sleep};
 
-use crate::linearizability::workload::{NativeClient, Options, RedisClient, Servers, Workload};
+use crate::linearizability::checker::Outcome;
+use crate::linearizability::workload::{DISCARDED, NativeClient, Options, RedisClient, Servers, Workload};
 use crate::processes::{Cluster, eventually, has_redis, report_skip, send_signal, unshared};
 use crate::redis::Server;
 use crate::resp_client::Connection;
@@ -111,7 +112,11 @@ async fn model_matches_real_redis() {
 
         workload.history().check().unwrap_or_else(|report| panic!("{report}"));
         let tally = workload.history().tally(|_| true);
-        assert!(tally.definite > 8_000 && tally.not_applied + tally.indeterminate == 0, "{tally}");
+        let is_discarded =
+            |outcome: &Outcome| matches!(outcome, Outcome::NotApplied(error) if error.starts_with(DISCARDED));
+        let discarded =
+            workload.history().keys().flatten().filter(|operation| is_discarded(&operation.outcome)).count();
+        assert!(tally.definite > 8_000 && tally.not_applied == discarded && tally.indeterminate == 0, "{tally}");
     }
 }
 

@@ -9,6 +9,7 @@ use dynamomini::types::Namespace;
 
 use crate::linearizability::checker::{Operation, Outcome};
 use crate::linearizability::history::{History, key_name};
+use crate::linearizability::workload::DISCARDED;
 use crate::listeners::COMMAND_TIMEOUT;
 use crate::ownership;
 use crate::swarm::faults::{CLIENT_HOSTS, Fault, Layer};
@@ -18,8 +19,6 @@ use crate::swarm::violation::{Symptom, Violation};
 
 /// The latency from which a request counts as having waited for its deadline.
 const STALL: Duration = Duration::from_millis(COMMAND_TIMEOUT.as_secs() * 900);
-/// The error of a transaction in which the workload has queued an invalid command.
-const DISCARDED: &str = "-EXECABORT Transaction discarded because of previous errors";
 
 /// Part of the error of a native write whose condition has failed in a retry.
 const RETRY_REJECTED: &str = "the retry was rejected: the key ";

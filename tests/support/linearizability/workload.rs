@@ -43,6 +43,8 @@ const SCRIPT: &str = "local replies = {} for index, line in ipairs(ARGV) do loca
 const SCRIPT_ERROR: &str = "UNAVAILABLE script";
 /// A command that is rejected when it is queued, which aborts its transaction.
 const INVALID_COMMAND: &str = "CLIENT NOSUCH";
+/// The start of the error of a transaction in which the workload has queued [`INVALID_COMMAND`].
+pub(crate) const DISCARDED: &str = "-EXECABORT Transaction discarded because of previous errors";
 
 /// Templates of Redis commands. A template that is listed twice is chosen twice as often.
 ///
