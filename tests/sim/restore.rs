@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup};
 use crate::network::Conditions;
+use crate::ownership::node;
 use crate::resp_client::Reply;
 use crate::tombstones::{read, wait_until_collected};
 use crate::world::{Simulation, simulate};
@@ -246,8 +247,10 @@ fn restore_fails_if_its_report_could_be_wrong() {
 
         let merge =
             MergeRequest { namespace: Namespace::default(), items: backup.clone(), w: None, is_same_cluster: false };
-        let error = client.backup(0, &BackupRequest::Merge(merge)).await.unwrap_err();
-        assert!(error.to_string().contains("too few owners serve reads"), "{error}");
+        for coordinator in [1, 3] {
+            let error = client.backup_at(&node(coordinator), BackupRequest::Merge(merge.clone())).await.unwrap_err();
+            assert!(error.to_string().contains("too few owners serve reads"), "n{coordinator}: {error}");
+        }
 
         cluster.start_node(2).await;
         sleep(MINUTE).await;
