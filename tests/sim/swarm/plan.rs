@@ -48,6 +48,7 @@ pub(super) enum Feature {
     PubSub,
     Backups,
     Namespaces,
+    Renames,
     LargeValues,
     OwnershipChange,
     /// A second round of faults begins while the nodes remove the tombstones of the first.
@@ -59,7 +60,7 @@ pub(super) enum Feature {
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 25] = [
+const FEATURES: [(Feature, u32); 26] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
@@ -80,6 +81,7 @@ const FEATURES: [(Feature, u32); 25] = [
     (Feature::PubSub, 20),
     (Feature::Backups, 25),
     (Feature::Namespaces, 15),
+    (Feature::Renames, 15),
     (Feature::LargeValues, 15),
     (Feature::OwnershipChange, 25),
     (Feature::GarbageCollection, 8),
@@ -93,7 +95,7 @@ pub(super) const LOGINS: &str = "logins";
 pub(super) const ARCHIVE: &str = "archive";
 /// An empty namespace into which the backup of the archive is restored.
 pub(super) const COPY: &str = "copy";
-/// A namespace with siblings and strict quorums, for locks, publishers and large values.
+/// A namespace with siblings and strict quorums, for locks, publishers, renames and large values.
 pub(super) const SHARED: &str = "shared";
 
 pub(super) fn namespace(name: &str) -> Namespace {

@@ -10,6 +10,7 @@ pub(super) mod logins;
 mod namespaces;
 mod pubsub;
 pub(super) mod registers;
+mod renames;
 
 use std::cell::Cell;
 use std::fmt::Debug;
@@ -57,12 +58,13 @@ pub(super) struct RoundResult {
 
 /// Returns the selected applications that only check their own results.
 pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client) -> Vec<Box<dyn Application>> {
-    let applications: [(Feature, Box<dyn Application>); 6] = [
+    let applications: [(Feature, Box<dyn Application>); 7] = [
         (Feature::Carts, Box::new(carts::Carts::new(plan, cluster, client))),
         (Feature::Locks, Box::new(locks::Locks::new(client))),
         (Feature::PubSub, Box::new(pubsub::PubSub::new(plan, cluster))),
         (Feature::Backups, Box::new(backups::Backups::new(client))),
         (Feature::Namespaces, Box::new(namespaces::Namespaces::new(client))),
+        (Feature::Renames, Box::new(renames::Renames::new(plan, cluster))),
         (Feature::LargeValues, Box::new(large_values::LargeValues::new(client))),
     ];
     applications.into_iter().filter(|(feature, _)| plan.has(*feature)).map(|(_, application)| application).collect()
