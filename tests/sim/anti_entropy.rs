@@ -208,7 +208,7 @@ fn flushed_storage_is_refilled() {
 }
 
 /// Flips a bit of a record directly in the storage engine.
-async fn corrupt(engine: &Engine, storage_key: &StorageKey, record: &Bytes) {
+pub(crate) async fn corrupt(engine: &Engine, storage_key: &StorageKey, record: &Bytes) {
     let mut corrupted = record.to_vec();
     *corrupted.last_mut().unwrap() ^= 1;
     let put = Mutation::Put { slot: storage_key.clone(), value: corrupted.into() };
@@ -264,6 +264,31 @@ fn read_triggers_repair_of_corrupt_record() {
         drop(client.get_with(key, options).await);
         converged(&cluster).await;
         assert_eq!(engine.get_many(&[storage_key]).await.unwrap(), [Some(record)]);
+    });
+}
+
+/// A partition's hash trees are rebuilt at most once a minute. A read that finds a corrupt record within that minute
+/// must still lead to its repair, even if the record is never read again.
+#[test]
+fn record_that_is_corrupted_twice_is_repaired_twice() {
+    simulate(5, 0.0, |simulation| async move {
+        let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
+        let client = cluster.client(1).await;
+        client.put("key", "value", PutOptions::default()).await.unwrap();
+        converged(&cluster).await;
+        let engine = cluster.engines().remove(&1).unwrap();
+        let ((bucket, key), record) = records(&engine, cluster.info.partitions.buckets()).await.pop_first().unwrap();
+        let storage_key = StorageKey { bucket, key };
+        let all =
+            GetOptions { r: Some(Consistency::All), timeout: Some(Duration::from_secs(2)), ..GetOptions::default() };
+
+        for _ in 0..2 {
+            // Wait until the trees include the intact record.
+            tokio::time::sleep(Duration::from_secs(10)).await;
+            corrupt(&engine, &storage_key, &record).await;
+            drop(client.get_with("key", all.clone()).await);
+            converged(&cluster).await;
+        }
     });
 }
 

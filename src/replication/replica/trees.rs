@@ -9,7 +9,7 @@
 
 pub(crate) mod file;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,8 +54,10 @@ struct TreesState {
     copies: Vec<(Keyspace, Copies)>,
     /// The catalog that `copies` is based on.
     catalog: Arc<Catalog>,
-    /// The time at which corruption was last found in each partition.
-    suspected: BTreeMap<PartitionId, Instant>,
+    /// The partitions in which corruption was found, and whose rebuild has to wait for [`REBUILD_INTERVAL_MIN`].
+    suspected: BTreeSet<PartitionId>,
+    /// The time at which each partition's trees were last discarded because of corruption.
+    invalidated_at: BTreeMap<PartitionId, Instant>,
     garbage: Garbage,
     /// The last time that a batch ended with an unknown outcome.
     unknown_outcome: Option<Instant>,
@@ -69,7 +71,8 @@ impl Trees {
             forest,
             copies: copies(view),
             catalog: view.catalog().clone(),
-            suspected: BTreeMap::new(),
+            suspected: BTreeSet::new(),
+            invalidated_at: BTreeMap::new(),
             garbage: Garbage::default(),
             unknown_outcome: None,
         };
@@ -177,15 +180,18 @@ impl Trees {
     }
 
     /// Marks a partition for a rebuild after an unreadable record was found, because the partition's tree may include a
-    /// record that cannot be served.
+    /// record that cannot be served. If the partition was rebuilt recently, [`Self::invalidate_suspected`] starts the
+    /// rebuild later.
     pub(crate) fn suspect(&self, partition: PartitionId) {
         let mut state = self.lock();
-        let is_recent = state.suspected.get(&partition).is_some_and(|at| at.elapsed() < REBUILD_INTERVAL_MIN);
-        if !is_recent {
-            state.suspected.retain(|_, at| at.elapsed() < REBUILD_INTERVAL_MIN);
-            state.suspected.insert(partition, Instant::now());
-            state.forest.invalidate(partition);
+        if state.suspected.insert(partition) {
+            state.invalidate_suspected();
         }
+    }
+
+    /// Discards the trees of the suspected partitions whose rebuild is due.
+    pub(crate) fn invalidate_suspected(&self) {
+        self.lock().invalidate_suspected();
     }
 
     /// Returns the root hash of a tree, or `None` if its partition has not been built.
@@ -226,6 +232,20 @@ impl Trees {
 }
 
 impl TreesState {
+    fn invalidate_suspected(&mut self) {
+        let Self { forest, suspected, invalidated_at, .. } = self;
+        invalidated_at.retain(|_, at| at.elapsed() < REBUILD_INTERVAL_MIN);
+        suspected.retain(|partition| {
+            if invalidated_at.contains_key(partition) {
+                // A rebuild that has yet to begin will find the corrupt record anyway.
+                return forest.is_known(*partition) || forest.scanned_partition() == Some(*partition);
+            }
+            invalidated_at.insert(*partition, Instant::now());
+            forest.invalidate(*partition);
+            false
+        });
+    }
+
     /// Records that the store may or may not have written this batch.
     fn unknown_outcome(&mut self, batch: &PendingBatch) {
         self.forest.outcome_unknown(batch);

@@ -33,6 +33,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
 
     loop {
         repairer.replica.reset_trees_on_new_epoch();
+        repairer.replica.trees().invalidate_suspected();
         let maintained = repairer.sync.maintained();
         // After a split, `maintained` can briefly list partitions that no longer exist in the forest (this node's set
         // of hash trees). Skip those partitions.
