@@ -4,7 +4,7 @@
 //! change only once a batch is known to be stored. If the outcome is unknown, the trees of the affected partitions are
 //! discarded, and a rescan rebuilds them (see [`super::rescan`]). A partition without trees is called *unknown*.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -45,6 +45,8 @@ pub(crate) struct Rescan {
     /// The last key that the new trees cover.
     pub(super) covered: Option<Bytes>,
     pub(super) trees: PartitionTrees,
+    /// The replica counts of the new trees that omit a corrupt record.
+    pub(super) with_corrupt_records: BTreeSet<Copies>,
     /// The keys written while the current page was being read, each with its replica count and digest. Only keys after
     /// `covered` are included. These entries override the contents of the page. `None` while no page is being read.
     pub(super) written: Option<BTreeMap<Bytes, (Copies, Option<u64>)>>,
@@ -86,6 +88,9 @@ pub struct Forest {
     epoch: Epoch,
     /// The trees of each partition, or `None` while the partition's contents are unknown.
     pub(super) live: Vec<Option<PartitionTrees>>,
+    /// The replica counts of each partition's trees that omit a corrupt record, according to the partition's last scan.
+    /// Overwriting or removing a corrupt record invalidates the partition, which leads to another scan.
+    pub(super) with_corrupt_records: BTreeMap<PartitionId, BTreeSet<Copies>>,
     pub(super) pending: BTreeMap<u64, Vec<TreeChange>>,
     pub(super) serial: u64,
     pub(super) rescan: Option<Rescan>,
@@ -97,9 +102,9 @@ impl Forest {
     pub fn new(hash: ClusterHash, partitions: Partitions, epoch: Epoch) -> Self {
         let shape = Shape::of(partitions);
         let live = partitions.iter().map(|_| None).collect();
-        let pending = BTreeMap::new();
+        let (with_corrupt_records, pending) = (BTreeMap::new(), BTreeMap::new());
         let empty = Tree::new(shape);
-        Self { hash, partitions, shape, epoch, live, pending, serial: 0, rescan: None, empty }
+        Self { hash, partitions, shape, epoch, live, with_corrupt_records, pending, serial: 0, rescan: None, empty }
     }
 
     /// Returns the shape of the trees.
@@ -134,6 +139,7 @@ impl Forest {
     /// are invalidated again when those batches complete.
     pub fn clear(&mut self) {
         self.live.fill(None);
+        self.with_corrupt_records.clear();
         self.rescan = None;
         self.pending.values_mut().flatten().for_each(|change| change.readable = false);
     }
@@ -211,9 +217,19 @@ impl Forest {
         self.trees(partition).map(|trees| trees.get(&copies).unwrap_or(&self.empty))
     }
 
-    /// Returns the trees of all known partitions, for saving.
+    /// Checks whether the store has any record that belongs to a tree, including the corrupt records that the tree
+    /// omits. Returns `None` while the partition is unknown.
+    pub fn has_records(&self, partition: PartitionId, copies: Copies) -> Option<bool> {
+        let has_corrupt_records = self.with_corrupt_records.get(&partition).is_some_and(|all| all.contains(&copies));
+        Some(self.tree(partition, copies)?.root() != 0 || has_corrupt_records)
+    }
+
+    /// Returns the trees of all known partitions, for saving. Partitions with corrupt records are left out, so that the
+    /// next process scans them and finds those records again.
     pub fn known(&self) -> impl Iterator<Item = (PartitionId, &BTreeMap<Copies, Tree>)> {
-        self.partitions.iter().zip(&self.live).filter_map(|(partition, trees)| Some((partition, trees.as_ref()?)))
+        let all = self.partitions.iter().zip(&self.live);
+        let known = all.filter_map(|(partition, trees)| Some((partition, trees.as_ref()?)));
+        known.filter(|(partition, _)| !self.with_corrupt_records.contains_key(partition))
     }
 
     /// Installs saved trees, unless the partition is already known.

@@ -5,7 +5,7 @@
 //! [`Forest`]. Each page therefore matches the store at the moment when the page is added to the new trees. If a key is
 //! written after the scan has passed it, the write is applied to the new trees as well.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -58,8 +58,8 @@ impl Forest {
 
     /// Starts scanning a partition from its first key, and abandons any scan in progress.
     pub fn begin_scan(&mut self, partition: PartitionId) {
-        let trees = BTreeMap::new();
-        self.rescan = Some(Rescan { partition, serial: 0, covered: None, trees, written: None });
+        let (trees, with_corrupt_records) = (BTreeMap::new(), BTreeSet::new());
+        self.rescan = Some(Rescan { partition, serial: 0, covered: None, trees, with_corrupt_records, written: None });
     }
 
     /// Returns the next page to read, and starts tracking concurrent writes. Pass the page to [`Forest::apply_page`].
@@ -92,6 +92,8 @@ impl Forest {
         let unwritten = items.into_iter().filter(|item| !written.contains_key(&item.key));
         let read: Vec<(Bytes, Copies, Option<u64>)> =
             unwritten.map(|item| (item.key, item.copies, item.digest)).collect();
+        let corrupt = read.iter().filter(|(_, _, digest)| digest.is_none());
+        rescan.with_corrupt_records.extend(corrupt.map(|(_, copies, _)| *copies));
         let written = written.into_iter().map(|(key, (copies, digest))| (key, copies, digest));
 
         for (key, copies, digest) in read.into_iter().chain(written) {
@@ -122,6 +124,11 @@ impl Forest {
             Some(_) => ScanProgress::Corrected,
         };
         *live = Some(trees);
+        if rescan.with_corrupt_records.is_empty() {
+            self.with_corrupt_records.remove(&rescan.partition);
+        } else {
+            self.with_corrupt_records.insert(rescan.partition, rescan.with_corrupt_records);
+        }
         progress
     }
 }

@@ -237,7 +237,8 @@ pub(crate) fn plan(
         if let (None, Some(state)) = (&entry.record, &entry.state) {
             entry.record = Some(record::encode(context.hash, &storage_key.key, state));
         }
-        let replaces_corrupt = entry.before == PreviousRecord::Unreadable && entry.state.is_some();
+        let is_replaced = entry.state.is_some() || entry.drop && storage_key.bucket != Bucket::SYSTEM;
+        let replaces_corrupt = entry.before == PreviousRecord::Unreadable && is_replaced;
         if replaces_corrupt && context.dedup.lock().persisted.len() > 0 {
             system.retried.push(dedup_store::corruption_marker(context.hash, storage_key));
         }
@@ -721,6 +722,12 @@ impl Planner<'_, '_> {
 
     /// Removes a record that was handed over, unless it has changed or has a hint. Returns whether it was removed.
     fn clean_up(&mut self, cleanup: &Cleanup) -> bool {
+        // A corrupt record can be neither handed over nor delivered, and anti-entropy repairs only the owners.
+        if let Some(entry) = self.entries.get_mut(&cleanup.storage_key).filter(|entry| entry.is_corrupt()) {
+            entry.drop = true;
+            return true;
+        }
+
         // Bucket hints need no check, because every owner has already received the record.
         let has_hint = |target: &NodeId| {
             self.entries.get(&hint_record::storage_key(*target, &cleanup.storage_key)).is_some_and(BatchEntry::exists)

@@ -36,8 +36,8 @@
 //! - A restore may bring back a write after the later version has been garbage collected. It marks the record, which
 //!   exempts the write from this table (see `Siblings::marked_as_restored`).
 //! - If the store may have lost data, its epoch changes. The table then keeps only the IDs that are still in the store.
-//! - A corrupt record may have held the only copy of the replacing version. The batch that overwrites the corrupt
-//!   record therefore invalidates all IDs for its key.
+//! - A corrupt record may have held the only copy of the replacing version. The batch that overwrites or removes the
+//!   corrupt record therefore invalidates all IDs for its key.
 //! - If corruption destroys a range of the log together with the keys in it, it is unknown which records are missing.
 //!   All IDs that were stored before the corruption was detected are then invalid.
 

@@ -137,7 +137,13 @@ impl HintBudget {
         self.counts().get(&target).is_some_and(|counts| !counts.is_empty()) || self.uncounted().contains(&target)
     }
 
-    /// Forgets the targets that are no longer members. Call this after their hints have been deleted.
+    /// Checks whether there may be hints for a target that is not a member.
+    pub(crate) fn has_other_targets(&self, is_member: impl Fn(&NodeId) -> bool) -> bool {
+        let is_counted = !self.counts().keys().all(&is_member);
+        is_counted || !self.uncounted().iter().all(is_member)
+    }
+
+    /// Forgets the targets that are no longer members. The caller must then delete their hints.
     pub(crate) fn retain(&self, is_member: impl Fn(&NodeId) -> bool) {
         self.counts().retain(|target, _| is_member(target));
         self.uncounted().retain(is_member);

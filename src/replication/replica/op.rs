@@ -97,7 +97,7 @@ pub(crate) struct Forget {
     pub(crate) dots: Vec<Dot>,
 }
 
-/// A record that this node no longer owns.
+/// A record that this node no longer owns. If the record is corrupt, it is removed whatever its digest and its hints.
 #[derive(Debug)]
 pub(crate) struct Cleanup {
     pub(crate) storage_key: StorageKey,

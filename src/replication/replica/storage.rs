@@ -123,6 +123,13 @@ impl Replica {
         self.trees.root(tree)
     }
 
+    /// Checks whether the store has any record of a tree, even a corrupt one. Returns `None` if the tree has not been
+    /// built in the current storage epoch.
+    pub(crate) fn has_records(&self, tree: TreeId) -> Option<bool> {
+        self.reset_trees_on_new_epoch();
+        self.trees.with(|forest| forest.has_records(tree.partition, tree.copies))
+    }
+
     /// Returns the causal context of a record, or `None` if the record is unreadable.
     pub(crate) async fn context(&self, storage_key: &StorageKey) -> Result<Option<Context>, StoreError> {
         let stored = self.engine.get_many(std::slice::from_ref(storage_key)).await?.pop().flatten();

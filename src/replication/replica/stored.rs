@@ -146,13 +146,8 @@ pub(crate) fn count_corrupt(ops: &[Op], keys: &[StorageKey], stored: &[StoredRec
         Op::Mint(..) | Op::Apply(..) | Op::Accept(..) => op.records_with_hints().any(|(written, _)| written == key),
         Op::RemoveHint(removal, _) => removal.storage_key == *key,
         Op::Discard(discarded, _) => discarded.contains(key),
-        Op::Hint(..)
-        | Op::Cleanup(..)
-        | Op::Purge(..)
-        | Op::Strip(..)
-        | Op::Forget(..)
-        | Op::Prepare(..)
-        | Op::RaiseCeiling(..) => false,
+        Op::Cleanup(cleanup, _) => cleanup.storage_key == *key,
+        Op::Hint(..) | Op::Purge(..) | Op::Strip(..) | Op::Forget(..) | Op::Prepare(..) | Op::RaiseCeiling(..) => false,
     };
     let corrupt = keys.iter().zip(stored).filter(|(_, stored)| is_corrupt(stored));
     corrupt.filter(|(key, _)| ops.iter().any(|op| may_replace(op, key))).count()

@@ -4,7 +4,7 @@
 //! all exchanges succeed and the local tree did not change meanwhile, it deletes the tree's records.
 //!
 //! A record with a pending hint is kept until the hint is delivered. This also applies to records that this node stores
-//! as a fallback node.
+//! as a fallback node. A corrupt record cannot be handed over, and is deleted with the rest of its tree.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,8 +64,12 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
             continue;
         }
 
-        if redirected_version < view.version() && orphans::redirect(rebalancer, &view).await {
-            redirected_version = view.version();
+        // Work that began under an earlier layout can end after a removed member's hints were redirected. A write then
+        // leaves another hint for that member, and a delivery leaves an outdated count.
+        let has_late_hints =
+            rebalancer.replica.hint_budget().has_other_targets(|node| view.members().contains_key(node));
+        if redirected_version < view.version() || has_late_hints {
+            redirected_version = if orphans::redirect(rebalancer, &view).await { view.version() } else { 0 };
         }
         if !tasks::is_cleanup_paused(rebalancer, view.version()) && round(rebalancer, &view).await {
             pause = RETRY_DELAY;
@@ -120,7 +124,7 @@ fn not_owned(base: &NodeHandles, view: &ClusterView) -> Vec<TreeId> {
         for partition in ring.partitions().iter() {
             let tree = TreeId { partition, copies };
             let owned = Owners::of(view, tree).read.contains(&base.id);
-            if !owned && base.replica.current_root(tree).is_some_and(|root| root != 0) {
+            if !owned && base.replica.has_records(tree) == Some(true) {
                 trees.push(tree);
             }
         }
@@ -153,7 +157,7 @@ async fn clean_up(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId
     if let Ok(dropped @ 1..) = deleted {
         tracing::debug!(partition = %tree.partition, dropped, "deleted records that were handed over");
     }
-    rebalancer.replica.current_root(tree) == Some(0)
+    rebalancer.replica.has_records(tree) == Some(false)
 }
 
 /// Deletes the records that belong to the tree, and returns their number.
@@ -174,7 +178,8 @@ async fn delete_records(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: 
 
         let is_in_tree = |key: &[u8]| crate::replication::replica::trees::copies_of(&copies, key) == Some(tree.copies);
         let cleanups = records.into_iter().filter(|(key, _)| is_in_tree(key)).filter_map(|(key, stored)| {
-            let digest = record::digest(&stored)?;
+            // Only a corrupt record lacks a digest, and a corrupt record is deleted whatever its digest.
+            let digest = record::digest(&stored).unwrap_or_default();
             let size = key.len() + stored.len();
             let storage_key = rebalancer.locator.storage_key_in(tree.partition, key)?;
             Some((size, Cleanup { storage_key, digest, hint_targets: members.clone() }))

@@ -16,6 +16,10 @@ use crate::wire::rpc::ServeError;
 
 /// Redirects all hints for removed members to the current owners. Returns `true` if all of them were redirected.
 pub(super) async fn redirect(base: &NodeHandles, view: &ClusterView) -> bool {
+    // Reset the counts before the scan, so that they reveal any hint that is stored too late for the scan.
+    let current_view = base.view();
+    base.replica.hint_budget().retain(|target| current_view.members().contains_key(target));
+
     let outcome = async {
         for target in targets(&base.replica).await? {
             if target != base.id && !view.members().contains_key(&target) {
@@ -34,13 +38,7 @@ pub(super) async fn redirect(base: &NodeHandles, view: &ClusterView) -> bool {
 
     let outcome = outcome.await;
     track("redirect the hints for removed members", "", &outcome);
-    if outcome.is_err() {
-        return false;
-    }
-
-    let current_view = base.view();
-    base.replica.hint_budget().retain(|target| current_view.members().contains_key(target));
-    true
+    outcome.is_ok()
 }
 
 /// Returns the nodes for which this node stores hints.

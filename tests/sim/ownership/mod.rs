@@ -7,6 +7,7 @@
 
 mod catalog;
 pub(crate) mod checks;
+mod cleanup;
 mod copies;
 mod history;
 mod lost_nodes;
