@@ -160,6 +160,9 @@ impl Schedule {
         self.change(peer, tree, |comparison| {
             comparison.due = now + INITIAL_BACKOFF * (1 << comparison.failures.min(BACKOFF_DOUBLINGS_MAX)) + jitter;
             comparison.failures = comparison.failures.saturating_add(1);
+            // The retry must not be skipped, even if the peer has found the trees equal during the failed exchange.
+            // Only a comparison clears the failure.
+            comparison.root = None;
             comparison.may_run_early = false;
         });
     }
@@ -358,6 +361,16 @@ mod tests {
         assert!(!schedule.skip_if_unchanged(NodeId(1), tree(0), 7, later), "the comparison was expedited");
         verified(&mut schedule);
         assert!(schedule.skip_if_unchanged(NodeId(1), tree(0), 7, later), "the tree was compared again");
+    }
+
+    /// The peer finds the trees equal while an exchange of this node is in flight, and that exchange then fails.
+    #[tokio::test(start_paused = true)]
+    async fn retry_of_failed_comparison_is_not_skipped() {
+        let now = Instant::now();
+        let mut schedule = schedule(now);
+        schedule.verified(NodeId(1), tree(0), Some(7), now, NONE);
+        schedule.postpone(NodeId(1), tree(0), now, NONE);
+        assert!(!schedule.skip_if_unchanged(NodeId(1), tree(0), 7, now + SECOND));
     }
 
     #[tokio::test(start_paused = true)]
