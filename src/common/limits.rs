@@ -295,8 +295,9 @@ pub const STORE_TRIM_PIECE: u64 = 8 * 1024 * 1024;
 pub const STORE_UNSYNCED_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// Maximum size of a value in the embedded engine's cache.
 pub const STORE_CACHED_VALUE_MAX: usize = 1024 * 1024;
-/// Maximum delay between attempts to write to a failed disk, in maintenance intervals.
-pub const STORE_RECOVERY_PAUSE_MAX: u32 = 64;
+/// Maximum delay between attempts to write to a failed disk, in maintenance intervals. The node rejects writes for
+/// up to this long after an operator has freed space.
+pub const STORE_RECOVERY_PAUSE_MAX: u32 = 7;
 /// Maximum number of records in a page of a header scan with the Redis engine. The server reads whole records in a
 /// script, which blocks its other commands for several microseconds per record.
 pub const REDIS_HEADER_PAGE_MAX: usize = TREE_PAGE_MAX;

@@ -587,6 +587,25 @@ fn full_cluster_accepts_deletes_and_recovers() {
     });
 }
 
+/// The attempts to write to a full disk back off, but never so far that an operator waits long after freeing space.
+#[test]
+fn node_notices_free_space_within_ten_seconds() {
+    simulate(1, 0.0, |simulation| async move {
+        let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let client = cluster.client(1).await;
+        cluster.host(1).disk.set_faults(DiskFaults { full: true, ..DiskFaults::default() });
+        let write_all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
+        let mut keys = 0..1_000;
+        while client.put(key(keys.next().unwrap()), vec![0; 1_000], write_all.clone()).await.is_ok() {}
+        tokio::time::sleep(Duration::from_secs(70)).await;
+
+        cluster.host(1).disk.set_faults(DiskFaults::default());
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        client.put("key", "value", write_all).await.unwrap();
+    });
+}
+
 #[test]
 fn node_started_on_full_disk_serves_reads_and_recovers() {
     simulate(2_950, 0.1, |simulation| async move {
