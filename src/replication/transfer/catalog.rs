@@ -4,24 +4,29 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::future::join_all;
-use tokio::time::{Instant, timeout_at};
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::model::hash::ClusterHash;
 use crate::model::types::NodeName;
 use crate::net::tls::{OLDEST_NODE_PROTOCOL, too_old_message};
 use crate::placement::catalog::{CatalogChange, CatalogError};
-use crate::placement::layout::{Change, ChangeError};
+use crate::placement::layout::{Ballot, Change, ChangeError, VoteRejection};
 use crate::placement::view::ClusterView;
-use crate::replication::transfer::Rebalancer;
 use crate::replication::transfer::exchange::EXCHANGE_TIMEOUT;
-use crate::replication::transfer::propose::{self, ProposeError, Rejection};
+use crate::replication::transfer::propose::{self, ProposeError, Rejection, VOTE_TIMEOUT};
+use crate::replication::transfer::{PROBE_VERSION, Rebalancer, request_by_name};
 use crate::wire::catalog::{self, CatalogOutcome};
 use crate::wire::gossip::{MemberState, MemberStatus};
+use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::rpc::ServeError;
 
 /// The timeout for catching up with a majority of the voters before proposing a change.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The delay before a voter that has failed a probe is probed again.
+const PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl Rejection for CatalogError {
     fn may_mean_already_applied(&self) -> bool {
@@ -46,6 +51,7 @@ impl Rebalancer {
             return Err(self.no_majority());
         }
         self.check_upgraded().await?;
+        self.await_intact_majority(deadline).await?;
 
         let mut change = change.clone();
         // A retry must not drop a namespace that was created again after the first attempt succeeded.
@@ -73,6 +79,44 @@ impl Rebalancer {
         let catalog = self.views.catalog();
         let lagging = self.send_to_members(deadline).await?;
         Ok(Ok(CatalogOutcome { catalog, changed, lagging }))
+    }
+
+    /// Waits until this node has every change that a majority of the voters has, not counting voters that may have
+    /// forgotten changes.
+    ///
+    /// A voter that has lost its data directory and a voter that has missed a change can form a majority. Their
+    /// outdated catalog would reject valid changes, or become the base of a second catalog with the same version.
+    /// Layout changes do not wait like this, because an operator must be able to remove a lost member that keeps the
+    /// first voter from catching up.
+    async fn await_intact_majority(&self, deadline: Instant) -> Result<(), ServeError> {
+        let view = self.view();
+        let majority = view.layout().voters().count() / 2 + 1;
+        let probe_until_intact = async |name: &NodeName| {
+            while !self.probe(name).await {
+                sleep(PROBE_RETRY_DELAY).await;
+            }
+        };
+        let probes: FuturesUnordered<_> =
+            view.layout().voters().map(|name| Box::pin(probe_until_intact(name))).collect();
+        timeout_at(deadline, probes.take(majority).count()).await.map(drop).map_err(|_| {
+            ServeError::Unavailable(format!(
+                "no majority of the {} voting members is up to date (a member that has lost its data directory counts \
+                 once it has caught up); nothing was changed",
+                view.layout().voters().count()
+            ))
+        })
+    }
+
+    /// Checks whether a voter remembers every change that it has adopted. If so, adopts those changes too.
+    async fn probe(&self, name: &NodeName) -> bool {
+        let (node, version, ballot) = (ClusterHash::node_id(name), PROBE_VERSION, Ballot::default());
+        let reply = if node == self.id {
+            self.prepare(version, ballot).await.ok()
+        } else {
+            request_by_name(self, name, LayoutRequest::Prepare { version, ballot }, VOTE_TIMEOUT).await.ok()
+        };
+        let Some(LayoutReply::Rejected(VoteRejection::Decided(layout))) = reply else { return false };
+        layout.version <= self.view().version() || self.pull(node).await.is_ok()
     }
 
     fn no_majority(&self) -> ServeError {

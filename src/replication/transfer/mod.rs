@@ -64,6 +64,9 @@ use crate::wire::rpc::{ClusterInfo, Reply, Request, ServeError};
 /// After losing its vote file, a node abstains for this long. Any ballot in which it may have voted is assumed to be
 /// decided or abandoned by then.
 const ABSTAIN_PERIOD: Duration = Duration::from_secs(30);
+/// No ballot is held for the initial layout. A prepare for its version therefore changes nothing, and serves as a
+/// probe: a voter responds with its layout if it can vote and remembers every change that it has adopted.
+const PROBE_VERSION: u64 = 0;
 /// The minimum interval between warnings about a layout that cannot be saved.
 const SAVE_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// The polling interval while there is no work.
@@ -205,7 +208,18 @@ impl Rebalancer {
         Ok(outcome)
     }
 
+    /// Checks whether this node may have lost its data directory, and has not heard from the other owners since.
+    fn may_have_forgotten_changes(&self) -> bool {
+        let may_have_lost_files = self.view().version() == 0 || self.ownership.state().abstains_until.is_some();
+        let gate = self.replica.gate();
+        let is_checking = gate.is_startup_check_pending() && !gate.is_blocked_by_full_disk();
+        may_have_lost_files && (is_checking || gate.catching_up().is_some())
+    }
+
     async fn prepare(&self, version: u64, ballot: Ballot) -> Result<LayoutReply, ServeError> {
+        if version == PROBE_VERSION && self.may_have_forgotten_changes() {
+            return Err(ServeError::Unavailable("may have lost its data directory, and has not caught up".to_owned()));
+        }
         let promise = self.vote(|saved, view| {
             let prepared = saved.vote.prepare(view.layout(), version, ballot)?;
             if prepared.accepted.is_none() {

@@ -248,6 +248,37 @@ fn catalog_survives_restarts_and_reaches_new_nodes() {
     });
 }
 
+/// n1 misses the creation of a namespace, n3 then loses its disk, and n2 is down. Although n1 and n3 are a majority,
+/// they must neither deny that the namespace exists nor decide another catalog in its place.
+#[test]
+fn voter_that_lost_its_disk_does_not_confirm_an_outdated_catalog() {
+    simulate(6, 0.0, |simulation| async move {
+        let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..durable_setup(false) };
+        let mut cluster = start_cluster_with(&simulation, setup).await;
+        let (at_n1, at_n2) = (cluster.pinned(1, 1).await, cluster.pinned(2, 2).await);
+        at_n1.create_namespace(namespace("first"), None, ttl(1)).await.unwrap();
+        cluster.stop(1).await;
+        at_n2.create_namespace(namespace("orders"), None, ttl(1)).await.unwrap();
+        cluster.stop(2).await;
+        cluster.crash(3);
+        cluster.lose_disk(3);
+        cluster.lose_directory(3);
+        cluster.restart_node(1).await;
+        cluster.restart_node(3).await;
+
+        // During the first attempts n3 abstains from all votes, and during the second attempts it no longer does.
+        for delay in [5, 40] {
+            sleep(Duration::from_secs(delay)).await;
+            let error = at_n1.drop_namespace(namespace("orders")).await.unwrap_err().to_string();
+            assert!(!error.contains("does not exist"), "{error}");
+            at_n1.create_namespace(namespace("other"), None, ttl(1)).await.unwrap_err();
+        }
+
+        cluster.restart_node(2).await;
+        retry(TIMEOUT, async || at_n1.drop_namespace(namespace("orders")).await).await;
+    });
+}
+
 /// A namespace is dropped and created again under the same name. Causal contexts and backups from the old namespace
 /// must not supersede writes to the new namespace, but a backup of the old namespace must still be restorable into the
 /// new one. The test also checks that creating a namespace does not rebuild the hash trees.
