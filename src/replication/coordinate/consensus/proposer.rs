@@ -324,6 +324,8 @@ impl Batch<'_> {
         drop(round);
         *failures += 1;
         let max_backoff = (elapsed.max(BACKOFF_MIN) * (1 << (*failures).min(10))).min(BACKOFF_MAX);
+        // Near the deadline, spend the remaining time on rounds. Newer batches keep winning while this batch waits.
+        let max_backoff = max_backoff.min(elapsed.max(BACKOFF_MIN).max(deadline.duration_since(Instant::now()) / 4));
         let backoff = max_backoff.mul_f64(self.coordinator.env.rng("backoff").random_range(0.0..1.0));
         if Instant::now() + backoff >= deadline {
             return false;
