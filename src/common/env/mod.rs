@@ -176,6 +176,12 @@ impl Env {
         self.spawn(name, self.stop.clone().run_until_cancelled_owned(work).map(drop));
     }
 
+    /// Counts the busy time and the failures of `work` towards the job called `name`. Use this for a part of a job that
+    /// runs in another task.
+    pub fn as_job<F: Future>(&self, name: &'static str, work: F) -> impl Future<Output = F::Output> + use<F> {
+        self.jobs.run(name, work)
+    }
+
     /// Returns the status of every job started under this scope's root.
     pub fn jobs(&self) -> Vec<JobStatus> {
         self.jobs.status()

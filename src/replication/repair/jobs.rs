@@ -9,7 +9,7 @@ pub(crate) fn start(repairer: &Arc<Repairer>) {
     repairer.env.job("hints", hints::deliver(repairer.clone()));
     repairer.env.job("trees", sync::rescan::run(repairer.clone()));
     repairer.env.job("sync", sync::rounds::run(repairer.clone()));
-    repairer.env.job("reap", gc::coordinator::run(repairer.clone()));
+    repairer.env.job(gc::JOB, gc::coordinator::run(repairer.clone()));
     repairer.env.job("survey", gc::survey::run(repairer.clone()));
     repairer.env.job("expiry", gc::expiry::run(repairer.clone()));
     repairer.env.job("names", request_id_gc::run(repairer.base.clone(), repairer.sync.clone()));

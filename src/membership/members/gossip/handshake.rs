@@ -30,6 +30,8 @@ use crate::wire::blob::{self, Blob};
 use crate::wire::gossip::{GossipReply, GossipRequest, Hello, SecretBlob};
 use crate::wire::rpc::{Reply, Request, ServeError, Traced};
 
+/// The name of the job that performs the handshakes.
+pub(super) const JOB: &str = "greet";
 /// Interval between checks for peers that need a handshake.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Polling slows down after this many consecutive checks have found no handshake to perform. It does not slow down at
@@ -270,7 +272,7 @@ pub(crate) async fn run(gossip: Arc<Gossip>) {
             let gossip = gossip.clone();
             let in_flight = in_flight.clone();
             gossip.env.clone().spawn("gossip/hello", async move {
-                let responded = gossip.handshake_with(node, want_all).await;
+                let responded = gossip.env.as_job(JOB, gossip.handshake_with(node, want_all)).await;
                 in_flight.lock().remove(&node);
                 // Wake the loop, because more handshakes may be pending. A periodic handshake does not indicate a
                 // backlog, so it does not wake the loop.

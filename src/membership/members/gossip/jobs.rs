@@ -13,7 +13,7 @@ pub(crate) fn start(local_state: Arc<dyn LocalState>, gossip: &Arc<Gossip>, prep
     }
 
     let no_seeds = seeds.is_empty();
-    gossip.env.job("greet", handshake::run(gossip.clone()));
+    gossip.env.job(handshake::JOB, handshake::run(gossip.clone()));
     gossip.env.job("first_key", upkeep::generate_first_key(gossip.clone(), no_seeds));
     gossip.env.job("upkeep", upkeep::run(local_state.clone(), gossip.clone()));
     // Jobs are cancelled at shutdown. The driver is spawned as a task instead, because it must save its state before it

@@ -14,7 +14,7 @@ use crate::common::limits;
 use crate::model::record;
 use crate::model::types::{Epoch, NodeId};
 use crate::placement::view::ClusterView;
-use crate::replication::repair::gc::{ExpiringRecord, HeaderScan, grace_period, owned_trees};
+use crate::replication::repair::gc::{ExpiringRecord, HeaderScan, JOB, grace_period, owned_trees};
 use crate::replication::repair::sync::{self, Purpose};
 use crate::replication::repair::{Repairer, recovery};
 use crate::replication::replica::locator::Owners;
@@ -70,7 +70,8 @@ pub(crate) async fn serve(repairer: &Arc<Repairer>, request: GcRequest) -> Resul
     };
     let member = Member { repairer, view, session, reap_after };
     let reply = match step {
-        GcStep::Sync(trees) => GcReply::Synced(member.sync(trees).await?),
+        // The coordinator does not learn why a tree was not synchronized, so this node records the failed exchanges.
+        GcStep::Sync(trees) => GcReply::Synced(repairer.env.as_job(JOB, member.sync(trees)).await?),
         GcStep::Drain => member.drain().await.map(|()| GcReply::Done)?,
         GcStep::Confirm(trees) => member.confirm(&trees).await?,
         GcStep::Commit(checkpoints) => {

@@ -33,6 +33,9 @@ use crate::replication::replica::trees::copies_of;
 use crate::storage::{StorageKey, StoreError};
 use crate::wire::sync::TreeId;
 
+/// The name of the job that runs the rounds.
+pub(super) const JOB: &str = "reap";
+
 /// The garbage collection state of one node.
 #[derive(Debug, Default)]
 pub(super) struct GcState {
