@@ -141,7 +141,11 @@ impl<'a> Request<'a> {
         let is_rejected_retry =
             matches!(&self.operation.outcome, Outcome::Indeterminate(error) if error.contains(RETRY_REJECTED));
 
-        if is_rejected_retry && (self.plan.has(Feature::LossyNetwork) || !self.impairments.is_empty()) {
+        // Between sites, a few rounds of contention take longer than the client waits before it tries another node.
+        let may_be_slow =
+            self.plan.has(Feature::LossyNetwork) || self.plan.has(Feature::Sites) || !self.impairments.is_empty();
+
+        if is_rejected_retry && may_be_slow {
             Symptom::RetriedConditionIsUncertain
         } else if nearby.iter().any(|one| !one.spans(self.window)) {
             Symptom::RequestFailsDuringFailover
