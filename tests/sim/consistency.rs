@@ -440,3 +440,19 @@ fn session_recovers_when_version_is_lost() {
         assert_eq!(session.get("key").await.unwrap().single().unwrap(), "newer");
     });
 }
+
+/// One response arrives after the replica timeout, but long before the command's deadline.
+#[test]
+fn scan_of_all_owners_survives_one_late_response() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, three_nodes()).await;
+        let mut connection = connect_with(&cluster, 1, "READ all").await;
+        cluster.network.set_paused(address(3).ip(), true);
+        let resume = async {
+            sleep(Duration::from_millis(600)).await;
+            cluster.network.set_paused(address(3).ip(), false);
+        };
+        let (size, ()) = tokio::join!(connection.call("DBSIZE"), resume);
+        assert_eq!(size, Reply::Integer(0));
+    });
+}

@@ -205,7 +205,8 @@ impl Scan<'_> {
         let (up, down) = coordinator.rank_replicas(self.needed.eligible(owners));
         let mut untried: Vec<NodeId> = up.into_iter().map(|(_, node)| node).chain(down).collect();
         let mut pages: Vec<(NodeId, Page)> = Vec::new();
-        let mut failures = Vec::new();
+        let mut failures: Vec<ReplicaFailure> = Vec::new();
+        let (mut unanswered, mut may_retry) = (Vec::new(), true);
         let is_met = |pages: &[(NodeId, Page)]| {
             pages.len() >= usize::from(self.needed.size())
                 && self.needed.is_met(owners, |owner| pages.iter().any(|(node, _)| node == owner))
@@ -220,6 +221,15 @@ impl Scan<'_> {
             });
             let next = chosen.split_off(pages.len());
             if next.is_empty() {
+                // A scan sends many requests, so on a lossy link one of them may time out. If no other owner can take
+                // that owner's place, ask it once more.
+                let has_time = Instant::now() + coordinator.timeouts.replica <= self.scope.deadline;
+                unanswered.retain(|node| coordinator.peer(*node).is_connected());
+                if std::mem::take(&mut may_retry) && has_time && !unanswered.is_empty() {
+                    failures.retain(|failure| !unanswered.contains(&failure.node));
+                    untried.append(&mut unanswered);
+                    continue;
+                }
                 return Err(quorum_error(coordinator, Verb::Read, self.needed, chosen, &failures, false));
             }
 
@@ -227,7 +237,10 @@ impl Scan<'_> {
             for (node, response) in next.into_iter().zip(responses) {
                 match response {
                     Ok(page) => pages.push((node, page)),
-                    Err(error) => failures.push(ReplicaFailure { node, reason: error.reason, maybe_applied: false }),
+                    Err(error) => {
+                        unanswered.extend((error.maybe_executed && node != coordinator.id).then_some(node));
+                        failures.push(ReplicaFailure { node, reason: error.reason, maybe_applied: false });
+                    }
                 }
             }
 
