@@ -103,7 +103,7 @@ pub use model::types;
 pub use {backup::rdb, net::certs, node::admin};
 #[doc(hidden)]
 pub use {
-    common::{env, limits, meter},
+    common::{env, meter},
     model::{hash, version},
     placement::{layout, ring, view},
 };
@@ -116,6 +116,31 @@ pub use {
     replication::{merkle, quorum, transfer},
     storage as store,
 };
+
+/// The limits of all modules.
+#[doc(hidden)]
+pub mod limits {
+    #[cfg(feature = "cli")]
+    pub use crate::backup::limits::*;
+    #[cfg(feature = "cli")]
+    pub use crate::cli::limits::*;
+    #[cfg(feature = "client")]
+    pub use crate::client::limits::*;
+    #[cfg(feature = "server")]
+    pub use crate::membership::limits::*;
+    pub use crate::model::limits::*;
+    #[cfg(feature = "client")]
+    pub use crate::net::limits::*;
+    #[cfg(feature = "server")]
+    pub use crate::node::limits::*;
+    pub use crate::placement::limits::*;
+    #[cfg(feature = "server")]
+    pub use crate::replication::limits::*;
+    #[cfg(feature = "cli")]
+    pub use crate::resp::limits::*;
+    #[cfg(feature = "server")]
+    pub use crate::storage::limits::*;
+}
 
 /// Types for inspecting and administering a cluster through a [`Client`](client::Client).
 #[cfg(feature = "client")]

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use dynamomini::common::env::Env;
-use dynamomini::common::limits;
+use dynamomini::limits;
 use dynamomini::membership::swim;
 use dynamomini::model::rate_limits::RateLimits;
 use dynamomini::net::endpoint::BindError;

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use ring::digest::{Context, SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use crate::common::limits;
+use crate::backup::limits;
 use crate::wire::blob::{self, Blob};
 
 /// The magic bytes at the start of a file.

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow, bail};
 
 use crate::backup::data_file::Corruption;
-use crate::backup::{MANIFEST_FILE, Manifest};
-use crate::common::{limits, text};
+use crate::backup::{MANIFEST_FILE, Manifest, limits};
+use crate::common::text;
 
 /// A backup with a valid manifest.
 #[derive(Clone)]

@@ -8,9 +8,9 @@ use anyhow::Context as _;
 use bytes::Bytes;
 
 use crate::backup::batch::{BatchEntry, EntrySource, KeyWrites, TimedValue};
+use crate::backup::limits;
 use crate::backup::rdb::{DumpKey, DumpValue, ExpiringField, Item, Parser, RdbError};
 use crate::client::CausalContext;
-use crate::common::limits;
 use crate::model::collection::Value;
 
 /// The parts of a dump that were not converted to writes.

@@ -7,7 +7,7 @@ use std::io::BufRead;
 use anyhow::bail;
 
 use crate::backup::format::JsonLayout;
-use crate::common::limits;
+use crate::backup::limits;
 
 /// The location of an object in its input.
 #[derive(Debug, Clone, Copy)]

@@ -14,9 +14,9 @@ use serde_json::json;
 
 use crate::backup::batch::{BatchEntry, EntrySource, KeyWrites, TimedValue, parse_ttl};
 use crate::backup::json_objects::{JsonObjects, RawObject};
+use crate::backup::limits;
 use crate::backup::source::{Content, Source};
 use crate::client::{Found, Sibling};
-use crate::common::limits;
 
 /// Base64 with the standard alphabet and optional padding.
 const BASE64_LENIENT: GeneralPurpose = GeneralPurpose::new(

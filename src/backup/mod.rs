@@ -28,6 +28,7 @@ pub(crate) mod import;
 mod incremental;
 mod json_objects;
 pub(crate) mod jsonl;
+pub mod limits;
 mod lineage;
 mod manifest;
 pub(crate) mod namespaces;

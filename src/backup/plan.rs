@@ -5,8 +5,7 @@ use anyhow::Context as _;
 use crate::backup::directory::{Backup, BackupDirectory};
 use crate::backup::reader::BackupReader;
 use crate::backup::verify::VerifyReport;
-use crate::backup::{BackupMetadata, Manifest, Scope, writer};
-use crate::common::limits;
+use crate::backup::{BackupMetadata, Manifest, Scope, limits, writer};
 
 /// The next backup in a directory.
 pub(super) struct Plan {

@@ -14,9 +14,8 @@ use serde::Serialize;
 
 use crate::backup::{
     BackupMetadata, BlockKind, DataFile, Entry, EntryCounts, FileDigest, MANIFEST_FILE, Manifest, ResumePoint,
-    encode_block, file_header,
+    encode_block, file_header, limits,
 };
-use crate::common::limits;
 use crate::storage;
 
 /// Encodes entries into the blocks of one file or stream.

@@ -24,6 +24,7 @@ mod get;
 mod hints;
 mod import;
 mod key;
+pub mod limits;
 mod log_level;
 mod manual;
 mod members;

@@ -13,9 +13,8 @@ use serde_json::json;
 
 use crate::backup::batch::parse_ttl;
 use crate::cli::connect::KeyEncoding;
-use crate::cli::{Context, Usage};
+use crate::cli::{Context, Usage, limits};
 use crate::client::{Client, Written};
-use crate::common::limits;
 use crate::config::ClientConfig;
 
 /// The key and value to write, or a batch file.

@@ -22,6 +22,7 @@ use tracing::Instrument;
 use crate::client::choose::NodeState;
 use crate::client::error::{ClientError, Unreachable};
 use crate::client::hedge::{HedgePolicy, RequestShape};
+use crate::client::limits;
 use crate::client::metrics::OperationKind;
 use crate::client::order::NodeOrder;
 use crate::client::race::{Attempt, AttemptError, AttemptReason, Race, SentItems};
@@ -29,7 +30,6 @@ use crate::client::route::Routes;
 use crate::client::target::Target;
 use crate::client::ttl::TtlAdjuster;
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::common::meter::micros;
 use crate::model::types::{Namespace, TraceId};
 use crate::net::NetError;
@@ -207,10 +207,10 @@ impl<'a> OperationDriver<'a> {
         }
     }
 
-    /// Returns whether an acknowledged write must be resent with the retry flag (see `send_retry_marker`). That is the
+    /// Returns whether an acknowledged write must be resent with the retry flag (see `resend_with_retry_flag`). That is the
     /// case if the acknowledged attempt did not carry the flag, and another attempt is in flight or may have been
     /// applied.
-    fn needs_retry_marker(&self, attempt: &Attempt, reply: &Reply) -> bool {
+    fn must_resend_with_retry_flag(&self, attempt: &Attempt, reply: &Reply) -> bool {
         let Reply::Put(outcomes) = reply else { return false };
         let has_duplicate = !self.race.is_empty() || self.failures.may_have_applied;
         // Nodes that speak only protocol version 1 do not keep request IDs, so resending the write would gain nothing.
@@ -227,7 +227,7 @@ impl<'a> OperationDriver<'a> {
     /// only if they have received the write with the retry flag. The client therefore reports success only after an
     /// attempt with the retry flag has been acknowledged. The acknowledgement may be for the resent write, or for an
     /// earlier attempt that also carried the flag.
-    fn send_retry_marker(&mut self, operation: &mut impl Operation, attempt: Attempt) {
+    fn resend_with_retry_flag(&mut self, operation: &mut impl Operation, attempt: Attempt) {
         let latency = self.record_response(&attempt);
         self.call.calls.hedge_policy.record_latency(self.shape, latency);
 
@@ -259,8 +259,8 @@ impl<'a> OperationDriver<'a> {
             };
 
             match ended {
-                Some((attempt, Ok(reply))) if self.needs_retry_marker(&attempt, &reply) => {
-                    self.send_retry_marker(operation, attempt)
+                Some((attempt, Ok(reply))) if self.must_resend_with_retry_flag(&attempt, &reply) => {
+                    self.resend_with_retry_flag(operation, attempt)
                 }
                 Some((attempt, Ok(reply))) => {
                     if self.on_response(operation, &attempt, reply)? {

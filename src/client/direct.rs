@@ -24,10 +24,10 @@ use crate::client::route::encode;
 use crate::client::target::Target;
 use crate::client::{Client, ClientError, Found};
 use crate::common::meter::micros;
-use crate::wire::blob::{self, Blob};
+use crate::wire::blob::Blob;
 use crate::wire::direct::{DirectGet, DirectRead};
-use crate::wire::relay;
 use crate::wire::rpc::{Reply, Request, Traced};
+use crate::wire::{fields, relay};
 
 /// The round-trip time to the nearest owner below which reads always use a coordinator, in microseconds.
 const DISTANT_US: u64 = 10_000;
@@ -214,7 +214,7 @@ impl Client {
 async fn ask_owner(owner: Arc<Target>, request: Traced, deadline: Instant) -> Option<(Arc<Target>, DirectRead)> {
     let response =
         owner.link.request_with_protocol(request.request.protocol(), deadline, |frame| encode(&request, frame));
-    match blob::decode(&response.await.ok()?) {
+    match fields::decode(&response.await.ok()?) {
         Ok(Reply::DirectRead(read)) => Some((owner, read)),
         _ => None,
     }

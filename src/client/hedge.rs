@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
+use crate::client::limits;
 use crate::client::metrics::OperationKind;
-use crate::common::limits;
 use crate::common::meter::{Budget, BudgetConfig, RecentLatency};
 
 /// The percentile of recent latencies from which the hedging delay is derived.

@@ -10,15 +10,14 @@ use std::time::Duration;
 use rand::RngExt;
 use tokio::time::{Instant, sleep};
 
-use crate::client::Client;
 use crate::client::choose::{NodeState, Strategy};
 use crate::client::order::{NodeOrder, Targets};
 use crate::client::route::{Routes, encode};
 use crate::client::target::Target;
+use crate::client::{Client, limits};
 use crate::common::env::{Backoff, Env};
-use crate::common::limits;
 use crate::model::types::{ClusterName, NodeName};
-use crate::wire::blob;
+use crate::wire::fields;
 use crate::wire::rpc::{MemberInfo, Reply, Request, Traced};
 
 /// Initial backoff after a failed poll. The first poll is also delayed, so that short-lived clients never poll.
@@ -74,7 +73,7 @@ async fn poll_once(routes: &Routes, cluster: Option<&ClusterName>, node: &Target
     let timeout = limits::WATCH_MAX + GRACE;
     let request = Traced::untraced(Request::Watch { digest });
     let response = node.link.request(timeout, |frame| encode(&request, frame)).await.ok()?;
-    let info = match blob::decode::<Reply>(&response).ok()? {
+    let info = match fields::decode::<Reply>(&response).ok()? {
         Reply::View(info) => info,
         Reply::Unchanged => return Some(false),
         _ => return None,

@@ -84,6 +84,8 @@ mod error;
 mod explain;
 mod hedge;
 mod kv;
+#[doc(hidden)]
+pub mod limits;
 mod load;
 mod members;
 mod metrics;
@@ -134,7 +136,6 @@ use crate::client::direct::ReadRoutes;
 use crate::client::order::{NodeOrder, Targets};
 use crate::client::route::Routes;
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::model::types::{ClusterName, Consistency, Namespace, NodeName, TraceId};
 use crate::net::TlsMaterial;
 use crate::net::tls::TlsError;

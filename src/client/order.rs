@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::client::choose::{Candidate, NodeState, Strategy, choose};
+use crate::client::limits;
 use crate::client::route::Routes;
 use crate::client::table::RoutingTable;
 use crate::client::target::Target;
-use crate::common::limits;
 use crate::model::types::{Namespace, NodeName, PartitionId};
 use crate::net::link::{Link, LinkState};
 use crate::placement::ring::Ring;

@@ -10,14 +10,14 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use crate::client::error::ClientError;
+use crate::client::limits;
 use crate::client::route::{encode, encode_noop};
 use crate::client::target::Target;
 use crate::client::ttl::TtlAdjuster;
 use crate::common::env::millis;
-use crate::common::limits;
 use crate::net::NetError;
 use crate::wire::rpc::{Reply, Request, Traced};
-use crate::wire::{blob, consensus};
+use crate::wire::{consensus, fields};
 
 /// The indices of the batch items that a request contains. `None` means all items.
 pub(crate) type SentItems = Option<Vec<usize>>;
@@ -191,7 +191,7 @@ async fn send_attempt(
 
     let protocol = request.request.protocol();
     match target.link.request_with_protocol(protocol, deadline, |frame| encode(&request, frame)).await {
-        Ok(bytes) => blob::decode::<Reply>(&bytes).map_err(|error| {
+        Ok(bytes) => fields::decode::<Reply>(&bytes).map_err(|error| {
             let message =
                 format!("failed to decode the reply from {}: {error}; upgrade the node or this client", target.label);
             AttemptError::Permanent(ClientError::Protocol(message))

@@ -13,9 +13,8 @@ use tokio::time::Instant;
 
 use crate::client::session::reread::Reread;
 use crate::client::{
-    CausalContext, Client, ClientError, Found, GetOptions, PutOptions, Resolve, SetOptions, Written, resolve,
+    CausalContext, Client, ClientError, Found, GetOptions, PutOptions, Resolve, SetOptions, Written, limits, resolve,
 };
-use crate::common::limits;
 use crate::model::version::Context;
 
 /// A causally ordered sequence of reads and writes by one user or task. Created by [`Client::session`].

@@ -27,15 +27,15 @@ use crate::client::call::unexpected;
 use crate::client::error::Unreachable;
 use crate::client::route::encode;
 use crate::client::target::Target;
-use crate::client::{CausalContext, Client, ClientError, Found, resolve};
+use crate::client::{CausalContext, Client, ClientError, Found, limits, resolve};
 use crate::common::env::Backoff;
-use crate::common::limits;
 use crate::model::types::{ClusterName, Invalid, NodeId};
 use crate::model::version::Dot;
 use crate::net::NetError;
 use crate::placement::view::ClusterView;
-use crate::wire::blob::{self, Blob};
+use crate::wire::blob::Blob;
 use crate::wire::changes::{ChangesReply, ChangesRequest, Continuation, NodeCursor, RecordScan, WatchPosition};
+use crate::wire::fields;
 use crate::wire::rpc::{Reply, Request, Traced};
 
 /// Extra time that the client waits for a response, in addition to the maximum duration of a long poll.
@@ -510,7 +510,7 @@ fn decode_response(target: &Target, response: Result<Bytes, NetError>) -> Result
         Err(error) => return Err(PollError::Transient(error.to_string())),
     };
 
-    match blob::decode::<Reply>(&bytes) {
+    match fields::decode::<Reply>(&bytes) {
         Ok(Reply::Changes(reply)) => Ok(*reply),
         Ok(Reply::Error(error)) if error.is_retryable() => Err(PollError::Transient(error.to_string())),
         Ok(Reply::Error(error)) => Err(PollError::Permanent(error.into())),

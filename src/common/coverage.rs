@@ -50,8 +50,14 @@ branches! {
     UnchosenValueAdopted,
     /// The owners' request history showed that a write had already been applied.
     DuplicateInHistory,
-    /// An owner failed to run a consensus operation that was forwarded to it.
-    SubmissionForwardFailed,
+    /// An owner failed to complete a request that was forwarded to it.
+    ForwardFailed,
+    /// A node stopped waiting for the owner to which it had forwarded a request.
+    ForwardAbandoned,
+    /// The key's history showed that an earlier attempt of a forwarded command had been applied.
+    ForwardedCommandFound,
+    /// A proposer dropped a forwarded operation, because a later attempt may exist.
+    AttemptSuperseded,
     /// A node recovered from forgotten or abandoned promises.
     PromisesRecovered,
 
@@ -60,8 +66,7 @@ branches! {
     FallbackWrite,
     /// A node coordinated a write as a fallback node, because no owner was connected.
     FallbackCoordinator,
-    /// An owner failed to coordinate a write that was forwarded to it.
-    PutForwardFailed,
+
     /// An overwrite was stored again to cover versions that its coordinator had missed.
     OverwriteRepeated,
     /// A write arrived after its deadline and was rejected.

@@ -3,6 +3,7 @@
 //! Start with [`swim`], the failure detector, which is a pure state machine. [`seal`] encrypts its datagrams.
 //! [`members`] drives both on a UDP socket and manages the connections to peers.
 
+pub mod limits;
 pub mod members;
 pub mod seal;
 pub mod swim;

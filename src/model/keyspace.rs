@@ -105,9 +105,8 @@ impl<'de> Deserialize<'de> for Keyspace {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::common::limits;
     use crate::model::hash::ClusterHash;
-    use crate::model::record;
+    use crate::model::{limits, record};
 
     #[test]
     fn generations_share_a_position_but_not_a_key() {

@@ -6,6 +6,7 @@
 pub mod collection;
 pub mod hash;
 pub mod keyspace;
+pub mod limits;
 #[cfg(feature = "server")]
 pub mod rate_limits;
 #[cfg(feature = "server")]

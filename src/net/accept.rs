@@ -8,12 +8,12 @@ use parking_lot::Mutex;
 use quinn::ConnectionError;
 use tokio::sync::mpsc;
 
-use crate::common::limits;
 use crate::common::meter::Gauge;
 use crate::net::counters::{HandshakeFailure, NetCounters};
 use crate::net::duplex::{Duplex, HandshakeGuard, Offers};
 use crate::net::error::{describe, handshake_failure};
 use crate::net::established::{Authenticator, Rejection};
+use crate::net::limits;
 use crate::net::serve::{Handler, ServeContext, Serving};
 
 /// Admission state shared by all incoming connections of an endpoint.

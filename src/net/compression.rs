@@ -8,9 +8,9 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::common::limits;
 use crate::common::meter::Counter;
 use crate::net::frame::FrameError;
+use crate::net::limits;
 
 /// Bodies smaller than this are not worth compressing.
 const COMPRESS_MIN: usize = 1024;

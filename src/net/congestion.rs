@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, Cubic, CubicConfig};
 use quinn_proto::RttEstimator;
 
-use crate::common::limits;
+use crate::net::limits;
 use crate::net::policer::Policer;
 
 /// The path is considered to be queueing packets if `rtt > min + min / QUEUE_DIVISOR + QUEUE_SLACK`, where `min` is the

@@ -9,8 +9,8 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use crate::common::limits;
 use crate::net::identity::Identity;
+use crate::net::limits;
 
 /// The direction of requests on a connection. A duplex connection counts once in each direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

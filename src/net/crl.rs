@@ -14,7 +14,7 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_parser::oid_registry::{OID_X509_EXT_DELTA_CRL_INDICATOR, OID_X509_EXT_ISSUER_DISTRIBUTION_POINT};
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
-use crate::common::limits;
+use crate::net::limits;
 use crate::net::pem::separate_blocks;
 
 /// The tag of an ASN.1 sequence, which is the first byte of a CRL in DER.

@@ -13,8 +13,8 @@ use tokio::io::ReadBuf;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-use crate::common::limits;
 use crate::net::endpoint::BindError;
+use crate::net::limits;
 
 /// Payload sent to check whether a port is open. The receiver does not need to understand it.
 pub const PORT_PROBE: &[u8] = &[0];

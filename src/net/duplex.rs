@@ -27,10 +27,10 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::model::types::NodeName;
 use crate::net::established::Established;
 use crate::net::identity::{Certificate, Identity};
+use crate::net::limits;
 use crate::net::peer::canonical;
 
 /// How long a link waits for an incoming handshake to finish, in case the link can use the resulting connection. The

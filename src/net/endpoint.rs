@@ -11,7 +11,6 @@ use rustls::crypto::CryptoProvider;
 use tokio::sync::{Notify, mpsc};
 
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::model::types::NodeName;
 use crate::net::accept::ConnectionSources;
 use crate::net::chain::ChainLink;
@@ -27,7 +26,7 @@ use crate::net::serve::{Handler, ServeContext};
 use crate::net::settings::{EndpointKeys, QuicConfig, QuicSource, TransportSettings};
 use crate::net::tls::{TlsError, TlsMaterial, server_name};
 use crate::net::trust::Trust;
-use crate::net::{accept, keepalive};
+use crate::net::{accept, keepalive, limits};
 
 /// Maximum time that a closing endpoint waits for its close frames to be delivered. Without this limit, a dead peer or
 /// an unfinished handshake would delay shutdown by three times QUIC's probe timeout (PTO).
@@ -205,7 +204,7 @@ impl Endpoint {
         self.0.serving.spawn("net/accept", accept::accept(sources, handler, context));
     }
 
-    /// Connects to a node. `lanes` is capped at [`crate::common::limits::LANES_MAX`]; 0 chooses the number of lanes
+    /// Connects to a node. `lanes` is capped at [`crate::net::limits::LANES_MAX`]; 0 chooses the number of lanes
     /// according to the path's latency. Cancel-safe.
     ///
     /// # Errors

@@ -15,7 +15,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quinn::{ReadError, RecvStream};
 use tokio::io::AsyncReadExt;
 
-use crate::common::limits;
+use crate::net::limits;
 
 /// First byte of a lane.
 pub(crate) const LANE: u8 = 1;

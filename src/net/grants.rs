@@ -6,8 +6,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use crate::common::escape::escape;
-use crate::common::limits;
 use crate::model::types::{Invalid, Namespace};
+use crate::net::limits;
 
 /// Prefix of a grant URI in a certificate.
 pub const GRANT_URI: &str = "dynamomini://grant/";

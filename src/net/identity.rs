@@ -10,9 +10,9 @@ use ring::digest;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::common::limits;
 use crate::model::types::{Invalid, NodeName};
 use crate::net::grants::{EXTENDED_GRANT_URI, GRANT_URI, Grants};
+use crate::net::limits;
 
 const SCHEME: &str = "dynamomini://";
 const NODE_URI: &str = "dynamomini://node/";

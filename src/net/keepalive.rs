@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use crate::common::env::Env;
-use crate::common::limits;
+use crate::net::limits;
 
 /// The interface through which the keepalive task monitors a connection.
 pub(crate) trait Monitored: Send + Sync {

@@ -204,7 +204,12 @@ impl Link {
         self.connection_with_protocol(protocol, deadline).await?.request_until(deadline, encode).await
     }
 
-    async fn connection_with_protocol(&self, protocol: u8, deadline: Instant) -> Result<Connection, NetError> {
+    /// Like [`Link::connection`], but fails with `Refused` if the peer supports only older protocol versions.
+    pub(crate) async fn connection_with_protocol(
+        &self,
+        protocol: u8,
+        deadline: Instant,
+    ) -> Result<Connection, NetError> {
         let connection = self.connection(deadline).await?;
         let negotiated = connection.peer().protocol();
         if negotiated < protocol {

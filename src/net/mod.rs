@@ -30,6 +30,8 @@ pub mod grants;
 #[doc(hidden)]
 pub mod identity;
 #[doc(hidden)]
+pub mod limits;
+#[doc(hidden)]
 pub mod peer;
 #[doc(hidden)]
 pub mod settings;

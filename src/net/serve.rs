@@ -16,7 +16,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::common::meter::Gauge;
 use crate::net::connection_registry::{Direction, RegistryEntry};
 use crate::net::counters::NetCounters;
@@ -28,7 +27,7 @@ use crate::net::lane::Lane;
 use crate::net::peer::Peer;
 use crate::net::reply::{Replies, Responder, status_and_body};
 use crate::net::transit::Transit;
-use crate::net::{bulk, compression, frame};
+use crate::net::{bulk, compression, frame, limits};
 
 /// A request handler.
 pub trait Handler: Clone + Send + Sync + 'static {

@@ -21,8 +21,8 @@ use rustls::crypto::CryptoProvider;
 use siphasher::sip::SipHasher13;
 
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::net::congestion::LossTolerantConfig;
+use crate::net::limits;
 use crate::net::tls::{ALPN, DUPLEX, TlsError, TlsMaterial, WallClock};
 
 /// Settings for all connections of one endpoint.

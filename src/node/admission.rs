@@ -14,8 +14,8 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 
-use crate::common::limits;
 use crate::common::meter::{Counter, Gauge, GaugeGuard};
+use crate::node::limits;
 use crate::wire::rpc::ServeError;
 
 /// The admission limits for one class of requests.

@@ -10,11 +10,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::common::limits;
 use crate::common::log_limiter::LogLimiter;
 use crate::common::meter::{Counter, labels};
 use crate::membership::seal::KeyId;
 use crate::net::Identity;
+use crate::node::limits;
 use crate::wire::backup::BackupRequest;
 use crate::wire::catalog::{CatalogReply, CatalogRequest};
 use crate::wire::examine::ExamineRequest;

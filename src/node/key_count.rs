@@ -6,9 +6,9 @@
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 
-use crate::common::limits;
 use crate::model::record;
 use crate::model::types::{Namespace, PartitionId};
+use crate::node::limits;
 use crate::replication::base::NodeHandles;
 use crate::replication::replica::garbage::NEVER;
 use crate::storage::StoreError;

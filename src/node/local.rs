@@ -10,38 +10,37 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use rand::Rng;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::common::env::millis;
-use crate::common::limits;
 use crate::membership::members::outages::OutageLog;
 use crate::membership::members::peers::CallOptions;
-use crate::model::types::{Bucket, Condition, Consistency, Namespace, NodeId, TraceId};
+use crate::model::types::{Bucket, Namespace, NodeId, TraceId};
 use crate::model::version::RequestId;
 use crate::net::trust::Verdict;
 use crate::net::{Endpoint, Identity};
 use crate::node::audit::{Action, AuditOutcome};
 use crate::node::core::Core;
 use crate::node::exclusion::Exclusion;
-use crate::node::key_count::{self, KeyCount};
+use crate::node::key_count::KeyCount;
 use crate::node::pubsub::Relay;
 use crate::node::rate_limit::{Receipt, Usage};
 use crate::node::redis_limitations::RedisLimitations;
 use crate::node::redis_meters::RedisMeters;
 use crate::node::request::Caller;
 use crate::node::serve::Serve;
+use crate::node::{key_count, limits};
 use crate::placement::catalog::{CatalogChange, CatalogError, NamespaceSettings};
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::consensus;
-use crate::replication::replica::storage_error;
-use crate::wire::blob::Blob;
-use crate::wire::command::{CommandRequest, Effect, Expiry, Inputs, Interpreter, KeyChange, LiveValue};
+use crate::replication::replica::{stopped_midway, storage_error};
+use crate::wire::command::{CommandRequest, Inputs, Interpreter};
 use crate::wire::consensus::Applied;
 use crate::wire::examine::{ExamineReply, ExamineRequest};
 use crate::wire::properties::PAGE_COST;
 use crate::wire::rpc::{
-    GetRequest, KeyRead, PutAck, PutItem, PutRequest, Reply, Request, ScanReply, ScanRequest, ServeError, Traced,
-    WriteMode,
+    GetRequest, KeyRead, PutAck, PutRequest, Reply, Request, ScanReply, ScanRequest, ServeError, Traced, WriteMode,
 };
 use crate::wire::script::ScriptRequest;
 use crate::wire::status::ProcessUsage;
@@ -186,7 +185,7 @@ impl LocalClient {
     /// Registers the interpreter that evaluates read-modify-write commands, such as Redis's `INCR`. Only the first call
     /// has an effect.
     pub fn set_interpreter(&self, interpreter: Arc<dyn Interpreter>) {
-        self.core().coordinator.queues.interpreter.get_or_init(|| interpreter);
+        self.core().coordinator.interpreter.get_or_init(|| interpreter);
     }
 
     /// Runs a job that compiles or evaluates scripts, outside the network threads. The job must have no side effects.
@@ -198,7 +197,7 @@ impl LocalClient {
         deadline: Instant,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ServeError> {
-        self.core().coordinator.queues.run_scripts(deadline, job).await
+        self.core().coordinator.run_scripts(deadline, job).await
     }
 
     /// Runs a script that does not access any key, and returns its reply. The script runs on this node.
@@ -215,7 +214,7 @@ impl LocalClient {
     }
 
     fn interpreter(&self) -> Result<&Arc<dyn Interpreter>, ServeError> {
-        let interpreter = self.core().coordinator.queues.interpreter.get();
+        let interpreter = self.core().coordinator.interpreter.get();
         interpreter.ok_or_else(|| ServeError::Unavailable("the node cannot run commands".to_owned()))
     }
 
@@ -253,79 +252,11 @@ impl LocalClient {
         if !self.core().client_gate.is_open(Instant::now()) {
             Box::pin(self.core().client_gate.pass()).await;
         }
-        let Some(submission) = consensus::command(self.core(), &request)? else {
-            return Box::pin(self.execute_on_old_owners(principal, request, deadline)).await;
-        };
         let bytes = request.key.len() + request.command.len();
+        let submission = consensus::command(self.core(), request)?;
         match self.serve(principal, Request::Submit(submission), bytes, deadline).await {
             Reply::Applied(Applied::Replied(reply)) => Ok(reply.0),
             other => Err(into_error(other)),
-        }
-    }
-
-    /// Runs a command as a read followed by a conditional write. This is the fallback during a rolling upgrade, while
-    /// too many of the key's owners run an older release that does not support consensus.
-    async fn execute_on_old_owners(
-        &self,
-        principal: &Principal,
-        request: CommandRequest,
-        deadline: Instant,
-    ) -> Result<Bytes, ServeError> {
-        let CommandRequest { namespace, key, command, watch, w } = request;
-        if watch.is_some() {
-            let text = "WATCH is unavailable until the rolling upgrade has reached a majority of the key's owners";
-            return Err(ServeError::Invalid(text.to_owned()));
-        }
-        let missing = || ServeError::Internal("the response contains no result for the key".to_owned());
-        let contended = || ServeError::Overloaded("other clients keep changing this key".to_owned());
-        let interpreter = self.interpreter()?;
-        if interpreter.is_expensive(&command) {
-            let text = "scripts and long transactions are unavailable until a majority of the key's owners run this \
-                        release; finish the upgrade";
-            return Err(ServeError::Invalid(text.to_owned()));
-        }
-
-        let r = Some(Consistency::Quorum);
-        let get = GetRequest { namespace: namespace.clone(), keys: vec![key.clone()], r, strict: false };
-        let found = self.get(principal, get, deadline).await.and_then(|mut found| found.pop().ok_or_else(missing)?);
-        let KeyRead { siblings, context } = found.map_err(|error| match error {
-            // The read timed out before anything was written, so report an error that is safe to retry.
-            ServeError::Deadline(reason) => ServeError::Unavailable(reason),
-            error => error,
-        })?;
-
-        let newest = siblings.into_iter().max_by_key(|sibling| (sibling.stamp, sibling.dot));
-        let current = newest.map(|sibling| LiveValue { value: sibling.value.0, expires_at: sibling.expires_at });
-        let env = &self.core().env;
-        let (now_ms, seed) = (env.wall_ms(), env.rng("command").next_u64());
-        let default_ttl = self.view().policy(&namespace).and_then(|policy| policy.ttl);
-        let default_expiry = default_ttl.map(|ttl| now_ms.saturating_add(millis(ttl)));
-        let Effect { change, reply, .. } = interpreter.interpret(Inputs {
-            command: &command.0,
-            current: current.as_ref(),
-            now_ms,
-            seed,
-            default_expiry,
-        });
-
-        let (value, expires_at) = match change {
-            KeyChange::Keep => return Ok(reply),
-            KeyChange::Delete => (None, None),
-            KeyChange::Put { value, expiry: Expiry::NamespaceDefault } => (Some(Blob(value)), None),
-            KeyChange::Put { value, expiry: Expiry::At(at) } => (Some(Blob(value)), Some(Some(at))),
-            KeyChange::Put { value, expiry: Expiry::Never } => (Some(Blob(value)), Some(None)),
-        };
-        let ttl = expires_at.flatten().map(|at| Duration::from_millis(at.saturating_sub(now_ms)));
-        let condition = Some(Condition::IfCurrent);
-        let item = PutItem { key, value, context, request: self.next_request(), ttl, condition };
-        let put = PutRequest { namespace, items: vec![item], w, sloppy: None, retry: false };
-
-        let outcomes =
-            self.put(principal, put, WriteMode { replaces: false, expires_at }, Instant::now(), deadline).await;
-        match outcomes.and_then(|mut outcomes| outcomes.pop().ok_or_else(missing)?) {
-            Ok(_) => Ok(reply),
-            Err(ServeError::Condition(_)) => Err(contended()),
-            Err(error) => Err(error),
         }
     }
 
@@ -360,7 +291,18 @@ impl LocalClient {
             deadline,
             bytes,
         };
-        self.0.serve.answer(caller, Ok(Traced { trace, layout: None, request })).await
+        let (serve, traced) = (&self.0.serve, Traced { trace, layout: None, request });
+        let Some((admitted, scope)) = serve.admit_now(caller, &traced) else {
+            return Box::pin(serve.answer(caller, Ok(traced))).await;
+        };
+
+        // The callback holds the request's admission, because the request continues even if this future is dropped.
+        let (sender, response) = oneshot::channel();
+        serve.coordinate(caller, traced, scope, |reply, stages| drop(sender.send((admitted, reply, stages.clone()))));
+        match response.await {
+            Ok((admitted, reply, stages)) => admitted.end(&principal.label, reply, &stages),
+            Err(_) => Reply::Error(stopped_midway()),
+        }
     }
 
     /// Returns the counters of the Redis listener.

@@ -17,6 +17,7 @@ mod core;
 mod examine;
 mod exclusion;
 mod key_count;
+pub mod limits;
 mod local;
 mod merge;
 mod metrics;
@@ -57,7 +58,6 @@ pub use report_cache::{Activity, Examination};
 pub use timeouts::Timeouts;
 
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::common::log_limiter::LogLimiter;
 use crate::membership::members::gossip::{self, DriverCommand, Gossip, GossipError, GossipParts};
 #[cfg(feature = "cli")]

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::common::env::millis;
-use crate::common::limits;
+use crate::node::limits;
 use crate::wire::examine::RedisLimitation;
 
 /// The minimum interval between two log lines about the same subject.

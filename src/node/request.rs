@@ -13,7 +13,7 @@ use crate::net::{FIRST_PROTOCOL, Identity, Incoming, Peer};
 use crate::node::core::Core;
 use crate::replication::coordinate::ClientKind;
 use crate::replication::coordinate::scope::{OwnedScope, StageTimings, TraceIds};
-use crate::replication::replica::in_flight::{InFlight, WorkGuard};
+use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::stats::RequestOutcome;
 use crate::wire::properties::{AwaitedBy, RequestKind};
 use crate::wire::rpc::{Reply, Traced};
@@ -128,7 +128,7 @@ impl RequestTracker {
 
         let awaited = traced.map_or(AwaitedBy::GarbageCollection, |traced| traced.request.properties().awaited_by);
         let is_long_poll = awaited == AwaitedBy::Nothing;
-        let work = if is_long_poll { InFlight::default().begin() } else { core.in_flight.begin() };
+        let work = if is_long_poll { WorkGuard::default() } else { core.in_flight.begin() };
         let tracker = Self {
             core: core.clone(),
             kind,

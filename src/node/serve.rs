@@ -7,31 +7,30 @@ use futures_util::FutureExt;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use crate::common::coverage::{self, Branch};
-use crate::common::limits;
+use crate::common::coverage::Branch;
+use crate::common::{coverage, limits};
 use crate::membership::members::gossip;
-use crate::membership::members::peers::encode;
 use crate::model::hash::ClusterHash;
 use crate::model::keyspace::Keyspace;
-use crate::net::{Handler, Identity, Incoming, Responder};
-use crate::node::admission::Admitted;
+use crate::net::{Handler, Identity, Incoming, Peer, Responder};
+use crate::node::admission::{Admission, Admitted};
 use crate::node::audit::Action;
 use crate::node::core::Core;
-use crate::node::examine::{self, ExplainGuard};
+use crate::node::examine::ExplainGuard;
 use crate::node::rate_limit::{Receipt, Usage};
 use crate::node::request::{Caller, RequestTracker};
-use crate::node::{backup, catalog, merge, rights, status, tasks, watch};
-use crate::replication::coordinate::scope::{RequestScope, StageTimings};
-use crate::replication::coordinate::{self, ClientKind, ClientPut, FetchOptions, consensus};
+use crate::node::{backup, catalog, examine, merge, rights, status, tasks, watch};
+use crate::replication::coordinate;
+use crate::replication::coordinate::scope::{OwnedScope, RequestScope, Respond, StageTimings};
+use crate::replication::coordinate::{ClientPut, consensus};
 use crate::replication::repair::{gc, recovery, sync};
-use crate::wire::blob;
+use crate::replication::replica::fetch::FetchOptions;
 use crate::wire::blob::Blob;
 use crate::wire::changes::ChangesRequest;
 use crate::wire::normalize::{ClientWrite, Normalized};
 use crate::wire::properties::Callers;
-use crate::wire::rpc::{
-    Fetched, GetRequest, PageRequest, Reply, Request, ScanRequest, ServeError, StorageKeyRef, Traced,
-};
+use crate::wire::rpc::{Fetched, PageRequest, Reply, Request, ScanRequest, ServeError, StorageKeyRef, Traced};
+use crate::wire::{blob, fields};
 
 /// The request handler for all connections of a node.
 #[derive(Clone)]
@@ -39,72 +38,122 @@ pub(crate) struct Serve(pub(crate) Arc<Core>);
 
 impl Handler for Serve {
     async fn handle(&self, incoming: Incoming) -> Bytes {
-        encode_reply(&self.answer(Caller::of(&incoming), blob::decode::<Traced>(&incoming.body)).await)
+        let decoded = fields::decode::<Traced>(&incoming.body);
+        encode_reply(self.answer(Caller::of(&incoming), decoded).await, &incoming.peer)
     }
 
     fn dispatch(&self, incoming: Incoming, responder: Responder) {
-        let decoded = blob::decode::<Traced>(&incoming.body);
-        let admitted = decoded.as_ref().ok().and_then(|traced| self.admit_now(&incoming, traced));
-
-        match (decoded, admitted) {
-            (Ok(traced), Some(admitted)) => self.begin(incoming, traced, admitted, responder),
-            (decoded, _) => {
+        let caller = Caller::of(&incoming);
+        let decoded = fields::decode::<Traced>(&incoming.body);
+        match (decoded.as_ref().ok().and_then(|traced| self.admit_now(caller, traced)), decoded) {
+            (Some((admitted, scope)), Ok(traced)) => {
+                let peer = incoming.peer.clone();
+                self.coordinate(caller, traced, scope, move |reply, stages| {
+                    let reply = admitted.end(peer.label(), reply, stages);
+                    responder.send_with(estimated_size(&reply), |frame| blob::append(&reply, frame));
+                });
+            }
+            (_, decoded) => {
                 let serve = self.clone();
-                responder.run(async move { encode_reply(&serve.answer(Caller::of(&incoming), decoded).await) });
+                responder.run(async move {
+                    encode_reply(serve.answer(Caller::of(&incoming), decoded).await, &incoming.peer)
+                });
             }
         }
     }
 }
 
+/// A request that [`Serve::admit_now`] has admitted.
+pub(super) struct AdmittedRequest {
+    tracker: RequestTracker,
+    receipt: Option<Receipt>,
+    _permit: Admitted,
+}
+
+impl AdmittedRequest {
+    /// Records the result of the request, and returns its reply.
+    pub(super) fn end(self, from: &str, reply: Result<Reply, ServeError>, stages: &StageTimings) -> Reply {
+        let reply = reply.unwrap_or_else(Reply::Error);
+        if let Some(receipt) = self.receipt {
+            receipt.charge_reply(&reply);
+        }
+        self.tracker.end(from, &reply, stages);
+        reply
+    }
+}
+
 impl Serve {
-    /// Admits a client's get if it can start immediately. Such a request takes a fast path on which no task is
-    /// spawned for it.
-    fn admit_now(&self, incoming: &Incoming, traced: &Traced) -> Option<Admitted> {
-        let core = &self.0;
-        let from = incoming.peer.identity();
-        let is_get = matches!(traced.request, Request::Get(_));
-        let is_from_client = traced.layout.is_none() && !matches!(from, Identity::Node(_));
-        if !is_get || !is_from_client || !core.client_gate.is_open(incoming.arrived) {
+    /// Admits a read, a write or a command that can start at once, so that it needs no task. The scope is an error if
+    /// the request must be rejected. Any other request must go through [`Serve::answer`], which makes the same checks.
+    pub(super) fn admit_now(
+        &self,
+        caller: Caller<'_>,
+        traced: &Traced,
+    ) -> Option<(AdmittedRequest, Result<OwnedScope, ServeError>)> {
+        let (core, request) = (&self.0, &traced.request);
+        // A client that sends `Submit` over QUIC is rejected, which the audit log must record.
+        let is_client = caller.peer.is_some() && !matches!(caller.identity, Identity::Node(_));
+        let is_ordinary = matches!(request, Request::Get(_)) || request.as_write().is_some();
+        if !(is_ordinary || matches!(request, Request::Submit(_)) && !is_client)
+            || self.may_be_outdated(&caller, traced)
+        {
             return None;
         }
 
-        if core.exclusion.get().is_some() || incoming.peer.verdict().distrust().is_some() {
-            return None;
-        }
-
-        rights::check(core, from, &traced.request).ok()?;
-        core.client_admission.try_enter(traced.request.properties().cost, incoming.body.len())
+        let permit = self.admission(&caller).try_enter(request.properties().cost, caller.bytes)?;
+        let caller = if request.starts_write() { caller.without_transit_delay() } else { caller };
+        let (tracker, scope) = RequestTracker::begin(core, &caller, Some(traced));
+        let mut admitted = AdmittedRequest { tracker, receipt: None, _permit: permit };
+        let checked = self.check_before_admission(&caller, traced).and_then(|receipt| {
+            admitted.receipt = receipt;
+            self.check_after_admission(&caller, request, scope.deadline)
+        });
+        Some((admitted, checked.map(|()| scope)))
     }
 
-    /// Passes a get to the coordinator, with a callback that sends the response. The request must have been
-    /// admitted by [`Serve::admit_now`].
-    fn begin(&self, incoming: Incoming, traced: Traced, admitted: Admitted, responder: Responder) {
-        let caller = Caller::of(&incoming);
-        let (tracker, scope) = RequestTracker::begin(&self.0, &caller, Some(&traced));
+    /// Passes a request that [`Serve::admit_now`] has admitted to the coordinator. `respond` must not block.
+    pub(super) fn coordinate(
+        &self,
+        caller: Caller<'_>,
+        traced: Traced,
+        scope: Result<OwnedScope, ServeError>,
+        respond: impl FnOnce(Result<Reply, ServeError>, &StageTimings) + Send + 'static,
+    ) {
         let _entered = caller.span(&traced).entered();
-
-        let (receipt, rejection) = match self.check_rate_limits(&caller, &traced.request) {
-            Ok(receipt) => (receipt, None),
-            Err(error) => (None, Some(error)),
-        };
-        let peer = incoming.peer;
-        let respond = move |reply: Result<Reply, ServeError>, stages: &StageTimings| {
-            drop(admitted);
-            let reply = reply.unwrap_or_else(Reply::Error);
-            if let Some(receipt) = receipt {
-                receipt.charge_reply(&reply);
-            }
-            tracker.end(peer.label(), &reply, stages);
-            responder.send_with(estimated_size(&reply), |frame| encode(&reply, frame));
-        };
-        if let Some(error) = rejection {
-            return respond(Err(error), &scope.stages);
+        match scope {
+            Ok(scope) => self.start(caller, traced.request.normalize(), scope, |reply, scope: &OwnedScope| {
+                respond(reply, &scope.stages)
+            }),
+            Err(error) => respond(Err(error), &StageTimings::default()),
         }
+    }
 
-        if let Request::Get(get) = traced.request {
-            let respond =
-                move |outcomes: Result<_, _>, stages: &StageTimings| respond(outcomes.map(Reply::Get), stages);
-            coordinate::begin_get(&self.0.coordinator, get, scope, respond);
+    /// Starts a read, a write or a command.
+    fn start(&self, caller: Caller<'_>, request: Normalized, scope: OwnedScope, respond: impl Respond<Reply>) {
+        let coordinator = &self.0.coordinator;
+        let sender = if let Identity::Node(name) = caller.identity { Some(ClusterHash::node_id(name)) } else { None };
+        match request {
+            Normalized::Write(ClientWrite { put, mode, age }) => {
+                let (resolves_duplicates, client_kind) = (caller.resolves_duplicates(), caller.client_kind());
+                let put = ClientPut {
+                    request: put,
+                    mode,
+                    is_forwarded: sender.is_some(),
+                    age,
+                    resolves_duplicates,
+                    client_kind,
+                };
+                coordinate::put(coordinator, put, scope, reply_with(Reply::Put, respond));
+            }
+            Normalized::Other(Request::Get(get)) => {
+                coordinate::get(coordinator, get, caller.client_kind(), scope, reply_with(Reply::Get, respond));
+            }
+            Normalized::Other(Request::Submit(submission)) => {
+                consensus::run(coordinator, submission, sender, scope, reply_with(Reply::Applied, respond));
+            }
+            _ => {
+                respond(Err(ServeError::Internal("the coordinator has no handler for the request".to_owned())), &scope)
+            }
         }
     }
 
@@ -127,13 +176,9 @@ impl Serve {
 
         let reply = match decoded {
             Ok(traced) => {
-                if traced.layout.is_some_and(|sender_layout| sender_layout > scope.layout) {
-                    core.rebalancer.ownership.notify_newer_layout();
-                }
-
                 let span = caller.span(&traced);
-                match caught_up.and_then(|()| self.check_sender_layout(&traced)) {
-                    Ok(()) => self.admit(caller, traced.request, scope.borrow()).instrument(span).await,
+                match caught_up.and_then(|()| self.check_before_admission(&caller, &traced)) {
+                    Ok(receipt) => self.admit(caller, traced.request, receipt, scope.borrow()).instrument(span).await,
                     Err(error) => Err(error),
                 }
             }
@@ -170,6 +215,9 @@ impl Serve {
 
     /// Rejects a request from another node if the sender's layout is too old.
     fn check_sender_layout(&self, traced: &Traced) -> Result<(), ServeError> {
+        if traced.layout.is_some_and(|sent| sent > self.0.view().version()) {
+            self.0.rebalancer.ownership.notify_newer_layout();
+        }
         self.0.rebalancer.ownership.check(traced.layout)?;
         let (Some(sent), Some(namespace)) = (traced.layout, traced.request.namespace()) else { return Ok(()) };
         // If the namespace was created in a later layout version than the sender's, the request refers to an earlier
@@ -188,35 +236,39 @@ impl Serve {
         Ok(())
     }
 
-    /// Checks the rate limits, waits for admission, checks the caller's permissions and serves the request.
-    async fn admit(&self, caller: Caller<'_>, request: Request, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
+    fn admission(&self, caller: &Caller<'_>) -> &Arc<Admission> {
+        match caller.identity {
+            Identity::Node(_) => &self.0.node_admission,
+            Identity::Client { .. } | Identity::Admin(_) => &self.0.client_admission,
+        }
+    }
+
+    /// Makes the checks that keep a request from occupying the admission queue, and charges the rate limits.
+    fn check_before_admission(&self, caller: &Caller<'_>, traced: &Traced) -> Result<Option<Receipt>, ServeError> {
+        self.check_sender_layout(traced)?;
+        if !matches!(caller.identity, Identity::Node(_)) {
+            self.0.exclusion.check(traced.request.properties().kind)?;
+        }
+        self.check_rate_limits(caller, &traced.request)
+    }
+
+    /// Waits for admission, checks the caller's permissions and serves the request.
+    async fn admit(
+        &self,
+        caller: Caller<'_>,
+        request: Request,
+        receipt: Option<Receipt>,
+        scope: RequestScope<'_>,
+    ) -> Result<Reply, ServeError> {
         let core = &self.0;
         let properties = request.properties();
-        let admission = match caller.identity {
-            Identity::Node(_) => &core.node_admission,
-            Identity::Client { .. } | Identity::Admin(_) => {
-                core.exclusion.check(properties.kind)?;
-                &core.client_admission
-            }
-        };
-
-        // Check the rate limits first, so that a request that exceeds them does not occupy the admission queue.
-        let receipt = self.check_rate_limits(&caller, &request)?;
         let _admitted = match properties.cost {
             0 => None,
-            work => Some(admission.enter(work, caller.bytes, scope.deadline).await?),
+            work => Some(self.admission(&caller).enter(work, caller.bytes, scope.deadline).await?),
         };
 
-        // The sender has given up on an overdue write, and may have written or deleted the key since.
-        if request.starts_write() && scope.deadline <= Instant::now() {
-            coverage::reached(Branch::OverdueWrite);
-            core.meters.overdue_writes.increment();
-            let text = "the write was delayed beyond its timeout, and was not applied";
-            return Err(ServeError::Overloaded(text.to_owned()));
-        }
-
         let action = Action::of(caller.identity, properties.callers, &request);
-        let reply = match self.authorize(&caller, &request) {
+        let reply = match self.check_after_admission(&caller, &request, scope.deadline) {
             Ok(()) => self.reply(caller, request, scope).await,
             Err(error) => Err(error),
         };
@@ -229,7 +281,21 @@ impl Serve {
         reply
     }
 
-    fn authorize(&self, caller: &Caller<'_>, request: &Request) -> Result<(), ServeError> {
+    /// Checks that a request is still wanted, and that the caller may send it.
+    fn check_after_admission(
+        &self,
+        caller: &Caller<'_>,
+        request: &Request,
+        deadline: Instant,
+    ) -> Result<(), ServeError> {
+        // The sender has given up on an overdue write, and may have written or deleted the key since.
+        if request.starts_write() && deadline <= Instant::now() {
+            coverage::reached(Branch::OverdueWrite);
+            self.0.meters.overdue_writes.increment();
+            let text = "the write was delayed beyond its timeout, and was not applied";
+            return Err(ServeError::Overloaded(text.to_owned()));
+        }
+
         // The certificate may have been revoked while the request was waiting.
         if let Some(reason) = caller.verdict.distrust() {
             return Err(ServeError::Forbidden(reason.message(caller.identity)));
@@ -264,7 +330,9 @@ impl Serve {
         let core = &self.0;
         let from = caller.identity;
         let request = match request.normalize() {
-            Normalized::Write(write) => return self.put(caller, write, scope).await,
+            request @ (Normalized::Write(_) | Normalized::Other(Request::Get(_) | Request::Submit(_))) => {
+                return scope.wait_for(|scope, respond| self.start(caller, request, scope, respond)).await;
+            }
             Normalized::Merge { writes, traces, reports_uncovered } => {
                 let _spans = merge::spans(caller.label, traces);
                 let outcomes = Box::pin(merge::merge(&core.coordinator, from, writes)).await;
@@ -280,7 +348,6 @@ impl Serve {
         };
 
         match request {
-            Request::Get(get) => self.get(get, caller.client_kind(), scope).await,
             Request::Scan(scan) => self.scan(scan, scope).await,
             Request::DirectGet(get) => {
                 Box::pin(coordinate::direct_get(&core.coordinator, get, scope)).await.map(Reply::DirectRead)
@@ -298,10 +365,7 @@ impl Serve {
             Request::WasReplaced { storage_key, request } => {
                 core.replica.was_replaced(&core.locator.storage_key_of(storage_key)?, request).map(Reply::WasReplaced)
             }
-            Request::Submit(submission) => {
-                let sender = if let Identity::Node(name) = from { Some(ClusterHash::node_id(name)) } else { None };
-                Box::pin(consensus::run(&core.coordinator, submission, sender, scope)).await.map(Reply::Applied)
-            }
+
             Request::Prepare(prepare) => {
                 Box::pin(core.replica.prepare(prepare, scope.deadline)).await.map(Reply::Prepared)
             }
@@ -336,7 +400,7 @@ impl Serve {
                 Box::pin(core.pubsub.serve(from, request, scope.deadline)).await.map(Reply::Pubsub)
             }
             Request::Script(request) => {
-                let interpreter = core.coordinator.queues.interpreter.get();
+                let interpreter = core.coordinator.interpreter.get();
                 Ok(Reply::Script(interpreter.and_then(|interpreter| interpreter.serve_script(request)).map(Blob)))
             }
             Request::Clock => Ok(Reply::Clock(core.env.wall_ms())),
@@ -359,31 +423,6 @@ impl Serve {
             Request::Backup(request) => Box::pin(backup::serve(core, request, scope)).await.map(Reply::Backup),
             other => Err(ServeError::Internal(format!("no handler for a {} request", other.label()))),
         }
-    }
-
-    // The coordinator futures below are boxed. Unboxed, they would enlarge the future of every request, including the
-    // many small requests from other nodes.
-
-    async fn put(&self, caller: Caller<'_>, write: ClientWrite, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
-        let put = ClientPut {
-            request: write.put,
-            mode: write.mode,
-            is_forwarded: matches!(caller.identity, Identity::Node(_)),
-            age: write.age,
-            resolves_duplicates: caller.resolves_duplicates(),
-            client_kind: caller.client_kind(),
-        };
-        Box::pin(coordinate::put(&self.0.coordinator, put, scope)).await.map(Reply::Put)
-    }
-
-    async fn get(
-        &self,
-        get: GetRequest,
-        client_kind: ClientKind,
-        scope: RequestScope<'_>,
-    ) -> Result<Reply, ServeError> {
-        let span = coordinate::get_span(&get);
-        Box::pin(coordinate::get(&self.0.coordinator, get, client_kind, scope).instrument(span)).await.map(Reply::Get)
     }
 
     async fn scan(&self, scan: ScanRequest, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
@@ -420,7 +459,7 @@ impl Serve {
             .map(|storage_key| core.locator.storage_key_of(storage_key))
             .collect::<Result<Vec<_>, _>>()?;
         let epoch = core.replica.wait_until_readable(deadline).await?;
-        let fetched = coordinate::fetch(&core.coordinator, storage_keys, options, deadline).await;
+        let fetched = core.replica.fetch_verified(storage_keys, options, deadline).await;
         core.replica.check_still_readable(epoch).map(|()| Reply::Fetch(fetched))
     }
 
@@ -448,9 +487,15 @@ impl Serve {
     }
 }
 
-fn encode_reply(reply: &Reply) -> Bytes {
-    let mut frame = BytesMut::with_capacity(estimated_size(reply));
-    encode(reply, &mut frame);
+/// Adapts a callback for a reply to one for the contents of that reply.
+fn reply_with<T: 'static>(wrap: fn(T) -> Reply, respond: impl Respond<Reply>) -> impl Respond<T> {
+    move |result: Result<T, ServeError>, scope: &OwnedScope| respond(result.map(wrap), scope)
+}
+
+fn encode_reply(mut reply: Reply, peer: &Peer) -> Bytes {
+    let mut frame = BytesMut::with_capacity(estimated_size(&reply));
+    blob::append(&reply, &mut frame);
+    frame.extend_from_slice(&fields::trailer(&mut reply, peer.protocol()));
     frame.freeze()
 }
 

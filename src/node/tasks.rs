@@ -7,10 +7,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, unexpected};
 use crate::model::types::NodeId;
 use crate::node::core::Core;
+use crate::node::limits;
 use crate::replication::base::NodeHandles;
 use crate::replication::repair::sync;
 use crate::replication::transfer::tasks;

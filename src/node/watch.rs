@@ -7,8 +7,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::common::limits;
 use crate::net::{ConnectionNumber, Peer};
+use crate::node::limits;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::wire::relay;

@@ -8,6 +8,7 @@
 pub mod catalog;
 pub mod cluster_info;
 pub mod layout;
+pub mod limits;
 #[cfg(feature = "server")]
 pub mod plan;
 pub mod quorum;

@@ -5,8 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::common::limits;
 use crate::model::types::{Consistency, Invalid, NodeId, Site};
+use crate::placement::limits;
 use crate::placement::ring::Ring;
 
 /// A set of positions in a preference list, with one bit per position.

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::types::Site;
+use crate::placement::limits;
 
 /// The first ring ID that is not a replica count.
 const FIRST_COMBINATION_ID: u8 = 128;

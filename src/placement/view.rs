@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
-use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{
@@ -15,6 +14,7 @@ use crate::model::types::{
 use crate::placement::catalog::Catalog;
 use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
 use crate::placement::layout::{Change, ChangeError, Layout, Placement, Role};
+use crate::placement::limits;
 use crate::placement::ring::{PartitionCounts, Ring, RingError, RingMember};
 use crate::placement::site_copies::{SiteCopies, ring_ids};
 

@@ -12,6 +12,7 @@
 
 pub(crate) mod base;
 pub(crate) mod coordinate;
+pub mod limits;
 pub mod merkle;
 pub mod quorum;
 pub(crate) mod repair;

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
-use crate::common::limits;
+use crate::resp::limits;
 use crate::resp::reply::CommandError;
 use crate::resp::server::Server;
 

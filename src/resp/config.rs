@@ -3,13 +3,12 @@
 
 use bytes::Bytes;
 
-use crate::common::limits;
 use crate::resp::args::{glob_matches, integer, is};
-use crate::resp::limitation;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::server::Server;
 use crate::resp::session::Session;
+use crate::resp::{limitation, limits};
 
 const SLOWLOG_THRESHOLD: &str = "slowlog-log-slower-than";
 const SLOWLOG_CAPACITY: &str = "slowlog-max-len";

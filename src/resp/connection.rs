@@ -21,7 +21,6 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::task::{unconstrained, yield_now};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::common::limits;
 use crate::node::{DisconnectReason, Receipt};
 use crate::resp::budget::MemoryBudget;
 use crate::resp::call::Call;
@@ -37,7 +36,7 @@ use crate::resp::session::Session;
 use crate::resp::state::ReplyMode;
 use crate::resp::table::{Command, Run};
 use crate::resp::transaction::{Action, Transaction};
-use crate::resp::{dispatch, limitation, pubsub, rate_limit, subcommands, table, unsupported};
+use crate::resp::{dispatch, limitation, limits, pubsub, rate_limit, subcommands, table, unsupported};
 
 /// The number of commands that are parsed before the connection lets other tasks run.
 const COMMANDS_PER_TURN: usize = 1024;

@@ -5,14 +5,13 @@
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use crate::common::limits;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::server::Server;
 use crate::resp::table::{Command, Run};
 use crate::resp::update::{KeyState, Put};
-use crate::resp::{eval, unsupported};
+use crate::resp::{eval, limits, unsupported};
 use crate::wire::command::Expiry;
 
 /// Starts a command whose number of arguments has been checked. Commands that need the connection's session cannot run

@@ -11,7 +11,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::common::limits;
+use crate::resp::limits;
 use crate::resp::lua::Abort;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, Reply};

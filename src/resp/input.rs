@@ -10,8 +10,8 @@ use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::time::Instant;
 
-use crate::common::limits;
 use crate::resp::late::Arrival;
+use crate::resp::limits;
 use crate::resp::parse::{Args, ParseError, Parser};
 
 /// The size of one read from the socket, except within large arguments.

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::node::LocalClient;
 use crate::resp::args::is;
 use crate::resp::envelope::{Caller, Payload, ScriptedReply, ScriptedTransaction, TransactionReply};
@@ -17,7 +16,7 @@ use crate::resp::script::{EvalKind, Origin, ScriptState};
 use crate::resp::script_host::ScriptRunner;
 use crate::resp::table::Command;
 use crate::resp::workspace::Workspace;
-use crate::resp::{envelope, table};
+use crate::resp::{envelope, limits, table};
 use crate::wire::blob::Blob;
 use crate::wire::command::{Effect, Inputs, Interpreter, KeyChange};
 use crate::wire::script::ScriptRequest;

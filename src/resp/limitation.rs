@@ -1,7 +1,7 @@
 //! The limitations that the listener reports to the operator, with their remedies. See
 //! [`crate::node::RedisLimitations`]. The commands in [`crate::resp::unsupported`] have their own remedies.
 
-use crate::common::limits;
+use crate::resp::limits;
 use crate::resp::state::ConnectionState;
 
 pub(super) const UNKNOWN_COMMAND: &str =

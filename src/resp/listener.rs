@@ -13,15 +13,14 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::node::{DisconnectReason, LocalClient};
 use crate::resp::access::Access;
-use crate::resp::connection;
 use crate::resp::interpreter::CommandInterpreter;
 use crate::resp::server::{Server, Settings};
 use crate::resp::session::Session;
 use crate::resp::state::{ConnectionState, ReplyMode};
 use crate::resp::tls::TlsConfig;
+use crate::resp::{connection, limits};
 
 /// The delay after `accept` fails, for example because the process has run out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);

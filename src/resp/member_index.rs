@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use crate::common::limits;
 use crate::model::collection::{CollectionError, EncodedValue, Member, ValueKind};
 use crate::resp::args::integer;
 use crate::resp::commands::lists;
+use crate::resp::limits;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::table::Command;
 use crate::resp::update::Write;

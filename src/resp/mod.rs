@@ -29,6 +29,7 @@ mod input;
 mod interpreter;
 mod late;
 mod limitation;
+pub mod limits;
 mod listener;
 mod lua;
 mod measurements;

@@ -5,7 +5,7 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use crate::common::limits;
+use crate::resp::limits;
 
 /// The arguments of a command, starting with its name. Never empty.
 pub(super) type Args = Vec<Bytes>;

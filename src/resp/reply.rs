@@ -5,8 +5,8 @@ use std::io::Write;
 
 use bytes::Bytes;
 
-use crate::common::limits;
 use crate::model::collection::CollectionError;
+use crate::resp::limits;
 use crate::wire::rpc::ServeError;
 
 /// The reply to a command.

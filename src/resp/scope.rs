@@ -14,7 +14,6 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::common::env::Backoff;
-use crate::common::limits;
 use crate::model::collection::Value;
 use crate::model::types::{Condition, Consistency, Namespace};
 use crate::net::{Identity, Permission};
@@ -27,7 +26,7 @@ use crate::resp::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use crate::resp::server::Server;
 use crate::resp::state::ConnectionState;
 use crate::resp::update::{KeyState, UpdateContext};
-use crate::resp::{envelope, late};
+use crate::resp::{envelope, late, limits};
 use crate::wire::blob;
 use crate::wire::blob::Blob;
 use crate::wire::command::{CommandRequest, Expiry, LiveValue, Watch};
@@ -422,11 +421,13 @@ impl CommandScope {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
 
         loop {
-            // Send a relative TTL too, for nodes of older releases that do not understand an absolute expiry time.
-            let ttl =
-                expires_at.flatten().map(|expires_ms| Duration::from_millis(expires_ms.saturating_sub(self.now_ms())));
-            let items = pending.iter().map(|item| PutItem { ttl, ..item.clone() }).collect();
-            let put = PutRequest { namespace: namespace.clone(), items, w: self.state.w, sloppy: None, retry };
+            let put = PutRequest {
+                namespace: namespace.clone(),
+                items: pending.clone(),
+                w: self.state.w,
+                sloppy: None,
+                retry,
+            };
 
             let mut errors = Vec::new();
             match self.server.local.put(principal, put, mode, first_sent, deadline).await {

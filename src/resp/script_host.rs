@@ -7,7 +7,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::common::limits;
 use crate::resp::envelope::{ChannelRule, DELETE_DENIED, PUT_DENIED, ScriptReport};
 use crate::resp::lua::{Abort, Host, Invocation, ScriptLimits};
 use crate::resp::member_index::IndexingRunner;
@@ -16,7 +15,7 @@ use crate::resp::script::{Declared, EvalKind, ScriptState};
 use crate::resp::subcommands::Mistake;
 use crate::resp::table::{Command, KeyAccess, Run};
 use crate::resp::workspace::Workspace;
-use crate::resp::{limitation, lua, script, subcommands, table, unsupported};
+use crate::resp::{limitation, limits, lua, script, subcommands, table, unsupported};
 use crate::wire::blob::Blob;
 use crate::wire::pubsub::{ChannelKind, Message};
 use crate::wire::rpc::{check_key, check_value};

@@ -14,9 +14,10 @@ use parking_lot::RwLock;
 use ring::digest;
 use tokio::sync::Notify;
 
-use crate::common::{limits, text};
+use crate::common::text;
 use crate::net::certs::subject::parse_grant;
 use crate::net::{Grants, Identity};
+use crate::resp::limits;
 
 /// The user name of a client that gives none.
 pub(super) const DEFAULT: &str = "default";

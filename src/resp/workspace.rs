@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
-use crate::common::limits;
 use crate::model::collection::{EncodedValue, ValueKind};
 use crate::resp::envelope::{Caller, DELETE_DENIED, PUT_DENIED};
+use crate::resp::limits;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::table::{Command, KeyAccess, Run};
 use crate::resp::update::{KeyState, UpdateContext, UpdateResult, Write};

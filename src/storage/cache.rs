@@ -13,10 +13,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Buf, Bytes};
 
-use crate::common::limits;
 use crate::model::hash::AlreadyHashed;
 use crate::model::types::Bucket;
-use crate::storage::StoredValue;
+use crate::storage::{StoredValue, limits};
 
 /// The bytes that an entry takes outside its allocation: its table slot, its queue slot and allocator overhead.
 const OVERHEAD: usize = 124;

@@ -10,7 +10,7 @@ use crate::storage::MemoryProbe;
 /// The policy that decides when writes are synced to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// Sync at least every [`crate::common::limits::STORE_UNSYNCED_MAX`], on [`super::Engine::flush`], and on close.
+    /// Sync at least every [`crate::storage::limits::STORE_UNSYNCED_MAX`], on [`super::Engine::flush`], and on close.
     Off,
     /// Sync at this interval. A power cut loses at most the writes since the last sync.
     Interval(Duration),

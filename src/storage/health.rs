@@ -5,7 +5,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use crate::common::limits;
+use crate::storage::limits;
 
 /// The health of a store, from best to worst.
 #[derive(Debug, Clone, PartialEq, Eq)]

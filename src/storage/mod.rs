@@ -25,6 +25,7 @@ mod epoch;
 mod error;
 mod files;
 mod health;
+pub mod limits;
 #[cfg(feature = "cli")]
 pub(crate) mod lock;
 mod memory;
@@ -64,7 +65,6 @@ pub use simulated::DiskSnapshot;
 pub(crate) use state_file::StateFile;
 
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::model::record;
 use crate::model::types::{Bucket, ClusterName, Epoch, NodeName, Partitions};
 
@@ -393,7 +393,7 @@ impl Engine {
     /// for which `is_header_enough` returns true.
     ///
     /// The returned flag is true if the records came from the Redis engine's cache. The caller must then call
-    /// [`Engine::write`] or [`Engine::confirm`], both of which verify that the Redis server still has those records.
+    /// [`Engine::write`] or [`Engine::revalidate`], both of which verify that the Redis server still has those records.
     pub(crate) async fn get_for_update(
         &self,
         storage_keys: &[StorageKey],
@@ -412,6 +412,22 @@ impl Engine {
         Ok((self.read(storage_keys).await?, false))
     }
 
+    /// Like [`Engine::get_for_update`] for one record, but returns `None` if the read would have to wait.
+    pub(crate) fn get_cached_for_update(
+        &self,
+        storage_key: &StorageKey,
+        is_header_enough: bool,
+    ) -> Option<StoredValue> {
+        let storage_keys = std::slice::from_ref(storage_key);
+        self.check_read(storage_keys).ok()?;
+        match self {
+            Self::Memory(engine) => engine.get_cached(storage_keys)?.pop(),
+            Self::Embedded(engine) => engine.get_cached_or_header(storage_key, is_header_enough),
+            #[cfg(feature = "redis")]
+            Self::Redis(engine) => engine.get_cached(storage_keys)?.pop(),
+        }
+    }
+
     /// Checks whether [`Engine::get_for_update`] would have to ask a server for this record.
     #[cfg_attr(not(feature = "redis"), expect(unused_variables, reason = "only the Redis engine has a server"))]
     pub(crate) fn needs_round_trip(&self, storage_key: &StorageKey) -> bool {
@@ -427,7 +443,7 @@ impl Engine {
     ///
     /// # Errors
     /// See [`Engine::write`].
-    pub(crate) async fn confirm(&self, epoch: Epoch) -> Result<(), StoreError> {
+    pub(crate) async fn revalidate(&self, epoch: Epoch) -> Result<(), StoreError> {
         self.get_many(&[]).await?;
         if self.epoch() == epoch { Ok(()) } else { Err(StoreError::EpochChanged) }
     }

@@ -5,11 +5,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::common::limits;
 use crate::model::hash::ClusterHash;
-use crate::storage::envelope;
 use crate::storage::epoch::SavedPosition;
 use crate::storage::files::{read_file, replace_file};
+use crate::storage::{envelope, limits};
 
 /// The path of a position file, which may not exist yet.
 #[derive(Debug, Clone)]

@@ -9,9 +9,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::storage;
-use crate::storage::envelope;
+use crate::storage::{envelope, limits};
 
 const CHECKSUM: usize = 32;
 

@@ -7,7 +7,8 @@ use std::cell::RefCell;
 use std::fmt;
 use std::ops::Deref;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
+use postcard::ser_flavors::Flavor;
 use serde::de::{DeserializeOwned, Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -39,6 +40,40 @@ pub fn decode_prefix<T: DeserializeOwned>(frame: &Bytes) -> Result<(T, Bytes), p
     FRAME.set(previous);
     let (message, rest) = result?;
     Ok((message, frame.slice(frame.len() - rest.len()..)))
+}
+
+/// Appends a message to a frame.
+pub fn append<T: Serialize + ?Sized>(message: &T, frame: &mut BytesMut) {
+    postcard::serialize_with_flavor(message, Append(frame)).expect("messages always encode into memory");
+}
+
+/// Encodes a message into a blob of its own.
+pub fn encode<T: Serialize + ?Sized>(message: &T) -> Blob {
+    let mut frame = BytesMut::new();
+    append(message, &mut frame);
+    Blob(frame.freeze())
+}
+
+/// Lets postcard write into a frame.
+struct Append<'a>(&'a mut BytesMut);
+
+impl Flavor for Append<'_> {
+    type Output = ();
+
+    #[inline]
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.try_extend(&[byte])
+    }
+
+    #[inline]
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<()> {
+        Ok(())
+    }
 }
 
 impl Blob {

@@ -1,4 +1,5 @@
-//! The messages of per-key consensus (see `docs/design/consensus.md`). All need protocol 3.
+//! The messages of per-key consensus (see `docs/design/consensus.md`). All need protocol 3, and their
+//! [optional fields](crate::wire::fields) need protocol 4.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,9 +9,10 @@ use crate::placement::quorum::SiteMajorities;
 use crate::wire::blob::Blob;
 use crate::wire::command::Watch;
 use crate::wire::data::KeyContext;
+use crate::wire::error::ServeError;
 use crate::wire::replica::StorageKeyRef;
 
-/// The first protocol version whose nodes take part in consensus.
+/// The first protocol version that has consensus.
 pub const PROTOCOL: u8 = 3;
 
 /// Phase 1: asks an owner to promise a ballot.
@@ -25,6 +27,9 @@ pub struct Prepare {
     pub requests: Vec<RequestId>,
     /// The digest of a record that the proposer has. An owner that holds the same record does not send it.
     pub known: Option<u64>,
+    /// The forwarded operations in the batch. From now on, the owner rejects their earlier attempts.
+    #[serde(skip)]
+    pub attempts: Vec<Attempt>,
 }
 
 /// An owner's reply to [`Prepare`].
@@ -46,11 +51,14 @@ pub struct Promise {
     /// Whether the owner confirms that its record is current. This is true if, before this request, the owner had not
     /// promised any ballot higher than the record's ballot.
     pub confirmed: bool,
-    /// The IDs of the requests that the owner remembers having applied. Only IDs listed in the [`Prepare`] are
-    /// reported.
+    /// The IDs of the requests that the owner remembers having applied. Only the IDs in the [`Prepare`] and
+    /// the proposals in `forwarded` are reported.
     pub applied: Vec<RequestId>,
     /// The length of the owner's history of applied requests: the history covers the last `history_ms` milliseconds.
     pub history_ms: u64,
+    /// The later attempts that supersede those in the [`Prepare`], and the replies that earlier attempts got.
+    #[serde(skip)]
+    pub forwarded: Option<Box<AttemptInfo>>,
 }
 
 /// Phase 2: asks an owner to store a proposal.
@@ -64,6 +72,53 @@ pub struct Accept {
     pub base: Ballot,
     /// Present if the proposer skipped phase 1 (the `Prepare` message) for this proposal.
     pub unprepared: Option<Unprepared>,
+    /// The attempts that the proposal applies, and the replies of their commands.
+    #[serde(skip)]
+    pub forwarded: Option<Box<AttemptInfo>>,
+}
+
+impl Accept {
+    /// Returns the approximate encoded size.
+    pub fn size(&self) -> usize {
+        let replies = self.forwarded.iter().flat_map(|info| &info.replies).map(|replies| replies.encoded.len());
+        self.key.key.len() + self.record.len() + replies.sum::<usize>()
+    }
+}
+
+/// One attempt to have another owner run an operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attempt {
+    /// The ID that all attempts of the operation share.
+    pub id: RequestId,
+    /// The number of earlier attempts that may have had an effect or may still have one.
+    pub number: u8,
+}
+
+impl Attempt {
+    /// Checks whether this is a later attempt of the same operation.
+    pub fn supersedes(self, other: Self) -> bool {
+        self.id == other.id && self.number > other.number
+    }
+}
+
+/// Facts about forwarded operations that proposers and acceptors exchange.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct AttemptInfo {
+    /// Attempts of the operations.
+    pub attempts: Vec<Attempt>,
+    /// Replies of the operations that are commands.
+    pub replies: Vec<ProposedReplies>,
+}
+
+/// The replies that forwarded commands get if a certain proposal is chosen.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ProposedReplies {
+    /// The ID of the commands' attempts.
+    pub id: RequestId,
+    /// The ID of the proposal.
+    pub proposal: RequestId,
+    /// The encoded `replies` of [`Applied::Replies`].
+    pub encoded: Blob,
 }
 
 /// The additional information that an owner needs to vote on a proposal without phase 1.
@@ -113,6 +168,33 @@ pub struct Submission {
     pub sloppy: bool,
     /// The time since the client first sent the request.
     pub age_ms: u64,
+    /// Present if the sender may repeat the operation at another owner.
+    #[serde(skip)]
+    pub forwarded: Option<Box<Forwarded>>,
+}
+
+impl Submission {
+    /// Checks whether an earlier attempt of the operation may have had an effect or may still have one.
+    pub fn is_repeated(&self) -> bool {
+        self.forwarded.as_ref().is_some_and(|forwarded| forwarded.attempt.number > 0)
+    }
+
+    /// Returns the commands to run, in order.
+    pub fn commands(&self) -> impl Iterator<Item = &KeyCommand> {
+        let first = if let Operation::Command(command) = &self.operation { Some(command) } else { None };
+        first.into_iter().chain(self.forwarded.iter().flat_map(|forwarded| &forwarded.more))
+    }
+}
+
+/// The part of a submission that lets its sender repeat it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Forwarded {
+    /// The attempt.
+    pub attempt: Attempt,
+    /// The time since the attempt was made, if the sender only passes it on.
+    pub age_ms: u64,
+    /// If the operation is a command, further commands to run after it. The result is [`Applied::Replies`].
+    pub more: Vec<KeyCommand>,
 }
 
 /// An operation on one key.
@@ -174,4 +256,11 @@ pub enum Applied {
     },
     /// The command's reply.
     Replied(Blob),
+    /// Protocol 4: the result of [forwarded](Forwarded) commands.
+    Replies {
+        /// The outcome of each command that has run, in order. The first command always runs.
+        replies: Vec<Result<Blob, ServeError>>,
+        /// Whether the commands have changed the key, so that its history has their ID.
+        is_recorded: bool,
+    },
 }

@@ -69,7 +69,7 @@ impl ServeError {
         delay_ms.parse::<u32>().ok().map(|delay_ms| Duration::from_millis(delay_ms.into()))
     }
 
-    /// Returns whether a write may have been applied despite this error.
+    /// Returns whether a write may have been applied despite this error. Nodes and clients share this definition.
     #[cfg(feature = "client")]
     pub(crate) fn may_have_applied(&self) -> bool {
         match self {

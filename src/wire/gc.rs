@@ -37,16 +37,18 @@ pub enum GcStep {
     Sync(Vec<TreeId>),
     /// Finish all work that is in flight.
     Drain,
-    /// Finish all work that is in flight, flush the store, and propose a watermark for each of these trees. A watermark
+    /// Finish all work that is in flight, flush the store, and propose a horizon for each of these trees. A horizon
     /// is a time: records that were deleted or expired before it may be removed.
-    Confirm(Vec<TreeId>),
+    #[serde(rename = "Confirm")]
+    Propose(Vec<TreeId>),
     /// Store the members' checkpoints, so that a store that is later rolled back can be detected.
     Commit(Vec<(NodeId, Checkpoint)>),
-    /// Remove the records of a tree that were deleted or expired before the watermark.
+    /// Remove the records of a tree that were deleted or expired before the horizon.
     Purge {
         tree: TreeId,
-        /// The agreed watermark, in milliseconds since the Unix epoch.
-        watermark: u64,
+        /// The agreed horizon, in milliseconds since the Unix epoch.
+        #[serde(rename = "watermark")]
+        horizon: u64,
     },
 }
 
@@ -63,11 +65,13 @@ pub enum GcReply {
     },
     /// The trees for which [`GcStep::Sync`] succeeded.
     Synced(Vec<TreeId>),
-    /// The response to [`GcStep::Confirm`].
-    Confirmed {
-        /// One watermark for each requested tree, in request order. A watermark of zero means that no record may be
+    /// The response to [`GcStep::Propose`].
+    #[serde(rename = "Confirmed")]
+    Proposed {
+        /// One horizon for each requested tree, in request order. A horizon of zero means that no record may be
         /// removed.
-        watermarks: Vec<u64>,
+        #[serde(rename = "watermarks")]
+        horizons: Vec<u64>,
         /// The durable checkpoint of the member's store.
         checkpoint: Checkpoint,
     },
@@ -100,13 +104,13 @@ mod tests {
         assert_eq!(hex(&GcRequest::Begin { view: 9 }), "0009");
         assert_eq!(hex(&GcRequest::Step { token: 9, step: GcStep::Drain }), "010901");
         assert_eq!(hex(&GcStep::Sync(vec![tree])), "0001070303");
-        assert_eq!(hex(&GcStep::Confirm(vec![tree])), "0201070303");
+        assert_eq!(hex(&GcStep::Propose(vec![tree])), "0201070303");
         assert_eq!(hex(&GcStep::Commit(vec![(NodeId(5), checkpoint)])), "030105010203");
-        assert_eq!(hex(&GcStep::Purge { tree, watermark: 8 }), "0407030308");
+        assert_eq!(hex(&GcStep::Purge { tree, horizon: 8 }), "0407030308");
 
         assert_eq!(hex(&GcReply::Begun { token: 9, due: vec![tree] }), "000901070303");
         assert_eq!(hex(&GcReply::Synced(vec![tree])), "0101070303");
-        assert_eq!(hex(&GcReply::Confirmed { watermarks: vec![8], checkpoint }), "020108010203");
+        assert_eq!(hex(&GcReply::Proposed { horizons: vec![8], checkpoint }), "020108010203");
         assert_eq!(hex(&[GcReply::Done, GcReply::Rejected("x".to_owned())]), "03040178");
         assert_eq!(hex(&GcReport { tombstones: 4, blocked: Some("x".to_owned()) }), "04010178");
     }

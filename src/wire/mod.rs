@@ -13,6 +13,7 @@ mod data;
 pub mod direct;
 mod error;
 pub mod examine;
+pub mod fields;
 pub mod gc;
 #[cfg(test)]
 mod golden;

@@ -150,7 +150,12 @@ impl Request {
             Self::Submit(Submission { operation: Operation::Read, .. }) => {
                 (3, RequestKind::Get, OwnershipChanges, Members, 1)
             }
+            Self::Submit(Submission { forwarded: Some(_), .. }) => (4, RequestKind::Put, OwnershipChanges, Members, 1),
             Self::Submit(_) => (3, RequestKind::Put, OwnershipChanges, Members, 1),
+            // An owner that would ignore a repeated attempt must not count towards its majority.
+            Self::Prepare(prepare) if prepare.attempts.iter().any(|attempt| attempt.number > 0) => {
+                (4, RequestKind::Prepare, OwnershipChanges, Members, 1)
+            }
             Self::Prepare(_) => (3, RequestKind::Prepare, OwnershipChanges, Members, 1),
             Self::Accept(proposals) => (3, RequestKind::Apply, OwnershipChanges, Members, proposals.len().max(1)),
             Self::Confirm { keys, .. } => (3, RequestKind::Fetch, GarbageCollection, Members, keys.len().max(1)),

@@ -57,8 +57,10 @@ pub struct RelayedWrite {
 impl Payload {
     /// Returns the approximate encoded size.
     pub fn size(&self) -> usize {
-        let (Self::Write(RelayedWrite { key, record, .. }) | Self::Proposal(Accept { key, record, .. })) = self;
-        key.key.len() + record.len()
+        match self {
+            Self::Write(write) => write.key.key.len() + write.record.len(),
+            Self::Proposal(accept) => accept.size(),
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! The requests with which coordinators write records to replicas and read records from them. Records are opaque bytes
 //! at this layer.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::model::types::{Bucket, Condition, NodeId, PartitionId};
@@ -28,6 +29,13 @@ pub struct ReplicaWrite {
     pub hints: Vec<NodeId>,
     /// Set by releases before protocol 3 for a conditional write. Such a write is rejected.
     pub reservation: Option<u64>,
+}
+
+impl ReplicaWrite {
+    /// Returns the write of a record to one of its owners.
+    pub fn new(storage_key: StorageKeyRef, record: Bytes) -> Self {
+        Self { storage_key, record: Blob(record), hints: Vec::new(), reservation: None }
+    }
 }
 
 /// A request to reserve a key for a conditional write, as sent by releases before protocol 3. Current nodes decode it

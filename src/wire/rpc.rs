@@ -1,7 +1,7 @@
 //! All requests that a node serves, from clients and from peers, and their replies.
 //!
 //! Messages are encoded with postcard, which identifies variants and fields by their position and not by name. Variants
-//! and fields may therefore only be appended. Tests enforce this rule by comparing the encoded bytes. A request's
+//! may therefore only be appended, and new fields are [optional](crate::wire::fields). Tests pin the bytes. A request's
 //! deadline is sent in the transport frame, not in the message. Payloads that belong to one subsystem are defined in
 //! the module of `wire` that is named after that subsystem.
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{BatchPut, CausalContext, Client, GetOptions, PutOptions};
-use dynamomini::common::limits;
+use dynamomini::limits;
 use dynamomini::types::Consistency;
 
 use crate::inprocess::{ADMIN, Cluster, Setup, material};

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use dynamomini::client::{Client, ClientBuilder};
 use dynamomini::common::env::Env;
-use dynamomini::common::limits;
+use dynamomini::limits;
 use dynamomini::membership::swim;
 use dynamomini::model::rate_limits::RateLimits;
 use dynamomini::net::{

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{ClientError, PutOptions, ScanOptions};
-use dynamomini::common::limits;
+use dynamomini::limits;
 use dynamomini::model::version::RequestId;
 use dynamomini::types::Namespace;
 use dynamomini::wire::blob::Blob;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{Client, GetOptions, PutOptions, ScanOptions};
-use dynamomini::common::limits;
+use dynamomini::limits;
 use dynamomini::model::hash::ClusterHash;
 use dynamomini::model::record;
 use dynamomini::model::version::{Actor, Context, Dot, Siblings};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dynamomini::client::{CausalContext, Client, PutOptions};
-use dynamomini::common::limits;
+use dynamomini::limits;
 use dynamomini::membership::swim::Config;
 use dynamomini::model::record;
 use dynamomini::placement::layout::Change;

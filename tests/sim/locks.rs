@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use dynamomini::client::{Client, ErrorKind, PutOptions};
-use dynamomini::common::limits;
+use dynamomini::limits;
 use dynamomini::model::hash::ClusterHash;
 use dynamomini::model::record;
 use dynamomini::types::Bucket;

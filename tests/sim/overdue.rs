@@ -30,7 +30,9 @@ fn paused_owner_drops_forwarded_commands() {
         fill(cluster, STAGGERED, "1000").await;
         cluster.pause(1);
         let replies = staggered(async |key| cluster.listeners.connection(5).call(&format!("INCR k{key}")).await).await;
-        assert!(replies.iter().any(|reply| reply.is_error_with("UNCERTAIN")), "no command was forwarded to node 1");
+        assert!(replies.iter().all(|reply| reply.to_string() == "1001"), "another owner runs them: {replies:?}");
+        // Let the attempts that node 1 has received become overdue.
+        sleep(COMMAND_TIMEOUT).await;
 
         assert_overwrites_are_final(cluster).await;
         assert!(cluster.counter(1, "overdue_writes").await > 0, "no command reached node 1");

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use dynamomini::common::limits;
+use dynamomini::limits;
 use dynamomini::resp::{Mode, Settings};
 use dynamomini::storage::Durability;
 use dynamomini::types::Namespace;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dynamomini::common::limits;
+use dynamomini::limits;
 use dynamomini::resp::Settings;
 use tokio::time::{Instant, sleep, timeout};
 

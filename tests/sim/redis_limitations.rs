@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dynamomini::client::Client;
-use dynamomini::common::limits;
+use dynamomini::limits;
 use dynamomini::resp::{Mode, Settings};
 use dynamomini::wire::examine::{ExamineReply, ExamineRequest, RedisLimitation};
 use tokio::time::sleep;

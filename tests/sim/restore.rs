@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions, PutOptions, ScanOptions};
-use dynamomini::common::limits;
+use dynamomini::limits;
 use dynamomini::storage::{Corruption, Durability};
 use dynamomini::types::{Consistency, Namespace};
 use dynamomini::wire::backup::{BackupReply, BackupRequest, MergeRequest, RecordsPageRequest};

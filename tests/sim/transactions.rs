@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use dynamomini::client::PutOptions;
-use dynamomini::common::limits;
+use dynamomini::limits;
 use dynamomini::resp::{Settings, TransactionMode};
 use tokio::time::sleep;
 

@@ -146,6 +146,7 @@ impl Simulation {
             scheduling: Arc::new(Mutex::new(scheduling)),
             suspended: Arc::default(),
             polls: Arc::default(),
+            cost: Arc::default(),
         })
     }
 
@@ -167,7 +168,20 @@ pub(crate) struct SimWorld {
     scheduling: Arc<Mutex<StdRng>>,
     suspended: Suspended,
     polls: Arc<AtomicU64>,
+    cost: CostMeter,
 }
+
+/// The resources that a process has used.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Cost {
+    /// The number of heap allocations.
+    pub(crate) allocations: u64,
+    /// The number of spawned tasks.
+    pub(crate) tasks: u64,
+}
+
+/// The cost of a process so far, or `None` if it is not being counted.
+type CostMeter = Arc<Mutex<Option<Cost>>>;
 
 /// The wakers of the tasks that have become runnable while their process is paused. `None` while the process runs.
 type Suspended = Arc<Mutex<Option<Vec<Waker>>>>;
@@ -201,6 +215,16 @@ impl SimWorld {
         self.tasks.lock().unwrap().iter().flatten().filter(|task| !task.is_finished()).count()
     }
 
+    /// Starts counting the allocations and tasks of this process.
+    pub(crate) fn start_counting(&self) {
+        *self.cost.lock().unwrap() = Some(Cost::default());
+    }
+
+    /// Returns the cost since [`Self::start_counting`].
+    pub(crate) fn stop_counting(&self) -> Cost {
+        self.cost.lock().unwrap().take().expect("the cost must be counted")
+    }
+
     /// Returns the number of times that a task of this process has run. It stands in for CPU time.
     pub(crate) fn polls(&self) -> u64 {
         self.polls.load(Ordering::Relaxed)
@@ -221,6 +245,7 @@ impl World for SimWorld {
         if tasks.len() >= 1024 && tasks.len().is_power_of_two() {
             tasks.retain(|task| !task.is_finished());
         }
+        self.cost.lock().unwrap().iter_mut().for_each(|cost| cost.tasks += 1);
         let wrapped = SimTask {
             task,
             reordering: self.simulation.reordering,
@@ -228,6 +253,7 @@ impl World for SimWorld {
             suspended: self.suspended.clone(),
             panics: self.simulation.panics.clone(),
             polls: self.polls.clone(),
+            cost: self.cost.clone(),
         };
         tasks.push(tokio::spawn(wrapped).abort_handle());
     }
@@ -258,6 +284,20 @@ struct SimTask {
     suspended: Suspended,
     panics: Arc<Mutex<Vec<String>>>,
     polls: Arc<AtomicU64>,
+    cost: CostMeter,
+}
+
+impl SimTask {
+    /// Polls the task, and counts its allocations if the cost of its process is being counted.
+    fn run(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.cost.lock().unwrap().is_none() {
+            return self.task.as_mut().poll(cx);
+        }
+        let mut poll = Poll::Pending;
+        let allocations = allocation_counter::measure(|| poll = self.task.as_mut().poll(cx)).count_total;
+        self.cost.lock().unwrap().iter_mut().for_each(|cost| cost.allocations += allocations);
+        poll
+    }
 }
 
 impl Future for SimTask {
@@ -273,7 +313,7 @@ impl Future for SimTask {
             return Poll::Pending;
         }
         self.polls.fetch_add(1, Ordering::Relaxed);
-        match catch_unwind(AssertUnwindSafe(|| self.task.as_mut().poll(cx))) {
+        match catch_unwind(AssertUnwindSafe(|| self.run(cx))) {
             Ok(poll) => poll,
             Err(panic) => {
                 self.panics.lock().unwrap().push(panic_message(&*panic));

@@ -56,10 +56,13 @@ const PURE: &[&str] = &[
     "placement",
     "wire",
     "doctor",
+    "membership::limits",
     "membership::swim",
     "membership::seal",
+    "replication::limits",
     "replication::quorum",
     "replication::merkle",
+    "backup::limits",
     "backup::rdb",
 ];
 

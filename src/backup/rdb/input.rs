@@ -2,9 +2,9 @@
 
 use bytes::{Buf, Bytes};
 
+use crate::backup::limits;
 use crate::backup::rdb::packed::decompress_lzf;
 use crate::backup::rdb::{Crc, MEMBER_COST, RdbError};
-use crate::common::limits;
 
 /// An iterator over the chunks of a dump. It yields an error if the input cannot be read.
 pub type Chunks = Box<dyn Iterator<Item = Result<Bytes, RdbError>>>;

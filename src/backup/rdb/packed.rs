@@ -4,8 +4,8 @@
 
 use bytes::Bytes;
 
+use crate::backup::limits;
 use crate::backup::rdb::MEMBER_COST;
-use crate::common::limits;
 
 /// The smallest number of members that is certain to exceed a key's memory budget. A value with this many members is
 /// skipped, so the decoders need not read further.

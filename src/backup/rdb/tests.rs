@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::packed::{decompress_lzf, intset, listpack, ziplist, zipmap};
 use super::*;
-use crate::common::limits;
+use crate::backup::limits;
 use crate::model::collection::{Value, by_score};
 
 /// Dumps written by real servers. The script `fixtures/create` contains the commands that produced them.

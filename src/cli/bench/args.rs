@@ -10,8 +10,7 @@ use crate::cli::bench::schedule::{Length, RunPlan};
 use crate::cli::bench::workload::Workload;
 use crate::cli::bench::{check, load, run};
 use crate::cli::connect::Connect;
-use crate::cli::{Context, Usage};
-use crate::common::limits;
+use crate::cli::{Context, Usage, limits};
 use crate::model::types::{Invalid, parse_duration};
 
 /// The defaults of `--in-flight`, for a closed loop (a run without `--rate`) and for an open loop (a run with it).

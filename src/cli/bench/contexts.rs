@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::cli::limits;
 use crate::client::CausalContext;
-use crate::common::limits;
 
 /// The number of possibly concurrent writes to a key after which the next write reads the key first. Each of those
 /// writes may add a sibling, so the number is well below the sibling limit.

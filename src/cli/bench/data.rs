@@ -8,10 +8,9 @@ use bytes::Bytes;
 use rand::Rng;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::cli::Usage;
 use crate::cli::bench::random;
 use crate::cli::bench::sizes::Sizes;
-use crate::common::limits;
+use crate::cli::{Usage, limits};
 
 const KEY_PREFIX: &str = "key:";
 /// The number of digits in a key's number.

@@ -17,8 +17,8 @@ use crate::cli::bench::recorder::{Interval, Recorder};
 use crate::cli::bench::schedule::{Length, RunPlan, Schedule};
 use crate::cli::bench::target::Target;
 use crate::cli::bench::workload::{OperationSource, Workload};
+use crate::cli::limits;
 use crate::common::env::Env;
-use crate::common::limits;
 
 /// The number of timeline points for a run of known duration.
 const POINTS: u32 = 120;

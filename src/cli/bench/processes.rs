@@ -9,7 +9,8 @@ use std::path::Path;
 use serde::Deserialize;
 
 use crate::cli::bench::random;
-use crate::common::{limits, text};
+use crate::cli::limits;
+use crate::common::text;
 
 /// The file that `dev` maintains while its cluster is running.
 const CLUSTER_FILE: &str = "cluster.json";

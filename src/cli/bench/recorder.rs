@@ -7,7 +7,7 @@ use hdrhistogram::Histogram;
 
 use crate::cli::bench::mix::OperationKind;
 use crate::cli::bench::target::{OperationError, OperationOutcome};
-use crate::common::limits;
+use crate::cli::limits;
 
 /// The number of significant digits that histograms keep, for a precision of 0.1%.
 const DIGITS: u8 = 3;

@@ -20,9 +20,8 @@ use crate::cli::bench::schedule::RunPlan;
 use crate::cli::bench::workload::Workload;
 use crate::cli::bench::{plot, processes};
 use crate::cli::connect::{Connect, Connector};
-use crate::cli::{AlreadyReported, Context, out_file, output};
+use crate::cli::{AlreadyReported, Context, limits, out_file, output};
 use crate::client::{Client, ClientError, Found, GetOptions, Hedging};
-use crate::common::limits;
 use crate::model::types::ConflictPolicy;
 
 /// The number of concurrent batches when contexts are read before a run.

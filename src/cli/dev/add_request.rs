@@ -11,13 +11,12 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
 
-use crate::cli::Context;
 use crate::cli::dev::directory::{AddedNode, ClusterDir, Spec};
 use crate::cli::dev::files::NodeEntry;
 use crate::cli::dev::paths::ClusterPaths;
 use crate::cli::dev::ports::Ports;
 use crate::cli::dev::{directory, files};
-use crate::common::limits;
+use crate::cli::{Context, limits};
 use crate::config::merge::Inputs;
 use crate::config::{HostChecks, load_node};
 

@@ -10,7 +10,8 @@ use anyhow::{Context as _, anyhow, bail};
 use serde::{Deserialize, Serialize};
 
 use crate::cli::dev::{ClusterOptions, Storage};
-use crate::common::{limits, text};
+use crate::cli::limits;
+use crate::common::text;
 use crate::storage::lock::{Lock, LockError};
 
 /// The spec file, which also marks the directory as a dev cluster.

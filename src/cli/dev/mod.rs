@@ -24,8 +24,7 @@ use std::path::PathBuf;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-use crate::cli::Context;
-use crate::common::limits;
+use crate::cli::{Context, limits};
 
 /// Arguments of `dev`.
 #[derive(Debug, clap::Args)]

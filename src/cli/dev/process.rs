@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cli::dev::paths::ClusterPaths;
 use crate::cli::dev::settings;
-use crate::common::limits;
+use crate::cli::limits;
 use crate::model::types::NodeName;
 
 /// The number of log lines shown for a process that exited.

@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::cli::dev::directory;
 use crate::cli::dev::paths::ClusterPaths;
-use crate::common::limits;
+use crate::cli::limits;
 use crate::model::types::NodeName;
 
 /// The supported executables, in order of preference.

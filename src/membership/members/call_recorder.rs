@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use crate::common::limits;
+use crate::membership::limits;
 use crate::model::types::{NodeId, TraceId};
 
 /// The peer calls of the requests being explained, by trace ID.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::common::limits;
+use crate::membership::limits;
 use crate::model::types::NodeId;
 
 /// Window in which failures are counted.

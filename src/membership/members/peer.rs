@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use crate::membership::members::expiring_flag::ExpiringFlag;
 use crate::membership::swim::{Liveness, StorageHealth};
-use crate::net::FIRST_PROTOCOL;
 use crate::net::link::{Link, LinkState};
-use crate::wire::consensus;
 
 /// Time for which a peer is deprioritized after a request to it went unanswered.
 const AVOID_DURATION: Duration = Duration::from_secs(1);
@@ -125,26 +123,9 @@ impl PeerState {
         self.peer.as_ref()?.link.protocol()
     }
 
-    /// Returns whether the member supports only the first protocol version.
-    pub(crate) fn uses_first_protocol(&self) -> bool {
-        self.protocol() == Some(FIRST_PROTOCOL)
-    }
-
-    /// Checks whether the member is connected and runs a release that is too old to take part in consensus.
-    pub(crate) fn predates_consensus(&self) -> bool {
-        self.protocol().is_some_and(|protocol| protocol < consensus::PROTOCOL)
-    }
-
-    /// Returns whether the member can currently take part in a consensus round, as far as this node knows.
-    pub(crate) fn can_vote(&self) -> bool {
-        self.accepts_reads() && !self.predates_consensus()
-    }
-
-    /// Returns whether several requests to the member may be batched into one message. Batching needs a protocol
-    /// version newer than `FIRST_PROTOCOL`, and is not used while the connection distributes requests over several
-    /// lanes.
+    /// Returns whether several requests to the member may be batched into one message. Batching is not used while the
+    /// connection distributes requests over several lanes.
     pub(crate) fn accepts_batches(&self) -> bool {
-        self.protocol() > Some(FIRST_PROTOCOL)
-            && !self.peer.as_ref().is_some_and(|peer| peer.link.uses_multiple_lanes())
+        !self.peer.as_ref().is_some_and(|peer| peer.link.uses_multiple_lanes())
     }
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -21,12 +21,12 @@ use crate::model::version::Ballot;
 use crate::net::link::{Link, LinkSettings, LinkState};
 use crate::net::{Endpoint, NetError};
 use crate::placement::view::ClusterView;
-use crate::wire::blob;
 use crate::wire::consensus::Fenced;
 use crate::wire::examine::ConnectFailure;
 use crate::wire::recovery::{DroppedReply, DroppedRequest};
-use crate::wire::rpc::{Fetched, PageRequest, ReplicaWrite, Reply, Request, ServeError, StorageKeyRef, Traced};
+use crate::wire::rpc::{Fetched, ReplicaWrite, Reply, Request, ServeError, StorageKeyRef, Traced};
 use crate::wire::status::PeerStatus;
+use crate::wire::{blob, fields};
 
 /// A failed request to a peer.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -52,10 +52,7 @@ impl From<NetError> for PeerError {
 
 impl From<ServeError> for PeerError {
     fn from(error: ServeError) -> Self {
-        Self {
-            reason: error.to_string(),
-            maybe_executed: matches!(error, ServeError::Deadline(_) | ServeError::Uncertain(_)),
-        }
+        Self { reason: error.to_string(), maybe_executed: error.may_have_applied() }
     }
 }
 
@@ -202,6 +199,13 @@ impl Peers {
         }
     }
 
+    /// Deprioritizes a peer briefly, because it has not responded in time.
+    pub(crate) fn avoid(&self, node: NodeId) {
+        if let Some(peer) = self.get(node) {
+            peer.avoid();
+        }
+    }
+
     /// Skips the reconnect backoff for a member that is reported to be back.
     pub(crate) fn retry_now(&self, node: NodeId) {
         if let Some(peer) = self.get(node).filter(|peer| matches!(peer.link.state(), LinkState::Down { .. })) {
@@ -338,43 +342,24 @@ impl Peers {
         }
     }
 
-    /// Like [`Self::fetch`] for one key, but sends the [`Request::Confirm`] of a linearizable read.
-    pub(crate) async fn confirm(
+    /// Reads one record from a peer's replica.
+    pub(crate) async fn fetch_record(
         &self,
         node: NodeId,
         key: StorageKeyRef,
-        digest_only: bool,
         options: CallOptions,
-    ) -> Result<Vec<Result<Fetched, ServeError>>, PeerError> {
-        match self.request(node, Request::Confirm { keys: vec![(options.trace, key)], digest_only }, options).await? {
-            Reply::Fetch(outcomes) => Ok(outcomes),
-            other => Err(unexpected(other)),
+    ) -> Result<Option<Bytes>, PeerError> {
+        match self.fetch(node, vec![key], false, options).await?.pop().ok_or_else(empty_response)?? {
+            Fetched::Record(record) => Ok(Some(record.0)),
+            Fetched::Missing => Ok(None),
+            Fetched::Digest(_) | Fetched::Unconfirmed => Err(empty_response()),
         }
     }
 
-    /// Makes a peer reject all consensus ballots up to `ballot`. If the peer runs a release without consensus, succeeds
-    /// without sending a request.
+    /// Makes a peer reject all consensus ballots up to `ballot`.
     pub(crate) async fn fence(&self, node: NodeId, ballot: Ballot, options: CallOptions) -> Result<Fenced, PeerError> {
-        if self.state(node).predates_consensus() {
-            return Ok(Fenced { highest: Ballot::NONE, open: Some(Vec::new()) });
-        }
         match self.request(node, Request::Fence(ballot), options).await? {
             Reply::Fenced(fenced) => Ok(fenced),
-            other => Err(unexpected(other)),
-        }
-    }
-
-    /// Reads a page of a partition from a peer's replica.
-    pub(crate) async fn page(
-        &self,
-        node: NodeId,
-        page: PageRequest,
-        options: CallOptions,
-    ) -> Result<(Vec<(Bytes, Bytes)>, bool), PeerError> {
-        match self.request(node, Request::FetchPage(page), options).await? {
-            Reply::FetchPage { items, more } => {
-                Ok((items.into_iter().map(|(key, record)| (key.0, record.0)).collect(), more))
-            }
             other => Err(unexpected(other)),
         }
     }
@@ -406,7 +391,8 @@ impl Peers {
         options: CallOptions,
     ) -> Result<Reply, PeerError> {
         let index = self.call_recorder.call_started(options.trace, node, request.label());
-        let response = self.send(node, request, options).await;
+        let span = tracing::debug_span!("peer_call", %node, label = request.label());
+        let response = self.send(node, request, options).instrument(span).await;
         self.call_recorder.call_completed(options.trace, index, || match &response {
             Ok(reply) => reply.error().map(ToString::to_string),
             Err(error) => Some(error.reason.clone()),
@@ -414,15 +400,19 @@ impl Peers {
         response
     }
 
-    async fn send(&self, node: NodeId, request: Request, options: CallOptions) -> Result<Reply, PeerError> {
+    /// Like [`Self::request`], for a caller that traces and records the call itself.
+    pub(crate) async fn send(&self, node: NodeId, request: Request, options: CallOptions) -> Result<Reply, PeerError> {
         let not_a_member = || PeerError { reason: "is not a member".to_owned(), maybe_executed: false };
         let peer = self.get(node).ok_or_else(not_a_member)?;
 
-        let span = tracing::debug_span!("peer_call", %node, label = request.label());
-        let traced = Traced { trace: options.trace, layout: options.layout, request };
-        let protocol = traced.request.protocol();
-        let call = peer.link.request_with_protocol(protocol, options.deadline, |frame| encode(&traced, frame));
-        let response = call.instrument(span).await;
+        let mut traced = Traced { trace: options.trace, layout: options.layout, request };
+        let connection = peer.link.connection_with_protocol(traced.request.protocol(), options.deadline).await?;
+        let trailer = fields::trailer(&mut traced, connection.peer().protocol());
+        let encode = |frame: &mut BytesMut| {
+            blob::append(&traced, frame);
+            frame.extend_from_slice(&trailer);
+        };
+        let response = connection.request_until(options.deadline, encode).await;
 
         if let Err(error @ NetError::Unanswered { .. }) = &response {
             tracing::debug!(request = %options.trace, %node, %error, "no response from peer");
@@ -430,7 +420,7 @@ impl Peers {
         }
         let response = response?;
 
-        let reply = blob::decode(&response).map_err(|error| PeerError {
+        let reply = fields::decode(&response).map_err(|error| PeerError {
             reason: format!("sent an undecodable response: {error}"),
             maybe_executed: true,
         })?;
@@ -458,11 +448,11 @@ impl Peers {
 
         let protocol = request.protocol();
         let mut body = BytesMut::new();
-        encode(&Traced::untraced(request), &mut body);
+        blob::append(&Traced::untraced(request), &mut body);
         let sent = body.len() as u64;
         let response = peer.link.request_in_bulk(protocol, deadline - Instant::now(), body.freeze()).await?;
 
-        let reply = blob::decode(&response).map_err(|error| PeerError {
+        let reply = fields::decode(&response).map_err(|error| PeerError {
             reason: format!("sent an undecodable response: {error}"),
             maybe_executed: true,
         })?;
@@ -471,11 +461,6 @@ impl Peers {
             reply => Ok((reply, Traffic { sent, received: response.len() as u64 })),
         }
     }
-}
-
-/// Serializes a message and appends it to a frame.
-pub(crate) fn encode<T: serde::Serialize>(message: &T, frame: &mut BytesMut) {
-    postcard::to_io(message, frame.writer()).expect("messages always encode into memory");
 }
 
 /// Returns the error for a reply that lacks the requested result.

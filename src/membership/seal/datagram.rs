@@ -11,7 +11,7 @@ use std::time::Duration;
 use ring::aead::{self, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::{digest, hkdf};
 
-use crate::common::limits;
+use crate::membership::limits;
 use crate::membership::seal::keyring::{Key, KeyId, Keyring};
 use crate::membership::seal::window::ReplayWindow;
 use crate::model::types::{ClusterName, NodeId};

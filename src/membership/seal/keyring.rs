@@ -11,7 +11,7 @@ use std::str::FromStr;
 use ring::digest;
 use serde::{Deserialize, Serialize};
 
-use crate::common::limits;
+use crate::membership::limits;
 use crate::model::types::Invalid;
 
 /// Domain separation label, so that a key ID differs from any other hash of the key.

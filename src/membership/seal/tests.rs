@@ -5,7 +5,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
-use crate::common::limits;
+use crate::membership::limits;
 use crate::model::types::{ClusterName, NodeId};
 
 const NOW: Duration = Duration::from_secs(100);

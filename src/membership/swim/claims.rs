@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use crate::common::limits;
+use crate::membership::limits;
 use crate::membership::swim::Swim;
 use crate::membership::swim::event::{Event, Liveness};
 use crate::membership::swim::member::{Death, Member, State, Suspicion};

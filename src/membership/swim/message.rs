@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::common::limits;
+use crate::membership::limits;
 use crate::membership::swim::record::{Envelope, RecordVersion};
 use crate::model::types::NodeId;
 

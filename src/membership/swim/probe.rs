@@ -13,7 +13,7 @@
 
 use std::time::Duration;
 
-use crate::common::limits;
+use crate::membership::limits;
 use crate::membership::swim::Swim;
 use crate::membership::swim::event::{Effect, Event};
 use crate::membership::swim::member::{Member, State};

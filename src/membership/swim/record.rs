@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::common::limits;
+use crate::membership::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{NodeId, NodeName, Zone};
 

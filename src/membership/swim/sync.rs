@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::common::limits;
+use crate::membership::limits;
 use crate::membership::swim::Swim;
 use crate::membership::swim::event::Effect;
 use crate::membership::swim::member::State;

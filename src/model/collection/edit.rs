@@ -174,8 +174,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::common::limits;
     use crate::model::collection::{Value, by_score};
+    use crate::model::limits;
 
     fn encoded(value: &Value) -> EncodedValue {
         EncodedValue::new(&value.encode().unwrap()).unwrap()

@@ -13,7 +13,7 @@ use std::fmt;
 use bytes::{BufMut, Bytes, BytesMut};
 pub use edit::{Edit, Entry, Position};
 
-use crate::common::limits;
+use crate::model::limits;
 
 /// The prefix of every stored collection. Its first byte cannot start a UTF-8 character, so no text begins with it.
 pub const MAGIC: [u8; 4] = [0x89, b'D', b'M', b'c'];

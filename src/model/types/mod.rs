@@ -17,7 +17,7 @@ pub use rate_limit::RateLimit;
 use serde::{Deserialize, Deserializer, Serialize};
 pub(crate) use site::site_qualified;
 
-use crate::common::limits;
+use crate::model::limits;
 
 /// The error for an invalid name or number. Its message states which values are allowed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

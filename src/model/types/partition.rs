@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::common::limits;
+use crate::model::limits;
 use crate::model::types::Invalid;
 
 /// One of the equal ranges of the hash space: the unit of ownership, anti-entropy and transfers.

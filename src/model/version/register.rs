@@ -17,7 +17,7 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::common::limits;
+use crate::model::limits;
 use crate::model::types::{Epoch, NodeId};
 use crate::model::version::context::Context;
 use crate::model::version::dot::{Actor, Dot, RequestId};

@@ -16,7 +16,7 @@
 //! ID, a read of that record hides the duplicate immediately. Once the record no longer lists the ID, the replicas
 //! detect the duplicate from the request IDs that they remember outside the records.
 
-use crate::common::limits;
+use crate::model::limits;
 use crate::model::version::dot::RequestId;
 
 /// Appends an ID and trims the list to [`limits::SUPERSEDED_MAX`] entries.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use crate::common::limits;
+use crate::model::limits;
 use crate::model::types::ConflictPolicy;
 use crate::model::version::context::{Causality, Context};
 use crate::model::version::dot::{Actor, Dot, RequestId};

@@ -18,11 +18,11 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::model::types::{ClusterName, Invalid};
 use crate::net::certs::subject::Subject;
 use crate::net::certs::{CertsError, store, verify};
 use crate::net::identity::Identity;
+use crate::net::limits;
 
 /// The file name of the CA certificate, which every node and client needs.
 pub const CA_CERT: &str = "ca.crt";

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, SanType};
 use rustls::pki_types::DnsName;
 
-use crate::common::limits;
 use crate::model::types::{Invalid, Namespace, NodeName};
 use crate::net::certs::CertsError;
 use crate::net::grants::{Grant, Grants};
 use crate::net::identity::Identity;
+use crate::net::limits;
 
 /// The subject of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]

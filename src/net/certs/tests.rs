@@ -8,14 +8,13 @@ use std::sync::LazyLock;
 
 use crate::common::env::Env;
 use crate::common::env::frozen::at;
-use crate::common::limits;
 use crate::model::types::{ClusterName, NodeName};
-use crate::net::TlsFiles;
 use crate::net::certs::authority::Algorithm;
 use crate::net::certs::describe::{Described, describe};
 use crate::net::certs::subject::parse_grant;
 use crate::net::certs::verify::ExpectedIdentity;
 use crate::net::certs::{Authority, CertsError, Subject, authority, store, verify};
+use crate::net::{TlsFiles, limits};
 
 /// Returns an environment with a frozen clock. All tests see the same time: that of the first call to this function.
 fn now() -> Env {

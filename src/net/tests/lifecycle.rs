@@ -7,8 +7,7 @@ use tokio::time::Instant;
 
 use super::*;
 use crate::common::env::{BoxTask, World};
-use crate::common::limits;
-use crate::net::{Link, LinkSettings, LinkState, Pool};
+use crate::net::{Link, LinkSettings, LinkState, Pool, limits};
 
 fn link(client: &Endpoint, addresses: Vec<String>) -> Link {
     let settings = LinkSettings { connect_timeout: Duration::from_secs(1), ..LinkSettings::default() };

@@ -3,7 +3,7 @@
 use quinn::{ConnectionError, RecvStream, SendStream};
 
 use super::*;
-use crate::common::limits;
+use crate::net::limits;
 use crate::net::settings::{QuicConfig, QuicSource};
 
 pub(super) struct RawPeer {

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::common::limits;
+use crate::net::limits;
 
 #[tokio::test]
 async fn bodies_of_all_sizes_round_trip() {

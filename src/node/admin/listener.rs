@@ -17,9 +17,9 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::node::admin::routes;
 use crate::node::admin::state::AdminState;
+use crate::node::limits;
 
 /// The delay after a failed `accept`, for example when the process has run out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);

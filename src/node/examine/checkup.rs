@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use crate::common::env::{Env, JobStatus, PersistentFailure, millis};
-use crate::common::limits;
 use crate::common::meter::quantity;
 use crate::doctor::renewal_deadline;
 use crate::membership::members::gossip::{GossipSummary, PeerSummary};
@@ -11,7 +10,7 @@ use crate::membership::members::views;
 use crate::model::types::NodeId;
 use crate::net::ChainLink;
 use crate::node::core::Core;
-use crate::node::status;
+use crate::node::{limits, status};
 use crate::replication::base::NodeHandles;
 use crate::replication::repair::{gc, sync};
 use crate::replication::transfer::tasks;

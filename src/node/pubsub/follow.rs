@@ -14,9 +14,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
 use crate::model::types::NodeId;
+use crate::node::limits;
 use crate::replication::base::NodeHandles;
 use crate::wire::blob::Blob;
 use crate::wire::pubsub::{Batch, Cursor, Message, PubsubReply, PubsubRequest, SubscriptionQuery};
@@ -67,8 +67,7 @@ enum SourceState {
     Attaching,
     /// The subscribers have received all messages up to the cursor, and the peer has responded recently enough.
     Current,
-    /// The peer runs an older release that does not support pub/sub.
-    Unsupported,
+
     /// The peer is unreachable. Any subscribers that existed when it became unreachable were disconnected.
     Lost,
 }
@@ -243,7 +242,7 @@ impl Following {
             Instant::now() + if is_attaching { limits::PUBSUB_ACK_TIMEOUT } else { limits::PUBSUB_SILENCE_MAX };
 
         while self.base.peers.contains(node) {
-            let is_overdue = matches!(state, SourceState::Lost | SourceState::Unsupported);
+            let is_overdue = state == SourceState::Lost;
             let deadline = if is_overdue { Instant::now() + limits::PUBSUB_SILENCE_MAX } else { due };
             match self.poll(node, cursor, receivers.clone(), deadline).await {
                 Ok(batch) => {
@@ -264,8 +263,6 @@ impl Following {
                         // The peer has shut down cleanly and publishes nothing while it is down, so no message can be
                         // missed. Keep extending its deadline until it is running again.
                         due = Instant::now() + limits::PUBSUB_SILENCE_MAX;
-                    } else if peer.predates_consensus() && !matches!(cursor, Cursor::At { .. }) {
-                        self.set_state(node, &mut state, SourceState::Unsupported);
                     } else if Instant::now() >= due || state == SourceState::Attaching && peer.is_down() {
                         if state == SourceState::Current {
                             coverage::reached(Branch::PubsubPeerLost);
@@ -278,7 +275,7 @@ impl Following {
             }
         }
 
-        if !matches!(cursor, Cursor::Start(_)) && state != SourceState::Unsupported {
+        if !matches!(cursor, Cursor::Start(_)) {
             self.disconnect_subscribers(node, "the peer was removed before its last messages were received");
         }
         node

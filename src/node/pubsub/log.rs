@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, VecDeque};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::common::limits;
 use crate::model::types::NodeId;
+use crate::node::limits;
 use crate::wire::pubsub::{Batch, Cursor, Message};
 use crate::wire::rpc::ServeError;
 

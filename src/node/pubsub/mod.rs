@@ -20,12 +20,12 @@ use rand::Rng;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::common::limits;
 use crate::common::meter::Family;
 use crate::membership::members::peers::CallOptions;
 use crate::model::hash::ClusterHash;
 use crate::model::types::NodeId;
 use crate::net::Identity;
+use crate::node::limits;
 use crate::node::pubsub::follow::Following;
 use crate::node::pubsub::log::MessageLog;
 use crate::replication::base::NodeHandles;

@@ -8,10 +8,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::common::limits;
 use crate::common::meter::labels;
 use crate::model::rate_limits::ANY;
 use crate::model::types::RateLimit;
+use crate::node::limits;
 
 labels! {
     /// The quantity that a limit restricts.

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::common::limits;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{Namespace, NamespacePolicy};
 use crate::placement::catalog::error::CatalogError;
@@ -13,6 +12,7 @@ use crate::placement::catalog::settings::NamespaceSettings;
 use crate::placement::catalog::{Catalog, NamespaceEntry, Proposal};
 use crate::placement::cluster_info::ClusterInfo;
 use crate::placement::layout::Layout;
+use crate::placement::limits;
 
 /// A requested change of the catalog.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

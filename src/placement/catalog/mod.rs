@@ -18,10 +18,10 @@ use revocations::Revocations;
 use serde::{Deserialize, Serialize};
 pub use settings::NamespaceSettings;
 
-use crate::common::limits;
 use crate::model::keyspace::{self, Keyspace};
 use crate::model::types::{Namespace, NamespacePolicy, RateLimit};
 use crate::placement::layout::Layout;
+use crate::placement::limits;
 
 /// The namespaces and revocations that a majority of the members has agreed on.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::common::limits;
 use crate::placement::catalog::error::CatalogError;
+use crate::placement::limits;
 
 /// The role of a node's certificate.
 const NODE_ROLE: &str = "node";

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::common::limits;
 use crate::model::types::{Namespace, NodeName, Partitions, Site, Zone, site_qualified};
+use crate::placement::limits;
 use crate::placement::site_copies::SiteCopies;
 
 /// A member's entry in a placement.

@@ -10,9 +10,9 @@
 
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
-use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::types::Partitions;
+use crate::placement::limits;
 use crate::placement::ring::score::{ScorePurpose, Scores};
 use crate::placement::ring::share::Shares;
 use crate::placement::ring::{PartitionCounts, RingMember};

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
@@ -12,24 +13,24 @@ use crate::membership::members::peers::{CallOptions, Peers};
 use crate::model::record;
 use crate::model::types::NodeId;
 use crate::model::version::{Dot, RequestId, Siblings};
-use crate::replication::coordinate::Coordinator;
+use crate::replication::coordinate::coordinator::Coordinator;
 use crate::replication::coordinate::scope::RequestScope;
+use crate::replication::coordinate::shared::Shared;
 use crate::replication::replica::locator::{Owners, key_ref};
 use crate::storage::StorageKey;
-use crate::wire::blob::Blob;
-use crate::wire::rpc::{Fetched, ReplicaWrite, Reply, Request};
+use crate::wire::rpc::{ReplicaWrite, Reply, Request};
 
 /// Removes delayed duplicates from `merged`, the result of a read. `records` are the owners' records that went into it.
 ///
 /// The owner that holds a duplicate may have been cut off while the write was replaced. Only the other owners then know
 /// that the write is obsolete. Each owner is therefore asked about the versions that it has not seen yet.
 pub(super) async fn drop_duplicates(
-    coordinator: &Coordinator,
+    coordinator: &Shared,
     storage_key: &StorageKey,
-    merged: &mut Siblings,
-    records: Vec<(NodeId, &Siblings)>,
+    mut merged: Siblings,
+    records: Vec<(NodeId, Siblings)>,
     scope: RequestScope<'_>,
-) {
+) -> Siblings {
     let mut unseen: Vec<(NodeId, Dot, RequestId)> = Vec::new();
     for version in merged.versions().iter().filter(|version| !version.is_proposal()) {
         let owners = records.iter().filter(|(_, record)| !record.context().covers(version.dot));
@@ -55,11 +56,12 @@ pub(super) async fn drop_duplicates(
         merged.merge(&current);
         merged.forget(&[dot]);
     }
+    merged
 }
 
 /// Reads an owner's record of a key. Returns `None` if the read fails.
 async fn current_state(
-    coordinator: &Coordinator,
+    coordinator: &Shared,
     owner: NodeId,
     storage_key: &StorageKey,
     options: CallOptions,
@@ -67,19 +69,14 @@ async fn current_state(
     let record = if owner == coordinator.id {
         coordinator.replica.fetch_for_peer(vec![storage_key.clone()]).await.ok()?.pop()?
     } else {
-        match coordinator.peers.fetch(owner, vec![key_ref(storage_key)], false, options).await.ok()?.pop()?.ok()? {
-            Fetched::Record(record) => Some(record.0),
-            Fetched::Missing => None,
-            Fetched::Digest(_) | Fetched::Unconfirmed => return None,
-        }
+        coordinator.peers.fetch_record(owner, key_ref(storage_key), options).await.ok()?
     };
     let decode = |record| record::decode(coordinator.locator.hash(), &storage_key.key, &record).ok();
     record.map_or_else(|| Some(Siblings::new()), decode)
 }
 
 /// Asks an owner whether the write with this request ID was stored and has since been overwritten. Returns `None` if
-/// the query fails. An owner on protocol version 1 does not track overwritten writes, so it is not asked and the result
-/// is `Some(false)`.
+/// the query fails.
 pub(super) async fn was_replaced(
     peers: &Peers,
     node: NodeId,
@@ -87,9 +84,6 @@ pub(super) async fn was_replaced(
     request: RequestId,
     options: CallOptions,
 ) -> Option<bool> {
-    if peers.state(node).uses_first_protocol() {
-        return Some(false);
-    }
     let message = Request::WasReplaced { storage_key: key_ref(storage_key), request };
     match peers.request(node, message, options).await {
         Ok(Reply::WasReplaced(was_replaced)) => Some(was_replaced),
@@ -100,10 +94,11 @@ pub(super) async fn was_replaced(
 /// Sends the local record of a key to its other owners in the background. If the limit on background work is reached,
 /// nothing is sent, and anti-entropy repairs the owners later.
 pub(crate) fn propagate(coordinator: &Arc<Coordinator>, storage_key: StorageKey) {
-    let task = send_to_owners(coordinator.clone(), storage_key);
-    if coordinator.spawn_background("propagate-dedup", &coordinator.in_flight.begin(), task).is_none() {
-        coordinator.meters.late_duplicates.increment();
-    }
+    let Some(permit) = coordinator.background_permit() else { return };
+    let work = coordinator.in_flight.begin();
+    coordinator.meters.late_duplicates.increment();
+    let task = send_to_owners(coordinator.clone(), storage_key).map(move |()| drop((permit, work)));
+    coordinator.env.spawn("propagate-dedup", task);
 }
 
 async fn send_to_owners(coordinator: Arc<Coordinator>, storage_key: StorageKey) {
@@ -124,8 +119,7 @@ async fn send_to_owners(coordinator: Arc<Coordinator>, storage_key: StorageKey) 
     for owner in
         owners.into_iter().filter(|owner| *owner != coordinator.id && coordinator.peer(*owner).accepts_writes())
     {
-        let record = Blob(record.clone());
-        let write = ReplicaWrite { storage_key: key_ref(&storage_key), record, hints: Vec::new(), reservation: None };
+        let write = ReplicaWrite::new(key_ref(&storage_key), record.clone());
         if let Err(error) = coordinator.peers.apply(owner, vec![write], options).await {
             tracing::debug!(node = %owner, error = error.reason, "failed to send a deduplicated record to an owner");
         }

@@ -5,14 +5,17 @@
 
 use std::sync::Arc;
 
-use crate::common::limits;
 use crate::model::record;
 use crate::model::version::Siblings;
+use crate::replication::coordinate::coordinator::Coordinator;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, FetchOptions, get, keyspace, policy};
+use crate::replication::coordinate::{get, keyspace, policy};
+use crate::replication::limits;
+use crate::replication::replica::fetch::FetchOptions;
 use crate::replication::replica::locator::Owners;
 use crate::wire::direct::{DirectGet, DirectRead};
-use crate::wire::rpc::{self, Fetched, ServeError};
+use crate::wire::rpc;
+use crate::wire::rpc::{Fetched, ServeError};
 
 /// Returns this owner's state of a key. After an error, the client repeats the read through a coordinator.
 pub(crate) async fn direct_get(
@@ -32,7 +35,7 @@ pub(crate) async fn direct_get(
 
     let options = FetchOptions { digest_only: false, confirmed: strict };
     let storage_key = &location.storage_key;
-    let stored = match get::read_local(coordinator, storage_key.clone(), options, scope.deadline).await?.fetched {
+    let stored = match coordinator.replica.fetch_one(storage_key.clone(), options, scope.deadline).await?.fetched {
         Fetched::Missing => None,
         Fetched::Record(record) => Some(record.0),
         Fetched::Unconfirmed | Fetched::Digest(_) => {

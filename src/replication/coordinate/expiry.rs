@@ -9,13 +9,14 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use crate::common::coverage::{self, Branch};
-use crate::model::types::{Condition, ConflictPolicy, Namespace};
+use crate::common::coverage;
+use crate::common::coverage::Branch;
+use crate::model::types::{Condition, ConflictPolicy};
 use crate::model::version::Siblings;
 use crate::placement::quorum::Quorum;
-use crate::replication::coordinate::consensus_queue::Key;
+use crate::replication::coordinate::consensus;
+use crate::replication::coordinate::coordinator::Coordinator;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, consensus_read};
 use crate::replication::replica::locator::KeyLocation;
 use crate::wire::consensus::{Applied, Operation, Write};
 use crate::wire::rpc::{KeyContext, KeyRead, ServeError};
@@ -25,7 +26,6 @@ const JUST_EXPIRED_MS: u64 = 1_000;
 
 /// A read that has found an expired value.
 pub(super) struct ExpiredRead<'a> {
-    pub(super) namespace: &'a Namespace,
     pub(super) location: &'a KeyLocation,
     /// The conflict policy of the namespace.
     pub(super) conflict: ConflictPolicy,
@@ -63,8 +63,7 @@ impl ExpiredRead<'_> {
             // Queue the delete behind their operations at the key's preferred owner, instead of competing with them.
             let is_recent = |at: u64| wall_ms.saturating_sub(at) <= JUST_EXPIRED_MS;
             if state.versions().iter().filter_map(|version| version.expires_at).any(is_recent) {
-                let key = Key { namespace: self.namespace.clone(), location: self.location.clone() };
-                coordinator.queues.mark_contended(&key);
+                coordinator.mark_contended(self.location);
             }
 
             coverage::reached(Branch::ExpiredKeyRead);
@@ -73,7 +72,9 @@ impl ExpiredRead<'_> {
                 // The key was renewed, replaced or deleted in the meantime.
                 Err(ServeError::Condition(_)) => {
                     coverage::reached(Branch::ExpiredKeyChanged);
-                    match consensus_read::read(coordinator, &self.location.storage_key, self.needed, scope).await {
+                    let applied = self.submit(coordinator, Operation::Read, scope).await;
+                    match applied.and_then(|read| consensus::read::state(coordinator, &self.location.storage_key, read))
+                    {
                         Ok(current) => {
                             state = current;
                             continue;
@@ -98,7 +99,7 @@ impl ExpiredRead<'_> {
         mut context: KeyContext,
         scope: RequestScope<'_>,
     ) -> Result<KeyContext, ServeError> {
-        let request = coordinator.queues.next_id();
+        let request = coordinator.next_id();
         let delete = Operation::Write(Write {
             request,
             retry: false,
@@ -109,8 +110,7 @@ impl ExpiredRead<'_> {
             context: context.clone(),
             sees_newest_only: false,
         });
-        let applied =
-            consensus_read::submit(coordinator, &self.location.storage_key, delete, self.needed, scope).await?;
+        let applied = self.submit(coordinator, delete, scope).await?;
         let Applied::Written { ballot, is_current, .. } = applied else {
             return Err(ServeError::Internal("a write returned an unexpected result type".to_owned()));
         };
@@ -121,5 +121,15 @@ impl ExpiredRead<'_> {
             context.context.add(ballot.dot());
         }
         Ok(context)
+    }
+
+    async fn submit(
+        &self,
+        coordinator: &Coordinator,
+        operation: Operation,
+        scope: RequestScope<'_>,
+    ) -> Result<Applied, ServeError> {
+        let submission = consensus::read::submission(coordinator, &self.location.storage_key, operation, self.needed)?;
+        scope.wait_for(|scope, respond| consensus::run(coordinator, submission, None, scope, respond)).await
     }
 }

@@ -1,158 +1,238 @@
-//! Decides whether this node coordinates a write, and forwards the write to another owner if it does not.
+//! Lets another owner coordinate a request, and moves on to the next owner if that one fails or falls silent.
+//!
+//! A slow response does not show whether the owner is busy or gone, and repeating the request at a busy owner would
+//! only add load. A request that can be repeated therefore probes its owner while it waits. It moves on when a probe
+//! stays unanswered, or when the owner has used half of the remaining time.
 
+use std::time::Duration;
+
+use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use crate::common::coverage::{self, Branch};
-use crate::membership::members::peers::PeerError;
-use crate::model::types::{Consistency, NodeId};
-use crate::placement::cluster_info::MemberInfo;
-use crate::placement::ring::Ring;
-use crate::replication::coordinate::put_context::PutContext;
+use crate::common::coverage;
+use crate::common::coverage::Branch;
+use crate::membership::members::peers::{CallOptions, PeerError};
+use crate::model::types::{NodeId, TraceId};
+use crate::placement::quorum::Quorum;
+use crate::replication::coordinate::call::{PeerCall, Response};
+use crate::replication::coordinate::machine::{Event, Step};
 use crate::replication::coordinate::quorum_error;
 use crate::replication::quorum::ReplicaFailure;
-use crate::replication::stats::Stage;
-use crate::storage::Health;
-use crate::wire::rpc::{PutAck, PutItem, PutRequest, Reply, ServeError, Verb, WriteMode};
+use crate::wire::consensus::Applied;
+use crate::wire::rpc::{Reply, ServeError, Verb};
 
-impl PutContext<'_> {
-    /// Checks whether another node should coordinate the write. Before it returns `false`, this function waits for the
-    /// startup check of the local store. The caller can then coordinate the write immediately.
-    pub(super) async fn should_forward(&self, owners: &[NodeId]) -> Result<bool, ServeError> {
-        let coordinator = self.coordinator;
-        if owners.contains(&coordinator.id) {
-            coordinator.replica.wait_for_startup_check(self.scope.deadline).await?;
-            // A store that is catching up may hold stale versions, which a write would replicate to the other owners.
-            let is_stale = !coordinator.replica.is_caught_up() && self.has_caught_up_owner(owners);
-            return Ok(is_stale || self.has_healthier_owner(owners));
+/// The time between probes, in addition to two round trips. An owner that stops is left within two intervals.
+const PROBE_INTERVAL: Duration = Duration::from_millis(60);
+
+/// The action after an owner has received a request and has not responded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Failover {
+    /// The request is a read, so the next owner runs it too.
+    Repeat,
+    /// The next owner runs it as a later [`Attempt`](crate::wire::consensus::Attempt), which supersedes the earlier
+    /// ones.
+    Supersede,
+    /// The request fails at once, because the node that it came from can supersede it.
+    LeaveToSender,
+    /// The request fails after half of the remaining time, so that the client can still try another node. Only the
+    /// client may retry it, because this node cannot know whether the client has written a newer value meanwhile.
+    LeaveToClient,
+    /// The request waits until its deadline, because nobody can repeat it.
+    Never,
+}
+
+/// The next action of an operation that forwards a request.
+pub(super) enum Forward {
+    Wait,
+    /// Send the request to this owner, which may be the local node. Its reply must carry the sequence number.
+    SendTo {
+        node: NodeId,
+        sequence: u8,
+        deadline: Instant,
+    },
+    Finish(Result<Box<Reply>, ServeError>),
+}
+
+/// The state of forwarding one request.
+pub(super) struct Forwarding {
+    /// The owners in the order in which they are tried.
+    owners: SmallVec<[NodeId; 3]>,
+    failover: Failover,
+    /// The quorum that errors name.
+    needed: Quorum,
+    trace: TraceId,
+    deadline: Instant,
+    /// Whether an owner that answers its probes gets all of the time, because a script would not finish sooner elsewhere.
+    pub(super) may_run_long: bool,
+    /// The number of sends so far, which is also the sequence number of the latest one.
+    sends: u8,
+    /// The number of sends that have no reply yet.
+    outstanding: u8,
+    /// The number of earlier sends that may have had an effect or may still have one.
+    abandoned: u8,
+    /// The owner of the latest send, and the time until which it may be slow. `None` once it has replied.
+    current: Option<(NodeId, Instant)>,
+    is_probing: bool,
+    failures: Vec<ReplicaFailure>,
+}
+
+impl Forwarding {
+    pub(super) fn new(
+        owners: SmallVec<[NodeId; 3]>,
+        failover: Failover,
+        needed: Quorum,
+        trace: TraceId,
+        deadline: Instant,
+    ) -> Self {
+        let (sends, outstanding, abandoned, current, is_probing, failures) = Default::default();
+        Self {
+            owners,
+            failover,
+            needed,
+            trace,
+            deadline,
+            may_run_long: false,
+            sends,
+            outstanding,
+            abandoned,
+            current,
+            is_probing,
+            failures,
         }
-
-        if owners.iter().any(|owner| coordinator.peer(*owner).is_connected()) || !self.may_act_as_fallback() {
-            return Ok(true);
-        }
-
-        coordinator.replica.wait_for_startup_check(self.scope.deadline).await?;
-        coverage::reached(Branch::FallbackCoordinator);
-        coordinator.meters.fallback_writes.increment();
-        Ok(false)
     }
 
-    /// Checks whether another owner is connected and caught up.
-    pub(super) fn has_caught_up_owner(&self, owners: &[NodeId]) -> bool {
-        let mut others = owners.iter().filter(|owner| **owner != self.coordinator.id);
-        others.any(|owner| {
-            let state = self.coordinator.peer(*owner);
-            state.is_connected() && !state.is_catching_up()
-        })
+    /// Returns the attempt number for the latest send.
+    pub(super) fn attempt(&self) -> u8 {
+        self.abandoned
     }
 
-    /// Checks whether this node may coordinate as a fallback node. A node stores no data if its weight is zero or its
-    /// site holds no copies.
-    fn may_act_as_fallback(&self) -> bool {
-        let view = &self.settings.view;
-        let (member, ring) = (view.members().get(&self.coordinator.id), view.ring(self.settings.copies));
-        let stores_data =
-            |(member, ring): (&MemberInfo, &Ring)| member.weight > 0 && ring.has_copies_in(&member.zone.site());
-        self.settings.sloppy && member.zip(ring).is_some_and(stores_data)
-    }
-
-    /// Returns the level for a forwarded write. A per-site level that means a plain majority here is sent as a count,
-    /// because it would mean something else in another site, and nothing in an older release.
-    fn forwarded_level(&self) -> Option<Consistency> {
-        let (view, [needed, other]) = (&self.settings.view, self.settings.needed);
-        let level = self.header.w.unwrap_or(self.settings.policy.w);
-        if !level.is_per_site() || needed.is_per_site() {
-            return self.header.w;
-        }
-        if !other.is_per_site() {
-            return Some(Consistency::Count(needed.count()));
-        }
-        // A site is being added or removed. If the write may go to an owner in another site, only `each-quorum` makes
-        // that owner wait for this site.
-        let ring = view.ring(self.settings.copies);
-        let stays_in_site = view.local_site().zip(ring).is_some_and(|(site, ring)| ring.has_copies_in(site));
-        Some(if stays_in_site { level } else { Consistency::EACH_QUORUM })
-    }
-
-    /// Checks whether this owner's store is unwritable while another owner accepts writes.
-    fn has_healthier_owner(&self, owners: &[NodeId]) -> bool {
-        let is_unwritable =
-            !matches!(self.coordinator.replica.health(), Health::Ok | Health::Slow { .. } | Health::LosingData { .. });
-        is_unwritable
-            && !self.is_forwarded
-            && owners
-                .iter()
-                .any(|owner| *owner != self.coordinator.id && self.coordinator.peer(*owner).accepts_writes())
-    }
-
-    /// Forwards the write to another owner. After a failure, the next owner is tried only if the write was certainly
-    /// not applied. If the write may have been applied, only the client may retry it, because this node cannot know
-    /// whether the client has written a newer value in the meantime.
-    pub(super) async fn forward(&self, item: PutItem, replaces: bool, owners: &[NodeId]) -> Result<PutAck, ServeError> {
-        let coordinator = self.coordinator;
-        let scope = self.scope;
-        if self.is_forwarded {
-            let text = "this node cannot coordinate the forwarded write: it is catching up, or the two nodes disagree about \
-             the owners of the key";
-            return Err(ServeError::Unavailable(text.to_owned()));
-        }
-
-        coordinator.meters.forwarded.increment();
-        let expires_at = self.mode.expires_at.or_else(|| self.expires_at(&item).map(Some));
-        let request = PutRequest {
-            items: vec![item],
-            w: self.forwarded_level(),
-            retry: self.header.retry || coordinator.env.wall_ms() > self.settings.cutoff.until_ms,
-            ..self.header.clone()
-        };
-
-        let build_request = |owner, mut put: PutRequest| {
-            let is_old = coordinator.peer(owner).uses_first_protocol();
-            let expires_at = expires_at.filter(|_| !is_old);
-            if is_old {
-                put.items
-                    .iter_mut()
-                    .for_each(|item| item.context = std::mem::take(&mut item.context).without_retry_flags());
+    /// Handles an event of the operation. The first event must be [`Event::Start`].
+    pub(super) fn handle(&mut self, event: Event, step: &mut Step<'_>) -> Forward {
+        match event {
+            Event::Start => self.try_next(step),
+            Event::Response(node, Response::Forwarded { sequence, reply }) => {
+                self.outstanding -= 1;
+                match reply {
+                    reply if sequence == self.sends => self.on_reply(node, reply, step),
+                    Ok(reply) if survives_later_attempts(&reply) => Forward::Finish(Ok(reply)),
+                    _ if self.current.is_none() && self.outstanding == 0 => self.give_up(step),
+                    _ => Forward::Wait,
+                }
             }
-            WriteMode { replaces, expires_at }.request(put)
-        };
+            Event::Response(node, Response::Probed { is_alive }) => {
+                self.is_probing &= !(is_alive && self.current.is_some_and(|(current, _)| current == node));
+                Forward::Wait
+            }
+            Event::Response(..) => Forward::Wait,
+            Event::Timeout => self.on_timeout(step),
+        }
+    }
 
-        let mut failures = Vec::new();
-        let mut others: Vec<NodeId> = owners.iter().copied().filter(|owner| *owner != coordinator.id).collect();
-        let is_healthy = |owner: &NodeId| {
-            let state = coordinator.peer(*owner);
-            state.is_responsive() && state.accepts_writes() && !state.is_catching_up()
-        };
-        others.sort_by_key(|owner| (!is_healthy(owner), self.settings.view.is_remote(*owner)));
-        for owner in others {
-            let started = Instant::now();
-            // Use only half of the remaining time, so that the client can still try another node.
-            let options = scope.call_options(started + scope.deadline.saturating_duration_since(started) / 2);
-            let response = coordinator.peers.request(owner, build_request(owner, request.clone()), options).await;
-            coordinator.record_stage(scope.stages, Stage::PutForward, started);
-
-            let PeerError { reason, maybe_executed } = match response {
-                Ok(Reply::Put(mut outcomes)) if outcomes.len() == 1 => match outcomes.remove(0) {
-                    Err(ServeError::Unavailable(reason) | ServeError::Overloaded(reason)) => {
-                        PeerError { reason, maybe_executed: false }
-                    }
-                    outcome => return outcome,
-                },
-                Ok(Reply::Error(ServeError::Unavailable(reason) | ServeError::Overloaded(reason))) => {
+    /// Handles the reply to the latest send.
+    fn on_reply(&mut self, node: NodeId, reply: Result<Box<Reply>, PeerError>, step: &mut Step<'_>) -> Forward {
+        self.current = None;
+        let error = match reply {
+            Ok(reply) => match reply.error().cloned() {
+                None => return Forward::Finish(Ok(reply)),
+                Some(ServeError::Unavailable(reason) | ServeError::Overloaded(reason)) => {
                     PeerError { reason, maybe_executed: false }
                 }
-                Ok(Reply::Error(error)) => return Err(error),
-                Ok(_) => PeerError { reason: "sent an unexpected response".to_owned(), maybe_executed: true },
-                Err(error) => error,
-            };
+                // A failed condition was decided by consensus, which has also ruled out the earlier attempts.
+                Some(error @ ServeError::Condition(_)) => return Forward::Finish(Err(error)),
+                Some(error) => {
+                    let is_in_doubt = self.abandoned > 0 || error.may_have_applied();
+                    if self.failover != Failover::Supersede || !is_in_doubt {
+                        return Forward::Finish(Err(error));
+                    }
+                    if !error.is_retryable() {
+                        return Forward::Finish(Err(ServeError::Uncertain(error.to_string())));
+                    }
+                    error.into()
+                }
+            },
+            Err(error) => error,
+        };
+        self.leave(node, error, step)
+    }
 
-            coverage::reached(Branch::PutForwardFailed);
-            failures.push(ReplicaFailure { node: owner, reason, maybe_applied: maybe_executed });
-            if maybe_executed {
-                break;
+    fn on_timeout(&mut self, step: &mut Step<'_>) -> Forward {
+        let Some((node, slow_at)) = self.current else { return Forward::Wait };
+        let is_silent = self.is_probing;
+        if !is_silent && (step.now < slow_at || self.may_run_long) {
+            if node == step.shared.id {
+                return Forward::Wait;
             }
+            self.is_probing = true;
+            step.call(
+                node,
+                PeerCall::Probe,
+                CallOptions { trace: self.trace, deadline: step.replica_deadline(), layout: None },
+            );
+            step.set_timer(step.now + probe_interval(node, step));
+            return Forward::Wait;
         }
 
-        let may_appear = failures.iter().any(|failure| failure.maybe_applied);
-        Err(quorum_error(coordinator, Verb::Write, self.settings.needed[0], [], &failures, may_appear))
+        coverage::reached(Branch::ForwardAbandoned);
+        if is_silent {
+            step.shared.peers.avoid(node);
+        }
+        self.leave(node, PeerError { reason: "did not respond in time".to_owned(), maybe_executed: true }, step)
     }
+
+    /// Records why an owner did not complete the request, and tries the next owner if that is safe.
+    fn leave(&mut self, node: NodeId, PeerError { reason, maybe_executed }: PeerError, step: &mut Step<'_>) -> Forward {
+        coverage::reached(Branch::ForwardFailed);
+        let maybe_applied = maybe_executed && self.failover != Failover::Repeat;
+        self.failures.retain(|failure| failure.node != node);
+        self.failures.push(ReplicaFailure { node, reason, maybe_applied });
+        self.abandoned += u8::from(maybe_applied);
+        if maybe_applied && self.failover != Failover::Supersede { self.give_up(step) } else { self.try_next(step) }
+    }
+
+    fn try_next(&mut self, step: &mut Step<'_>) -> Forward {
+        if !self.has_next() || self.sends > 0 && step.now >= self.deadline {
+            return if self.outstanding == 0 { self.give_up(step) } else { Forward::Wait };
+        }
+
+        let node = self.owners[usize::from(self.sends) % self.owners.len()];
+        let slow_at = step.now + self.deadline.saturating_duration_since(step.now) / 2;
+        self.sends += 1;
+        self.outstanding += 1;
+        (self.current, self.is_probing) = (Some((node, slow_at)), false);
+        let deadline = match self.failover {
+            Failover::LeaveToClient => slow_at,
+            Failover::Never => self.deadline,
+            Failover::Repeat | Failover::Supersede | Failover::LeaveToSender => {
+                step.set_timer(if node == step.shared.id { slow_at } else { step.now + probe_interval(node, step) });
+                self.deadline
+            }
+        };
+        Forward::SendTo { node, sequence: self.sends, deadline }
+    }
+
+    /// Checks whether an owner is left to try. If an attempt is in doubt, each owner is tried a second time, because
+    /// giving up would leave the client without an answer.
+    fn has_next(&self) -> bool {
+        usize::from(self.sends) < self.owners.len() * if self.abandoned > 0 { 2 } else { 1 }
+    }
+
+    fn give_up(&self, step: &Step<'_>) -> Forward {
+        let verb = if self.failover == Failover::Repeat { Verb::Read } else { Verb::Write };
+        Forward::Finish(Err(quorum_error(step.shared, verb, self.needed, [], &self.failures, self.abandoned > 0)))
+    }
+}
+
+fn probe_interval(node: NodeId, step: &Step<'_>) -> Duration {
+    PROBE_INTERVAL + 2 * step.shared.peer(node).rtt().unwrap_or_default()
+}
+
+/// Checks whether the reply to an abandoned attempt is still valid. That is so if a later attempt finds the request's ID
+/// in the key's history. A request that changed nothing leaves no ID, so a later attempt may yet change the key.
+fn survives_later_attempts(reply: &Reply) -> bool {
+    matches!(
+        reply,
+        Reply::Applied(
+            Applied::Read(_) | Applied::Written { is_current: true, .. } | Applied::Replies { is_recorded: true, .. }
+        )
+    )
 }

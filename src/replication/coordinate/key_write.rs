@@ -1,72 +1,71 @@
 //! The write of one key: its owners and quorums, the protocol that it needs, and the operations that carry it out.
-//! [`put`](super::put) runs the steps.
+//! [`put`](super::put) chooses the protocol, and [`write`](super::write) runs the steps of a write without consensus.
 
 use std::sync::Arc;
 
-use tokio::time::Instant;
+use smallvec::SmallVec;
 
 use crate::common::env::millis;
-use crate::model::types::NodeId;
+use crate::membership::members::peer::PeerState;
+use crate::model::types::{Consistency, NodeId};
+use crate::placement::cluster_info::MemberInfo;
 use crate::placement::quorum::Quorum;
-use crate::replication::coordinate::consensus::{self, Availability};
-use crate::replication::coordinate::consensus_queue::Key;
+use crate::placement::ring::Ring;
 use crate::replication::coordinate::fanout::{Fallbacks, Replication, ReplicationOptions};
+use crate::replication::coordinate::key_queue::Key;
+use crate::replication::coordinate::machine::ResponseSender;
 use crate::replication::coordinate::put_context::PutContext;
-use crate::replication::coordinate::{ClientKind, has_quorums, joint_quorums};
+use crate::replication::coordinate::shared::Shared;
+use crate::replication::coordinate::{ClientKind, consensus, has_quorums, joint_quorums};
 use crate::replication::quorum::PutQuorum;
 use crate::replication::replica::locator::{KeyLocation, Owners};
 use crate::replication::replica::{Mint, Minted};
-use crate::replication::stats::Stage;
+use crate::storage::Health;
 use crate::wire::consensus::{Operation, Submission, Write};
-use crate::wire::rpc::{self, KeyContext, PutItem, ServeError};
+use crate::wire::rpc;
+use crate::wire::rpc::{KeyContext, PutItem, PutRequest, Request, ServeError, WriteMode};
 use crate::wire::sync::TreeId;
 
 /// The coordinator's state for writing one key.
-pub(super) struct KeyWrite<'a> {
-    pub(super) request: &'a PutContext<'a>,
+#[derive(Clone)]
+pub(super) struct KeyWrite {
+    pub(super) request: Arc<PutContext>,
+    /// The index of the item in the request.
+    pub(super) index: usize,
     pub(super) location: KeyLocation,
     tree: TreeId,
     /// Whether the write replaces all versions that a quorum holds.
     pub(super) replaces: bool,
     is_delete: bool,
-    /// The start time of the current stage.
-    started: Instant,
 }
 
-impl<'a> KeyWrite<'a> {
+impl KeyWrite {
     /// Validates an item and locates its key.
-    pub(super) fn new(request: &'a PutContext<'a>, item: &PutItem) -> Result<Self, ServeError> {
+    pub(super) fn new(request: &Arc<PutContext>, index: usize, item: &PutItem) -> Result<Self, ServeError> {
         rpc::check_key(&item.key)?;
         rpc::check_value(item.value.as_ref().map_or(0, |value| value.len()))?;
         let keyspace = super::keyspace(&request.settings.view, &request.header.namespace)?;
-        let location = request.coordinator.locator.locate(keyspace, &item.key);
+        let location = request.shared.locator.locate(keyspace, &item.key);
         check_context(&item.context, &location)?;
 
         let settings = &request.settings;
         Ok(Self {
-            request,
+            request: request.clone(),
+            index,
             tree: TreeId { partition: settings.view.partitions().of(location.position), copies: settings.copies },
             location,
             replaces: request.replaces_all(item) || settings.last_wins() && item.condition.is_none(),
             is_delete: item.value.is_none(),
-            started: request.scope.arrived,
         })
     }
 
-    pub(super) fn owners(&self) -> Owners<'a> {
+    pub(super) fn owners(&self) -> Owners<'_> {
         Owners::of(&self.request.settings.view, self.tree)
     }
 
     /// Returns the owners that may coordinate the write. A `local-quorum` write never leaves its site for that.
-    pub(super) fn coordinators(&self) -> &'a [NodeId] {
+    pub(super) fn coordinators(&self) -> &[NodeId] {
         self.request.settings.needed[0].eligible(self.owners().read)
-    }
-
-    /// Returns the owners whose release predates consensus. As long as those owners are a majority, they can decide a
-    /// conditional write among themselves.
-    pub(super) fn owners_without_consensus(&self) -> Vec<NodeId> {
-        let owners = self.owners().read.iter().copied();
-        owners.filter(|owner| self.request.coordinator.peer(*owner).predates_consensus()).collect()
     }
 
     /// Returns two write quorums: one for the owners that serve reads, and one for the other set of owners during an
@@ -86,13 +85,9 @@ impl<'a> KeyWrite<'a> {
         // A `local-quorum` write must not depend on other sites, even if its site holds most of the copies.
         let is_majority = |(needed, majority): (Quorum, Quorum)| needed.size() >= majority.size() && !needed.is_local();
         let is_quorum_write = self.needed().into_iter().zip(majority).all(is_majority);
-        match consensus::availability(self.request.coordinator, self.owners(), majority) {
-            Availability::OldOwners => false,
-            _ if is_conditional => true,
-            Availability::Majority => is_quorum_write,
-            // If even a sloppy quorum is unavailable, use consensus, which fails the write without storing it anywhere.
-            Availability::NoMajority => is_quorum_write && !(settings.sloppy && self.has_sloppy_quorum()),
-        }
+        // If even a sloppy quorum is unavailable, use consensus, which fails the write without storing it anywhere.
+        let has_majority = || consensus::has_majority(&self.request.shared, self.owners(), majority);
+        is_conditional || is_quorum_write && (!settings.sloppy || has_majority() || !self.has_sloppy_quorum())
     }
 
     fn majority(&self) -> [Quorum; 2] {
@@ -101,11 +96,11 @@ impl<'a> KeyWrite<'a> {
     }
 
     fn has_sloppy_quorum(&self) -> bool {
-        let coordinator = self.request.coordinator;
+        let shared = &self.request.shared;
         let owners = self.owners().read;
-        let is_up = |owner: &NodeId| coordinator.peer(*owner).accepts_writes();
+        let is_up = |owner: &NodeId| shared.peer(*owner).accepts_writes();
         let coverable = owners.iter().filter(|owner| !is_up(owner) && !self.request.settings.view.is_remote(**owner));
-        let covered: Vec<&NodeId> = coverable.take(self.fallbacks().reachable(coordinator).len()).collect();
+        let covered: Vec<&NodeId> = coverable.take(self.fallbacks().reachable(shared).len()).collect();
         self.needed()[0].is_met(owners, |owner| is_up(owner) || covered.contains(&owner))
     }
 
@@ -115,7 +110,7 @@ impl<'a> KeyWrite<'a> {
             view: settings.view.clone(),
             copies: settings.sloppy.then_some(self.tree.copies),
             partition: self.tree.partition,
-            includes_self: !self.owners().contains(self.request.coordinator.id),
+            includes_self: !self.owners().contains(self.request.shared.id),
         }
     }
 
@@ -123,7 +118,7 @@ impl<'a> KeyWrite<'a> {
     /// a retry, an owner may hold an earlier attempt of the write. If the request is an overwrite and the local clock
     /// is behind, an owner may hold a version with a later timestamp, which the overwrite must still replace.
     pub(super) fn must_read_peers(&self) -> bool {
-        self.request.header.retry || self.replaces && self.request.coordinator.gossip.clock_behind.is_set()
+        self.request.header.retry || self.replaces && self.request.shared.gossip.clock_behind.is_set()
     }
 
     /// Returns the context for the response: the client's own context plus this write. It excludes versions that only
@@ -140,7 +135,7 @@ impl<'a> KeyWrite<'a> {
 
     /// Builds the operation for consensus.
     pub(super) fn submission(&self, item: PutItem) -> Submission {
-        let request = self.request;
+        let request = &self.request;
         let write = Write {
             request: item.request.without_retry_flag(),
             retry: request.header.retry,
@@ -159,19 +154,19 @@ impl<'a> KeyWrite<'a> {
             sloppy: request.settings.sloppy && write.condition.is_none(),
             age_ms: millis(request.age),
             operation: Operation::Write(write),
+            forwarded: None,
         }
     }
 
     /// Builds the operation that assigns the dot. On a fallback node, it includes hints for the owners.
-    pub(super) fn build_mint(&mut self, item: PutItem) -> Mint {
-        let (request, owners) = (self.request, self.owners());
-        let coordinator = request.coordinator;
-        self.started = Instant::now();
+    pub(super) fn build_mint(&self, item: PutItem) -> Mint {
+        let (request, owners) = (&self.request, self.owners());
+        let shared = &request.shared;
 
         // If this node does not serve reads for the key, it acts as a fallback node and stores a hint for every owner.
         // During an ownership change, this node may itself be an old or new owner, so leave it out.
-        let mut fallback_for = if owners.read.contains(&coordinator.id) { Vec::new() } else { owners.all() };
-        fallback_for.retain(|node| *node != coordinator.id);
+        let mut fallback_for = if owners.read.contains(&shared.id) { Vec::new() } else { owners.all() };
+        fallback_for.retain(|node| *node != shared.id);
 
         Mint {
             storage_key: self.location.storage_key.clone(),
@@ -183,34 +178,104 @@ impl<'a> KeyWrite<'a> {
             value: item.value.map(|value| value.0),
             was_replaced: false,
             has_read_peers: false,
-            needs_caught_up: request.has_caught_up_owner(self.coordinators()),
+            needs_caught_up: self.has_caught_up_owner(),
             cutoff: request.settings.cutoff,
-            hints: coordinator.replica.hint_keys(&self.location.storage_key, &fallback_for),
+            hints: shared.replica.hint_keys(&self.location.storage_key, &fallback_for),
         }
     }
 
-    /// Starts sending a version to the other owners.
-    pub(super) fn replicate(&self, minted: Minted) -> Arc<Replication> {
-        let (request, owners) = (self.request, self.owners());
-        let coordinator = request.coordinator;
+    /// Prepares sending a version to the other owners. The result goes to `sender`.
+    pub(super) fn replication(&self, minted: Minted, sender: ResponseSender) -> Replication {
+        let (request, owners) = (&self.request, self.owners());
+        let shared = &request.shared;
 
         let fallbacks = self.fallbacks();
         let is_writable = |node: NodeId| {
-            let peer = coordinator.peer(node);
+            let peer = shared.peer(node);
             if self.is_delete { peer.accepts_deletes() } else { peer.accepts_writes() }
         };
-        let reachable = || fallbacks.reachable(coordinator);
+        let reachable = || fallbacks.reachable(shared);
         let (needed, is_remote) = (self.needed(), |node| request.settings.view.is_remote(node));
         let quorum = PutQuorum::start(needed, [owners.read, owners.other], is_writable, is_remote, reachable);
         let needs_other_sites = !has_quorums(owners, needed, |node| !is_remote(*node));
-        let options = ReplicationOptions { holders: Vec::new(), replaces: self.replaces, needs_other_sites };
-        let key = &self.location.storage_key;
-        Replication::start(&coordinator.replicator, request.scope, key, minted, options, fallbacks, quorum)
+        let options =
+            ReplicationOptions { replaces: self.replaces, needs_other_sites, ..ReplicationOptions::default() };
+        let report =
+            move |replication: &Replication, shared: &Shared| sender.send(replication.outcome(needed[0], shared));
+        let (scope, key) = (request.scope.borrow().detach(), self.location.storage_key.clone());
+        Replication::new(scope, key, minted, options, fallbacks, quorum, report)
     }
 
-    /// Ends the current stage and starts the next one.
-    pub(super) fn record_stage(&mut self, stage: Stage) {
-        self.started = self.request.coordinator.record_stage(self.request.scope.stages, stage, self.started);
+    /// Returns the other owners that may coordinate the write, best first.
+    pub(super) fn other_coordinators(&self) -> SmallVec<[NodeId; 3]> {
+        let PutContext { shared, settings, .. } = &*self.request;
+        let mut others: SmallVec<[NodeId; 3]> =
+            self.coordinators().iter().copied().filter(|owner| *owner != shared.id).collect();
+        others.sort_by_key(|owner| {
+            let state = shared.peer(*owner);
+            let is_healthy = state.is_responsive() && state.accepts_writes() && !state.is_catching_up();
+            (!is_healthy, settings.view.is_remote(*owner))
+        });
+        others
+    }
+
+    /// Checks whether another owner that may coordinate the write satisfies a condition.
+    fn has_other_coordinator(&self, condition: impl Fn(PeerState) -> bool) -> bool {
+        let shared = &self.request.shared;
+        self.coordinators().iter().any(|owner| *owner != shared.id && condition(shared.peer(*owner)))
+    }
+
+    fn has_caught_up_owner(&self) -> bool {
+        self.has_other_coordinator(|owner| owner.is_connected() && !owner.is_catching_up())
+    }
+
+    /// Checks whether this owner should leave the write to another one, because of the state of its store.
+    pub(super) fn has_better_coordinator(&self) -> bool {
+        let replica = &self.request.shared.replica;
+        let is_writable = matches!(replica.health(), Health::Ok | Health::Slow { .. } | Health::LosingData { .. });
+        // A store that is catching up may hold stale versions, which a write would replicate to the other owners.
+        !replica.is_caught_up() && self.has_caught_up_owner()
+            || !is_writable && !self.request.is_forwarded && self.has_other_coordinator(|owner| owner.accepts_writes())
+    }
+
+    /// Checks whether this node coordinates the write as a fallback node, because no owner is connected. A node stores
+    /// no data if its weight is zero or its site holds no copies.
+    pub(super) fn must_act_as_fallback(&self) -> bool {
+        let PutContext { shared, settings, .. } = &*self.request;
+        let (member, ring) = (settings.view.members().get(&shared.id), settings.view.ring(settings.copies));
+        let stores_data =
+            |(member, ring): (&MemberInfo, &Ring)| member.weight > 0 && ring.has_copies_in(&member.zone.site());
+        settings.sloppy
+            && member.zip(ring).is_some_and(stores_data)
+            && !self.has_other_coordinator(|owner| owner.is_connected())
+    }
+
+    /// Builds the request that lets another owner coordinate the write.
+    pub(super) fn forwarded_request(&self, item: PutItem) -> Request {
+        let request = &self.request;
+        let expires_at = request.mode.expires_at.or_else(|| request.expires_at(&item).map(Some));
+        let mode = WriteMode { replaces: request.replaces_all(&item), expires_at };
+        let retry = request.header.retry || request.shared.env.wall_ms() > request.settings.cutoff.until_ms;
+        mode.request(PutRequest { items: vec![item], w: self.forwarded_level(), retry, ..request.header.clone() })
+    }
+
+    /// Returns the level for a forwarded write. A per-site level that means a plain majority here is sent as a count,
+    /// because it would mean something else in another site.
+    fn forwarded_level(&self) -> Option<Consistency> {
+        let PutContext { settings, header, .. } = &*self.request;
+        let (view, [needed, other]) = (&settings.view, settings.needed);
+        let level = header.w.unwrap_or(settings.policy.w);
+        if !level.is_per_site() || needed.is_per_site() {
+            return header.w;
+        }
+        if !other.is_per_site() {
+            return Some(Consistency::Count(needed.count()));
+        }
+        // A site is being added or removed. If the write may go to an owner in another site, only `each-quorum` makes
+        // that owner wait for this site.
+        let ring = view.ring(settings.copies);
+        let stays_in_site = view.local_site().zip(ring).is_some_and(|(site, ring)| ring.has_copies_in(site));
+        Some(if stays_in_site { level } else { Consistency::EACH_QUORUM })
     }
 }
 

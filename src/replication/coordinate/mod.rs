@@ -1,55 +1,62 @@
-//! Coordinates client requests. This module sends the requests to the replicas, and [`crate::replication::quorum`]
-//! decides which replicas to contact and when enough have responded.
+//! Coordinates client requests against the replicas of their keys.
 //!
-//! | Request | Start at | Then |
+//! Each key of a request becomes an *operation* in the state [`machine`] of the key's shard. Operations perform no I/O.
+//! They make [`call`]s, which the shard's [`driver`] carries out through the [`outbox`] and the [`local`] replica, and
+//! they count the responses with [`crate::replication::quorum`].
+//!
+//! | Request | Entry point | Operations |
 //! |---|---|---|
-//! | put | `put` | `put_context`, `key_write`, `fanout`; `overwrite` and `peer_read` for special cases |
-//! | overwrite, conditional write, command | `consensus` | `consensus_queue`, `accepts` |
-//! | get | `get` | `fast_get`, `digests`, `hedge`, `consensus_read`, `expiry`; `direct_get` serves clients that coordinate a read themselves |
-//! | scan, watch | `scan`, `changes` | |
-//! | backup, restore | `records`, `restore` | |
+//! | get | `get` | `read`; `expiry` deletes an expired key |
+//! | overwrite, conditional write, command | `put`, `consensus` | `consensus::proposer`, `consensus::forward` |
+//! | any other put | `put` | `write`, `fanout` |
+//! | a write from another site | `pass_on` | `fanout`; the sender runs `relay` |
 //!
-//! `outbox` batches the messages to each peer. `relay` sends a record to another site, `pass_on` distributes it there,
-//! and `transit` tracks the records that are on their way.
+//! Rare requests are asynchronous functions: `scan`, `changes` for watches, `records` and `restore` for backups, and
+//! `direct_get` for clients that coordinate a read themselves.
 
-mod accepts;
+mod call;
 mod changes;
 pub(crate) mod consensus;
-mod consensus_queue;
-mod consensus_read;
 mod coordinator;
 pub(crate) mod dedup;
-mod digests;
 mod direct_get;
+mod driver;
 mod expiry;
 mod fanout;
-mod fast_get;
 mod forward;
 mod get;
 mod hedge;
+mod inbox;
+mod key_queue;
 mod key_write;
+mod local;
+mod machine;
 mod outbox;
 mod overwrite;
 mod pass_on;
 mod peer_read;
 mod put;
 mod put_context;
+mod read;
+mod read_level;
 pub(crate) mod records;
 mod relay;
 pub(crate) mod restore;
 mod scan;
 pub(crate) mod scope;
+mod shared;
 mod transit;
+mod write;
 
 pub(crate) use changes::changes;
-pub(crate) use coordinator::{Coordinator, ReplicaTimeouts};
+pub(crate) use coordinator::Coordinator;
 pub(crate) use direct_get::direct_get;
-pub(crate) use fast_get::begin_get;
-pub(crate) use get::{ClientKind, FetchOptions, fetch, get, span as get_span};
+pub(crate) use get::get;
 pub(crate) use pass_on::pass_on;
 pub(crate) use put::put;
 pub(crate) use put_context::ClientPut;
 pub(crate) use scan::{live_page, page, scan};
+pub(crate) use shared::ReplicaTimeouts;
 
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{Consistency, Namespace, NamespacePolicy, NodeId};
@@ -58,12 +65,22 @@ use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::quorum::ReplicaFailure;
+use crate::replication::quorum::{ReplicaFailure, Tally};
 use crate::replication::replica::locator::Owners;
 use crate::wire::rpc::{QuorumError, ServeError, Verb};
 
 /// The error for an unknown namespace lists at most this many existing namespaces.
 const LISTED_NAMESPACES_MAX: usize = 20;
+
+/// The kind of client that a request comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ClientKind {
+    /// A client that sees siblings, and chooses whether a read is strict.
+    Native,
+    /// A client that sees one value per key, such as a Redis client. Its reads are linearizable unless they need a
+    /// sloppy quorum.
+    SingleValue,
+}
 
 /// Returns the policy of a namespace.
 fn policy<'a>(view: &'a ClusterView, namespace: &Namespace) -> Result<&'a NamespacePolicy, ServeError> {
@@ -173,9 +190,12 @@ fn has_quorums(owners: Owners<'_>, needed: [Quorum; 2], counts: impl Fn(&NodeId)
     needed[0].is_met(owners.read, &counts) && needed[1].is_met(owners.other, &counts)
 }
 
-/// Returns the failure of a node that did not respond before the deadline.
-fn timed_out(node: NodeId, maybe_applied: bool) -> ReplicaFailure {
-    ReplicaFailure { node, reason: "did not respond before the deadline".to_owned(), maybe_applied }
+/// Returns the failures of a request that has stopped waiting. `is_write` is whether the nodes that have not responded
+/// may still apply it.
+fn failures_at_deadline(tally: &Tally, is_write: bool) -> Vec<ReplicaFailure> {
+    let reason = "did not respond before the deadline";
+    let late = tally.waiting().map(|node| ReplicaFailure { node, reason: reason.to_owned(), maybe_applied: is_write });
+    tally.failures().iter().cloned().chain(late).collect()
 }
 
 /// Builds the error for a quorum that was not met, and counts the failure in the metrics.

@@ -1,227 +1,315 @@
-//! Batches concurrent requests to the same peer into one message.
+//! Combines the calls of one turn into messages, and splits the replies into responses.
 //!
-//! Posting an item never waits. The first item for a peer spawns a task. That task yields once, so that other runnable
-//! tasks can post their items too, and then sends all queued items. A burst of requests therefore costs one frame, one
-//! task, one timer and one response, and a single request is not delayed.
-//!
-//! If the connection spreads requests over several lanes, each item is sent separately, so that a lost packet delays
-//! few requests.
+//! A burst of calls to a peer costs one frame, one timer and one reply. If the connection spreads requests over several
+//! lanes, each call is sent separately, so that a lost packet delays few requests.
 
-use std::collections::BTreeMap;
-use std::future::poll_fn;
-use std::sync::Arc;
-use std::task::Poll;
+use smallvec::SmallVec;
+use tracing::Span;
 
-use futures_util::future::join_all;
-use parking_lot::{Mutex, MutexGuard};
-use tracing::Id;
-
-use crate::common::env::Env;
-use crate::common::limits;
-use crate::membership::members::peers::{CallOptions, PeerError, Peers, empty_response};
+use crate::membership::members::peers::{CallOptions, PeerError, Peers, empty_response, unexpected};
 use crate::model::types::{NodeId, TraceId};
-use crate::wire::rpc::{Reply, Request, ServeError};
+use crate::replication::coordinate::call::{PeerCall, Response};
+use crate::replication::coordinate::machine::{Input, Outgoing, Token};
+use crate::replication::limits;
+use crate::replication::replica::fetch::{FetchOptions, FetchedRecord};
+use crate::wire::relay::RelayRequest;
+use crate::wire::rpc::{Fetched, Reply, Request, ServeError};
 
-/// The maximum number of items in a message.
-const ITEMS_MAX: usize = limits::PROPOSALS_PER_MESSAGE_MAX;
-/// The size limit of a message with several items. Such a message must fit into one frame on a lane.
+/// The maximum number of calls in a message.
+const CALLS_MAX: usize = limits::PROPOSALS_PER_MESSAGE_MAX;
+
+/// The size limit of a message with several calls. A message that is too large for a lane would queue behind bulk
+/// traffic.
 const BYTES_MAX: usize = limits::LANE_FRAME_MAX / 2;
 
-/// A request to a peer that can share a message with others.
-pub(super) trait OutboxItem: Send + Sized + 'static {
-    /// Returns the approximate encoded size.
-    fn size(&self) -> usize;
+/// The messages that have not been sent yet.
+#[derive(Default)]
+pub(super) struct Outbox(Vec<Message>);
 
-    /// Returns the trace ID, deadline and layout version of the request.
-    fn options(&self) -> CallOptions;
-
-    /// Returns the span of the originating request.
-    fn span(&self) -> Option<Id>;
-
-    /// Sends one message and delivers the result of each item.
-    fn send(message: Vec<Self>, peers: &Peers, node: NodeId) -> impl Future<Output = ()> + Send;
+/// The type of a message, which determines the type of its responses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Digests { confirmed: bool },
+    Stores,
+    Proposals,
+    Relays,
+    Probe,
+    // The messages below hold one call.
+    Fetch,
+    Repair,
+    Prepare,
+    Forward { sequence: u8 },
 }
 
-/// The queued items for each peer.
-pub(crate) struct Outbox<P> {
-    peers: Arc<Peers>,
-    env: Env,
-    waiting: Mutex<BTreeMap<NodeId, Vec<P>>>,
-}
-
-impl<P: OutboxItem> Outbox<P> {
-    /// Creates an empty outbox whose tasks run in the scope of `env`.
-    pub(super) fn new(peers: Arc<Peers>, env: Env) -> Arc<Self> {
-        Arc::new(Self { peers, env, waiting: Mutex::default() })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Vec<P>>> {
-        self.waiting.lock()
-    }
-
-    /// Queues an item for a peer.
-    pub(super) fn post(self: &Arc<Self>, node: NodeId, item: P) {
-        let is_first = {
-            let mut waiting = self.lock();
-            let waiting = waiting.entry(node).or_default();
-            waiting.push(item);
-            waiting.len() == 1
-        };
-        if is_first {
-            self.env.spawn("message", Delivery(Some(self.clone()), node).run());
-        }
-    }
-}
-
-/// The task that sends the queued items for one peer. If the task is dropped before it runs, its `Drop` implementation
-/// discards the items. They hold references that would otherwise keep the local node alive.
-struct Delivery<P: OutboxItem>(Option<Arc<Outbox<P>>>, NodeId);
-
-impl<P: OutboxItem> Delivery<P> {
-    fn take(&mut self) -> Option<(Vec<P>, Arc<Outbox<P>>)> {
-        let outbox = self.0.take()?;
-        let items = outbox.lock().remove(&self.1)?;
-        Some((items, outbox))
-    }
-
-    async fn run(mut self) {
-        yield_once().await;
-        let Some((items, outbox)) = self.take() else { return };
-        let (peers, node) = (&outbox.peers, self.1);
-
-        let max_items = if peers.state(node).accepts_batches() { ITEMS_MAX } else { 1 };
-        let mut messages = messages(items, max_items);
-        match messages.len() {
-            1 => P::send(messages.remove(0), peers, node).await,
-            _ => drop(join_all(messages.into_iter().map(|message| P::send(message, peers, node))).await),
-        }
-    }
-}
-
-impl<P: OutboxItem> Drop for Delivery<P> {
-    fn drop(&mut self) {
-        drop(self.take());
-    }
-}
-
-/// Yields once, so that the tasks that are already runnable go first. Tokio's `yield_now` would instead wait until no
-/// task is runnable. By then, the tasks that write to the lanes would have sent their data, and this message could not
-/// share a packet with this node's responses to the same peer.
-async fn yield_once() {
-    let mut has_waited = false;
-    poll_fn(|context| {
-        if std::mem::replace(&mut has_waited, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
-}
-
-/// Splits items into messages. All items of a message have the same layout version, and a message has at most
-/// `max_items` items. A new message is also started if the next item would make the current message exceed `BYTES_MAX`.
-/// A message that is too large for a lane would queue behind bulk traffic.
-fn messages<P: OutboxItem>(items: Vec<P>, max_items: usize) -> Vec<Vec<P>> {
-    let mut messages: Vec<Vec<P>> = Vec::with_capacity(1);
-    let mut bytes = 0;
-    let capacity = items.len().min(max_items);
-    for item in items {
-        let size = item.size();
-        bytes += size;
-        let fits = |message: &&mut Vec<P>| {
-            let is_same_layout = message.first().is_some_and(|first| first.options().layout == item.options().layout);
-            is_same_layout && message.len() < max_items && bytes <= BYTES_MAX
-        };
-
-        match messages.last_mut().filter(fits) {
-            Some(message) => message.push(item),
-            None => {
-                bytes = size;
-                let mut message = Vec::with_capacity(capacity);
-                message.push(item);
-                messages.push(message);
-            }
-        }
-    }
-    messages
-}
-
-/// Sends one message on behalf of several items, and returns one result per item. `split` extracts these results from
-/// the response. Each item gets its own tracing span and its own entry in the call log that `explain` shows.
-pub(super) async fn send_batch<T>(
-    peers: &Peers,
+/// One request to a peer, on behalf of one or more calls.
+pub(super) struct Message {
     node: NodeId,
-    verb: &'static str,
+    kind: Kind,
     request: Request,
-    items: &[impl OutboxItem],
-    split: impl FnOnce(Reply) -> Result<Vec<Result<T, ServeError>>, PeerError>,
-) -> Vec<Result<T, PeerError>> {
-    // The items were posted at about the same time, so use the latest deadline.
-    let Some(options) = items.iter().map(OutboxItem::options).max_by_key(|options| options.deadline) else {
-        return Vec::new();
-    };
-    let mut calls = Vec::with_capacity(items.len());
-    for item in items {
-        let trace = item.options().trace;
-        let span = tracing::debug_span!(parent: item.span(), "peer_call", %node, verb);
-        calls.push((span, trace, peers.call_recorder().call_started(trace, node, verb)));
+    /// The options of the calls, with the latest of their deadlines.
+    options: CallOptions,
+    callers: SmallVec<[Caller; 2]>,
+    /// The number of calls that can still be added.
+    space: usize,
+    bytes: usize,
+}
+
+struct Caller {
+    token: Token,
+    trace: TraceId,
+    span: Span,
+    /// The index of the call in the log that `explain` shows.
+    recorded: Option<usize>,
+}
+
+impl Outbox {
+    pub(super) fn push(&mut self, peers: &Peers, outgoing: Outgoing) {
+        let node = outgoing.node;
+        self.add(outgoing, || if peers.state(node).accepts_batches() { CALLS_MAX } else { 1 });
     }
 
-    let result = peers.request(node, request, CallOptions { trace: TraceId::NONE, ..options }).await.and_then(split);
+    /// Adds a call to the latest message that can take it. `capacity` returns the number of calls for a new message.
+    fn add(&mut self, Outgoing { token, node, call, options, span }: Outgoing, capacity: impl FnOnce() -> usize) {
+        let (kind, bytes) = (Kind::of(&call, options.trace), size(&call));
+        let is_similar = |message: &Message| (message.node, message.kind) == (node, kind);
+        let index = self.0.iter().rposition(is_similar).filter(|index| {
+            let message = &self.0[*index];
+            message.space > 0 && message.options.layout == options.layout && message.bytes + bytes <= BYTES_MAX
+        });
+        let index = index.unwrap_or_else(|| {
+            let (request, space) = match kind.empty_batch(options) {
+                Some(request) => (request, capacity()),
+                // `Message::add` replaces this request.
+                None => (Request::Clock, 1),
+            };
+            self.0.push(Message { node, kind, request, options, callers: SmallVec::new(), space, bytes: 0 });
+            self.0.len() - 1
+        });
 
-    let mut outcomes = result.map(Vec::into_iter);
-    let end = |(_span, trace, call_id)| {
-        let result = match &mut outcomes {
-            Ok(outcomes) => {
-                outcomes.next().ok_or_else(empty_response).and_then(|outcome| outcome.map_err(PeerError::from))
+        let message = &mut self.0[index];
+        message.add(call, options.trace);
+        message.callers.push(Caller { token, trace: options.trace, span, recorded: None });
+        message.options.deadline = message.options.deadline.max(options.deadline);
+        message.space -= 1;
+        message.bytes += bytes;
+    }
+
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = Message> {
+        self.0.drain(..)
+    }
+}
+
+impl Kind {
+    fn of(call: &PeerCall, trace: TraceId) -> Self {
+        match call {
+            // A node's own background reads are not batched with client reads, because the peer must not count them
+            // as foreground load.
+            PeerCall::Fetch(_, FetchOptions { digest_only: true, confirmed }) if trace != TraceId::NONE => {
+                Self::Digests { confirmed: *confirmed }
             }
-            Err(error) => Err(error.clone()),
-        };
-        peers
-            .call_recorder()
-            .call_completed(trace, call_id, || result.as_ref().err().map(|error| error.reason.clone()));
-        result
-    };
-    calls.into_iter().map(end).collect()
+            PeerCall::Fetch(..) => Self::Fetch,
+            PeerCall::Store(_) => Self::Stores,
+            PeerCall::Repair(_) => Self::Repair,
+            PeerCall::Prepare(_) => Self::Prepare,
+            PeerCall::Accept(_) => Self::Proposals,
+            PeerCall::Relay(_) => Self::Relays,
+            PeerCall::Forward { sequence, .. } => Self::Forward { sequence: *sequence },
+            PeerCall::Probe => Self::Probe,
+        }
+    }
+
+    /// Returns a request without items, or `None` if a message of this kind holds only one call.
+    fn empty_batch(self, options: CallOptions) -> Option<Request> {
+        Some(match self {
+            Self::Digests { confirmed: false } => Request::Digests(Vec::new()),
+            Self::Digests { confirmed: true } => Request::Confirm { keys: Vec::new(), digest_only: true },
+            Self::Stores => Request::ReplaceBatch(Vec::new()),
+            Self::Proposals => Request::Accept(Vec::new()),
+            Self::Relays => {
+                Request::Relay(RelayRequest { layout: options.layout.unwrap_or_default(), items: Vec::new() })
+            }
+            // Reading the clock is the cheapest request that needs neither admission nor the store.
+            Self::Probe => Request::Clock,
+            Self::Fetch | Self::Repair | Self::Prepare | Self::Forward { .. } => return None,
+        })
+    }
+}
+
+/// Returns the approximate encoded size of a call that may share its message.
+fn size(call: &PeerCall) -> usize {
+    match call {
+        PeerCall::Fetch(key, _) => key.key.len(),
+        PeerCall::Store(write) => write.storage_key.key.len() + write.record.len(),
+        PeerCall::Accept(accept) => accept.size(),
+        PeerCall::Relay(item) => item.payload.size(),
+        PeerCall::Repair(_) | PeerCall::Prepare(_) | PeerCall::Forward { .. } | PeerCall::Probe => 0,
+    }
+}
+
+impl Message {
+    fn add(&mut self, call: PeerCall, trace: TraceId) {
+        match (&mut self.request, call) {
+            (Request::Digests(keys) | Request::Confirm { keys, .. }, PeerCall::Fetch(key, _)) => {
+                keys.push((trace, key))
+            }
+            (Request::ReplaceBatch(writes), PeerCall::Store(write)) => writes.push((trace, write)),
+            (Request::Accept(proposals), PeerCall::Accept(accept)) => proposals.push((trace, accept)),
+            (Request::Relay(relay), PeerCall::Relay(item)) => relay.items.push((trace, item)),
+            (_, PeerCall::Probe) => {}
+            (request, PeerCall::Fetch(key, FetchOptions { digest_only, confirmed })) => {
+                *request = match confirmed {
+                    true => Request::Confirm { keys: vec![(trace, key)], digest_only },
+                    false => Request::Fetch { storage_keys: vec![key], digest_only },
+                }
+            }
+            (request, PeerCall::Repair(write)) => *request = Request::Apply(vec![write]),
+            (request, PeerCall::Prepare(prepare)) => *request = Request::Prepare(prepare),
+            (request, PeerCall::Forward { request: forwarded, .. }) => *request = *forwarded,
+            (_, PeerCall::Store(_) | PeerCall::Accept(_) | PeerCall::Relay(_)) => {
+                debug_assert!(false, "a call is added to a message of its own kind");
+            }
+        }
+    }
+
+    /// Sends the message and waits for the reply. Each call gets its own tracing span, and its own entry in the log
+    /// that `explain` shows.
+    pub(super) async fn send(self, peers: &Peers) -> Answered {
+        let Self { node, kind, request, mut options, mut callers, .. } = self;
+        let label = if kind == Kind::Probe { "probe" } else { request.label() };
+        for caller in &mut callers {
+            caller.span = tracing::debug_span!(parent: &caller.span, "peer_call", %node, verb = label);
+            caller.recorded = peers.call_recorder().call_started(caller.trace, node, label);
+        }
+        // The receiver of records opens a span for the trace ID of each one.
+        if callers.len() > 1 || matches!(kind, Kind::Stores | Kind::Proposals | Kind::Relays) {
+            options.trace = TraceId::NONE;
+        }
+        Answered { node, kind, reply: peers.send(node, request, options).await, callers }
+    }
+}
+
+/// The reply to a [`Message`].
+pub(super) struct Answered {
+    node: NodeId,
+    kind: Kind,
+    reply: Result<Reply, PeerError>,
+    callers: SmallVec<[Caller; 2]>,
+}
+
+impl Answered {
+    /// Appends the response of each call to `inputs`.
+    pub(super) fn split(self, peers: &Peers, inputs: &mut Vec<Input>) {
+        let Self { node, kind, reply, callers } = self;
+        let mut callers = Callers { node, peers, callers, inputs };
+        match kind {
+            Kind::Digests { .. } | Kind::Fetch => {
+                let fetched = |reply| if let Reply::Fetch(items) = reply { Ok(items) } else { Err(unexpected(reply)) };
+                let response = |fetched: Result<Fetched, _>| Response::Fetched(fetched.map(FetchedRecord::from));
+                callers.respond(reply.and_then(fetched), response);
+            }
+            Kind::Stores | Kind::Repair => {
+                let stored = |reply| match reply {
+                    Reply::Replaced(items) => Ok(items),
+                    Reply::Apply(items) => Ok(items.into_iter().map(|stored| stored.map(|()| None)).collect()),
+                    other => Err(unexpected(other)),
+                };
+                callers.respond(reply.and_then(stored), Response::Stored);
+            }
+            Kind::Proposals => {
+                let votes = |reply| if let Reply::Votes(items) = reply { Ok(items) } else { Err(unexpected(reply)) };
+                callers.respond(reply.and_then(votes), Response::Voted);
+            }
+            Kind::Relays => {
+                let receipts =
+                    |reply| if let Reply::Relayed(items) = reply { Ok(items) } else { Err(unexpected(reply)) };
+                callers.respond(reply.and_then(receipts), Response::Relayed);
+            }
+            Kind::Prepare => {
+                let prepared =
+                    |reply| if let Reply::Prepared(item) = reply { Ok(vec![Ok(item)]) } else { Err(unexpected(reply)) };
+                callers.respond(reply.and_then(prepared), Response::Prepared);
+            }
+            Kind::Forward { sequence } => {
+                let reply = reply.map(|reply| vec![Ok(Box::new(reply))]);
+                callers.respond(reply, |reply| Response::Forwarded { sequence, reply });
+            }
+            Kind::Probe => {
+                let replies = reply.map(|_| vec![Ok(()); callers.callers.len()]);
+                callers.respond(replies, |reply| Response::Probed { is_alive: reply.is_ok() });
+            }
+        }
+    }
+}
+
+/// The receivers of the responses in one reply.
+struct Callers<'a> {
+    node: NodeId,
+    peers: &'a Peers,
+    callers: SmallVec<[Caller; 2]>,
+    inputs: &'a mut Vec<Input>,
+}
+
+impl Callers<'_> {
+    /// Gives each caller its item of a reply, or the error of the whole message.
+    fn respond<T>(
+        &mut self,
+        items: Result<Vec<Result<T, ServeError>>, PeerError>,
+        response: impl Fn(Result<T, PeerError>) -> Response,
+    ) {
+        let mut items = items.map(Vec::into_iter);
+        for Caller { token, trace, recorded, .. } in self.callers.drain(..) {
+            let result = match &mut items {
+                Ok(items) => items.next().ok_or_else(empty_response).and_then(|item| Ok(item?)),
+                Err(error) => Err(error.clone()),
+            };
+            let error = || result.as_ref().err().map(|error| error.reason.clone());
+            self.peers.call_recorder().call_completed(trace, recorded, error);
+            self.inputs.push(Input::Response(token, self.node, response(result)));
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
     use tokio::time::Instant;
 
     use super::*;
+    use crate::model::types::Bucket;
+    use crate::wire::blob::Blob;
+    use crate::wire::rpc::StorageKeyRef;
 
-    struct TestItem(usize, u64);
+    fn digest(node: u64, layout: u64, bytes: usize, confirmed: bool) -> Outgoing {
+        let key = StorageKeyRef { bucket: Bucket(0), key: Blob(Bytes::from(vec![0; bytes])) };
+        let call = PeerCall::Fetch(key, FetchOptions { digest_only: true, confirmed });
+        let options = CallOptions { trace: TraceId(1), deadline: Instant::now(), layout: Some(layout) };
+        Outgoing { token: Token::default(), node: NodeId(node), call, options, span: Span::none() }
+    }
 
-    impl OutboxItem for TestItem {
-        fn size(&self) -> usize {
-            self.0
-        }
-
-        fn options(&self) -> CallOptions {
-            CallOptions { trace: TraceId(1), deadline: Instant::now(), layout: Some(self.1) }
-        }
-
-        fn span(&self) -> Option<Id> {
-            None
-        }
-
-        async fn send(_message: Vec<Self>, _peers: &Peers, _node: NodeId) {}
+    /// Returns the number of calls in each message.
+    fn counts(calls: impl IntoIterator<Item = Outgoing>, capacity: usize) -> Vec<usize> {
+        let mut outbox = Outbox::default();
+        calls.into_iter().for_each(|call| outbox.add(call, || capacity));
+        let count = |message: Message| {
+            assert_eq!(message.request.properties().cost, message.callers.len());
+            message.callers.len()
+        };
+        outbox.drain().map(count).collect()
     }
 
     #[test]
-    fn messages_are_split_by_count_size_and_layout() {
-        let counts = |sizes: &[usize], max_items: usize| -> Vec<usize> {
-            messages(sizes.iter().map(|size| TestItem(*size, 1)).collect(), max_items).iter().map(Vec::len).collect()
-        };
-        assert_eq!(counts(&[1; ITEMS_MAX + 1], ITEMS_MAX), [ITEMS_MAX, 1]);
-        assert_eq!(counts(&[1; 3], 1), [1, 1, 1], "a peer without batching gets one item per message");
-        assert_eq!(
-            counts(&[BYTES_MAX / 2, BYTES_MAX / 4, BYTES_MAX / 2, 1, 4 * BYTES_MAX, 1], ITEMS_MAX),
-            [2, 2, 1, 1]
-        );
-        let layouts = messages(vec![TestItem(1, 1), TestItem(1, 1), TestItem(1, 2)], ITEMS_MAX);
-        assert_eq!(layouts.iter().map(Vec::len).collect::<Vec<_>>(), [2, 1]);
+    fn messages_are_split_by_count_and_size() {
+        let sized = |sizes: &[usize]| sizes.iter().map(|size| digest(1, 1, *size, false)).collect::<Vec<_>>();
+        assert_eq!(counts(sized(&[1; CALLS_MAX + 1]), CALLS_MAX), [CALLS_MAX, 1]);
+        assert_eq!(counts(sized(&[1; 3]), 1), [1, 1, 1], "a peer without batching gets one call per message");
+        let sizes = [BYTES_MAX / 2, BYTES_MAX / 4, BYTES_MAX / 2, 1, 4 * BYTES_MAX, 1];
+        assert_eq!(counts(sized(&sizes), CALLS_MAX), [2, 2, 1, 1]);
+    }
+
+    #[test]
+    fn messages_are_split_by_peer_kind_and_layout() {
+        let calls = [(1, 1, false), (2, 1, false), (1, 1, true), (1, 1, false), (1, 2, false)];
+        let calls = calls.map(|(node, layout, confirmed)| digest(node, layout, 1, confirmed));
+        assert_eq!(counts(calls, CALLS_MAX), [2, 1, 1, 1]);
     }
 }

@@ -1,6 +1,6 @@
-//! Overwrites that do not use consensus. An overwrite bypasses consensus if W is below a majority, if it needs a sloppy
-//! quorum, or if owners run an older release. Such an overwrite replaces all versions that a quorum of the replicas
-//! holds, and is eventually consistent.
+//! Overwrites that do not use consensus. An overwrite bypasses consensus if W is below a majority or if it needs a
+//! sloppy quorum. Such an overwrite replaces all versions that a quorum of the replicas holds, and is eventually
+//! consistent.
 //!
 //! The coordinator replaces the versions in its local replica and replicates the record like any other write. Each
 //! replica reports which of its earlier versions the new record does not supersede. Usually there are no such versions,
@@ -23,57 +23,39 @@
 //! the other as replaced, leaving no value. If the new version had a new request ID, deduplication would not recognize
 //! a delayed duplicate. That duplicate could also leave the key without a value.
 
-use std::sync::Arc;
+use tokio::time::timeout_at;
 
-use crate::common::limits;
+use crate::common::coverage::Branch;
+use crate::common::{coverage, limits};
 use crate::model::record;
-use crate::model::types::{Namespace, NodeId};
 use crate::model::version::Context;
-use crate::replication::base::NodeHandles;
-use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, get};
-use crate::replication::replica::locator::KeyLocation;
+use crate::replication::coordinate::key_write::KeyWrite;
+use crate::replication::coordinate::peer_read;
 use crate::replication::replica::{Apply, Minted};
-use crate::wire::rpc::{GetRequest, PutItem, ServeError};
+use crate::wire::rpc::ServeError;
 
-/// Stores a minted version again, with a context that also covers `unseen`.
-pub(super) async fn supersede(
-    base: &NodeHandles,
-    location: &KeyLocation,
-    minted: &Minted,
-    unseen: &Context,
-) -> Result<Minted, ServeError> {
-    let state = base.replica.decode(&location.storage_key.key, &minted.record)?.superseding(unseen);
-    if state.context().len() > limits::CONTEXT_ACTORS_MAX {
-        return Err(ServeError::Limit("the key's causal context exceeds its limits".to_owned()));
-    }
+/// Stores a version again, with a context that also covers the versions that the coordinator had missed.
+pub(super) async fn rewrite(write: &KeyWrite, missed: &Context, minted: Minted) -> Result<Minted, ServeError> {
+    let (shared, key) = (&write.request.shared, &write.location.storage_key);
+    coverage::reached(Branch::OverwriteRepeated);
+    shared.meters.replaced_again.increment();
+    // Read the missed versions from the other owners. This node thereby learns their request IDs, and can recognize
+    // delayed duplicates of those writes.
+    peer_read::read_peers(write, None).await;
 
-    let record = record::encode(base.locator.hash(), &location.storage_key.key, &state);
-    let apply =
-        Apply { storage_key: location.storage_key.clone(), record: record.clone(), hints: Vec::new(), unsynced: false };
-    base.replica.apply(apply).await?;
-    Ok(Minted { record, ..minted.clone() })
-}
-
-/// Checks whether any owner speaks only protocol version 1. Such an owner cannot report the versions that an overwrite
-/// failed to replace.
-pub(super) fn has_old_owner(base: &NodeHandles, owners: &[NodeId]) -> bool {
-    owners.iter().any(|owner| base.peer(*owner).uses_first_protocol())
-}
-
-/// Reads the key and adds the result to the write's context, which lets owners on protocol version 1 apply an
-/// overwrite. If the read fails, the write is left unchanged and replaces only the coordinator's versions.
-pub(super) async fn read_first(
-    coordinator: &Arc<Coordinator>,
-    namespace: &Namespace,
-    item: &mut PutItem,
-    scope: RequestScope<'_>,
-) {
-    let request = GetRequest { namespace: namespace.clone(), keys: vec![item.key.clone()], r: None, strict: false };
-    let read = get::get(coordinator, request, get::ClientKind::Native, scope).await.map(|mut found| found.pop());
-    if let Ok(Some(Ok(found))) = read {
-        item.context.position = found.context.position;
-        item.context.context.merge(&found.context.context);
-        found.context.request_ids.into_iter().for_each(|write| item.context.record_write(write));
-    }
+    let store = async {
+        let state = shared.replica.decode(&key.key, &minted.record)?.superseding(missed);
+        if state.context().len() > limits::CONTEXT_ACTORS_MAX {
+            return Err(ServeError::Limit("the key's causal context exceeds its limits".to_owned()));
+        }
+        let record = record::encode(shared.locator.hash(), &key.key, &state);
+        shared.replica.apply(Apply::new(key.clone(), record.clone())).await?;
+        Ok(Minted { record, ..minted.clone() })
+    };
+    let stored = timeout_at(write.request.scope.deadline, store).await;
+    let stored = stored.unwrap_or_else(|_| Err(ServeError::Deadline("the storage is slow".to_owned())));
+    // A quorum already stores the write, as a sibling of the versions that it should have replaced.
+    stored.map_err(|error| {
+        ServeError::Uncertain(format!("the write was stored but did not replace all existing versions: {error}"))
+    })
 }

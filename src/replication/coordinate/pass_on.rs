@@ -5,19 +5,23 @@
 
 use std::sync::Arc;
 
-use futures_util::StreamExt;
 use futures_util::future::join_all;
-use futures_util::stream::FuturesUnordered;
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
 
-use crate::common::limits;
 use crate::model::types::NodeId;
 use crate::placement::quorum::Quorum;
+use crate::replication::coordinate::call::{PeerCall, Response};
+use crate::replication::coordinate::coordinator::Coordinator;
 use crate::replication::coordinate::fanout::{Fallbacks, Replication, ReplicationOptions};
-use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, dedup};
-use crate::replication::quorum::PutQuorum;
-use crate::replication::replica::{Apply, Merged, Minted};
+use crate::replication::coordinate::machine::{Deferred, Event, StateMachine, Status, Step};
+use crate::replication::coordinate::scope::{OwnedScope, RequestScope, Respond};
+use crate::replication::coordinate::shared::Shared;
+use crate::replication::coordinate::{dedup, relay};
+use crate::replication::limits;
+use crate::replication::quorum::{PutQuorum, Tally};
+use crate::replication::replica::{Apply, Merged, Minted, stopped_midway};
+use crate::storage::StorageKey;
 use crate::wire::consensus::{Accept, Vote};
 use crate::wire::relay::{Payload, Receipt, Receipts, RelayItem, RelayRequest, RelayedWrite};
 use crate::wire::rpc::ServeError;
@@ -61,8 +65,7 @@ async fn pass_on_write(
     let tree = coordinator.locator.tree_of(&view, &storage_key).ok_or_else(unknown)?;
 
     // Store the record first, because a hint holds no data and only points to the local record.
-    let apply =
-        Apply { storage_key: storage_key.clone(), record: record.0.clone(), hints: Vec::new(), unsynced: false };
+    let apply = Apply::new(storage_key.clone(), record.0.clone());
     let Merged { mut unseen, deduplicated } =
         coordinator.replica.merge(vec![apply]).await.pop().ok_or_else(no_result)??;
     if deduplicated {
@@ -76,71 +79,118 @@ async fn pass_on_write(
     let is_up = |node| coordinator.peer(node).accepts_deletes();
     let quorum = PutQuorum::start(all, [&targets, &[]], is_up, |_| false, || fallbacks.reachable(coordinator));
     let minted = Minted { dot, may_replace: replaces, record: record.0 };
-    let options = ReplicationOptions { holders: Vec::new(), replaces, needs_other_sites: false };
-    let replication =
-        Replication::start(&coordinator.replicator, scope, &storage_key, minted, options, fallbacks, quorum);
-
-    // A timeout only means that some receipts are missing.
-    drop(timeout_at(grace_deadline(coordinator, scope), replication.wait_for_local_site()).await);
-    let mut receipts = Receipts::new();
-    {
-        let state = replication.state();
-        if !state.missed.is_empty() {
-            unseen.get_or_insert_default().merge(&state.missed);
+    let options = ReplicationOptions { replaces, waits_for_site: true, ..ReplicationOptions::default() };
+    let (sender, receipts) = oneshot::channel();
+    let report = move |replication: &Replication, shared: &Shared| {
+        if let Some(missed) = replication.missed() {
+            unseen.get_or_insert_default().merge(missed);
         }
         // The missed versions go into the first receipt, so that the coordinator knows them before it has a quorum.
-        receipts.push((coordinator.id, Receipt::Stored(unseen.filter(|_| replaces))));
-        receipts.extend(state.quorum.acked_sends().iter().map(|send| match send.hint {
-            Some(owner) => (owner, Receipt::StoredByFallback),
-            None => (send.to, Receipt::Stored(None)),
-        }));
-    }
-    replication.detach().await;
-    Ok(receipts)
+        let mut receipts = vec![(shared.id, Receipt::Stored(unseen.filter(|_| replaces)))];
+        let receipt =
+            |(node, owner)| (owner, if node == owner { Receipt::Stored(None) } else { Receipt::StoredByFallback });
+        receipts.extend(replication.tally().agreed_for().map(receipt));
+        drop(sender.send(receipts));
+    };
+
+    // Reaching this deadline only means that some receipts are missing.
+    let deadline = scope.deadline.min(Instant::now() + coordinator.timeouts.hedge);
+    let (scope, bucket) = (RequestScope { deadline, ..scope }.detach(), storage_key.bucket);
+    coordinator.start(bucket, Replication::new(scope, storage_key, minted, options, fallbacks, quorum, report));
+    receipts.await.map_err(|_| stopped_midway())
 }
 
 async fn pass_on_proposal(
     coordinator: &Arc<Coordinator>,
     accept: Accept,
-    mut targets: Vec<NodeId>,
+    targets: Vec<NodeId>,
     scope: RequestScope<'_>,
 ) -> Result<Receipts, ServeError> {
     if accept.unprepared.is_some() {
         return Err(ServeError::Invalid("a proposal that skipped phase 1 cannot be relayed".to_owned()));
     }
     let storage_key = coordinator.locator.storage_key_of(accept.key.clone())?;
-    let options = scope.call_options(scope.deadline);
-    let request_vote = |node: &NodeId| {
-        let (node, vote) = (*node, coordinator.accepts.accept(*node, accept.clone(), options));
-        async move { (node, vote.await) }
+    let (bucket, receipts) = (storage_key.bucket, Receipts::new());
+    let start = |scope, respond| {
+        let (voters, respond) = (Tally::default(), Some(respond));
+        coordinator
+            .start(bucket, SiteVote { storage_key, accept, targets, voters, receipts, own_vote: None, scope, respond });
     };
-    let voters = targets.iter().filter(|node| coordinator.peer(**node).can_vote());
-    let mut votes: FuturesUnordered<_> = voters.map(request_vote).collect();
-
-    let own_vote = coordinator.replica.accept_all(vec![accept], scope.arrived.elapsed(), scope.deadline).await;
-    // The other owners may store the proposal even if this node fails to.
-    let own_vote = own_vote.and_then(|mut votes| votes.pop().ok_or_else(no_result)?);
-    let own_vote = own_vote.map_err(|error| ServeError::Uncertain(error.to_string()))?;
-
-    let receipt = |vote| match vote {
-        Vote::Accepted => Receipt::Stored(None),
-        Vote::Rejected(ballot) => Receipt::Rejected(ballot),
-    };
-    let mut receipts = vec![(coordinator.id, receipt(own_vote))];
-    let deadline = grace_deadline(coordinator, scope);
-    while let Ok(Some((node, vote))) = timeout_at(deadline, votes.next()).await {
-        receipts.extend(vote.ok().map(|vote| (node, receipt(vote))));
-    }
-
-    if own_vote == Vote::Accepted {
-        targets.retain(|target| receipts.iter().all(|(node, _)| node != target));
-        coordinator.replica.store_hints_or_log(storage_key, targets).await;
-    }
-    Ok(receipts)
+    scope.wait_for(start).await
 }
 
-fn grace_deadline(coordinator: &Coordinator, scope: RequestScope<'_>) -> Instant {
-    scope.deadline.min(Instant::now() + coordinator.replicator.relays.grace)
+/// The votes of the owners in this site on a relayed proposal.
+struct SiteVote {
+    storage_key: StorageKey,
+    accept: Accept,
+    /// The other owners that have not voted.
+    targets: Vec<NodeId>,
+    voters: Tally,
+    receipts: Receipts,
+    own_vote: Option<Deferred<Vote>>,
+    scope: OwnedScope,
+    respond: Option<Box<dyn Respond<Receipts>>>,
+}
+
+impl StateMachine for SiteVote {
+    fn handle(&mut self, event: Event, step: &mut Step<'_>) -> Status {
+        let (shared, deadline) = (step.shared, self.scope.deadline);
+        let receipt = |vote| match vote {
+            Vote::Accepted => Receipt::Stored(None),
+            Vote::Rejected(ballot) => Receipt::Rejected(ballot),
+        };
+        let is_timeout = matches!(event, Event::Timeout);
+        match event {
+            Event::Start => {
+                for &node in self.targets.iter().filter(|node| shared.peer(**node).accepts_reads()) {
+                    self.voters.ask(node);
+                    step.call(node, PeerCall::Accept(self.accept.clone()), self.scope.borrow().call_options(deadline));
+                }
+                let (accept, transit) = (self.accept.clone(), step.since(self.scope.arrived));
+                self.own_vote = Some(step.defer(async move |shared| {
+                    shared.replica.accept_all(vec![accept], transit, deadline).await?.pop().ok_or_else(no_result)?
+                }));
+            }
+            Event::Response(node, Response::Voted(Ok(vote))) => {
+                self.voters.agree(node);
+                self.targets.retain(|target| *target != node);
+                self.receipts.push((node, receipt(vote)));
+            }
+            Event::Response(node, Response::Voted(Err(error))) => drop(self.voters.fail(node, error.reason, true)),
+            // Either this node has voted, or it has stored the hints.
+            Event::Response(_, Response::Finished) => match self.own_vote.take().map(|mut vote| vote.take()) {
+                Some(Ok(vote)) => {
+                    self.receipts.insert(0, (shared.id, receipt(vote)));
+                    step.set_timer(deadline.min(step.now + shared.timeouts.hedge));
+                }
+                // The other owners may store the proposal even if this node fails to.
+                Some(Err(error)) => return self.finish(Err(ServeError::Uncertain(error.to_string()))),
+                None => {
+                    let receipts = std::mem::take(&mut self.receipts);
+                    return self.finish(Ok(receipts));
+                }
+            },
+            Event::Response(..) | Event::Timeout => {}
+        }
+        if self.own_vote.is_some() || self.voters.is_waiting() && !is_timeout {
+            return Status::Running;
+        }
+
+        step.next_phase();
+        let has_accepted = matches!(self.receipts.first(), Some((_, Receipt::Stored(_))));
+        let targets = if has_accepted { std::mem::take(&mut self.targets) } else { Vec::new() };
+        relay::store_hints(self.storage_key.clone(), targets, step);
+        Status::Running
+    }
+}
+
+impl SiteVote {
+    fn finish(&mut self, receipts: Result<Receipts, ServeError>) -> Status {
+        if let Some(respond) = self.respond.take() {
+            respond(receipts, &self.scope);
+        }
+        Status::Done
+    }
 }
 
 fn no_result() -> ServeError {

@@ -2,7 +2,6 @@
 //! version that affects the write: an earlier attempt of the same write, a later version that replaced that attempt, or
 //! a version that the client has seen.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -12,14 +11,13 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::model::types::NodeId;
 use crate::model::version::RequestId;
-use crate::placement::quorum::Quorum;
-use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, FetchOptions, dedup, get, has_quorums};
+use crate::replication::coordinate::key_write::KeyWrite;
+use crate::replication::coordinate::put_context::PutContext;
+use crate::replication::coordinate::{dedup, has_quorums};
 use crate::replication::replica::Apply;
-use crate::replication::replica::locator::Owners;
+use crate::replication::replica::locator::key_ref;
 use crate::replication::stats::Stage;
-use crate::storage::StorageKey;
-use crate::wire::rpc::Fetched;
+use crate::wire::rpc::ServeError;
 
 /// The read may use at most `1 / TIME_DIVISOR` of the time left until the request's deadline.
 const TIME_DIVISOR: u32 = 3;
@@ -29,55 +27,61 @@ const STRAGGLER_FACTOR: u32 = 3;
 /// The minimum wait for stragglers. The maximum is the hedge delay of reads.
 const STRAGGLER_GRACE: Duration = Duration::from_millis(5);
 
+/// Merges the other owners' records of the key into the local replica. Returns whether any owner reports that an
+/// earlier attempt of this write was stored and has since been overwritten.
+pub(super) async fn before_write(write: &KeyWrite, request_id: RequestId) -> Result<bool, ServeError> {
+    let PutContext { shared, is_retry, peer_read_permits, .. } = &*write.request;
+    let _permit = peer_read_permits.acquire().await;
+
+    let request_id = if *is_retry { request_id.sent_twice() } else { request_id.without_retry_flag() };
+    // This call is made for its side effect: the local replica stores a retry marker, which records that the request
+    // was retried. The result is not needed, because minting checks the local deduplication table again.
+    shared.replica.was_replaced(&write.location.storage_key, request_id)?;
+    Ok(read_peers(write, Some(request_id)).await)
+}
+
 /// Reads the key from the other owners, and merges the records that arrive in time into the local replica. `request` is
 /// the ID of the write. Returns `true` if, according to any owner, a later write has already replaced this write. If
 /// `request` has the retry flag, the owners also store a retry marker, which records that duplicates of the write may
 /// exist.
-pub(super) async fn read_peers(
-    coordinator: &Arc<Coordinator>,
-    storage_key: &StorageKey,
-    request: Option<RequestId>,
-    owners: Owners<'_>,
-    needed: [Quorum; 2],
-    scope: RequestScope<'_>,
-) -> bool {
+pub(super) async fn read_peers(write: &KeyWrite, request: Option<RequestId>) -> bool {
+    let (shared, scope, needed) = (&write.request.shared, write.request.scope.borrow(), write.request.settings.needed);
+    let (storage_key, owners) = (&write.location.storage_key, write.owners());
+
     // Limit the wait. An unresponsive owner may have caused the client to retry this write. Waiting for that owner must
     // not use up the time for the write itself.
     let started = Instant::now();
-    let timeout =
-        (scope.deadline.saturating_duration_since(started) / TIME_DIVISOR).min(coordinator.timeouts.replica / 2);
+    let timeout = (scope.deadline.saturating_duration_since(started) / TIME_DIVISOR).min(shared.timeouts.replica / 2);
     let options = scope.call_options(started + timeout);
 
-    let (view, is_local) = (coordinator.view(), needed.iter().all(|quorum| quorum.is_local()));
-    let is_reachable_peer = |node: &NodeId| {
-        *node != coordinator.id && coordinator.peer(*node).is_connected() && !(is_local && view.is_remote(*node))
-    };
+    let (view, is_local) = (shared.view(), needed.iter().all(|quorum| quorum.is_local()));
+    let is_reachable_peer =
+        |node: &NodeId| *node != shared.id && shared.peer(*node).is_connected() && !(is_local && view.is_remote(*node));
     let requests = owners.all().into_iter().filter(is_reachable_peer).map(async |node| {
-        let record = get::read_replica(coordinator.clone(), node, storage_key.clone(), FetchOptions::RECORD, options);
+        let record = shared.peers.fetch_record(node, key_ref(storage_key), options);
         let was_replaced = async {
             let Some(request) = request else { return Some(false) };
-            dedup::was_replaced(&coordinator.peers, node, storage_key, request, options).await
+            dedup::was_replaced(&shared.peers, node, storage_key, request, options).await
         };
-        join(record, was_replaced).await
+        (node, join(record, was_replaced).await)
     });
     let mut responses: FuturesUnordered<_> = requests.collect();
 
-    let mut responded = vec![coordinator.id];
+    let mut responded = vec![shared.id];
     let mut is_replaced = false;
     let mut wait_deadline = started + timeout;
     // Do not wait long for slow owners. If one of them holds an earlier attempt of this write, the key temporarily has
     // an extra sibling, which deduplication later removes by its request ID.
-    while let Ok(Some(((node, record), replaced_there))) = timeout_at(wait_deadline, responses.next()).await {
-        let failure = match record.map(|found| found.fetched) {
-            Ok(Fetched::Record(record)) => {
-                let apply =
-                    Apply { storage_key: storage_key.clone(), record: record.0, hints: Vec::new(), unsynced: false };
-                match timeout_at(scope.deadline, coordinator.replica.apply(apply)).await {
+    while let Ok(Some((node, (record, replaced_there)))) = timeout_at(wait_deadline, responses.next()).await {
+        let failure = match record {
+            Ok(Some(record)) => {
+                let apply = Apply::new(storage_key.clone(), record);
+                match timeout_at(scope.deadline, shared.replica.apply(apply)).await {
                     Ok(applied) => applied.err().map(|error| error.to_string()),
                     Err(_) => Some("the storage is slow".to_owned()),
                 }
             }
-            Ok(_) => None,
+            Ok(None) => None,
             Err(error) => Some(error.reason),
         };
         if let Some(error) = &failure {
@@ -91,10 +95,10 @@ pub(super) async fn read_peers(
 
         if has_quorums(owners, needed, |owner| responded.contains(owner)) {
             let grace = (started.elapsed() * STRAGGLER_FACTOR).max(STRAGGLER_GRACE);
-            wait_deadline = (started + timeout).min(Instant::now() + grace.min(coordinator.timeouts.hedge));
+            wait_deadline = (started + timeout).min(Instant::now() + grace.min(shared.timeouts.hedge));
         }
     }
 
-    coordinator.record_stage(scope.stages, Stage::PutLearn, started);
+    shared.record_stage(scope.stages, Stage::PutLearn, started.elapsed());
     is_replaced
 }

@@ -3,18 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::common::env::{Env, millis};
-use crate::common::limits;
 use crate::model::types::{ConflictPolicy, Copies, NamespacePolicy};
 use crate::model::version::RequestId;
 use crate::placement::quorum::{Quorum, SiteMajorities};
 use crate::placement::view::ClusterView;
-use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{ClientKind, Coordinator, level, policy, quorums};
-use crate::replication::replica::OverwriteCutoff;
-use crate::wire::rpc::{PutItem, PutRequest, ServeError, Verb, WriteMode};
+use crate::replication::coordinate::scope::{OwnedScope, RequestScope, Respond};
+use crate::replication::coordinate::shared::Shared;
+use crate::replication::coordinate::{ClientKind, level, policy, quorums};
+use crate::replication::limits;
+use crate::replication::replica::{OverwriteCutoff, stopped_midway};
+use crate::wire::rpc::{PutAck, PutItem, PutRequest, ServeError, Verb, WriteMode};
 
 /// The maximum number of keys that one request reads from the other owners at the same time.
 const PEER_READ_CONCURRENCY: usize = 16;
@@ -49,13 +51,13 @@ pub(super) struct PutSettings {
 }
 
 impl PutSettings {
-    fn new(coordinator: &Coordinator, put: &ClientPut, scope: RequestScope<'_>) -> Result<Self, ServeError> {
+    pub(super) fn new(shared: &Shared, put: &ClientPut, scope: RequestScope<'_>) -> Result<Self, ServeError> {
         let request = &put.request;
         let bytes = check_size(&request.items)?;
 
-        let view = coordinator.view();
+        let view = shared.view();
         let policy = policy(&view, &request.namespace)?.clone();
-        super::check_not_recreated(coordinator, &view, &request.namespace, scope)?;
+        super::check_not_recreated(shared, &view, &request.namespace, scope)?;
         let sites_of = |verb, requested| SiteMajorities::of_level(level(&policy, verb, requested), view.local_site());
         let mut needed = quorums(&view, &request.namespace, Verb::Write, request.w)?;
         let mut sites = sites_of(Verb::Write, request.w);
@@ -72,7 +74,7 @@ impl PutSettings {
             needed,
             sites,
             sloppy: request.sloppy.unwrap_or(policy.sloppy),
-            cutoff: overwrite_cutoff(&coordinator.env, scope, max_overwrite_delay(request.items.len(), bytes)),
+            cutoff: overwrite_cutoff(&shared.env, scope, max_overwrite_delay(request.items.len(), bytes)),
             policy,
             view,
         })
@@ -129,8 +131,8 @@ fn max_overwrite_delay(items: usize, bytes: usize) -> Duration {
 }
 
 /// The state shared by the keys of one request.
-pub(super) struct PutContext<'a> {
-    pub(super) coordinator: &'a Arc<Coordinator>,
+pub(super) struct PutContext {
+    pub(super) shared: Arc<Shared>,
     pub(super) settings: PutSettings,
     pub(super) is_forwarded: bool,
     /// Whether the sender flagged the request as a retry.
@@ -140,30 +142,44 @@ pub(super) struct PutContext<'a> {
     pub(super) client_kind: ClientKind,
     pub(super) resolves_duplicates: bool,
     pub(super) mode: WriteMode,
-    pub(super) scope: RequestScope<'a>,
+    pub(super) scope: OwnedScope,
     /// The request without its items.
     pub(super) header: PutRequest,
     /// Limits the number of keys that are read from the other owners concurrently.
     pub(super) peer_read_permits: Semaphore,
+    results: Mutex<Results>,
 }
 
-impl<'a> PutContext<'a> {
-    /// Validates a request and takes out its items.
+/// The outcome of each item of a request, in order.
+type Outcomes = Vec<Result<PutAck, ServeError>>;
+
+/// The outcomes that are known so far.
+struct Results {
+    outcomes: Vec<Option<Result<PutAck, ServeError>>>,
+    missing: usize,
+    respond: Option<Box<dyn Respond<Outcomes>>>,
+}
+
+impl PutContext {
+    /// Takes the items out of a request. `respond` is called when each of them has been passed to [`Self::finish`].
     pub(super) fn new(
-        coordinator: &'a Arc<Coordinator>,
+        shared: &Arc<Shared>,
+        settings: PutSettings,
         mut put: ClientPut,
-        scope: RequestScope<'a>,
-    ) -> Result<(Self, Vec<PutItem>), ServeError> {
-        let settings = PutSettings::new(coordinator, &put, scope)?;
+        scope: OwnedScope,
+        respond: Box<dyn Respond<Outcomes>>,
+    ) -> (Arc<Self>, Vec<PutItem>) {
         let items = std::mem::take(&mut put.request.items);
-        coordinator.meters.puts.count(items.len());
+        shared.meters.puts.count(items.len());
         let is_retry = put.request.retry;
         // If this process was paused, the client may have retried on another node in the meantime.
-        put.request.retry |= coordinator.gossip.recently_paused.is_set();
+        put.request.retry |= shared.gossip.recently_paused.is_set();
         put.request.sloppy = Some(settings.sloppy);
 
+        let results = Results { outcomes: vec![None; items.len()], missing: items.len(), respond: Some(respond) };
         let request = Self {
-            coordinator,
+            shared: shared.clone(),
+            results: Mutex::new(results),
             settings,
             is_forwarded: put.is_forwarded,
             is_retry,
@@ -175,7 +191,23 @@ impl<'a> PutContext<'a> {
             header: put.request,
             peer_read_permits: Semaphore::new(PEER_READ_CONCURRENCY),
         };
-        Ok((request, items))
+        (Arc::new(request), items)
+    }
+
+    /// Records the outcome of an item, and responds if it was the last one.
+    pub(super) fn finish(&self, index: usize, outcome: Result<PutAck, ServeError>) {
+        let mut results = self.results.lock();
+        debug_assert!(results.outcomes[index].is_none(), "an item has one outcome");
+        results.outcomes[index] = Some(outcome);
+        results.missing -= 1;
+        if results.missing == 0
+            && let Some(respond) = results.respond.take()
+        {
+            let outcomes = std::mem::take(&mut results.outcomes);
+            drop(results);
+            let known = |outcome: Option<_>| outcome.unwrap_or_else(|| Err(stopped_midway()));
+            respond(Ok(outcomes.into_iter().map(known).collect()), &self.scope);
+        }
     }
 
     /// Checks whether the client asked for an item to replace all versions.
@@ -196,7 +228,7 @@ impl<'a> PutContext<'a> {
         self.mode.expires_at.unwrap_or_else(|| {
             let ttl = item.ttl.or(self.settings.policy.ttl)?;
             let waited = self.scope.sent.map_or(Duration::ZERO, |sent| sent.elapsed());
-            let sent_ms = self.coordinator.env.wall_ms().saturating_sub(millis(waited));
+            let sent_ms = self.shared.env.wall_ms().saturating_sub(millis(waited));
             Some(sent_ms.saturating_add(millis(ttl)))
         })
     }

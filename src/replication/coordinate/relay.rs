@@ -10,24 +10,24 @@
 //! | Some receipts are missing | An owner without a receipt | Done: the relay delivers the record later |
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
-use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
-use tracing::{Id, Span};
+use futures_util::FutureExt;
 
-use crate::common::coverage::{self, Branch};
-use crate::membership::members::peers::{CallOptions, PeerError, Peers, unexpected};
+use crate::common::coverage;
+use crate::common::coverage::Branch;
+use crate::membership::members::peers::{CallOptions, PeerError};
 use crate::model::types::{NodeId, Site};
 use crate::placement::view::ClusterView;
-use crate::replication::base::NodeHandles;
-use crate::replication::coordinate::outbox::{Outbox, OutboxItem, send_batch};
-use crate::replication::replica::stopped_midway;
-use crate::wire::relay::{Payload, Receipt, Receipts, RelayItem, RelayRequest};
-use crate::wire::rpc::{Reply, Request};
+use crate::replication::coordinate::call::{LocalCall, PeerCall, Response};
+use crate::replication::coordinate::machine::{Event, ResponseSender, StateMachine, Status, Step};
+use crate::replication::coordinate::scope::RequestScope;
+use crate::replication::coordinate::transit::TransitGuard;
+use crate::replication::quorum::Tally;
+use crate::replication::replica::in_flight::WorkGuard;
+use crate::storage::StorageKey;
+use crate::wire::relay::{Receipts, RelayItem};
 
 /// The time that is allowed for each byte of a record before its relay counts as slow.
 const BYTE_DELAY: Duration = Duration::from_micros(1);
@@ -44,132 +44,142 @@ pub(super) fn by_site(view: &ClusterView, owners: impl IntoIterator<Item = NodeI
     sites
 }
 
-/// A record for the owners in one other site.
+/// Stores hints for a local record. The operation receives [`Response::Finished`] afterwards.
+pub(super) fn store_hints(key: StorageKey, targets: Vec<NodeId>, step: &mut Step<'_>) {
+    let shared = step.shared.clone();
+    let stored = async move { shared.replica.store_hints_or_log(key, targets).await };
+    step.call_local(LocalCall::Run(stored.map(|()| Response::Finished).boxed()));
+}
+
+/// The delivery of a record to the owners in one other site. The operation that starts it receives exactly one receipt
+/// or error for each reachable owner.
 pub(super) struct SiteDelivery {
-    /// The record, and all owners in the site that need it.
-    pub(super) item: RelayItem,
-    /// The targets that are up, in order of preference. Each of them may become the relay.
-    pub(super) reachable: Vec<NodeId>,
-    pub(super) options: CallOptions,
-}
-
-/// Sends records to other sites.
-pub(super) struct Relays {
-    base: NodeHandles,
-    /// The timeout for one relay's response.
-    timeout: Duration,
-    /// The time for which a relay waits for the other owners in its site.
-    pub(super) grace: Duration,
-    outbox: Arc<Outbox<OutgoingRelay>>,
-}
-
-impl Relays {
-    pub(super) fn new(base: NodeHandles, timeout: Duration, grace: Duration) -> Self {
-        Self { outbox: Outbox::new(base.peers.clone(), base.env.clone()), base, timeout, grace }
-    }
-
-    /// Delivers a record to a site, and calls `report` exactly once for each reachable owner. `is_awaited` returns
-    /// whether a request is still waiting for receipts. Returns whether any relay has responded.
-    pub(super) async fn deliver(
-        &self,
-        SiteDelivery { mut item, mut reachable, options }: SiteDelivery,
-        is_awaited: impl Fn() -> bool,
-        mut report: impl FnMut(NodeId, Result<Receipt, PeerError>),
-    ) -> bool {
-        reachable.sort_by_key(|owner| !self.base.peer(*owner).is_responsive());
-        let mut untried: VecDeque<NodeId> = reachable.iter().copied().collect();
-        let slow_after = self.slow_after(&reachable, item.payload.size());
-        let mut calls = FuturesUnordered::new();
-        let mut errors: BTreeMap<NodeId, String> = BTreeMap::new();
-        let (mut is_delivered, mut maybe_executed) = (false, false);
-
-        while !reachable.is_empty() {
-            if (is_awaited() || calls.is_empty() && !is_delivered)
-                && let Some(relay) = untried.pop_front()
-            {
-                calls.push(self.call(relay, item.clone(), options));
-            }
-
-            match timeout(slow_after, calls.next()).await {
-                Ok(Some((_, Ok(receipts)))) => {
-                    (is_delivered, maybe_executed) = (true, true);
-                    for (owner, receipt) in receipts {
-                        item.targets.retain(|target| *target != owner);
-                        untried.retain(|relay| *relay != owner);
-                        if let Some(index) = reachable.iter().position(|waiting| *waiting == owner) {
-                            report(reachable.remove(index), Ok(receipt));
-                        }
-                    }
-                }
-                Ok(Some((relay, Err(error)))) => {
-                    maybe_executed |= error.maybe_executed;
-                    coverage::reached(Branch::RelayFailed);
-                    errors.insert(relay, error.reason);
-                }
-                Ok(None) => break,
-                Err(_slow) => coverage::reached(Branch::RelaySlow),
-            }
-        }
-
-        for owner in reachable {
-            let reason = errors.remove(&owner).unwrap_or_else(|| "did not respond to its site's relay".to_owned());
-            report(owner, Err(PeerError { reason, maybe_executed }));
-        }
-        is_delivered
-    }
-
-    /// Returns the time after which a relay counts as slow. It allows for the round trip, the relay's own write, and
-    /// the relay's wait for the other owners.
-    fn slow_after(&self, relays: &[NodeId], bytes: usize) -> Duration {
-        let rtt = relays.first().and_then(|relay| self.base.peer(*relay).rtt()).unwrap_or_default();
-        rtt + 2 * self.grace + BYTE_DELAY * u32::try_from(bytes).unwrap_or(u32::MAX)
-    }
-
-    /// Sends a record to a relay now, and returns a future for the receipts.
-    fn call(
-        &self,
-        relay: NodeId,
-        item: RelayItem,
-        options: CallOptions,
-    ) -> impl Future<Output = (NodeId, Result<Receipts, PeerError>)> + use<> {
-        self.base.meters.relayed.increment();
-        let (reply, receipts) = oneshot::channel();
-        let options = CallOptions { deadline: Instant::now() + self.timeout, ..options };
-        self.outbox.post(relay, OutgoingRelay { item, options, span: Span::current(), reply });
-        async move { (relay, receipts.await.unwrap_or_else(|_| Err(stopped_midway().into()))) }
-    }
-}
-
-/// A record that is queued for one relay.
-struct OutgoingRelay {
+    /// The record, and the owners in the site that have not received it.
     item: RelayItem,
+    /// The reachable owners, whose receipts are outstanding.
+    receipts: Tally,
+    /// The reachable owners that may still become the relay, in order of preference.
+    untried: VecDeque<NodeId>,
+    /// The relays that were asked.
+    relays: Tally,
+    /// The time after which a relay counts as slow.
+    slow_after: Duration,
+    /// Valid while a request waits for the receipts.
+    urgency: Weak<()>,
+    /// The record and the owner for a hint, which is stored if no relay responds.
+    hint: Option<(StorageKey, NodeId)>,
     options: CallOptions,
-    span: Span,
-    reply: oneshot::Sender<Result<Receipts, PeerError>>,
+    parent: ResponseSender,
+    transit: TransitGuard,
+    _work: WorkGuard,
 }
 
-impl OutboxItem for OutgoingRelay {
-    fn size(&self) -> usize {
-        Payload::size(&self.item.payload)
+impl SiteDelivery {
+    /// Prepares a delivery for the current operation. `reachable` are the targets that are up, in order of preference.
+    /// A request waits for the site as long as the `urgency` token exists.
+    pub(super) fn new(
+        site: &Site,
+        item: RelayItem,
+        mut reachable: Vec<NodeId>,
+        urgency: Option<&Arc<()>>,
+        scope: RequestScope<'_>,
+        step: &Step<'_>,
+    ) -> Self {
+        let (shared, bytes) = (step.shared, item.payload.size());
+        reachable.sort_by_key(|owner| !shared.peer(*owner).is_responsive());
+        let mut receipts = Tally::default();
+        reachable.iter().for_each(|owner| receipts.ask(*owner));
+
+        // Allow for the round trip, the relay's own write, and the relay's wait for the other owners.
+        let rtt = reachable.first().and_then(|relay| shared.peer(*relay).rtt()).unwrap_or_default();
+        Self {
+            item,
+            receipts,
+            untried: reachable.into(),
+            relays: Tally::default(),
+            slow_after: rtt + 2 * shared.timeouts.hedge + BYTE_DELAY * u32::try_from(bytes).unwrap_or(u32::MAX),
+            urgency: urgency.map(Arc::downgrade).unwrap_or_default(),
+            hint: None,
+            options: scope.call_options(scope.deadline),
+            parent: step.sender(),
+            transit: shared.transit.begin(site, bytes, urgency.is_some()),
+            _work: scope.work.clone(),
+        }
     }
 
-    fn options(&self) -> CallOptions {
-        self.options
+    /// Stores a hint for `owner` if the record does not reach the site. Such a record is not sent at all if too many
+    /// are in transit.
+    pub(super) fn with_hint(self, key: StorageKey, owner: NodeId) -> Self {
+        Self { hint: Some((key, owner)), ..self }
     }
 
-    fn span(&self) -> Option<Id> {
-        self.span.id()
+    fn on_receipts(&mut self, mut receipts: Receipts) {
+        receipts.retain(|(owner, _)| {
+            self.item.targets.retain(|target| target != owner);
+            self.untried.retain(|relay| relay != owner);
+            let is_awaited = self.receipts.waiting_for(*owner).is_some();
+            self.receipts.agree(*owner);
+            is_awaited
+        });
+        self.parent
+            .send(Response::Receipts(receipts.into_iter().map(|(owner, receipt)| (owner, Ok(receipt))).collect()));
     }
 
-    async fn send(message: Vec<Self>, peers: &Peers, node: NodeId) {
-        let layout = message.first().and_then(|first| first.options.layout).unwrap_or_default();
-        let items = message.iter().map(|outgoing| (outgoing.options.trace, outgoing.item.clone())).collect();
-        let split = |reply| match reply {
-            Reply::Relayed(receipts) => Ok(receipts),
-            other => Err(unexpected(other)),
+    /// Reports the owners without a receipt as failed, and stores the hint if no relay has responded.
+    fn finish(&mut self, reason: &str, step: &mut Step<'_>) -> Status {
+        let fail = |owner: NodeId| {
+            let as_relay = self.relays.failures().iter().find(|failure| failure.node == owner);
+            let reason = as_relay.map_or(reason, |failure| &failure.reason).to_owned();
+            (owner, Err(PeerError { reason, maybe_executed: self.relays.may_be_applied() }))
         };
-        let results =
-            send_batch(peers, node, "relay", Request::Relay(RelayRequest { layout, items }), &message, split).await;
-        message.into_iter().zip(results).for_each(|(outgoing, result)| drop(outgoing.reply.send(result)));
+        if self.receipts.is_waiting() {
+            self.parent.send(Response::Receipts(self.receipts.waiting().map(fail).collect()));
+        }
+
+        let Some((key, owner)) = self.hint.take_if(|_| self.relays.agreed().next().is_none()) else {
+            return Status::Done;
+        };
+        // The record counts as in transit until its hint is stored, so that the site's lag has no gap.
+        step.next_phase();
+        store_hints(key, vec![owner], step);
+        Status::Running
+    }
+}
+
+impl StateMachine for SiteDelivery {
+    fn handle(&mut self, event: Event, step: &mut Step<'_>) -> Status {
+        match event {
+            Event::Start if self.transit.exceeds_limit && self.hint.is_some() => {
+                return self.finish("too many writes are in transit to its site", step);
+            }
+            Event::Timeout => coverage::reached(Branch::RelaySlow),
+            Event::Response(relay, Response::Relayed(Ok(receipts))) => {
+                self.relays.agree(relay);
+                self.on_receipts(receipts);
+            }
+            Event::Response(relay, Response::Relayed(Err(error))) => {
+                coverage::reached(Branch::RelayFailed);
+                self.relays.fail(relay, error.reason, error.maybe_executed);
+            }
+            Event::Response(_, Response::Finished) => return Status::Done,
+            Event::Start | Event::Response(..) => {}
+        }
+
+        let is_lost = !self.relays.is_waiting() && self.relays.agreed().next().is_none();
+        if (is_lost || self.urgency.strong_count() > 0)
+            && let Some(relay) = self.untried.pop_front()
+        {
+            step.shared.meters.relayed.increment();
+            self.relays.ask(relay);
+            let options = CallOptions { deadline: step.replica_deadline(), ..self.options };
+            step.call(relay, PeerCall::Relay(self.item.clone()), options);
+        }
+        if !self.receipts.is_waiting() || !self.relays.is_waiting() {
+            return self.finish("did not respond to its site's relay", step);
+        }
+        if !self.untried.is_empty() {
+            step.set_timer(step.now + self.slow_after);
+        }
+        Status::Running
     }
 }

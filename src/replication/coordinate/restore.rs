@@ -24,11 +24,11 @@ use crate::model::types::{Copies, NodeId};
 use crate::model::version::{Dot, Siblings, Stamp};
 use crate::placement::quorum::Quorum;
 use crate::replication::base::NodeHandles;
-use crate::replication::coordinate::get::{self, FetchOptions};
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{has_quorums, joint_quorums, policy, quorum_error, quorums};
 use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::Apply;
+use crate::replication::replica::fetch::FetchOptions;
 use crate::replication::replica::locator::{KeyLocation, Owners, key_ref};
 use crate::storage::StorageKey;
 use crate::wire::backup::{BackupReply, MergeRequest};
@@ -172,7 +172,12 @@ async fn read_back(
             if base.replica.wait_until_readable(options.deadline).await.is_err() {
                 return Vec::new();
             }
-            get::fetch(base, keys.cloned().collect(), FetchOptions { digest_only, confirmed: false }, options.deadline)
+            base.replica
+                .fetch_verified(
+                    keys.cloned().collect(),
+                    FetchOptions { digest_only, confirmed: false },
+                    options.deadline,
+                )
                 .await
         } else if base.peer(node).accepts_reads() {
             base.peers.fetch(node, keys.map(key_ref).collect(), digest_only, options).await.unwrap_or_default()

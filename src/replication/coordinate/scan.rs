@@ -13,7 +13,6 @@ use futures_util::future::{join_all, try_join_all};
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::time::Instant;
 
-use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
 use crate::model::keyspace::Keyspace;
 use crate::model::record::{self, RecordError};
@@ -24,13 +23,13 @@ use crate::placement::ring::Ring;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, get, keyspace, policy, quorum, quorum_error, ring};
+use crate::replication::limits;
 use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::locator::key_ref;
 use crate::replication::replica::{check_keyspace, storage_error};
 use crate::replication::stats::StorageCall;
 use crate::storage::{ScanPage, StorageKey, StoreError};
 use crate::wire::blob::Blob;
-use crate::wire::gc;
 use crate::wire::rpc::{
     Fetched, LivePage, LivePageRequest, PageRequest, Reply, Request, ScanCursor, ScanReply, ScanRequest, ServeError,
     Verb,
@@ -317,16 +316,11 @@ impl Scan<'_> {
 
         let page = if node == coordinator.id {
             live_page(coordinator, &request, self.scope.deadline).await?
-        } else if coordinator.peer(node).protocol() >= Some(gc::PROTOCOL) {
+        } else {
             match coordinator.peers.request(node, Request::FetchLivePage(request), self.options()).await? {
                 Reply::LivePage(page) => page,
                 other => return Err(unexpected(other)),
             }
-        } else {
-            // An older release returns its dead records too.
-            let (records, more) = coordinator.peers.page(node, request.page, self.options()).await?;
-            let resume = records.last().filter(|_| more).map(|(key, _)| key.clone());
-            return Ok(Page { records: self.decode(records)?, resume, skipped: 0 });
         };
 
         let records = self.decode(page.items.into_iter().map(|(key, record)| (key.0, record.0)))?;

@@ -3,13 +3,15 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::membership::members::peers::CallOptions;
 use crate::model::types::TraceId;
 use crate::replication::replica::in_flight::WorkGuard;
+use crate::replication::replica::stopped_midway;
 use crate::replication::stats::Stage;
-use crate::wire::rpc::{Request, Traced};
+use crate::wire::rpc::{Request, ServeError, Traced};
 
 /// The trace IDs to log for a message. A batch message uses the IDs of the requests that it contains, and any other
 /// message uses its own ID.
@@ -58,7 +60,34 @@ pub(crate) struct RequestScope<'a> {
     pub(crate) work: &'a WorkGuard,
 }
 
+/// A callback that receives the result of a request together with its scope. It must not block. If the node shuts down
+/// first, the callback is dropped without being called.
+pub(crate) trait Respond<T>: FnOnce(Result<T, ServeError>, &OwnedScope) + Send + 'static {}
+
+impl<T, F: FnOnce(Result<T, ServeError>, &OwnedScope) + Send + 'static> Respond<T> for F {}
+
 impl RequestScope<'_> {
+    /// Returns an owned copy of the scope, with stage timings of its own.
+    pub(crate) fn detach(self) -> OwnedScope {
+        let Self { trace, arrived, sent, deadline, layout, work, .. } = self;
+        OwnedScope { trace, arrived, sent, deadline, layout, stages: StageTimings::default(), work: work.clone() }
+    }
+
+    /// Starts an operation in this scope and waits for its result.
+    pub(crate) async fn wait_for<T: Send + 'static>(
+        self,
+        start: impl FnOnce(OwnedScope, Box<dyn Respond<T>>),
+    ) -> Result<T, ServeError> {
+        let (sender, response) = oneshot::channel();
+        start(
+            self.detach(),
+            Box::new(move |result, scope: &OwnedScope| drop(sender.send((result, scope.stages.clone())))),
+        );
+        let (result, stages) = response.await.map_err(|_| stopped_midway())?;
+        self.stages.merge(&stages);
+        result
+    }
+
     /// Returns the same scope without a trace ID, which marks its peer requests as background work.
     pub(crate) fn in_background(self) -> Self {
         Self { trace: TraceId::NONE, ..self }
@@ -71,7 +100,7 @@ impl RequestScope<'_> {
 }
 
 /// The owned form of a [`RequestScope`].
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct OwnedScope {
     pub(crate) trace: TraceId,
     pub(crate) arrived: Instant,
@@ -94,7 +123,20 @@ impl OwnedScope {
 #[derive(Debug, Default)]
 pub(crate) struct StageTimings([AtomicU32; Stage::ALL.len()]);
 
+impl Clone for StageTimings {
+    fn clone(&self) -> Self {
+        Self(std::array::from_fn(|stage| AtomicU32::new(self.0[stage].load(Ordering::Relaxed))))
+    }
+}
+
 impl StageTimings {
+    /// Adds the durations that were recorded for a part of the request.
+    pub(crate) fn merge(&self, part: &Self) {
+        for (micros, other) in self.0.iter().zip(&part.0) {
+            micros.fetch_max(other.load(Ordering::Relaxed), Ordering::Relaxed);
+        }
+    }
+
     /// Records the duration of a stage.
     pub(crate) fn record(&self, stage: Stage, elapsed: Duration) {
         let micros = u32::try_from(elapsed.as_micros()).unwrap_or(u32::MAX);

@@ -7,10 +7,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::common::env::millis;
-use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::types::Site;
 use crate::replication::base::NodeHandles;
+use crate::replication::limits;
 use crate::wire::relay::SiteLag;
 
 /// The factor by which the limits are higher for a write whose quorum may depend on the site. Such a write may fail at

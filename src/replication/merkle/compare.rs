@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::common::limits;
+use crate::replication::limits;
 use crate::replication::merkle::tree::Shape;
 
 /// The leaves in which two trees differ.

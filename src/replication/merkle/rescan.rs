@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use crate::common::limits;
 use crate::model::types::{Copies, PartitionId};
+use crate::replication::limits;
 use crate::replication::merkle::forest::{Forest, Rescan};
 use crate::replication::merkle::tree::Tree;
 

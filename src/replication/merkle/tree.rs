@@ -1,7 +1,7 @@
 //! A hash tree, stored as an array of leaf sums. Inner nodes are computed on demand by summing their leaves.
 
-use crate::common::limits;
 use crate::model::types::Partitions;
+use crate::replication::limits;
 
 /// The base-2 logarithm of the number of children of an inner node.
 const FANOUT_BITS: u32 = 4;

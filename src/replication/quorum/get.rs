@@ -1,10 +1,10 @@
 //! The read quorum. One replica returns the record and the others return digests. Further replicas are queried if some
 //! are slow or fail.
 
-use std::collections::VecDeque;
+use smallvec::SmallVec;
 
 use crate::model::types::NodeId;
-use crate::replication::quorum::ReplicaFailure;
+use crate::replication::quorum::{Tally, Verdict};
 
 /// The next action after a reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,63 +31,58 @@ pub enum Role {
     Fallback,
 }
 
+/// The nodes that a read may query, in order of preference.
+pub type Candidates = SmallVec<[(NodeId, Role); 3]>;
+
 /// The quorum state of one read. A digest of `None` means that the replica has no record.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct GetQuorum {
     needed: usize,
-    candidates: VecDeque<(NodeId, Role)>,
-    waiting: Vec<(NodeId, Role)>,
-    replies: Vec<(NodeId, Option<u64>)>,
+    candidates: Candidates,
+    /// The number of candidates that were queried.
+    asked: usize,
+    tally: Tally,
+    replies: SmallVec<[(NodeId, Option<u64>); 2]>,
     /// Replies from fallback nodes that do not count yet.
     deferred: Vec<(NodeId, Option<u64>)>,
-    failures: Vec<ReplicaFailure>,
 }
 
 impl GetQuorum {
     /// Starts a read that needs `needed` replies from `candidates`, which are in order of preference. Returns the state
     /// and the nodes to query first.
-    pub fn start(needed: u8, candidates: impl IntoIterator<Item = (NodeId, Role)>) -> (Self, Vec<NodeId>) {
-        let mut get = Self {
-            needed: usize::from(needed),
-            candidates: candidates.into_iter().collect(),
-            waiting: Vec::new(),
-            replies: Vec::new(),
-            deferred: Vec::new(),
-            failures: Vec::new(),
-        };
-        let first: Vec<NodeId> = (0..needed).filter_map(|_| get.next_candidate()).collect();
+    pub fn start(needed: u8, candidates: impl IntoIterator<Item = (NodeId, Role)>) -> (Self, SmallVec<[NodeId; 3]>) {
+        let mut get =
+            Self { needed: usize::from(needed), candidates: candidates.into_iter().collect(), ..Self::default() };
+        let first = (0..needed).filter_map(|_| get.next_candidate()).collect();
         (get, first)
     }
 
     /// Returns the next replica to query, if any, and marks it as outstanding. Used to hedge against slow replicas.
     pub fn next_candidate(&mut self) -> Option<NodeId> {
-        let next = self.candidates.pop_front()?;
-        self.waiting.push(next);
-        Some(next.0)
+        let (node, _) = *self.candidates.get(self.asked)?;
+        self.asked += 1;
+        self.tally.ask(node);
+        Some(node)
     }
 
     /// Records a replica's reply.
     pub fn reply(&mut self, node: NodeId, digest: Option<u64>) -> GetStep {
-        let list = match self.stop_waiting_for(node) {
-            Some(Role::Fallback) => &mut self.deferred,
-            _ => &mut self.replies,
-        };
-        list.push((node, digest));
+        self.tally.agree(node);
+        match self.candidates.contains(&(node, Role::Fallback)) {
+            true => self.deferred.push((node, digest)),
+            false => self.replies.push((node, digest)),
+        }
         self.step()
     }
 
     /// Records a failure or timeout. Returns the next step and the replica to query instead, if any.
     pub fn fail(&mut self, node: NodeId, reason: impl Into<String>) -> (GetStep, Option<NodeId>) {
-        self.stop_waiting_for(node);
-        self.failures.push(ReplicaFailure { node, reason: reason.into(), maybe_applied: false });
-        let expected = self.replies.len() + self.deferred.len() + self.waiting.len();
-        let next = if expected < self.needed { self.next_candidate() } else { None };
+        self.tally.fail(node, reason, false);
+        let verdict = self
+            .tally
+            .verdict(|counts| self.candidates.iter().filter(|(node, _)| counts(*node)).count() >= self.needed);
+        let next = if verdict == Verdict::Unreachable { self.next_candidate() } else { None };
         (self.step(), next)
-    }
-
-    fn stop_waiting_for(&mut self, node: NodeId) -> Option<Role> {
-        let index = self.waiting.iter().position(|(waiting, _)| *waiting == node)?;
-        Some(self.waiting.swap_remove(index).1)
     }
 
     /// Returns the replies that count towards the quorum, with their digests.
@@ -95,27 +90,30 @@ impl GetQuorum {
         &self.replies
     }
 
-    /// Returns the replicas with outstanding requests.
-    pub fn waiting(&self) -> impl Iterator<Item = NodeId> {
-        self.waiting.iter().map(|(node, _)| *node)
+    /// Returns all candidates, whether or not they were queried.
+    pub fn candidates(&self) -> &[(NodeId, Role)] {
+        &self.candidates
     }
 
-    /// Returns the replicas that failed, with the reasons.
-    pub fn failures(&self) -> &[ReplicaFailure] {
-        &self.failures
+    /// Returns the responses so far.
+    pub fn tally(&self) -> &Tally {
+        &self.tally
     }
 
     fn step(&mut self) -> GetStep {
-        let is_owner = |(_, role): &(NodeId, Role)| *role == Role::Owner;
-        if !self.waiting.iter().any(is_owner) && !self.candidates.iter().any(is_owner) {
-            self.replies.append(&mut self.deferred);
+        let may_reply = |(index, (node, role)): (usize, &(NodeId, Role))| {
+            *role == Role::Owner && (index >= self.asked || self.tally.waiting_for(*node).is_some())
+        };
+        if !self.deferred.is_empty() && !self.candidates.iter().enumerate().any(may_reply) {
+            self.replies.extend(self.deferred.drain(..));
         }
+
         if self.replies.len() >= self.needed {
             let first = self.replies[0].1;
             let differ: Vec<NodeId> =
                 self.replies.iter().filter(|(_, digest)| *digest != first).map(|(node, _)| *node).collect();
             if differ.is_empty() { GetStep::Agreed } else { GetStep::Differ(differ) }
-        } else if self.waiting.is_empty() && self.candidates.is_empty() {
+        } else if !self.tally.is_waiting() && self.asked == self.candidates.len() {
             GetStep::GiveUp
         } else {
             GetStep::Wait
@@ -138,7 +136,7 @@ mod tests {
     #[test]
     fn queries_only_the_quorum() {
         let (mut get, first) = GetQuorum::start(2, owners(&[1, 2, 3]));
-        assert_eq!(first, nodes(&[1, 2]));
+        assert_eq!(first[..], nodes(&[1, 2]));
         assert_eq!(get.reply(NodeId(1), Some(7)), GetStep::Wait);
         assert_eq!(get.reply(NodeId(2), Some(7)), GetStep::Agreed);
     }
@@ -149,7 +147,7 @@ mod tests {
         assert_eq!(get.fail(NodeId(1), "lost"), (GetStep::Wait, Some(NodeId(3))));
         assert_eq!(get.reply(NodeId(2), None), GetStep::Wait);
         assert_eq!(get.fail(NodeId(3), "lost"), (GetStep::GiveUp, None));
-        assert_eq!(get.failures().len(), 2);
+        assert_eq!(get.tally().failures().len(), 2);
     }
 
     #[test]
@@ -171,7 +169,7 @@ mod tests {
     #[test]
     fn too_few_candidates_give_up() {
         let (mut get, first) = GetQuorum::start(2, owners(&[1]));
-        assert_eq!(first, nodes(&[1]));
+        assert_eq!(first[..], nodes(&[1]));
         assert_eq!(get.reply(NodeId(1), Some(1)), GetStep::GiveUp);
     }
 
@@ -181,7 +179,7 @@ mod tests {
     fn empty_fallback_does_not_outrun_a_slow_owner() {
         let candidates = [(NodeId(3), Role::Owner), (NodeId(1), Role::Owner), (NodeId(9), Role::Fallback)];
         let (mut get, first) = GetQuorum::start(2, candidates);
-        assert_eq!(first, nodes(&[3, 1]));
+        assert_eq!(first[..], nodes(&[3, 1]));
         assert_eq!(get.reply(NodeId(3), None), GetStep::Wait);
         assert_eq!(get.next_candidate(), Some(NodeId(9)));
         assert_eq!(get.reply(NodeId(9), None), GetStep::Wait);

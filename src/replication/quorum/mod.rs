@@ -7,18 +7,8 @@
 
 mod get;
 mod put;
+mod tally;
 
-pub use get::{GetQuorum, GetStep, Role};
+pub use get::{Candidates, GetQuorum, GetStep, Role};
 pub use put::{PutQuorum, PutStep, SendTo};
-
-use crate::model::types::NodeId;
-
-/// A node that did not contribute to a quorum.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReplicaFailure {
-    pub node: NodeId,
-    /// The reason, for error messages.
-    pub reason: String,
-    /// Whether the node may have applied the write anyway.
-    pub maybe_applied: bool,
-}
+pub use tally::{ReplicaFailure, Tally, Verdict};

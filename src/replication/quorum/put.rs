@@ -2,9 +2,11 @@
 
 use std::collections::VecDeque;
 
+use smallvec::{SmallVec, smallvec};
+
 use crate::model::types::NodeId;
 use crate::placement::quorum::Quorum;
-use crate::replication::quorum::ReplicaFailure;
+use crate::replication::quorum::{Tally, Verdict};
 
 /// An instruction to send the record to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,20 +31,16 @@ pub enum PutStep {
 /// The quorum state of one write.
 #[derive(Debug, Clone)]
 pub struct PutQuorum {
-    needed: usize,
+    tally: Tally,
+    /// The requirements, each as a number and the owners that count towards it.
+    groups: SmallVec<[(usize, SmallVec<[NodeId; 3]>); 1]>,
     /// The unused fallback nodes. They are computed lazily, because most writes need none and ranking them is expensive
     /// in a large cluster.
     fallbacks: Option<VecDeque<NodeId>>,
-    waiting: Vec<SendTo>,
-    acked: Vec<SendTo>,
-    failures: Vec<ReplicaFailure>,
     /// The owners that missed the write and for which no fallback node was available.
     uncovered: Vec<NodeId>,
     /// The owners in other sites. Their own sites provide fallback nodes and hints for them.
     remote: Vec<NodeId>,
-    /// The requirements of an ownership change or a per-site level, each as a quorum size and a list of members. Empty
-    /// if any `needed` acknowledgements suffice.
-    groups: Vec<(usize, Vec<NodeId>)>,
     decided: bool,
 }
 
@@ -60,22 +58,15 @@ impl PutQuorum {
         fallbacks: impl FnOnce() -> Vec<NodeId>,
     ) -> (Self, Vec<SendTo>) {
         let all_owners = || owners.iter().chain(others.iter().filter(|node| !owners.contains(node))).copied();
-        let mut groups = Vec::new();
-        if !others.is_empty() || needed[0].is_per_site() {
+        let groups = if others.is_empty() && !needed[0].is_per_site() {
+            smallvec![(usize::from(needed[0].count()), owners.into())]
+        } else {
             let requirements = needed[0].requirements(owners).chain(needed[1].requirements(others));
-            groups.extend(requirements.map(|(needed, group)| (needed, group.to_vec())));
-        }
-        let mut put = Self {
-            needed: usize::from(needed[0].count()),
-            fallbacks: None,
-            waiting: Vec::new(),
-            acked: Vec::new(),
-            failures: Vec::new(),
-            uncovered: Vec::new(),
-            remote: all_owners().filter(|owner| is_remote(*owner)).collect(),
-            groups,
-            decided: false,
+            requirements.map(|(needed, group)| (needed, group.into())).collect()
         };
+        let remote = all_owners().filter(|owner| is_remote(*owner)).collect();
+        let mut put =
+            Self { tally: Tally::default(), groups, fallbacks: None, uncovered: Vec::new(), remote, decided: false };
 
         let mut find_fallbacks = Some(fallbacks);
         let mut sends = Vec::with_capacity(owners.len());
@@ -84,7 +75,7 @@ impl PutQuorum {
                 sends.push(SendTo { to: owner, hint: None });
                 continue;
             }
-            put.failures.push(ReplicaFailure { node: owner, reason: "is down".to_owned(), maybe_applied: false });
+            put.tally.fail(owner, "is down", false);
             if !put.remote.contains(&owner) {
                 put.fallbacks
                     .get_or_insert_with(|| find_fallbacks.take().map(|find| find().into()).unwrap_or_default());
@@ -92,15 +83,13 @@ impl PutQuorum {
             }
         }
 
-        put.waiting.clone_from(&sends);
+        sends.iter().for_each(|send| put.tally.ask_for(send.to, send.hint.unwrap_or(send.to)));
         (put, sends)
     }
 
     /// Records a replica's acknowledgement.
     pub fn ack(&mut self, node: NodeId) -> PutStep {
-        if let Some(send) = self.stop_waiting_for(node) {
-            self.acked.push(send);
-        }
+        self.tally.agree(node);
         self.step()
     }
 
@@ -114,51 +103,23 @@ impl PutQuorum {
         maybe_applied: bool,
         fallbacks: impl FnOnce() -> Vec<NodeId>,
     ) -> (PutStep, Option<SendTo>) {
-        let Some(send) = self.stop_waiting_for(node) else { return (self.step(), None) };
-        self.failures.push(ReplicaFailure { node, reason: reason.into(), maybe_applied });
-        if self.remote.contains(&node) {
-            return (self.step(), None);
-        }
+        let owner = self.tally.fail(node, reason, maybe_applied).filter(|_| !self.remote.contains(&node));
+        let Some(owner) = owner else { return (self.step(), None) };
 
         self.fallbacks.get_or_insert_with(|| fallbacks().into());
-        let next = self.cover(send.hint.unwrap_or(node));
-        self.waiting.extend(next.clone());
+        let next = self.cover(owner);
+        next.iter().for_each(|send| self.tally.ask_for(send.to, owner));
         (self.step(), next)
     }
 
-    /// Returns the nodes that acknowledged the write.
-    pub fn acked(&self) -> impl Iterator<Item = NodeId> {
-        self.acked.iter().map(|send| send.to)
-    }
-
-    /// Returns the sends that were acknowledged.
-    pub fn acked_sends(&self) -> &[SendTo] {
-        &self.acked
+    /// Returns the responses so far.
+    pub fn tally(&self) -> &Tally {
+        &self.tally
     }
 
     /// Returns the owners in other sites, in order of preference.
     pub fn remote(&self) -> &[NodeId] {
         &self.remote
-    }
-
-    /// Returns the nodes that failed, with the reasons.
-    pub fn failures(&self) -> &[ReplicaFailure] {
-        &self.failures
-    }
-
-    /// Returns the nodes with outstanding requests.
-    pub fn waiting(&self) -> impl Iterator<Item = NodeId> {
-        self.waiting.iter().map(|send| send.to)
-    }
-
-    /// Returns whether the write was sent to `node` as a fallback node and the response is still outstanding.
-    pub fn is_fallback(&self, node: NodeId) -> bool {
-        self.waiting.iter().any(|send| send.to == node && send.hint.is_some())
-    }
-
-    /// Returns whether any replica has applied the write or may apply it.
-    pub fn may_appear(&self) -> bool {
-        !self.acked.is_empty() || !self.waiting.is_empty() || self.failures.iter().any(|failure| failure.maybe_applied)
     }
 
     /// Returns the local owners that missed the write and have no fallback node. Once no request is outstanding, a node that
@@ -178,46 +139,16 @@ impl PutQuorum {
         }
     }
 
-    fn stop_waiting_for(&mut self, node: NodeId) -> Option<SendTo> {
-        let index = self.waiting.iter().position(|send| send.to == node)?;
-        Some(self.waiting.swap_remove(index))
-    }
-
-    /// Returns whether the quorum would be met if the sends in `more` were also acknowledged.
-    fn is_met_with(&self, more: &[SendTo]) -> bool {
-        self.shortfall(more) == 0
-    }
-
-    /// Returns whether the outstanding requests plus `spare` fallback nodes could still meet the quorum.
-    fn can_still_be_met(&self, spare: usize) -> bool {
-        self.shortfall(&self.waiting) <= spare
-    }
-
-    /// Returns the number of acknowledgements that would still be missing if the sends in `more` were also
-    /// acknowledged. With several requirements, this is the largest shortfall among them.
-    fn shortfall(&self, more: &[SendTo]) -> usize {
-        if self.groups.is_empty() {
-            return self.needed.saturating_sub(self.acked.len() + more.len());
-        }
-        let acked_in = |group: &[NodeId]| {
-            let is_in_group = |send: &&SendTo| group.contains(&send.hint.unwrap_or(send.to));
-            self.acked.iter().chain(more).filter(is_in_group).count()
-        };
-        let shortfall = |(needed, group): &(usize, Vec<NodeId>)| needed.saturating_sub(acked_in(group));
-        self.groups.iter().map(shortfall).max().unwrap_or(0)
-    }
-
     /// Returns the next step. `Succeed` or `GiveUp` is returned only once, and all later replies yield `Wait`.
     fn step(&mut self) -> PutStep {
-        let spare = self.fallbacks.as_ref().map_or(0, VecDeque::len);
-        let step = if self.decided {
-            PutStep::Wait
-        } else if self.is_met_with(&[]) {
-            PutStep::Succeed
-        } else if !self.can_still_be_met(spare) || self.waiting.is_empty() {
-            PutStep::GiveUp
-        } else {
-            PutStep::Wait
+        let verdict = self.tally.verdict(|counts| {
+            self.groups.iter().all(|(needed, group)| group.iter().filter(|owner| counts(**owner)).count() >= *needed)
+        });
+        let step = match verdict {
+            _ if self.decided => PutStep::Wait,
+            Verdict::Met => PutStep::Succeed,
+            Verdict::Open => PutStep::Wait,
+            Verdict::Unreachable => PutStep::GiveUp,
         };
         self.decided |= step != PutStep::Wait;
         step
@@ -234,6 +165,10 @@ mod tests {
 
     fn send(to: u64, hint: Option<u64>) -> SendTo {
         SendTo { to: NodeId(to), hint: hint.map(NodeId) }
+    }
+
+    fn acked(put: &PutQuorum) -> Vec<SendTo> {
+        put.tally().agreed_for().map(|(to, owner)| SendTo { to, hint: (to != owner).then_some(owner) }).collect()
     }
 
     fn start(
@@ -282,7 +217,7 @@ mod tests {
         assert_eq!(put.fail(NodeId(3), "lost", true, Vec::new), (PutStep::Wait, Some(send(9, Some(3)))));
         assert_eq!(put.fail(NodeId(9), "lost", true, Vec::new), (PutStep::GiveUp, None));
         assert_eq!(put.uncovered(), [NodeId(3)]);
-        assert!(put.may_appear());
+        assert!(put.tally().may_be_applied());
     }
 
     #[test]
@@ -290,8 +225,8 @@ mod tests {
         let (mut put, sends) = start(2, &OWNERS, |node| node == NodeId(1), Vec::new);
         assert_eq!(sends, [send(1, None)]);
         assert_eq!(put.ack(NodeId(1)), PutStep::GiveUp);
-        assert_eq!(put.failures().len(), 2);
-        assert!(put.may_appear());
+        assert_eq!(put.tally().failures().len(), 2);
+        assert!(put.tally().may_be_applied());
     }
 
     #[test]
@@ -299,46 +234,45 @@ mod tests {
         let (mut put, sends) = start(2, &OWNERS, |node| node == NodeId(1), Vec::new);
         assert_eq!(sends.len(), 1);
         assert_eq!(put.fail(NodeId(1), "is full", false, Vec::new).0, PutStep::GiveUp);
-        assert!(!put.may_appear());
+        assert!(!put.tally().may_be_applied());
     }
 
     proptest! {
-        /// For any sequence of failures, there is exactly one decision and it is correct. Every owner ends up
-        /// acknowledged, covered by a fallback node, or listed as uncovered.
-        #[test]
-        fn decides_once_and_accounts_for_every_owner(
-            n in 1..6u64, spare in 0..4u64, up in prop::collection::vec(any::<bool>(), 10),
-            results in prop::collection::vec(any::<bool>(), 12), needed in 1..6u8,
-        ) {
-            let needed = needed.min(u8::try_from(n).unwrap());
-            let owners: Vec<NodeId> = (0..n).map(NodeId).collect();
-            let is_up = |node: NodeId| up[usize::try_from(node.0).unwrap() % up.len()];
-            let fallbacks = || (n..n + spare).map(NodeId).filter(|node| is_up(*node)).collect();
-            let (mut put, mut queue) = start(needed, &owners, is_up, fallbacks);
-            let mut decisions = Vec::new();
-            let mut results = results.into_iter().cycle();
-            let nothing_sent = queue.is_empty();
-            while let Some(send) = queue.pop() {
-                let step = if results.next() == Some(true) {
-                    put.ack(send.to)
-                } else {
-                    let (step, next) = put.fail(send.to, "failed", true, fallbacks);
-                    queue.extend(next);
-                    step
-                };
-                if step != PutStep::Wait { decisions.push(step); }
-            }
-            let met = put.acked().count() >= usize::from(needed);
-            let expected = if nothing_sent { vec![] } else if met { vec![PutStep::Succeed] } else { vec![PutStep::GiveUp] };
-            // The write may give up before all replies arrive, but only if the quorum is certain to fail.
-            prop_assert_eq!(decisions, expected);
-            for owner in owners {
-                let direct = put.acked.iter().any(|send| send.to == owner && send.hint.is_none());
-                let via_fallback = put.acked.iter().any(|send| send.hint == Some(owner));
-                prop_assert_eq!(direct || via_fallback, !put.uncovered().contains(&owner));
+            /// For any sequence of failures, there is exactly one decision and it is correct. Every owner ends up
+            /// acknowledged, covered by a fallback node, or listed as uncovered.
+            #[test]
+            fn decides_once_and_accounts_for_every_owner(
+                n in 1..6u64, spare in 0..4u64, up in prop::collection::vec(any::<bool>(), 10),
+                results in prop::collection::vec(any::<bool>(), 12), needed in 1..6u8,
+            ) {
+                let needed = needed.min(u8::try_from(n).unwrap());
+                let owners: Vec<NodeId> = (0..n).map(NodeId).collect();
+                let is_up = |node: NodeId| up[usize::try_from(node.0).unwrap() % up.len()];
+                let fallbacks = || (n..n + spare).map(NodeId).filter(|node| is_up(*node)).collect();
+                let (mut put, mut queue) = start(needed, &owners, is_up, fallbacks);
+                let mut decisions = Vec::new();
+                let mut results = results.into_iter().cycle();
+                let nothing_sent = queue.is_empty();
+                while let Some(send) = queue.pop() {
+                    let step = if results.next() == Some(true) {
+                        put.ack(send.to)
+                    } else {
+                        let (step, next) = put.fail(send.to, "failed", true, fallbacks);
+                        queue.extend(next);
+                        step
+                    };
+                    if step != PutStep::Wait { decisions.push(step); }
+                }
+                let met = put.tally().agreed().count() >= usize::from(needed);
+                let expected = if nothing_sent { vec![] } else if met { vec![PutStep::Succeed] } else { vec![PutStep::GiveUp] };
+                // The write may give up before all replies arrive, but only if the quorum is certain to fail.
+                prop_assert_eq!(decisions, expected);
+                for owner in owners {
+                    let is_stored = put.tally().agreed_for().any(|(_, stored_for)| stored_for == owner);
+    prop_assert_eq!(is_stored, !put.uncovered().contains(&owner));
+                }
             }
         }
-    }
 
     /// A fallback node stores the write on behalf of one owner. The fallback node's acknowledgement counts towards
     /// every owner set to which that owner belongs.
@@ -359,7 +293,7 @@ mod tests {
         let (mut put, _) = start_joint([1, 2], &OWNERS[..1], &OWNERS, |_| true, Vec::new);
         assert_eq!([put.ack(NodeId(1)), put.ack(NodeId(3))], [PutStep::Wait, PutStep::Succeed]);
         let (put, _) = start_joint([2; 2], &OWNERS, &[], |_| true, Vec::new);
-        assert!(put.groups.is_empty());
+        assert_eq!(put.groups.len(), 1);
     }
 
     /// Counts the members of `group` that `sends` reach, directly or through a fallback node.
@@ -399,8 +333,8 @@ mod tests {
                     queue.extend(next);
                     step
                 };
-                let met = is_met(&put.acked);
-                let is_possible = is_met(&[put.acked.as_slice(), &queue].concat());
+                let met = is_met(&acked(&put));
+                let is_possible = is_met(&[acked(&put).as_slice(), &queue].concat());
                 prop_assert!(put.decided || !met, "undecided although both sets have a quorum");
                 match step {
                     PutStep::Succeed => prop_assert!(met, "succeeded too early"),
@@ -410,13 +344,13 @@ mod tests {
                 if step != PutStep::Wait { decisions.push(step); }
             }
             prop_assert_eq!(decisions.len(), usize::from(any), "{:?}", decisions);
-            let mut receivers: Vec<NodeId> = put.acked().collect();
+            let mut receivers: Vec<NodeId> = put.tally().agreed().collect();
             receivers.sort_unstable();
             receivers.dedup();
-            prop_assert_eq!(receivers.len(), put.acked.len(), "a node counts twice in one group");
+            prop_assert_eq!(receivers.len(), acked(&put).len(), "a node counts twice in one group");
             for owner in [owners, others].concat() {
-                let direct = put.acked.iter().any(|send| send.to == owner && send.hint.is_none());
-                let via_fallback = put.acked.iter().any(|send| send.hint == Some(owner));
+                let direct = acked(&put).iter().any(|send| send.to == owner && send.hint.is_none());
+                let via_fallback = acked(&put).iter().any(|send| send.hint == Some(owner));
                 prop_assert_eq!(direct || via_fallback, !put.uncovered().contains(&owner));
             }
         }

@@ -19,10 +19,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::common::env::{millis, pause, track};
-use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, Peers, unexpected};
 use crate::model::types::NodeId;
 use crate::replication::base::NodeHandles;
+use crate::replication::limits;
 use crate::replication::repair::sync::SyncState;
 use crate::wire::rpc::{Reply, Request};
 use crate::wire::tasks::{TaskKind, TaskOrder, TasksRequest};

@@ -11,11 +11,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use parking_lot::{Mutex, MutexGuard};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::common::limits;
 use crate::model::types::Epoch;
 use crate::model::version::{Ballot, Stamp};
+use crate::replication::limits;
+use crate::replication::replica::forwarded::AttemptTable;
 use crate::replication::replica::shards::Shards;
 use crate::storage::StorageKey;
+use crate::wire::consensus::Attempt;
 
 /// The ceiling is the persisted upper bound on promised ballots. A new ceiling exceeds the highest known ballot by this
 /// margin. A large margin makes ceiling writes rare.
@@ -53,6 +55,7 @@ struct State {
     corrupt: BTreeSet<StorageKey>,
     /// The change counters. Each counts the proposals that were stored for the keys that hash to it.
     changes: Vec<u32>,
+    forwarded: AttemptTable,
 }
 
 /// A key's change counter, taken before its record is read.
@@ -102,6 +105,7 @@ impl Acceptor {
             storing: vec![BTreeMap::new(); shards.count()],
             corrupt: BTreeSet::new(),
             changes: vec![0; COUNTERS],
+            forwarded: AttemptTable::default(),
         }))
     }
 
@@ -201,13 +205,13 @@ impl Acceptor {
     pub(super) fn prepare(&self, key: &StorageKey, accepted: Ballot, ballot: Ballot) -> Result<bool, Ballot> {
         let mut state = self.state();
         state.highest = state.highest.max(ballot);
-        let floor = state.floor(key, accepted);
-        if ballot <= floor {
-            return Err(floor);
+        let to_exceed = state.ballot_to_exceed(key, accepted);
+        if ballot <= to_exceed {
+            return Err(to_exceed);
         }
         let confirmed = accepted == Ballot::NONE || state.check_no_promise_above(key, accepted).is_ok();
         state.promise(key, ballot);
-        debug_assert!(state.floor(key, accepted) >= ballot, "a ballot is promised at most once");
+        debug_assert!(state.ballot_to_exceed(key, accepted) >= ballot, "a ballot is promised at most once");
         Ok(confirmed)
     }
 
@@ -225,7 +229,7 @@ impl Acceptor {
         // a reader. That can happen if the proposer of `ballot` crashed and forgot its own promise.
         let follows = accepted <= base || accepted == ballot;
         if !follows || ballot < state.promised(key) || ballot <= state.fence {
-            return Err(state.floor(key, accepted));
+            return Err(state.ballot_to_exceed(key, accepted));
         }
         state.corrupt.remove(key);
         state.begin_storing(key, ballot);
@@ -243,17 +247,27 @@ impl Acceptor {
         ballot: Ballot,
     ) -> Result<(), Ballot> {
         let mut state = self.state();
-        let floor = state.floor(key, accepted);
-        if accepted > base || ballot <= floor || state.check_no_promise_above(key, base).is_err() {
-            return Err(floor);
+        let to_exceed = state.ballot_to_exceed(key, accepted);
+        if accepted > base || ballot <= to_exceed || state.check_no_promise_above(key, base).is_err() {
+            return Err(to_exceed);
         }
         state.begin_storing(key, ballot);
         Ok(())
     }
 
+    /// Checks whether a later attempt of a forwarded operation has reached this acceptor.
+    pub(crate) fn is_superseded(&self, attempt: Attempt) -> bool {
+        self.state().forwarded.is_superseded(attempt)
+    }
+
+    /// Gives access to the table of forwarded operations.
+    pub(super) fn with_forwarded<T>(&self, access: impl FnOnce(&mut AttemptTable) -> T) -> T {
+        access(&mut self.state().forwarded)
+    }
+
     /// Returns the ballot that a proposer has to exceed for a key.
-    pub(super) fn floor(&self, key: &StorageKey, accepted: Ballot) -> Ballot {
-        self.state().floor(key, accepted)
+    pub(super) fn ballot_to_exceed(&self, key: &StorageKey, accepted: Ballot) -> Ballot {
+        self.state().ballot_to_exceed(key, accepted)
     }
 
     /// Records that the batch stores a proposal that arrived through a merge, such as read repair, rather than through
@@ -352,7 +366,7 @@ impl State {
         self.promises.get(key).copied().unwrap_or_default()
     }
 
-    fn floor(&self, key: &StorageKey, accepted: Ballot) -> Ballot {
+    fn ballot_to_exceed(&self, key: &StorageKey, accepted: Ballot) -> Ballot {
         self.promised(key).max(self.fence).max(accepted)
     }
 

@@ -9,15 +9,16 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::millis;
-use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::record::{self, Lifetime, RecordError};
 use crate::model::types::{Bucket, Epoch, NodeId};
 use crate::model::version::{Actor, Ballot, Clock, Dot, NewVersion, PutOutcome, RequestId, Siblings, Stamp, Version};
 use crate::placement::catalog::Catalog;
+use crate::replication::limits;
 use crate::replication::replica::acceptor::Acceptor;
 use crate::replication::replica::dedup::SharedDedupTable;
 use crate::replication::replica::dedup_store::{self, Fingerprint};
@@ -535,9 +536,9 @@ impl Planner<'_, '_> {
 
         let confirmed = match acceptor.prepare(storage_key, entry.ballot(), ballot) {
             Ok(confirmed) => confirmed,
-            Err(floor) => {
+            Err(to_exceed) => {
                 coverage::reached(Branch::PrepareRejected);
-                return Ok(PrepareVote::Rejected(floor));
+                return Ok(PrepareVote::Rejected(to_exceed));
             }
         };
         let encode = |state| entry.record.clone().unwrap_or_else(|| record::encode(hash, &storage_key.key, state));
@@ -547,7 +548,7 @@ impl Planner<'_, '_> {
     }
 
     fn accept(&mut self, proposal: &Proposal) -> Result<Vote, ServeError> {
-        let Proposal { apply, state, base, unprepared } = proposal;
+        let Proposal { apply, state, base, unprepared, forwarded } = proposal;
         let PlanContext { hash, acceptor, dedup, .. } = *self.context;
         let key = &apply.storage_key;
         let entry = self.voting_entry(key)?;
@@ -558,18 +559,22 @@ impl Planner<'_, '_> {
             Some(Unprepared { age_ms, .. }) => {
                 // The proposer skipped phase 1 (prepare). Reject the proposal if this replica's response in phase 1
                 // would have changed the outcome. That is the case if this replica has versions that the proposer
-                // lacks, or if it cannot rule out that one of the proposal's requests was already applied.
+                // lacks, or if it cannot rule out that one of the proposal's requests was applied or superseded.
                 let is_covered = entry.state.as_ref().is_none_or(|local| state.context().includes(local.context()));
                 let requests = state.proposal().map_or(&[][..], Version::own_requests);
                 let dedup = dedup.lock();
                 let is_new = *age_ms <= millis(dedup.dedup_window())
-                    && !requests.iter().any(|id| dedup.was_replaced(hash, key, *id));
+                    && !requests.iter().any(|id| dedup.was_replaced(hash, key, *id))
+                    && !forwarded
+                        .iter()
+                        .flat_map(|info| &info.attempts)
+                        .any(|attempt| acceptor.is_superseded(*attempt));
                 drop(dedup);
                 if is_covered && is_new && !entry.is_corrupt() {
                     acceptor.accept_unprepared(key, accepted, *base, ballot)
                 } else {
                     coverage::reached(Branch::FastProposalStale);
-                    Err(acceptor.floor(key, accepted))
+                    Err(acceptor.ballot_to_exceed(key, accepted))
                 }
             }
         };
@@ -580,6 +585,9 @@ impl Planner<'_, '_> {
                 let merged = self.merge_decoded(apply, state.clone());
                 merged.inspect_err(|_| acceptor.merging(key, accepted))?;
                 self.entry(key)?.is_accepted = true;
+                if let Some(info) = forwarded {
+                    acceptor.with_forwarded(|table| table.keep(&info.replies, Instant::now()));
+                }
                 // This vote does not need a higher ballot ceiling (the persisted upper bound on promised ballots).
                 // Raise the ceiling anyway, so that this node can later propose without first storing a new ceiling.
                 // That later write would fail if the disk were full by then.
@@ -588,9 +596,9 @@ impl Planner<'_, '_> {
                 self.system.replaced.extend(displaced.map(|request| dedup_store::fingerprint(hash, key, *request)));
                 Ok(Vote::Accepted)
             }
-            Err(floor) => {
+            Err(to_exceed) => {
                 coverage::reached(Branch::ProposalRejected);
-                Ok(Vote::Rejected(floor))
+                Ok(Vote::Rejected(to_exceed))
             }
         }
     }

@@ -20,7 +20,7 @@ use crate::replication::replica::acceptor::{Acceptor, CEILING_MARGIN};
 use crate::replication::replica::dedup::SharedDedupTable;
 use crate::replication::replica::dedup_store::{self, DedupStore};
 use crate::replication::replica::errors::is_uncertain;
-use crate::replication::replica::op::Minted;
+use crate::replication::replica::op::{MintProgress, MintReply, Minted};
 use crate::replication::replica::read_gate::ReadGate;
 use crate::replication::replica::system;
 use crate::replication::replica::system_changes::{SystemChanges, SystemState};
@@ -44,9 +44,9 @@ pub(super) struct Commit {
     pub(super) system: SystemChanges,
     /// Whether the batch must be on disk before it is acknowledged.
     pub(super) synced: bool,
-    /// The new versions, each with its coordinator's channel. They are sent as soon as the batch is in the log, so that
+    /// The new versions, each with its coordinator's reply. They are sent as soon as the batch is in the log, so that
     /// the other owners sync their copies at the same time as this node.
-    pub(super) new_versions: Vec<(oneshot::Sender<Minted>, Minted)>,
+    pub(super) new_versions: Vec<(MintReply, Minted)>,
 }
 
 impl Commit {
@@ -161,7 +161,9 @@ impl Committer {
                 .map(|logged| -> BeforeSync { Box::new(|| logged.send(()).unwrap_or_default()) });
             let send_new_versions = async {
                 if is_logged.await.is_ok() {
-                    new_versions.into_iter().for_each(|(coordinator, minted)| drop(coordinator.send(minted)));
+                    new_versions
+                        .into_iter()
+                        .for_each(|(coordinator, minted)| coordinator.send(MintProgress::Logged(minted)));
                 }
             };
 

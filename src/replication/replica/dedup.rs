@@ -48,10 +48,10 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::types::Epoch;
 use crate::model::version::RequestId;
+use crate::replication::limits;
 use crate::replication::replica::dedup_store::{
     self, DedupStore, DedupStoreUpdate, Fingerprint, FingerprintSet, retry_marker,
 };

@@ -12,10 +12,10 @@
 
 use std::collections::{HashSet, VecDeque};
 
-use crate::common::limits;
 use crate::model::hash::{AlreadyHashed, ClusterHash};
 use crate::model::types::NodeId;
 use crate::model::version::RequestId;
+use crate::replication::limits;
 use crate::replication::replica::system;
 use crate::replication::replica::walk::Walk;
 use crate::storage::{Engine, Mutation, StorageKey, StoreError};

@@ -16,11 +16,11 @@ use std::iter::successors;
 
 use bytes::Bytes;
 
-use crate::common::limits;
 use crate::model::record;
 use crate::model::types::{PartitionId, Partitions};
 use crate::model::version::{Actor, Ballot, Dot, Siblings, Stamp};
 use crate::placement::view::ClusterView;
+use crate::replication::limits;
 use crate::replication::replica::Replica;
 use crate::replication::replica::errors::storage_error;
 use crate::replication::replica::locator::Owners;

@@ -13,8 +13,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::common::env::millis;
-use crate::common::limits;
 use crate::model::record::Lifetime;
+use crate::replication::limits;
 use crate::storage::StorageKey;
 use crate::wire::sync::TreeId;
 
@@ -121,14 +121,14 @@ impl Garbage {
         }
     }
 
-    /// Returns the highest watermark that the writes in the window allow. A round removes the records that died before
-    /// its watermark.
+    /// Returns the highest horizon that the writes in the window allow. A round removes the records that died before
+    /// its horizon.
     ///
-    /// On an owner, every record that died before the returned watermark is unchanged since the window opened. A
+    /// On an owner, every record that died before the returned horizon is unchanged since the window opened. A
     /// non-owner has no tombstones. When it stores a record, it cannot tell whether the owners have already deleted
     /// that record. If a non-owner has written any record of the tree, the result is therefore 0, which vetoes
     /// collection of the whole tree.
-    pub(crate) fn watermark(&self, token: u64, tree: TreeId, is_owner: bool) -> u64 {
+    pub(crate) fn horizon(&self, token: u64, tree: TreeId, is_owner: bool) -> u64 {
         match self.window(token).map(|window| window.written.get(&tree)) {
             Some(None) => NEVER,
             Some(Some(earliest)) if is_owner => *earliest,
@@ -149,10 +149,10 @@ impl Garbage {
         self.summaries.entry(tree).or_insert(Summary::UNKNOWN)
     }
 
-    /// Checks whether a tree may have a record that dies before `watermark`.
-    pub(crate) fn is_due(&self, tree: TreeId, watermark: u64) -> bool {
+    /// Checks whether a tree may have a record that dies before `horizon`.
+    pub(crate) fn is_due(&self, tree: TreeId, horizon: u64) -> bool {
         let oldest = |summary: &Summary| summary.tally.map_or(NEVER, |tally| tally.oldest).min(summary.uncounted());
-        self.summaries.get(&tree).is_some_and(|summary| oldest(summary) < watermark)
+        self.summaries.get(&tree).is_some_and(|summary| oldest(summary) < horizon)
     }
 
     /// Starts a survey of the tree if the tree has never been surveyed, or if its counts will be out of date by
@@ -176,10 +176,10 @@ impl Garbage {
     }
 
     /// Updates the tree's tally after a purge, and requests a new survey of the tree. The purge removed `count`
-    /// records, all of which died before `watermark`.
-    pub(crate) fn purged(&mut self, tree: TreeId, watermark: u64, count: u64) {
+    /// records, all of which died before `horizon`.
+    pub(crate) fn purged(&mut self, tree: TreeId, horizon: u64, count: u64) {
         if let Some(tally) = &mut self.summary(tree).tally {
-            *tally = Tally { dead: tally.dead.saturating_sub(count), oldest: tally.oldest.max(watermark), next: 0 };
+            *tally = Tally { dead: tally.dead.saturating_sub(count), oldest: tally.oldest.max(horizon), next: 0 };
         }
     }
 
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_lower_the_watermark() {
+    fn writes_lower_the_horizon() {
         let mut garbage = Garbage::default();
         garbage.announce(tree(1), 5);
         garbage.open_window(7);
@@ -272,11 +272,11 @@ mod tests {
         garbage.announce(tree(2), 90);
         garbage.announce(tree(3), NEVER);
 
-        assert_eq!([1, 2, 3].map(|number| garbage.watermark(7, tree(number), true)), [NEVER, 40, NEVER]);
-        assert_eq!([1, 2, 3].map(|number| garbage.watermark(7, tree(number), false)), [NEVER, 0, 0]);
-        assert_eq!(garbage.watermark(8, tree(1), true), 0, "the token belongs to another round");
+        assert_eq!([1, 2, 3].map(|number| garbage.horizon(7, tree(number), true)), [NEVER, 40, NEVER]);
+        assert_eq!([1, 2, 3].map(|number| garbage.horizon(7, tree(number), false)), [NEVER, 0, 0]);
+        assert_eq!(garbage.horizon(8, tree(1), true), 0, "the token belongs to another round");
         garbage.close_window();
-        assert_eq!(garbage.watermark(7, tree(1), true), 0);
+        assert_eq!(garbage.horizon(7, tree(1), true), 0);
     }
 
     #[test]

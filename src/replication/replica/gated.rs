@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use crate::model::types::Epoch;
 use crate::replication::replica::Replica;
 use crate::replication::replica::read_gate::ReadGate;
-use crate::storage::{StorageKey, StoreError, StoredValue};
+use crate::storage::{StorageKey, StoreError};
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
 
@@ -18,12 +18,14 @@ impl Replica {
     /// Waits for the startup check, and fails if this node does not serve reads. Returns the current epoch, which the
     /// caller must pass to [`Replica::check_still_readable`] after reading.
     pub(crate) async fn wait_until_readable(&self, deadline: Instant) -> Result<Epoch, ServeError> {
-        let epoch = self.epoch();
-        if self.gate.serves_reads(epoch) {
-            return Ok(epoch);
+        if !self.is_caught_up() {
+            self.gate.wait_for_check(deadline).await;
         }
+        self.check_readable()
+    }
 
-        self.gate.wait_for_check(deadline).await;
+    /// Like [`Self::wait_until_readable`], but does not wait.
+    pub(crate) fn check_readable(&self) -> Result<Epoch, ServeError> {
         let epoch = self.epoch();
         if self.gate.serves_reads(epoch) { Ok(epoch) } else { Err(self.gate.read_rejection()) }
     }
@@ -31,14 +33,6 @@ impl Replica {
     /// Fails if the epoch changed during a read, because the store may have lost data.
     pub(crate) fn check_still_readable(&self, epoch: Epoch) -> Result<(), ServeError> {
         if self.gate.serves_reads(epoch) && self.epoch() == epoch { Ok(()) } else { Err(self.gate.read_rejection()) }
-    }
-
-    /// Returns a record if this node serves reads and the record is available without I/O.
-    pub(crate) fn read_cached(&self, storage_key: &StorageKey) -> Option<StoredValue> {
-        let epoch = Some(self.epoch()).filter(|epoch| self.gate.serves_reads(*epoch))?;
-        let stored = self.engine.get_cached(std::slice::from_ref(storage_key))?.pop();
-        let _span = tracing::debug_span!("storage_read", keys = 1);
-        self.check_still_readable(epoch).ok().and(stored)
     }
 
     /// Reads records that will be sent to other nodes. Fails while this node is catching up, because it may still hold

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use crate::common::limits;
 use crate::model::types::{Bucket, NodeId};
 use crate::placement::view::ClusterView;
+use crate::replication::limits;
 use crate::replication::replica::hint_record;
 use crate::storage::StorageKey;
 use crate::wire::hints::HintsFor;

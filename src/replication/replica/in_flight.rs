@@ -5,87 +5,53 @@
 //! piece of work, including its follow-up work, belongs to the generation in which it started. Tracking never cancels
 //! or delays work.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::Notify;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
 
 /// A shared tracker of in-flight work.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct InFlight(Arc<Tracker>);
-
-#[derive(Debug, Default)]
-struct Tracker {
-    generations: Mutex<Generations>,
-    ended: Notify,
-}
+pub(crate) struct InFlight(Arc<Mutex<Generations>>);
 
 #[derive(Debug, Default)]
 struct Generations {
-    generation: u64,
-    /// The number of live guards per generation. Generations without guards are removed.
-    guards: BTreeMap<u64, u64>,
+    current: WorkGuard,
+    /// The tokens of the earlier generations that may still have work.
+    earlier: Vec<CancellationToken>,
+}
+
+/// A guard for one piece of in-flight work. Its clones belong to the same generation.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct WorkGuard(Arc<Generation>);
+
+/// A generation, whose token is cancelled when its last guard is dropped.
+#[derive(Debug, Default)]
+struct Generation(CancellationToken);
+
+impl Drop for Generation {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
 }
 
 impl InFlight {
-    fn generations(&self) -> MutexGuard<'_, Generations> {
-        self.0.generations.lock()
-    }
-
     /// Registers a piece of work, which ends when the returned guard and all its clones are dropped.
     pub(crate) fn begin(&self) -> WorkGuard {
-        let generation = self.generations().generation;
-        self.join(generation)
-    }
-
-    fn join(&self, generation: u64) -> WorkGuard {
-        *self.generations().guards.entry(generation).or_default() += 1;
-        WorkGuard { tracker: self.clone(), generation }
+        self.0.lock().current.clone()
     }
 
     /// Waits until all work that started before this call has ended.
     pub(crate) async fn drained(&self) {
-        let before = {
-            let mut generations = self.generations();
-            generations.generation += 1;
-            generations.generation
+        let earlier = {
+            let mut generations = self.0.lock();
+            let token = std::mem::take(&mut generations.current).0.0.clone();
+            generations.earlier.push(token);
+            generations.earlier.retain(|token| !token.is_cancelled());
+            generations.earlier.clone()
         };
-
-        loop {
-            let mut ended = std::pin::pin!(self.0.ended.notified());
-            // Register before checking the state, so that no notification is missed.
-            ended.as_mut().enable();
-            if self.generations().guards.first_key_value().is_none_or(|(generation, _)| *generation >= before) {
-                return;
-            }
-            ended.await;
-        }
-    }
-}
-
-/// A guard for one piece of in-flight work. Its clones belong to the same generation.
-#[derive(Debug)]
-pub(crate) struct WorkGuard {
-    tracker: InFlight,
-    generation: u64,
-}
-
-impl Clone for WorkGuard {
-    fn clone(&self) -> Self {
-        self.tracker.join(self.generation)
-    }
-}
-
-impl Drop for WorkGuard {
-    fn drop(&mut self) {
-        let mut generations = self.tracker.generations();
-        let Some(guards) = generations.guards.get_mut(&self.generation) else { return };
-        *guards -= 1;
-        if *guards == 0 {
-            generations.guards.remove(&self.generation);
-            drop(generations);
-            self.tracker.0.ended.notify_waiters();
+        for token in earlier {
+            token.cancelled().await;
         }
     }
 }
@@ -110,6 +76,7 @@ mod tests {
         drop(clone);
         assert!(drained.as_mut().now_or_never().is_some());
         drop(later);
-        assert!(tracker.generations().guards.is_empty(), "finished generations are removed");
+        assert!(tracker.drained().now_or_never().is_some());
+        assert!(tracker.0.lock().earlier.is_empty(), "finished generations are removed");
     }
 }

@@ -12,9 +12,9 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
-use crate::common::limits;
 use crate::model::types::{Bucket, Epoch};
 use crate::model::version::Stamp;
+use crate::replication::limits;
 use crate::replication::replica::errors::is_uncertain;
 use crate::storage::{StorageKey, StoreError};
 use crate::wire::changes::{JournalOffset, Watermark};

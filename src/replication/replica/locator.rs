@@ -44,7 +44,12 @@ impl<'a> Owners<'a> {
         tree.map_or(Self { read: &[], other: &[] }, |tree| Self::of(view, tree))
     }
 
-    /// Returns the nodes in `read` and `other`, without duplicates.
+    /// Iterates over the nodes in `read` and `other`, without duplicates.
+    pub(crate) fn iter(self) -> impl Iterator<Item = NodeId> {
+        self.read.iter().chain(self.other.iter().filter(|node| !self.read.contains(node))).copied()
+    }
+
+    /// Returns the nodes in `read` and `other`, sorted and without duplicates.
     pub(crate) fn all(self) -> Vec<NodeId> {
         let mut all = [self.read, self.other].concat();
         all.sort_unstable();

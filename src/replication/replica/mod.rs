@@ -15,7 +15,9 @@ pub(crate) mod dedup;
 mod dedup_store;
 mod dropped;
 mod errors;
+pub(crate) mod fetch;
 pub(crate) mod floor;
+mod forwarded;
 pub(crate) mod garbage;
 mod gated;
 pub(crate) mod hint_record;
@@ -29,7 +31,7 @@ pub(crate) mod pace;
 pub(crate) mod read_gate;
 mod reads;
 mod send_times;
-mod shards;
+pub(crate) mod shards;
 mod size_cache;
 mod storage;
 pub(crate) mod stored;
@@ -49,7 +51,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 pub(crate) use errors::{check_keyspace, storage_error};
-use futures_util::future::join_all;
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use rand::Rng;
 pub(crate) use storage::health_status;
@@ -59,10 +62,10 @@ use tracing::Instrument;
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::{Env, millis};
-use crate::common::limits;
 use crate::model::record::{self, RecordError};
 use crate::model::types::{Bucket, Epoch, NodeId, PartitionId};
 use crate::model::version::{Ballot, Clock, Dot, RequestId, Siblings};
+use crate::replication::limits;
 use crate::replication::replica::acceptor::Acceptor;
 use crate::replication::replica::commit::Committer;
 use crate::replication::replica::dedup::SharedDedupTable;
@@ -74,10 +77,10 @@ use crate::replication::replica::journal::{Journal, JournalPage};
 use crate::replication::replica::last_seen_writes::LastSeenWrites;
 use crate::replication::replica::locator::KeyLocator;
 pub(crate) use crate::replication::replica::op::{
-    Apply, Cleanup, Forget, Merged, Mint, MintResult, Minted, OverwriteCutoff, PURGED_KEYS_MAX, Proposal, RemoveHint,
-    STRIPPED_KEYS_MAX,
+    Apply, Cleanup, Forget, Merged, Mint, MintProgress, MintReply, MintResult, Minted, OverwriteCutoff,
+    PURGED_KEYS_MAX, Proposal, RemoveHint, STRIPPED_KEYS_MAX,
 };
-use crate::replication::replica::op::{MintReply, Op, Purge, ReplyTo};
+use crate::replication::replica::op::{Op, Purge, ReplyTo};
 use crate::replication::replica::read_gate::ReadGate;
 use crate::replication::replica::reads::{QueuedRead, serve_reads};
 use crate::replication::replica::send_times::SendTimes;
@@ -223,25 +226,25 @@ impl Replica {
     }
 
     /// Assigns a dot to a new version and stores it. The version is not stored if its client has seen a version that
-    /// this replica lacks.
-    ///
-    /// This method may return before the version is synced, so that the caller can replicate it in the meantime. The
-    /// caller must wait for the [`PendingSync`] before it acknowledges the write. If the node crashes before the
-    /// sync, it starts a new storage epoch, so no later dot can cover the lost version.
-    pub(crate) async fn mint(&self, mint: Box<Mint>) -> Result<(MintResult, PendingSync), ServeError> {
-        let ((written, early), (stored, result)) = (oneshot::channel(), oneshot::channel());
-        let queue = self.writes.of(mint.storage_key.bucket);
-        let op = Op::Mint(mint, MintReply { written: Some(written), stored });
-        let span = op.span();
-        let minted = async {
-            queue.enqueue(op).await?;
-            // The write loop drops the first channel if it has no result to send before the sync.
-            match early.await {
-                Ok(minted) => Ok((MintResult::Done(minted), PendingSync(Some(result)))),
-                Err(_) => Ok((result.await.map_err(|_| stopped_midway())??, PendingSync(None))),
+    /// this replica lacks. If the write queue is full, returns a future that the caller must run to queue the version.
+    #[must_use]
+    pub(crate) fn mint(&self, mint: Box<Mint>, reply: MintReply) -> Option<BoxFuture<'static, ()>> {
+        let (bucket, on_error) = (mint.storage_key.bucket, reply.clone());
+        let op = Op::Mint(mint, reply);
+        let _span = op.span();
+        let (op, writes) = (self.writes.of(bucket).try_enqueue(op).err()?.op, self.writes.clone());
+        let mut queueing: BoxFuture<'static, ()> = Box::pin(async move {
+            if let Err(error) = writes.of(bucket).enqueue(op).await {
+                on_error.send(MintProgress::Finished(Err(error)));
             }
-        };
-        minted.instrument(span).await
+        });
+        // The first poll takes a place in the line, so that a later write cannot overtake this one.
+        queueing.as_mut().now_or_never().is_none().then_some(queueing)
+    }
+
+    /// Returns the assignment of keys to write loops.
+    pub(crate) fn shards(&self) -> Shards {
+        self.writes.shards()
     }
 
     /// Merges a record.
@@ -490,16 +493,4 @@ async fn merge_in_shard(queue: &WriteQueue, mut applies: Vec<Apply>) -> Vec<Resu
         parts.push(queue.submit_items(std::mem::replace(&mut applies, rest), Op::Apply));
     }
     join_all(parts).await.into_iter().flatten().collect()
-}
-
-/// The disk sync that makes a new version durable. See [`Replica::mint`].
-#[must_use = "a write must not be acknowledged before it is synced"]
-pub(crate) struct PendingSync(Option<oneshot::Receiver<Result<MintResult, ServeError>>>);
-
-impl PendingSync {
-    /// Waits until the version is as durable as the store's settings require.
-    pub(crate) async fn wait(self) -> Result<(), ServeError> {
-        let Some(result) = self.0 else { return Ok(()) };
-        result.await.map_err(|_| stopped_midway())?.map(drop)
-    }
 }

@@ -1,16 +1,19 @@
 //! The operations of the write loop and their results.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 use tracing::Span;
 
-use crate::common::limits;
 use crate::model::types::NodeId;
 use crate::model::version::{Ballot, Context, Dot, RequestId, Siblings};
+use crate::replication::limits;
 #[cfg(doc)]
 use crate::replication::replica::hint_record;
 use crate::storage::StorageKey;
-use crate::wire::consensus::{Unprepared, Vote};
+use crate::wire::consensus::{AttemptInfo, Unprepared, Vote};
 use crate::wire::rpc::ServeError;
 
 /// The maximum number of storage keys that one operation touches.
@@ -21,7 +24,7 @@ pub(crate) const PURGED_KEYS_MAX: usize = KEYS_MAX - 1;
 /// The maximum number of records that one operation strips.
 pub(crate) const STRIPPED_KEYS_MAX: usize = KEYS_MAX;
 /// The maximum total size of the records in one operation.
-const OP_BYTES_MAX: usize = 1024 * 1024;
+pub(crate) const OP_BYTES_MAX: usize = 1024 * 1024;
 const _: () = assert!(limits::REPLICAS_MAX + 2 <= KEYS_MAX, "a record with a hint for every replica must fit");
 const _: () = assert!(limits::BACKGROUND_DROP_STEP <= KEYS_MAX, "a page of discarded keys must fit");
 const _: () = assert!(limits::PROPOSALS_PER_MESSAGE_MAX <= KEYS_MAX, "the proposals of a message must fit");
@@ -58,13 +61,40 @@ pub(crate) enum Op {
     RaiseCeiling(Ballot, ReplyTo<()>),
 }
 
-/// The channels for the result of a [`Mint`].
+/// A report on a [`Mint`].
 #[derive(Debug)]
+pub(crate) enum MintProgress {
+    /// The version is in the log, which has yet to be synced. The coordinator can replicate it meanwhile, but must not
+    /// acknowledge it. If the node crashes before the sync, it starts a new storage epoch, so no later dot can cover
+    /// the lost version.
+    Logged(Minted),
+    /// The final result.
+    Finished(Result<MintResult, ServeError>),
+}
+
+/// The receiver of the reports on a [`Mint`].
+#[derive(Clone)]
 pub(crate) struct MintReply {
-    /// Receives the version once it is in the log, if the log has yet to be synced.
-    pub(crate) written: Option<oneshot::Sender<Minted>>,
-    /// Receives the final result.
-    pub(crate) stored: ReplyTo<MintResult>,
+    /// The time at which the coordinator stops waiting.
+    deadline: Instant,
+    callback: Arc<dyn Fn(MintProgress) + Send + Sync>,
+}
+
+impl MintReply {
+    /// Creates a receiver whose callback runs in the write loop, and therefore must not block.
+    pub(crate) fn new(deadline: Instant, callback: impl Fn(MintProgress) + Send + Sync + 'static) -> Self {
+        Self { deadline, callback: Arc::new(callback) }
+    }
+
+    pub(super) fn send(&self, progress: MintProgress) {
+        (self.callback)(progress);
+    }
+}
+
+impl std::fmt::Debug for MintReply {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("MintReply").field("deadline", &self.deadline).finish_non_exhaustive()
+    }
 }
 
 /// A proposal to vote on.
@@ -77,6 +107,8 @@ pub(crate) struct Proposal {
     pub(crate) base: Ballot,
     /// Set if the proposer skipped phase 1 of Paxos. The request age in this field includes the time in transit.
     pub(crate) unprepared: Option<Unprepared>,
+    /// The forwarded operations in the proposal.
+    pub(crate) forwarded: Option<Box<AttemptInfo>>,
 }
 
 /// The write loop's vote on a prepare.
@@ -234,6 +266,13 @@ pub(crate) fn fitting_len(applies: &[Apply]) -> usize {
     applies.iter().take_while(fits).count().max(1).min(applies.len())
 }
 
+impl Apply {
+    /// Returns the merge of a record that needs no hints and must be synced.
+    pub(crate) fn new(storage_key: StorageKey, record: Bytes) -> Self {
+        Self { storage_key, record, hints: Vec::new(), unsynced: false }
+    }
+}
+
 /// The removal of a hint or bucket hint after its delivery.
 #[derive(Debug)]
 pub(crate) struct RemoveHint {
@@ -300,7 +339,7 @@ impl Op {
 
     /// Checks whether the operation is a put whose coordinator has stopped waiting.
     pub(crate) fn is_abandoned(&self) -> bool {
-        matches!(self, Self::Mint(_, reply) if reply.stored.is_closed())
+        matches!(self, Self::Mint(_, reply) if reply.deadline <= Instant::now())
     }
 
     /// Checks whether the operation may complete before it is on disk. That is safe for a cleanup or a discard, which

@@ -5,10 +5,10 @@
 //! adapts to foreground latency (Dynamo §6.5) every half second, or every few seconds if there are few requests:
 //!
 //! 1. While there are no requests, the share doubles until it is 100%.
-//! 2. When requests appear, or background work starts on a busy node, the share drops to its minimum (the floor). The
-//!    floor is above zero, so background work still makes progress.
+//! 2. When requests appear, or background work starts on a busy node, the share drops to its minimum. The
+//!    minimum is above zero, so background work still makes progress.
 //! 3. The baseline is the 99th percentile latency of each request kind. It is measured over five to ten seconds, and is
-//!    updated only while background work is negligible or the share is at the floor.
+//!    updated only while background work is negligible or the share is at the minimum.
 //! 4. A request is slow if its latency exceeds the baseline by a quarter, or exceeds the configured target. The share
 //!    is halved if more than 1% of the requests are slow. A single slow request never halves it.
 //! 5. If fewer requests are slow, the share grows by a quarter.
@@ -33,7 +33,7 @@ use crate::wire::properties::RequestKind;
 /// A share of 100%, in thousandths.
 const FULL: u32 = 1_000;
 /// The minimum share.
-const FLOOR: u32 = 50;
+const SHARE_MIN: u32 = 50;
 /// The minimum share for urgent work.
 const URGENT: u32 = 500;
 /// The request kinds whose latency is monitored: client requests and the replica requests that they cause.
@@ -199,13 +199,13 @@ impl PaceState {
             return;
         }
 
-        if idle || self.share == FLOOR {
+        if idle || self.share == SHARE_MIN {
             self.baseline.add(&recent, now);
         }
         self.share = match () {
             () if no_requests => (self.share * 2).min(FULL),
-            () if self.no_requests || idle || samples == 0 => FLOOR,
-            () if slow > (samples / SLOW_ONE_IN).max(1) => (self.share / 2).max(FLOOR),
+            () if self.no_requests || idle || samples == 0 => SHARE_MIN,
+            () if slow > (samples / SLOW_ONE_IN).max(1) => (self.share / 2).max(SHARE_MIN),
             () => (self.share + self.share / 4).min(FULL),
         };
 
@@ -270,20 +270,20 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn full_share_when_idle_and_floor_under_load() {
+    async fn full_share_when_idle_and_minimum_under_load() {
         let pace = Pace::new(TARGET);
         let meters = Meters::default();
         assert_eq!(throttle(&pace, &meters, WORK).await, Duration::ZERO);
         window(&pace, &meters, WORK, 1).await;
-        assert_eq!(pace.share(), FLOOR, "the first request arrived during background work");
-        assert_eq!(throttle(&pace, &meters, WORK).await, WORK * (FULL / FLOOR - 1));
+        assert_eq!(pace.share(), SHARE_MIN, "the first request arrived during background work");
+        assert_eq!(throttle(&pace, &meters, WORK).await, WORK * (FULL / SHARE_MIN - 1));
         assert_eq!(throttle(&pace, &meters, Duration::from_secs(1)).await, SLEEP_MAX);
         for _ in 0..10 {
             window(&pace, &meters, WORK, 0).await;
         }
         assert_eq!(pace.share(), FULL, "there are no more requests");
         idle_period(&pace, &meters, WORK).await;
-        assert_eq!(pace.share(), FLOOR, "new background work starts at the floor");
+        assert_eq!(pace.share(), SHARE_MIN, "new background work starts at the minimum");
     }
 
     #[tokio::test(start_paused = true)]
@@ -292,37 +292,37 @@ mod tests {
         let meters = Meters::default();
         meters.requests(RequestKind::Apply).record(WORK);
         window(&pace, &meters, WORK, 0).await;
-        assert_eq!(pace.share(), FLOOR);
+        assert_eq!(pace.share(), SHARE_MIN);
     }
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_tasks_share_one_budget() {
         let pace = Pace::new(TARGET);
         let meters = Meters::default();
-        pace.state().share = FLOOR;
+        pace.state().share = SHARE_MIN;
         let began = Instant::now();
         tokio::join!(throttle(&pace, &meters, WORK), throttle(&pace, &meters, WORK), throttle(&pace, &meters, WORK));
-        assert_eq!(began.elapsed(), WORK * (FULL / FLOOR - 1) * 3);
+        assert_eq!(began.elapsed(), WORK * (FULL / SHARE_MIN - 1) * 3);
     }
 
     #[tokio::test(start_paused = true)]
     async fn remote_step_returns_at_once_and_delays_the_next() {
         let pace = Pace::new(TARGET);
         let meters = Meters::default();
-        pace.state().share = FLOOR;
+        pace.state().share = SHARE_MIN;
         let began = Instant::now();
         let step = || pace.run_throttled(&meters, async { tokio::time::sleep(WORK).await });
         step().await;
         assert_eq!(began.elapsed(), WORK);
         step().await;
-        assert_eq!(began.elapsed(), WORK * (FULL / FLOOR + 1));
+        assert_eq!(began.elapsed(), WORK * (FULL / SHARE_MIN + 1));
     }
 
     #[tokio::test(start_paused = true)]
     async fn urgent_work_gets_half_of_the_time() {
         let pace = Pace::new(TARGET);
         let meters = Meters::default();
-        pace.state().share = FLOOR;
+        pace.state().share = SHARE_MIN;
         let began = Instant::now();
         let urgent = async {
             for _ in 0..3 {
@@ -333,7 +333,7 @@ mod tests {
         assert_eq!(tokio::join!(throttle(&pace, &meters, WORK), urgent).1, WORK * 3);
         pace.state().share = FULL;
         pace.throttle_with(Priority::Urgent, &meters, WORK).await;
-        assert_eq!(began.elapsed(), WORK * (FULL / FLOOR - 1), "urgent work must not sleep when the share is 100%");
+        assert_eq!(began.elapsed(), WORK * (FULL / SHARE_MIN - 1), "urgent work must not sleep when the share is 100%");
     }
 
     #[tokio::test(start_paused = true)]
@@ -354,17 +354,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn latency_at_the_floor_becomes_the_baseline() {
+    async fn latency_at_the_minimum_becomes_the_baseline() {
         let pace = Pace::new(TARGET);
         let meters = Meters::default();
         idle_period(&pace, &meters, TARGET / 10).await;
         for _ in 0..30 {
             window(&pace, &meters, TARGET / 3, SAMPLES_MIN).await;
         }
-        assert!(pace.share() > FLOOR, "the baseline was not updated");
+        assert!(pace.share() > SHARE_MIN, "the baseline was not updated");
         for _ in 0..30 {
             window(&pace, &meters, TARGET * 2, SAMPLES_MIN).await;
         }
-        assert_eq!(pace.share(), FLOOR, "latency above the target keeps the share at the floor");
+        assert_eq!(pace.share(), SHARE_MIN, "latency above the target keeps the share at the minimum");
     }
 }

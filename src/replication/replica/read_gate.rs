@@ -12,8 +12,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use crate::common::limits;
 use crate::model::types::Epoch;
+use crate::replication::limits;
 use crate::replication::replica::trees::Trees;
 use crate::storage::{Engine, StorageKey, StoreError};
 use crate::wire::recovery::Checkpoint;

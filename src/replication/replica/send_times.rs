@@ -8,8 +8,8 @@
 
 use std::collections::VecDeque;
 
-use crate::common::limits;
 use crate::model::version::RequestId;
+use crate::replication::limits;
 
 /// Recent request IDs, each with an upper bound on the wall-clock time at which the request was sent.
 #[derive(Debug, Default)]

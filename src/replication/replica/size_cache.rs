@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use crate::common::env::Env;
-use crate::common::limits;
+use crate::replication::limits;
 use crate::storage::{StoreError, StoreSize};
 
 /// The most recently measured size of the store.

@@ -7,12 +7,12 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
-use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::record;
 use crate::model::types::{Bucket, ClusterName, Epoch, NodeId};
 use crate::model::version::{Actor, Clock, Context, Dot, RequestId, Siblings};
 use crate::placement::catalog::Catalog;
+use crate::replication::limits;
 use crate::replication::replica::acceptor::Acceptor;
 use crate::replication::replica::batch::{BatchPlan, OpOutcome, PlanContext, PlannedChange, PlannedMint, plan};
 use crate::replication::replica::dedup::SharedDedupTable;
@@ -72,7 +72,7 @@ pub(crate) fn key(name: &'static str) -> StorageKey {
 
 /// Returns an operation that mints this version.
 pub(crate) fn single_mint(mint: Mint) -> Op {
-    Op::Mint(Box::new(mint), MintReply { written: None, stored: oneshot::channel().0 })
+    Op::Mint(Box::new(mint), MintReply::new(tokio::time::Instant::now(), drop))
 }
 
 impl TestReplica {

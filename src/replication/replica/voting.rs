@@ -8,15 +8,16 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::common::env::millis;
-use crate::common::limits;
 use crate::model::record;
+use crate::model::types::Epoch;
 use crate::model::version::{Ballot, Siblings};
+use crate::replication::limits;
 use crate::replication::replica::acceptor::{Acceptor, Ticket};
 use crate::replication::replica::locator::key_ref;
 use crate::replication::replica::op::{Op, PrepareVote, Proposal};
 use crate::replication::replica::stored::decode_one;
 use crate::replication::replica::{Apply, Replica, storage_error};
-use crate::storage::StorageKey;
+use crate::storage::{StorageKey, StoredValue};
 use crate::wire::blob::Blob;
 use crate::wire::consensus::{Accept, Fenced, Prepare, Prepared, Promise, Unprepared, Vote};
 use crate::wire::rpc::ServeError;
@@ -49,7 +50,27 @@ impl Replica {
             let read = self.engine.get_for_update(std::slice::from_ref(key), |_| header_only).await;
             read.map_err(|error| storage_error(&error))?.0.pop()
         };
-        let stored = stored.unwrap_or_default();
+        self.decode_base(key, stored.unwrap_or_default(), epoch, ticket)
+    }
+
+    /// Like [`Self::read_base`], but returns `None` if the read would have to wait.
+    pub(crate) fn read_cached_base(
+        &self,
+        key: &StorageKey,
+        header_only: bool,
+    ) -> Option<Result<LocalRecord, ServeError>> {
+        self.gate.check_may_vote(&self.trees, key).ok()?;
+        let (epoch, ticket) = (self.epoch(), self.acceptor.ticket(key));
+        Some(self.decode_base(key, self.engine.get_cached_for_update(key, header_only)?, epoch, ticket))
+    }
+
+    fn decode_base(
+        &self,
+        key: &StorageKey,
+        stored: StoredValue,
+        epoch: Epoch,
+        ticket: Ticket,
+    ) -> Result<LocalRecord, ServeError> {
         self.check_still_readable(epoch)?;
 
         let state = match &stored.value {
@@ -79,25 +100,34 @@ impl Replica {
 
     /// Votes on a prepare request, the first phase of Paxos.
     pub(crate) async fn prepare(&self, prepare: Prepare, deadline: Instant) -> Result<Prepared, ServeError> {
-        let Prepare { key, ballot, requests, known } = prepare;
+        let Prepare { key, ballot, requests, known, attempts } = prepare;
         let key = self.locator.storage_key_of(key)?;
         let epoch = self.wait_until_readable(deadline).await?;
+        // Register the attempts before the promise, so that every later vote sees them.
+        {
+            let mut dedup = self.dedup.lock();
+            if !self.acceptor.with_forwarded(|table| table.register(&attempts, Instant::now())) {
+                dedup.restart_dedup_window();
+            }
+        }
         let vote = self.writes.of(key.bucket).submit(|reply| Op::Prepare(key.clone(), ballot, reply)).await??;
         let (record, confirmed) = match vote {
             PrepareVote::Promised { record, confirmed } => (record.map(Blob), confirmed),
-            PrepareVote::Rejected(floor) => return Ok(Prepared::Rejected(floor)),
+            PrepareVote::Rejected(to_exceed) => return Ok(Prepared::Rejected(to_exceed)),
         };
 
         // Read the deduplication table after the vote, so that it includes every proposal stored before the promise.
+        let forwarded = self.acceptor.with_forwarded(|table| table.report(&attempts));
+        let proposals = forwarded.iter().flat_map(|info| &info.replies).map(|replies| replies.proposal);
         let mut applied = Vec::new();
-        for request in requests {
+        for request in requests.into_iter().chain(proposals) {
             if self.was_replaced(&key, request)? {
                 applied.push(request.without_retry_flag());
             }
         }
         let history_ms = millis(self.dedup_window());
         self.check_still_readable(epoch)?;
-        let promise = Promise { record, confirmed, applied, history_ms };
+        let promise = Promise { record, confirmed, applied, history_ms, forwarded };
         if known.is_some() && known == promise.record.as_ref().and_then(|record| record::digest(record)) {
             return Ok(Prepared::PromisedKnown(Promise { record: None, ..promise }));
         }
@@ -123,22 +153,24 @@ impl Replica {
                 .map_err(|error| ServeError::Invalid(format!("the proposed record is invalid: {error}")))?;
             let add_transit =
                 |sent: Unprepared| Unprepared { age_ms: sent.age_ms.saturating_add(millis(transit)), ..sent };
-            let apply = Apply { storage_key, record: accept.record.0, hints: Vec::new(), unsynced: false };
-            Ok(Proposal { apply, state, base: accept.base, unprepared: accept.unprepared.map(add_transit) })
+            let apply = Apply::new(storage_key, accept.record.0);
+            Ok(Proposal {
+                apply,
+                state,
+                base: accept.base,
+                unprepared: accept.unprepared.map(add_transit),
+                forwarded: accept.forwarded,
+            })
         };
         let proposals = accepts.into_iter().map(decode).collect::<Result<Vec<_>, ServeError>>()?;
         self.wait_until_readable(deadline).await?;
-        let bucket = |proposal: &Proposal| proposal.apply.storage_key.bucket;
-        Ok(self.writes.scatter(proposals, bucket, |queue, proposals| queue.submit_items(proposals, Op::Accept)).await)
+        Ok(self.vote(proposals).await)
     }
 
-    /// Votes on a proposal of this node's own proposer.
-    pub(crate) async fn accept(&self, proposal: Proposal) -> Result<Vote, ServeError> {
-        let queue = self.writes.of(proposal.apply.storage_key.bucket);
-        let vote = queue.submit(|reply| Op::Accept(vec![proposal], reply)).await?.pop();
-        vote.unwrap_or_else(|| {
-            Err(ServeError::Internal("the replica returned no vote for a consensus proposal".to_owned()))
-        })
+    /// Votes on up to [`limits::PROPOSALS_PER_MESSAGE_MAX`] proposals. Returns one vote per proposal, in order.
+    pub(crate) async fn vote(&self, proposals: Vec<Proposal>) -> Vec<Result<Vote, ServeError>> {
+        let bucket = |proposal: &Proposal| proposal.apply.storage_key.bucket;
+        self.writes.scatter(proposals, bucket, |queue, proposals| queue.submit_items(proposals, Op::Accept)).await
     }
 
     /// Rejects all ballots up to `ballot` from now on. Returns once all previously accepted proposals are stored.

@@ -6,9 +6,9 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::common::limits;
 use crate::model::record;
 use crate::model::types::{Bucket, PartitionId};
+use crate::replication::limits;
 use crate::replication::replica::locator::KeyLocator;
 use crate::replication::replica::pace::Pace;
 use crate::replication::stats::Meters;

@@ -1,7 +1,6 @@
 //! The queues of the write loops. Each operation is routed to the loop of its records' shard.
 
 use futures_util::future::join_all;
-use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::unconstrained;
 use tokio::time::Instant;
@@ -38,6 +37,10 @@ impl WriteQueues {
         };
         let (queues, receivers) = (0..shards.count()).map(new_queue).unzip();
         (Self { shards, queues }, receivers)
+    }
+
+    pub(super) fn shards(&self) -> Shards {
+        self.shards
     }
 
     /// Returns the queue for operations on the records of a bucket.
@@ -129,22 +132,23 @@ impl WriteQueue {
         self.submit(|reply| op(items, reply)).await.unwrap_or_else(|error| vec![Err(error); count])
     }
 
+    /// Like [`Self::enqueue`], but returns the operation if it would have to wait or the queue is closed.
+    pub(super) fn try_enqueue(&self, op: Op) -> Result<(), Box<QueuedWrite>> {
+        let write = QueuedWrite { op, queued_at: Instant::now() };
+        if self.waiting.get() > 0 {
+            return Err(Box::new(write));
+        }
+        self.sender.try_send(write).map_err(|error| Box::new(error.into_inner()))
+    }
+
     /// Queues an operation behind all operations of this shard whose call started earlier.
     pub(super) async fn enqueue(&self, op: Op) -> Result<(), ServeError> {
-        let mut write = QueuedWrite { op, queued_at: Instant::now() };
-        if self.waiting.get() == 0 {
-            match self.sender.try_send(write) {
-                Ok(()) => return Ok(()),
-                Err(TrySendError::Full(returned)) => write = returned,
-                Err(TrySendError::Closed(_)) => return Err(shutting_down()),
-            }
-        }
-
+        let Err(write) = self.try_enqueue(op) else { return Ok(()) };
         let send = async {
             let _waiting = self.waiting.hold();
             // Without `unconstrained`, a task that has used up its budget would lose its place in the lock's queue.
             let _turn = unconstrained(self.turn.lock()).await;
-            self.sender.send(write).await.map_err(|_| shutting_down())
+            self.sender.send(*write).await.map_err(|_| shutting_down())
         };
         // This future holds the whole write and is rarely needed, so it is boxed to keep the caller's future small.
         Box::pin(send).await

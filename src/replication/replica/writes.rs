@@ -5,7 +5,7 @@ use std::mem::take;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tokio::sync::{RwLockReadGuard, mpsc, oneshot};
+use tokio::sync::{RwLockReadGuard, mpsc};
 use tokio::time::Instant;
 use tracing::Instrument;
 
@@ -21,7 +21,7 @@ use crate::replication::replica::errors::{storage_error, write_error};
 use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::hints::HintBudget;
 use crate::replication::replica::journal::Journal;
-use crate::replication::replica::op::{self, Mint, MintResult, Minted, Op};
+use crate::replication::replica::op::{self, Mint, MintProgress, MintReply, MintResult, Minted, Op};
 use crate::replication::replica::send_times::SendTimes;
 use crate::replication::replica::stored::{HeaderOnlyRecords, StoredRecord};
 use crate::replication::replica::write_queues::QueuedWrite;
@@ -137,7 +137,7 @@ impl Writer {
 
         let mut result = Err(AttemptError::EpochChanged);
         for _ in 0..EPOCH_ATTEMPTS {
-            result = self.write_once(committer, &mut ops).await;
+            result = self.write_once(committer, &ops).await;
             if !matches!(result, Err(AttemptError::EpochChanged)) {
                 break;
             }
@@ -172,7 +172,7 @@ impl Writer {
     }
 
     /// Plans and stores a batch in one storage epoch.
-    async fn write_once(&mut self, committer: &Committer, ops: &mut [Op]) -> Result<BatchPlan, AttemptError> {
+    async fn write_once(&mut self, committer: &Committer, ops: &[Op]) -> Result<BatchPlan, AttemptError> {
         self.load_floor_and_ceiling(committer).await?;
         let mut full_records = Vec::new();
         loop {
@@ -190,7 +190,7 @@ impl Writer {
     async fn try_write(
         &mut self,
         committer: &Committer,
-        ops: &mut [Op],
+        ops: &[Op],
         full_records: &[StorageKey],
     ) -> Result<BatchPlan, AttemptError> {
         let Committer { engine, hash, node, meters, trees, gate, dedup, acceptor, .. } = committer;
@@ -237,13 +237,13 @@ impl Writer {
 
         if plan.mutations.is_empty() && is_cached {
             // A write would verify that the store still has the cached records, but there may be no write.
-            engine.confirm(epoch).await?;
+            engine.revalidate(epoch).await?;
         }
 
         let commit = Commit {
             epoch,
             synced: !ops.iter().all(Op::may_be_unsynced),
-            new_versions: if engine.syncs_every_batch() { take_new_versions(ops, &plan) } else { Vec::new() },
+            new_versions: if engine.syncs_every_batch() { new_versions(ops, &plan) } else { Vec::new() },
             mutations: take(&mut plan.mutations),
             headers: take(&mut plan.headers),
             system: take(&mut plan.system),
@@ -353,15 +353,15 @@ pub(super) async fn next<T>(env: &Env, inbox: &mut mpsc::Receiver<T>) -> Option<
     inbox.recv().await
 }
 
-/// Returns the versions that a plan mints, each with the channel on which its coordinator waits.
-fn take_new_versions(ops: &mut [Op], plan: &BatchPlan) -> Vec<(oneshot::Sender<Minted>, Minted)> {
-    let new_version = |(op, outcome): (&mut Op, &OpOutcome)| match (op, outcome) {
+/// Returns the versions that a plan mints, each with the reply for its coordinator.
+fn new_versions(ops: &[Op], plan: &BatchPlan) -> Vec<(MintReply, Minted)> {
+    let new_version = |(op, outcome): (&Op, &OpOutcome)| match (op, outcome) {
         (Op::Mint(mint, reply), OpOutcome::Minted(Ok(PlannedMint::Done { dot, may_replace }))) => {
-            reply.written.take().zip(plan.minted(&mint.storage_key, *dot, *may_replace))
+            Some((reply.clone(), plan.minted(&mint.storage_key, *dot, *may_replace)?))
         }
         _ => None,
     };
-    ops.iter_mut().zip(&plan.outcomes).filter_map(new_version).collect()
+    ops.iter().zip(&plan.outcomes).filter_map(new_version).collect()
 }
 
 /// Sends each operation its outcome.
@@ -370,7 +370,7 @@ fn send_outcomes(ops: Vec<Op>, mut plan: BatchPlan) {
     for (op, outcome) in ops.into_iter().zip(outcomes) {
         match (op, outcome) {
             (Op::Mint(mint, reply), OpOutcome::Minted(planned)) => {
-                drop(reply.stored.send(planned.and_then(|planned| mint_result(&plan, mint, planned))))
+                reply.send(MintProgress::Finished(planned.and_then(|planned| mint_result(&plan, mint, planned))))
             }
             (Op::Apply(_, reply), OpOutcome::Merged(merged)) => drop(reply.send(Ok(merged))),
             (Op::Prepare(_, _, reply), OpOutcome::Prepared(vote)) => drop(reply.send(Ok(vote))),
@@ -397,7 +397,7 @@ fn mint_result(plan: &BatchPlan, mint: Box<Mint>, planned: PlannedMint) -> Resul
 
 fn send_error(op: Op, error: &ServeError) {
     match op {
-        Op::Mint(_, reply) => drop(reply.stored.send(Err(error.clone()))),
+        Op::Mint(_, reply) => reply.send(MintProgress::Finished(Err(error.clone()))),
         Op::Purge(_, reply) | Op::Strip(_, _, reply) | Op::Discard(_, reply) => drop(reply.send(Err(error.clone()))),
         Op::Cleanup(_, reply) | Op::Forget(_, reply) => drop(reply.send(Err(error.clone()))),
         Op::Apply(_, reply) => drop(reply.send(Err(error.clone()))),

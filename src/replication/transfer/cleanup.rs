@@ -14,11 +14,11 @@ use futures_util::future::join_all;
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::{self, run_concurrently, track};
-use crate::common::limits;
 use crate::model::record;
 use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
+use crate::replication::limits;
 use crate::replication::repair::sync::{self, Purpose};
 use crate::replication::replica::Cleanup;
 use crate::replication::replica::locator::Owners;

@@ -16,7 +16,6 @@ use futures_util::StreamExt;
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::{pause, run_concurrently, track};
-use crate::common::limits;
 use crate::membership::members::peers::CallOptions;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{Copies, NodeId};
@@ -26,6 +25,7 @@ use crate::placement::quorum::Quorum;
 use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
+use crate::replication::limits;
 use crate::replication::repair::sync::{Purpose, sync_pair};
 use crate::replication::transfer::{Rebalancer, poll_interval, request_by_name, wait_for_change};
 use crate::wire::consensus::Fenced;

@@ -11,12 +11,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::common::env::track;
-use crate::common::limits;
 use crate::model::keyspace::Keyspace;
 use crate::model::record;
 use crate::model::types::{Bucket, Epoch};
 use crate::placement::catalog::Catalog;
 use crate::replication::base::NodeHandles;
+use crate::replication::limits;
 use crate::replication::replica::walk::Walk;
 use crate::replication::replica::{hint_record, storage_error, system};
 use crate::replication::transfer::{Rebalancer, orphans, poll_interval, wait_for_change};

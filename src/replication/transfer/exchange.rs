@@ -55,66 +55,30 @@ impl Rebalancer {
 
     /// Adopts a peer's layout and catalog if they are newer, and returns the peer's versions.
     pub(super) async fn pull(&self, node: NodeId) -> Result<Versions, PeerError> {
-        match self.sync(node, Versions::LATEST, EXCHANGE_TIMEOUT).await? {
-            Some((versions, _)) => Ok(versions),
-            None => self.pull_bare_layout(node).await,
-        }
+        Ok(self.sync(node, Versions::LATEST, EXCHANGE_TIMEOUT).await?.0)
     }
 
     /// Brings a peer up to date, and returns its report.
     pub(super) async fn push(&self, node: NodeId, timeout: Duration) -> Result<Report, PeerError> {
         // The catalog is large and rarely changes, so it is sent only once the peer turns out to lack it.
         let catalog = self.views.catalog().version;
-        let synced = match self.sync(node, Versions { layout: 0, ..Versions::LATEST }, timeout).await? {
-            Some((versions, _)) if versions.catalog < catalog => self.sync(node, versions, timeout).await?,
-            synced => synced,
-        };
-        if let Some((_, report)) = synced {
-            return Ok(report);
-        }
-
-        let announce = LayoutRequest::Announce(Box::new(self.view().layout().clone()));
-        match request_node(&self.peers, node, announce, timeout).await? {
-            LayoutReply::Report(report) => Ok(report),
-            other => Err(unexpected(Reply::Layout(other))),
+        match self.sync(node, Versions { layout: 0, ..Versions::LATEST }, timeout).await? {
+            (versions, _) if versions.catalog < catalog => Ok(self.sync(node, versions, timeout).await?.1),
+            (_, report) => Ok(report),
         }
     }
 
     /// Assumes that the peer has the `assumed` versions, and sends it the local layout and catalog if they are newer.
-    /// Then adopts any newer layout or catalog in the reply. Returns the peer's versions and report, or `None` if the
-    /// peer runs a release without a catalog.
-    async fn sync(
-        &self,
-        node: NodeId,
-        assumed: Versions,
-        timeout: Duration,
-    ) -> Result<Option<(Versions, Report)>, PeerError> {
-        match request_node(&self.peers, node, LayoutRequest::Sync(self.update_for(assumed)), timeout).await {
-            Ok(LayoutReply::Synced { update, report }) => {
+    /// Then adopts any newer layout or catalog in the reply. Returns the peer's versions and report.
+    async fn sync(&self, node: NodeId, assumed: Versions, timeout: Duration) -> Result<(Versions, Report), PeerError> {
+        match request_node(&self.peers, node, LayoutRequest::Sync(self.update_for(assumed)), timeout).await? {
+            LayoutReply::Synced { update, report } => {
                 let versions = update.versions;
                 self.apply_update(update).await?;
-                Ok(Some((versions, report)))
+                Ok((versions, report))
             }
-            Ok(other) => Err(unexpected(Reply::Layout(other))),
-            // The peer's protocol version is known only after connecting. If the peer is too old for `Sync`, the
-            // request has failed locally without being sent.
-            Err(_) if self.peer(node).predates_consensus() => Ok(None),
-            Err(error) => Err(error),
+            other => Err(unexpected(Reply::Layout(other))),
         }
-    }
-
-    async fn pull_bare_layout(&self, node: NodeId) -> Result<Versions, PeerError> {
-        // A `Confirm(0)` request would get a smaller reply than `Show`, but the peer would answer it only after
-        // finishing its in-flight requests.
-        let layout = match request_node(&self.peers, node, LayoutRequest::Show, EXCHANGE_TIMEOUT).await? {
-            LayoutReply::Show(shown) => shown.layout,
-            other => return Err(unexpected(Reply::Layout(other))),
-        };
-        let version = layout.version;
-        if version > self.view().version() {
-            self.adopt(Some(layout), None).await?;
-        }
-        Ok(Versions { layout: version, catalog: 0 })
     }
 
     /// Fetches the latest layout and catalog from a majority of the voters, so that this node has every change that a

@@ -5,10 +5,10 @@
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::track;
-use crate::common::limits;
 use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
+use crate::replication::limits;
 use crate::replication::replica::hint_record::{self, HintRecord};
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::{RemoveHint, Replica, storage_error};

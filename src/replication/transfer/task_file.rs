@@ -8,10 +8,10 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
-use crate::common::limits;
 use crate::model::types::NodeName;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
+use crate::replication::limits;
 use crate::replication::transfer::state_file::save;
 use crate::storage::StateFile;
 use crate::wire::rpc::ServeError;

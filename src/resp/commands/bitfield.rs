@@ -2,11 +2,11 @@
 
 use bytes::{Bytes, BytesMut};
 
-use crate::common::limits;
 use crate::model::collection::Value;
 use crate::resp::args::{integer, is};
 use crate::resp::commands::bits::BAD_OFFSET;
 use crate::resp::commands::strings::string;
+use crate::resp::limits;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::update::{KeyState, Parsed, UpdateContext, Write, update};
 

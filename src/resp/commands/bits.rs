@@ -4,10 +4,10 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::common::limits;
 use crate::model::collection::Value;
 use crate::resp::args::{index_range, integer, is};
 use crate::resp::commands::strings::{byte_range, string};
+use crate::resp::limits;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::update::{KeyState, Parsed, UpdateContext, Write, update};
 

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use rand::RngExt;
 
-use crate::common::limits;
 use crate::model::collection::EncodedValue;
 use crate::model::types::Namespace;
 use crate::net::Permission;
@@ -17,7 +16,7 @@ use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::{CommandScope, KeyWrite};
 use crate::resp::update::{KeyState, Parsed, UpdateContext, Write, update};
-use crate::resp::{databases, topology};
+use crate::resp::{databases, limits, topology};
 
 /// The maximum number of keys that one command deletes concurrently.
 const CONCURRENT_DELETES: usize = 32;

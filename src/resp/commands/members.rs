@@ -5,9 +5,9 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::index;
 
-use crate::common::limits;
 use crate::model::collection::{Edit, EncodedValue, Entry, Member, Position, ValueKind};
 use crate::resp::args::{integer, is};
+use crate::resp::limits;
 use crate::resp::reply::{CommandError, Reply};
 use crate::resp::update::{Parsed, Write, update};
 

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use tokio::time::sleep;
 
 use crate::common::env::Backoff;
-use crate::common::limits;
 use crate::net::Permission;
 use crate::resp::args::is;
 use crate::resp::commands::dump;
+use crate::resp::limits;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;

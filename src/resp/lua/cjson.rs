@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use mlua::{Error, Lua, Table, Value};
 
-use crate::common::limits;
+use crate::resp::limits;
 use crate::resp::lua::budget::{Budget, Buffer};
 use crate::resp::lua::library::{Call, Library, array_extent, as_number, type_name};
 use crate::resp::reply::format_significant;

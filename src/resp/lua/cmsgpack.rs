@@ -2,7 +2,7 @@
 
 use mlua::{Error, IntoLua, LuaString, MultiValue, Table, Value};
 
-use crate::common::limits;
+use crate::resp::limits;
 use crate::resp::lua::budget::{Budget, Buffer};
 use crate::resp::lua::library::{Call, Library, array_extent, to_single};
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use mlua::{IntoLua, Lua, Table, Value};
 
-use crate::common::limits;
+use crate::resp::limits;
 use crate::resp::lua::budget::{Abort, Budget};
 use crate::resp::lua::library::{Call, as_number, truncate};
 use crate::resp::reply::{CommandError, Reply, format_score};

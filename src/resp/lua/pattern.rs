@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use mlua::Error;
 
-use crate::common::limits;
+use crate::resp::limits;
 use crate::resp::lua::budget::Budget;
 
 /// The maximum number of captures, as in Lua.

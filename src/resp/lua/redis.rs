@@ -7,7 +7,7 @@ use bytes::Bytes;
 use mlua::Value;
 use ring::digest;
 
-use crate::common::limits;
+use crate::resp::limits;
 use crate::resp::lua::budget::Abort;
 use crate::resp::lua::convert::{tagged, to_lua};
 use crate::resp::lua::errors::Raised;

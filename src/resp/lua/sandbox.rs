@@ -10,7 +10,7 @@ use bytes::Bytes;
 use mlua::chunk::ChunkMode;
 use mlua::{Error, Function, HookTriggers, Lua, LuaOptions, LuaString, RegistryKey, StdLib, Table, Value, VmState};
 
-use crate::common::limits;
+use crate::resp::limits;
 use crate::resp::lua::budget::{Abort, Budget, CHECK_INTERVAL, ScriptLimits};
 use crate::resp::lua::convert::{ReplyBuilder, tagged};
 use crate::resp::lua::errors::{CHUNK_NAME, Raised, SANDBOX_POSITION};

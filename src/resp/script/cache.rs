@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::common::limits;
+use crate::resp::limits;
 use crate::resp::lua::sha1;
 use crate::wire::script::ScriptId;
 

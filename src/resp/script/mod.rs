@@ -15,10 +15,10 @@ use bytes::Bytes;
 pub(super) use cache::Origin;
 
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::common::log_limiter::LogLimiter;
 use crate::node::RedisLimitations;
 use crate::resp::args::{integer, is};
+use crate::resp::limits;
 use crate::resp::lua::{Abort, ScriptLimits};
 use crate::resp::reply::CommandError;
 use crate::resp::script::cache::Cache;

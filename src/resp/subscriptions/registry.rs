@@ -7,9 +7,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::common::limits;
 use crate::node::{RedisMeters, Subscribers};
 use crate::resp::args::{glob_matches, literal_prefix};
+use crate::resp::limits;
 use crate::resp::reply::{CommandError, Reply};
 use crate::resp::subscriptions::mailbox::{Frame, Mailbox, QueuedBytes};
 use crate::wire::blob::Blob;

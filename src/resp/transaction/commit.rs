@@ -10,7 +10,6 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::common::limits;
 use crate::net::Permission;
 use crate::resp::envelope::CommandOutput;
 use crate::resp::eval::OnOtherKey;
@@ -21,7 +20,7 @@ use crate::resp::table::Run;
 use crate::resp::transaction::aborted;
 use crate::resp::transaction::plan::{Combine, Plan, Step, Unit};
 use crate::resp::transaction::watch::Watched;
-use crate::resp::{dispatch, envelope, eval, pubsub};
+use crate::resp::{dispatch, envelope, eval, limits, pubsub};
 
 /// The number of keys of one transaction that are committed concurrently.
 const CONCURRENT_UNITS: usize = 32;

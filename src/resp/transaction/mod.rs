@@ -15,7 +15,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use crate::common::limits;
 use crate::node::Receipt;
 use crate::resp::args::is;
 use crate::resp::budget::MemoryBudget;
@@ -28,7 +27,7 @@ use crate::resp::table::{Command, Control, Run};
 use crate::resp::transaction::plan::Plan;
 use crate::resp::transaction::single_key::SingleKey;
 use crate::resp::transaction::watch::WatchState;
-use crate::resp::unsupported;
+use crate::resp::{limits, unsupported};
 
 const PREVIOUS_ERRORS: CommandError =
     CommandError::from_static("EXECABORT Transaction discarded because of previous errors.");

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::common::limits;
 use crate::model::types::Namespace;
 use crate::node::Receipt;
 use crate::resp::args::is;
@@ -16,7 +15,7 @@ use crate::resp::state::ConnectionState;
 use crate::resp::table::{Command, Control, KeyAccess, Run};
 use crate::resp::transaction::single_key::SingleKey;
 use crate::resp::transaction::watch::Watched;
-use crate::resp::{envelope, limitation, rate_limit};
+use crate::resp::{envelope, limitation, limits, rate_limit};
 
 pub(super) const NOT_ALLOWED: CommandError = CommandError::from_static("ERR Command not allowed inside a transaction");
 

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::common::coverage::{self, Branch};
-use crate::common::limits;
 use crate::model::types::Bucket;
 use crate::storage::embedded::disk::{DiskFile, is_reachable};
 use crate::storage::embedded::format;
@@ -20,6 +19,7 @@ use crate::storage::embedded::format::{
 use crate::storage::embedded::index::Lookup;
 use crate::storage::embedded::log::{Cleaner, CurrentFile, Log, SharedIndex};
 use crate::storage::embedded::table::Key;
+use crate::storage::limits;
 
 /// The size of the first read of a frame. It covers the head and usually all entries.
 const READ_AHEAD: u64 = 4096;

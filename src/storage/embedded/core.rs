@@ -15,7 +15,6 @@ use tokio::sync::Notify;
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{Bucket, Epoch, Partitions};
 use crate::storage::embedded::budget::MemoryLimiter;
@@ -30,7 +29,7 @@ use crate::storage::epoch::{BatchTrailer, SavedPosition, StoragePosition};
 use crate::storage::health::{Fault, HealthMonitor};
 use crate::storage::{
     BeforeSync, Durability, Mutation, ScanPage, ScanRange, StorageKey, StoreError, StoreSize, StoredValue, UNREADABLE,
-    WriteOptions, epoch, position_file,
+    WriteOptions, epoch, limits, position_file,
 };
 
 pub(crate) struct EngineCore {

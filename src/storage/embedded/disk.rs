@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use crate::common::limits;
 use crate::storage::embedded::format::BLOCK;
 use crate::storage::error::EIO;
 use crate::storage::files::{create_directory, remove_file, replace_file};
+use crate::storage::limits;
 use crate::storage::position_file::PositionFile;
 
 /// The log directory, and the position file next to it.

@@ -16,7 +16,6 @@ use rand::rngs::StdRng;
 use tokio::time::Instant;
 
 use crate::common::coverage::{self, Branch};
-use crate::common::limits;
 use crate::model::types::Bucket;
 use crate::storage::embedded::disk::{Disk, DiskFile};
 use crate::storage::embedded::format::{
@@ -24,11 +23,11 @@ use crate::storage::embedded::format::{
 };
 use crate::storage::embedded::index::{Index, IndexCursor, LogFile, Payload, UnsyncedFrame};
 use crate::storage::embedded::read_errors::ReadErrors;
+use crate::storage::embedded::sync_mark::SyncMark;
 use crate::storage::embedded::table::Key;
-use crate::storage::embedded::watermark::Watermark;
 use crate::storage::embedded::{format, loss};
 use crate::storage::epoch::BatchTrailer;
-use crate::storage::{BeforeSync, WriteOptions};
+use crate::storage::{BeforeSync, WriteOptions, limits};
 
 /// The state that readers and the writer share: the index behind a read-write lock, and the failing values.
 pub(crate) struct SharedIndex {
@@ -81,7 +80,7 @@ pub(crate) struct Log {
     /// The highest number that occurs in a file name.
     pub(super) name_counter: u32,
     pub(super) cleaner: Cleaner,
-    pub(super) watermark: Watermark,
+    pub(super) sync_mark: SyncMark,
     /// Whether the [loss marker](super::loss) has yet to be created.
     pub(super) must_mark_loss: bool,
     /// The salt of the next file. It changes only after a file has been started successfully. A failed attempt may have
@@ -229,7 +228,7 @@ impl Log {
 
     fn mark_durable(&mut self) {
         self.durable_frame = self.last_frame;
-        self.watermark.advance(self.durable_frame);
+        self.sync_mark.advance(self.durable_frame);
     }
 
     /// Makes all frames durable.
@@ -290,7 +289,7 @@ impl Log {
         }
 
         self.next_salt = self.rng.random();
-        self.watermark.open(&*self.disk);
+        self.sync_mark.open(&*self.disk);
         self.mark_durable();
 
         let SpareFile { name, file, capacity, is_preallocated } = spare;

@@ -11,7 +11,7 @@
 //! | `format` | the encoding of file heads and frames |
 //! | `index`, `table` | the location and header of each record |
 //! | `log`, `clean`, `maintenance`, `space` | appending, cleaning, spare files and the disk space policy |
-//! | `open`, `recovery`, `walk`, `key_file`, `watermark` | recovery at startup |
+//! | `open`, `recovery`, `walk`, `key_file`, `sync_mark` | recovery at startup |
 //! | `budget` | enforcement of the memory limit |
 //! | `read_errors` | the decision whether an unreadable value is lost |
 //! | `loss` | the markers for lost records |
@@ -33,9 +33,9 @@ pub(crate) mod open;
 mod read_errors;
 pub(crate) mod recovery;
 mod space;
+pub(crate) mod sync_mark;
 mod table;
 mod walk;
-pub(crate) mod watermark;
 
 #[cfg(test)]
 mod process_tests;
@@ -50,7 +50,6 @@ use std::time::Duration;
 use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::common::env::{Env, StopOnDrop};
-use crate::common::limits;
 use crate::model::types::{Bucket, Epoch, Partitions};
 use crate::storage::embedded::core::{Batch, EngineCore, is_full};
 use crate::storage::embedded::disk::Directory;
@@ -60,7 +59,7 @@ use crate::storage::memory_limit::{MemoryPressure, MemoryProbe, MemoryReport};
 use crate::storage::position_file::PositionFile;
 use crate::storage::{
     BeforeSync, Durability, Health, Mutation, OpenError, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity,
-    StoreSize, StoredValue, Warning, WriteOptions,
+    StoreSize, StoredValue, Warning, WriteOptions, limits,
 };
 
 /// The time that closing waits for background tasks to finish.
@@ -177,6 +176,10 @@ impl Embedded {
 
     pub(super) fn get_cached(&self, storage_keys: &[StorageKey]) -> Option<Vec<StoredValue>> {
         self.core.get_cached(storage_keys)
+    }
+
+    pub(super) fn get_cached_or_header(&self, storage_key: &StorageKey, is_header_enough: bool) -> Option<StoredValue> {
+        self.core.get_cached_or_header(std::slice::from_ref(storage_key), |_| is_header_enough).ok()?.pop()?
     }
 
     pub(super) async fn get_many<T>(&self, storage_keys: &[StorageKey]) -> Result<Vec<T>, StoreError>

@@ -157,7 +157,7 @@ impl OpenParams {
 
         // Leave a gap in the frame numbers, so that a stale frame from an earlier session cannot be mistaken for the
         // successor of a frame from this session.
-        let commits = position.commits.max(recovered.watermark).saturating_add(FRAMES_PER_SESSION);
+        let commits = position.commits.max(recovered.sync_mark).saturating_add(FRAMES_PER_SESSION);
         let position = StoragePosition { commits, ..position };
         let synced = self.durability == Durability::EveryBatch;
         (BatchTrailer { position, clean: false, synced }, warning.into_iter().collect())

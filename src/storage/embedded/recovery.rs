@@ -6,7 +6,7 @@
 //!
 //! A file is *sealed* if the head of a later file records the number of its last frame. A frame is *known synced* if
 //! its file is sealed, if a later frame records that it was synced, or if its number is at or below the [sync
-//! watermark](super::watermark). A *loss* renews the storage epoch and creates the [loss marker](super::loss).
+//! sync mark](super::sync mark). A *loss* renews the storage epoch and creates the [loss marker](super::loss).
 //!
 //! | found | condition | decision |
 //! |---|---|---|
@@ -23,7 +23,7 @@
 //! | other bytes | the next frame is not known synced | torn write or unused space: the log ends |
 //! | | known synced, format 3 | resume at the next valid frame, if any; loss |
 //! | | known synced, format 2 | as for format 3, subject to the next table |
-//! | the end of the log | below the watermark | loss |
+//! | the end of the log | below the sync mark | loss |
 //!
 //! In format 2, bytes inside a value can look like a valid frame. A frame that is found by searching past corrupt bytes
 //! therefore needs more evidence:
@@ -52,9 +52,9 @@ use crate::storage::embedded::format::{
 };
 use crate::storage::embedded::index::{Index, LogFile, Payload, UnsyncedFrame};
 use crate::storage::embedded::log::{Cleaner, Log, SharedIndex, SpareFile};
+use crate::storage::embedded::sync_mark::SyncMark;
 use crate::storage::embedded::walk::{Evidence, ExpectedFrames, Reader, walk};
-use crate::storage::embedded::watermark::Watermark;
-use crate::storage::embedded::{format, key_file, watermark};
+use crate::storage::embedded::{format, key_file, sync_mark};
 use crate::storage::epoch::{BatchTrailer, SavedPosition};
 use crate::storage::error::EIO;
 use crate::storage::memory_limit::MemoryProbe;
@@ -72,8 +72,8 @@ pub(crate) struct Recovered {
     pub(crate) trailer: Option<BatchTrailer>,
     /// Whether frames that were once on disk have been lost since the last start.
     pub(crate) has_lost_frames: bool,
-    /// The sync watermark, or 0.
-    pub(crate) watermark: u64,
+    /// The sync mark, or 0.
+    pub(crate) sync_mark: u64,
     /// Whether any block of a log file was unreadable.
     has_unreadable_blocks: bool,
 }
@@ -137,7 +137,7 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
     let Inventory { live, spares, name_counter, gaps, skipped } = read_file_heads(&*disk, &owner)?;
     let newest = live.values().next_back().map(|live| live.head.clone());
     let evidence = Evidence {
-        watermark: watermark::read(&*disk),
+        sync_mark: sync_mark::read(&*disk),
         saved_epoch: saved.as_ref().map(|saved| saved.position.epoch),
         saved_frame: saved.filter(|saved| saved.clean || saved.synced).map_or(0, |saved| saved.position.commits),
         gaps: newest.as_ref().map_or(&[], |newest| &newest.gaps),
@@ -163,7 +163,7 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
     let Replay { trailer, gaps, has_unverified_tail, has_unreadable_blocks, budget, .. } = replay;
     budget.finish().map_err(RecoveryError::OutOfMemory)?;
     let last_frame = trailer.map_or(0, |trailer| trailer.position.commits);
-    let has_lost_tail = has_unverified_tail || last_frame < evidence.watermark;
+    let has_lost_tail = has_unverified_tail || last_frame < evidence.sync_mark;
     if has_lost_tail {
         tracing::warn!(last_frame, "the end of the log is corrupt or missing; acknowledged writes may be lost");
     }
@@ -184,7 +184,7 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
         spares,
         name_counter,
         cleaner: Cleaner::default(),
-        watermark: Watermark::default(),
+        sync_mark: SyncMark::default(),
         must_mark_loss: has_lost_frames,
         next_salt: rng.random(),
         rng,
@@ -194,7 +194,7 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
         shared: SharedIndex::new(index),
         trailer,
         has_lost_frames,
-        watermark: evidence.watermark,
+        sync_mark: evidence.sync_mark,
         has_unreadable_blocks,
     })
 }
@@ -315,7 +315,7 @@ impl Replay<'_> {
         // Find the number of the last frame that is known to have been synced. A sealed file was synced completely
         // before its successor was started. For the newest file, an extra pass is needed. Each frame records how far
         // the log had been synced when that frame was written, and the pass finds the highest of these frame numbers.
-        let mut durable = chain.last.unwrap_or(chain.follows.max(chain.evidence.watermark));
+        let mut durable = chain.last.unwrap_or(chain.follows.max(chain.evidence.sync_mark));
         if chain.last.is_none() {
             walk(&mut reader, chain, |_, _, head| {
                 durable = durable.max(head.durable);

@@ -12,11 +12,11 @@
 //! | other deletes | what the cleaner needs, and a quarter of the headroom; nothing if cleaning cannot help |
 //! | the cleaner | nothing |
 
-use crate::common::limits;
 use crate::storage::embedded::format::{ALIGNMENT, FIRST_FRAME_OFFSET, FRAME_HEAD_LEN};
 use crate::storage::embedded::index::{Index, LogFile};
 use crate::storage::embedded::key_file;
 use crate::storage::embedded::log::{CurrentFile, Log, SpareFile};
+use crate::storage::limits;
 
 /// The maximum size of a frame beyond its entries and values.
 const FRAME_OVERHEAD: u64 = FRAME_HEAD_LEN as u64 + ALIGNMENT;

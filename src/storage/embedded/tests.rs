@@ -8,10 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::storage::contract::{copy_directory, get, identity, put, storage_key};
 use crate::storage::{
-    Durability, Engine, OpenError, StoreConfig, StoreError, StoredValue, UNREADABLE, Warning, contract,
+    Durability, Engine, OpenError, StoreConfig, StoreError, StoredValue, UNREADABLE, Warning, contract, limits,
 };
 
 const INTERVAL: Durability = Durability::Interval(Duration::from_millis(20));

@@ -28,8 +28,8 @@ pub(super) struct ExpectedFrames<'a> {
 /// bytes of a stored value.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Evidence<'a> {
-    /// The sync watermark.
-    pub(super) watermark: u64,
+    /// The sync mark.
+    pub(super) sync_mark: u64,
     /// The epoch in the position file.
     pub(super) saved_epoch: Option<Epoch>,
     /// The number of the last frame that was synced, according to the position file.
@@ -123,7 +123,7 @@ impl ExpectedFrames<'_> {
     /// Checks whether a frame can be the first one after a corrupt range.
     fn may_resume_with(&self, head: &FrameHead, outcome: &WalkOutcome) -> bool {
         // If the missing frame was never synced, a power cut explains the hole, and later frames must be dropped too.
-        let hole_was_synced = self.last.is_some() || head.durable.max(self.evidence.watermark) > outcome.last;
+        let hole_was_synced = self.last.is_some() || head.durable.max(self.evidence.sync_mark) > outcome.last;
         let is_from_this_store = match self.framing {
             Framing::Salted(_) => true,
             Framing::Unsalted => {

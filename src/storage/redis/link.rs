@@ -20,7 +20,6 @@ use redis::{AsyncConnectionConfig, Client, ClientTlsConfig, IntoConnectionInfo, 
 use tokio::time::Instant;
 
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::types::Epoch;
 use crate::storage::epoch::{SavedPosition, StoragePosition};
@@ -32,7 +31,7 @@ use crate::storage::redis::scripts::{Guard, Meta, Reply, Scripts};
 use crate::storage::redis::sentinel::{Comparison, Sentinel};
 use crate::storage::redis::server::ServerInfo;
 use crate::storage::redis::write_cache::WriteCache;
-use crate::storage::{OpenError, RedisConfig, RedisSecrets, RedisTls, StoreError, epoch};
+use crate::storage::{OpenError, RedisConfig, RedisSecrets, RedisTls, StoreError, epoch, limits};
 
 /// Opens connections to the server, with the configured address, credentials and timeouts.
 #[derive(Debug)]

@@ -37,7 +37,6 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
 use crate::common::env::{Env, StopOnDrop};
-use crate::common::limits;
 use crate::model::types::{Bucket, Epoch, Partitions};
 use crate::storage::health::Fault;
 use crate::storage::redis::failure::Failure;
@@ -46,7 +45,7 @@ use crate::storage::redis::scripts::Reply;
 use crate::storage::redis::server::ServerInfo;
 use crate::storage::{
     Health, Mutation, OpenError, RedisConfig, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity, StoreSize,
-    StoredValue, Warning, WriteOptions,
+    StoredValue, Warning, WriteOptions, limits,
 };
 
 /// The maximum time that `close` waits for the monitoring task to finish.

@@ -8,7 +8,6 @@ use rand::RngExt;
 use redis::{ErrorKind, RedisError};
 
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::storage::epoch::{SavedPosition, StoragePosition};
 use crate::storage::health::HealthMonitor;
@@ -19,7 +18,7 @@ use crate::storage::redis::link::{Dialer, Link, ReconnectState};
 use crate::storage::redis::scripts::{Meta, Scripts};
 use crate::storage::redis::sentinel::Sentinel;
 use crate::storage::redis::server::ServerInfo;
-use crate::storage::{OpenError, RedisConfig, StoreIdentity, Warning, epoch};
+use crate::storage::{OpenError, RedisConfig, StoreIdentity, Warning, epoch, limits};
 
 /// The maximum length of the key prefix.
 const PREFIX_MAX: usize = 64;

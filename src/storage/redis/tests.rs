@@ -284,10 +284,10 @@ async fn cached_overwrite_fails_after_data_loss() {
         for confirms in [false, true] {
             let values = cached().expect("the last write is cached");
             assert_eq!(engine.get_for_update(&[storage_key(1, "a")], |_| true).await.unwrap(), (values, true));
-            engine.confirm(epoch).await.unwrap();
+            engine.revalidate(epoch).await.unwrap();
             server.command(loss).await.unwrap();
             let response = match confirms {
-                true => engine.confirm(epoch).await,
+                true => engine.revalidate(epoch).await,
                 false => engine.write(epoch, vec![put(1, "a", "late")]).await,
             };
             assert_eq!(response, Err(StoreError::EpochChanged), "{loss}");

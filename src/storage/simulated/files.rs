@@ -10,7 +10,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use crate::storage::embedded::disk::DiskFile;
-use crate::storage::embedded::{disk, watermark};
+use crate::storage::embedded::{disk, sync_mark};
 use crate::storage::error::EIO;
 use crate::storage::simulated::{Disk, DiskState};
 
@@ -49,7 +49,7 @@ impl Files {
                 if survives {
                     content.persist(sector);
                 }
-                lost += usize::from(!survives && name != watermark::FILE_NAME);
+                lost += usize::from(!survives && name != sync_mark::FILE_NAME);
             }
             content.cached = content.durable.clone();
         }
@@ -74,9 +74,9 @@ impl Files {
         self.0.get_mut(name).into_iter().for_each(Content::sync);
     }
 
-    /// Counts unsynced sectors, except those of the watermark, which holds no data and is never synced.
+    /// Counts unsynced sectors, except those of the sync mark, which holds no data and is never synced.
     pub(super) fn unsynced(&self) -> usize {
-        self.0.iter().filter(|(name, _)| *name != watermark::FILE_NAME).map(|(_, content)| content.dirty.len()).sum()
+        self.0.iter().filter(|(name, _)| *name != sync_mark::FILE_NAME).map(|(_, content)| content.dirty.len()).sum()
     }
 
     /// Modifies bytes in place, durably.

@@ -27,7 +27,7 @@ use crate::model::types::Bucket;
 use crate::storage::embedded::index::Location;
 use crate::storage::embedded::open::OpenParams;
 use crate::storage::embedded::recovery::{RecoveryOptions, recover};
-use crate::storage::embedded::{loss, watermark};
+use crate::storage::embedded::{loss, sync_mark};
 use crate::storage::memory_limit::MemoryProbe;
 use crate::storage::simulated::files::{DiskHandle, Files};
 use crate::storage::{Durability, Embedded, OpenError, ScanRange, StorageKey, StoreIdentity, Warning};
@@ -257,9 +257,9 @@ impl Disk {
         let state = &mut *self.lock();
 
         if located.length > 0 {
-            // Sync the watermark first. If a power cut reverted it, recovery would mistake the corrupt batch for a torn
+            // Sync the sync mark first. If a power cut reverted it, recovery would mistake the corrupt batch for a torn
             // write.
-            state.files.sync(watermark::FILE_NAME);
+            state.files.sync(sync_mark::FILE_NAME);
             let at = state.rng.random_range(0..located.length);
             let bit = 1 << state.rng.random_range(0..8);
             state.files.change(&located.file, located.offset, located.length, |value| match corruption {

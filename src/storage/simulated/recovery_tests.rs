@@ -98,7 +98,7 @@ async fn frames_inside_a_value_are_never_applied() {
     let engine = open(&disk, SYNCED);
     engine.write(engine.epoch(), vec![put(1, "balance", "mine")]).await.unwrap();
     let (_, head) = log_files(&disk).pop().unwrap();
-    let next = disk.lock().files.bytes(watermark::FILE_NAME)[16..].try_into().map(u64::from_le_bytes).unwrap() + 1;
+    let next = disk.lock().files.bytes(sync_mark::FILE_NAME)[16..].try_into().map(u64::from_le_bytes).unwrap() + 1;
 
     let mut value = Vec::new();
     // The last forged frame even has the right salt, as a copy of the node's own file would. Only its offset is wrong.

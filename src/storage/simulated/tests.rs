@@ -5,10 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 use crate::common::env::World;
-use crate::common::limits;
 use crate::model::types::Epoch;
 use crate::storage::contract::{check, check_reopening, contents, delete, eventually, get, identity, put, storage_key};
-use crate::storage::{Engine, Health, Mutation, StoreError, UNREADABLE};
+use crate::storage::{Engine, Health, Mutation, StoreError, UNREADABLE, limits};
 
 const INTERVAL: Durability = Durability::Interval(Duration::from_millis(100));
 const DURABILITIES: [Durability; 3] = [Durability::Off, INTERVAL, Durability::EveryBatch];

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dynamomini::common::limits;
+use dynamomini::limits;
 use dynamomini::membership::seal::{Key, Keyring, Opener, ProcessId, Sealer};
 use dynamomini::membership::swim::{Input, Swim};
 use dynamomini::types::{ClusterName, NodeId};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dynamomini::client::{ClientError, GetOptions, PutOptions, ScanOptions};
-use dynamomini::common::limits;
+use dynamomini::limits;
 use dynamomini::types::Consistency;
 use futures_util::{StreamExt, stream};
 use tokio::time::timeout;

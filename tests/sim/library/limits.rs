@@ -1,7 +1,7 @@
 //! Every limit has a specific error message.
 
 use dynamomini::client::{GetOptions, PutOptions, ScanOptions};
-use dynamomini::common::limits;
+use dynamomini::limits;
 use dynamomini::types::Consistency;
 
 use crate::library::{eventually, namespace, three_nodes, with_cluster};

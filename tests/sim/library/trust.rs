@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{Client, ClientBuilder, ClientError, GetOptions, PutOptions, ScanOptions, SetOptions};
-use dynamomini::common::limits;
+use dynamomini::limits;
 use dynamomini::net::{PemFile, TlsMaterial};
 use dynamomini::types::{ClusterName, NodeName};
 use dynamomini::wire::examine::ExamineRequest;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use dynamomini::common::limits;
+use dynamomini::limits;
 use dynamomini::storage::Durability;
 use dynamomini::types::{ConflictPolicy, Consistency, Namespace, NamespacePolicy};
 use rand::RngExt;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use dynamomini::client::Client;
 use dynamomini::common::coverage::{self, Branch};
-use dynamomini::common::limits;
+use dynamomini::limits;
 use dynamomini::placement::layout::Change;
 use dynamomini::wire::layout::SafetyOverride;
 use futures_util::future::join_all;

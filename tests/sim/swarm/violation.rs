@@ -64,7 +64,7 @@ pub(super) enum Symptom {
 pub(super) const KNOWN_FAILURES: &[(Symptom, &str)] = &[
     (
         Symptom::RequestFailsDuringFailover,
-        "A request waits for the owner that it was sent or forwarded to, even if that owner has failed.",
+        "A request fails if its coordinator fails, and a put without consensus waits for an owner that has failed.",
     ),
     (Symptom::RequestFailsBesideDegradedOwner, "The same, for an owner that gossip still considers alive."),
     (Symptom::RequestFailsDuringOwnershipChange, "Commands in flight are rejected when the layout changes."),

@@ -12,12 +12,11 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::common::env::{Backoff, Env};
 use crate::common::limits;
-use crate::membership::members::peers::encode;
 use crate::model::types::{ClusterName, NodeName};
 use crate::net::{Endpoint, Expect, link};
 use crate::storage::StateFile;
-use crate::wire::blob;
 use crate::wire::rpc::{ClusterInfo, Reply, Request, Traced};
+use crate::wire::{blob, fields};
 
 /// Timeout for connecting to one address. The request that is then sent on the connection has the same timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -165,9 +164,10 @@ async fn request_cluster_info(endpoint: &Endpoint, address: std::net::SocketAddr
     let connecting = timeout_at(deadline, endpoint.connect(address, &Expect::AnyNode, 1)).await;
     let connection = connecting.map_err(|_| "connection timed out".to_owned())?.map_err(|error| error.to_string())?;
 
-    let response = connection.request(REQUEST_TIMEOUT, |frame| encode(&Traced::untraced(Request::View), frame)).await;
+    let response =
+        connection.request(REQUEST_TIMEOUT, |frame| blob::append(&Traced::untraced(Request::View), frame)).await;
     connection.close();
-    match blob::decode(&response.map_err(|error| error.to_string())?) {
+    match fields::decode(&response.map_err(|error| error.to_string())?) {
         Ok(Reply::View(info)) => Ok(info),
         Ok(Reply::Error(error)) => Err(error.to_string()),
         Ok(_) => Err("unexpected response type".to_owned()),

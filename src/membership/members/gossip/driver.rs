@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep_until};
 
 use crate::common::env::{Backoff, PollScheduler};
-use crate::common::limits;
+use crate::membership::limits;
 use crate::membership::members::gossip::command::DriverCommand;
 use crate::membership::members::gossip::members::SavedMembers;
 use crate::membership::members::gossip::snapshot::MembershipSnapshot;

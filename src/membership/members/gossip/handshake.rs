@@ -19,14 +19,15 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 
 use crate::common::env::{Backoff, pause, track};
-use crate::common::limits;
+use crate::membership::limits;
 use crate::membership::members::gossip::command::DriverCommand;
 use crate::membership::members::gossip::{Gossip, Handshake};
-use crate::membership::members::peers::{CallOptions, encode, unexpected};
+use crate::membership::members::peers::{CallOptions, unexpected};
 use crate::membership::seal::{EpochKeyring, ProcessId};
 use crate::model::types::{NodeId, NodeName};
 use crate::net::{Connection, Expect, Identity, link};
 use crate::wire::blob::{self, Blob};
+use crate::wire::fields;
 use crate::wire::gossip::{GossipReply, GossipRequest, Hello, SecretBlob};
 use crate::wire::rpc::{Reply, Request, ServeError, Traced};
 
@@ -387,10 +388,10 @@ async fn handshake_over(connection: &Connection, gossip: &Gossip) -> Result<Node
     let hello = gossip.hello_to(node, true);
     let timing = (hello.wall_ms, Instant::now());
     let request = Request::Gossip(GossipRequest::Hello(Box::new(hello)));
-    let response = connection.request(HANDSHAKE_TIMEOUT, |frame| encode(&Traced::untraced(request), frame)).await;
+    let response = connection.request(HANDSHAKE_TIMEOUT, |frame| blob::append(&Traced::untraced(request), frame)).await;
     let response: Bytes = response.map_err(|error| error.to_string())?;
 
-    match blob::decode(&response) {
+    match fields::decode(&response) {
         Ok(Reply::Gossip(GossipReply::Hello(hello))) => {
             gossip.complete_handshake(node, &name, &hello, sent_digest, (timing.0, timing.1.elapsed())).await;
             Ok(node)

@@ -48,7 +48,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::common::env::Env;
-use crate::common::limits;
+use crate::membership::limits;
 use crate::membership::members::expiring_flag::ExpiringFlag;
 use crate::membership::members::gossip::counters::TrafficCounters;
 use crate::membership::members::gossip::keys::KeyringStore;

@@ -16,11 +16,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::common::limits;
 use crate::membership::members::gossip::{Gossip, LocalState};
-use crate::membership::members::peers::{CallOptions, encode};
+use crate::membership::members::peers::CallOptions;
 use crate::net::{Expect, link};
-use crate::wire::blob;
 use crate::wire::gossip::MemberState;
 use crate::wire::rpc::{Reply, Request, Traced};
+use crate::wire::{blob, fields};
 
 /// Time to wait for the first connections to peers.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
@@ -104,9 +104,9 @@ async fn uptime(gossip: &Gossip, address: &str) -> Result<Duration, String> {
         };
 
         let response =
-            connection.request(REQUEST_TIMEOUT, |frame| encode(&Traced::untraced(Request::Status), frame)).await;
+            connection.request(REQUEST_TIMEOUT, |frame| blob::append(&Traced::untraced(Request::Status), frame)).await;
         connection.close();
-        match blob::decode(&response.map_err(|error| error.to_string())?) {
+        match fields::decode(&response.map_err(|error| error.to_string())?) {
             Ok(Reply::Status(status)) => return Ok(Duration::from_secs(status.uptime_s)),
             Ok(_) => reason = "unexpected response to a status request".to_owned(),
             Err(error) => reason = error.to_string(),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 
-use crate::common::limits;
+use crate::membership::limits;
 use crate::membership::members::gossip::Gossip;
 use crate::membership::members::gossip::command::DriverCommand;
 use crate::membership::seal::{KeyId, KeyringError};

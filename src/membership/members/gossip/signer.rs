@@ -12,9 +12,8 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use rustls::crypto::CryptoProvider;
 
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::common::meter::Counter;
-use crate::membership::swim;
+use crate::membership::{limits, swim};
 use crate::model::types::ClusterName;
 use crate::net::tls::{KeyUsage, TlsError};
 use crate::net::trust::{Monitor, Trust, Verdict};

@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::common::env::{pause, wait_idle};
-use crate::common::limits;
 use crate::doctor::describe_clock_skew;
+use crate::membership::limits;
 use crate::membership::members::gossip::command::DriverCommand;
 use crate::membership::members::gossip::{Gossip, LocalState};
 use crate::membership::members::views::settings_hash;

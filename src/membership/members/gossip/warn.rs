@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::limits;
 use crate::common::meter::quantity;
 use crate::doctor::{describe_clock_skew, renewal_deadline};
+use crate::membership::limits;
 use crate::membership::swim::Record;
 use crate::model::types::NodeId;
 

@@ -4,12 +4,17 @@
 use bytes::Bytes;
 
 use crate::common::env::millis;
-use crate::common::limits;
 use crate::model::types::{Condition, ConflictPolicy, NamespacePolicy};
 use crate::model::version::{Ballot, Context, NewValue, RequestId, Siblings, request_ids};
+use crate::replication::limits;
+use crate::wire::blob::Blob;
 use crate::wire::command::{Effect, Expiry, Inputs, Interpreter, KeyChange, LiveValue, Watch};
-use crate::wire::consensus::{KeyCommand, Operation, Write};
-use crate::wire::rpc::{self, KeyContext, ServeError};
+use crate::wire::consensus::{KeyCommand, Operation, Submission, Write};
+use crate::wire::rpc;
+use crate::wire::rpc::{KeyContext, ServeError};
+
+/// The size of the replies above which the remaining commands of a forwarded batch are left for a later one.
+const REPLIES_BYTES_MAX: usize = 1024 * 1024;
 
 /// The inputs to `evaluate` other than the key's state and the operations.
 #[derive(Clone, Copy)]
@@ -19,17 +24,22 @@ pub(super) struct Environment<'a> {
     pub(super) now_ms: u64,
     /// A new ID for the proposal. It is also the random seed for commands that make random choices.
     pub(super) id: RequestId,
+    /// Checks whether there is time to evaluate (more of) the operation at this index. The first command always runs.
+    pub(super) has_time: &'a dyn Fn(usize) -> bool,
 }
 
 /// The state of an operation before this evaluation. Only a new operation may change the key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub(super) enum History {
     New,
     Applied,
+    /// An earlier attempt of these forwarded commands was applied, with these replies.
+    Replied(Vec<Result<Blob, ServeError>>),
     /// The owners' request history does not reach back to the first attempt of the write.
     Unknown,
-    /// The operation was not applied, and its deadline has passed. Its sender may have written the key again since.
-    Overdue {
+    /// The operation was not applied, and its sender may have stopped waiting for it: its deadline has passed, or a
+    /// later attempt may exist. The sender may have written the key again since.
+    Abandoned {
         /// Whether some owner may have stored an earlier proposal that contains the operation.
         was_proposed: bool,
     },
@@ -42,6 +52,11 @@ pub(super) enum Outcome {
     Read,
     Written(RequestId),
     Replied(Bytes),
+    /// See [`Applied::Replies`](crate::wire::consensus::Applied::Replies).
+    Replies {
+        replies: Vec<Result<Blob, ServeError>>,
+        is_recorded: bool,
+    },
     Failed(ServeError),
 }
 
@@ -61,31 +76,49 @@ pub(super) struct Evaluation {
 /// Applies the operations to `base` in order.
 pub(super) fn evaluate<'a>(
     base: &Siblings,
-    operations: impl Iterator<Item = (&'a Operation, History)>,
+    operations: impl Iterator<Item = (&'a Submission, History)>,
     environment: Environment<'_>,
 ) -> Evaluation {
     let (requests, seen) = (Vec::new(), Context::new());
-    let mut evaluator = Evaluator { base, environment, written: None, requests, seen, is_overwrite: false };
+    let mut evaluator =
+        Evaluator { base, environment, written: None, requests, seen, is_overwrite: false, commands: 0, changes: 0 };
     let mut outcomes = Vec::with_capacity(operations.size_hint().0);
     // Whether the previous operation was an unconditional write whose value no client can have read yet.
     let mut follows_overwrite = false;
 
-    for (operation, history) in operations {
-        let outcome = match (operation, history) {
+    for (submission, history) in operations {
+        let index = outcomes.len();
+        if index > 0 && !(environment.has_time)(index) {
+            break;
+        }
+        // One ID is reserved for the proposal itself.
+        let is_full = evaluator.requests.len() + 1 == limits::PROPOSAL_REQUESTS_MAX;
+        let outcome = match (&submission.operation, history) {
             (Operation::Read, _) => Outcome::Read,
-            (_, History::Overdue { was_proposed }) => {
-                let text = "timed out waiting for consensus on the key".to_owned();
+            (_, History::Abandoned { was_proposed }) => {
+                let text = "timed out waiting for consensus on the key, or was repeated at another owner".to_owned();
                 Outcome::Failed(if was_proposed { ServeError::Uncertain(text) } else { ServeError::Overloaded(text) })
             }
-            (Operation::Command(command), _) => {
+            (Operation::Command(_), History::New) if environment.interpreter.is_none() => {
+                Outcome::Failed(no_interpreter())
+            }
+            (Operation::Command(command), History::New) => {
                 follows_overwrite = false;
-                if command.watch.as_ref().is_some_and(|watch| !evaluator.is_unchanged(watch)) {
-                    Outcome::Failed(ServeError::Condition("the watched key has changed".to_owned()))
-                } else {
-                    evaluator.command(command, outcomes.len())
+                match &submission.forwarded {
+                    None => evaluator.command(command).map_or_else(Outcome::Failed, Outcome::Replied),
+                    Some(_) if is_full => break,
+                    Some(forwarded) => evaluator.forwarded_commands(submission, forwarded.attempt.id, index),
                 }
             }
-            (Operation::Write(write), _) => match evaluator.skip_outcome(write, history) {
+            (Operation::Command(_), History::Replied(replies)) => Outcome::Replies { replies, is_recorded: true },
+            (Operation::Command(_), History::Applied) => Outcome::Failed(ServeError::Uncertain(
+                "the owner that ran the command has failed, and its reply is lost".to_owned(),
+            )),
+            (Operation::Command(_), History::Unknown) => {
+                let text = "the owners have restarted and cannot tell whether the command was applied";
+                Outcome::Failed(ServeError::Uncertain(text.to_owned()))
+            }
+            (Operation::Write(write), history) => match evaluator.skip_outcome(write, &history) {
                 Some(outcome) => {
                     follows_overwrite = false;
                     outcome
@@ -98,7 +131,7 @@ pub(super) fn evaluate<'a>(
                         // write was applied only once, at that later time. Omitting the ID lets any number of
                         // overwrites share a consensus round, although a proposal holds only a few IDs.
                         evaluator.requests.pop();
-                    } else if evaluator.requests.len() + 1 == limits::PROPOSAL_REQUESTS_MAX {
+                    } else if is_full {
                         break;
                     }
                     follows_overwrite = write.condition.is_none() && !write.retry && write.resolves_duplicates;
@@ -111,6 +144,10 @@ pub(super) fn evaluate<'a>(
     evaluator.finish(outcomes)
 }
 
+fn no_interpreter() -> ServeError {
+    ServeError::Unavailable("this node cannot run commands yet".to_owned())
+}
+
 struct Evaluator<'a> {
     base: &'a Siblings,
     environment: Environment<'a>,
@@ -121,6 +158,9 @@ struct Evaluator<'a> {
     seen: Context,
     /// Whether the batch has replaced the value regardless of what it was.
     is_overwrite: bool,
+    /// The number of commands that have run, and the number of those that have changed the key.
+    commands: u64,
+    changes: u64,
 }
 
 struct Written {
@@ -159,11 +199,11 @@ impl Evaluator<'_> {
 
     /// Returns the outcome of a write that must be skipped, because it was or may have been applied already, or because
     /// its condition fails. Returns `None` if the write should be applied.
-    fn skip_outcome(&mut self, write: &Write, history: History) -> Option<Outcome> {
-        if history == History::Applied || self.requests.contains(&write.request) {
+    fn skip_outcome(&mut self, write: &Write, history: &History) -> Option<Outcome> {
+        if *history == History::Applied || self.requests.contains(&write.request) {
             return Some(Outcome::Written(write.request));
         }
-        if history == History::Unknown {
+        if *history == History::Unknown {
             let text = "the owners have restarted and cannot tell whether an earlier attempt of the write was applied";
             return Some(Outcome::Failed(ServeError::Uncertain(text.to_owned())));
         }
@@ -224,24 +264,45 @@ impl Evaluator<'_> {
         Outcome::Written(write.request)
     }
 
-    fn command(&mut self, command: &KeyCommand, index: usize) -> Outcome {
-        let Environment { policy, interpreter, now_ms, id } = self.environment;
-        let Some(interpreter) = interpreter else {
-            return Outcome::Failed(ServeError::Unavailable("this node cannot run commands yet".to_owned()));
-        };
+    /// Runs the commands that another node has forwarded together, or as many of them as time and space allow. If they
+    /// change the key, the proposal lists their ID, so that a later attempt does not run them again.
+    fn forwarded_commands(&mut self, submission: &Submission, id: RequestId, index: usize) -> Outcome {
+        let (changes, mut replies, mut bytes) = (self.changes, Vec::new(), 0);
+        for command in submission.commands() {
+            if !replies.is_empty() && (bytes > REPLIES_BYTES_MAX || !(self.environment.has_time)(index)) {
+                break;
+            }
+            let reply = self.command(command);
+            bytes += reply.as_ref().map_or(0, Bytes::len);
+            replies.push(reply.map(Blob));
+        }
+        let is_recorded = self.changes > changes;
+        self.requests.extend(is_recorded.then_some(id));
+        Outcome::Replies { replies, is_recorded }
+    }
 
-        let seed = id.client ^ id.sequence.rotate_left(32) ^ index as u64;
+    /// Runs a command and returns its reply.
+    fn command(&mut self, command: &KeyCommand) -> Result<Bytes, ServeError> {
+        if command.watch.as_ref().is_some_and(|watch| !self.is_unchanged(watch)) {
+            return Err(ServeError::Condition("the watched key has changed".to_owned()));
+        }
+        let Environment { policy, interpreter, now_ms, id, .. } = self.environment;
+        let interpreter = interpreter.ok_or_else(no_interpreter)?;
+
+        let seed = id.client ^ id.sequence.rotate_left(32) ^ self.commands;
+        self.commands += 1;
         let default_expiry = policy.ttl.map(|ttl| now_ms.saturating_add(millis(ttl)));
         let current = self.current();
         let inputs = Inputs { command: &command.encoded.0, current: current.as_ref(), now_ms, seed, default_expiry };
-        let Effect { change, reply, is_overwrite } = interpreter.interpret(inputs);
+        // The interpreter has no side effects, so a bug in one command need not fail the other requests of the shard.
+        let effect = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| interpreter.interpret(inputs)));
+        let Effect { change, reply, is_overwrite } =
+            effect.map_err(|_| ServeError::Internal("the command has panicked".to_owned()))?;
         let entry = match change {
-            KeyChange::Keep => return Outcome::Replied(reply),
+            KeyChange::Keep => return Ok(reply),
             KeyChange::Delete => None,
             KeyChange::Put { value, expiry } => {
-                if let Err(error) = rpc::check_value(value.len()) {
-                    return Outcome::Failed(error);
-                }
+                rpc::check_value(value.len())?;
                 let expires_at = match expiry {
                     Expiry::NamespaceDefault => default_expiry,
                     Expiry::At(at) => Some(at),
@@ -253,7 +314,8 @@ impl Evaluator<'_> {
         self.written = Some(Written { entry, has_request_id: false });
         // A transaction that follows `WATCH` depends on the value that the client has read.
         self.is_overwrite |= is_overwrite && command.watch.is_none();
-        Outcome::Replied(reply)
+        self.changes += 1;
+        Ok(reply)
     }
 
     fn finish(self, outcomes: Vec<Outcome>) -> Evaluation {
@@ -278,7 +340,8 @@ impl Evaluator<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::blob::Blob;
+    use crate::placement::quorum::SiteMajorities;
+    use crate::wire::consensus::{Attempt, Forwarded};
     use crate::wire::script::ScriptRequest;
 
     const ID: RequestId = RequestId { client: 9, sequence: 0 };
@@ -329,10 +392,60 @@ mod tests {
         Operation::Command(KeyCommand { encoded: Blob::copy(b"+"), watch: None })
     }
 
+    fn submission(operation: Operation) -> Submission {
+        let (namespace, key, sites) = ("default".parse().unwrap(), Blob::copy(b"key"), SiteMajorities::None);
+        Submission { namespace, key, operation, replicas: 0, sites, sloppy: false, age_ms: 0, forwarded: None }
+    }
+
+    /// Returns `count` commands that were forwarded together.
+    fn forwarded(sequence: u64, count: usize) -> Submission {
+        let more = vec![KeyCommand { encoded: Blob::copy(b"+"), watch: None }; count - 1];
+        let forwarded = Forwarded { attempt: Attempt { id: id(sequence), number: 0 }, age_ms: 0, more };
+        Submission { forwarded: Some(Box::new(forwarded)), ..submission(command()) }
+    }
+
+    fn run_all(base: &Siblings, submissions: &[Submission], history: &History, has_time: bool) -> Evaluation {
+        let (policy, has_time) = (&NamespacePolicy::default(), &|_| has_time);
+        let environment = Environment { policy, interpreter: Some(&Append), now_ms: 1, id: ID, has_time };
+        evaluate(base, submissions.iter().map(|submission| (submission, history.clone())), environment)
+    }
+
     fn run(base: &Siblings, operations: &[Operation], history: History) -> Evaluation {
-        let policy = &NamespacePolicy::default();
-        let environment = Environment { policy, interpreter: Some(&Append), now_ms: 1, id: ID };
-        evaluate(base, operations.iter().map(|operation| (operation, history)), environment)
+        run_all(base, &operations.iter().cloned().map(submission).collect::<Vec<_>>(), &history, true)
+    }
+
+    fn replies(texts: &[&str]) -> Vec<Result<Blob, ServeError>> {
+        texts.iter().map(|text| Ok(Blob::copy(text.as_bytes()))).collect()
+    }
+
+    #[test]
+    fn forwarded_commands_share_one_id() {
+        let batches: Vec<Submission> = (1..=10).map(|sequence| forwarded(sequence, 2)).collect();
+        let Evaluation { outcomes, new, .. } = run_all(&Siblings::new(), &batches, &History::New, true);
+        assert_eq!(outcomes[1], Outcome::Replies { replies: replies(&["+++", "++++"]), is_recorded: true });
+
+        // The remaining batches wait for the next proposal, because a proposal lists every batch that it applies.
+        let listed: Vec<RequestId> = (1..=outcomes.len() as u64).map(id).chain([ID]).collect();
+        assert_eq!((listed.len(), new.unwrap().requests), (limits::PROPOSAL_REQUESTS_MAX, listed));
+    }
+
+    #[test]
+    fn forwarded_commands_stop_when_time_is_up() {
+        let evaluation = run_all(&Siblings::new(), &[forwarded(1, 3), forwarded(2, 1)], &History::New, false);
+        assert_eq!(evaluation.outcomes, [Outcome::Replies { replies: replies(&["+"]), is_recorded: true }]);
+    }
+
+    #[test]
+    fn repeated_commands_do_not_run_again() {
+        let repeat = |history| run_all(&Siblings::new(), &[forwarded(1, 1)], &history, true);
+        let known = repeat(History::Replied(replies(&["earlier"])));
+        assert_eq!(known.outcomes, [Outcome::Replies { replies: replies(&["earlier"]), is_recorded: true }]);
+        assert!(known.new.is_none());
+
+        for history in [History::Applied, History::Unknown] {
+            let Evaluation { outcomes, new, .. } = repeat(history);
+            assert!(matches!(outcomes[..], [Outcome::Failed(ServeError::Uncertain(_))]) && new.is_none());
+        }
     }
 
     fn after(base: &Siblings, ballot: u64, operation: Operation) -> Siblings {
@@ -380,7 +493,7 @@ mod tests {
 
     #[test]
     fn overdue_operation_changes_nothing() {
-        let run = |was_proposed| run(&Siblings::new(), &[set(1), command()], History::Overdue { was_proposed });
+        let run = |was_proposed| run(&Siblings::new(), &[set(1), command()], History::Abandoned { was_proposed });
         let (unsent, proposed) = (run(false), run(true));
         assert!(unsent.new.is_none() && proposed.new.is_none());
         assert!(unsent.outcomes.iter().all(|outcome| matches!(outcome, Outcome::Failed(ServeError::Overloaded(_)))));

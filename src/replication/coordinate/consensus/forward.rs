@@ -1,84 +1,193 @@
-//! Forwards an operation to the first healthy owner of its key, so that one proposer batches the key's operations.
+//! Forwards operations to the first healthy owner of their key, so that one proposer batches the key's operations.
+//!
+//! Every forwarded operation has an ID, and each repetition at another owner is a numbered [`Attempt`] with that ID. A
+//! proposal has space for only a few IDs, so the commands that wait for one key are forwarded together and share one.
 
+use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use crate::common::coverage::{self, Branch};
 use crate::common::env::millis;
-use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
+use crate::common::limits;
+use crate::membership::members::peers::{CallOptions, unexpected};
 use crate::model::types::NodeId;
+use crate::model::version::RequestId;
 use crate::placement::quorum::Quorum;
+use crate::replication::coordinate::call::{PeerCall, Response};
 use crate::replication::coordinate::consensus::owners::{can_vote, is_healthy};
-use crate::replication::coordinate::consensus_queue::{Key, Pending};
-use crate::replication::coordinate::{Coordinator, policy, quorum_error, recreated};
-use crate::replication::quorum::ReplicaFailure;
+use crate::replication::coordinate::forward::{Failover, Forward, Forwarding};
+use crate::replication::coordinate::key_queue::{Key, Pending};
+use crate::replication::coordinate::machine::{Event, StateMachine, Status, Step};
+use crate::replication::coordinate::{policy, recreated};
 use crate::replication::replica::locator::Owners;
 use crate::replication::stats::Stage;
-use crate::wire::consensus::{Applied, Operation, Submission};
-use crate::wire::rpc::{Reply, Request, ServeError, Verb};
+use crate::wire::consensus::{Applied, Attempt, Forwarded, Operation, Submission};
+use crate::wire::fields;
+use crate::wire::rpc::{Reply, Request, ServeError};
 
-pub(super) enum Forwarded {
-    Done(Result<Applied, ServeError>),
-    /// This node must run the operation itself, because no owner ahead of it in the preference list accepted the
-    /// operation.
-    RunHere,
+/// The size above which no further command joins a forwarded batch.
+const BATCH_BYTES_MAX: usize = limits::LANE_FRAME_MAX / 2;
+
+/// Starts forwarding an operation.
+pub(super) fn start(key: Key, pending: Pending, step: &mut Step<'_>) {
+    let span = pending.span.clone();
+    step.start(Forwarder { key, operations: vec![pending], has_queue: false, started: step.now, sent: None }, span);
 }
 
-/// Tries the owners in order. The next owner is tried only if the operation has certainly had no effect so far.
-pub(super) async fn forward(coordinator: &Coordinator, key: &Key, pending: &Pending) -> Forwarded {
-    let view = coordinator.view();
-    // Fail if the namespace was dropped while the operation was waiting. The submission carries only the namespace's
-    // name, so another owner would apply it to a newly created namespace of the same name.
-    if !view.catalog().dropped.is_empty() && coordinator.locator.tree_of(&view, &key.location.storage_key).is_none() {
-        return Forwarded::Done(Err(recreated(&key.namespace)));
-    }
-    let owners = Owners::at(&view, &key.namespace, key.location.position).read;
-    // All owners must agree on the order, so that a contended key ends up at one proposer. Any other node prefers the
-    // owners in its own site, which saves crossing to another site and back.
-    let is_owner = owners.contains(&coordinator.id);
-    let mut order: Vec<NodeId> = owners.to_vec();
-    order.sort_by_key(|node| (!is_healthy(coordinator, *node), !is_owner && view.is_remote(*node)));
-    let is_read = *pending.operation() == Operation::Read;
-    coordinator.meters.forwarded.count(usize::from(!is_read));
+/// The state of forwarding one operation, or several commands.
+struct Forwarder {
+    key: Key,
+    operations: Vec<Pending>,
+    /// Whether the key's other commands wait for these.
+    has_queue: bool,
+    started: Instant,
+    sent: Option<Sent>,
+}
 
-    let mut failures = Vec::new();
-    for node in order {
-        if node == coordinator.id {
-            if can_vote(coordinator, node) {
-                return Forwarded::RunHere;
+struct Sent {
+    forwarding: Forwarding,
+    /// The ID that all attempts share, if this node may repeat the operations.
+    id: Option<RequestId>,
+    layout: u64,
+}
+
+impl StateMachine for Forwarder {
+    fn handle(&mut self, event: Event, step: &mut Step<'_>) -> Status {
+        let mut sent = match self.sent.take().map_or_else(|| self.begin(step), |sent| Ok(Some(sent))) {
+            Ok(Some(sent)) => sent,
+            Ok(None) => return Status::Done,
+            Err(error) => return self.finish(Err(error), step),
+        };
+
+        match sent.forwarding.handle(event, step) {
+            Forward::Wait => {}
+            Forward::SendTo { node, sequence, deadline } => self.send(&sent, node, sequence, deadline, step),
+            Forward::Finish(reply) => {
+                step.shared.meters.record_stage(Stage::PutForward, step.since(self.started));
+                let applied = reply.and_then(|reply| match *reply {
+                    Reply::Applied(applied) => Ok(applied),
+                    other => Err(ServeError::Uncertain(unexpected(other).reason)),
+                });
+                return self.finish(applied, step);
             }
-            continue;
+        }
+        self.sent = Some(sent);
+        Status::Running
+    }
+}
+
+impl Forwarder {
+    /// Chooses the owners to try. Returns `None` if the operation was queued behind an earlier batch instead.
+    fn begin(&mut self, step: &mut Step<'_>) -> Result<Option<Sent>, ServeError> {
+        let (shared, key, view) = (step.shared, &self.key, step.shared.view());
+        // Fail if the namespace was dropped while the operation was waiting. The submission carries only the
+        // namespace's name, so another owner would apply it to a newly created namespace of the same name.
+        if !view.catalog().dropped.is_empty() && shared.locator.tree_of(&view, &key.location.storage_key).is_none() {
+            return Err(recreated(&key.namespace));
+        }
+        let needed = Quorum::any(policy(&view, &key.namespace)?.n / 2 + 1);
+        let owners = Owners::at(&view, &key.namespace, key.location.position);
+
+        let Pending { trace, deadline, .. } = self.operations[0];
+        let knows_attempts =
+            |owner: &NodeId| shared.peer(*owner).protocol().is_none_or(|known| known >= fields::PROTOCOL);
+        let failover = match self.operations[0].operation() {
+            Operation::Read => Failover::Repeat,
+            _ if self.operations[0].attempt().is_some() => Failover::LeaveToSender,
+            _ if owners.read.iter().chain(owners.other).all(knows_attempts) => Failover::Supersede,
+            // An owner runs release 0.2.0.
+            Operation::Write(_) => Failover::LeaveToClient,
+            Operation::Command(_) => Failover::Never,
+        };
+
+        if failover == Failover::Supersede && self.operations[0].is_command() && !self.has_queue {
+            step.queues().to_forward.join(key, &mut self.operations);
+            if self.operations.is_empty() {
+                return Ok(None);
+            }
+            self.has_queue = true;
+        }
+        // The batch has the deadline of its first command, which must be the earliest one. No command loses more than half
+        // of its remaining time.
+        let (mut bytes, latest) = (0, deadline + deadline.saturating_duration_since(step.now));
+        let joins = |pending: &&Pending| {
+            bytes += if let Operation::Command(command) = pending.operation() { command.encoded.len() } else { 0 };
+            failover == Failover::Supersede
+                && bytes <= BATCH_BYTES_MAX
+                && (deadline..=latest).contains(&pending.deadline)
+        };
+        let count = self.operations.iter().take_while(joins).count().max(1);
+        step.queues().to_forward.push_front(key, self.operations.split_off(count));
+        if deadline <= step.now {
+            step.queues().to_forward.push_front(key, self.operations.split_off(1));
+            return Err(ServeError::Overloaded("timed out waiting for earlier operations on the same key".to_owned()));
+        }
+        shared.meters.forwarded.count(if failover == Failover::Repeat { 0 } else { count });
+
+        // All owners must agree on the order, so that a contended key ends up at one proposer. Any other node prefers
+        // the owners in its own site, which saves crossing to another site and back.
+        let is_owner = owners.read.contains(&shared.id);
+        let mut order: SmallVec<[NodeId; 3]> = owners.read.into();
+        order.retain(|node| *node != shared.id || can_vote(shared, *node));
+        order.sort_by_key(|node| (!is_healthy(shared, *node), !is_owner && view.is_remote(*node)));
+        let id = (failover == Failover::Supersede).then(|| shared.next_id());
+        let mut forwarding = Forwarding::new(order, failover, needed, trace, deadline);
+        forwarding.may_run_long = self.operations.iter().any(|pending| shared.has_script(&pending.submission));
+        Ok(Some(Sent { forwarding, id, layout: view.version() }))
+    }
+
+    fn send(&self, sent: &Sent, node: NodeId, sequence: u8, deadline: Instant, step: &mut Step<'_>) {
+        let first = &self.operations[0];
+        let mut submission = Submission { age_ms: millis(first.age(step.now)), ..first.submission.clone() };
+        if let Some(id) = sent.id {
+            let command = |pending: &Pending| match pending.operation() {
+                Operation::Command(command) => Some(command.clone()),
+                Operation::Read | Operation::Write(_) => None,
+            };
+            let attempt = Attempt { id, number: sent.forwarding.attempt() };
+            let more = self.operations[1..].iter().filter_map(command).collect();
+            submission.forwarded = Some(Box::new(Forwarded { attempt, age_ms: 0, more }));
+        } else if let Some(forwarded) = &mut submission.forwarded {
+            forwarded.age_ms = millis(first.attempt_age(step.now));
         }
 
-        let started = Instant::now();
-        // A read or write can be retried on another owner if this owner does not respond, so give this owner only half
-        // of the remaining time. A command cannot be retried safely, so it gets all of the time.
-        let deadline = match pending.operation() {
-            Operation::Command(_) => pending.deadline,
-            Operation::Read | Operation::Write(_) => started + pending.deadline.saturating_duration_since(started) / 2,
-        };
-        let options = CallOptions { trace: pending.trace, deadline, layout: Some(view.version()) };
-        let submission = Submission { age_ms: millis(pending.age()), ..pending.submission.clone() };
-        let reply = coordinator.peers.request(node, Request::Submit(submission), options).await;
-        coordinator.meters.record_stage(Stage::PutForward, started.elapsed());
-
-        let PeerError { reason, maybe_executed } = match reply {
-            Ok(Reply::Applied(applied)) => return Forwarded::Done(Ok(applied)),
-            Ok(Reply::Error(ServeError::Unavailable(reason) | ServeError::Overloaded(reason))) => {
-                PeerError { reason, maybe_executed: false }
-            }
-            Ok(Reply::Error(error)) => return Forwarded::Done(Err(error)),
-            Ok(other) => unexpected(other),
-            Err(error) => error,
-        };
-        coverage::reached(Branch::SubmissionForwardFailed);
-        failures.push(ReplicaFailure { node, reason, maybe_applied: maybe_executed && !is_read });
-        if maybe_executed && !is_read {
-            break;
+        let trace = first.trace;
+        if node != step.shared.id {
+            let call = PeerCall::Forward { sequence, request: Box::new(Request::Submit(submission)) };
+            return step.call(node, call, CallOptions { trace, deadline, layout: Some(sent.layout) });
         }
+        let sender = step.sender();
+        let respond = Box::new(move |applied: Result<Applied, ServeError>| {
+            let reply = Ok(Box::new(applied.map_or_else(Reply::Error, Reply::Applied)));
+            sender.send(Response::Forwarded { sequence, reply });
+        });
+        let span = first.span.clone();
+        let pending = Pending { submission, sent: step.now, deadline, trace, span, is_pinned: true, respond };
+        super::submit(self.key.clone(), pending, step);
     }
 
-    let verb = if is_read { Verb::Read } else { Verb::Write };
-    let may_appear = failures.iter().any(|failure| failure.maybe_applied);
-    let error = |n: u8| quorum_error(coordinator, verb, Quorum::any(n / 2 + 1), [], &failures, may_appear);
-    Forwarded::Done(Err(policy(&view, &key.namespace).map_or_else(|error| error, |policy| error(policy.n))))
+    /// Responds to the operations, and starts the key's next batch.
+    fn finish(&mut self, applied: Result<Applied, ServeError>, step: &mut Step<'_>) -> Status {
+        match applied {
+            Ok(Applied::Replies { replies, .. }) if self.has_queue => {
+                // The proposer may have run only some of the commands. The others are forwarded again, with a new ID.
+                let remaining = self.operations.split_off(replies.len().min(self.operations.len()));
+                step.queues().to_forward.push_front(&self.key, remaining);
+                for (pending, reply) in self.operations.drain(..).zip(replies) {
+                    (pending.respond)(reply.map(Applied::Replied));
+                }
+            }
+            applied => {
+                debug_assert!(applied.is_err() || self.operations.len() == 1, "each command has its own reply");
+                self.operations.drain(..).for_each(|pending| (pending.respond)(applied.clone()));
+            }
+        }
+
+        if self.has_queue
+            && let Some(operations) = step.queues().to_forward.next_batch(&self.key)
+        {
+            let (key, span) = (self.key.clone(), operations[0].span.clone());
+            step.start(Self { key, operations, has_queue: true, started: step.now, sent: None }, span);
+        }
+        Status::Done
+    }
 }

@@ -2,82 +2,94 @@
 //!
 //! An operation takes this path:
 //!
-//! 1. [`submit`] puts the operation into the queue of its key, or [`forward`]s it to another owner.
-//! 2. One task per key, the [`proposer`], takes the waiting operations as a batch.
+//! 1. [`start`] puts the operation into the queue of its key, or [`forward`]s it to another owner.
+//! 2. The [`proposer`] takes the waiting operations of a key as a [`batch`].
 //! 3. [`evaluate`] applies the batch to the key's state, and a [`round`] asks a majority to accept the result.
-//! 4. The proposer passes each result to the operation's callback (its *responder*).
+//! 4. The [`completion`] passes each result to the operation's callback, and waits for the remaining owners.
 
+mod batch;
+mod completion;
 mod evaluate;
 mod forward;
 mod owners;
+mod promises;
 mod proposer;
-mod remote_votes;
+pub(super) mod read;
 mod round;
-mod votes;
 
-use std::sync::Arc;
-
-pub(super) use owners::{Availability, availability, extra_replicas, majority};
-pub(crate) use proposer::submit;
-use tokio::sync::oneshot;
+pub(super) use owners::{extra_replicas, has_majority, majority};
 
 use crate::model::types::NodeId;
 use crate::placement::quorum::SiteMajorities;
 use crate::replication::base::NodeHandles;
-use crate::replication::coordinate::consensus_queue::{Key, Pending};
-use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, check_not_recreated, keyspace, policy, quorum};
+use crate::replication::coordinate::coordinator::Coordinator;
+use crate::replication::coordinate::key_queue::{Key, Pending};
+use crate::replication::coordinate::machine::Step;
+use crate::replication::coordinate::scope::{OwnedScope, RequestScope, Respond};
+use crate::replication::coordinate::{check_not_recreated, keyspace, policy, quorum};
 use crate::replication::replica::locator::Owners;
-use crate::replication::replica::stopped_midway;
 use crate::wire::command::CommandRequest;
 use crate::wire::consensus::{Applied, KeyCommand, Operation, Submission};
-use crate::wire::rpc::{self, ServeError, Verb};
+use crate::wire::rpc;
+use crate::wire::rpc::{ServeError, Verb};
 
-/// Converts a Redis command into an operation for consensus. Returns `None` if too many owners run a release without
-/// consensus.
-pub(crate) fn command(base: &NodeHandles, request: &CommandRequest) -> Result<Option<Submission>, ServeError> {
-    let CommandRequest { namespace, key, command, watch, w } = request.clone();
+/// Converts a Redis command into an operation for consensus.
+pub(crate) fn command(base: &NodeHandles, request: CommandRequest) -> Result<Submission, ServeError> {
+    let CommandRequest { namespace, key, command, watch, w } = request;
     let view = base.view();
     let policy = policy(&view, &namespace)?;
     let owners = Owners::at(&view, &namespace, base.locator.hash().position(&namespace, &key));
     let majority = majority(&view, &namespace, policy, owners);
-    if availability(base, owners, majority) == Availability::OldOwners {
-        return Ok(None);
-    }
 
     let replicas = extra_replicas(quorum(&view, &namespace, Verb::Write, w)?, majority[0]);
     let sites = SiteMajorities::of_level(w.unwrap_or(policy.w), view.local_site());
     let operation = Operation::Command(KeyCommand { encoded: command, watch });
-    Ok(Some(Submission { namespace, key, operation, replicas, sites, sloppy: false, age_ms: 0 }))
+    Ok(Submission { namespace, key, operation, replicas, sites, sloppy: false, age_ms: 0, forwarded: None })
 }
 
-/// Runs an operation and waits for its result. `sender` is the node that forwarded the operation, if any.
-pub(crate) async fn run(
-    coordinator: &Arc<Coordinator>,
+/// Validates and starts an operation. `sender` is the node that forwarded the operation, if any.
+pub(crate) fn run(
+    coordinator: &Coordinator,
     submission: Submission,
     sender: Option<NodeId>,
-    scope: RequestScope<'_>,
-) -> Result<Applied, ServeError> {
-    rpc::check_key(&submission.key)?;
-    let (location, is_pinned) = {
-        let view = coordinator.view();
-        check_not_recreated(coordinator, &view, &submission.namespace, scope)?;
-        let location = coordinator.locator.locate(keyspace(&view, &submission.namespace)?, &submission.key);
-
-        // An operation is normally forwarded only once. A node that does not own the key forwards to an owner in its
-        // own site, however, and that owner may have to pass a contended key on to the first owner in another site.
-        let owners = Owners::at(&view, &submission.namespace, location.position).read;
-        let is_first_hop = |sender: NodeId| {
-            let has_remote_owner = owners.iter().any(|owner| view.is_remote(*owner));
-            has_remote_owner && owners.contains(&coordinator.id) && !owners.contains(&sender) && !view.is_remote(sender)
-        };
-        (location, sender.is_some_and(|sender| !is_first_hop(sender)))
+    scope: OwnedScope,
+    respond: impl Respond<Applied>,
+) {
+    let key = match locate(coordinator, &submission, scope.borrow()) {
+        Ok(key) => key,
+        Err(error) => return respond(Err(error), &scope),
     };
 
-    let key = Key { namespace: submission.namespace.clone(), location };
+    // An operation is normally forwarded only once. A node that does not own the key forwards to an owner in its own
+    // site, however, and that owner may have to pass a contended key on to the first owner in another site.
+    let is_first_hop = |sender: NodeId| {
+        let view = coordinator.view();
+        let owners = Owners::at(&view, &key.namespace, key.location.position).read;
+        let has_remote_owner = owners.iter().any(|owner| view.is_remote(*owner));
+        has_remote_owner && owners.contains(&coordinator.id) && !owners.contains(&sender) && !view.is_remote(sender)
+    };
+    // A repeated attempt stays here, because the preferred owner may be the one that failed.
+    let is_pinned = submission.is_repeated() || sender.is_some_and(|sender| !is_first_hop(sender));
+    let own_scope = scope.clone();
+    let pending = Pending::new(submission, scope.borrow(), Box::new(move |applied| respond(applied, &own_scope)));
+    start(coordinator, key, Pending { is_pinned, ..pending });
+}
 
-    let (sender, result) = oneshot::channel();
-    let respond = Box::new(move |result| drop(sender.send(result)));
-    submit(coordinator, key, Pending { is_pinned, ..Pending::new(submission, scope, respond) });
-    result.await.map_err(|_| stopped_midway())?
+/// Validates the key of an operation and locates it.
+pub(super) fn locate(base: &NodeHandles, submission: &Submission, scope: RequestScope<'_>) -> Result<Key, ServeError> {
+    rpc::check_key(&submission.key)?;
+    let (view, namespace) = (base.view(), submission.namespace.clone());
+    check_not_recreated(base, &view, &namespace, scope)?;
+    Ok(Key { location: base.locator.locate(keyspace(&view, &namespace)?, &submission.key), namespace })
+}
+
+/// Starts an operation. Its `respond` callback is called when the result is known.
+pub(super) fn start(coordinator: &Coordinator, key: Key, pending: Pending) {
+    coordinator.start(key.location.storage_key.bucket, proposer::Proposer::new(key, pending));
+}
+
+/// Like [`start`], for an operation that runs in the key's shard.
+pub(super) fn submit(key: Key, pending: Pending, step: &mut Step<'_>) {
+    let span = pending.span.clone();
+    step.start(proposer::Proposer::new(key, pending), span);
 }

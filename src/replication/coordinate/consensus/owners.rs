@@ -8,17 +8,6 @@ use crate::replication::coordinate::{has_quorums, joint_quorums};
 use crate::replication::replica::locator::Owners;
 use crate::storage::Health;
 
-/// Whether enough owners of a key are available for consensus, as far as this node knows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::replication::coordinate) enum Availability {
-    /// A majority of the owners can vote.
-    Majority,
-    /// No majority can vote, and some owners run a release without consensus.
-    OldOwners,
-    /// Too many owners are down or catching up.
-    NoMajority,
-}
-
 /// Returns two majorities. The first is for the owners that serve reads. The second applies during an ownership
 /// change, and is for the other set of owners, which also receives writes.
 pub(in crate::replication::coordinate) fn majority(
@@ -36,18 +25,13 @@ pub(in crate::replication::coordinate) fn extra_replicas(needed: Quorum, majorit
     if needed.count() > majority.count() { needed.count() } else { 0 }
 }
 
-pub(in crate::replication::coordinate) fn availability(
+/// Checks whether a majority of the owners can vote, as far as this node knows.
+pub(in crate::replication::coordinate) fn has_majority(
     base: &NodeHandles,
     owners: Owners<'_>,
     majority: [Quorum; 2],
-) -> Availability {
-    if has_quorums(owners, majority, |node| can_vote(base, *node)) {
-        Availability::Majority
-    } else if owners.all().into_iter().any(|node| base.peer(node).predates_consensus()) {
-        Availability::OldOwners
-    } else {
-        Availability::NoMajority
-    }
+) -> bool {
+    has_quorums(owners, majority, |node| can_vote(base, *node))
 }
 
 pub(super) fn can_vote(base: &NodeHandles, node: NodeId) -> bool {
@@ -56,7 +40,7 @@ pub(super) fn can_vote(base: &NodeHandles, node: NodeId) -> bool {
         // requests wait for it to finish.
         return base.replica.is_caught_up() || base.replica.gate().is_startup_check_pending();
     }
-    base.peer(node).can_vote()
+    base.peer(node).accepts_reads()
 }
 
 /// Checks whether a node is a good choice as proposer: it votes, stores writes and responds promptly.
@@ -66,7 +50,7 @@ pub(super) fn is_healthy(base: &NodeHandles, node: NodeId) -> bool {
         return is_writable && can_vote(base, node);
     }
     let peer = base.peer(node);
-    peer.can_vote() && peer.accepts_writes() && peer.is_responsive()
+    peer.accepts_reads() && peer.accepts_writes() && peer.is_responsive()
 }
 
 /// Checks whether the first healthy owner is a node other than this one. When a key is contended, operations are

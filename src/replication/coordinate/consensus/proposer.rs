@@ -1,627 +1,691 @@
-//! The task that runs consensus on the operations of one key, one batch at a time.
+//! Runs consensus on one batch of a key's operations.
 //!
-//! A batch first tries the [fast round](Batch::fast_round), which skips phase 1 of Paxos by assuming that the local
-//! record is current. If that fails, the batch is either forwarded to the key's preferred owner, or this node runs
-//! [full rounds](Batch::full_round) until the batch is decided.
+//! A batch first tries a fast round, which skips phase 1 of Paxos by assuming that the local record is current. If that
+//! fails, the batch is either forwarded to the key's preferred owner, or this node runs full rounds until the batch is
+//! decided.
+//!
+//! | Round | Steps |
+//! |---|---|
+//! | Fast | [`Proposer::fast_round`], [`Proposer::on_local_record`], [`Proposer::finish_fast_round`] |
+//! | Full | [`Proposer::full_round`], [`Proposer::on_promises`], [`Proposer::finish_full_round`] |
+//! | Both | [`Proposer::on_votes`], and then the [completion](super::completion) |
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use rand::RngExt;
-use tokio::time::{Instant, sleep, timeout_at};
-use tracing::Instrument;
+use tokio::time::Instant;
 
-use crate::common::coverage::{self, Branch};
+use crate::common::coverage;
+use crate::common::coverage::Branch;
 use crate::common::env::millis;
-use crate::common::limits;
+use crate::model::record;
 use crate::model::types::NamespacePolicy;
-use crate::model::version::{Ballot, NewValue, RequestId, Siblings};
-use crate::replication::coordinate::Coordinator;
-use crate::replication::coordinate::consensus::evaluate::{Environment, Evaluation, History, Outcome, evaluate};
-use crate::replication::coordinate::consensus::forward::{Forwarded, forward};
+use crate::model::version::{Ballot, NewValue, Siblings};
+use crate::replication::coordinate::call::{LocalCall, Response};
+use crate::replication::coordinate::consensus::batch::{Base, Batch, Undecided};
+use crate::replication::coordinate::consensus::completion::{Completion, Decision};
+use crate::replication::coordinate::consensus::evaluate::{Environment, Evaluation, Outcome, evaluate};
 use crate::replication::coordinate::consensus::owners::{is_healthy, prefers_another};
-use crate::replication::coordinate::consensus::round::{Failure, Promises, Proposed, Round};
-use crate::replication::coordinate::consensus_queue::{Key, Pending};
+use crate::replication::coordinate::consensus::promises::Promises;
+use crate::replication::coordinate::consensus::round::{Failure, Proposed, Round};
+use crate::replication::coordinate::key_queue::{Key, Pending};
+use crate::replication::coordinate::machine::{Deferred, Event, StateMachine, Status, Step};
+use crate::replication::coordinate::shared::Shared;
+use crate::replication::limits;
+use crate::replication::quorum::Tally;
 use crate::replication::replica::acceptor::Unconfirmed;
 use crate::replication::replica::locator::Owners;
-use crate::wire::blob::Blob;
-use crate::wire::consensus::{Applied, Operation, Unprepared, Write};
-use crate::wire::rpc::ServeError;
+use crate::replication::replica::read_gate::RecoveryPhase;
+use crate::replication::replica::voting::LocalRecord;
+use crate::wire::consensus::Unprepared;
+use crate::wire::rpc::{Fetched, ServeError};
 
 /// The maximum number of times that a fast round is retried after finding another write to the key in progress. Such a
 /// round has sent no proposal.
 const FAST_RETRIES: u32 = 2;
+
 /// The lower and upper limit for the backoff between rounds. Within these limits, the backoff is proportional to the
 /// duration of a round.
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
+
 /// The maximum amount by which phase 1 (prepare) raises the ballot. The actual amount is random, which breaks ties
 /// between proposers. A large step also lets this node overtake another proposer that keeps raising the ballot by one
 /// in fast rounds.
 const BALLOT_STEPS_MAX: u64 = 1024;
 
-/// Submits an operation for consensus. The operation's `respond` callback is called when the result is known.
-pub(crate) fn submit(coordinator: &Arc<Coordinator>, key: Key, pending: Pending) {
-    if !pending.is_pinned {
-        let view = coordinator.view();
-        let owners = Owners::at(&view, &key.namespace, key.location.position).read;
-        let is_contended = coordinator.queues.is_contended(&key) && prefers_another(coordinator, owners);
-        if is_contended || !owners.contains(&coordinator.id) {
-            return spawn_forward(coordinator, key, pending);
-        }
-    }
-
-    if let Some(first) = coordinator.queues.push(&key, pending) {
-        let proposer = Proposer { coordinator: coordinator.clone(), key: Arc::new(key), has_queue: true };
-        coordinator.env.spawn("propose", proposer.run(first));
-    }
-}
-
-fn spawn_forward(coordinator: &Arc<Coordinator>, key: Key, pending: Pending) {
-    let (span, forwarder) = (pending.span.clone(), coordinator.clone());
-    let forward = async move {
-        match forward(&forwarder, &key, &pending).await {
-            Forwarded::Done(result) => (pending.respond)(result),
-            Forwarded::RunHere => submit(&forwarder, key, Pending { is_pinned: true, ..pending }),
-        }
-    };
-    // The future must be boxed because its type is recursive: it calls `submit`, which can call this function again.
-    let forward: BoxFuture<'static, ()> = Box::pin(forward.instrument(span));
-    coordinator.env.spawn("forward", forward);
-}
-
-struct Proposer {
-    coordinator: Arc<Coordinator>,
-    key: Arc<Key>,
-    /// Whether the key's queue still belongs to this task.
+/// The state of one batch.
+pub(super) struct Proposer {
+    batch: Batch,
+    /// Whether the key's other operations wait for this batch.
     has_queue: bool,
+    /// Whether the next round may skip phase 1.
+    is_fast: bool,
+    fast_retries: u32,
+    failures: u32,
+    /// The current round, or `None` during the backoff between rounds.
+    round: Option<Round>,
+    phase: Option<Phase>,
 }
 
-impl Drop for Proposer {
-    fn drop(&mut self) {
-        if self.has_queue {
-            self.coordinator.queues.abandon(&self.key);
+/// The response for which a round waits.
+enum Phase {
+    /// The store's startup check, or a higher ballot ceiling. A new round starts afterwards.
+    AwaitingStore(Deferred<()>),
+    ReadingBase,
+    /// The local record, which saves the owners in other sites from sending theirs.
+    ReadingKnownRecord(Ballot, Deferred<Option<Bytes>>),
+    Preparing(Box<Promises>),
+    /// Whether the only replica's record is corrupt, after phase 1 has failed with the error.
+    CheckingSoleCopy(Ballot, Box<ServeError>, Deferred<bool>),
+    RunningScripts(Box<Base>, Deferred<Evaluation>),
+    /// The other owners' confirmations of a record that the batch does not change.
+    Confirming(Tally, Fetched, Decision),
+    Accepting(Proposed, Purpose),
+    /// This node's own vote on a record that it has proposed again.
+    Adopting(Proposed),
+    Completing(Completion),
+}
+
+/// The meaning of a proposal for the batch.
+enum Purpose {
+    /// The proposal applies the batch.
+    Change(Undecided),
+    /// The proposal repeats the base, which decides a batch that changes nothing.
+    Decide(Vec<Outcome>),
+    /// The proposal repeats the base to ensure that it is chosen. The batch itself still has to be proposed.
+    Adopt,
+}
+
+/// The result of a step that did not fail.
+#[expect(clippy::large_enum_variant, reason = "the large variant is the common one, and is never stored")]
+enum Progress {
+    Waiting(Phase),
+    /// The batch needs another round right away.
+    NextRound {
+        is_fast: bool,
+    },
+    /// The fast round encountered a write in progress and has sent no proposal.
+    Busy,
+    /// Every operation has a response or was forwarded.
+    Finished,
+}
+
+const NEEDS_FULL_ROUND: Result<Progress, Failure> = Ok(Progress::NextRound { is_fast: false });
+
+impl StateMachine for Proposer {
+    fn handle(&mut self, event: Event, step: &mut Step<'_>) -> Status {
+        if matches!(event, Event::Start) && !self.has_queue && !self.enqueue(step) {
+            return Status::Done;
         }
-    }
-}
 
-/// The result that a majority has chosen for a batch.
-struct Decision {
-    outcomes: Vec<Outcome>,
-    /// The chosen record.
-    record: Option<Bytes>,
-    ballot: Ballot,
-    /// The request that wrote the chosen value.
-    origin: Option<RequestId>,
-    /// The proposal that was sent, or `None` if the record was already chosen and no proposal was needed.
-    proposed: Option<Proposed>,
+        let mut current = self.round.take().zip(self.phase.take()).map(|(round, phase)| {
+            let progress = self.advance(&round, phase, event, step);
+            (round, progress)
+        });
+        while let Some((round, progress)) = current.take().or_else(|| self.start_round(step)) {
+            let backoff = match progress {
+                Ok(Progress::Waiting(phase)) => {
+                    (self.round, self.phase) = (Some(round), Some(phase));
+                    return Status::Running;
+                }
+                Ok(Progress::Finished) => break,
+                Ok(Progress::NextRound { is_fast }) => {
+                    self.is_fast = is_fast;
+                    continue;
+                }
+                Ok(Progress::Busy) if self.fast_retries < FAST_RETRIES => {
+                    self.fast_retries += 1;
+                    BACKOFF_MIN
+                }
+                Ok(Progress::Busy) => self.on_failure(&round, Failure::Conflict, step),
+                Err(failure) => self.on_failure(&round, failure, step),
+            };
+            if !backoff.is_zero() && !self.batch.operations.is_empty() {
+                step.next_phase();
+                step.set_timer(step.now + backoff);
+                return Status::Running;
+            }
+        }
+        self.release_queue(step);
+        Status::Done
+    }
 }
 
 impl Proposer {
-    async fn run(mut self, first: Pending) {
-        let coordinator = self.coordinator.clone();
-        let mut operations = vec![first];
-        loop {
-            let span = operations[0].span.clone();
-            let unreplicated = self.serve(operations).instrument(span.clone()).await;
-            let next = coordinator.queues.take_batch(&self.key);
-            self.has_queue = next.is_some();
-
-            // Replicate to the remaining owners in the background, so that they do not delay the next batch.
-            let replicate = unreplicated.map(|replicate| replicate.instrument(span));
-            match (next, replicate) {
-                (Some(next), replicate) => {
-                    replicate.into_iter().for_each(|replicate| coordinator.env.spawn("replicate", replicate));
-                    operations = next;
-                }
-                (None, Some(replicate)) => return replicate.await,
-                (None, None) => return,
-            }
-        }
+    pub(super) fn new(key: Key, pending: Pending) -> Self {
+        Self::of_batch(Batch::new(key, vec![pending]), false)
     }
 
-    /// Runs consensus on a batch and sends the results to the callers. Returns a future that replicates the chosen
-    /// record to the owners that were not part of the majority, if there are any.
-    async fn serve(&self, operations: Vec<Pending>) -> Option<BoxFuture<'static, ()>> {
-        let mut batch =
-            Batch { coordinator: &self.coordinator, key: &self.key, operations, undecided: Vec::new(), exposed: 0 };
-        let (round, mut decision) = batch.decide().await?;
-        let mut operations = batch.operations;
-        self.coordinator.queues.push_front(&self.key, operations.split_off(decision.outcomes.len()));
-        self.coordinator.meters.consensus_operations.count(operations.len());
+    fn of_batch(batch: Batch, has_queue: bool) -> Self {
+        Self { batch, has_queue, is_fast: true, fast_retries: 0, failures: 0, round: None, phase: None }
+    }
 
-        let Some(mut proposed) = decision.proposed.take() else {
-            decision.respond(operations, Ok(0));
-            return None;
-        };
+    /// Forwards a new operation, or queues it behind the key's running batch. Returns whether it can run now instead.
+    fn enqueue(&mut self, step: &mut Step<'_>) -> bool {
+        let (shared, key) = (step.shared, &self.batch.key);
+        let view = shared.view();
+        let owners = Owners::at(&view, &key.namespace, key.location.position).read;
+        if !owners.contains(&shared.id) || shared.is_contended(&key.location) && prefers_another(shared, owners) {
+            self.batch.forward(step);
+        }
+        if !self.batch.operations.is_empty() {
+            step.queues().to_propose.join(&self.batch.key, &mut self.batch.operations);
+        }
+        self.has_queue = !self.batch.operations.is_empty();
+        self.has_queue
+    }
 
-        // Normally the clients get their responses now, and replication to the remaining owners continues in the
-        // background. If the limit on background work is reached, the clients wait for that replication too, which
-        // applies backpressure.
-        let permit = self.coordinator.background.clone().try_acquire_owned().ok();
-        let mut waiting = Some((decision, operations));
-        if permit.is_some()
-            && !round.needs_more_than_majority()
-            && let Some((decision, operations)) = waiting.take()
+    /// Starts the key's next batch, if there is one.
+    fn release_queue(&mut self, step: &mut Step<'_>) {
+        if std::mem::take(&mut self.has_queue)
+            && let Some(operations) = step.queues().to_propose.next_batch(&self.batch.key)
         {
-            decision.respond(operations, Ok(proposed.tally.acks()));
-        }
-
-        round.await_local_vote(&mut proposed).await;
-        if waiting.is_none() && round.is_replicated(&proposed) {
-            return None;
-        }
-        Some(Box::pin(async move {
-            let acks = round.replicate(proposed).await;
-            if let Some((decision, operations)) = waiting {
-                decision.respond(operations, acks);
-            }
-            drop(permit);
-        }))
-    }
-}
-
-impl Decision {
-    fn unchanged(outcomes: Vec<Outcome>, record: Option<Bytes>, state: &Siblings) -> Self {
-        let origin = state.proposal().map(|proposal| proposal.origin());
-        Self { outcomes, record, ballot: state.ballot(), origin, proposed: None }
-    }
-
-    fn proposed(outcomes: Vec<Outcome>, proposed: Proposed) -> Self {
-        let Proposed { ballot, origin, .. } = proposed;
-        Self { outcomes, record: Some(proposed.record.clone()), ballot, origin, proposed: Some(proposed) }
-    }
-
-    fn respond(self, operations: Vec<Pending>, acks: Result<u8, ServeError>) {
-        for (pending, outcome) in operations.into_iter().zip(self.outcomes) {
-            (pending.respond)(match (outcome, acks.clone()) {
-                (Outcome::Failed(error), _) | (_, Err(error)) => Err(error),
-                (Outcome::Read, Ok(_)) => Ok(Applied::Read(self.record.clone().map(Blob))),
-                (Outcome::Replied(reply), Ok(_)) => Ok(Applied::Replied(Blob(reply))),
-                (Outcome::Written(request), Ok(acks)) => {
-                    Ok(Applied::Written { ballot: self.ballot, is_current: self.origin == Some(request), acks })
-                }
-            });
-        }
-    }
-}
-
-/// The operations that are decided together.
-struct Batch<'a> {
-    coordinator: &'a Arc<Coordinator>,
-    key: &'a Arc<Key>,
-    operations: Vec<Pending>,
-    /// Earlier proposals for this batch that some owner may have stored. Any of them may still be chosen, because
-    /// another proposer can find it and propose it again.
-    undecided: Vec<Attempt>,
-    /// The number of operations, counted from the start of the batch, that some owner may have stored as part of a
-    /// proposal. These operations may have had an effect even if the proposal was not chosen: a read that bypasses
-    /// consensus may have returned the proposed value, or the proposal may have replaced the siblings of a `put`.
-    exposed: usize,
-}
-
-struct Attempt {
-    id: RequestId,
-    ballot: Ballot,
-    sent: Instant,
-    outcomes: Vec<Outcome>,
-}
-
-/// The result of a round that did not fail.
-#[expect(clippy::large_enum_variant, reason = "the large variant is the common one, and is never stored")]
-enum Progress {
-    Decided(Decision),
-    /// The fast round encountered a write in progress and has sent no proposal.
-    Busy,
-    /// The batch needs phase 1.
-    NeedsFullRound,
-    /// The round proposed only the key's existing value, to ensure that this value is chosen. A majority accepted it.
-    /// The batch itself still has to be proposed.
-    Repaired,
-}
-
-impl Batch<'_> {
-    /// Runs rounds until the batch is decided. Returns `None` if all operations have failed or were forwarded instead.
-    async fn decide(&mut self) -> Option<(Round, Decision)> {
-        let mut is_fast = true;
-        let (mut fast_retries, mut failures) = (0, 0);
-        loop {
-            let round = match self.start_round().await {
-                Ok(round) => round?,
-                Err(error) => return self.fail(&error),
-            };
-            let step = match round.check_reachable() {
-                Ok(()) if is_fast => self.fast_round(&round).await,
-                // Boxed, because most batches never need it.
-                Ok(()) => Box::pin(self.full_round(&round)).await,
-                Err(error) => Err(error.into()),
-            };
-
-            match step {
-                Ok(Progress::Decided(decision)) => return Some((round, decision)),
-                Ok(Progress::NeedsFullRound) => is_fast = false,
-                Ok(Progress::Repaired) => is_fast = true,
-                Ok(Progress::Busy) if fast_retries < FAST_RETRIES => {
-                    fast_retries += 1;
-                    sleep(BACKOFF_MIN).await;
-                }
-                Ok(Progress::Busy) | Err(Failure::Conflict) => {
-                    coverage::reached_if(is_fast, Branch::FullRoundAfterConflict);
-                    self.coordinator.meters.consensus_conflicts.increment();
-                    self.coordinator.queues.mark_contended(self.key);
-                    if self.exposed == 0 && prefers_another(self.coordinator, round.owners().read) {
-                        self.forward();
-                    }
-                    if !std::mem::replace(&mut is_fast, false) && !self.back_off(round, &mut failures).await {
-                        coverage::reached(Branch::ContentionTimeout);
-                        let text = "timed out because of contention: other nodes are writing the same key";
-                        return self.fail(&ServeError::Overloaded(text.to_owned()));
-                    }
-                }
-                Err(Failure::Error(error)) => {
-                    // If a proposal may have been stored, keep trying for the sake of any commands in the batch. A
-                    // client can safely retry a write, but not a command: only this proposer can find out whether the
-                    // command was applied.
-                    let is_command = |pending: &Pending| matches!(pending.operation(), Operation::Command(_));
-                    let must_resolve = self.exposed > 0 && self.operations.iter().any(is_command);
-                    if !must_resolve || !error.is_retryable() || !self.back_off(round, &mut failures).await {
-                        return self.fail(&error);
-                    }
-                    is_fast = false;
-                }
-            }
+            let span = operations[0].span.clone();
+            step.start(Self::of_batch(Batch::new(self.batch.key.clone(), operations), true), span);
         }
     }
 
     /// Starts the next round. Returns `None` if no operation is left for this node.
-    async fn start_round(&mut self) -> Result<Option<Round>, ServeError> {
-        let coordinator = self.coordinator;
-        if self.exposed == 0 {
-            let now = Instant::now();
-            for pending in self.operations.extract_if(.., |pending| pending.deadline <= now) {
+    fn start_round(&mut self, step: &mut Step<'_>) -> Option<(Round, Result<Progress, Failure>)> {
+        step.next_phase();
+        if self.batch.in_doubt == 0 {
+            for pending in self.batch.operations.extract_if(.., |pending| pending.deadline <= step.now) {
                 let text = "timed out waiting for earlier operations on the same key";
                 (pending.respond)(Err(ServeError::Overloaded(text.to_owned())));
             }
         }
-        if self.operations.is_empty() {
-            return Ok(None);
+        if self.batch.operations.is_empty() {
+            return None;
         }
 
-        let round = Round::start(coordinator, self.key, &self.operations)?;
-        if round.deadline() <= Instant::now() {
+        let started = Round::start(&self.batch.key, &self.batch.operations, step).and_then(|round| {
+            let progress = match self.check_proposer(&round, step)? {
+                Some(progress) => Ok(progress),
+                None => round.check_reachable(step).map_err(Failure::Error).and_then(|()| match self.is_fast {
+                    true => self.fast_round(&round, step),
+                    false => Ok(self.full_round(&round, step)),
+                }),
+            };
+            Ok((round, progress))
+        });
+        started.inspect_err(|error| self.batch.fail(error)).ok()
+    }
+
+    /// Checks that this node can propose in a round. Returns `None` if it can do so now.
+    fn check_proposer(&mut self, round: &Round, step: &mut Step<'_>) -> Result<Option<Progress>, ServeError> {
+        let (shared, owners, deadline) = (step.shared, round.owners().read, round.deadline());
+        if deadline <= step.now {
             return Err(ServeError::Overloaded("timed out waiting for consensus on the key".to_owned()));
         }
-        let owners = round.owners().read;
-        let is_owner = owners.contains(&coordinator.id);
-        let readable = coordinator.replica.wait_until_readable(round.deadline()).await;
-        if self.exposed == 0 && !(is_owner && is_healthy(coordinator, coordinator.id)) {
-            if prefers_another(coordinator, owners) {
-                self.forward();
-            }
-            if self.operations.is_empty() {
-                return Ok(None);
-            }
+        let readable = shared.replica.check_readable();
+        if readable.is_err() && shared.replica.gate().phase() == RecoveryPhase::Checking {
+            let checked = step.defer(async move |shared| match shared.replica.wait_until_readable(deadline).await {
+                Err(error) if Instant::now() >= deadline => Err(error),
+                _ => Ok(()),
+            });
+            return Ok(Some(Progress::Waiting(Phase::AwaitingStore(checked))));
         }
 
+        let is_owner = owners.contains(&shared.id);
+        if self.batch.in_doubt == 0 && !(is_owner && is_healthy(shared, shared.id)) && prefers_another(shared, owners) {
+            self.batch.forward(step);
+            if self.batch.operations.is_empty() {
+                return Ok(Some(Progress::Finished));
+            }
+        }
         if !is_owner {
             return Err(ServeError::Unavailable("this node does not own the key".to_owned()));
         }
-        readable.map(|_| Some(round))
+        readable.map(|_| None)
     }
 
-    /// Forwards the operations that have not been forwarded before.
-    fn forward(&mut self) {
-        for pending in self.operations.extract_if(.., |pending| !pending.is_pinned) {
-            spawn_forward(self.coordinator, Key::clone(self.key), pending);
-        }
-    }
-
-    /// Pauses for a random time. Returns false if the deadline leaves no time for another round.
-    async fn back_off(&self, round: Round, failures: &mut u32) -> bool {
-        let (deadline, elapsed) = (round.deadline(), round.elapsed());
-        drop(round);
-        *failures += 1;
-        let max_backoff = (elapsed.max(BACKOFF_MIN) * (1 << (*failures).min(10))).min(BACKOFF_MAX);
-        // Near the deadline, spend the remaining time on rounds. Newer batches keep winning while this batch waits.
-        let max_backoff = max_backoff.min(elapsed.max(BACKOFF_MIN).max(deadline.duration_since(Instant::now()) / 4));
-        let backoff = max_backoff.mul_f64(self.coordinator.env.rng("backoff").random_range(0.0..1.0));
-        if Instant::now() + backoff >= deadline {
-            return false;
-        }
-        if !self.operations.is_empty() {
-            sleep(backoff).await;
-        }
-        true
-    }
-
-    /// Fails all operations. An operation that was part of a proposal may still be applied later, so its error says
-    /// that the outcome is unknown. The errors of all remaining operations say that nothing was applied.
-    fn fail<T>(&mut self, error: &ServeError) -> Option<T> {
-        for (index, pending) in self.operations.drain(..).enumerate() {
-            let may_be_applied = index < self.exposed && *pending.operation() != Operation::Read;
-            (pending.respond)(Err(match error.clone() {
-                ServeError::Quorum(mut quorum) => {
-                    quorum.may_appear = may_be_applied;
-                    ServeError::Quorum(quorum)
+    /// Handles a round that has failed. Returns the backoff before the next round, which is needed unless the batch is
+    /// empty afterwards.
+    fn on_failure(&mut self, round: &Round, failure: Failure, step: &mut Step<'_>) -> Duration {
+        let (shared, batch) = (step.shared, &mut self.batch);
+        let was_fast = std::mem::replace(&mut self.is_fast, false);
+        let (error, is_conflict) = match failure {
+            Failure::Conflict => {
+                coverage::reached_if(was_fast, Branch::FullRoundAfterConflict);
+                shared.meters.consensus_conflicts.increment();
+                shared.mark_contended(&batch.key.location);
+                if batch.in_doubt == 0 && prefers_another(shared, round.owners().read) {
+                    batch.forward(step);
                 }
-                ServeError::Overloaded(text) | ServeError::Unavailable(text) | ServeError::Uncertain(text)
-                    if may_be_applied =>
-                {
-                    ServeError::Uncertain(text)
+                if was_fast {
+                    return Duration::ZERO;
                 }
-                error if may_be_applied => ServeError::Uncertain(error.to_string()),
-                ServeError::Uncertain(text) => ServeError::Unavailable(text),
-                error => error,
-            }));
-        }
-        None
-    }
-
-    fn writes(&self) -> impl Iterator<Item = (&Write, &Pending)> {
-        self.operations.iter().filter_map(|pending| match pending.operation() {
-            Operation::Write(write) => Some((write, pending)),
-            Operation::Read | Operation::Command(_) => None,
-        })
-    }
-
-    /// Applies the operations of the batch to `base` in order, as many as fit into one proposal.
-    ///
-    /// An operation is only applied to a base that was read before the operation's deadline. It therefore cannot take
-    /// effect after a write that was sent later than that deadline, however long this node is paused.
-    async fn evaluate(
-        &self,
-        round: &Round,
-        base: &Siblings,
-        history: impl Fn(&Write, &Pending) -> History,
-    ) -> Result<Evaluation, ServeError> {
-        let queues = &self.coordinator.queues;
-        let now = Instant::now();
-        let operations = self.operations.iter().enumerate().map(|(index, pending)| {
-            let history = match pending.operation() {
-                Operation::Write(write) => history(write, pending),
-                Operation::Read | Operation::Command(_) => History::New,
-            };
-            let is_overdue = history == History::New && pending.deadline <= now;
-            let overdue = History::Overdue { was_proposed: index < self.exposed };
-            (pending.operation(), if is_overdue { overdue } else { history })
-        });
-
-        let interpreter = queues.interpreter.get();
-        let is_expensive = |pending: &Pending| match pending.operation() {
-            Operation::Command(command) => {
-                interpreter.is_some_and(|interpreter| interpreter.is_expensive(&command.encoded))
+                let text = "timed out because of contention: other nodes are writing the same key";
+                (ServeError::Overloaded(text.to_owned()), true)
             }
-            Operation::Read | Operation::Write(_) => false,
+            Failure::Error(error) => (error, false),
         };
-        if self.operations.iter().any(is_expensive) {
-            let operations = operations.map(|(operation, history)| (operation.clone(), history)).collect();
-            return self.evaluate_scripts(round, base.clone(), operations).await;
+
+        // If a proposal may have been stored, keep trying for the sake of any commands in the batch. A client can safely
+        // retry a write, but not a command: only this proposer can find out whether the command was applied.
+        let must_resolve =
+            batch.in_doubt > 0 && batch.operations.iter().any(Pending::is_command) && error.is_retryable();
+        if is_conflict || must_resolve {
+            self.failures += 1;
+            let duration = step.since(round.scope.arrived).max(BACKOFF_MIN);
+            let max = (duration * (1 << self.failures.min(10))).min(BACKOFF_MAX);
+            // Near the deadline, spend the remaining time on rounds. Newer batches keep winning while this one waits.
+            let max = max.min(duration.max(round.deadline().saturating_duration_since(step.now) / 4));
+            let backoff = max.mul_f64(shared.env.rng("backoff").random_range(0.0..1.0));
+            if step.now + backoff < round.deadline() {
+                return backoff;
+            }
+            coverage::reached_if(is_conflict, Branch::ContentionTimeout);
         }
-        Ok(evaluate(base, operations, environment(self.coordinator, &round.policy)))
+        batch.fail(&error);
+        Duration::ZERO
     }
 
-    /// Evaluates a batch that contains scripts, outside the network threads.
-    async fn evaluate_scripts(
-        &self,
+    /// Passes an event to the phase that waits for it.
+    fn advance(&mut self, round: &Round, phase: Phase, event: Event, step: &mut Step<'_>) -> Result<Progress, Failure> {
+        let is_timeout = matches!(event, Event::Timeout);
+        match (phase, event) {
+            (Phase::AwaitingStore(mut ready), _) => {
+                Ok(ready.take().map(|()| Progress::NextRound { is_fast: self.is_fast })?)
+            }
+            (Phase::ReadingBase, Event::Response(_, Response::Base(Ok(local)))) => {
+                self.on_local_record(round, local, step)
+            }
+            // If the local record is unreadable, the other owners can still form a majority.
+            (Phase::ReadingBase, _) => NEEDS_FULL_ROUND,
+            (Phase::ReadingKnownRecord(ballot, mut known), _) => {
+                Ok(self.prepare(round, ballot, known.take().ok().flatten(), step))
+            }
+            (Phase::Preparing(mut promises), event) => match promises.handle(round, event, step) {
+                Ok(false) => Ok(Progress::Waiting(Phase::Preparing(promises))),
+                Ok(true) => self.on_promises(round, *promises, step),
+                Err(Failure::Error(error)) => self.check_sole_copy(round, promises.ballot, error, step),
+                Err(Failure::Conflict) => Err(Failure::Conflict),
+            },
+            (Phase::CheckingSoleCopy(ballot, error, mut is_corrupt), _) => match is_corrupt.take() {
+                Ok(true) => self.evaluate(round, Base::Lost(ballot, *error), step),
+                _ => Err(Failure::Error(*error)),
+            },
+            (Phase::RunningScripts(base, mut evaluation), _) => {
+                let evaluation = evaluation.take()?;
+                if round.deadline() <= step.now {
+                    return Err(
+                        ServeError::Overloaded("the deadline passed while a script was running".to_owned()).into()
+                    );
+                }
+                self.on_evaluated(round, *base, evaluation, step)
+            }
+            (Phase::Confirming(mut tally, expected, decision), event) => {
+                match event {
+                    Event::Response(node, Response::Fetched(Ok(found))) if found.fetched == expected => {
+                        tally.agree(node)
+                    }
+                    Event::Response(node, Response::Fetched(Ok(_))) => tally.disagree(node),
+                    Event::Response(node, Response::Fetched(Err(error))) => drop(tally.fail(node, error.reason, false)),
+                    _ => {}
+                }
+                self.on_confirmations(round, (tally, expected, decision), is_timeout, step)
+            }
+            (Phase::Accepting(mut proposed, purpose), event) => {
+                if let Event::Response(node, response) = event {
+                    proposed.count(&round.key, node, response, step);
+                }
+                self.on_votes(round, proposed, purpose, is_timeout, step)
+            }
+            (Phase::Adopting(mut proposed), event) => {
+                if let Event::Response(node, response) = event {
+                    proposed.count(&round.key, node, response, step);
+                }
+                Ok(Self::on_adopted(proposed, is_timeout, step))
+            }
+            (Phase::Completing(completion), event) => Ok(self.complete(round, completion, Some(event), step)),
+        }
+    }
+
+    /// Starts a round that tries to decide the batch in one round trip, by applying it to the local record.
+    fn fast_round(&self, round: &Round, step: &mut Step<'_>) -> Result<Progress, Failure> {
+        let (batch, is_overwrite) = (&self.batch, self.batch.is_overwrite());
+        if is_overwrite && !round.can_skip_prepare() || batch.writes().any(|write| write.retry) || batch.has_repeated()
+        {
+            return NEEDS_FULL_ROUND;
+        }
+        step.call_local(LocalCall::ReadBase { key: round.key.clone(), header_only: is_overwrite });
+        step.set_timer(round.deadline());
+        Ok(Progress::Waiting(Phase::ReadingBase))
+    }
+
+    /// Continues a fast round, if this node can rule out that a request was applied or superseded already.
+    fn on_local_record(&mut self, round: &Round, local: LocalRecord, step: &mut Step<'_>) -> Result<Progress, Failure> {
+        let replica = &step.shared.replica;
+        let is_new = |request| !local.state.applies(request) && replica.was_replaced(&round.key, request) == Ok(false);
+        if !self.batch.writes().all(|write| is_new(write.request))
+            || self.batch.attempts().any(|attempt| replica.acceptor().is_superseded(attempt))
+            || self.batch.age(step.now) > replica.dedup_window()
+        {
+            return NEEDS_FULL_ROUND;
+        }
+        self.evaluate(round, Base::Local(local), step)
+    }
+
+    /// Proposes the result of a batch that was applied to the local record.
+    fn finish_fast_round(
+        &mut self,
         round: &Round,
-        base: Siblings,
-        operations: Vec<(Operation, History)>,
-    ) -> Result<Evaluation, ServeError> {
-        let (coordinator, policy, deadline) = (self.coordinator.clone(), round.policy.clone(), round.deadline());
-        // Evaluation normally stops after `SCRIPT_BATCH_TIME`, and the remaining operations move to a later batch.
-        // Operations that were part of an earlier proposal must be evaluated even after that time, because only this
-        // batch tracks the earlier proposals.
-        let required = self.exposed.max(1);
-        let job = move || {
-            let slice_end = Instant::now() + limits::SCRIPT_BATCH_TIME;
-            let leading = operations.iter().enumerate().take_while(|(index, _)| {
-                *index == 0 || Instant::now() < if *index < required { deadline } else { slice_end }
-            });
-            let leading = leading.map(|(_, (operation, history))| (operation, *history));
-            evaluate(&base, leading, environment(&coordinator, &policy))
-        };
-
-        let evaluation = self.coordinator.queues.run_scripts(deadline, job).await?;
-        if deadline <= Instant::now() {
-            return Err(ServeError::Overloaded("the deadline passed while a script was running".to_owned()));
-        }
-        Ok(evaluation)
-    }
-
-    /// Tries to decide the batch in one round trip. This skips phase 1 and applies the operations to the local record.
-    async fn fast_round(&mut self, round: &Round) -> Result<Progress, Failure> {
-        let (replica, key) = (&self.coordinator.replica, &self.key.location.storage_key);
-        let is_overwrite = matches!(self.operations[0].operation(), Operation::Write(Write { condition: None, .. }));
-        if is_overwrite && !round.can_skip_prepare() || self.writes().any(|(write, _)| write.retry) {
-            return Ok(Progress::NeedsFullRound);
-        }
-        // If the local record is unreadable, the other owners can still form a majority.
-        let Ok(Ok(local)) = timeout_at(round.deadline(), replica.read_base(key, is_overwrite)).await else {
-            return Ok(Progress::NeedsFullRound);
-        };
-
-        let age = self.writes().map(|(_, pending)| pending.age()).max().unwrap_or_default();
-        let is_new = |request| !local.state.applies(request) && replica.was_replaced(key, request) == Ok(false);
-        if !self.writes().all(|(write, _)| is_new(write.request)) || age > replica.dedup_window() {
-            return Ok(Progress::NeedsFullRound);
-        }
-
-        let Evaluation { outcomes, new, id } = self.evaluate(round, &local.state, |_, _| History::New).await?;
-        if is_overwrite && !matches!(outcomes[0], Outcome::Written(_)) {
+        local: LocalRecord,
+        Evaluation { outcomes, new, id }: Evaluation,
+        step: &mut Step<'_>,
+    ) -> Result<Progress, Failure> {
+        if self.batch.is_overwrite() && !matches!(outcomes[0], Outcome::Written(_)) {
             // The overwrite was overdue, so the other operations have run on a base whose values were not read.
-            return Ok(Progress::NeedsFullRound);
+            return NEEDS_FULL_ROUND;
         }
         let Some(new) = new else {
-            return match round.confirm(&local).await {
-                Ok(()) => Ok(Progress::Decided(Decision::unchanged(outcomes, local.bytes, &local.state))),
-                Err(Failure::Conflict) => Ok(Progress::Busy),
-                Err(failure) => Err(failure),
-            };
+            let tally = round.confirm(&local, step);
+            let expected = local.bytes.as_deref().and_then(record::digest).map_or(Fetched::Missing, Fetched::Digest);
+            let decision = Decision::unchanged(outcomes, local.bytes, &local.state);
+            return self.on_confirmations(round, (tally, expected, decision), false, step);
         };
         if !round.can_skip_prepare() {
-            return Ok(Progress::NeedsFullRound);
+            return NEEDS_FULL_ROUND;
         }
 
-        let base = local.state.ballot();
-        let ballot = self.next_ballot(round, base, 1).await?;
-        let state = self.apply(&local.state, ballot, new)?;
-        match replica.acceptor().promise_locally(key, local.ticket, base, ballot) {
+        let (shared, base) = (step.shared, local.state.ballot());
+        let ballot = shared.replica.acceptor().next_ballot(base, 1);
+        if let Some(waiting) = raise_ceiling(round, ballot, step) {
+            return Ok(waiting);
+        }
+        let state = apply(&local.state, ballot, new, step)?;
+        match shared.replica.acceptor().promise_locally(&round.key, local.ticket, base, ballot) {
             Ok(()) => {}
             Err(Unconfirmed::Contended) => return Ok(Progress::Busy),
-            Err(Unconfirmed::NeedsRecovery) => return Ok(Progress::NeedsFullRound),
+            Err(Unconfirmed::NeedsRecovery) => return NEEDS_FULL_ROUND,
         }
 
-        self.coordinator.meters.consensus_fast_rounds.increment();
-        let unprepared = Unprepared { age_ms: millis(age), displaced: local.state.displaced_by(&state) };
-        let decided = self.commit(round, round.propose(state, base, Some(unprepared)), id, outcomes).await;
-        if decided.is_err() && self.undecided.is_empty() {
-            replica.acceptor().withdraw(key, ballot);
-        }
-        decided
+        shared.meters.consensus_fast_rounds.increment();
+        let age_ms = millis(self.batch.age(step.now));
+        let unprepared = Unprepared { age_ms, displaced: local.state.displaced_by(&state) };
+        let proposed = round.propose(state, base, Some(unprepared), self.batch.attempt_info(id, &outcomes), step);
+        self.on_votes(round, proposed, Purpose::Change(Undecided { id, ballot, sent: step.now, outcomes }), false, step)
     }
 
-    /// Runs both phases of Paxos.
-    async fn full_round(&mut self, round: &Round) -> Result<Progress, Failure> {
-        self.coordinator.meters.consensus_full_rounds.increment();
-        let steps = self.coordinator.env.rng("ballot").random_range(1..=BALLOT_STEPS_MAX);
-        let ballot = self.next_ballot(round, Ballot::NONE, steps).await?;
-
-        // Mark retried writes as sent twice. The owners then remember their request IDs until no duplicate can still be
-        // in flight.
-        let flagged = |write: &Write| if write.retry { write.request.sent_twice() } else { write.request };
-        let requests = self.writes().map(|(write, _)| flagged(write));
-        let requests = requests.chain(self.undecided.iter().map(|attempt| attempt.id)).collect();
-        let ages = self.writes().map(|(_, pending)| pending.age());
-        let age = ages.chain(self.undecided.iter().map(|attempt| attempt.sent.elapsed())).max().unwrap_or_default();
-        let promises = match round.prepare(ballot, requests, age).await {
-            Err(Failure::Error(error)) => return self.overwrite_sole_copy(round, ballot, error).await,
-            promises => promises?,
-        };
-
-        let base = &promises.base;
-        let Evaluation { outcomes, new, id } = self.evaluate_after_prepare(round, &promises).await?;
-        match new {
-            Some(new) if promises.is_base_chosen(round) => {
-                let state = self.apply(base, ballot, new)?;
-                self.commit(round, round.propose(state, base.ballot(), None), id, outcomes).await
-            }
-            None if base.is_empty() && self.undecided.is_empty() => {
-                Ok(Progress::Decided(Decision::unchanged(outcomes, None, base)))
-            }
-            // Propose the existing record (the base) again, unchanged. This ensures that the base is chosen, prevents
-            // this batch's undecided attempts from being chosen later, and clears the owners' promises.
-            _ => {
-                coverage::reached_if(!promises.is_base_chosen(round), Branch::UnchosenValueAdopted);
-                let mut proposed = round.propose(base.propose_again(ballot), base.ballot(), None);
-                round.await_majority(&mut proposed).await?;
-                if new.is_none() {
-                    return Ok(Progress::Decided(Decision::proposed(outcomes, proposed)));
-                }
-                self.undecided.clear();
-                round.await_local_vote(&mut proposed).await;
-                Ok(Progress::Repaired)
-            }
+    fn on_confirmations(
+        &mut self,
+        round: &Round,
+        (tally, expected, decision): (Tally, Fetched, Decision),
+        is_timeout: bool,
+        step: &mut Step<'_>,
+    ) -> Result<Progress, Failure> {
+        match round.has_passed(&tally, round.needed, is_timeout, step) {
+            Ok(false) => Ok(Progress::Waiting(Phase::Confirming(tally, expected, decision))),
+            Ok(true) => Ok(self.decide_unchanged(decision, step)),
+            Err(Failure::Conflict) => Ok(Progress::Busy),
+            Err(failure) => Err(failure),
         }
     }
 
-    /// Evaluates the batch on the record that phase 1 returned. If the promises show that an earlier proposal for this
-    /// batch was already applied, returns the outcomes of that proposal instead.
-    async fn evaluate_after_prepare(&self, round: &Round, promises: &Promises) -> Result<Evaluation, ServeError> {
-        if let Some(attempt) = self.undecided.iter().find(|attempt| promises.is_applied(attempt.id)) {
+    /// Starts a round with both phases of Paxos.
+    fn full_round(&self, round: &Round, step: &mut Step<'_>) -> Progress {
+        let shared = step.shared;
+        let steps = shared.env.rng("ballot").random_range(1..=BALLOT_STEPS_MAX);
+        let ballot = shared.replica.acceptor().next_ballot(Ballot::NONE, steps);
+        if let Some(waiting) = raise_ceiling(round, ballot, step) {
+            return waiting;
+        }
+
+        shared.meters.consensus_full_rounds.increment();
+        if !round.voters().any(|node| round.view.is_remote(node)) {
+            return self.prepare(round, ballot, None, step);
+        }
+        let key = round.key.clone();
+        let known = step.defer(async move |shared| {
+            let record = shared.replica.fetch_for_peer(vec![key.clone()]).await?.pop().flatten();
+            Ok(record.filter(|record| shared.replica.verify(&key.key, record).is_ok()))
+        });
+        round.start_grace_period(step);
+        Progress::Waiting(Phase::ReadingKnownRecord(ballot, known))
+    }
+
+    fn prepare(&self, round: &Round, ballot: Ballot, known: Option<Bytes>, step: &mut Step<'_>) -> Progress {
+        let promises = Promises::request(round, ballot, self.batch.inquiry(step.now), known, step);
+        Progress::Waiting(Phase::Preparing(Box::new(promises)))
+    }
+
+    /// Applies the batch to the record that phase 1 returned. If the promises show that an earlier proposal for this
+    /// batch was already applied, continues with the outcomes of that proposal instead.
+    fn on_promises(&mut self, round: &Round, promises: Promises, step: &mut Step<'_>) -> Result<Progress, Failure> {
+        if let Some(applied) = self.batch.undecided.iter().find(|undecided| promises.is_applied(undecided.id)) {
             coverage::reached(Branch::UndecidedProposalApplied);
-            return Ok(Evaluation { outcomes: attempt.outcomes.clone(), new: None, id: attempt.id });
+            let evaluation = Evaluation { outcomes: applied.outcomes.clone(), new: None, id: applied.id };
+            return self.finish_full_round(round, &promises, evaluation, step);
         }
-        let is_ruled_out = |attempt: &Attempt| {
-            promises.base.ballot() < attempt.ballot || promises.history_covers(round, attempt.sent.elapsed())
+
+        let is_ruled_out = |undecided: &Undecided| {
+            promises.base.ballot() < undecided.ballot || promises.history_covers(round, step.since(undecided.sent))
         };
-        if !self.undecided.iter().all(is_ruled_out) {
+        if !self.batch.undecided.iter().all(is_ruled_out) {
             coverage::reached(Branch::UndecidedProposalUnknown);
             let text = "the owners have restarted and cannot tell whether the write was applied";
-            return Err(ServeError::Uncertain(text.to_owned()));
+            return Err(ServeError::Uncertain(text.to_owned()).into());
         }
-
-        let history = |write: &Write, pending: &Pending| match () {
-            () if promises.is_applied(write.request) => {
-                coverage::reached(Branch::DuplicateInHistory);
-                History::Applied
-            }
-            () if promises.history_covers(round, pending.age()) => History::New,
-            () => History::Unknown,
-        };
-        self.evaluate(round, &promises.base, history).await
+        if self.batch.learn_replies(&promises) {
+            return NEEDS_FULL_ROUND;
+        }
+        self.evaluate(round, Base::Promised(promises), step)
     }
 
-    /// Handles a failed prepare for a key whose only replica is corrupt. Such a record cannot be repaired, so an
-    /// overwrite is allowed to replace it. In every other case, returns `error`.
-    async fn overwrite_sole_copy(
+    /// Proposes the result of a batch that was applied to the record from phase 1.
+    fn finish_full_round(
         &mut self,
+        round: &Round,
+        promises: &Promises,
+        Evaluation { outcomes, new, id }: Evaluation,
+        step: &mut Step<'_>,
+    ) -> Result<Progress, Failure> {
+        let (base, ballot) = (&promises.base, promises.ballot);
+        let is_chosen = promises.is_base_chosen(round);
+        let purpose = match new {
+            Some(new) if is_chosen => {
+                let (state, forwarded) = (apply(base, ballot, new, step)?, self.batch.attempt_info(id, &outcomes));
+                let proposed = round.propose(state, base.ballot(), None, forwarded, step);
+                let purpose = Purpose::Change(Undecided { id, ballot, sent: step.now, outcomes });
+                return self.on_votes(round, proposed, purpose, false, step);
+            }
+            None if base.is_empty() && self.batch.undecided.is_empty() && !self.batch.has_repeated() => {
+                return Ok(self.decide_unchanged(Decision::unchanged(outcomes, None, base), step));
+            }
+            Some(_) => Purpose::Adopt,
+            None => Purpose::Decide(outcomes),
+        };
+
+        // Propose the base again, unchanged. This ensures that the base is chosen, prevents the earlier proposals for
+        // these operations from being chosen later, and clears the owners' promises.
+        coverage::reached_if(!is_chosen, Branch::UnchosenValueAdopted);
+        let proposed = round.propose(base.propose_again(ballot), base.ballot(), None, None, step);
+        self.on_votes(round, proposed, purpose, false, step)
+    }
+
+    /// Handles a failed phase 1. A corrupt record that has no other replica cannot be repaired, so an overwrite is
+    /// allowed to replace it. In every other case, the round fails with `error`.
+    fn check_sole_copy(
+        &self,
         round: &Round,
         ballot: Ballot,
         error: ServeError,
+        step: &mut Step<'_>,
     ) -> Result<Progress, Failure> {
-        let (replica, key) = (&self.coordinator.replica, &self.key.location.storage_key);
-        let is_overwrite = matches!(self.operations[0].operation(), Operation::Write(Write { condition: None, .. }));
-        if is_overwrite
-            && round.owners().all().len() == 1
-            && replica.context(key).await.is_ok_and(|context| context.is_none())
-        {
-            let empty = Siblings::new();
-            if let Evaluation { outcomes, new: Some(new), id } =
-                self.evaluate(round, &empty, |_, _| History::New).await?
-                && matches!(outcomes[0], Outcome::Written(_))
-            {
-                let state = self.apply(&empty, ballot, new)?;
-                return self.commit(round, round.propose(state, Ballot::NONE, None), id, outcomes).await;
-            }
+        if !self.batch.is_overwrite() || round.owners().iter().count() > 1 {
+            return Err(error.into());
         }
-        Err(error.into())
+        step.next_phase();
+        let key = round.key.clone();
+        let is_corrupt = step
+            .defer(async move |shared| Ok(shared.replica.context(&key).await.is_ok_and(|context| context.is_none())));
+        Ok(Progress::Waiting(Phase::CheckingSoleCopy(ballot, Box::new(error), is_corrupt)))
     }
 
-    /// Picks a ballot, and raises this node's ballot *ceiling* if necessary. The ceiling is a persisted upper bound on
-    /// the ballots that the node has used, which keeps the node from reusing a ballot after a restart.
-    async fn next_ballot(&self, round: &Round, above: Ballot, steps: u64) -> Result<Ballot, ServeError> {
-        let replica = &self.coordinator.replica;
-        let ballot = replica.acceptor().next_ballot(above, steps);
-        let timed_out = |_| ServeError::Unavailable("the coordinator's storage is slow".to_owned());
-        timeout_at(round.deadline(), replica.raise_ceiling(ballot)).await.map_err(timed_out)??;
-        Ok(ballot)
-    }
-
-    fn apply(&self, base: &Siblings, ballot: Ballot, new: NewValue) -> Result<Siblings, ServeError> {
-        let state = base.propose(ballot, new, self.coordinator.env.wall_ms());
-        if !state.context().is_valid() {
-            return Err(ServeError::Limit("the key's causal context exceeds its limits".to_owned()));
+    /// Applies the operations of the batch to `base` in order, as many as fit into one proposal.
+    fn evaluate(&mut self, round: &Round, base: Base, step: &mut Step<'_>) -> Result<Progress, Failure> {
+        let (shared, batch, now, empty) = (step.shared, &self.batch, step.now, Siblings::new());
+        let state = match &base {
+            Base::Local(local) => &local.state,
+            Base::Promised(promises) => &promises.base,
+            Base::Lost(..) => &empty,
+        };
+        let submissions = batch.operations.iter().map(|pending| &pending.submission);
+        let operations = submissions.zip((0..).map(|index| batch.history(index, round, &base, now)));
+        if !batch.operations.iter().any(|pending| shared.has_script(&pending.submission)) {
+            let evaluation = evaluate(state, operations, environment(shared, &round.policy, &|_| true));
+            return self.on_evaluated(round, base, evaluation, step);
         }
-        Ok(state)
+
+        // Scripts run outside the network threads. Evaluation normally stops after `SCRIPT_BATCH_TIME`, and the
+        // remaining operations move to a later batch. Operations that were part of an earlier proposal must be
+        // evaluated even after that time, because only this batch tracks the earlier proposals.
+        let operations: Vec<_> = operations.map(|(submission, history)| (submission.clone(), history)).collect();
+        let (state, policy, deadline, required) =
+            (state.clone(), round.policy.clone(), round.deadline(), batch.in_doubt);
+        step.next_phase();
+        let evaluation = step.defer(async move |shared| {
+            let worker = shared.clone();
+            let job = move || {
+                let slice_end = Instant::now() + limits::SCRIPT_BATCH_TIME;
+                let has_time = |index| Instant::now() < if index < required { deadline } else { slice_end };
+                let operations = operations.iter().map(|(submission, history)| (submission, history.clone()));
+                evaluate(&state, operations, environment(&worker, &policy, &has_time))
+            };
+            shared.run_scripts(deadline, job).await
+        });
+        Ok(Progress::Waiting(Phase::RunningScripts(Box::new(base), evaluation)))
     }
 
-    /// Waits for the votes on a proposal that changes the key. If no majority accepts the proposal but some owner may
-    /// have stored it, the proposal is added to `undecided`.
-    async fn commit(
+    fn on_evaluated(
         &mut self,
         round: &Round,
-        mut proposed: Proposed,
-        id: RequestId,
-        outcomes: Vec<Outcome>,
+        base: Base,
+        evaluation: Evaluation,
+        step: &mut Step<'_>,
     ) -> Result<Progress, Failure> {
-        let sent = Instant::now();
-        let Err(failure) = round.await_majority(&mut proposed).await else {
-            return Ok(Progress::Decided(Decision::proposed(outcomes, proposed)));
-        };
-        if proposed.tally.may_be_stored() {
-            coverage::reached(Branch::ProposalUndecided);
-            self.exposed = self.exposed.max(outcomes.len());
-            self.undecided.push(Attempt { id, ballot: proposed.ballot, sent, outcomes });
+        match (base, evaluation) {
+            (Base::Local(local), evaluation) => self.finish_fast_round(round, local, evaluation, step),
+            (Base::Promised(promises), evaluation) => self.finish_full_round(round, &promises, evaluation, step),
+            (Base::Lost(ballot, _), Evaluation { outcomes, new: Some(new), id })
+                if matches!(outcomes[0], Outcome::Written(_)) =>
+            {
+                let proposed =
+                    round.propose(apply(&Siblings::new(), ballot, new, step)?, Ballot::NONE, None, None, step);
+                self.on_votes(
+                    round,
+                    proposed,
+                    Purpose::Change(Undecided { id, ballot, sent: step.now, outcomes }),
+                    false,
+                    step,
+                )
+            }
+            (Base::Lost(_, error), _) => Err(error.into()),
         }
-        Err(failure)
+    }
+
+    /// Runs phase 2: waits until a majority has stored the proposal.
+    fn on_votes(
+        &mut self,
+        round: &Round,
+        proposed: Proposed,
+        purpose: Purpose,
+        is_timeout: bool,
+        step: &mut Step<'_>,
+    ) -> Result<Progress, Failure> {
+        match (round.has_passed(&proposed.votes, round.majority, is_timeout, step), purpose) {
+            (Ok(false), purpose) => Ok(Progress::Waiting(Phase::Accepting(proposed, purpose))),
+            (Ok(true), Purpose::Change(Undecided { outcomes, .. }) | Purpose::Decide(outcomes)) => {
+                let operations = self.take_decided(outcomes.len(), step);
+                let decision = Decision::proposed(outcomes, &proposed);
+                step.set_timer(round.deadline());
+                Ok(self.complete(round, Completion::new(round, proposed, decision, operations, step), None, step))
+            }
+            (Ok(true), Purpose::Adopt) => {
+                self.batch.undecided.clear();
+                step.set_timer(round.deadline());
+                Ok(Self::on_adopted(proposed, false, step))
+            }
+            (Err(failure), Purpose::Change(undecided)) if proposed.may_be_stored() => {
+                coverage::reached(Branch::ProposalUndecided);
+                self.batch.in_doubt = self.batch.in_doubt.max(undecided.outcomes.len());
+                self.batch.undecided.push(undecided);
+                Err(failure)
+            }
+            (Err(failure), _) => {
+                // In a fast round, only this node has promised the ballot, and nobody has stored the proposal.
+                if self.is_fast && self.batch.undecided.is_empty() {
+                    step.shared.replica.acceptor().withdraw(&round.key, proposed.ballot);
+                }
+                Err(failure)
+            }
+        }
+    }
+
+    fn on_adopted(proposed: Proposed, is_timeout: bool, step: &Step<'_>) -> Progress {
+        match proposed.awaits_own_vote(step) && !is_timeout {
+            true => Progress::Waiting(Phase::Adopting(proposed)),
+            false => Progress::NextRound { is_fast: true },
+        }
+    }
+
+    /// Takes the first `count` operations, and returns those that did not fit into the proposal to the key's queue.
+    fn take_decided(&mut self, count: usize, step: &mut Step<'_>) -> Vec<Pending> {
+        step.queues().to_propose.push_front(&self.batch.key, self.batch.operations.split_off(count));
+        step.shared.meters.consensus_operations.count(count);
+        std::mem::take(&mut self.batch.operations)
+    }
+
+    fn decide_unchanged(&mut self, decision: Decision, step: &mut Step<'_>) -> Progress {
+        let operations = self.take_decided(decision.outcomes.len(), step);
+        decision.respond(operations, &Ok(0));
+        Progress::Finished
+    }
+
+    /// Waits for the owners outside the majority. The key's next batch waits only for this node's own vote.
+    fn complete(
+        &mut self,
+        round: &Round,
+        mut completion: Completion,
+        event: Option<Event>,
+        step: &mut Step<'_>,
+    ) -> Progress {
+        let status = completion.handle(round, event, step);
+        if !completion.blocks_key(step) {
+            self.release_queue(step);
+        }
+        if status == Status::Done { Progress::Finished } else { Progress::Waiting(Phase::Completing(completion)) }
     }
 }
 
+/// Raises this node's ballot *ceiling* if `ballot` exceeds it, and returns the phase that waits for that. The ceiling is
+/// a persisted upper bound on the ballots that the node has used, which keeps the node from reusing a ballot after a
+/// restart.
+fn raise_ceiling(round: &Round, ballot: Ballot, step: &mut Step<'_>) -> Option<Progress> {
+    step.shared.replica.acceptor().ceiling_for(ballot, step.shared.replica.epoch())?;
+    step.next_phase();
+    step.set_timer(round.deadline());
+    let raised = step.defer(async move |shared| shared.replica.raise_ceiling(ballot).await);
+    Some(Progress::Waiting(Phase::AwaitingStore(raised)))
+}
+
+fn apply(base: &Siblings, ballot: Ballot, new: NewValue, step: &Step<'_>) -> Result<Siblings, ServeError> {
+    let state = base.propose(ballot, new, step.shared.env.wall_ms());
+    if !state.context().is_valid() {
+        return Err(ServeError::Limit("the key's causal context exceeds its limits".to_owned()));
+    }
+    Ok(state)
+}
+
 /// Returns the inputs for one evaluation of a batch.
-fn environment<'a>(coordinator: &'a Coordinator, policy: &'a NamespacePolicy) -> Environment<'a> {
-    let queues = &coordinator.queues;
-    let interpreter = queues.interpreter.get().map(|interpreter| &**interpreter);
-    Environment { policy, interpreter, now_ms: coordinator.env.wall_ms(), id: queues.next_id() }
+fn environment<'a>(
+    shared: &'a Shared,
+    policy: &'a NamespacePolicy,
+    has_time: &'a dyn Fn(usize) -> bool,
+) -> Environment<'a> {
+    let interpreter = shared.interpreter.get().map(|interpreter| &**interpreter);
+    Environment { policy, interpreter, now_ms: shared.env.wall_ms(), id: shared.next_id(), has_time }
 }

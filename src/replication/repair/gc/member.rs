@@ -10,10 +10,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::millis;
-use crate::common::limits;
 use crate::model::record;
 use crate::model::types::{Epoch, NodeId};
 use crate::placement::view::ClusterView;
+use crate::replication::limits;
 use crate::replication::repair::gc::{ExpiringRecord, HeaderScan, JOB, grace_period, owned_trees};
 use crate::replication::repair::sync::{self, Purpose};
 use crate::replication::repair::{Repairer, recovery};
@@ -73,12 +73,12 @@ pub(crate) async fn serve(repairer: &Arc<Repairer>, request: GcRequest) -> Resul
         // The coordinator does not learn why a tree was not synchronized, so this node records the failed exchanges.
         GcStep::Sync(trees) => GcReply::Synced(repairer.env.as_job(JOB, member.sync(trees)).await?),
         GcStep::Drain => member.drain().await.map(|()| GcReply::Done)?,
-        GcStep::Confirm(trees) => member.confirm(&trees).await?,
+        GcStep::Propose(trees) => member.propose(&trees).await?,
         GcStep::Commit(checkpoints) => {
             recovery::store_checkpoints(repairer, &checkpoints).await.map_err(|error| storage_error(&error))?;
             GcReply::Done
         }
-        GcStep::Purge { tree, watermark } => member.purge(tree, watermark).await.map(|()| GcReply::Done)?,
+        GcStep::Purge { tree, horizon } => member.purge(tree, horizon).await.map(|()| GcReply::Done)?,
     };
 
     // The result is valid only if the session stayed valid throughout the step, so check the session again.
@@ -120,10 +120,10 @@ fn begin(repairer: &Repairer, view: &ClusterView, digest: u64, reap_after: Durat
     state.session = Some(Session { token, view: digest, epoch, wall_ms });
     drop(state);
 
-    let expected_watermark = wall_ms.saturating_sub(millis(reap_after - grace_period(reap_after)));
+    let expected_horizon = wall_ms.saturating_sub(millis(reap_after - grace_period(reap_after)));
     let owned = owned_trees(view, repairer.id).into_iter();
     let due = repairer.replica.trees().garbage(|garbage| {
-        owned.filter(|tree| garbage.is_due(*tree, expected_watermark)).take(limits::GC_TREES_MAX).collect()
+        owned.filter(|tree| garbage.is_due(*tree, expected_horizon)).take(limits::GC_TREES_MAX).collect()
     });
     Ok(GcReply::Begun { token, due })
 }
@@ -239,7 +239,7 @@ impl Member<'_> {
         self.repairer.replica.barrier().await
     }
 
-    async fn confirm(&self, trees: &[TreeId]) -> Result<GcReply, ServeError> {
+    async fn propose(&self, trees: &[TreeId]) -> Result<GcReply, ServeError> {
         self.check_trees(trees, limits::GC_TREES_MAX)?;
         self.drain().await?;
 
@@ -253,25 +253,25 @@ impl Member<'_> {
         replica.flush().await.map_err(|error| storage_error(&error))?;
         let checkpoint = recovery::write_checkpoint(self.repairer).await.map_err(|error| storage_error(&error))?;
 
-        // The watermark has two upper bounds. First, tombstones must have reached their minimum age. Second, the
-        // watermark must lie before the start of this round, even if the round has stalled. The second bound exists
+        // The horizon has two upper bounds. First, tombstones must have reached their minimum age. Second, the
+        // horizon must lie before the start of this round, even if the round has stalled. The second bound exists
         // because the purge records a *frontier*, a timestamp up to which the owners have exchanged all versions. That
         // is known only for versions that are older than this round's sync step.
         let by_age = self.repairer.env.wall_ms().saturating_sub(millis(self.reap_after));
         let by_clock = by_age.min(self.session.wall_ms.saturating_sub(millis(grace_period(self.reap_after))));
-        let watermarks = trees.iter().map(|tree| self.watermark(*tree).min(by_clock)).collect();
-        Ok(GcReply::Confirmed { watermarks, checkpoint })
+        let horizons = trees.iter().map(|tree| self.horizon(*tree).min(by_clock)).collect();
+        Ok(GcReply::Proposed { horizons, checkpoint })
     }
 
-    /// Returns the highest watermark that this node can agree to for a tree. The result protects the records that this
+    /// Returns the highest horizon that this node can agree to for a tree. The result protects the records that this
     /// node has written since the round began.
-    fn watermark(&self, tree: TreeId) -> u64 {
+    fn horizon(&self, tree: TreeId) -> u64 {
         let is_owner = self.owners(tree).contains(&self.repairer.id);
-        self.repairer.replica.trees().garbage(|garbage| garbage.watermark(self.session.token, tree, is_owner))
+        self.repairer.replica.trees().garbage(|garbage| garbage.horizon(self.session.token, tree, is_owner))
     }
 
-    /// Removes the records of a tree that were deleted or expired before the watermark.
-    async fn purge(&self, tree: TreeId, watermark: u64) -> Result<(), ServeError> {
+    /// Removes the records of a tree that were deleted or expired before the horizon.
+    async fn purge(&self, tree: TreeId, horizon: u64) -> Result<(), ServeError> {
         self.check_trees(&[tree], 1)?;
         let repairer = self.repairer;
         if !self.owners(tree).contains(&repairer.id) {
@@ -287,7 +287,7 @@ impl Member<'_> {
         let mut dead = Vec::new();
         loop {
             let count = if Instant::now() < throttled_until { THROTTLED_PURGE_STEP } else { UNTHROTTLED_PURGE_STEP };
-            scan.fill(&mut dead, watermark, count).await.map_err(|error| storage_error(&error))?;
+            scan.fill(&mut dead, horizon, count).await.map_err(|error| storage_error(&error))?;
             if dead.is_empty() {
                 break;
             }
@@ -295,9 +295,9 @@ impl Member<'_> {
                 return Ok(());
             }
 
-            // The round's write tracking registers each write before a scan can see it. Recomputing the watermark after
+            // The round's write tracking registers each write before a scan can see it. Recomputing the horizon after
             // the read therefore excludes every record that was written during the round.
-            let allowed = self.watermark(tree);
+            let allowed = self.horizon(tree);
             let records: Vec<ExpiringRecord> =
                 dead.drain(..count.min(dead.len())).filter(|record| record.lifetime.dead_at < allowed).collect();
 
@@ -309,7 +309,7 @@ impl Member<'_> {
             }
         }
 
-        repairer.replica.trees().garbage(|garbage| garbage.purged(tree, watermark, removed));
+        repairer.replica.trees().garbage(|garbage| garbage.purged(tree, horizon, removed));
         Ok(())
     }
 

@@ -2,8 +2,8 @@
 //!
 //! - `expiry` strips the values from expired records within seconds.
 //! - `survey` counts the tombstones and finds the values that expire soon.
-//! - `round` is the protocol by which all members agree on a watermark (a point in time) for each hash tree. The owners
-//!   then remove the records that were deleted or expired before the watermark. `coordinator` runs the rounds, and
+//! - `round` is the protocol by which all members agree on a horizon (a point in time) for each hash tree. The owners
+//!   then remove the records that were deleted or expired before the horizon. `coordinator` runs the rounds, and
 //!   `member` handles the coordinator's requests.
 //! - `status` reports the tombstones that cannot be collected yet, and why.
 

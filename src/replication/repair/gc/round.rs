@@ -1,4 +1,4 @@
-//! One round of garbage collection, in which all members agree on a watermark for each hash tree. A watermark is a
+//! One round of garbage collection, in which all members agree on a horizon for each hash tree. A horizon is a
 //! point in time: records that were deleted or expired before it are removed.
 //!
 //! A tombstone may be removed once no older state of its key exists on any disk, in any node's memory or in the
@@ -11,10 +11,10 @@
 //! 3. **Drain.** Every member finishes the work that it had in flight, which may have read an older state.
 //! 4. **Wait** for requests that timed out at their senders but may still be delivered. If such a request carries an
 //!    older state, the receiving owner still has the tombstone that supersedes it.
-//! 5. **Confirm.** Every member proposes a watermark. An owner's watermark excludes the records written since step 1.
+//! 5. **Propose.** Every member proposes a horizon. An owner's horizon excludes the records written since step 1.
 //!    A non-owner vetoes the tree if it has stored a record of the tree since step 1.
 //! 6. **Commit.** Every member stores the checkpoints of the others, so that a rolled-back store is detected.
-//! 7. **Purge.** The owners remove the records that were deleted or expired before the lowest proposed watermark.
+//! 7. **Purge.** The owners remove the records that were deleted or expired before the lowest proposed horizon.
 //!
 //! The round is aborted if a member is down, restarts or changes its cluster view. If only some owners purge a tree,
 //! anti-entropy copies the tombstones back to them, which is harmless.
@@ -26,8 +26,8 @@ use std::collections::BTreeSet;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use crate::common::limits;
 use crate::model::types::NodeId;
+use crate::replication::limits;
 use crate::wire::gc::{GcReply, GcRequest, GcStep};
 use crate::wire::sync::TreeId;
 
@@ -76,10 +76,10 @@ pub(super) async fn run(members: &impl Members) -> Result<Completed, String> {
         members.wait().await;
     }
 
-    let watermarks = round.agree(trees).await?;
-    let purged = watermarks.len();
+    let horizons = round.agree(trees).await?;
+    let purged = horizons.len();
     let concurrency = (round.tokens.len() / MEMBERS_PER_PURGE).max(1);
-    let purges = stream::iter(watermarks).map(|(tree, watermark)| round.purge(tree, watermark));
+    let purges = stream::iter(horizons).map(|(tree, horizon)| round.purge(tree, horizon));
     purges.buffer_unordered(concurrency).try_collect::<()>().await?;
     Ok(Completed { due: due.len(), purged })
 }
@@ -122,15 +122,15 @@ impl<'a, M: Members> Round<'a, M> {
         Ok(synced)
     }
 
-    /// Performs the confirm and commit steps. Returns the trees that no member has vetoed, with their watermarks.
+    /// Performs the propose and commit steps. Returns the trees that no member has vetoed, with their horizons.
     async fn agree(&self, trees: Vec<TreeId>) -> Result<Vec<(TreeId, u64)>, String> {
-        let replies = self.broadcast(GcStep::Confirm(trees.clone())).await?;
+        let replies = self.broadcast(GcStep::Propose(trees.clone())).await?;
         let mut lowest = vec![u64::MAX; trees.len()];
         let mut checkpoints = Vec::with_capacity(replies.len());
         for ((member, _), reply) in self.tokens.iter().zip(replies) {
             match reply {
-                GcReply::Confirmed { watermarks, checkpoint } if watermarks.len() == trees.len() => {
-                    lowest.iter_mut().zip(watermarks).for_each(|(lowest, proposed)| *lowest = proposed.min(*lowest));
+                GcReply::Proposed { horizons, checkpoint } if horizons.len() == trees.len() => {
+                    lowest.iter_mut().zip(horizons).for_each(|(lowest, proposed)| *lowest = proposed.min(*lowest));
                     checkpoints.push((*member, checkpoint));
                 }
                 _ => return Err(unexpected()),
@@ -138,13 +138,13 @@ impl<'a, M: Members> Round<'a, M> {
         }
 
         self.broadcast(GcStep::Commit(checkpoints)).await?;
-        Ok(trees.into_iter().zip(lowest).filter(|(_, watermark)| *watermark > 0).collect())
+        Ok(trees.into_iter().zip(lowest).filter(|(_, horizon)| *horizon > 0).collect())
     }
 
     /// Purges a tree on all of its owners at the same time, so that anti-entropy does not see the owners' trees differ.
-    async fn purge(&self, tree: TreeId, watermark: u64) -> Result<(), String> {
+    async fn purge(&self, tree: TreeId, horizon: u64) -> Result<(), String> {
         let owners = self.members.owners(tree);
-        self.send(GcStep::Purge { tree, watermark }, |member| owners.contains(&member)).await.map(drop)
+        self.send(GcStep::Purge { tree, horizon }, |member| owners.contains(&member)).await.map(drop)
     }
 
     async fn broadcast(&self, step: GcStep) -> Result<Vec<GcReply>, String> {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::common::env::{millis, pause, track};
-use crate::common::limits;
+use crate::replication::limits;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::gc::{HeaderScan, owned_trees};
 use crate::replication::replica::garbage::{NEVER, Tally};

@@ -83,7 +83,7 @@ enum Omission {
     Drain,
     /// The round does not wait for messages whose senders have timed out.
     GracePeriod,
-    /// The owners do not lower their watermarks for the records that they write during the round.
+    /// The owners do not lower their horizons for the records that they write during the round.
     OwnerWindow,
     /// The fallback node does not veto the tree when it stores a record during the round.
     Veto,
@@ -122,7 +122,7 @@ struct World {
     /// The maximum number of events between two steps of a round.
     max_events: usize,
     omission: Omission,
-    /// The highest watermark that the clocks allow in this round.
+    /// The highest horizon that the clocks allow in this round.
     clock_bound: u64,
     purged: usize,
     /// The value of the second key, once it is written.
@@ -455,16 +455,16 @@ impl World {
                 return Ok(GcReply::Synced(trees));
             }
             GcStep::Drain => self.drain(member),
-            GcStep::Confirm(_) => {
+            GcStep::Propose(_) => {
                 self.drain(member);
-                let watermarks = vec![self.watermark(member).min(self.clock_bound)];
-                return Ok(GcReply::Confirmed { watermarks, checkpoint: Checkpoint::default() });
+                let horizons = vec![self.horizon(member).min(self.clock_bound)];
+                return Ok(GcReply::Proposed { horizons, checkpoint: Checkpoint::default() });
             }
             GcStep::Commit(_) => {}
-            GcStep::Purge { watermark, .. } => {
-                let watermark = watermark.min(self.watermark(member));
+            GcStep::Purge { horizon, .. } => {
+                let horizon = horizon.min(self.horizon(member));
                 let lifetime = self.stored(member).and_then(|record| record::lifetime(&record));
-                if lifetime.is_some_and(|lifetime| lifetime.dead_at < watermark) {
+                if lifetime.is_some_and(|lifetime| lifetime.dead_at < horizon) {
                     self.purged += usize::from(self.nodes[member].purge(&storage_key()));
                 }
             }
@@ -472,10 +472,10 @@ impl World {
         Ok(GcReply::Done)
     }
 
-    fn watermark(&self, member: usize) -> u64 {
+    fn horizon(&self, member: usize) -> u64 {
         let is_owner = member != FALLBACK;
         let omitted = if is_owner { Omission::OwnerWindow } else { Omission::Veto };
-        if self.omission == omitted { NEVER } else { self.nodes[member].garbage.watermark(self.token, TREE, is_owner) }
+        if self.omission == omitted { NEVER } else { self.nodes[member].garbage.horizon(self.token, TREE, is_owner) }
     }
 
     /// Finishes a member's operations. Each of its records is either delivered or left in flight.

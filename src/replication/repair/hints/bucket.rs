@@ -11,10 +11,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::common::coverage::{self, Branch};
-use crate::common::limits;
 use crate::model::record;
 use crate::model::types::{Bucket, NodeId};
 use crate::placement::view::ClusterView;
+use crate::replication::limits;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::hints::page::deliver_page;
 use crate::replication::repair::sync::{Purpose, sync_pair};

@@ -16,10 +16,10 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use crate::common::env::{track, wait_idle};
-use crate::common::limits;
 use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
+use crate::replication::limits;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::hints::page::{DeliveryCounts, deliver_page};
 use crate::replication::replica::hint_record::{self, HintRecord};

@@ -10,12 +10,12 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::common::env::track;
-use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, unexpected};
 use crate::model::record;
 use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
+use crate::replication::limits;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::packing::pack;
 use crate::replication::replica::RemoveHint;

@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 
-use crate::common::limits;
 use crate::membership::members::peers::CallOptions;
 use crate::model::record::{self, RecordError};
 use crate::model::version::Siblings;
+use crate::replication::limits;
 use crate::replication::repair::Repairer;
 use crate::replication::replica::locator::{Owners, key_ref};
 use crate::replication::replica::{Apply, check_keyspace, storage_error};

@@ -13,12 +13,12 @@ use tokio::time::{Instant, timeout};
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::{pause, track};
-use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, Peers};
 use crate::model::hash::ClusterHash;
 use crate::model::types::{Epoch, NodeId};
 use crate::net::Identity;
 use crate::replication::base::NodeHandles;
+use crate::replication::limits;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::recovery::pairs::{co_owners, owned_trees};
 use crate::replication::repair::recovery::{MACHINE_CRASHED, RETRY_INTERVAL, awaited, last_seen_writes};

@@ -4,9 +4,9 @@
 use futures_util::future::try_join_all;
 
 use crate::common::coverage::{self, Branch};
-use crate::common::limits;
 use crate::model::types::PartitionId;
 use crate::replication::base::NodeHandles;
+use crate::replication::limits;
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::storage_error;
 use crate::storage::StorageKey;

@@ -14,11 +14,11 @@ use tokio::time::Instant;
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::{pause, track};
-use crate::common::limits;
 use crate::membership::members::peers::CallOptions;
 use crate::model::types::NodeId;
 use crate::model::version::Ballot;
 use crate::replication::base::NodeHandles;
+use crate::replication::limits;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::recovery::RETRY_INTERVAL;
 use crate::replication::repair::recovery::pairs::pairs;

@@ -12,8 +12,8 @@ use futures_util::future::join_all;
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::run_concurrently;
-use crate::common::limits;
 use crate::model::types::NodeId;
+use crate::replication::limits;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::sync::exchange::{Exchange, Purpose, SyncError};
 use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};

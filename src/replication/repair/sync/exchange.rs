@@ -17,11 +17,11 @@ use tokio::time::Instant;
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::track;
-use crate::common::limits;
 use crate::membership::members::peers::{PeerError, unexpected};
 use crate::model::record;
 use crate::model::types::NodeId;
 use crate::replication::base::NodeHandles;
+use crate::replication::limits;
 use crate::replication::merkle::{Descent, DescentStep, Leaves};
 use crate::replication::repair::Repairer;
 use crate::replication::repair::packing::pack;

@@ -5,9 +5,9 @@
 
 use bytes::Bytes;
 
-use crate::common::limits;
 use crate::model::record;
 use crate::replication::base::NodeHandles;
+use crate::replication::limits;
 use crate::replication::merkle::Leaves;
 use crate::replication::repair::packing::pack;
 use crate::storage::{ScanPage, StorageKey, StoreError};

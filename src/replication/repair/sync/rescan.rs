@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::common::env;
 use crate::common::env::track;
-use crate::common::{env, limits};
 use crate::model::types::PartitionId;
 use crate::replication::base::NodeHandles;
+use crate::replication::limits;
 use crate::replication::merkle::{PageCursor, ScanProgress, ScannedRecord};
 use crate::replication::repair::Repairer;
 use crate::replication::replica::pace::Priority;

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use rand::RngExt;
 use tokio::time::Instant;
 
-use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::types::NodeId;
 use crate::net::Identity;
 use crate::replication::base::NodeHandles;
+use crate::replication::limits;
 use crate::replication::merkle::{Leaves, PeerDigests};
 use crate::replication::repair::Repairer;
 use crate::replication::repair::sync::records::{LeafRange, walk};

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::common::limits;
 use crate::model::types::{Copies, NodeId, PartitionId};
+use crate::replication::limits;
 use crate::wire::sync::TreeId;
 
 /// The retry delay when one side is not ready.

@@ -9,9 +9,9 @@ use rand::rngs::StdRng;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::common::limits;
 use crate::model::types::{NodeId, PartitionId};
 use crate::placement::view::ClusterView;
+use crate::replication::limits;
 use crate::replication::repair::sync::partition_locks::PartitionLocks;
 use crate::replication::repair::sync::schedule::Schedule;
 use crate::wire::sync::TreeId;

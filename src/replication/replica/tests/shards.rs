@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use super::unsynced::sharded_replica;
 use super::*;
 use crate::common::env::Env;
-use crate::replication::replica::{Cleanup, MintResult, Replica};
+use crate::replication::replica::{Cleanup, MintProgress, MintResult, Replica};
 use crate::replication::stats::StorageCall;
 use crate::storage::{Corruption, Disk, DiskFaults};
 
@@ -88,9 +88,13 @@ async fn write(replica: &Replica, storage_key: &StorageKey, times: usize) -> (u6
     let mut last = None;
     for _ in 0..times {
         let mint = Mint { needs_caught_up: false, ..client.version(storage_key, None, &[]) };
-        let (MintResult::Done(minted), sync) = replica.mint(Box::new(mint)).await.unwrap() else { panic!("no dot") };
-        sync.wait().await.unwrap();
-        last = Some(minted);
+        let mut reports = super::unsynced::mint(replica, mint);
+        while let Some(progress) = reports.recv().await {
+            if let MintProgress::Finished(result) = progress {
+                let MintResult::Done(minted) = result.unwrap() else { panic!("no dot") };
+                last = Some(minted);
+            }
+        }
     }
     let Minted { dot, record, .. } = last.unwrap();
     let digest = record::digest(&record).unwrap();

@@ -14,7 +14,7 @@ use crate::model::types::{Namespace, NamespacePolicy, Partitions};
 use crate::placement::view::ClusterView;
 use crate::replication::replica::locator::KeyLocator;
 use crate::replication::replica::trees::Trees;
-use crate::replication::replica::{Replica, ReplicaSettings};
+use crate::replication::replica::{MintProgress, MintReply, Replica, ReplicaSettings};
 use crate::storage::{Disk, Durability, Engine, StoreIdentity};
 use crate::wire::rpc::{ClusterInfo, MemberInfo};
 
@@ -99,9 +99,9 @@ async fn coordinators_of_one_batch_are_woken_together() {
         let version = TestReplica::new(2).version(&storage_key, None, &[]);
         let (replica, woken) = (replica.clone(), woken.clone());
         coordinators.spawn(async move {
-            let (_, _sync) = replica.mint(Box::new(Mint { needs_caught_up: false, ..version })).await.unwrap();
+            let _logged = mint(&replica, Mint { needs_caught_up: false, ..version }).recv().await.unwrap();
             woken.fetch_add(1, Ordering::Relaxed);
-            // Like the outbox's task, this task runs after all tasks that are runnable now.
+            // Like the coordinator's task, this task runs after all tasks that are runnable now.
             let mut message = JoinSet::new();
             message.spawn(async move { woken.load(Ordering::Relaxed) });
             message.join_all().await[0]
@@ -109,4 +109,13 @@ async fn coordinators_of_one_batch_are_woken_together() {
     }
     assert_eq!(coordinators.join_all().await, [WRITES; WRITES]);
     env.stop();
+}
+
+/// Queues a new version, and returns the reports on it.
+pub(super) fn mint(replica: &Replica, mint: Mint) -> tokio::sync::mpsc::Receiver<MintProgress> {
+    let (sender, reports) = tokio::sync::mpsc::channel(2);
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
+    let reply = MintReply::new(deadline, move |progress| drop(sender.try_send(progress)));
+    assert!(replica.mint(Box::new(mint), reply).is_none(), "the write queue is full");
+    reports
 }

@@ -10,10 +10,10 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{Copies, Epoch, PartitionId};
+use crate::replication::limits;
 use crate::replication::merkle::{Shape, Tree};
 use crate::replication::replica::trees::Trees;
 use crate::storage;

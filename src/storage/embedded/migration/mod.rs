@@ -27,7 +27,6 @@ use bytes::Bytes;
 use tracing::Dispatch;
 
 use crate::common::env::Env;
-use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::record;
 use crate::model::types::{Bucket, Epoch};
@@ -40,7 +39,7 @@ use crate::storage::embedded::open::{SALT_STREAM, describe_store};
 use crate::storage::embedded::recovery::{Recovered, RecoveryError, RecoveryOptions, recover};
 use crate::storage::epoch::{BatchTrailer, StoragePosition};
 use crate::storage::position_file::PositionFile;
-use crate::storage::{OpenError, StoreIdentity, Warning, WriteOptions};
+use crate::storage::{OpenError, StoreIdentity, Warning, WriteOptions, limits};
 
 /// The name of a marker file in the old database. It records that some data was unreadable.
 const CORRUPT_MARKER: &str = "damaged";

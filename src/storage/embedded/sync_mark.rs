@@ -1,7 +1,7 @@
-//! The sync watermark: the number of the last frame that is known to be on disk, kept outside the log.
+//! The sync mark: the number of the last frame that is known to be on disk, kept outside the log.
 //!
-//! From the log alone, a corrupt tail cannot be distinguished from a write that a crash interrupted. The watermark
-//! tells the two apart, because every frame at or below it was once complete. The watermark is overwritten after every
+//! From the log alone, a corrupt tail cannot be distinguished from a write that a crash interrupted. The sync mark
+//! tells the two apart, because every frame at or below it was once complete. The sync mark is overwritten after every
 //! sync of the log, but is never synced itself. That is safe, because an older value is still a valid lower bound. If
 //! only the process crashes, the page cache preserves the latest value.
 
@@ -18,14 +18,14 @@ const MAGIC: &[u8; 8] = b"DMMARK01";
 /// The magic, the checksum and the frame number.
 const LENGTH: usize = 24;
 
-/// The writer of the watermark. A failure to write the watermark only weakens the detection of corruption, so it never
+/// The writer of the sync mark. A failure to write the sync mark only weakens the detection of corruption, so it never
 /// causes a batch to fail.
 #[derive(Default)]
-pub(super) struct Watermark {
+pub(super) struct SyncMark {
     file: Option<Arc<dyn DiskFile>>,
 }
 
-impl Watermark {
+impl SyncMark {
     /// Opens or creates the file, unless it is open already.
     pub(super) fn open(&mut self, disk: &dyn Disk) {
         if self.file.is_some() {
@@ -48,13 +48,13 @@ impl Watermark {
     }
 }
 
-/// Returns the stored watermark, or 0 if it is missing or corrupt.
+/// Returns the stored sync mark, or 0 if it is missing or corrupt.
 pub(super) fn read(disk: &dyn Disk) -> u64 {
     let mut bytes = [0; LENGTH];
     if let Err(error) = disk.open(FILE_NAME).and_then(|file| file.read(0, &mut bytes)) {
-        // A new store and a store in format 2 have no watermark, and a power cut may leave an empty file.
+        // A new store and a store in format 2 have no sync mark, and a power cut may leave an empty file.
         if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) {
-            tracing::warn!(%error, "failed to read the sync watermark; a corrupt end of the log may go undetected");
+            tracing::warn!(%error, "failed to read the sync mark; a corrupt end of the log may go undetected");
         }
         return 0;
     }
@@ -66,5 +66,5 @@ fn checksum(body: &[u8]) -> [u8; 8] {
 }
 
 fn warn_not_written(error: &io::Error) {
-    tracing::warn!(%error, "failed to write the sync watermark; will retry with the next log file");
+    tracing::warn!(%error, "failed to write the sync mark; will retry with the next log file");
 }

@@ -1,0 +1,29 @@
+//! The limits of backups, imports and exports, together with the [shared limits](crate::common::limits).
+
+pub use crate::common::limits::*;
+
+/// Maximum length of a line in an import file. A line must be able to hold a key whose siblings have the maximum total
+/// size. Each value may appear twice: as a JSON string with a six-byte escape for every byte, and in base64.
+pub const BATCH_LINE_MAX: usize = 8 * (SIBLINGS_BYTES_MAX + KEY_MAX) + RECORD_OVERHEAD_MAX;
+/// Maximum number of bytes that an import skips while it searches for the end of a line that is too long.
+pub const BATCH_LINE_SKIPPED_MAX: usize = 4 * BATCH_LINE_MAX;
+/// Size after which a restore request ends early.
+pub const RESTORED_BYTES: usize = 256 * 1024;
+/// Size after which a block of a backup file ends.
+pub const BACKUP_BLOCK_BYTES: usize = 256 * 1024;
+/// Maximum size of a backup block. A block can exceed `BACKUP_BLOCK_BYTES`, because its last record is never split.
+pub const BACKUP_BLOCK_MAX: usize = BACKUP_BLOCK_BYTES + RECORD_MAX + 2 * STORE_KEY_MAX;
+/// Size after which a backup starts a new file.
+pub const BACKUP_FILE_BYTES: u64 = 64 * 1024 * 1024;
+/// Maximum size of a backup manifest.
+pub const BACKUP_MANIFEST_MAX: u64 = 64 * 1024 * 1024;
+/// Maximum length of a chain of incremental backups. When a chain has this length, the next backup must be a full
+/// backup.
+pub const BACKUP_CHAIN_MAX: usize = 1_000;
+/// Maximum memory for decoding one key of a Redis dump. This is enough for a value of the maximum size with the maximum
+/// number of members. A key that needs more memory could not be stored anyway, and is skipped.
+pub const RDB_ENTRY_MAX: usize = 4 * VALUE_MAX;
+/// Maximum number of databases in a Redis dump.
+pub const RDB_DATABASES_MAX: usize = 1024 * 1024;
+
+const _: () = assert!(RESTORED_BYTES + RECORD_MAX + RESTORED_RECORDS_MAX * (KEY_MAX + 64) <= FRAME_MAX);

@@ -1,0 +1,22 @@
+//! The limits of the client library, together with the [shared limits](crate::common::limits).
+
+pub use crate::common::limits::*;
+
+/// Number of keys for which a watch remembers the last delivered state, to drop the duplicates from other owners.
+pub const WATCHED_KEYS_MAX: usize = 64 * 1024;
+/// Maximum length of a watch's resume token.
+pub const RESUME_TOKEN_MAX: usize = 256 * 1024;
+/// Maximum number of operations that a client has in flight. Further operations wait. A large request counts as one
+/// operation for every [`CLIENT_OPERATION_BYTES`] of its size.
+pub const CLIENT_OPERATIONS_MAX: usize = 16 * 1024;
+/// Request size that counts as one operation towards [`CLIENT_OPERATIONS_MAX`].
+pub const CLIENT_OPERATION_BYTES: usize = 16 * 1024;
+/// Maximum number of concurrent attempts of one operation, on different nodes.
+pub const CLIENT_ATTEMPTS_MAX: usize = 3;
+/// Maximum number of non-owner nodes that a client tries in one pass over the nodes, after all owners of the key have
+/// failed.
+pub const CLIENT_NON_OWNERS_MAX: usize = 4;
+/// Number of keys for which a session remembers a context. The least recently used ones are evicted.
+pub const SESSION_KEYS_MAX: usize = 64 * 1024;
+
+const _: () = assert!(BATCH_BYTES_MAX / CLIENT_OPERATION_BYTES < CLIENT_OPERATIONS_MAX, "a batch must be admitted");

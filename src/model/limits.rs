@@ -1,0 +1,21 @@
+//! The limits of the data model, together with the [shared limits](crate::common::limits).
+
+pub use crate::common::limits::*;
+
+// Keys, values and names.
+
+/// Number of tombstones that a write leaves among the siblings of a key. The write supersedes any older tombstones.
+pub const TOMBSTONE_SIBLINGS_MAX: usize = 4;
+/// Maximum length of a site name.
+pub const SITE_NAME_MAX: usize = 32;
+/// Maximum length of a cluster name.
+pub const CLUSTER_NAME_MAX: usize = 64;
+
+// Placement and ownership changes.
+
+/// Minimum partition count.
+pub const PARTITIONS_MIN: u32 = 16;
+/// Default partition count.
+pub const PARTITIONS_DEFAULT: u32 = 1024;
+
+const _: () = assert!(PARTITIONS_MIN.is_power_of_two() && PARTITIONS_MAX.is_power_of_two());

@@ -1,0 +1,71 @@
+//! The limits of the transport, together with the [shared limits](crate::common::limits).
+
+use std::time::Duration;
+
+pub use crate::common::limits::*;
+
+// Connections and clients.
+
+/// Number of unsent bytes that a lane may buffer. When the buffer is full, senders wait.
+pub const LANE_BUFFER_MAX: usize = 1024 * 1024;
+/// Maximum number of requests in flight on a connection. At this limit, the node stops reading from the connection.
+pub const REQUESTS_PER_CONNECTION_MAX: usize = 8 * 1024;
+/// Maximum total size of the requests in flight on a connection. At this limit, the node stops reading from the
+/// connection.
+pub const REQUEST_BYTES_PER_CONNECTION_MAX: usize = 128 * 1024 * 1024;
+/// Requested size of a UDP socket's send and receive buffers.
+pub const SOCKET_BUFFER: usize = 4 * 1024 * 1024;
+/// Maximum number of open bulk streams per connection.
+pub const BULK_STREAMS_MAX: u32 = 64;
+/// Maximum number of concurrent handshakes. Further connections are refused.
+pub const HANDSHAKES_MAX: usize = 512;
+/// Number of concurrent handshakes above which a new peer must first validate its address.
+pub const UNVALIDATED_HANDSHAKES_MAX: usize = 64;
+/// Number of (node, direction) pairs for which an endpoint counts connections separately.
+pub const CONNECTION_COUNTERS_MAX: usize = 2 * MEMBERS_MAX;
+/// Number of (address, reason) pairs that a node remembers in order to log each rejected peer only once.
+pub const LOGGED_REJECTIONS_MAX: usize = 1024;
+/// Maximum size of the file of certificate revocation lists, `tls.crl`.
+pub const CRL_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Timeout of a handshake.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Keepalive interval of a connection without requests in flight. Firewalls typically track UDP flows for two minutes.
+/// A NAT that drops its mapping sooner does no harm, because QUIC connections survive a change of the client's address.
+pub const IDLE_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(100);
+/// Idle timeout of a connection without requests in flight.
+pub const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(330);
+/// Time that a draining peer has to answer its outstanding requests.
+pub const DRAIN_MAX: Duration = Duration::from_secs(10);
+/// Size of a connection's buffer for keepalive datagrams, including overhead. The datagrams are never read.
+pub const KEEPALIVE_BUFFER: usize = 256;
+/// QUIC flow control window of a connection.
+pub const RECEIVE_WINDOW: u32 = 32 * 1024 * 1024;
+/// QUIC flow control window of a stream.
+pub const STREAM_RECEIVE_WINDOW: u32 = 8 * 1024 * 1024;
+/// Maximum number of unacknowledged bytes on a connection: the size of the largest frame, plus headroom for the lanes.
+pub const SEND_WINDOW: usize = FRAME_MAX + 8 * 1024 * 1024;
+/// Initial congestion window. It lets a new connection send about twenty small requests before the first
+/// acknowledgement.
+pub const INITIAL_WINDOW: u64 = 48 * 1024;
+/// Maximum number of grants in a client certificate.
+pub const GRANTS_MAX: usize = 64;
+
+// Gossip transport and keys.
+
+/// Requested size of the gossip socket's send and receive buffers.
+pub const GOSSIP_SOCKET_BUFFER: usize = 1024 * 1024;
+
+// Configuration and certificates.
+
+/// Maximum validity of an issued certificate, in days.
+pub const CERTIFICATE_DAYS_MAX: u32 = 36_500;
+/// Maximum number of host names and addresses in a node certificate, in addition to the node's name.
+pub const CERTIFICATE_HOSTS_MAX: usize = 64;
+
+const _: () = assert!(LANE_FRAME_MAX < LANE_BUFFER_MAX, "a lane must hold more than one frame");
+const _: () = assert!(FRAME_MAX <= REQUEST_BYTES_PER_CONNECTION_MAX, "the largest request must be admitted");
+const _: () = assert!(
+    3 * IDLE_KEEPALIVE_INTERVAL.as_secs() < IDLE_CONNECTION_TIMEOUT.as_secs(),
+    "a connection must survive two lost keepalives"
+);
+const _: () = assert!(UNVALIDATED_HANDSHAKES_MAX < HANDSHAKES_MAX && HANDSHAKES_MAX < CONNECTIONS_MAX);

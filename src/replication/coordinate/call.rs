@@ -1,0 +1,81 @@
+//! The calls that operations make to peers and to the local replica, and their responses.
+
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use crate::membership::members::peers::PeerError;
+use crate::model::types::NodeId;
+use crate::model::version::Context;
+use crate::replication::replica::fetch::{FetchOptions, FetchedRecord};
+use crate::replication::replica::voting::LocalRecord;
+use crate::replication::replica::{Mint, MintProgress, MintReply, Proposal};
+use crate::storage::StorageKey;
+use crate::wire::consensus::{Accept, Applied, Prepare, Prepared, Vote};
+use crate::wire::relay::{Receipt, Receipts, RelayItem};
+use crate::wire::rpc::{ReplicaWrite, Reply, Request, ServeError, StorageKeyRef};
+
+/// A call to another node. The [outbox](super::outbox) combines concurrent calls of one kind into one message.
+pub(super) enum PeerCall {
+    /// Answered by [`Response::Fetched`].
+    Fetch(StorageKeyRef, FetchOptions),
+    /// Stores a new version. Answered by [`Response::Stored`].
+    Store(ReplicaWrite),
+    /// Stores the result of a read. Answered by [`Response::Stored`].
+    Repair(ReplicaWrite),
+    /// Answered by [`Response::Prepared`].
+    Prepare(Prepare),
+    /// Answered by [`Response::Voted`].
+    Accept(Accept),
+    /// Answered by [`Response::Relayed`].
+    Relay(RelayItem),
+    /// Lets the peer coordinate a request. Answered by a [`Response::Forwarded`] with the same sequence number.
+    Forward { sequence: u8, request: Box<Request> },
+    /// Checks that the peer's process is running and reachable. Answered by [`Response::Probed`].
+    Probe,
+}
+
+/// A call to the local replica.
+pub(super) enum LocalCall {
+    /// Answered by [`Response::Fetched`].
+    Fetch { key: StorageKey, options: FetchOptions, deadline: Instant },
+    /// Reads the record on which a proposal builds. Answered by [`Response::Base`].
+    ReadBase { key: StorageKey, header_only: bool },
+    /// Answered by [`Response::Voted`].
+    Vote(Proposal),
+    /// Assigns a dot to a new version and stores it. The write loop answers through the reply.
+    Mint(Box<Mint>, MintReply),
+    /// Runs a step that ordinary requests do not need, such as storing a hint.
+    Run(BoxFuture<'static, Response>),
+}
+
+/// The result of a call, or a report from another operation.
+pub(super) enum Response {
+    Fetched(Result<FetchedRecord, PeerError>),
+    /// The context identifies the replica's earlier versions that the record does not supersede.
+    Stored(Result<Option<Context>, PeerError>),
+    Prepared(Result<Prepared, PeerError>),
+    Voted(Result<Vote, PeerError>),
+    Relayed(Result<Receipts, PeerError>),
+    Forwarded {
+        sequence: u8,
+        reply: Result<Box<Reply>, PeerError>,
+    },
+    Probed {
+        is_alive: bool,
+    },
+    Base(Result<LocalRecord, ServeError>),
+    Minted(MintProgress),
+    /// The result of an operation that was submitted to [consensus](super::consensus).
+    Applied(Result<Applied, ServeError>),
+    /// The result of a [replication](super::fanout).
+    Replicated {
+        /// The number of replicas that have stored the version.
+        acks: Result<u8, ServeError>,
+        /// The existing versions that an overwrite failed to replace, if the quorum is met and there are any.
+        missed: Option<Context>,
+    },
+    /// The responses of owners in another site, as collected by a [delivery](super::relay).
+    Receipts(Vec<(NodeId, Result<Receipt, PeerError>)>),
+    /// A deferred step has finished.
+    Finished,
+}

@@ -1,0 +1,206 @@
+//! The operations that are decided together, and what is known about their earlier proposals.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::common::coverage::Branch;
+use crate::common::{coverage, limits};
+use crate::model::version::{Ballot, RequestId};
+use crate::replication::coordinate::consensus::evaluate::{History, Outcome};
+use crate::replication::coordinate::consensus::forward;
+use crate::replication::coordinate::consensus::promises::{Inquiry, Promises};
+use crate::replication::coordinate::consensus::round::Round;
+use crate::replication::coordinate::key_queue::{Key, Pending};
+use crate::replication::coordinate::machine::Step;
+use crate::replication::replica::voting::LocalRecord;
+use crate::wire::blob;
+use crate::wire::blob::Blob;
+use crate::wire::consensus::{Attempt, AttemptInfo, Operation, ProposedReplies, Write};
+use crate::wire::rpc::ServeError;
+
+/// The size above which the replies of forwarded commands are not sent to the other owners. If the proposer fails
+/// before it responds, such commands end as uncertain.
+const SHARED_REPLIES_BYTES_MAX: usize = limits::LANE_FRAME_MAX / 4;
+
+/// The operations that are decided together.
+pub(super) struct Batch {
+    pub(super) key: Key,
+    pub(super) operations: Vec<Pending>,
+    /// Earlier proposals for this batch that some owner may have stored. Any of them may still be chosen, because
+    /// another proposer can find it and propose it again.
+    pub(super) undecided: Vec<Undecided>,
+    /// The number of operations, counted from the start of the batch, that some owner may have stored as part of a
+    /// proposal. These operations may have had an effect even if the proposal was not chosen: a read that bypasses
+    /// consensus may have returned the proposed value, or the proposal may have replaced the siblings of a `put`.
+    pub(super) in_doubt: usize,
+    /// The replies that the forwarded commands got in the proposals of their earlier attempts.
+    replies: Vec<ProposedReplies>,
+}
+
+/// A proposal that contains operations of the batch.
+pub(super) struct Undecided {
+    pub(super) id: RequestId,
+    pub(super) ballot: Ballot,
+    pub(super) sent: Instant,
+    pub(super) outcomes: Vec<Outcome>,
+}
+
+/// The record to which a batch is applied.
+pub(super) enum Base {
+    /// This node's record, which a fast round assumes to be current.
+    Local(LocalRecord),
+    /// The record that phase 1 returned.
+    Promised(Promises),
+    /// No record, because the only copy is corrupt. The error applies unless the batch overwrites the key.
+    Lost(Ballot, ServeError),
+}
+
+impl Batch {
+    pub(super) fn new(key: Key, operations: Vec<Pending>) -> Self {
+        Self { key, operations, undecided: Vec::new(), in_doubt: 0, replies: Vec::new() }
+    }
+
+    pub(super) fn writes(&self) -> impl Iterator<Item = &Write> {
+        self.operations.iter().filter_map(|pending| match pending.operation() {
+            Operation::Write(write) => Some(write),
+            Operation::Read | Operation::Command(_) => None,
+        })
+    }
+
+    /// Returns the attempts of the operations that their senders may repeat.
+    pub(super) fn attempts(&self) -> impl Iterator<Item = Attempt> {
+        self.operations.iter().filter_map(Pending::attempt)
+    }
+
+    /// Checks whether an earlier attempt of a forwarded operation may be running on another node.
+    pub(super) fn has_repeated(&self) -> bool {
+        self.operations.iter().any(|pending| pending.submission.is_repeated())
+    }
+
+    /// Checks whether the batch starts by replacing the value, so that it does not depend on the old one.
+    pub(super) fn is_overwrite(&self) -> bool {
+        matches!(self.operations[0].operation(), Operation::Write(Write { condition: None, .. }))
+    }
+
+    /// Returns the age of the oldest operation that may also have been sent to another node.
+    pub(super) fn age(&self, now: Instant) -> Duration {
+        let has_id =
+            |pending: &&Pending| matches!(pending.operation(), Operation::Write(_)) || pending.attempt().is_some();
+        self.operations.iter().filter(has_id).map(|pending| pending.age(now)).max().unwrap_or_default()
+    }
+
+    /// Returns the questions for phase 1.
+    pub(super) fn inquiry(&self, now: Instant) -> Inquiry {
+        // Mark retried writes as sent twice. The owners then remember their request IDs until no duplicate can still be
+        // in flight.
+        let writes = self.writes().map(|write| if write.retry { write.request.sent_twice() } else { write.request });
+        let repeated = self.attempts().filter(|attempt| attempt.number > 0).map(|attempt| attempt.id);
+        let proposals = self.undecided.iter().map(|undecided| undecided.id);
+        let requests =
+            writes.chain(repeated).chain(proposals).chain(self.replies.iter().map(|replies| replies.proposal));
+        let ages = self.undecided.iter().map(|undecided| now.saturating_duration_since(undecided.sent));
+        Inquiry {
+            requests: requests.collect(),
+            attempts: self.attempts().collect(),
+            age: ages.fold(self.age(now), Duration::max),
+        }
+    }
+
+    /// Keeps the replies that the owners have reported. Returns whether another phase 1 is needed to find out which of
+    /// them were chosen: the owner that holds a reply may have missed the decision.
+    pub(super) fn learn_replies(&mut self, promises: &Promises) -> bool {
+        let known = self.replies.len();
+        for replies in promises.replies() {
+            if !self.replies.contains(replies) {
+                self.replies.push(replies.clone());
+            }
+        }
+        let is_missing = |id| promises.is_applied(id) && self.chosen_replies(id, promises).is_none();
+        self.replies[known..].iter().any(|replies| is_missing(replies.id))
+    }
+
+    fn chosen_replies(&self, id: RequestId, promises: &Promises) -> Option<Vec<Result<Blob, ServeError>>> {
+        let chosen = self.replies.iter().find(|replies| replies.id == id && promises.is_applied(replies.proposal))?;
+        blob::decode(&chosen.encoded.0).ok()
+    }
+
+    /// Returns the state of an operation before it is applied to `base`.
+    ///
+    /// An operation is only applied to a base that was read before the operation's deadline. It therefore cannot take
+    /// effect after a write that was sent later than that deadline, however long this node is paused.
+    pub(super) fn history(&self, index: usize, round: &Round, base: &Base, now: Instant) -> History {
+        let pending = &self.operations[index];
+        let mut is_abandoned = pending.deadline <= now;
+        if let Base::Promised(promises) = base {
+            let id = match pending.operation() {
+                Operation::Write(write) => Some(write.request),
+                Operation::Command(_) => pending.attempt().map(|attempt| attempt.id),
+                Operation::Read => None,
+            };
+            if let Some(id) = id.filter(|id| promises.is_applied(*id)) {
+                coverage::reached(if pending.is_command() {
+                    Branch::ForwardedCommandFound
+                } else {
+                    Branch::DuplicateInHistory
+                });
+                return self.chosen_replies(id, promises).map_or(History::Applied, History::Replied);
+            }
+            // The first attempt of a command can only have been applied by a later one, which is checked below.
+            let may_be_duplicate = id.is_some() && (!pending.is_command() || pending.submission.is_repeated());
+            if may_be_duplicate && !promises.history_covers(round, pending.age(now)) {
+                return History::Unknown;
+            }
+            let age = pending.attempt_age(now);
+            let is_superseded = pending.attempt().is_some_and(|attempt| !promises.is_latest(round, attempt, age));
+            coverage::reached_if(is_superseded, Branch::AttemptSuperseded);
+            is_abandoned |= is_superseded;
+        }
+        if is_abandoned { History::Abandoned { was_proposed: index < self.in_doubt } } else { History::New }
+    }
+
+    /// Returns what the owners need to know about the forwarded operations in a proposal, if it has any.
+    pub(super) fn attempt_info(&self, proposal: RequestId, outcomes: &[Outcome]) -> Option<Box<AttemptInfo>> {
+        let mut info = AttemptInfo::default();
+        for (pending, outcome) in self.operations.iter().zip(outcomes) {
+            let Some(attempt) = pending.attempt() else { continue };
+            info.attempts.push(attempt);
+            if let Outcome::Replies { replies, is_recorded: true } = outcome
+                && replies.iter().flatten().map(|reply| reply.len()).sum::<usize>() <= SHARED_REPLIES_BYTES_MAX
+            {
+                info.replies.push(ProposedReplies { id: attempt.id, proposal, encoded: blob::encode(replies) });
+            }
+        }
+        (!info.attempts.is_empty()).then(|| Box::new(info))
+    }
+
+    /// Forwards the operations that have not been forwarded before.
+    pub(super) fn forward(&mut self, step: &mut Step<'_>) {
+        debug_assert_eq!(self.in_doubt, 0, "an operation stays with the proposer that may have applied it");
+        for pending in self.operations.extract_if(.., |pending| !pending.is_pinned) {
+            forward::start(self.key.clone(), pending, step);
+        }
+    }
+
+    /// Fails all operations. An operation that was part of a proposal may still be applied later, so its error says
+    /// that the outcome is unknown. The errors of all remaining operations say that nothing was applied.
+    pub(super) fn fail(&mut self, error: &ServeError) {
+        for (index, pending) in self.operations.drain(..).enumerate() {
+            let may_be_applied = index < self.in_doubt && *pending.operation() != Operation::Read;
+            (pending.respond)(Err(match error.clone() {
+                ServeError::Quorum(mut quorum) => {
+                    quorum.may_appear = may_be_applied;
+                    ServeError::Quorum(quorum)
+                }
+                ServeError::Overloaded(text) | ServeError::Unavailable(text) | ServeError::Uncertain(text)
+                    if may_be_applied =>
+                {
+                    ServeError::Uncertain(text)
+                }
+                error if may_be_applied => ServeError::Uncertain(error.to_string()),
+                ServeError::Uncertain(text) => ServeError::Unavailable(text),
+                error => error,
+            }));
+        }
+    }
+}

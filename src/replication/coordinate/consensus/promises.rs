@@ -1,0 +1,164 @@
+//! Phase 1 of Paxos: collects the owners' promises, and answers questions about the key's history from them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use tokio::time::Instant;
+
+use crate::common::env::millis;
+use crate::model::record;
+use crate::model::types::NodeId;
+use crate::model::version::{Ballot, RequestId, Siblings};
+use crate::replication::coordinate::call::{LocalCall, PeerCall, Response};
+use crate::replication::coordinate::consensus::round::{Failure, Round};
+use crate::replication::coordinate::machine::{Event, Step};
+use crate::replication::quorum::{Tally, Verdict};
+use crate::replication::replica::locator::key_ref;
+use crate::replication::stats::Stage;
+use crate::wire::blob::Blob;
+use crate::wire::consensus::{Attempt, AttemptInfo, Prepare, Prepared, Promise, ProposedReplies};
+
+/// The promises that the owners have given for one ballot.
+pub(super) struct Promises {
+    pub(super) ballot: Ballot,
+    /// The result of merging the records that the owners sent with their promises. The next proposal builds on it.
+    pub(super) base: Siblings,
+    /// Each promise with its owner and the ballot of its record.
+    promises: Vec<(NodeId, Ballot, Promise)>,
+    tally: Tally,
+    /// This node's record. Owners that hold the same one do not send it.
+    known: Option<Bytes>,
+    /// The age of the oldest request that may already have been applied, at `started`.
+    age: Duration,
+    started: Instant,
+}
+
+/// The requests whose history a proposer needs.
+pub(super) struct Inquiry {
+    /// The requests that may already have been applied.
+    pub(super) requests: Vec<RequestId>,
+    pub(super) attempts: Vec<Attempt>,
+    /// The age of the oldest of these requests.
+    pub(super) age: Duration,
+}
+
+impl Promises {
+    /// Asks the owners to promise a ballot.
+    pub(super) fn request(
+        round: &Round,
+        ballot: Ballot,
+        inquiry: Inquiry,
+        known: Option<Bytes>,
+        step: &mut Step<'_>,
+    ) -> Self {
+        let Inquiry { requests, attempts, age } = inquiry;
+        let digest = known.as_deref().and_then(record::digest);
+        let prepare = Prepare { key: key_ref(&round.key), ballot, requests, known: digest, attempts };
+        let mut tally = round.begin_phase(step);
+        for node in round.voters() {
+            if node == step.shared.id {
+                let (shared, prepare, deadline) = (step.shared.clone(), prepare.clone(), step.replica_deadline());
+                let prepared = async move { Ok(shared.replica.prepare(prepare, deadline).await?) };
+                tally.ask(node);
+                step.call_local(LocalCall::Run(prepared.map(Response::Prepared).boxed()));
+            } else {
+                round.ask(&mut tally, node, PeerCall::Prepare(prepare.clone()), step);
+            }
+        }
+        Self { ballot, base: Siblings::new(), promises: Vec::new(), tally, known, age, started: step.now }
+    }
+
+    /// Handles an event of the phase. Returns whether the phase has succeeded.
+    pub(super) fn handle(&mut self, round: &Round, event: Event, step: &mut Step<'_>) -> Result<bool, Failure> {
+        let is_timeout = matches!(event, Event::Timeout);
+        if let Event::Response(node, Response::Prepared(prepared)) = event
+            && let Err(reason) =
+                prepared.map_err(|error| error.reason).and_then(|prepared| self.add(round, node, prepared, step))
+        {
+            self.tally.fail(node, reason, false);
+        }
+
+        // Even with enough promises, it can be worth waiting for one more. The extra promise may prove that the merged
+        // record is already chosen, which saves a round. It may also prove that a request was not applied, which avoids
+        // reporting an unknown outcome.
+        let verdict = round.verdict(&self.tally, round.owners_needed());
+        let is_ideal = || self.is_base_chosen(round) && self.history_covers(round, self.age + step.since(self.started));
+        if verdict == Verdict::Met && self.tally.is_waiting() && !is_timeout && !is_ideal() {
+            round.start_grace_period(step);
+            return Ok(false);
+        }
+
+        let passed =
+            round.has_passed(&self.tally, round.owners_needed(), is_timeout || verdict == Verdict::Unreachable, step);
+        if !matches!(passed, Ok(false)) {
+            step.shared.record_stage(&round.scope.stages, Stage::PutReserve, step.since(self.started));
+        }
+        passed
+    }
+
+    fn add(&mut self, round: &Round, node: NodeId, prepared: Prepared, step: &Step<'_>) -> Result<(), String> {
+        let promise = match prepared {
+            Prepared::Promised(promise) => promise,
+            Prepared::PromisedKnown(promise) => {
+                let record = self.known.clone().ok_or("omitted a record that this node does not have")?;
+                Promise { record: Some(Blob(record)), ..promise }
+            }
+            Prepared::Rejected(promised) => {
+                step.shared.replica.acceptor().observe(promised);
+                self.tally.disagree(node);
+                return Ok(());
+            }
+        };
+
+        let decode = |record: &Blob| record::decode(step.shared.locator.hash(), &round.key.key, &record.0);
+        let state = promise.record.as_ref().map(decode).transpose();
+        let state = state.map_err(|error| format!("sent an unreadable record: {error}"))?.unwrap_or_default();
+        self.base.merge(&state);
+        self.promises.push((node, state.ballot(), promise));
+        self.tally.agree(node);
+        Ok(())
+    }
+
+    fn majority_has(&self, round: &Round, holds: impl Fn(Ballot, &Promise) -> bool) -> bool {
+        round.has_quorum(round.majority, |node| {
+            self.promises.iter().any(|(promiser, ballot, promise)| *promiser == node && holds(*ballot, promise))
+        })
+    }
+
+    /// Checks whether the merged record (`base`) is known to be chosen: a majority of the owners hold its ballot and
+    /// had not promised a higher ballot before this round.
+    pub(super) fn is_base_chosen(&self, round: &Round) -> bool {
+        self.majority_has(round, |ballot, promise| ballot == self.base.ballot() && promise.confirmed)
+    }
+
+    /// Checks whether a request has been applied, according to the merged record or to the request history of an owner.
+    pub(super) fn is_applied(&self, request: RequestId) -> bool {
+        self.base.applies(request) || self.promises.iter().any(|(.., promise)| promise.applied.contains(&request))
+    }
+
+    /// Checks whether the key's history reaches back at least `age`. If so, [`Self::is_applied`] detects every request
+    /// that was applied within that time.
+    pub(super) fn history_covers(&self, round: &Round, age: Duration) -> bool {
+        self.base.lists_all_requests() || self.majority_remembers(round, age)
+    }
+
+    fn majority_remembers(&self, round: &Round, age: Duration) -> bool {
+        self.majority_has(round, |_, promise| promise.history_ms >= millis(age))
+    }
+
+    fn attempt_infos(&self) -> impl Iterator<Item = &AttemptInfo> {
+        self.promises.iter().filter_map(|(.., promise)| promise.forwarded.as_deref())
+    }
+
+    /// Checks whether an attempt that was sent `age` ago is certainly the latest one that has passed phase 1.
+    pub(super) fn is_latest(&self, round: &Round, attempt: Attempt, age: Duration) -> bool {
+        let mut known = self.attempt_infos().flat_map(|info| &info.attempts);
+        !known.any(|known| known.supersedes(attempt)) && self.majority_remembers(round, age)
+    }
+
+    /// Returns the replies that the owners hold for the forwarded commands of the batch.
+    pub(super) fn replies(&self) -> impl Iterator<Item = &ProposedReplies> {
+        self.attempt_infos().flat_map(|info| &info.replies)
+    }
+}

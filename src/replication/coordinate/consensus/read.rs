@@ -1,0 +1,47 @@
+//! The operations that a read submits to consensus when the responses of the replicas do not decide it.
+
+use bytes::Bytes;
+
+use crate::model::record;
+use crate::model::types::Namespace;
+use crate::model::version::Siblings;
+use crate::placement::quorum::{Quorum, SiteMajorities};
+use crate::replication::base::NodeHandles;
+use crate::replication::coordinate::consensus::owners::extra_replicas;
+use crate::replication::coordinate::policy;
+use crate::storage::StorageKey;
+use crate::wire::blob::Blob;
+use crate::wire::consensus::{Applied, Operation, Submission};
+use crate::wire::rpc::ServeError;
+
+/// Builds the submission of an operation on behalf of a read, with the quorum of that read.
+pub(in crate::replication::coordinate) fn submission(
+    base: &NodeHandles,
+    storage_key: &StorageKey,
+    operation: Operation,
+    needed: Quorum,
+) -> Result<Submission, ServeError> {
+    let (namespace, key): (Namespace, Bytes) = record::split_namespaced_key(&storage_key.key)
+        .ok_or_else(|| ServeError::Internal("a key has no namespace".to_owned()))?;
+    let majority = Quorum::any(policy(&base.view(), &namespace)?.n / 2 + 1);
+    let replicas = extra_replicas(needed, majority);
+    let sites = if needed.is_per_site() { SiteMajorities::Each } else { SiteMajorities::None };
+    Ok(Submission { namespace, key: Blob(key), operation, replicas, sites, sloppy: false, age_ms: 0, forwarded: None })
+}
+
+/// Returns the state that [`Operation::Read`] has found.
+pub(in crate::replication::coordinate) fn state(
+    base: &NodeHandles,
+    storage_key: &StorageKey,
+    applied: Applied,
+) -> Result<Siblings, ServeError> {
+    match applied {
+        Applied::Read(None) => Ok(Siblings::new()),
+        Applied::Read(Some(record)) => {
+            record::decode(base.locator.hash(), &storage_key.key, &record.0).map_err(|error| {
+                ServeError::Unavailable(format!("the record that the replicas agreed on is unreadable: {error}"))
+            })
+        }
+        _ => Err(ServeError::Internal("a read returned an unexpected result type".to_owned())),
+    }
+}

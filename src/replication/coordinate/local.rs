@@ -1,0 +1,124 @@
+//! Carries out the calls of one shard to the local replica.
+
+use std::sync::Arc;
+use std::task::Poll;
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use tracing::{Instrument, Span};
+
+use crate::membership::members::peers::PeerError;
+use crate::replication::coordinate::call::{LocalCall, Response};
+use crate::replication::coordinate::machine::{Input, Token};
+use crate::replication::coordinate::shared::Shared;
+use crate::replication::limits;
+use crate::replication::replica::{Proposal, Replica, op};
+use crate::storage::Health;
+use crate::wire::consensus::Vote;
+use crate::wire::rpc::ServeError;
+
+/// The local calls that wait for the disk, for a server or for another thread.
+#[derive(Default)]
+pub(super) struct LocalCalls(FuturesUnordered<BoxFuture<'static, Vec<Input>>>);
+
+impl LocalCalls {
+    /// Starts calls. The responses that need no waiting are appended to `inputs`.
+    pub(super) fn start(
+        &mut self,
+        shared: &Arc<Shared>,
+        calls: impl Iterator<Item = (Token, LocalCall, Span)>,
+        inputs: &mut Vec<Input>,
+    ) {
+        let (node, replica) = (shared.id, &shared.replica);
+        let mut votes = Votes::default();
+        for (token, call, span) in calls {
+            let _entered = span.enter();
+            let response = match call {
+                LocalCall::Fetch { key, options, deadline } => match replica.fetch_cached(&key, options) {
+                    Some(fetched) => Ok(Response::Fetched(Ok(fetched))),
+                    None => {
+                        let shared = shared.clone();
+                        let fetched = async move { Ok(shared.replica.fetch_one(key, options, deadline).await?) };
+                        Err(fetched.map(Response::Fetched).boxed())
+                    }
+                },
+                LocalCall::ReadBase { key, header_only } => match replica.read_cached_base(&key, header_only) {
+                    Some(base) => Ok(Response::Base(base)),
+                    None => {
+                        let shared = shared.clone();
+                        Err(async move { Response::Base(shared.replica.read_base(&key, header_only).await) }.boxed())
+                    }
+                },
+                LocalCall::Run(future) => Err(future),
+                LocalCall::Vote(proposal) => {
+                    if !votes.has_space_for(&proposal, replica) {
+                        self.vote(shared, std::mem::take(&mut votes));
+                    }
+                    votes.push(token, proposal);
+                    continue;
+                }
+                LocalCall::Mint(mint, reply) => {
+                    self.0.extend(replica.mint(mint, reply).map(|queueing| queueing.map(|()| Vec::new()).boxed()));
+                    continue;
+                }
+            };
+            match response {
+                Ok(response) => inputs.push(Input::Response(token, node, response)),
+                Err(future) => {
+                    let input = future.map(move |response| vec![Input::Response(token, node, response)]);
+                    self.0.push(input.instrument(span.clone()).boxed());
+                }
+            }
+        }
+        self.vote(shared, votes);
+    }
+
+    /// Submits this node's votes on its own proposals as one operation of the write loop.
+    fn vote(&mut self, shared: &Arc<Shared>, Votes { tokens, proposals, .. }: Votes) {
+        if proposals.is_empty() {
+            return;
+        }
+        let shared = shared.clone();
+        self.0.push(Box::pin(async move {
+            let input = |(token, vote): (Token, Result<Vote, ServeError>)| {
+                Input::Response(token, shared.id, Response::Voted(vote.map_err(PeerError::from)))
+            };
+            tokens.into_iter().zip(shared.replica.vote(proposals).await).map(input).collect()
+        }));
+    }
+
+    /// Appends the responses of the calls that have finished to `inputs`.
+    pub(super) fn poll(&mut self, context: &mut std::task::Context<'_>, inputs: &mut Vec<Input>) {
+        while let Poll::Ready(Some(responses)) = self.0.poll_next_unpin(context) {
+            inputs.extend(responses);
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+/// Proposals that share one operation of the write loop.
+#[derive(Default)]
+struct Votes {
+    tokens: Vec<Token>,
+    proposals: Vec<Proposal>,
+    bytes: usize,
+}
+
+impl Votes {
+    fn has_space_for(&self, proposal: &Proposal, replica: &Replica) -> bool {
+        // A full store accepts only deletes, which must not fail together with other writes.
+        self.proposals.len() < limits::PROPOSALS_PER_MESSAGE_MAX
+            && self.bytes + proposal.apply.record.len() <= op::OP_BYTES_MAX
+            && !matches!(replica.health(), Health::ReadOnly { .. })
+    }
+
+    fn push(&mut self, token: Token, proposal: Proposal) {
+        self.bytes += proposal.apply.record.len();
+        self.tokens.push(token);
+        self.proposals.push(proposal);
+    }
+}

@@ -1,0 +1,412 @@
+//! The read of one key from a quorum of its replicas.
+//!
+//! The coordinator requests the record from the nearest replica and digests from R − 1 other replicas. If the responses
+//! differ, it fetches and merges the full records, and writes the result back to the stale replicas (read repair).
+//!
+//! A linearizable read also needs each replica to confirm its record. By confirming, a replica reports that it has not
+//! promised a consensus ballot higher than the record's ballot. If the replicas differ or do not confirm, the read is
+//! submitted to [`consensus`] instead.
+
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use smallvec::SmallVec;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
+
+use crate::common::coverage;
+use crate::common::coverage::Branch;
+use crate::membership::members::peers::{CallOptions, PeerError};
+use crate::model::record;
+use crate::model::types::NodeId;
+use crate::model::version::{Context, Siblings};
+use crate::replication::coordinate::call::{LocalCall, PeerCall, Response};
+use crate::replication::coordinate::key_queue::Pending;
+use crate::replication::coordinate::machine::{Deferred, Event, StateMachine, Status, Step};
+use crate::replication::coordinate::read_level::{ReadLevel, ReadMode, Replicas};
+use crate::replication::coordinate::scope::{OwnedScope, Respond};
+use crate::replication::coordinate::shared::Shared;
+use crate::replication::coordinate::{consensus, dedup, failures_at_deadline, quorum_error};
+use crate::replication::quorum::{Candidates, GetQuorum, GetStep, ReplicaFailure, Tally};
+use crate::replication::replica::Apply;
+use crate::replication::replica::fetch::{FetchOptions, FetchedRecord};
+use crate::replication::replica::locator::key_ref;
+use crate::replication::replica::stored::decode_one;
+use crate::replication::stats::Stage;
+use crate::storage::StorageKey;
+use crate::wire::consensus::Operation;
+use crate::wire::rpc::{Fetched, ReplicaWrite, ServeError, Verb};
+
+/// The state of one read.
+pub(super) struct Read {
+    key: StorageKey,
+    level: ReadLevel,
+    /// The owners that can contribute to the quorum.
+    owners: SmallVec<[NodeId; 3]>,
+    /// The longest round-trip time among the replicas that are queried first.
+    rtt: Duration,
+    scope: OwnedScope,
+    /// Taken when the client has its result.
+    respond: Option<Box<dyn Respond<Siblings>>>,
+    phase: Phase,
+    /// The start time of the current phase.
+    started: Instant,
+    quorum: GetQuorum,
+    /// The time at which each peer was queried.
+    sent: SmallVec<[(NodeId, Instant); 2]>,
+    /// The time without a response after which another replica is queried.
+    hedge_delay: Duration,
+    /// The decoded records received so far, with their digests.
+    records: SmallVec<[(u64, Siblings); 1]>,
+    /// Whether a replica has declined to confirm its record.
+    is_unconfirmed: bool,
+}
+
+enum Phase {
+    Starting(Candidates),
+    /// One replica sends its record, and the others send digests.
+    Comparing,
+    /// Every replica sends its record.
+    Merging,
+    /// The owners report which siblings of the merged state are delayed duplicates.
+    Deduplicating(Deferred<Siblings>),
+    /// The stale replicas store the merged state. A read that has already responded holds a permit.
+    Repairing {
+        state: Siblings,
+        holders: Tally,
+        _permit: Option<OwnedSemaphorePermit>,
+    },
+    /// The key's proposer completes the read.
+    Proposing,
+}
+
+impl StateMachine for Read {
+    fn handle(&mut self, event: Event, step: &mut Step<'_>) -> Status {
+        let outcome = match (event, &mut self.phase) {
+            (Event::Start, _) if self.level.mode == ReadMode::Joint => return self.propose(step),
+            (Event::Start, Phase::Starting(candidates)) => {
+                let candidates = std::mem::take(candidates);
+                step.shared.read_hedge.on_read();
+                self.phase = Phase::Comparing;
+                self.query(candidates, step)
+            }
+            (Event::Response(node, Response::Fetched(fetched)), _) => self.on_fetched(node, fetched, step),
+            (Event::Timeout, _) => self.on_timeout(step),
+            (Event::Response(_, Response::Finished), Phase::Deduplicating(state)) => {
+                return match state.take() {
+                    Ok(state) => self.repair(state, step),
+                    Err(error) => self.finish(Err(error)),
+                };
+            }
+            (Event::Response(node, Response::Stored(stored)), _) => return self.on_repaired(node, stored, step),
+            (Event::Response(_, Response::Applied(applied)), _) => {
+                step.shared.record_stage(&self.scope.stages, Stage::GetMerge, step.since(self.started));
+                return self
+                    .finish(applied.and_then(|applied| consensus::read::state(step.shared, &self.key, applied)));
+            }
+            (Event::Start | Event::Response(..), _) => return Status::Running,
+        };
+        match outcome {
+            GetStep::Wait => Status::Running,
+            outcome => self.conclude(&outcome, step),
+        }
+    }
+}
+
+impl Read {
+    /// Prepares a read at a level whose eligible owners all count equally.
+    pub(super) fn new(
+        shared: &Shared,
+        replicas: Replicas<'_>,
+        key: StorageKey,
+        level: ReadLevel,
+        scope: OwnedScope,
+        respond: impl Respond<Siblings>,
+    ) -> Self {
+        let (candidates, rtt) = replicas.candidates(shared, level);
+        Self {
+            key,
+            level,
+            owners: level.needed.eligible(replicas.owners()).into(),
+            rtt,
+            respond: Some(Box::new(respond)),
+            phase: Phase::Starting(candidates),
+            started: scope.arrived,
+            scope,
+            quorum: GetQuorum::default(),
+            sent: SmallVec::new(),
+            hedge_delay: Duration::ZERO,
+            records: SmallVec::new(),
+            is_unconfirmed: false,
+        }
+    }
+
+    /// Queries as many candidates as the quorum needs.
+    fn query(&mut self, candidates: Candidates, step: &mut Step<'_>) -> GetStep {
+        let (quorum, first) = GetQuorum::start(self.level.needed.size(), candidates);
+        (self.quorum, self.started) = (quorum, step.now);
+        let is_comparing = matches!(self.phase, Phase::Comparing);
+        for (index, node) in first.iter().enumerate() {
+            self.fetch(*node, is_comparing && index > 0, step);
+        }
+
+        if is_comparing && step.shared.read_hedge.is_far(self.rtt) {
+            // The replicas are so far away that the read would be hedged anyway, so hedge immediately. If this node
+            // supplies the record, the record cannot be lost in transit, and the extra replica only needs to send a
+            // digest.
+            self.hedge(first.first() == Some(&step.shared.id), step);
+        }
+        self.hedge_delay = step.shared.read_hedge.delay(self.rtt);
+        step.set_timer(self.scope.deadline.min(step.now + self.hedge_delay));
+        if first.is_empty() { GetStep::GiveUp } else { GetStep::Wait }
+    }
+
+    fn fetch(&mut self, node: NodeId, digest_only: bool, step: &mut Step<'_>) {
+        let options = FetchOptions { digest_only, confirmed: self.level.is_confirmed() };
+        let deadline = step.replica_deadline();
+        if node == step.shared.id {
+            return step.call_local(LocalCall::Fetch { key: self.key.clone(), options, deadline });
+        }
+        self.sent.push((node, step.now));
+        step.call(node, PeerCall::Fetch(key_ref(&self.key), options), self.scope.borrow().call_options(deadline));
+    }
+
+    /// Queries one extra replica, if any is left.
+    fn hedge(&mut self, digest_only: bool, step: &mut Step<'_>) {
+        if let Some(node) = self.quorum.next_candidate() {
+            coverage::reached(Branch::ReadHedged);
+            step.shared.meters.hedges.increment();
+            self.fetch(node, digest_only, step);
+        }
+    }
+
+    /// Handles the one timer that serves as both the hedge timer and the deadline.
+    fn on_timeout(&mut self, step: &mut Step<'_>) -> GetStep {
+        let max_delay = step.shared.read_hedge.max_delay(self.rtt);
+        // If a replica has declined to confirm its record, the proposer can complete the read. It is then not worth
+        // waiting long for slow replicas.
+        if step.now >= self.scope.deadline || self.is_unconfirmed && self.hedge_delay >= max_delay {
+            return GetStep::GiveUp;
+        }
+
+        let is_hedged = step.shared.read_hedge.try_hedge(self.hedge_delay);
+        if is_hedged {
+            // Request the full record, because the slow replica may be the one that was asked for the record.
+            self.hedge(false, step);
+        }
+        let waited = if is_hedged { Duration::ZERO } else { self.hedge_delay };
+        self.hedge_delay = max_delay;
+        step.set_timer(self.scope.deadline.min(step.now + max_delay.saturating_sub(waited)));
+        GetStep::Wait
+    }
+
+    fn on_fetched(&mut self, node: NodeId, fetched: Result<FetchedRecord, PeerError>, step: &mut Step<'_>) -> GetStep {
+        let shared = step.shared;
+        if let Some((_, sent)) = self.sent.iter().rfind(|(peer, _)| *peer == node).filter(|_| fetched.is_ok()) {
+            shared.read_hedge.record_latency(step.since(*sent));
+        }
+        step.set_timer(self.scope.deadline.min(step.now + self.hedge_delay));
+
+        let digest = fetched.map_err(|error| error.reason).and_then(|found| match found.fetched {
+            Fetched::Missing => Ok(None),
+            Fetched::Digest(digest) => Ok(Some(digest)),
+            Fetched::Unconfirmed => {
+                self.is_unconfirmed = true;
+                Err("has a consensus round in progress".to_owned())
+            }
+            // An unreadable record counts as a failure. It must not be mistaken for a missing key.
+            Fetched::Record(record) => {
+                let state = decode_one(shared.locator.hash(), &self.key.key, &record.0, found.is_checked);
+                let state = state.map_err(|error| {
+                    if node == shared.id {
+                        shared.replica.report_unreadable(shared.replica.trees().partition_of(&self.key.key), &error);
+                    }
+                    format!("has an unreadable record: {error}")
+                })?;
+                let digest = record::digest(&record);
+                self.records.extend(digest.map(|digest| (digest, state)));
+                Ok(digest)
+            }
+        });
+
+        match digest {
+            Ok(digest) => self.quorum.reply(node, digest),
+            Err(reason) => {
+                let (outcome, replacement) = self.quorum.fail(node, reason);
+                replacement.into_iter().for_each(|node| self.fetch(node, false, step));
+                outcome
+            }
+        }
+    }
+
+    /// Acts on the responses once the quorum is met or was given up.
+    fn conclude(&mut self, outcome: &GetStep, step: &mut Step<'_>) -> Status {
+        let (shared, is_merging) = (step.shared, matches!(self.phase, Phase::Merging));
+        let stage = if is_merging { Stage::GetMerge } else { Stage::GetQuorum };
+        shared.record_stage(&self.scope.stages, stage, step.since(self.started));
+        step.next_phase();
+
+        match outcome {
+            GetStep::GiveUp if self.level.is_confirmed() && step.now < self.scope.deadline => {}
+            GetStep::Wait | GetStep::GiveUp => {
+                let responded = self.quorum.replies().iter().map(|(node, _)| *node);
+                let failures = failures_at_deadline(self.quorum.tally(), false);
+                return self.finish(Err(quorum_error(
+                    shared,
+                    Verb::Read,
+                    self.level.needed,
+                    responded,
+                    &failures,
+                    false,
+                )));
+            }
+            _ if is_merging => return self.merge(step),
+            GetStep::Agreed => {
+                if let Some(state) = self.agreed_state() {
+                    return self.finish(self.unless_only_fallbacks(state, shared));
+                }
+            }
+            GetStep::Differ(_) => {
+                coverage::reached(Branch::DigestMismatch);
+                shared.meters.digest_mismatches.increment();
+            }
+        }
+        if self.level.is_confirmed() {
+            return self.propose(step);
+        }
+
+        // Either the replicas differ, or the replica that was asked for the full record failed. Fetch full records,
+        // preferably from the replicas that have already responded.
+        let mut candidates: Candidates = self.quorum.candidates().into();
+        candidates.sort_by_key(|(candidate, _)| self.quorum.replies().iter().all(|(node, _)| node != candidate));
+        self.phase = Phase::Merging;
+        self.records.clear();
+        let outcome = self.query(candidates, step);
+        debug_assert_eq!(outcome, GetStep::Wait, "a read whose quorum was met has candidates");
+        Status::Running
+    }
+
+    /// Returns the state that all replicas agree on, or `None` if they all sent only a digest and none sent the record.
+    fn agreed_state(&mut self) -> Option<Siblings> {
+        let Some(digest) = self.quorum.replies().first()?.1 else { return Some(Siblings::new()) };
+        let index = self.records.iter().position(|(record_digest, _)| *record_digest == digest)?;
+        Some(self.records.swap_remove(index).1)
+    }
+
+    /// Returns the state, unless it is empty and no owner has responded. A fallback node holds only the writes that it
+    /// accepted on behalf of an owner, so it cannot prove that a key is absent.
+    fn unless_only_fallbacks(&self, state: Siblings, shared: &Shared) -> Result<Siblings, ServeError> {
+        if !state.is_empty() || self.quorum.replies().iter().any(|(node, _)| self.owners.contains(node)) {
+            return Ok(state);
+        }
+        let failure =
+            |node: &NodeId| ReplicaFailure { node: *node, reason: "is down".to_owned(), maybe_applied: false };
+        let failures: Vec<ReplicaFailure> = self.owners.iter().map(failure).collect();
+        Err(quorum_error(shared, Verb::Read, self.level.needed, [], &failures, false))
+    }
+
+    /// Merges the replicas' records.
+    fn merge(&mut self, step: &mut Step<'_>) -> Status {
+        let mut states = self.records.iter().map(|(_, state)| state);
+        let mut merged = states.next().cloned().unwrap_or_default();
+        states.for_each(|state| merged.merge(state));
+        let merged = match self.unless_only_fallbacks(merged, step.shared) {
+            Ok(merged) if merged.versions().len() > 1 => merged,
+            Ok(merged) => return self.repair(merged, step),
+            Err(error) => return self.finish(Err(error)),
+        };
+
+        let record_of = |digest: u64| self.records.iter().find(|(other, _)| *other == digest).map(|(_, state)| state);
+        let replies = self.quorum.replies().iter().filter(|(node, _)| self.owners.contains(node));
+        let records = replies.filter_map(|(node, digest)| Some((*node, record_of((*digest)?)?.clone()))).collect();
+        let (key, scope) = (self.key.clone(), self.scope.clone());
+        self.phase = Phase::Deduplicating(step.defer(async move |shared| {
+            Ok(dedup::drop_duplicates(&shared, &key, merged, records, scope.borrow()).await)
+        }));
+        Status::Running
+    }
+
+    /// Writes the merged state to the owners whose response differed from it. Fallback nodes are not repaired.
+    fn repair(&mut self, state: Siblings, step: &mut Step<'_>) -> Status {
+        let shared = step.shared;
+        let record = record::encode(shared.locator.hash(), &self.key.key, &state);
+        let (digest, mut holders) = (record::digest(&record), Tally::default());
+        for (node, replica_digest) in self.quorum.replies() {
+            holders.ask(*node);
+            if *replica_digest == digest || !self.owners.contains(node) {
+                holders.agree(*node);
+            }
+        }
+
+        // If the limit on background work is reached, skip the repair. The next read will try again.
+        let is_awaited = self.level.mode == ReadMode::Repairing;
+        let permit = if is_awaited || !holders.is_waiting() { None } else { shared.background_permit() };
+        if !holders.is_waiting() || !is_awaited && permit.is_none() {
+            return self.finish(Ok(state));
+        }
+
+        coverage::reached(if is_awaited { Branch::ReadRepairBeforeReply } else { Branch::ReadRepairInBackground });
+        shared.meters.read_repairs.count(holders.waiting().count());
+        let layout = is_awaited.then_some(self.scope.layout);
+        let options = CallOptions { trace: self.scope.trace, deadline: step.replica_deadline(), layout };
+        for node in holders.waiting() {
+            if node == shared.id {
+                let (shared, apply) = (shared.clone(), Apply::new(self.key.clone(), record.clone()));
+                let stored = async move { Ok(shared.replica.apply(apply).await.map(|()| None)?) };
+                step.call_local(LocalCall::Run(stored.map(Response::Stored).boxed()));
+            } else {
+                step.call(node, PeerCall::Repair(ReplicaWrite::new(key_ref(&self.key), record.clone())), options);
+            }
+        }
+        if let Some(respond) = self.respond.take_if(|_| !is_awaited) {
+            respond(Ok(state.clone()), &self.scope);
+        }
+        self.phase = Phase::Repairing { state, holders, _permit: permit };
+        Status::Running
+    }
+
+    /// Counts a repaired replica. A read that waits for the repair fails unless a quorum then holds the state.
+    fn on_repaired(&mut self, node: NodeId, stored: Result<Option<Context>, PeerError>, step: &Step<'_>) -> Status {
+        let Phase::Repairing { state, holders, .. } = &mut self.phase else { return Status::Running };
+        match stored {
+            Ok(_) => holders.agree(node),
+            Err(PeerError { reason, .. }) => {
+                let request = self.scope.trace;
+                tracing::debug!(%request, %node, error = reason, "read repair failed; the next read will retry");
+                holders.fail(node, format!("could not be repaired: {reason}"), false);
+            }
+        }
+        if holders.is_waiting() {
+            return Status::Running;
+        }
+
+        let needed = self.level.needed;
+        let result = match self.respond.is_none() || holders.agreed().count() >= usize::from(needed.size()) {
+            true => Ok(std::mem::take(state)),
+            false => Err(quorum_error(step.shared, Verb::Read, needed, holders.agreed(), holders.failures(), false)),
+        };
+        self.finish(result)
+    }
+
+    /// Hands the read to the key's proposer.
+    fn propose(&mut self, step: &mut Step<'_>) -> Status {
+        (self.phase, self.started) = (Phase::Proposing, step.now);
+        let (sender, scope) = (step.sender(), self.scope.borrow());
+        let submission = consensus::read::submission(step.shared, &self.key, Operation::Read, self.level.needed);
+        match submission.and_then(|submission| Ok((consensus::locate(step.shared, &submission, scope)?, submission))) {
+            Ok((key, submission)) => {
+                let respond = Box::new(move |result| sender.send(Response::Applied(result)));
+                consensus::submit(key, Pending::new(submission, scope, respond), step);
+                Status::Running
+            }
+            Err(error) => self.finish(Err(error)),
+        }
+    }
+
+    fn finish(&mut self, result: Result<Siblings, ServeError>) -> Status {
+        if let Some(respond) = self.respond.take() {
+            respond(result, &self.scope);
+        }
+        Status::Done
+    }
+}

@@ -1,0 +1,112 @@
+//! The guarantee of a read, and the replicas that it queries.
+
+use std::time::Duration;
+
+use crate::model::types::{Namespace, NamespacePolicy, NodeId, PartitionId};
+use crate::placement::quorum::Quorum;
+use crate::placement::ring::Ring;
+use crate::placement::view::ClusterView;
+use crate::replication::base::NodeHandles;
+use crate::replication::coordinate::shared::Shared;
+use crate::replication::coordinate::{consensus, policy};
+use crate::replication::quorum::{Candidates, Role};
+use crate::replication::replica::locator::Owners;
+use crate::wire::rpc::ServeError;
+
+/// The consistency level of a read.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ReadLevel {
+    /// The replicas that must respond.
+    pub(super) needed: Quorum,
+    pub(super) mode: ReadMode,
+}
+
+/// The guarantee of a read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadMode {
+    /// Returns the merged state of the replicas, and repairs them in the background.
+    Plain,
+    /// Repairs the stale replicas before returning the merged state. Strict reads use this mode if they cannot use
+    /// consensus.
+    Repairing,
+    /// Returns the record if the replicas confirm it. If they do not, the read is submitted to the key's proposer,
+    /// which is the owner that runs consensus for the key.
+    Linearizable,
+    /// Always submits the read to the proposer. This mode is used during an ownership change, when both the old and the
+    /// new owners must confirm a record, and for `each-quorum`.
+    Joint,
+}
+
+impl ReadLevel {
+    /// Returns a linearizable level if the quorum and the state of the owners allow one.
+    pub(super) fn strongest(
+        base: &NodeHandles,
+        view: &ClusterView,
+        namespace: &Namespace,
+        position: u64,
+        needed: Quorum,
+        is_strict: bool,
+    ) -> Result<Self, ServeError> {
+        let policy = policy(view, namespace)?;
+        let owners = Owners::at(view, namespace, position);
+        let has_majority =
+            || consensus::has_majority(base, owners, consensus::majority(view, namespace, policy, owners));
+        let is_linearizable =
+            needed.size() > policy.n / 2 && !needed.is_local() && (is_strict || !policy.sloppy || has_majority());
+        let mode = match is_linearizable {
+            true if owners.other.is_empty() && !needed.is_per_site() => ReadMode::Linearizable,
+            true => ReadMode::Joint,
+            false if is_strict => ReadMode::Repairing,
+            false => ReadMode::Plain,
+        };
+        Ok(Self { needed, mode })
+    }
+
+    /// Checks whether replicas must confirm their records.
+    pub(super) fn is_confirmed(self) -> bool {
+        self.mode == ReadMode::Linearizable
+    }
+}
+
+/// The replicas of one partition.
+#[derive(Clone, Copy)]
+pub(super) struct Replicas<'a> {
+    pub(super) ring: &'a Ring,
+    pub(super) policy: &'a NamespacePolicy,
+    pub(super) partition: PartitionId,
+}
+
+impl<'a> Replicas<'a> {
+    pub(super) fn owners(self) -> &'a [NodeId] {
+        self.ring.preference_list(self.partition)
+    }
+
+    /// Returns the nodes to query in order of preference: this node, nearby owners, recently unresponsive owners,
+    /// fallback nodes, and owners that are down. Also returns the longest round-trip time among the first
+    /// `level.needed` owners.
+    pub(super) fn candidates(self, shared: &Shared, level: ReadLevel) -> (Candidates, Duration) {
+        let (up, down) = shared.rank_replicas(level.needed.eligible(self.owners()));
+        let first = up.iter().take(usize::from(level.needed.size()));
+        let rtt = first.filter_map(|((.., rtt), _)| *rtt).max().unwrap_or_default();
+        let mut candidates: Candidates = up.into_iter().map(|(_, node)| (node, Role::Owner)).collect();
+
+        // Client sessions use a strict read of all N replicas to prove that none of the owners holds a particular
+        // version. Fallback nodes must therefore not count towards its quorum.
+        let needs_owners =
+            level.is_confirmed() || level.mode == ReadMode::Repairing && level.needed.size() == self.policy.n;
+        if self.policy.sloppy && !needs_owners && !down.is_empty() {
+            // An owner that is catching up still accepts writes, so no fallback node holds data for it.
+            // Fallback nodes stand in only for the owners in their own site.
+            let view = shared.view();
+            let is_missing = |node: &&NodeId| {
+                **node != shared.id && !shared.peer(**node).is_catching_up() && !view.is_remote(**node)
+            };
+            let missing_owners = down.iter().filter(is_missing).count();
+            let is_usable = |node: &NodeId| shared.peer(*node).is_responsive() && !view.is_remote(*node);
+            let fallbacks = self.ring.fallback_nodes(self.partition).into_iter().filter(is_usable);
+            candidates.extend(fallbacks.take(missing_owners).map(|node| (node, Role::Fallback)));
+        }
+        candidates.extend(down.into_iter().map(|node| (node, Role::DownOwner)));
+        (candidates, rtt)
+    }
+}

@@ -1,0 +1,174 @@
+//! The state that the operations of all shards share.
+
+use std::ops::Deref;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use rand::Rng;
+use smallvec::SmallVec;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+
+use crate::common::env::{WorkerError, Workers};
+use crate::membership::members::expiring_flag::ExpiringFlag;
+use crate::model::types::NodeId;
+use crate::model::version::RequestId;
+use crate::replication::base::NodeHandles;
+use crate::replication::coordinate::hedge::ReadHedge;
+use crate::replication::coordinate::scope::StageTimings;
+use crate::replication::coordinate::transit::Transit;
+use crate::replication::limits;
+use crate::replication::replica::health_status;
+use crate::replication::replica::locator::KeyLocation;
+use crate::replication::stats::Stage;
+use crate::wire::command::Interpreter;
+use crate::wire::consensus::Submission;
+use crate::wire::relay::SiteLag;
+use crate::wire::rpc::ServeError;
+
+/// After a conflict on a key, the key's operations are forwarded to its preferred owner for this long.
+const CONTENDED_FOR: Duration = Duration::from_secs(2);
+
+/// The number of flags that mark keys as contended. Keys are hashed to flags, so several keys share one flag. A
+/// collision only causes an operation to be forwarded unnecessarily.
+const CONTENTION_FLAGS: usize = 8 * 1024;
+
+/// The timeouts for requests to replicas.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ReplicaTimeouts {
+    /// The timeout for one replica's response.
+    pub(crate) replica: Duration,
+    /// The longest wait before a read is hedged to another replica. A relay waits as long for the owners in its site.
+    pub(crate) hedge: Duration,
+}
+
+/// The handles and settings of a node's coordinator.
+pub(crate) struct Shared {
+    base: NodeHandles,
+    pub(super) timeouts: ReplicaTimeouts,
+    /// Decides when a read queries an extra replica.
+    pub(super) read_hedge: ReadHedge,
+    pub(super) transit: Arc<Transit>,
+    /// Limits the work that continues in the background after a response.
+    pub(crate) background: Arc<Semaphore>,
+    /// Runs commands. The Redis listener provides it.
+    pub(crate) interpreter: OnceLock<Arc<dyn Interpreter>>,
+    script_workers: Workers,
+    contended: Vec<ExpiringFlag>,
+    /// The client ID and the next sequence number of the request IDs that the coordinator assigns.
+    client: u64,
+    sequence: AtomicU64,
+}
+
+impl Deref for Shared {
+    type Target = NodeHandles;
+
+    fn deref(&self) -> &NodeHandles {
+        &self.base
+    }
+}
+
+impl Shared {
+    pub(super) fn new(base: NodeHandles, timeouts: ReplicaTimeouts) -> Self {
+        Self {
+            timeouts,
+            read_hedge: ReadHedge::new(timeouts.hedge),
+            transit: Arc::default(),
+            background: Arc::new(Semaphore::new(limits::BACKGROUND_MAX)),
+            interpreter: OnceLock::new(),
+            script_workers: Workers::new(&base.env, limits::SCRIPT_THREADS_MAX),
+            contended: std::iter::repeat_with(ExpiringFlag::unset).take(CONTENTION_FLAGS).collect(),
+            client: base.env.rng("proposer").next_u64(),
+            sequence: AtomicU64::new(0),
+            base,
+        }
+    }
+
+    /// Returns the writes that this node has not yet delivered to each other site.
+    pub(crate) fn site_lag(&self) -> Vec<SiteLag> {
+        self.transit.lag(&self.base)
+    }
+
+    /// Returns a permit to continue after the response, or `None` if the limit on background work is reached.
+    pub(super) fn background_permit(&self) -> Option<OwnedSemaphorePermit> {
+        self.background.clone().try_acquire_owned().ok()
+    }
+
+    /// Runs a job that compiles or evaluates scripts, outside the network threads. The job must have no side effects.
+    pub(crate) async fn run_scripts<T: Send + 'static>(
+        &self,
+        deadline: Instant,
+        job: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ServeError> {
+        self.script_workers.run(deadline, job).await.map_err(|error| match error {
+            WorkerError::Busy => {
+                let limit = limits::SCRIPT_THREADS_MAX;
+                ServeError::Overloaded(format!(
+                    "timed out waiting to start the script: the node is at its limit of {limit} running scripts"
+                ))
+            }
+            WorkerError::Failed => ServeError::Unavailable("the thread that ran the script has stopped".to_owned()),
+        })
+    }
+
+    /// Checks whether an operation has a command that may run for a long time.
+    pub(super) fn has_script(&self, submission: &Submission) -> bool {
+        let Some(interpreter) = self.interpreter.get() else { return false };
+        submission.commands().any(|command| interpreter.is_expensive(&command.encoded))
+    }
+
+    /// Returns a new request ID.
+    pub(super) fn next_id(&self) -> RequestId {
+        RequestId { client: self.client, sequence: self.sequence.fetch_add(1, Ordering::Relaxed) }
+    }
+
+    pub(super) fn mark_contended(&self, location: &KeyLocation) {
+        self.contention_flag(location).set_for(CONTENDED_FOR);
+    }
+
+    pub(super) fn is_contended(&self, location: &KeyLocation) -> bool {
+        self.contention_flag(location).is_set()
+    }
+
+    fn contention_flag(&self, location: &KeyLocation) -> &ExpiringFlag {
+        &self.contended[usize::try_from(location.position % CONTENTION_FLAGS as u64).unwrap_or_default()]
+    }
+
+    /// Records the duration of a request stage.
+    pub(super) fn record_stage(&self, stages: &StageTimings, stage: Stage, elapsed: Duration) {
+        self.meters.record_stage(stage, elapsed);
+        stages.record(stage, elapsed);
+    }
+
+    /// Splits replicas into those that can serve reads, best first, and those that cannot.
+    pub(super) fn rank_replicas(&self, replicas: &[NodeId]) -> (SmallVec<[(ReadRank, NodeId); 3]>, Vec<NodeId>) {
+        let (mut up, mut down) = (SmallVec::new(), Vec::new());
+        for &node in replicas {
+            match self.read_rank(node) {
+                Some(rank) => up.push((rank, node)),
+                None => down.push(node),
+            }
+        }
+
+        up.sort_by_key(|(rank, _)| *rank);
+        (up, down)
+    }
+
+    /// Returns a replica's sort key for reads, or `None` if the replica cannot serve reads now. Replicas are sorted by
+    /// storage health first, and a read-only store counts as healthy. Among equally healthy replicas, this node comes
+    /// first, followed by the responsive peers. Round-trip time breaks the remaining ties. For this node, the result is
+    /// `None` only while it is catching up.
+    fn read_rank(&self, node: NodeId) -> Option<ReadRank> {
+        if node == self.id {
+            let rank = (health_status(&self.replica.health()).read_rank(), false, false, None);
+            return self.replica.gate().catching_up().is_none().then_some(rank);
+        }
+        let state = self.peer(node);
+        state.accepts_reads().then(|| (state.storage().read_rank(), true, !state.is_responsive(), state.rtt()))
+    }
+}
+
+/// The storage rank, whether the replica is remote, whether it was recently unresponsive, and its round-trip time. See
+/// [`Shared::read_rank`].
+pub(super) type ReadRank = (u8, bool, bool, Option<Duration>);

@@ -1,0 +1,117 @@
+//! The replica's part of a quorum read.
+
+use tokio::time::Instant;
+
+use crate::model::record;
+use crate::replication::replica::acceptor::Ticket;
+use crate::replication::replica::{Replica, check_keyspace};
+use crate::storage::{StorageKey, StoredValue};
+use crate::wire::blob::Blob;
+use crate::wire::rpc::{Fetched, ServeError};
+
+/// The options of a read from one replica.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FetchOptions {
+    /// Whether the digest is enough.
+    pub(crate) digest_only: bool,
+    /// Whether the replica must confirm its record.
+    pub(crate) confirmed: bool,
+}
+
+/// One replica's response to a read.
+pub(crate) struct FetchedRecord {
+    pub(crate) fetched: Fetched,
+    /// Whether the record was verified and has stayed in this node's memory since.
+    pub(crate) is_checked: bool,
+}
+
+impl From<Fetched> for FetchedRecord {
+    fn from(fetched: Fetched) -> Self {
+        Self { fetched, is_checked: false }
+    }
+}
+
+impl Replica {
+    /// Reads one record for this node's coordinator, if the node serves reads. A full record is verified later, when it
+    /// is decoded.
+    pub(crate) async fn fetch_one(
+        &self,
+        key: StorageKey,
+        options: FetchOptions,
+        deadline: Instant,
+    ) -> Result<FetchedRecord, ServeError> {
+        let epoch = self.wait_until_readable(deadline).await?;
+        let ticket = options.confirmed.then(|| self.acceptor.ticket(&key));
+        let stored = self.fetch_stored(vec![key.clone()], Some(deadline)).await?.pop().unwrap_or_default();
+        let fetched = self.to_fetched(&key, stored, ticket, options.digest_only)?;
+        self.check_still_readable(epoch).map(|()| fetched)
+    }
+
+    /// Like [`Self::fetch_one`], but returns `None` if the read would wait or fail.
+    pub(crate) fn fetch_cached(&self, key: &StorageKey, options: FetchOptions) -> Option<FetchedRecord> {
+        let epoch = self.check_readable().ok()?;
+        let ticket = options.confirmed.then(|| self.acceptor.ticket(key));
+        let stored = self
+            .engine
+            .get_cached(std::slice::from_ref(key))?
+            .pop()
+            .filter(|stored| stored.is_checked || !options.digest_only)?;
+        let _span = tracing::debug_span!("storage_read", keys = 1);
+        let fetched = self.to_fetched(key, stored, ticket, options.digest_only).ok()?;
+        self.check_still_readable(epoch).ok().map(|()| fetched)
+    }
+
+    /// Reads and verifies records for another node. Returns one outcome per key.
+    pub(crate) async fn fetch_verified(
+        &self,
+        keys: Vec<StorageKey>,
+        FetchOptions { digest_only, confirmed }: FetchOptions,
+        deadline: Instant,
+    ) -> Vec<Result<Fetched, ServeError>> {
+        let tickets = keys.iter().filter(|_| confirmed).map(|key| self.acceptor.ticket(key));
+        let mut tickets = tickets.collect::<Vec<_>>().into_iter();
+        let records = match self.fetch_stored(keys.clone(), Some(deadline)).await {
+            Ok(records) => records,
+            Err(error) => return keys.iter().map(|_| Err(error.clone())).collect(),
+        };
+
+        // Read the catalog after the records. If records were deleted because their namespace was dropped, the catalog
+        // then shows the drop.
+        let catalog = self.trees.catalog();
+        let to_fetched = |(key, mut stored): (&StorageKey, StoredValue)| {
+            let ticket = tickets.next();
+            check_keyspace(&catalog, &key.key)?;
+            if let Some(record) = stored.value.as_ref().filter(|_| !stored.is_checked) {
+                self.verify(&key.key, record)?;
+                stored.is_checked = true;
+            }
+            Ok(self.to_fetched(key, stored, ticket, digest_only)?.fetched)
+        };
+        keys.iter().zip(records).map(to_fetched).collect()
+    }
+
+    /// Converts a stored record to a response. A `ticket` from before the read asks for the record's confirmation.
+    fn to_fetched(
+        &self,
+        key: &StorageKey,
+        stored: StoredValue,
+        ticket: Option<Ticket>,
+        digest_only: bool,
+    ) -> Result<FetchedRecord, ServeError> {
+        // Nobody can verify a digest later.
+        if let Some(record) = stored.value.as_ref().filter(|_| digest_only && !stored.is_checked) {
+            self.verify(&key.key, record)?;
+        }
+        let fetched = match stored.value {
+            ref record if ticket.is_some_and(|ticket| !self.confirms(key, ticket, record.as_ref())) => {
+                Fetched::Unconfirmed
+            }
+            None => Fetched::Missing,
+            Some(record) => match record::digest(&record) {
+                Some(digest) if digest_only => Fetched::Digest(digest),
+                _ => Fetched::Record(Blob(record)),
+            },
+        };
+        Ok(FetchedRecord { fetched, is_checked: stored.is_checked })
+    }
+}

@@ -1,0 +1,175 @@
+//! Encodes and decodes requests and replies, including their optional fields.
+//!
+//! Postcard identifies fields by their position, so a released message cannot gain one. From protocol 4 on, a message
+//! may be followed by a list of tagged fields. A receiver ignores the tags that it does not know, and a missing field
+//! has its default value. A message without optional fields has the same encoding in every protocol version.
+//!
+//! To add a field, declare it with `#[serde(skip)]` and list it with a new tag in [`Message::visit`]. If a receiver must
+//! not ignore the field, also raise the result of [`Request::protocol`] for the requests that set it.
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::wire::blob;
+use crate::wire::blob::Blob;
+use crate::wire::consensus::Prepared;
+use crate::wire::relay::Payload;
+use crate::wire::rpc::{Reply, Request, Traced};
+
+/// The first protocol version that has optional fields.
+pub const PROTOCOL: u8 = 4;
+
+/// The tags of the optional fields. A tag is never reused.
+const SUBMISSION_FORWARDED: u16 = 1;
+const PREPARE_ATTEMPTS: u16 = 2;
+const PROMISE_FORWARDED: u16 = 3;
+const ACCEPT_FORWARDED: u16 = 4;
+
+/// An optional field with a value other than its default.
+#[derive(Debug, Serialize, Deserialize)]
+struct Field {
+    tag: u16,
+    /// The index of the item that the field belongs to, if the message is a batch.
+    item: usize,
+    value: Blob,
+}
+
+/// The optional fields of a message that is being encoded or decoded.
+#[derive(Debug)]
+pub struct Fields {
+    list: Vec<Field>,
+    is_decoding: bool,
+}
+
+impl Fields {
+    /// Copies one field from the message to the list, or from the list to the message.
+    fn field<T>(&mut self, tag: u16, item: usize, value: &mut T) -> Result<(), postcard::Error>
+    where
+        T: Default + PartialEq + Serialize + DeserializeOwned,
+    {
+        if !self.is_decoding {
+            self.list.extend((*value != T::default()).then(|| Field { tag, item, value: blob::encode(value) }));
+        } else if let Ok(index) = self.list.binary_search_by_key(&(tag, item), |field| (field.tag, field.item)) {
+            *value = blob::decode(&self.list[index].value.0)?;
+        }
+        Ok(())
+    }
+}
+
+/// A request or a reply.
+pub trait Message: Serialize + DeserializeOwned {
+    /// Passes each optional field of the message to `fields`.
+    ///
+    /// # Errors
+    /// Fails if a received field is malformed.
+    fn visit(&mut self, fields: &mut Fields) -> Result<(), postcard::Error>;
+}
+
+impl Message for Traced {
+    fn visit(&mut self, fields: &mut Fields) -> Result<(), postcard::Error> {
+        match &mut self.request {
+            Request::Submit(submission) => fields.field(SUBMISSION_FORWARDED, 0, &mut submission.forwarded),
+            Request::Prepare(prepare) => fields.field(PREPARE_ATTEMPTS, 0, &mut prepare.attempts),
+            Request::Accept(items) => items
+                .iter_mut()
+                .enumerate()
+                .try_for_each(|(item, (_, accept))| fields.field(ACCEPT_FORWARDED, item, &mut accept.forwarded)),
+            Request::Relay(relay) => {
+                relay.items.iter_mut().enumerate().try_for_each(|(item, (_, relayed))| match &mut relayed.payload {
+                    Payload::Proposal(accept) => fields.field(ACCEPT_FORWARDED, item, &mut accept.forwarded),
+                    Payload::Write(_) => Ok(()),
+                })
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Message for Reply {
+    fn visit(&mut self, fields: &mut Fields) -> Result<(), postcard::Error> {
+        match self {
+            Self::Prepared(Prepared::Promised(promise) | Prepared::PromisedKnown(promise)) => {
+                fields.field(PROMISE_FORWARDED, 0, &mut promise.forwarded)
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns the bytes that must follow a message on a connection with this protocol version. They are usually empty. The
+/// message is not changed.
+pub fn trailer(message: &mut impl Message, protocol: u8) -> Bytes {
+    let mut fields = Fields { list: Vec::new(), is_decoding: false };
+    match protocol >= PROTOCOL && message.visit(&mut fields).is_ok() && !fields.list.is_empty() {
+        true => blob::encode(&fields.list).0,
+        false => Bytes::new(),
+    }
+}
+
+/// Decodes a message with its optional fields. Its blobs are slices of the frame.
+///
+/// # Errors
+/// Fails unless the frame contains exactly one message of this type.
+pub fn decode<T: Message>(frame: &Bytes) -> Result<T, postcard::Error> {
+    let (mut message, trailer): (T, _) = blob::decode_prefix(frame)?;
+    if !trailer.is_empty() {
+        let mut list: Vec<Field> = blob::decode(&trailer)?;
+        list.sort_by_key(|field| (field.tag, field.item));
+        message.visit(&mut Fields { list, is_decoding: true })?;
+    }
+    Ok(message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::types::{Bucket, TraceId};
+    use crate::model::version::{Ballot, RequestId};
+    use crate::wire::consensus::{Accept, Attempt, AttemptInfo};
+    use crate::wire::golden::hex;
+    use crate::wire::rpc::StorageKeyRef;
+
+    /// Returns two proposals, the second of which has the given attempt number as an optional field.
+    fn proposals(number: Option<u8>) -> Traced {
+        let accept = |number: Option<u8>| {
+            let attempts = |number| vec![Attempt { id: RequestId { client: 5, sequence: 6 }, number }];
+            let forwarded =
+                number.map(|number| Box::new(AttemptInfo { attempts: attempts(number), replies: Vec::new() }));
+            let key = StorageKeyRef { bucket: Bucket(1), key: Blob::copy(b"k") };
+            (TraceId::NONE, Accept { key, record: Blob::copy(b"r"), base: Ballot::NONE, unprepared: None, forwarded })
+        };
+        Traced::untraced(Request::Accept(vec![accept(None), accept(number)]))
+    }
+
+    fn frame(message: &Traced, trailer: &[u8]) -> Bytes {
+        [&blob::encode(message)[..], trailer].concat().into()
+    }
+
+    #[test]
+    fn fields_reach_only_peers_that_know_them() {
+        let mut message = proposals(Some(7));
+        for (protocol, expected) in [(PROTOCOL, proposals(Some(7))), (PROTOCOL - 1, proposals(None))] {
+            let trailer = trailer(&mut message, protocol);
+            assert_eq!(decode::<Traced>(&frame(&message, &trailer)).unwrap(), expected);
+        }
+        assert_eq!(hex(&message), hex(&proposals(None)), "the positional part is that of protocol 3");
+        assert!(trailer(&mut proposals(None), PROTOCOL).is_empty());
+    }
+
+    #[test]
+    fn trailer_encoding_is_stable() {
+        assert_eq!(trailer(&mut proposals(Some(7)), PROTOCOL)[..], [1, 4, 1, 6, 1, 1, 5, 6, 7, 0]);
+    }
+
+    #[test]
+    fn unknown_fields_are_ignored_and_malformed_ones_rejected() {
+        let with_field = |tag| {
+            let trailer = blob::encode(&vec![Field { tag, item: 0, value: Blob::copy(b"\xff") }]);
+            decode::<Traced>(&frame(&proposals(None), &trailer))
+        };
+        assert_eq!(with_field(999).unwrap(), proposals(None));
+        assert!(with_field(ACCEPT_FORWARDED).is_err());
+        assert!(decode::<Traced>(&frame(&proposals(None), b"\x05")).is_err());
+    }
+}

@@ -1,0 +1,113 @@
+//! Operations that are forwarded to an owner that fails: each gets its reply soon, and takes effect exactly once.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use dynamomini::common::coverage::{self, Branch};
+use futures_util::future::{join, join_all};
+use rand::RngExt;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::{Cluster, Setup};
+use crate::network::Conditions;
+use crate::resp_client::Reply;
+use crate::world::{Simulation, for_each_seed, seeds, simulate};
+
+/// The longest time that a command may take while one node fails.
+const STALL_MAX: Duration = Duration::from_millis(300);
+
+/// The node that fails. Clients use the other nodes.
+const VICTIM: usize = 1;
+
+/// Enough keys that the victim is the first owner of some.
+const KEYS: usize = 16;
+
+async fn start(simulation: Simulation, nodes: usize) -> Cluster {
+    let cluster = Cluster::start_with(simulation, Conditions::default(), Setup { nodes, ..Setup::default() }).await;
+    // The nodes need this long to connect to each other.
+    sleep(Duration::from_secs(10)).await;
+    cluster
+}
+
+/// Sends one command per key to a node, all at once, and returns the replies.
+async fn for_each_key(cluster: &Cluster, node: usize, command: &str) -> Vec<Reply> {
+    let commands: Vec<String> = (0..KEYS).map(|key| command.replace("KEY", &format!("key{key}"))).collect();
+    let started = Instant::now();
+    let replies = cluster.listeners.connection(node).pipeline(&commands).await;
+    assert!(started.elapsed() <= STALL_MAX, "{command} took {:?} at n{node}", started.elapsed());
+    replies
+}
+
+/// Increments counters through two nodes while the victim fails at a random moment. Returns the number of commands
+/// that the victim had applied without responding.
+fn increment_during_fault(seed: u64) -> u64 {
+    simulate(seed, 0.0, move |simulation| async move {
+        let delay = Duration::from_millis(simulation.rng("fault").random_range(20..40));
+        let cluster = start(simulation, if seed.is_multiple_of(2) { 3 } else { 5 }).await;
+        let fault = async {
+            sleep(delay).await;
+            match seed % 3 {
+                0 => cluster.pause(VICTIM),
+                1 => cluster.isolate(VICTIM, true),
+                _ => cluster.partition(&[VICTIM], &[2], true),
+            }
+        };
+        let increment = async |node| {
+            let mut replies = Vec::new();
+            for _ in 0..8 {
+                replies.extend(for_each_key(&cluster, node, "INCR KEY").await.into_iter().enumerate());
+            }
+            replies
+        };
+        // Two clients share a node, so that their commands are also forwarded together.
+        let (clients, ()) = join(join_all([2, 2, 3].map(increment)), fault).await;
+
+        let mut counts: BTreeMap<usize, Vec<i64>> = BTreeMap::new();
+        for (key, reply) in clients.into_iter().flatten() {
+            let Reply::Integer(count) = reply else { panic!("INCR key{key}: {reply}") };
+            counts.entry(key).or_default().push(count);
+        }
+        for (key, mut counts) in counts {
+            counts.sort_unstable();
+            assert_eq!(counts, (1..=24).collect::<Vec<i64>>(), "key{key}");
+        }
+        coverage::take()
+            .iter()
+            .filter(|(branch, _)| *branch == Branch::ForwardedCommandFound)
+            .map(|(_, count)| count)
+            .sum()
+    })
+}
+
+#[test]
+fn losing_one_node_fails_no_command() {
+    let recovered: u64 = for_each_seed(seeds(0, 12), increment_during_fault).into_iter().sum();
+    assert!(recovered > 0, "no seed lost the reply of an applied command");
+}
+
+/// The paused owner receives each operation, and runs it only after the client has been told that it changed nothing
+/// and has deleted the key.
+#[test]
+fn abandoned_attempt_is_never_applied() {
+    for (setup, operation, reply) in [
+        ("HSET KEY field old", "HSETNX KEY field new", Reply::Integer(0)),
+        ("SET KEY old", "SET KEY new NX", Reply::Nil),
+    ] {
+        simulate(1, 0.0, move |simulation| async move {
+            let cluster = start(simulation, 5).await;
+            for_each_key(&cluster, 2, setup).await;
+            cluster.pause(VICTIM);
+            for replies in join_all((2..=5).map(|node| for_each_key(&cluster, node, operation))).await {
+                assert_eq!(replies, vec![reply.clone(); KEYS], "{operation}");
+            }
+            assert_eq!(for_each_key(&cluster, 2, "DEL KEY").await, vec![Reply::Integer(1); KEYS]);
+
+            cluster.resume(VICTIM);
+            // The abandoned attempts end by their deadline.
+            sleep(crate::listeners::COMMAND_TIMEOUT).await;
+            assert_eq!(for_each_key(&cluster, 2, "EXISTS KEY").await, vec![Reply::Integer(0); KEYS], "{operation}");
+            let superseded = |(branch, count): &(Branch, u64)| *branch == Branch::AttemptSuperseded && *count > 0;
+            assert!(coverage::take().iter().any(superseded), "the victim received no attempt in time");
+        });
+    }
+}
