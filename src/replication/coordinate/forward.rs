@@ -37,7 +37,7 @@ pub(super) enum Failover {
     /// The request fails after half of the remaining time, so that the client can still try another node. Only the
     /// client may retry it, because this node cannot know whether the client has written a newer value meanwhile.
     LeaveToClient,
-    /// The request waits until its deadline, because nobody can repeat it.
+    /// The request waits until its deadline, because repeating it could apply it twice.
     Never,
 }
 

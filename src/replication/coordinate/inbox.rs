@@ -51,14 +51,14 @@ impl<T> Inbox<T> {
         }
     }
 
-    /// Ends the receiver's turn unless items are waiting. Returns whether it did.
+    /// Removes the receiver unless items are waiting. Returns whether it was removed.
     pub(super) fn close_if_empty(&self) -> bool {
         let mut state = self.0.lock();
         state.has_receiver = !state.items.is_empty();
         !state.has_receiver
     }
 
-    /// Ends the receiver's turn and drops the waiting items.
+    /// Removes the receiver and drops the waiting items.
     pub(super) fn close(&self) {
         let mut state = self.0.lock();
         state.has_receiver = false;

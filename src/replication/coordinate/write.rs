@@ -211,7 +211,7 @@ impl QuorumWrite {
             Event::Response(_, Response::Replicated { acks, missed }) => {
                 (state.acks, state.missed) = (Some(acks), missed)
             }
-            // The replication has the same deadline, and reports by itself.
+            // Only the sync times out here. The replication has its own timer and reports its own timeout.
             Event::Timeout if state.synced.is_none() => state.synced = Some(Err(slow_storage())),
             _ => {}
         }

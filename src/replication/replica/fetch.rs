@@ -98,7 +98,7 @@ impl Replica {
         ticket: Option<Ticket>,
         digest_only: bool,
     ) -> Result<FetchedRecord, ServeError> {
-        // Nobody can verify a digest later.
+        // Verify the record now, because the receiver of a digest cannot.
         if let Some(record) = stored.value.as_ref().filter(|_| digest_only && !stored.is_checked) {
             self.verify(&key.key, record)?;
         }

@@ -616,7 +616,7 @@ impl Proposer {
                 Err(failure)
             }
             (Err(failure), _) => {
-                // In a fast round, only this node has promised the ballot, and nobody has stored the proposal.
+                // In a fast round, only this node has promised the ballot, and no owner has stored the proposal.
                 if self.is_fast && self.batch.undecided.is_empty() {
                     step.shared.replica.acceptor().withdraw(&round.key, proposed.ballot);
                 }
