@@ -38,7 +38,7 @@ impl Client {
     /// namespace is used. The namespace is usable when this returns. Requires an administrator certificate.
     ///
     /// # Errors
-    /// Fails if the namespace exists, the settings are invalid, a member runs an older release, or no majority agreed.
+    /// Fails if the namespace exists, the settings are invalid, or no majority agreed.
     /// If no majority agreed in time or the response is lost, the change may still take effect.
     pub async fn create_namespace(
         &self,

@@ -30,7 +30,7 @@ fn blocked_tombstones(queries: &[QueryResult]) -> Option<Finding> {
         nodes: blocked.iter().map(|report| report.node.clone()).collect(),
         summary: format!("tombstones cannot be removed: {reason}"),
         evidence: format!("deleted and expired keys that still use memory and disk space: {counts}"),
-        remedy: "garbage collection needs every member: start, upgrade or remove the member that blocks it, run \
+        remedy: "garbage collection needs every member: start or remove the member that blocks it, run \
                  `dynamomini repair` if replicas differ, or reduce the load if nodes are overloaded; collection then \
                  resumes automatically"
             .to_owned(),

@@ -356,7 +356,7 @@ impl LocalClient {
     /// node's cluster view includes the namespace. The caller is responsible for authorization.
     ///
     /// # Errors
-    /// Fails with a retryable error if there is no majority or if a member runs an older release.
+    /// Fails with a retryable error if there is no majority.
     pub async fn create_namespace_like(
         &self,
         namespace: &Namespace,

@@ -46,7 +46,7 @@ pub struct CatalogOutcome {
     pub catalog: Arc<Catalog>,
     /// Whether the request changed anything. It is `false` if the catalog already had the requested state.
     pub changed: bool,
-    /// The members that have not confirmed the change, usually because they are down. They adopt it when they return.
+    /// The members that have not adopted the change, usually because they are down. They adopt it when they return.
     pub lagging: Vec<NodeName>,
 }
 

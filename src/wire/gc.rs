@@ -8,10 +8,6 @@ use crate::model::types::NodeId;
 use crate::wire::recovery::Checkpoint;
 use crate::wire::sync::TreeId;
 
-/// The first protocol version that has these messages. It is also the first that can read stripped records, which are
-/// deleted or expired records whose values have been removed.
-pub const PROTOCOL: u8 = 3;
-
 /// A request from the coordinator of a garbage collection round to a member of the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum GcRequest {

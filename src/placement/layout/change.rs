@@ -308,16 +308,6 @@ impl Change {
         }
     }
 
-    /// Returns whether the change names a site, so that releases without sites cannot decode its result.
-    #[cfg(feature = "server")]
-    pub(crate) fn names_site(&self) -> bool {
-        match self {
-            Self::Join { zone, .. } | Self::Zone { zone, .. } => zone.names_site(),
-            Self::Copies { namespace, .. } => namespace.split_site().1.is_some(),
-            _ => false,
-        }
-    }
-
     /// Returns a short description for task lists and logs.
     pub fn describe(&self) -> String {
         match self {

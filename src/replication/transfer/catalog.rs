@@ -1,6 +1,5 @@
 //! Proposes a catalog change to the voters, and waits until the members have adopted it.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,8 +17,8 @@ use crate::placement::view::ClusterView;
 use crate::replication::transfer::exchange::EXCHANGE_TIMEOUT;
 use crate::replication::transfer::propose::{self, ProposeError, Rejection, VOTE_TIMEOUT};
 use crate::replication::transfer::{PROBE_VERSION, Rebalancer, request_by_name};
-use crate::wire::catalog::{self, CatalogOutcome};
-use crate::wire::gossip::{MemberState, MemberStatus};
+use crate::wire::catalog::CatalogOutcome;
+use crate::wire::gossip::MemberStatus;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::rpc::ServeError;
 
@@ -50,7 +49,6 @@ impl Rebalancer {
         if !self.catch_up(deadline.min(Instant::now() + CATCH_UP_TIMEOUT)).await {
             return Err(self.no_majority());
         }
-        self.check_upgraded().await?;
         self.await_intact_majority(deadline).await?;
 
         let mut change = change.clone();
@@ -130,26 +128,9 @@ impl Rebalancer {
         ))
     }
 
-    /// Fails if any node runs an older release that supports neither the catalog nor sites. Checks all members, and also the
-    /// running nodes that are not in the layout.
-    pub(super) async fn check_upgraded(&self) -> Result<(), ServeError> {
-        let gossiped = self.gossip.report().await?.members;
-        let view = self.view();
-        let members = view.layout().members().into_keys().filter(|name| !view.layout().is_dead(name));
-        let running = gossiped.iter().filter(|node| matches!(node.state, MemberState::Alive | MemberState::Suspect));
-        let nodes: BTreeSet<&NodeName> = members.chain(running.map(|node| &node.name)).collect();
-
-        let old: Vec<NodeName> =
-            nodes.into_iter().filter(|name| self.predates_catalog(name, &gossiped)).cloned().collect();
-        if old.is_empty() { Ok(()) } else { Err(ServeError::Unavailable(catalog::upgrade_incomplete(&old))) }
-    }
-
     /// Checks whether the change involves a node whose release is too old. If so, returns the error with which the
     /// change must be rejected.
     pub(super) async fn check_new_member(&self, change: &Change) -> Result<Option<ChangeError>, ServeError> {
-        if change.names_site() {
-            self.check_upgraded().await?;
-        }
         let (Change::Join { name, .. } | Change::Replace { new: name, .. }) = change else { return Ok(None) };
         // A node that is too old cannot connect to this node. It can still appear alive in gossip, through a member
         // that runs the previous release.
@@ -161,14 +142,6 @@ impl Rebalancer {
         let is_too_old =
             |member: &MemberStatus| member.name == *name && member.protocol < u16::from(OLDEST_NODE_PROTOCOL);
         Ok(gossiped.iter().any(is_too_old).then(|| ChangeError::Limit(too_old_message(name))))
-    }
-
-    /// Returns whether a node is known to run a release that does not support the catalog. If the node is not
-    /// connected, the protocol version in its last gossip record is used.
-    fn predates_catalog(&self, name: &NodeName, gossiped: &[MemberStatus]) -> bool {
-        let connected = self.peer(ClusterHash::node_id(name)).protocol().map(u16::from);
-        let last_known = || gossiped.iter().find(|member| member.name == *name).map(|member| member.protocol);
-        connected.or_else(last_known).is_some_and(|protocol| protocol < u16::from(catalog::PROTOCOL))
     }
 
     /// Sends the catalog to the connected members, and returns the members that have not adopted it.
@@ -194,7 +167,7 @@ impl Rebalancer {
         let lagging: Vec<NodeName> = lagging.map(|(name, _)| name.clone()).collect();
 
         if layout.voters().filter(|name| !lagging.contains(name)).count() * 2 <= layout.voters().count() {
-            let text = "the change was agreed, but no majority of the members has confirmed it yet; they will adopt it \
+            let text = "the change was agreed, but no majority of the members has adopted it yet; they will do so \
                         as soon as they are reachable";
             return Err(ServeError::Unavailable(text.to_owned()));
         }

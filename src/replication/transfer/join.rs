@@ -46,14 +46,6 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>, JoinRole { quic, zone, weig
             return;
         }
 
-        // A node of an older release could not decode a layout with sites.
-        if change.names_site()
-            && let Err(error) = rebalancer.check_upgraded().await
-        {
-            tracing::warn!(%error, "a node cannot join in another site yet; will retry");
-            pause(BACKOFF.1).await;
-            continue;
-        }
         let joined = propose::join(&rebalancer, &change, Instant::now() + JOIN_TIMEOUT).await;
         track("join the layout", "", &joined);
         match joined {

@@ -4,7 +4,6 @@
 //! `model::record`), so anti-entropy and reads see no difference between the replicas that have stripped it and those
 //! that have not.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +14,6 @@ use crate::common::env::{millis, pause, track, wait_idle};
 use crate::model::types::NodeId;
 use crate::replication::repair::Repairer;
 use crate::replication::replica::STRIPPED_KEYS_MAX;
-use crate::wire::gc;
 use crate::wire::rpc::{Reply, Request};
 
 /// The interval at which expired values are stripped. Values that expire within one interval share storage batches.
@@ -29,7 +27,6 @@ const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Runs the stripping loop.
 pub(crate) async fn run(repairer: Arc<Repairer>) {
     let trees = repairer.replica.trees();
-    let mut upgraded = BTreeSet::new();
     let mut clock = None;
     loop {
         let Some(next_expiry) = trees.garbage(|garbage| garbage.next_expiry()) else {
@@ -37,8 +34,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
             continue;
         };
 
-        if all_upgraded(&repairer, &mut upgraded)
-            && next_expiry <= repairer.env.wall_ms()
+        if next_expiry <= repairer.env.wall_ms()
             && let Some(now_ms) = agreed_time(&repairer, &mut clock).await
         {
             strip(&repairer, now_ms).await;
@@ -62,18 +58,6 @@ async fn strip(repairer: &Repairer, now_ms: u64) {
         let Ok(stripped) = stripped else { return };
         repairer.meters.values_stripped.count(stripped);
     }
-}
-
-/// Checks whether every member can read stripped records. `upgraded` remembers the members that are known to support
-/// them, so that stripping continues while one of them is down.
-fn all_upgraded(repairer: &Repairer, upgraded: &mut BTreeSet<NodeId>) -> bool {
-    let view = repairer.view();
-    let is_upgraded = |member: &NodeId| match repairer.peer(*member).protocol() {
-        Some(protocol) => protocol >= gc::PROTOCOL,
-        None => upgraded.contains(member),
-    };
-    *upgraded = view.others().filter(is_upgraded).collect();
-    upgraded.len() == view.others().count()
 }
 
 /// The earliest wall clock time that the queried members reported, and when it was received.

@@ -7,7 +7,7 @@ use crate::common::meter::labels;
 use crate::membership::members::peer::PeerState;
 use crate::membership::swim::StorageHealth;
 use crate::replication::repair::Repairer;
-use crate::wire::gc::{self, GcReport};
+use crate::wire::gc::GcReport;
 
 /// Garbage collection is reported as stalled once tombstones have been overdue for this long without a known cause.
 const STALLED_AFTER: Duration = Duration::from_secs(20 * 60);
@@ -16,7 +16,6 @@ labels! {
     /// The reason why garbage collection cannot proceed.
     pub(crate) Blocker {
         MemberDown => "member_down",
-        OldRelease => "old_release",
         OwnershipChange => "ownership_change",
         StorageUnhealthy => "storage_unhealthy",
         Stalled => "stalled",
@@ -62,7 +61,6 @@ fn obstacle(repairer: &Repairer) -> Option<(Blocker, String)> {
     };
 
     find(Blocker::MemberDown, "is down", |peer| !peer.is_connected())
-        .or_else(|| find(Blocker::OldRelease, "runs an older release", |peer| peer.protocol() < Some(gc::PROTOCOL)))
         .or_else(change)
         .or_else(own_storage)
         .or_else(|| {
