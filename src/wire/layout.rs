@@ -18,7 +18,8 @@ pub enum LayoutRequest {
     Announce(Box<Layout>),
     /// Nodes only: start rejecting requests from coordinators whose layout is older than this version. Reply with a
     /// report once all work that began under an older layout has finished.
-    Confirm(u64),
+    #[serde(rename = "Confirm")]
+    Enforce(u64),
     /// Voters only: Paxos phase 1, which requests a promise for a ballot on this layout version.
     Prepare { version: u64, ballot: Ballot },
     /// Voters only: Paxos phase 2, which requests a vote for a layout.

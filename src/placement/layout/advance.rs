@@ -12,8 +12,9 @@ use crate::placement::layout::{Layout, Next, Stage};
 pub struct Report {
     /// The version that the member uses.
     pub adopted: u64,
-    /// The version that the member has confirmed. To confirm a version, the member finishes all operations that it
+    /// The version that the member has enforced. To enforce a version, the member finishes all operations that it
     /// started under earlier versions, and from then on rejects requests from coordinators that use an earlier version.
+    /// The field keeps the name under which it was released.
     pub confirmed: u64,
     /// The layout version for which the member has finished copying data. The member then holds all data that it will
     /// own after the change. It has verified this by comparing hash trees with the previous owners.
@@ -68,9 +69,9 @@ pub enum Obstacle {
 pub enum Progress {
     /// No change is in progress, and all live members use this layout.
     Settled,
-    /// All live members have adopted the layout, but the listed members have not confirmed it yet (see
-    /// `Report::confirmed`). Ask them to confirm it.
-    Confirm(Vec<NodeName>),
+    /// All live members have adopted the layout, but the listed members have not enforced it yet (see
+    /// `Report::confirmed`). Ask them to enforce it.
+    Enforce(Vec<NodeName>),
     /// Wait until these obstacles clear.
     Wait(Vec<Obstacle>),
     /// Propose this layout as the next version.
@@ -93,12 +94,12 @@ pub fn advance(layout: &Layout, view: &LeaderView, forms_quorum: impl Fn(&[&Node
     if !behind.is_empty() {
         return Progress::Wait(behind.into_iter().map(Obstacle::Behind).collect());
     }
-    let unconfirmed = lagging(|report| report.confirmed);
-    if !unconfirmed.is_empty() {
-        return Progress::Confirm(unconfirmed);
+    let unenforced = lagging(|report| report.confirmed);
+    if !unenforced.is_empty() {
+        return Progress::Enforce(unenforced);
     }
     let Some(next) = &layout.next else { return Progress::Settled };
-    // Members that appear to be down may only be cut off by a network partition. They have not confirmed this layout,
+    // Members that appear to be down may only be cut off by a network partition. They have not enforced this layout,
     // so if they form a quorum they could still be serving requests under the old one.
     if forms_quorum(&down) {
         return Progress::Wait(down.into_iter().cloned().map(Obstacle::Down).collect());

@@ -33,7 +33,7 @@ fn join(member: &str) -> Change {
     Change::Join { name: name(member), quic, zone, weight }
 }
 
-/// Returns reports in which every member has adopted, confirmed and copied this layout.
+/// Returns reports in which every member has adopted, enforced and copied this layout.
 fn all_at(layout: &Layout) -> LeaderView {
     let report = Report { adopted: layout.version, confirmed: layout.version, copied: layout.version };
     let reports = layout.members().into_keys().map(|name| (name.clone(), report)).collect();
@@ -112,11 +112,11 @@ fn replacement_takes_over_the_seat() {
 }
 
 #[test]
-fn stage_waits_for_confirmations_and_down_quorums() {
+fn stage_waits_for_enforcement_and_down_quorums() {
     let layout = join("d").apply(&founded(&["a", "b", "c"])).unwrap();
     let mut leader_view = all_at(&layout);
     leader_view.reports.get_mut(&name("b")).unwrap().confirmed = 0;
-    assert_eq!(advance(&layout, &leader_view, |_| false), Progress::Confirm(vec![name("b")]));
+    assert_eq!(advance(&layout, &leader_view, |_| false), Progress::Enforce(vec![name("b")]));
     leader_view.reports.get_mut(&name("b")).unwrap().adopted = 0;
     assert_eq!(advance(&layout, &leader_view, |_| false), Progress::Wait(vec![Obstacle::Behind(name("b"))]));
     leader_view.reports.remove(&name("b"));

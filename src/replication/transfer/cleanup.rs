@@ -56,11 +56,11 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
             pause = RETRY_DELAY;
         }
 
-        // Confirm the layout. From now on, this node rejects requests that use an earlier layout. The call also waits
+        // Enforce the layout. From now on, this node rejects requests that use an earlier layout. The call also waits
         // for the requests that are already in flight.
-        let confirmed = rebalancer.confirm(view.version()).await;
-        track("confirm the layout", "", &confirmed);
-        if confirmed.is_err() {
+        let enforced = rebalancer.enforce(view.version()).await;
+        track("enforce the layout", "", &enforced);
+        if enforced.is_err() {
             continue;
         }
 
@@ -169,7 +169,7 @@ async fn delete_records(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: 
     let mut walk = rebalancer.replica.walk(tree.partition, page).paced(&rebalancer.pace, &rebalancer.meters);
 
     while let Some(records) = walk.next().await.map_err(|error| error.to_string())? {
-        // Under a newer layout, this node may own these records again. The guard keeps this node from confirming a
+        // Under a newer layout, this node may own these records again. The guard keeps this node from enforcing a
         // newer layout until the page has been deleted.
         let _layout_guard = rebalancer.layout_users.begin();
         if rebalancer.view().version() != view.version() {

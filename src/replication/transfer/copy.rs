@@ -1,6 +1,6 @@
 //! Fetches the data that this node gains in an ownership change. In the `Copying` stage, the node:
 //!
-//! 1. Confirms the layout, locally and on the current owners. A node that has confirmed it rejects requests that use an
+//! 1. Enforces the layout, locally and on the current owners. A node that has enforced it rejects requests that use an
 //!    older layout, so all later writes also reach the next owners.
 //! 2. Takes over the consensus promises that the current owners have made for proposals that are still undecided.
 //! 3. Synchronizes the hash tree of each gained partition with the current owners.
@@ -36,8 +36,8 @@ use crate::wire::sync::TreeId;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The polling interval while the local hash tree is being built.
 const TREE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The timeout for an owner to adopt or confirm the layout.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(15);
+/// The timeout for an owner to adopt or enforce the layout.
+const ENFORCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs the copy loop.
 pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
@@ -62,9 +62,9 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
 /// Fetches all gained trees. Returns whether the copy is complete.
 async fn copy(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>) -> bool {
     // Deletions started under an earlier layout must finish before the local trees can be trusted.
-    let confirmed = rebalancer.confirm(view.version()).await;
-    track("confirm the layout", "", &confirmed);
-    if confirmed.is_err() {
+    let enforced = rebalancer.enforce(view.version()).await;
+    track("enforce the layout", "", &enforced);
+    if enforced.is_err() {
         return false;
     }
 
@@ -77,7 +77,7 @@ async fn copy(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>) -> bool {
         gained.iter().filter(|target| !rebalancer.ownership.copying.is_done(version, target.tree)).count();
     rebalancer.ownership.copying.set_remaining(remaining_count);
 
-    let mut ready = confirmed_owners(rebalancer, view, &gained).await;
+    let mut ready = enforcing_owners(rebalancer, view, &gained).await;
     let promises = open_promises(rebalancer, &mut ready).await;
     for promises in promises {
         if let Err(error) = rebalancer.replica.inherit(promises).await {
@@ -189,24 +189,24 @@ fn least_write_quorum(view: &ClusterView, copies: Copies, ring: &Ring) -> usize 
     quorums.map(|quorum| usize::from(quorum.size())).min().unwrap_or(1)
 }
 
-/// Asks the current owners to confirm the layout, and returns those that did. From then on, those owners accept writes
+/// Asks the current owners to enforce the layout, and returns those that did. From then on, those owners accept writes
 /// only from coordinators that also write to this node.
-async fn confirmed_owners(rebalancer: &Rebalancer, view: &ClusterView, gained: &[GainedTree]) -> BTreeSet<NodeId> {
+async fn enforcing_owners(rebalancer: &Rebalancer, view: &ClusterView, gained: &[GainedTree]) -> BTreeSet<NodeId> {
     let owners: BTreeSet<NodeId> = gained.iter().flat_map(|target| target.owners.iter().copied()).collect();
     let mut ready = BTreeSet::new();
     for owner in owners {
         let name = view.name_of(owner);
-        let response = match rebalancer.push(owner, CONFIRM_TIMEOUT).await {
-            Ok(_) => request_by_name(rebalancer, &name, LayoutRequest::Confirm(view.version()), CONFIRM_TIMEOUT).await,
+        let response = match rebalancer.push(owner, ENFORCE_TIMEOUT).await {
+            Ok(_) => request_by_name(rebalancer, &name, LayoutRequest::Enforce(view.version()), ENFORCE_TIMEOUT).await,
             Err(error) => Err(error),
         };
 
-        let confirmed = response.map_err(|error| error.reason).and_then(|reply| match reply {
+        let enforced = response.map_err(|error| error.reason).and_then(|reply| match reply {
             LayoutReply::Report(report) if report.confirmed >= view.version() => Ok(()),
-            _ => Err("the owner has not confirmed the layout yet".to_owned()),
+            _ => Err("the owner has not enforced the layout yet".to_owned()),
         });
-        track("get an owner's confirmation of the layout", &name, &confirmed);
-        if confirmed.is_ok() {
+        track("make an owner enforce the layout", &name, &enforced);
+        if enforced.is_ok() {
             ready.insert(owner);
         }
     }
@@ -282,7 +282,7 @@ async fn fetch(
 
 /// Checks whether an owner serves reads, by reading no keys from it.
 async fn serves_reads(base: &NodeHandles, owner: NodeId) -> bool {
-    let read = base.peers.fetch(owner, Vec::new(), true, CallOptions::internal(CONFIRM_TIMEOUT)).await;
+    let read = base.peers.fetch(owner, Vec::new(), true, CallOptions::internal(ENFORCE_TIMEOUT)).await;
     track("check that an owner serves reads", owner, &read);
     read.is_ok()
 }

@@ -1,7 +1,7 @@
 //! Drives an ownership change through its stages.
 //!
 //! The leader is the connected voter with the lowest node ID. It sends the layout to all members, collects their
-//! reports, and asks the members to confirm the layout. Once nothing blocks the change, the leader proposes the next
+//! reports, and asks the members to enforce the layout. Once nothing blocks the change, the leader proposes the next
 //! stage. Concurrent leaders are harmless, because every stage is decided by a vote.
 //!
 //! Every node also polls a peer periodically for a newer layout.
@@ -34,8 +34,8 @@ const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(240);
 /// The timeout for a report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a member to finish the operations that it started under an earlier layout.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(15);
-/// The delay before confirming a layout version that changes only the catalog. After a member confirms a version, it
+const ENFORCE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The delay before enforcing a layout version that changes only the catalog. After a member enforces a version, it
 /// rejects requests that still use the previous version. A catalog change moves no data, so those requests are still
 /// going to the right owners, and the delay gives them time to finish.
 const CATALOG_GRACE_PERIOD: Duration = Duration::from_secs(2);
@@ -97,8 +97,8 @@ struct Leader {
     /// The layout version that the reports refer to.
     version: u64,
     reports: BTreeMap<NodeName, Report>,
-    /// The earliest time at which the leader asks the members to confirm the version.
-    confirm_after: Option<Instant>,
+    /// The earliest time at which the leader asks the members to enforce the version.
+    enforce_after: Option<Instant>,
     is_complete: bool,
 }
 
@@ -109,8 +109,8 @@ impl Leader {
         let layout = view.layout();
         if layout.version != self.version {
             let is_catalog_change = view.catalog().version == layout.version;
-            let confirm_after = is_catalog_change.then(|| Instant::now() + CATALOG_GRACE_PERIOD);
-            *self = Self { version: layout.version, confirm_after, ..Self::default() };
+            let enforce_after = is_catalog_change.then(|| Instant::now() + CATALOG_GRACE_PERIOD);
+            *self = Self { version: layout.version, enforce_after, ..Self::default() };
         }
 
         if self.is_complete || layout.version == 0 {
@@ -136,8 +136,8 @@ impl Leader {
                 self.is_complete = true;
                 rebalancer.ownership.set_obstacles(Vec::new());
             }
-            Progress::Confirm(_) if self.confirm_after.is_some_and(|after| Instant::now() < after) => {}
-            Progress::Confirm(members) => self.request_confirmations(rebalancer, layout.version, members).await,
+            Progress::Enforce(_) if self.enforce_after.is_some_and(|after| Instant::now() < after) => {}
+            Progress::Enforce(members) => self.request_enforcement(rebalancer, layout.version, members).await,
             Progress::Wait(obstacles) => rebalancer.ownership.set_obstacles(obstacles),
             Progress::Advance(next) => advance(rebalancer, layout, *next).await,
         }
@@ -157,18 +157,18 @@ impl Leader {
         self.reports.insert(own_name, rebalancer.report());
     }
 
-    async fn request_confirmations(&mut self, rebalancer: &Arc<Rebalancer>, version: u64, members: Vec<NodeName>) {
+    async fn request_enforcement(&mut self, rebalancer: &Arc<Rebalancer>, version: u64, members: Vec<NodeName>) {
         let own_name = rebalancer.own_name();
         join_all(members.iter().map(async |name| {
             let outcome = if *name == own_name {
-                rebalancer.confirm(version).await.map(drop).map_err(|error| error.to_string())
+                rebalancer.enforce(version).await.map(drop).map_err(|error| error.to_string())
             } else {
                 let response =
-                    request_by_name(rebalancer, name, LayoutRequest::Confirm(version), CONFIRM_TIMEOUT).await;
+                    request_by_name(rebalancer, name, LayoutRequest::Enforce(version), ENFORCE_TIMEOUT).await;
                 response.map(drop).map_err(|error| error.reason)
             };
 
-            track("get a member's confirmation of the layout", name, &outcome);
+            track("make a member enforce the layout", name, &outcome);
         }))
         .await;
     }

@@ -96,7 +96,7 @@ impl Rebalancer {
         let state = self.ownership.state();
         // The store may have lost the copied data if its epoch has changed.
         let copied = if state.copied_in == Some(self.replica.epoch()) { state.copied } else { 0 };
-        Report { adopted: self.view().version(), confirmed: state.confirmed, copied }
+        Report { adopted: self.view().version(), confirmed: state.enforced, copied }
     }
 
     /// Returns the layout, this node's progress, and the known reasons why the current change cannot advance.
@@ -127,7 +127,7 @@ impl Rebalancer {
 
     /// Starts rejecting requests from coordinators whose layout is older than `version`. Then waits until the
     /// operations that this node started under older layouts have finished.
-    pub(crate) async fn confirm(&self, version: u64) -> Result<Report, ServeError> {
+    pub(crate) async fn enforce(&self, version: u64) -> Result<Report, ServeError> {
         let current = self.view().version();
         if current < version {
             return Err(ServeError::Unavailable(format!(
@@ -142,7 +142,7 @@ impl Rebalancer {
         self.layout_users.drained().await;
         {
             let mut state = self.ownership.state();
-            state.confirmed = state.confirmed.max(version);
+            state.enforced = state.enforced.max(version);
         }
         Ok(self.report())
     }
@@ -285,7 +285,7 @@ struct OwnershipState {
     vote: SavedVote,
     /// Requests from coordinators with an earlier layout version are rejected.
     min_version: u64,
-    confirmed: u64,
+    enforced: u64,
     copied: u64,
     /// The store epoch for which `copied` is valid.
     copied_in: Option<Epoch>,
@@ -350,7 +350,7 @@ impl Ownership {
         self.layout_changed.notify_one();
     }
 
-    /// Rejects a coordinator whose layout is older than the version that this node has confirmed.
+    /// Rejects a coordinator whose layout is older than the version that this node has enforced.
     pub(crate) fn check(&self, coordinator_version: Option<u64>) -> Result<(), ServeError> {
         let min_version = self.state().min_version;
         match coordinator_version {

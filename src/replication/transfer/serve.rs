@@ -24,7 +24,7 @@ impl Rebalancer {
                 self.adopt(Some(*layout), None).await?;
                 LayoutReply::Report(self.report())
             }
-            LayoutRequest::Confirm(version) => LayoutReply::Report(self.confirm(version).await?),
+            LayoutRequest::Enforce(version) => LayoutReply::Report(self.enforce(version).await?),
             LayoutRequest::Sync(update) => {
                 let sender = update.versions;
                 self.apply_update(update).await?;

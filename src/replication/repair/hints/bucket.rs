@@ -77,7 +77,7 @@ async fn deliver_unowned(
 
     while let Some(records) = walk.next().await.map_err(|error| error.to_string())? {
         // Under a newer layout, this node may own these records and must not delete them. The guard keeps this node
-        // from confirming a newer layout until the page has been delivered.
+        // from enforcing a newer layout until the page has been delivered.
         let layout_guard = repairer.layout_users.begin();
         if repairer.view().version() != view.version() {
             return Err("ownership is changing".to_owned());
