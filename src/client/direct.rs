@@ -186,13 +186,15 @@ impl Client {
             let (namespace, key) = (self.namespace.clone(), Blob(key.clone()));
             let get = DirectGet { namespace, key, layout, strict, is_primary: index == 0 };
             self.routes().meter.attempts.increment();
-            ask_owner(owner, Traced { trace, layout: None, request: Request::DirectGet(get) }, deadline)
+            let request = Traced { trace, layout: None, request: Request::DirectGet(get) };
+            async move { (ask_owner(&owner, request, deadline).await, owner) }
         };
         let mut responses: FuturesUnordered<_> = owners.into_iter().enumerate().map(ask).collect();
 
         let mut agreeing: Vec<(Arc<Target>, DirectRead)> = Vec::new();
         while let Some(response) = responses.next().await {
-            let Some((owner, read)) = response else { continue };
+            // The coordinated read that follows reports the cause of a failure, if it persists.
+            let (Some(Reply::DirectRead(read)), owner) = response else { continue };
             if let Some((first, first_read)) = agreeing.first().filter(|(_, first)| first.digest != read.digest) {
                 let stale = if is_behind(first_read, &read) { first.clone() } else { owner };
                 return Ok(DirectOutcome::Undecided(Some(stale)));
@@ -209,15 +211,11 @@ impl Client {
     }
 }
 
-/// Sends a direct read to one owner. Returns `None` after any failure, because the coordinated read that follows
-/// reports the cause if it persists.
-async fn ask_owner(owner: Arc<Target>, request: Traced, deadline: Instant) -> Option<(Arc<Target>, DirectRead)> {
+/// Sends a request to one owner, without retries. Returns `None` if there is no reply.
+pub(super) async fn ask_owner(owner: &Target, request: Traced, deadline: Instant) -> Option<Reply> {
     let response =
         owner.link.request_with_protocol(request.request.protocol(), deadline, |frame| encode(&request, frame));
-    match fields::decode(&response.await.ok()?) {
-        Ok(Reply::DirectRead(read)) => Some((owner, read)),
-        _ => None,
-    }
+    fields::decode(&response.await.ok()?).ok()
 }
 
 /// Checks whether `one` is known to lack a write that `other` has.

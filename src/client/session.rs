@@ -2,6 +2,7 @@
 //! each key, a session remembers the versions that it has seen. If a response is stale, the session reads more
 //! replicas.
 
+mod duplicates;
 mod reread;
 
 use std::collections::BTreeMap;

@@ -38,6 +38,8 @@ branches! {
     FastProposalStale,
     /// A fast round met a conflict, so the proposer fell back to a full round.
     FullRoundAfterConflict,
+    /// A full round waited for another proposer's round to end.
+    RoundDeferred,
     /// A batch ran out of time while other nodes were writing its key.
     ContentionTimeout,
     /// A proposal got no majority, but an owner may have stored it.
@@ -73,6 +75,8 @@ branches! {
     OverdueWrite,
     /// A merge removed a delayed duplicate of a write that had been replaced.
     DelayedDuplicateRemoved,
+    /// A session removed a delayed duplicate from the responses of separate owners.
+    SessionDuplicateRemoved,
     /// The hint budget was exhausted, so a hint for the whole bucket was used.
     BucketHintStored,
     /// A fallback node delivered records because of a bucket hint.

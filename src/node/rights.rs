@@ -62,6 +62,7 @@ pub(crate) fn check(base: &NodeHandles, from: &Identity, request: &Request) -> R
             get.keys.iter().try_for_each(|key| require(Permission::Get, &get.namespace, key))
         }
         (Callers::Granted, Request::DirectGet(get)) => require(Permission::Get, &get.namespace, &get.key),
+        (Callers::Granted, Request::Duplicates(get)) => require(Permission::Get, &get.namespace, &get.key),
         (Callers::Granted, Request::Scan(scan)) => require_scan(&scan.namespace, &scan.prefix),
         (Callers::Granted, Request::Changes(changes)) => require_scan(&changes.namespace, &changes.prefix),
         (Callers::Granted | Callers::Admins, _) if grants.is_none() => Ok(()),

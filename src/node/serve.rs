@@ -352,6 +352,9 @@ impl Serve {
             Request::DirectGet(get) => {
                 Box::pin(coordinate::direct_get(&core.coordinator, get, scope)).await.map(Reply::DirectRead)
             }
+            Request::Duplicates(request) => {
+                Box::pin(coordinate::find_duplicates(&core.coordinator, request, scope)).await.map(Reply::Duplicates)
+            }
             Request::Relay(relay) => {
                 Box::pin(coordinate::pass_on(&core.coordinator, relay, scope)).await.map(Reply::Relayed)
             }

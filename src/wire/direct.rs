@@ -1,9 +1,9 @@
-//! The messages of a direct read, in which a client asks the owners of a key itself instead of using a coordinator. All
-//! need protocol 3.
+//! The messages with which a client asks the owners of a key itself instead of using a coordinator.
 
 use serde::{Deserialize, Serialize};
 
 use crate::model::types::Namespace;
+use crate::model::version::{Dot, RequestId};
 use crate::wire::blob::Blob;
 use crate::wire::data::KeyRead;
 
@@ -28,5 +28,27 @@ pub struct DirectRead {
     /// The digest of the owner's record, or `None` if the owner has no record.
     pub digest: Option<u64>,
     /// The value, unless it is large and the owner is not the primary one.
+    pub read: Option<KeyRead>,
+}
+
+/// Asks an owner which writes to a key it holds, and which it has replaced.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct DuplicatesRequest {
+    /// The key's namespace.
+    pub namespace: Namespace,
+    /// The key.
+    pub key: Blob,
+    /// The request IDs of siblings that other owners hold, at most [`BATCH_KEYS_MAX`](crate::limits::BATCH_KEYS_MAX).
+    pub requests: Vec<RequestId>,
+}
+
+/// One owner's knowledge of the writes to a key.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct DuplicatesReply {
+    /// The dot and the request ID of each version, except those written by consensus or restored from a backup.
+    pub versions: Vec<(Dot, RequestId)>,
+    /// The requested IDs whose writes have been replaced.
+    pub replaced: Vec<RequestId>,
+    /// The owner's value, unless `replaced` is empty.
     pub read: Option<KeyRead>,
 }

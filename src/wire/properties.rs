@@ -105,6 +105,7 @@ impl Request {
             }
             Self::Get(get) => (1, RequestKind::Get, OwnershipChanges, Granted, get.keys.len()),
             Self::DirectGet(_) => (3, RequestKind::Get, OwnershipChanges, Granted, 1),
+            Self::Duplicates(_) => (4, RequestKind::Get, OwnershipChanges, Granted, 1),
             Self::Scan(_) => (1, RequestKind::Scan, OwnershipChanges, Granted, PAGE_COST),
             Self::Changes(_) => (2, RequestKind::Watch, Nothing, Granted, 0),
             Self::Watch { .. } => (1, RequestKind::Watch, Nothing, All, 0),
@@ -194,6 +195,7 @@ impl Request {
             Self::Submit(submission) => Some(&submission.namespace),
             Self::Get(get) => Some(&get.namespace),
             Self::DirectGet(get) => Some(&get.namespace),
+            Self::Duplicates(request) => Some(&request.namespace),
             Self::Scan(scan) => Some(&scan.namespace),
             Self::Changes(changes) => Some(&changes.namespace),
             _ => self.as_write().map(|put| &put.namespace),
@@ -260,6 +262,7 @@ impl Reply {
             | Self::Script(_)
             | Self::FetchPage { .. }
             | Self::DirectRead(_)
+            | Self::Duplicates(_)
             | Self::Pubsub(_)
             | Self::Done
             | Self::Unchanged => None,

@@ -19,7 +19,7 @@ pub use crate::wire::data::{
     ExpiringPutRequest, GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest, RetryRequest, ScanCursor,
     ScanReply, ScanRequest, SiblingInfo, WriteMode,
 };
-use crate::wire::direct::{DirectGet, DirectRead};
+use crate::wire::direct::{DirectGet, DirectRead, DuplicatesReply, DuplicatesRequest};
 pub use crate::wire::error::{QuorumError, ServeError, Verb, check_key, check_value};
 use crate::wire::examine::{ExamineReply, ExamineRequest, ExplainableRequest, ExplainedOutcome};
 use crate::wire::gc::{GcReply, GcRequest};
@@ -205,6 +205,8 @@ pub enum Request {
     Relay(RelayRequest),
     /// Protocol 3: return this owner's state of a key, without asking the other owners.
     DirectGet(DirectGet),
+    /// Protocol 4: report which siblings of a key are delayed duplicates, as far as this owner knows.
+    Duplicates(DuplicatesRequest),
 }
 
 /// A node's reply to a request.
@@ -300,6 +302,8 @@ pub enum Reply {
     Relayed(Vec<Result<Receipts, ServeError>>),
     /// The reply to [`Request::DirectGet`].
     DirectRead(DirectRead),
+    /// The reply to [`Request::Duplicates`].
+    Duplicates(DuplicatesReply),
 }
 
 impl From<ExplainableRequest> for Request {
@@ -403,6 +407,11 @@ mod tests {
         let prefix = Blob::copy(b"p");
         let changes = ChangesRequest { namespace, prefix, position: None, record_scan: None, keys_only: true };
         assert_eq!(hex(&Request::Changes(changes)), "20016e0170000001");
+        let namespace = Namespace::new("n").unwrap();
+        let duplicates = DuplicatesRequest { namespace, key: Blob::copy(b"k"), requests: vec![request] };
+        assert_eq!(hex(&Request::Duplicates(duplicates)), "30016e016b010102");
+        let duplicates = DuplicatesReply { versions: Vec::new(), replaced: vec![request], read: None };
+        assert_eq!(hex(&Reply::Duplicates(duplicates)), "2a0001010200");
     }
 
     proptest! {

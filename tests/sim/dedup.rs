@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use dynamomini::client::{CausalContext, Client, GetOptions, PutOptions, SetOptions, Written};
+use dynamomini::common::coverage::{self, Branch};
 use dynamomini::storage::Durability;
 use dynamomini::types::{Condition, Consistency, Copies, Namespace};
 use futures_util::future::{join, join_all};
@@ -227,6 +228,54 @@ fn read_hides_duplicate_before_repair() {
         for values in join_all(keys.iter().map(read_all)).await {
             assert_eq!(values, [format!("later {}", DEFAULT_SIZE.later_writes - 1)]);
         }
+    });
+}
+
+/// As above, but the node stays isolated and also holds a session's latest writes. The session must then merge the
+/// responses of the owners itself. Those writes were retried too, so each of them has two versions.
+#[test]
+fn session_hides_duplicate_on_isolated_owner() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
+        let (client, writer) = (cluster.client(1).await, cluster.pinned(2, 1).await);
+        let session = cluster.client(3).await.session();
+        for number in 0..DEFAULT_SIZE.warm_up_writes {
+            client.set(format!("warm {number}"), "w").await.unwrap();
+            session.set(format!("warm {number}"), "w").await.unwrap();
+        }
+
+        cluster.isolate(2, true);
+        let keys: Vec<String> = (0..DEFAULT_SIZE.keys).map(|number| format!("key {number}")).collect();
+        let overwrite = async |key: &String| {
+            let mut written = client.put(key.clone(), "first", PutOptions::default()).await.unwrap();
+            for round in 0..DEFAULT_SIZE.later_writes {
+                written = writer.set(key.clone(), format!("later {round}")).await.unwrap();
+            }
+            written.context
+        };
+        let contexts = join_all(keys.iter().map(overwrite)).await;
+
+        cluster.partition(&[103], &[1, 3], true);
+        let put_on_one_owner = async |(key, context): (&String, &CausalContext)| {
+            let options = PutOptions { w: Some(Consistency::One), ..PutOptions::after(context) };
+            session.put(key.clone(), "last", options).await.unwrap();
+        };
+        join_all(keys.iter().zip(&contexts).map(put_on_one_owner)).await;
+        cluster.partition(&[103], &[1, 3], false);
+
+        // The isolated owner responds first for every second key.
+        let mut values = Vec::new();
+        for (key, latency_ms) in keys.into_iter().zip([1, 20].into_iter().cycle()) {
+            for other in [1, 3] {
+                let latency = Duration::from_millis(latency_ms);
+                cluster.network.set_both(address(103).ip(), address(other).ip(), |link| link.latency = latency);
+            }
+            values.extend(session.get(key).await.unwrap().siblings.into_iter().map(|sibling| sibling.value));
+        }
+        assert_eq!(values, ["last"; DEFAULT_SIZE.keys]);
+        assert!(
+            coverage::take().iter().any(|(branch, count)| *branch == Branch::SessionDuplicateRemoved && *count > 0)
+        );
     });
 }
 

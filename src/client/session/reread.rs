@@ -3,6 +3,8 @@
 //!
 //! A quorum read is not enough, because the owner with the missing version may be reachable only from this client.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -12,10 +14,14 @@ use crate::client::batch::{BatchOperation, Gets};
 use crate::client::call::Call;
 use crate::client::choose::Strategy;
 use crate::client::order::{NodeOrder, Targets};
+use crate::client::session::duplicates::Duplicates;
 use crate::client::{Client, ClientError, Found, Sibling};
 use crate::model::types::{ConflictPolicy, Consistency, NodeName};
 use crate::model::version::Context;
 use crate::wire::blob::Blob;
+
+/// The shortest time that an owner gets to report duplicates.
+const DUPLICATES_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 
 /// The result of [`reread`].
 #[derive(Debug)]
@@ -46,45 +52,62 @@ pub(super) async fn reread(
     let last_wins = policy.is_some_and(|policy| policy.conflict == ConflictPolicy::LastWriteWins);
 
     let gets = |r| Gets { namespace: client.namespace.clone(), r: Some(r), strict: false };
-    let owners = owners(client, key);
-    let mut responses: FuturesUnordered<_> = match &owners[..] {
+    let read = |owner, r| read_from(client, key, owner, gets(r), deadline);
+    let (owners, started) = (owners(client, key), Instant::now());
+    let mut pending: FuturesUnordered<_> = match &owners[..] {
         // The client cannot read each owner separately, because it is pinned to one node or does not know the owners.
         // It repeats the read with higher values of R instead.
-        [] => [Consistency::Quorum, Consistency::All]
-            .map(|r| read_from(client, key, None, gets(r), deadline))
-            .into_iter()
-            .collect(),
-        owners => {
-            owners.iter().map(|owner| read_from(client, key, Some(owner), gets(Consistency::One), deadline)).collect()
-        }
+        [] => [Consistency::Quorum, Consistency::All].map(|r| read(None, r)).into_iter().collect(),
+        owners => owners.iter().map(|owner| read(Some(owner), Consistency::One)).collect(),
     };
 
-    let mut joined = found;
+    let mut responses = vec![found];
+    let join_all = |responses: &[Found]| {
+        responses.iter().cloned().reduce(|left, right| join(left, right, last_wins)).unwrap_or_default()
+    };
+    let is_caught_up = |found: &Found| found.context.0.context.includes(min_context);
     let mut all_responded = true;
-    while let Some(response) = responses.next().await {
+    while !is_caught_up(&join_all(&responses))
+        && let Some(response) = pending.next().await
+    {
         let Ok(response) = response else {
             all_responded = false;
             continue;
         };
-        if needs_one_replica && response.context.0.context.includes(min_context) {
+        if needs_one_replica && is_caught_up(&response) {
             return Reread::CaughtUp(response);
         }
-        joined = join(joined, response, last_wins);
-        if joined.context.0.context.includes(min_context) {
-            return Reread::CaughtUp(joined);
-        }
+        responses.push(response);
     }
-    if !all_responded {
-        return Reread::Behind;
+    drop(pending);
+
+    if !is_caught_up(&join_all(&responses)) {
+        if !all_responded {
+            return Reread::Behind;
+        }
+        // The responses do not prove that every owner was read: an owner that cannot read its storage forwards the
+        // read, and a fallback node may count towards R. Before declaring the version lost, do a strict read of all
+        // replicas, which succeeds only if the owners themselves respond.
+        let strict = Gets { strict: true, ..gets(Consistency::All) };
+        let Ok(response) = read_from(client, key, None, strict, deadline).await else { return Reread::Behind };
+        responses.push(response);
     }
 
-    // The responses do not prove that every owner was read: an owner that cannot read its storage forwards the read,
-    // and a fallback node may count towards R. Before declaring the version lost, do a strict read of all replicas,
-    // which succeeds only if the owners themselves respond.
-    let confirmation = Gets { strict: true, ..gets(Consistency::All) };
-    let Ok(response) = read_from(client, key, None, confirmation, deadline).await else { return Reread::Behind };
-    let joined = join(joined, response, last_wins);
-    if joined.context.0.context.includes(min_context) { Reread::CaughtUp(joined) } else { Reread::VersionLost(joined) }
+    // A sibling that some response has not seen may be a duplicate. The context still covers a duplicate that is removed,
+    // so the session's next write replaces it everywhere. A last-write-wins response holds only the latest sibling, so
+    // removing that one could hide an acknowledged write.
+    let mut joined = join_all(&responses);
+    let is_unseen = |sibling: &Sibling| responses.iter().any(|found| !found.context.0.context.covers(sibling.dot));
+    if !last_wins && joined.siblings.iter().any(is_unseen) {
+        // The read succeeds without these responses, so do not wait long for an owner that may be down.
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let timeout = (2 * started.elapsed()).max(DUPLICATES_TIMEOUT_MIN).min(remaining / 4);
+        let mut duplicates = Duplicates::find(client, key, &joined.siblings, &owners, timeout).await;
+        responses.append(&mut duplicates.replacements);
+        joined = join_all(&responses);
+        duplicates.remove_from(&mut joined.siblings);
+    }
+    if is_caught_up(&joined) { Reread::CaughtUp(joined) } else { Reread::VersionLost(joined) }
 }
 
 /// Returns the owners of a key, or an empty list if the client is pinned or does not know them.

@@ -41,7 +41,7 @@ impl Siblings {
     }
 
     /// Checks whether a version is exempt from deduplication. See [`Self::marked_as_restored`].
-    pub(super) fn is_restored(&self, version: &Version) -> bool {
+    pub fn is_restored(&self, version: &Version) -> bool {
         let latest = self.context().count(RESTORED);
         latest > 0 && version.stamp.0 <= latest
     }

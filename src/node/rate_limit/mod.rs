@@ -98,6 +98,7 @@ impl Receipt {
         self.charge_bytes(match reply {
             Reply::Get(outcomes) => outcomes.iter().flatten().map(values).sum(),
             Reply::DirectRead(direct) => direct.read.as_ref().map_or(0, values),
+            Reply::Duplicates(duplicates) => duplicates.read.as_ref().map_or(0, values),
             Reply::Scan(page) => items(&page.items),
             Reply::Changes(changes) => items(&changes.items),
             _ => 0,

@@ -13,7 +13,7 @@ use crate::replication::coordinate::{get, keyspace, policy};
 use crate::replication::limits;
 use crate::replication::replica::fetch::FetchOptions;
 use crate::replication::replica::locator::Owners;
-use crate::wire::direct::{DirectGet, DirectRead};
+use crate::wire::direct::{DirectGet, DirectRead, DuplicatesReply, DuplicatesRequest};
 use crate::wire::rpc;
 use crate::wire::rpc::{Fetched, ServeError};
 
@@ -53,4 +53,42 @@ pub(crate) async fn direct_get(
     let is_small = stored.as_ref().is_none_or(|record| record.len() <= limits::DIRECT_READ_BYTES_MAX);
     let read = (is_primary || is_small).then(|| get::to_get_result(conflict, &location, &state, wall_ms));
     Ok(DirectRead { digest: stored.as_deref().and_then(record::digest), read })
+}
+
+/// Reports which writes to a key this node holds, and which of the given writes it has replaced.
+pub(crate) async fn find_duplicates(
+    coordinator: &Arc<Coordinator>,
+    DuplicatesRequest { namespace, key, requests }: DuplicatesRequest,
+    scope: RequestScope<'_>,
+) -> Result<DuplicatesReply, ServeError> {
+    rpc::check_key(&key)?;
+    if requests.len() > limits::BATCH_KEYS_MAX {
+        let text = format!("{} request IDs in one request, the limit is {}", requests.len(), limits::BATCH_KEYS_MAX);
+        return Err(ServeError::Limit(text));
+    }
+    let (view, replica) = (coordinator.view(), &coordinator.replica);
+    let location = coordinator.locator.locate(keyspace(&view, &namespace)?, &key);
+    let storage_key = &location.storage_key;
+
+    // Read the record last, so that it includes the replacement of every write that is reported as replaced. A flagged
+    // ID would make the replica store a retry marker, which a reader must not cause.
+    let mut replaced = Vec::new();
+    for request in requests {
+        if replica.was_replaced(storage_key, request.without_retry_flag())? {
+            replaced.push(request);
+        }
+    }
+    let options = FetchOptions { digest_only: false, confirmed: false };
+    let state = match replica.fetch_one(storage_key.clone(), options, scope.deadline).await?.fetched {
+        Fetched::Record(record) => replica.decode(&storage_key.key, &record.0)?,
+        Fetched::Missing | Fetched::Unconfirmed | Fetched::Digest(_) => Siblings::new(),
+    };
+
+    let (conflict, wall_ms) = (policy(&view, &namespace)?.conflict, coordinator.env.wall_ms());
+    let versions = state.versions().iter().filter(|version| !version.is_proposal() && !state.is_restored(version));
+    Ok(DuplicatesReply {
+        versions: versions.map(|version| (version.dot, version.request)).collect(),
+        read: (!replaced.is_empty()).then(|| get::to_get_result(conflict, &location, &state, wall_ms)),
+        replaced,
+    })
 }

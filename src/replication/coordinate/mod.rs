@@ -50,7 +50,7 @@ mod write;
 
 pub(crate) use changes::changes;
 pub(crate) use coordinator::Coordinator;
-pub(crate) use direct_get::direct_get;
+pub(crate) use direct_get::{direct_get, find_duplicates};
 pub(crate) use get::get;
 pub(crate) use pass_on::pass_on;
 pub(crate) use put::put;
@@ -187,7 +187,7 @@ fn joint_quorums(needed: [Quorum; 2], owners: Owners<'_>) -> [Quorum; 2] {
 /// have a quorum too. Only owners for which `counts` returns true are counted. Each quorum is capped at the size of its
 /// owner set.
 fn has_quorums(owners: Owners<'_>, needed: [Quorum; 2], counts: impl Fn(&NodeId) -> bool) -> bool {
-    needed[0].is_met(owners.read, &counts) && needed[1].is_met(owners.other, &counts)
+    needed[0].is_met(owners.read, &counts) && (owners.other.is_empty() || needed[1].is_met(owners.other, &counts))
 }
 
 /// Returns the failures of a request that has stopped waiting. `is_write` is whether the nodes that have not responded
