@@ -3,13 +3,15 @@
 use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions, PutOptions, ScanOptions};
+use dynamomini::common::coverage::{self, Branch};
 use dynamomini::limits;
 use dynamomini::storage::{Corruption, Durability};
 use dynamomini::types::{Consistency, Namespace};
 use dynamomini::wire::backup::{BackupReply, BackupRequest, MergeRequest, RecordsPageRequest};
 use dynamomini::wire::blob::Blob;
 use dynamomini::wire::rpc::Fetched;
-use tokio::time::sleep;
+use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, Setup};
 use crate::network::Conditions;
@@ -133,6 +135,35 @@ fn key_that_stays_deleted_is_reported_as_skipped() {
             assert_eq!(restore(&client, &backup, include_deleted).await, 1);
             assert_eq!(keys(&client).await, ["overwritten", "unchanged"]);
         }
+    });
+}
+
+/// The restores start when the first tombstone is purged, so some of the others are purged between their steps.
+#[test]
+fn keys_stay_deleted_during_garbage_collection() {
+    simulate(7, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let client = cluster.pinned(1, 1).await;
+        let deleted: Vec<String> = (0..40).map(|number| format!("key {number}")).collect();
+        join_all(deleted.iter().map(|key| put_everywhere(&client, key))).await;
+        let backup = back_up(&client).await;
+        for key in deleted {
+            client.remove(key).await.unwrap();
+        }
+
+        sleep(limits::REAP_AFTER_MIN).await;
+        let has_purged = || coverage::take().iter().any(|(branch, count)| *branch == Branch::GcPurged && *count > 0);
+        let purge_begins = async {
+            while !has_purged() {
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+        timeout(30 * MINUTE, purge_begins).await.unwrap();
+        let skipped = join_all(backup.chunks(1).map(|record| restore(&client, record, false))).await;
+        assert_eq!(skipped, [1; 40]);
+        assert!(has_purged(), "the purge ended before the restores began");
+        sleep(MINUTE).await;
+        assert_eq!(keys(&client).await, [""; 0]);
     });
 }
 

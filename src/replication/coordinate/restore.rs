@@ -4,11 +4,15 @@
 //! Restored versions keep their dots. A dot includes a storage epoch, which is derived from the clock. A version from
 //! another cluster is therefore never mistaken for a version of this cluster, even if the node names are the same.
 //!
-//! A value that was deleted after the backup is superseded by its tombstone. The tombstone may already have been
-//! garbage collected, so the owners are first asked which versions they have collected (see `query_collected`). The
-//! request decides whether those versions are skipped or restored. It counts as in-flight work, which prevents any
-//! tombstone from being collected between that query and the end of the merge. After the merge, the records are read
-//! back, so that a key that stays deleted is not reported as restored.
+//! A value that was deleted after the backup is superseded by its tombstone, which garbage collection may remove at any
+//! moment. A restore therefore takes these steps in order:
+//!
+//! 1. It reads the keys, and leaves out those that are deleted.
+//! 2. It asks the owners which versions they have collected, which finds the tombstones that step 1 was too late for.
+//!    The request decides whether those versions are skipped or restored.
+//! 3. It merges the records. The request counts as in-flight work, so a tombstone that was written after step 1 cannot
+//!    be collected yet.
+//! 4. It reads the keys again, so that a key that stays deleted is not reported as restored.
 //!
 //! Owners that are down receive the records through anti-entropy.
 
@@ -23,6 +27,7 @@ use crate::model::record;
 use crate::model::types::{Copies, NodeId};
 use crate::model::version::{Dot, Siblings, Stamp};
 use crate::placement::quorum::Quorum;
+use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{has_quorums, joint_quorums, policy, quorum_error, quorums};
@@ -60,6 +65,17 @@ impl RestoredRecord {
         let state = record::decode(base.locator.hash(), &self.storage_key.key, &self.record);
         state.map_err(|error| ServeError::Invalid(error.to_string()))
     }
+
+    /// Checks whether this record has a value, but has none after a merge with the owners' states.
+    fn is_deleted_in(&self, base: &NodeHandles, stored: &BTreeMap<NodeId, Siblings>) -> Result<bool, ServeError> {
+        if stored.values().all(|state| state.versions().is_empty()) {
+            return Ok(false);
+        }
+        let (mut state, wall_ms) = (self.decode(base)?, base.env.wall_ms());
+        let had_value = state.live(wall_ms).next().is_some();
+        stored.values().for_each(|stored| state.merge(stored));
+        Ok(had_value && state.live(wall_ms).next().is_none())
+    }
 }
 
 /// Merges records into their owners.
@@ -91,15 +107,36 @@ pub(crate) async fn merge(
     }
 
     let requested = records.len();
-    let collected = if is_same_cluster { Collected::Skip } else { Collected::Restore };
-    let records = handle_collected(base, records, collected, scope).await?;
-
-    let mut targets: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
-    for (index, record) in records.iter().enumerate() {
-        let owners = Owners::of(&view, record.tree).all();
-        owners.into_iter().for_each(|owner| targets.entry(owner).or_default().push(index));
-    }
     let options = scope.in_background().call_options(scope.deadline);
+    let has_quorum = |record: &RestoredRecord, nodes: &BTreeSet<NodeId>| {
+        let owners = Owners::of(&view, record.tree);
+        has_quorums(owners, joint_quorums(needed, owners), |owner| nodes.contains(owner))
+    };
+    // An owner that is catching up stores a record but serves no read. Too few reads could miss the key's tombstone.
+    let check_reads = |record: &RestoredRecord, stored: &BTreeMap<NodeId, Siblings>| {
+        if has_quorum(record, &stored.keys().copied().collect()) {
+            return Ok(());
+        }
+        let silent = Owners::of(&view, record.tree).iter().filter(|owner| !stored.contains_key(owner));
+        let silent: Vec<String> = silent.map(|owner| view.name_of(owner).to_string()).collect();
+        Err(ServeError::Unavailable(format!(
+            "too few owners serve reads to verify the restored keys (not {}); restore again when the nodes are ready",
+            silent.join(", ")
+        )))
+    };
+
+    let before = read_owners(base, &view, &records, options).await;
+    let mut undeleted = Vec::with_capacity(requested);
+    for (record, stored) in records.into_iter().zip(before) {
+        check_reads(&record, &stored)?;
+        if !record.is_deleted_in(base, &stored)? {
+            undeleted.push(record);
+        }
+    }
+    let collected = if is_same_cluster { Collected::Skip } else { Collected::Restore };
+    let records = handle_collected(base, undeleted, collected, scope).await?;
+
+    let targets = by_owner(&view, &records);
     let sent =
         targets.iter().map(|(node, indexes)| send(base, *node, indexes.iter().map(|index| &records[*index]), options));
     let outcomes = join_all(sent).await;
@@ -120,46 +157,48 @@ pub(crate) async fn merge(
         }
     }
 
-    let has_quorum = |record: &RestoredRecord, nodes: &BTreeSet<NodeId>| {
-        let owners = Owners::of(&view, record.tree);
-        has_quorums(owners, joint_quorums(needed, owners), |owner| nodes.contains(owner))
-    };
     for (record, stored_by) in records.iter().zip(stored_by) {
         if !has_quorum(record, &stored_by) {
             return Err(quorum_error(base, Verb::Write, needed[0], stored_by, &failures, true));
         }
     }
 
-    // An owner that is catching up stores a record but serves no read. Too few reads could miss the key's tombstone.
-    let reads = targets.iter().map(|(node, indexes)| read_back(base, *node, &records, indexes, options));
-    let mut stored: Vec<BTreeMap<NodeId, Siblings>> = vec![BTreeMap::new(); records.len()];
-    for (node, states) in targets.keys().zip(join_all(reads).await) {
-        states.into_iter().for_each(|(index, state)| drop(stored[index].insert(*node, state)));
-    }
-
-    let wall_ms = base.env.wall_ms();
     let mut skipped = requested - records.len();
-    for (record, stored) in records.iter().zip(stored) {
-        if !has_quorum(record, &stored.keys().copied().collect()) {
-            let text =
-                "too few owners serve reads to confirm the restored keys; restore again when the nodes are ready";
-            return Err(ServeError::Unavailable(text.to_owned()));
-        }
-        if stored.values().any(|state| !state.versions().is_empty()) {
-            let mut state = record.decode(base)?;
-            let had_value = state.live(wall_ms).next().is_some();
-            for stored in stored.values() {
-                state.merge(stored);
-            }
-            skipped += usize::from(had_value && state.live(wall_ms).next().is_none());
-        }
+    for (record, stored) in records.iter().zip(read_owners(base, &view, &records, options).await) {
+        check_reads(record, &stored)?;
+        skipped += usize::from(record.is_deleted_in(base, &stored)?);
     }
     Ok(BackupReply::Merged { skipped: u32::try_from(skipped).unwrap_or(u32::MAX) })
 }
 
-/// Reads restored records from an owner, and returns those that it could read, with their indexes. The state is empty if
-/// the owner's record equals the restored one.
-async fn read_back(
+/// Returns the indexes of the records that each node owns.
+fn by_owner(view: &ClusterView, records: &[RestoredRecord]) -> BTreeMap<NodeId, Vec<usize>> {
+    let mut owned: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+    for (index, record) in records.iter().enumerate() {
+        Owners::of(view, record.tree).iter().for_each(|owner| owned.entry(owner).or_default().push(index));
+    }
+    owned
+}
+
+/// Reads the keys of restored records from all of their owners. Returns the states of the owners that responded.
+async fn read_owners(
+    base: &NodeHandles,
+    view: &ClusterView,
+    records: &[RestoredRecord],
+    options: CallOptions,
+) -> Vec<BTreeMap<NodeId, Siblings>> {
+    let owned = by_owner(view, records);
+    let reads = owned.iter().map(|(node, indexes)| read_owner(base, *node, records, indexes, options));
+    let mut stored = vec![BTreeMap::new(); records.len()];
+    for (node, states) in owned.keys().zip(join_all(reads).await) {
+        states.into_iter().for_each(|(index, state)| drop(stored[index].insert(*node, state)));
+    }
+    stored
+}
+
+/// Reads the keys of restored records from an owner, and returns the states that it could read, with their indexes. A
+/// state is empty if the owner's record is missing or equals the restored one.
+async fn read_owner(
     base: &NodeHandles,
     node: NodeId,
     records: &[RestoredRecord],
