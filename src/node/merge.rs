@@ -79,8 +79,8 @@ pub(crate) async fn accept(
     let last_unprepared =
         proposals.iter().rev().find(|(_, proposal)| proposal.unprepared.is_some() && proposal.base > Ballot::NONE);
     if let (Some((_, accept)), Identity::Node(name)) = (last_unprepared, caller.identity) {
-        let key = base.locator.storage_key_of(accept.key.clone())?;
-        base.replica.last_seen_writes().record_acknowledged(ClusterHash::node_id(name), &key, accept.base.dot());
+        let key = base.locator.storage_key_of(accept.key.clone())?.detached();
+        base.replica.last_seen_writes().record_acknowledged(ClusterHash::node_id(name), key, accept.base.dot());
     }
 
     let transit = scope.sent.unwrap_or(scope.arrived).elapsed();

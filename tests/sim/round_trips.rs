@@ -1,11 +1,13 @@
 //! Counts how many round trips between distant hosts each Redis command and client request takes. The network has a
 //! fixed latency, so the count follows from the elapsed virtual time. Run with `--nocapture` to see the figures.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
 use dynamomini::client::{Client, SetOptions};
 use dynamomini::types::Consistency;
 use futures_util::future::join_all;
+use rand::RngExt;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, address};
@@ -65,6 +67,41 @@ fn commands_take_few_round_trips() {
             slow.extend((round_trips > limit + 0.15).then_some(name));
         }
         assert!(slow.is_empty(), "these commands take too many round trips: {slow:?}");
+    });
+}
+
+/// With four owners, every round has two phases. All owners start on a new key at about the same time, so several of them
+/// have a failed proposal and cannot forward their commands.
+#[test]
+fn competing_proposers_take_turns() {
+    const OWNERS: usize = 4;
+    simulate(1, 0.0, |simulation| async move {
+        let rng = RefCell::new(simulation.rng("arrivals"));
+        let conditions = Conditions { latency: ROUND_TRIP / 2, ..Conditions::default() };
+        let setup = Setup { nodes: OWNERS, copies: Some(4), ..Setup::default() };
+        let cluster = Cluster::start_with(simulation, conditions, setup).await;
+        sleep(Duration::from_secs(10)).await;
+
+        let increment = async |key: u32, node: usize| {
+            let (mut connection, mut slowest) = (cluster.listeners.connection(node), Duration::ZERO);
+            for _ in 0..4 {
+                let pause = rng.borrow_mut().random_range(Duration::ZERO..2 * ROUND_TRIP);
+                sleep(pause).await;
+                let start = Instant::now();
+                let reply = connection.call(&format!("INCR k{key}")).await;
+                assert!(!reply.is_error(), "{reply:?}");
+                slowest = slowest.max(start.elapsed());
+            }
+            slowest
+        };
+        let mut slowest = Vec::new();
+        for key in 0..100 {
+            slowest.extend(join_all((1..=OWNERS).map(|node| increment(key, node))).await.into_iter().max());
+        }
+        slowest.sort();
+        let [median, max] = [50, 99].map(|index| slowest[index].div_duration_f64(ROUND_TRIP));
+        println!("the slowest command of a key takes {median:.1} round trips, and at most {max:.1}");
+        assert!(max < 20.0);
     });
 }
 

@@ -267,7 +267,7 @@ impl Replication {
                 missed.iter().filter(|_| self.options.replaces).for_each(|missed| self.missed.merge(missed));
                 // A fallback node holds the record only temporarily.
                 if !is_fallback {
-                    shared.replica.last_seen_writes().record_acknowledged(node, &self.key, self.minted.dot);
+                    shared.replica.last_seen_writes().record_acknowledged(node, self.key.clone(), self.minted.dot);
                 }
                 self.quorum.ack(node)
             }

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::{Mutex, MutexGuard};
+use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::model::types::Epoch;
@@ -46,7 +47,7 @@ struct State {
     fence: Ballot,
     /// Promises up to this ballot may have been forgotten.
     forgotten: Ballot,
-    promises: BTreeMap<StorageKey, Ballot>,
+    promises: BTreeMap<StorageKey, OpenPromise>,
     shards: Shards,
     /// For each shard, the proposals in the batch that is being written.
     storing: Vec<BTreeMap<StorageKey, Ballot>>,
@@ -56,6 +57,13 @@ struct State {
     /// The change counters. Each counts the proposals that were stored for the keys that hash to it.
     changes: Vec<u32>,
     forwarded: AttemptTable,
+}
+
+/// A promise for which no proposal has been stored yet.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct OpenPromise {
+    pub(crate) ballot: Ballot,
+    pub(crate) made: Instant,
 }
 
 /// A key's change counter, taken before its record is read.
@@ -191,11 +199,15 @@ impl Acceptor {
         Ok(())
     }
 
+    pub(crate) fn open_promise(&self, key: &StorageKey) -> Option<OpenPromise> {
+        self.state().promises.get(key).copied()
+    }
+
     /// Withdraws a promise made by [`Self::promise_locally`]. The caller must know that no owner has stored or will
     /// store the proposal.
     pub(crate) fn withdraw(&self, key: &StorageKey, ballot: Ballot) {
         let mut state = self.state();
-        if state.promises.get(key) == Some(&ballot) {
+        if state.promised(key) == ballot {
             state.promises.remove(key);
         }
     }
@@ -327,7 +339,7 @@ impl Acceptor {
     pub(crate) fn open_promises(&self) -> Option<Vec<(StorageKey, Ballot)>> {
         let state = self.state();
         let is_known = state.forgotten == Ballot::NONE && state.promises.len() <= limits::BATCH_KEYS_MAX;
-        is_known.then(|| state.promises.iter().map(|(key, ballot)| (key.clone(), *ballot)).collect())
+        is_known.then(|| state.promises.iter().map(|(key, promise)| (key.clone(), promise.ballot)).collect())
     }
 
     /// Adopts a promise that a previous owner of the key made before an ownership change.
@@ -339,7 +351,7 @@ impl Acceptor {
     /// abandoned by their proposers.
     pub(crate) fn pending_recovery(&self, abandoned: Ballot) -> Option<PendingRecovery> {
         let state = self.state();
-        let open = state.promises.values().copied().filter(|ballot| *ballot <= abandoned);
+        let open = state.promises.values().map(|promise| promise.ballot).filter(|ballot| *ballot <= abandoned);
         let ballot = open.fold(state.forgotten, Ballot::max);
         let is_needed = state.is_loaded && (ballot > Ballot::NONE || !state.corrupt.is_empty());
         is_needed.then(|| PendingRecovery { ballot, corrupt: state.corrupt.clone() })
@@ -353,7 +365,7 @@ impl Acceptor {
         if state.forgotten <= pending.ballot {
             state.forgotten = Ballot::NONE;
         }
-        state.promises.retain(|_, ballot| *ballot > pending.ballot);
+        state.promises.retain(|_, promise| promise.ballot > pending.ballot);
         state.corrupt.retain(|key| !pending.corrupt.contains(key));
         // Invalidate all tickets, because a record that was read before the exchange may be older than one of the
         // removed promises.
@@ -363,7 +375,7 @@ impl Acceptor {
 
 impl State {
     fn promised(&self, key: &StorageKey) -> Ballot {
-        self.promises.get(key).copied().unwrap_or_default()
+        self.promises.get(key).map_or(Ballot::NONE, |promise| promise.ballot)
     }
 
     fn ballot_to_exceed(&self, key: &StorageKey, accepted: Ballot) -> Ballot {
@@ -394,8 +406,11 @@ impl State {
             self.promises.clear();
             self.forget_up_to(self.highest);
         }
-        let promised = self.promises.entry(key.detached()).or_default();
-        *promised = ballot.max(*promised);
+        let promise = OpenPromise { ballot, made: Instant::now() };
+        let open = self.promises.entry(key.detached()).or_insert(promise);
+        if open.ballot < ballot {
+            *open = promise;
+        }
     }
 
     fn begin_storing(&mut self, key: &StorageKey, ballot: Ballot) {

@@ -584,7 +584,9 @@ impl Planner<'_, '_> {
             Ok(()) => {
                 let merged = self.merge_decoded(apply, state.clone());
                 merged.inspect_err(|_| acceptor.merging(key, accepted))?;
-                self.entry(key)?.is_accepted = true;
+                if let Some(entry) = self.entries.get_mut(key) {
+                    entry.is_accepted = true;
+                }
                 if let Some(info) = forwarded {
                     acceptor.with_forwarded(|table| table.keep(&info.replies, Instant::now()));
                 }

@@ -43,9 +43,9 @@ impl LastSeenWrites {
         self.lock().get(&node).cloned().unwrap_or_default()
     }
 
-    /// Records that an owner acknowledged a version.
-    pub(crate) fn record_acknowledged(&self, node: NodeId, storage_key: &StorageKey, dot: Dot) {
-        self.update(node, |writes| writes.acknowledged = Some((storage_key.detached(), dot)));
+    /// Records that an owner acknowledged a version. The key is kept, so it must not be a slice of a larger buffer.
+    pub(crate) fn record_acknowledged(&self, node: NodeId, storage_key: StorageKey, dot: Dot) {
+        self.update(node, |writes| writes.acknowledged = Some((storage_key, dot)));
     }
 
     /// Remembers the key of a record that this node has stored after receiving it from the owner `node`. That owner may

@@ -51,7 +51,7 @@ pub(super) enum Base {
     /// This node's record, which a fast round assumes to be current.
     Local(LocalRecord),
     /// The record that phase 1 returned.
-    Promised(Promises),
+    Promised(Box<Promises>),
     /// No record, because the only copy is corrupt. The error applies unless the batch overwrites the key.
     Lost(Ballot, ServeError),
 }

@@ -58,7 +58,7 @@ impl Decision {
 
 /// A chosen proposal that some owners have not stored yet.
 pub(super) struct Completion {
-    proposed: Proposed,
+    proposed: Box<Proposed>,
     /// The operations whose responses wait for more than a majority.
     waiting: Option<Box<(Decision, Vec<Pending>)>>,
     phase: Phase,
@@ -78,7 +78,7 @@ impl Completion {
     /// backpressure.
     pub(super) fn new(
         round: &Round,
-        mut proposed: Proposed,
+        mut proposed: Box<Proposed>,
         decision: Decision,
         operations: Vec<Pending>,
         step: &Step<'_>,
@@ -144,7 +144,7 @@ impl Completion {
 
     /// Sends the proposal to the owners that have not accepted it. `is_holder` is whether this node has stored it.
     fn replicate(&mut self, round: &Round, is_holder: bool, step: &mut Step<'_>) -> Status {
-        let (shared, owners, Proposed { ballot, record, votes, .. }) = (step.shared, round.owners(), &self.proposed);
+        let (shared, owners, Proposed { ballot, record, votes, .. }) = (step.shared, round.owners(), &*self.proposed);
         let holders: Vec<NodeId> = votes.agreed().chain(is_holder.then_some(shared.id)).collect();
         let (view, copies) = (round.view.clone(), round.sloppy.then_some(round.tree.copies));
         let fallbacks = Fallbacks { view, copies, partition: round.tree.partition, includes_self: false };

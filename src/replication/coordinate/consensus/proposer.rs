@@ -54,6 +54,14 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// between proposers. A large step also lets this node overtake another proposer that keeps raising the ballot by one
 /// in fast rounds.
 const BALLOT_STEPS_MAX: u64 = 1024;
+/// The additional amount for each failed round of a batch. If two prepares cross, the batch that has waited longer wins.
+const BALLOT_STEPS_PER_FAILURE: u64 = 4 * BALLOT_STEPS_MAX;
+
+/// The age, in round trips to the farthest owner, from which a promise no longer counts as a round in progress. The
+/// proposal arrives one round trip after the prepare, unless its proposer has failed or had nothing to propose.
+const PROMISE_ROUND_TRIPS: u32 = 2;
+/// The longest time for which a full round waits for the rounds of other proposers, in the same unit.
+const DEFERRAL_ROUND_TRIPS: u32 = 6;
 
 /// The state of one batch.
 pub(super) struct Proposer {
@@ -64,15 +72,21 @@ pub(super) struct Proposer {
     is_fast: bool,
     fast_retries: u32,
     failures: u32,
+    /// The ballot of this batch's latest round.
+    ballot: Ballot,
+    /// The time from which the next full round no longer waits for another proposer.
+    defer_until: Option<Instant>,
     /// The current round, or `None` during the backoff between rounds.
-    round: Option<Round>,
+    round: Option<Box<Round>>,
     phase: Option<Phase>,
 }
 
-/// The response for which a round waits.
+/// The response for which a round waits. Every event moves the phase and its round, so their large parts are boxed.
 enum Phase {
     /// The store's startup check, or a higher ballot ceiling. A new round starts afterwards.
     AwaitingStore(Deferred<()>),
+    /// The end of another proposer's round. The timer starts a new round, which checks again.
+    Deferring,
     ReadingBase,
     /// The local record, which saves the owners in other sites from sending theirs.
     ReadingKnownRecord(Ballot, Deferred<Option<Bytes>>),
@@ -82,9 +96,9 @@ enum Phase {
     RunningScripts(Box<Base>, Deferred<Evaluation>),
     /// The other owners' confirmations of a record that the batch does not change.
     Confirming(Tally, Fetched, Decision),
-    Accepting(Proposed, Purpose),
+    Accepting(Box<Proposed>, Purpose),
     /// This node's own vote on a record that it has proposed again.
-    Adopting(Proposed),
+    Adopting(Box<Proposed>),
     Completing(Completion),
 }
 
@@ -159,7 +173,18 @@ impl Proposer {
     }
 
     fn of_batch(batch: Batch, has_queue: bool) -> Self {
-        Self { batch, has_queue, is_fast: true, fast_retries: 0, failures: 0, round: None, phase: None }
+        let (fast_retries, failures, defer_until, round, phase) = Default::default();
+        Self {
+            batch,
+            has_queue,
+            is_fast: true,
+            fast_retries,
+            failures,
+            ballot: Ballot::NONE,
+            defer_until,
+            round,
+            phase,
+        }
     }
 
     /// Forwards a new operation, or queues it behind the key's running batch. Returns whether it can run now instead.
@@ -188,7 +213,7 @@ impl Proposer {
     }
 
     /// Starts the next round. Returns `None` if no operation is left for this node.
-    fn start_round(&mut self, step: &mut Step<'_>) -> Option<(Round, Result<Progress, Failure>)> {
+    fn start_round(&mut self, step: &mut Step<'_>) -> Option<(Box<Round>, Result<Progress, Failure>)> {
         step.next_phase();
         if self.batch.in_doubt == 0 {
             for pending in self.batch.operations.extract_if(.., |pending| pending.deadline <= step.now) {
@@ -270,7 +295,9 @@ impl Proposer {
         if is_conflict || must_resolve {
             self.failures += 1;
             let duration = step.since(round.scope.arrived).max(BACKOFF_MIN);
-            let max = (duration * (1 << self.failures.min(10))).min(BACKOFF_MAX);
+            // After a conflict, the next round waits for the winner anyway, so the backoff need not grow.
+            let exponent = if is_conflict { 0 } else { self.failures.min(10) };
+            let max = (duration * (1 << exponent)).min(BACKOFF_MAX);
             // Near the deadline, spend the remaining time on rounds. Newer batches keep winning while this one waits.
             let max = max.min(duration.max(round.deadline().saturating_duration_since(step.now) / 4));
             let backoff = max.mul_f64(shared.env.rng("backoff").random_range(0.0..1.0));
@@ -290,6 +317,7 @@ impl Proposer {
             (Phase::AwaitingStore(mut ready), _) => {
                 Ok(ready.take().map(|()| Progress::NextRound { is_fast: self.is_fast })?)
             }
+            (Phase::Deferring, _) => NEEDS_FULL_ROUND,
             (Phase::ReadingBase, Event::Response(_, Response::Base(Ok(local)))) => {
                 self.on_local_record(round, local, step)
             }
@@ -300,7 +328,7 @@ impl Proposer {
             }
             (Phase::Preparing(mut promises), event) => match promises.handle(round, event, step) {
                 Ok(false) => Ok(Progress::Waiting(Phase::Preparing(promises))),
-                Ok(true) => self.on_promises(round, *promises, step),
+                Ok(true) => self.on_promises(round, promises, step),
                 Err(Failure::Error(error)) => self.check_sole_copy(round, promises.ballot, error, step),
                 Err(Failure::Conflict) => Err(Failure::Conflict),
             },
@@ -404,6 +432,7 @@ impl Proposer {
         }
 
         shared.meters.consensus_fast_rounds.increment();
+        self.ballot = ballot;
         let age_ms = millis(self.batch.age(step.now));
         let unprepared = Unprepared { age_ms, displaced: local.state.displaced_by(&state) };
         let proposed = round.propose(state, base, Some(unprepared), self.batch.attempt_info(id, &outcomes), step);
@@ -426,15 +455,31 @@ impl Proposer {
     }
 
     /// Starts a round with both phases of Paxos.
-    fn full_round(&self, round: &Round, step: &mut Step<'_>) -> Progress {
+    fn full_round(&mut self, round: &Round, step: &mut Step<'_>) -> Progress {
         let shared = step.shared;
+        // A recent promise on this node belongs to a round in progress. A prepare would abort that round, which would
+        // then abort this one. As in Ethernet's carrier sense, wait for a gap and check at random intervals.
+        if let Some(promise) = shared.replica.acceptor().open_promise(&round.key) {
+            let rtt = round.longest_rtt(step).max(BACKOFF_MIN);
+            let is_in_progress = promise.ballot > self.ballot && step.since(promise.made) < PROMISE_ROUND_TRIPS * rtt;
+            if is_in_progress && step.now < *self.defer_until.get_or_insert(step.now + DEFERRAL_ROUND_TRIPS * rtt) {
+                coverage::reached(Branch::RoundDeferred);
+                let pause = (rtt / 2).mul_f64(shared.env.rng("backoff").random_range(0.0..1.0)).max(BACKOFF_MIN);
+                step.set_timer(round.deadline().min(step.now + pause));
+                return Progress::Waiting(Phase::Deferring);
+            }
+        }
+        self.defer_until = None;
+
         let steps = shared.env.rng("ballot").random_range(1..=BALLOT_STEPS_MAX);
+        let steps = steps + u64::from(self.failures) * BALLOT_STEPS_PER_FAILURE;
         let ballot = shared.replica.acceptor().next_ballot(Ballot::NONE, steps);
         if let Some(waiting) = raise_ceiling(round, ballot, step) {
             return waiting;
         }
 
         shared.meters.consensus_full_rounds.increment();
+        self.ballot = ballot;
         if !round.voters().any(|node| round.view.is_remote(node)) {
             return self.prepare(round, ballot, None, step);
         }
@@ -454,7 +499,12 @@ impl Proposer {
 
     /// Applies the batch to the record that phase 1 returned. If the promises show that an earlier proposal for this
     /// batch was already applied, continues with the outcomes of that proposal instead.
-    fn on_promises(&mut self, round: &Round, promises: Promises, step: &mut Step<'_>) -> Result<Progress, Failure> {
+    fn on_promises(
+        &mut self,
+        round: &Round,
+        promises: Box<Promises>,
+        step: &mut Step<'_>,
+    ) -> Result<Progress, Failure> {
         if let Some(applied) = self.batch.undecided.iter().find(|undecided| promises.is_applied(undecided.id)) {
             coverage::reached(Branch::UndecidedProposalApplied);
             let evaluation = Evaluation { outcomes: applied.outcomes.clone(), new: None, id: applied.id };
@@ -591,7 +641,7 @@ impl Proposer {
     fn on_votes(
         &mut self,
         round: &Round,
-        proposed: Proposed,
+        proposed: Box<Proposed>,
         purpose: Purpose,
         is_timeout: bool,
         step: &mut Step<'_>,
@@ -625,7 +675,7 @@ impl Proposer {
         }
     }
 
-    fn on_adopted(proposed: Proposed, is_timeout: bool, step: &Step<'_>) -> Progress {
+    fn on_adopted(proposed: Box<Proposed>, is_timeout: bool, step: &Step<'_>) -> Progress {
         match proposed.awaits_own_vote(step) && !is_timeout {
             true => Progress::Waiting(Phase::Adopting(proposed)),
             false => Progress::NextRound { is_fast: true },

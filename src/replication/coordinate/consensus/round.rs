@@ -1,6 +1,7 @@
 //! The network phases of one consensus round: confirm, prepare and accept.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -85,7 +86,7 @@ pub(super) struct Proposed {
 
 impl Round {
     /// Starts a round for a batch, which must not be empty.
-    pub(super) fn start(key: &Key, batch: &[Pending], step: &Step<'_>) -> Result<Self, ServeError> {
+    pub(super) fn start(key: &Key, batch: &[Pending], step: &Step<'_>) -> Result<Box<Self>, ServeError> {
         // Read the view only after registering this round. An ownership change waits for all work that uses an earlier
         // layout, and this order ensures that it cannot miss the round.
         let (shared, first) = (step.shared, &batch[0]);
@@ -114,7 +115,7 @@ impl Round {
             stages: StageTimings::default(),
             work,
         };
-        Ok(Self {
+        Ok(Box::new(Self {
             key: key.location.storage_key.clone(),
             needed: [majority[0].and(requested[0]), majority[1].and(requested[1])],
             sloppy: batch.iter().all(|pending| pending.submission.sloppy),
@@ -126,7 +127,7 @@ impl Round {
             scope,
             absent,
             _layout_guard: layout_guard,
-        })
+        }))
     }
 
     pub(super) fn owners(&self) -> Owners<'_> {
@@ -198,8 +199,12 @@ impl Round {
     /// Shortens the wait for the owners that have not responded yet. It is used once some responses have arrived, so
     /// that one slow owner cannot hold up the phase until the round's deadline.
     pub(super) fn start_grace_period(&self, step: &mut Step<'_>) {
-        let rtts = self.owners().read.iter().filter_map(|node| step.shared.peer(*node).rtt());
-        step.shorten_timer(step.now + step.shared.read_hedge.max_delay(rtts.max().unwrap_or_default()));
+        step.shorten_timer(step.now + step.shared.read_hedge.max_delay(self.longest_rtt(step)));
+    }
+
+    /// Returns the round-trip time to the farthest owner.
+    pub(super) fn longest_rtt(&self, step: &Step<'_>) -> Duration {
+        self.owners().read.iter().filter_map(|node| step.shared.peer(*node).rtt()).max().unwrap_or_default()
     }
 
     /// Checks whether a phase has its quorum. Fails if no response is left to wait for or if the phase has timed out.
@@ -250,7 +255,7 @@ impl Round {
         unprepared: Option<Unprepared>,
         forwarded: Option<Box<AttemptInfo>>,
         step: &mut Step<'_>,
-    ) -> Proposed {
+    ) -> Box<Proposed> {
         let (shared, is_prepared) = (step.shared, unprepared.is_none());
         let record = record::encode(shared.locator.hash(), &self.key.key, &state);
         let accept = Accept { key: key_ref(&self.key), record: Blob(record.clone()), base, unprepared, forwarded };
@@ -278,7 +283,8 @@ impl Round {
 
         let apply = Apply::new(self.key.clone(), record.clone());
         let local = Some(Proposal { apply, state, base, unprepared: None, forwarded: accept.forwarded });
-        let mut proposed = Proposed { ballot, record, origin, votes, is_relayed: urgency.is_some(), urgency, local };
+        let is_relayed = urgency.is_some();
+        let mut proposed = Box::new(Proposed { ballot, record, origin, votes, is_relayed, urgency, local });
         // If phase 1 was skipped, the proposal may be based on a stale local record. A proposal with a stale base must
         // not be stored anywhere. This node therefore delays its vote until another owner has accepted the proposal. It
         // votes immediately only if phase 1 was run, or if its own vote is a majority.
@@ -320,7 +326,7 @@ impl Proposed {
         match vote {
             Ok(Vote::Accepted) => {
                 if node != shared.id {
-                    shared.replica.last_seen_writes().record_acknowledged(node, key, self.ballot.dot());
+                    shared.replica.last_seen_writes().record_acknowledged(node, key.clone(), self.ballot.dot());
                 }
                 self.votes.agree(node);
                 self.vote_locally(step);
