@@ -6,8 +6,8 @@
 //!
 //! A loss is therefore hidden from Cubic if the path is *far* (has high latency), the RTT shows no queueing delay, and
 //! the loss rate is moderate. Persistent congestion and ECN marks are always reported to Cubic. In addition, the
-//! congestion window of a far path never shrinks below the initial window, unless the path suffers heavy loss or
-//! persistent congestion.
+//! congestion window never shrinks below the initial window, unless the path suffers heavy loss or persistent
+//! congestion. A smaller window would wait for a delayed acknowledgement in every round trip.
 //!
 //! Retransmission is unaffected and remains QUIC's responsibility.
 
@@ -144,9 +144,12 @@ impl PathStats {
         self.lost * 1_000 > (self.acked + self.lost) * LOST_MAX
     }
 
-    /// Returns the lower bound of the congestion window.
-    fn floor(&self) -> u64 {
-        if self.is_far && !self.has_persistent_congestion && !self.is_lossy() { limits::INITIAL_WINDOW } else { 0 }
+    /// Returns the lower bound of the congestion window. It holds more packets than the peer may leave unacknowledged.
+    fn window_min(&self, mtu: u16) -> u64 {
+        if self.has_persistent_congestion || self.is_lossy() {
+            return 0;
+        }
+        limits::INITIAL_WINDOW.max(u64::from(limits::ACK_EVERY + 2) * u64::from(mtu))
     }
 }
 
@@ -194,7 +197,7 @@ impl Controller for LossTolerant {
     }
 
     fn window(&self) -> u64 {
-        self.cubic.window().max(self.stats.floor()).min(self.ceiling())
+        self.cubic.window().max(self.stats.window_min(self.mtu)).min(self.ceiling())
     }
 
     fn metrics(&self) -> ControllerMetrics {
@@ -252,7 +255,17 @@ mod tests {
         assert_eq!(after_loss(&mut far, now), limits::INITIAL_WINDOW);
         assert_eq!(far.cubic.window(), limits::INITIAL_WINDOW, "the loss was reported to Cubic");
         let (mut near, now) = path(MS);
-        assert!(after_loss(&mut near, now) < limits::INITIAL_WINDOW);
+        assert_eq!(after_loss(&mut near, now), limits::INITIAL_WINDOW);
+        assert!(near.cubic.window() < limits::INITIAL_WINDOW, "the loss was hidden from Cubic");
+    }
+
+    #[test]
+    fn window_holds_more_packets_than_may_stay_unacknowledged() {
+        let (mut near, now) = path(MS);
+        for mtu in [1_200, 1_452, 9_000, 65_000] {
+            near.on_mtu_update(mtu);
+            assert!(after_loss(&mut near, now) > u64::from(limits::ACK_EVERY + 1) * u64::from(mtu), "{mtu}");
+        }
     }
 
     #[test]

@@ -41,8 +41,8 @@ pub struct TransportSettings {
     /// usage on loopback and jumbo-frame networks, but each additional byte of this limit enlarges the receive buffer
     /// by 2 KiB.
     pub mtu_upper_bound: u16,
-    /// Number of packets that the peer may receive without acknowledging them immediately. 0 keeps QUIC's default of
-    /// acknowledging every second packet.
+    /// Number of packets that the peer may receive without acknowledging them immediately. The acknowledgement can
+    /// then share a packet with the response. 0 keeps QUIC's default of acknowledging every second packet.
     pub ack_every: u32,
 }
 
@@ -53,7 +53,7 @@ impl Default for TransportSettings {
             idle_timeout: Duration::from_secs(3),
             initial_rtt: Duration::from_millis(100),
             mtu_upper_bound: 1452,
-            ack_every: 0,
+            ack_every: limits::ACK_EVERY,
         }
     }
 }
@@ -197,6 +197,9 @@ impl<'a> QuicSource<'a> {
         if settings.ack_every > 0 {
             let mut acks = AckFrequencyConfig::default();
             acks.ack_eliciting_threshold(VarInt::from_u32(settings.ack_every));
+            // Report every gap at once, as QUIC does without this extension.
+            acks.reordering_threshold(VarInt::from_u32(1));
+            acks.max_ack_delay(Some(limits::ACK_DELAY_MAX));
             transport.ack_frequency_config(Some(acks));
         }
         Ok(transport)
