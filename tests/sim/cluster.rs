@@ -96,6 +96,8 @@ pub(crate) struct Setup {
     /// Makes a start fail if the disk has read errors, as the first attempts of a real node do. Otherwise the node gives
     /// up the unreadable blocks at once.
     pub(crate) waits_for_unreadable_disk: bool,
+    /// Makes the nodes delay writes to form larger batches.
+    pub(crate) is_cpu_bound: bool,
 }
 
 impl Setup {
@@ -361,6 +363,7 @@ impl Cluster {
         let joining = joins.then(|| JoinRole { quic: address(number).to_string(), zone, weight: 100 });
         let name = format!("n{name_number}");
         let world = self.simulation.world(&name, self.incarnations);
+        world.set_cpu_bound(self.setup.is_cpu_bound);
         let endpoint = self.endpoint(&world.env(), &format!("dynamomini://node/{name}"), address(number));
         let cluster = ClusterInfo { node: name.parse().unwrap(), ..self.info.clone() };
         let identity =

@@ -9,7 +9,7 @@ use std::future::Future;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -142,6 +142,7 @@ impl Simulation {
             label,
             draws: Mutex::default(),
             tasks: Mutex::new(Some(Vec::new())),
+            is_cpu_bound: AtomicBool::new(false),
             skew_ms: AtomicI64::new(0),
             scheduling: Arc::new(Mutex::new(scheduling)),
             suspended: Arc::default(),
@@ -165,6 +166,7 @@ pub(crate) struct SimWorld {
     /// The tasks to abort when the process crashes, or `None` if it has already crashed.
     tasks: Mutex<Option<Vec<AbortHandle>>>,
     skew_ms: AtomicI64,
+    is_cpu_bound: AtomicBool,
     scheduling: Arc<Mutex<StdRng>>,
     suspended: Suspended,
     polls: Arc<AtomicU64>,
@@ -230,6 +232,11 @@ impl SimWorld {
         self.polls.load(Ordering::Relaxed)
     }
 
+    /// Makes the process behave as if it were CPU-bound. It cannot become so by itself, because code takes no time.
+    pub(crate) fn set_cpu_bound(&self, is_cpu_bound: bool) {
+        self.is_cpu_bound.store(is_cpu_bound, Ordering::Relaxed);
+    }
+
     /// Sets the offset of the wall clock.
     pub(crate) fn skew(&self, milliseconds: i64) {
         self.skew_ms.store(milliseconds, Ordering::Relaxed);
@@ -273,6 +280,10 @@ impl World for SimWorld {
     fn blocking(&self, job: Box<dyn FnOnce() + Send + 'static>) {
         // Run the job inline, because a separate thread would finish at a time that the seed does not control.
         job();
+    }
+
+    fn is_cpu_bound(&self, _scheduling_delay: Duration) -> bool {
+        self.is_cpu_bound.load(Ordering::Relaxed)
     }
 }
 

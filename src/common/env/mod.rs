@@ -18,6 +18,7 @@ mod workers;
 
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -37,10 +38,15 @@ pub(crate) use workers::{WorkerError, Workers};
 
 use crate::common::env::idle::PollState;
 use crate::common::env::jobs::Jobs;
+use crate::common::meter::micros;
 
 /// The width of one slot in the second level of tokio's timer wheel. That level holds the timers that are due 64 ms to
 /// a few seconds from now.
 const TIMER_SLOT: Duration = Duration::from_millis(64);
+
+/// The scheduling delay from which a process counts as CPU-bound. Waking a thread on an idle core takes a few tens of
+/// microseconds.
+const CPU_BOUND_DELAY: Duration = Duration::from_micros(100);
 
 /// Converts a duration to whole milliseconds, saturating on overflow.
 pub(crate) fn millis(duration: Duration) -> u64 {
@@ -86,6 +92,11 @@ pub trait World: Send + Sync + 'static {
     fn blocking(&self, job: Box<dyn FnOnce() + Send + 'static>) {
         tokio::task::spawn_blocking(job);
     }
+
+    /// Decides whether the process is CPU-bound, given the average time that a runnable task waits for a core.
+    fn is_cpu_bound(&self, scheduling_delay: Duration) -> bool {
+        scheduling_delay >= CPU_BOUND_DELAY
+    }
 }
 
 /// The production environment.
@@ -106,6 +117,8 @@ pub struct Env {
     origin: Arc<OnceLock<Instant>>,
     idle: Arc<PollState>,
     jobs: Arc<Jobs>,
+    /// A moving average of the time from the end of blocking work until its caller runs, in microseconds.
+    scheduling_delay_us: Arc<AtomicU64>,
     tasks: TaskTracker,
     stop: CancellationToken,
     kill: CancellationToken,
@@ -130,6 +143,7 @@ impl Env {
             origin: Arc::default(),
             idle: Arc::default(),
             jobs: Arc::default(),
+            scheduling_delay_us: Arc::default(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
             kill: CancellationToken::new(),
@@ -144,6 +158,7 @@ impl Env {
             origin: self.origin.clone(),
             idle: self.idle.clone(),
             jobs: self.jobs.clone(),
+            scheduling_delay_us: self.scheduling_delay_us.clone(),
             tasks: TaskTracker::new(),
             stop: self.stop.child_token(),
             kill: self.kill.child_token(),
@@ -191,8 +206,21 @@ impl Env {
     /// down.
     pub async fn blocking<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let (done, result) = oneshot::channel();
-        self.world.blocking(Box::new(move || drop(done.send(job()))));
-        result.await.ok()
+        self.world.blocking(Box::new(move || drop(done.send((job(), Instant::now())))));
+        let (result, finished) = result.await.ok()?;
+
+        // Cap the sample, so that a single pause does not count as lasting load. Concurrent updates may overwrite each
+        // other, which only loses a sample.
+        let sample = micros(finished.elapsed().min(8 * CPU_BOUND_DELAY));
+        let average = self.scheduling_delay_us.load(Ordering::Relaxed);
+        self.scheduling_delay_us.store((31 * average + sample) / 32, Ordering::Relaxed);
+        Some(result)
+    }
+
+    /// Checks whether tasks have recently had to wait for a core. Larger batches then save more time than it takes to
+    /// collect them. The delay is measured by [`Self::blocking`], which the embedded engine calls for every write.
+    pub fn is_cpu_bound(&self) -> bool {
+        self.world.is_cpu_bound(Duration::from_micros(self.scheduling_delay_us.load(Ordering::Relaxed)))
     }
 
     /// Waits for the caller's turn to poll a condition that raises no event, about once per `interval`.

@@ -2,7 +2,7 @@
 //!
 //! Each turn collects everything that has happened since the previous turn and passes it to the machine as one batch.
 //! The resulting calls then share [messages](super::outbox) and [writes](super::local). The busier a node is, the
-//! larger its batches become, and a single request is never held back.
+//! larger its batches become. A single request is never held back.
 
 use std::future::{Future, poll_fn};
 use std::sync::Arc;
@@ -51,14 +51,19 @@ async fn drive(shared: &Arc<Shared>, inbox: &Inbox<Input>, mut machine: Machine)
 
     loop {
         // 1. Wait for an input or a timer. Polling also starts the calls of the previous turn.
-        let (has_timer, is_machine_idle) = (machine.next_timer().is_some(), machine.is_empty());
+        let next_timer = machine.next_timer().into_iter().chain(outbox.next_due()).min();
+        if let Some(next) = next_timer.filter(|next| *next != timer.deadline()) {
+            timer.as_mut().reset(next);
+        }
+        let is_machine_idle = machine.is_empty();
         let is_closed = poll_fn(|context| {
             inbox.take(&mut inputs, context.waker());
             while let Poll::Ready(Some(answered)) = messages.poll_next_unpin(context) {
+                outbox.on_answered(&answered);
                 answered.split(&shared.peers, &mut inputs);
             }
             local.poll(context, &mut inputs);
-            if !inputs.is_empty() || has_timer && timer.as_mut().poll(context).is_ready() {
+            if !inputs.is_empty() || next_timer.is_some() && timer.as_mut().poll(context).is_ready() {
                 return Poll::Ready(false);
             }
             let is_idle = is_machine_idle && messages.is_empty() && local.is_empty();
@@ -87,11 +92,10 @@ async fn drive(shared: &Arc<Shared>, inbox: &Inbox<Input>, mut machine: Machine)
         }
 
         // 4. Send one message per peer and kind of call.
-        machine.output().peers.drain(..).for_each(|outgoing| outbox.push(&shared.peers, outgoing));
-        messages.extend(outbox.drain().map(|message| message.send(&shared.peers).boxed()));
-        if let Some(next) = machine.next_timer().filter(|next| *next != timer.deadline()) {
-            timer.as_mut().reset(next);
-        }
+        let now = Instant::now();
+        machine.output().peers.drain(..).for_each(|outgoing| outbox.push(&shared.peers, outgoing, now));
+        let due = outbox.take_due(now, shared.env.is_cpu_bound());
+        messages.extend(due.map(|message| message.send(&shared.peers).boxed()));
     }
 }
 

@@ -2,8 +2,15 @@
 //!
 //! A burst of calls to a peer costs one frame, one timer and one reply. If the connection spreads requests over several
 //! lanes, each call is sent separately, so that a lost packet delays few requests.
+//!
+//! On a CPU-bound node, the writes to a peer wait until that peer has answered the earlier ones, so that more of them
+//! share a message. This is Nagle's algorithm (RFC 896) with a time limit.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use smallvec::SmallVec;
+use tokio::time::Instant;
 use tracing::Span;
 
 use crate::membership::members::peers::{CallOptions, PeerError, Peers, empty_response, unexpected};
@@ -22,9 +29,19 @@ const CALLS_MAX: usize = limits::PROPOSALS_PER_MESSAGE_MAX;
 /// traffic.
 const BYTES_MAX: usize = limits::LANE_FRAME_MAX / 2;
 
+/// The number of unanswered writes from which a peer counts as busy.
+const BUSY_WRITES: usize = 2;
+
+/// The longest time for which a write waits for a busy peer to respond.
+const DELAY_MAX: Duration = Duration::from_millis(5);
+
 /// The messages that have not been sent yet.
 #[derive(Default)]
-pub(super) struct Outbox(Vec<Message>);
+pub(super) struct Outbox {
+    messages: Vec<Message>,
+    /// The number of writes that each peer has yet to answer.
+    unanswered: BTreeMap<NodeId, usize>,
+}
 
 /// The type of a message, which determines the type of its responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,6 +69,8 @@ pub(super) struct Message {
     /// The number of calls that can still be added.
     space: usize,
     bytes: usize,
+    /// The time of the first call.
+    created: Instant,
 }
 
 struct Caller {
@@ -63,17 +82,18 @@ struct Caller {
 }
 
 impl Outbox {
-    pub(super) fn push(&mut self, peers: &Peers, outgoing: Outgoing) {
+    pub(super) fn push(&mut self, peers: &Peers, outgoing: Outgoing, now: Instant) {
         let node = outgoing.node;
-        self.add(outgoing, || if peers.state(node).accepts_batches() { CALLS_MAX } else { 1 });
+        self.add(outgoing, now, || if peers.state(node).accepts_batches() { CALLS_MAX } else { 1 });
     }
 
     /// Adds a call to the latest message that can take it. `capacity` returns the number of calls for a new message.
-    fn add(&mut self, Outgoing { token, node, call, options, span }: Outgoing, capacity: impl FnOnce() -> usize) {
+    fn add(&mut self, outgoing: Outgoing, now: Instant, capacity: impl FnOnce() -> usize) {
+        let Outgoing { token, node, call, options, span } = outgoing;
         let (kind, bytes) = (Kind::of(&call, options.trace), size(&call));
         let is_similar = |message: &Message| (message.node, message.kind) == (node, kind);
-        let index = self.0.iter().rposition(is_similar).filter(|index| {
-            let message = &self.0[*index];
+        let index = self.messages.iter().rposition(is_similar).filter(|index| {
+            let message = &self.messages[*index];
             message.space > 0 && message.options.layout == options.layout && message.bytes + bytes <= BYTES_MAX
         });
         let index = index.unwrap_or_else(|| {
@@ -82,11 +102,12 @@ impl Outbox {
                 // `Message::add` replaces this request.
                 None => (Request::Clock, 1),
             };
-            self.0.push(Message { node, kind, request, options, callers: SmallVec::new(), space, bytes: 0 });
-            self.0.len() - 1
+            let callers = SmallVec::new();
+            self.messages.push(Message { node, kind, request, options, callers, space, bytes: 0, created: now });
+            self.messages.len() - 1
         });
 
-        let message = &mut self.0[index];
+        let message = &mut self.messages[index];
         message.add(call, options.trace);
         message.callers.push(Caller { token, trace: options.trace, span, recorded: None });
         message.options.deadline = message.options.deadline.max(options.deadline);
@@ -94,12 +115,44 @@ impl Outbox {
         message.bytes += bytes;
     }
 
-    pub(super) fn drain(&mut self) -> impl Iterator<Item = Message> {
-        self.0.drain(..)
+    /// Removes the messages that must be sent now. A peer's messages keep their order, so a message can wait only if
+    /// it is the peer's only one.
+    pub(super) fn take_due(&mut self, now: Instant, is_cpu_bound: bool) -> impl Iterator<Item = Message> {
+        let Self { messages, unanswered } = self;
+        let may_wait = |message: &&Message| {
+            is_cpu_bound
+                && message.kind.is_write()
+                && message.space > 0
+                && now < message.created + DELAY_MAX
+                && unanswered.get(&message.node).is_some_and(|writes| *writes >= BUSY_WRITES)
+                && messages.iter().filter(|other| other.node == message.node).nth(1).is_none()
+        };
+        let waiting: SmallVec<[NodeId; 4]> = messages.iter().filter(may_wait).map(|message| message.node).collect();
+        messages.extract_if(.., move |message| !waiting.contains(&message.node)).inspect(|message| {
+            if message.kind.is_write() {
+                *unanswered.entry(message.node).or_default() += message.callers.len();
+            }
+        })
+    }
+
+    /// Returns the time at which a waiting message becomes due.
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        self.messages.first().map(|oldest| oldest.created + DELAY_MAX)
+    }
+
+    /// Records that a message has its reply or has failed.
+    pub(super) fn on_answered(&mut self, answered: &Answered) {
+        if let Some(writes) = self.unanswered.get_mut(&answered.node).filter(|_| answered.kind.is_write()) {
+            *writes -= answered.callers.len();
+        }
     }
 }
 
 impl Kind {
+    fn is_write(self) -> bool {
+        matches!(self, Self::Stores | Self::Proposals)
+    }
+
     fn of(call: &PeerCall, trace: TraceId) -> Self {
         match call {
             // A node's own background reads are not batched with client reads, because the peer must not count them
@@ -277,7 +330,7 @@ mod tests {
     use super::*;
     use crate::model::types::Bucket;
     use crate::wire::blob::Blob;
-    use crate::wire::rpc::StorageKeyRef;
+    use crate::wire::rpc::{ReplicaWrite, StorageKeyRef};
 
     fn digest(node: u64, layout: u64, bytes: usize, confirmed: bool) -> Outgoing {
         let key = StorageKeyRef { bucket: Bucket(0), key: Blob(Bytes::from(vec![0; bytes])) };
@@ -289,12 +342,12 @@ mod tests {
     /// Returns the number of calls in each message.
     fn counts(calls: impl IntoIterator<Item = Outgoing>, capacity: usize) -> Vec<usize> {
         let mut outbox = Outbox::default();
-        calls.into_iter().for_each(|call| outbox.add(call, || capacity));
+        calls.into_iter().for_each(|call| outbox.add(call, Instant::now(), || capacity));
         let count = |message: Message| {
             assert_eq!(message.request.properties().cost, message.callers.len());
             message.callers.len()
         };
-        outbox.drain().map(count).collect()
+        outbox.take_due(Instant::now(), true).map(count).collect()
     }
 
     #[test]
@@ -304,6 +357,37 @@ mod tests {
         assert_eq!(counts(sized(&[1; 3]), 1), [1, 1, 1], "a peer without batching gets one call per message");
         let sizes = [BYTES_MAX / 2, BYTES_MAX / 4, BYTES_MAX / 2, 1, 4 * BYTES_MAX, 1];
         assert_eq!(counts(sized(&sizes), CALLS_MAX), [2, 2, 1, 1]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writes_wait_for_a_busy_peer_only_while_cpu_bound() {
+        let write = |node| {
+            let key = StorageKeyRef { bucket: Bucket(0), key: Blob::copy(b"k") };
+            Outgoing { call: PeerCall::Store(ReplicaWrite::new(key, Bytes::new())), ..digest(node, 1, 0, false) }
+        };
+        let (mut outbox, now) = (Outbox::default(), Instant::now());
+        let turn = |outbox: &mut Outbox, calls: Vec<Outgoing>, now, is_cpu_bound| {
+            calls.into_iter().for_each(|call| outbox.add(call, now, || CALLS_MAX));
+            outbox
+                .take_due(now, is_cpu_bound)
+                .map(|message| (message.node.0, message.callers.len()))
+                .collect::<Vec<_>>()
+        };
+
+        assert_eq!(turn(&mut outbox, vec![write(1), write(1)], now, true), [(1, 2)]);
+        assert_eq!(turn(&mut outbox, vec![write(1)], now, false), [(1, 1)]);
+        assert_eq!(turn(&mut outbox, vec![write(1), write(2)], now, true), [(2, 1)]);
+        assert_eq!(outbox.next_due(), Some(now + DELAY_MAX));
+        assert_eq!(turn(&mut outbox, vec![write(1)], now + DELAY_MAX, true), [(1, 2)]);
+        // A read does not overtake a write.
+        assert_eq!(turn(&mut outbox, vec![write(1)], now, true), []);
+        assert_eq!(turn(&mut outbox, vec![digest(1, 1, 1, false)], now, true), [(1, 1), (1, 1)]);
+
+        assert_eq!(turn(&mut outbox, vec![write(1)], now, true), []);
+        let caller = |_| Caller { token: Token::default(), trace: TraceId::NONE, span: Span::none(), recorded: None };
+        let callers = (0..6).map(caller).collect();
+        outbox.on_answered(&Answered { node: NodeId(1), kind: Kind::Stores, reply: Ok(Reply::Done), callers });
+        assert_eq!(turn(&mut outbox, Vec::new(), now, true), [(1, 1)]);
     }
 
     #[test]

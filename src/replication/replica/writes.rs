@@ -2,11 +2,13 @@
 //! ([`batch`]) and commits them as one atomic batch.
 
 use std::mem::take;
+use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{RwLockReadGuard, mpsc};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tracing::Instrument;
 
 use crate::common::env::Env;
@@ -35,6 +37,11 @@ const KEYS_MAX: usize = commit::MUTATIONS_MAX - op::KEYS_MAX;
 /// The number of times the loop yields to other tasks before it closes a batch that is not full. Each yield costs a
 /// system call, so the loop does not yield if the previous batch had only one write.
 const GATHER_YIELDS: usize = 3;
+/// On a CPU-bound node, a batch waits for more writes if the previous batch had this many. Fewer writes come from too few
+/// clients to be worth waiting for, and more writes already make the fixed cost of a batch negligible.
+const GROUP_COMMIT_WRITES: Range<usize> = 8..64;
+/// The length of that wait. The timer rounds it up to the next millisecond.
+const GROUP_COMMIT_DELAY: Duration = Duration::from_micros(250);
 /// The maximum number of attempts for a batch whose storage epoch keeps changing.
 pub(super) const EPOCH_ATTEMPTS: usize = 3;
 
@@ -97,10 +104,13 @@ impl Writer {
                 first write batch");
         }
 
-        let mut is_busy = false;
+        let mut previous_count = 0;
         while let Some(first) = next(&env, &mut inbox).await {
-            let gathered = gather(first, &mut inbox, if is_busy { GATHER_YIELDS } else { 0 }).await;
-            is_busy = gathered.iter().map(|write| write.op.count()).sum::<usize>() > 1;
+            if GROUP_COMMIT_WRITES.contains(&previous_count) && env.is_cpu_bound() {
+                sleep(GROUP_COMMIT_DELAY).await;
+            }
+            let gathered = gather(first, &mut inbox, if previous_count > 1 { GATHER_YIELDS } else { 0 }).await;
+            previous_count = gathered.iter().map(|write| write.op.count()).sum();
             let now = Instant::now();
             for write in &gathered {
                 committer.meters.record_stage(Stage::WriteQueue, now.saturating_duration_since(write.queued_at));

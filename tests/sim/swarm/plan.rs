@@ -33,6 +33,8 @@ pub(super) enum Feature {
     /// Writes are acknowledged before they are synced.
     WeakDurability,
     ValueCache,
+    /// Nodes delay writes to form larger batches.
+    CpuBound,
     /// Nodes have room for very few individual hints.
     FewHints,
     /// Redis clients contend for the keys of the default namespace.
@@ -60,7 +62,7 @@ pub(super) enum Feature {
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 26] = [
+const FEATURES: [(Feature, u32); 27] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
@@ -69,6 +71,7 @@ const FEATURES: [(Feature, u32); 26] = [
     (Feature::StrongerLevel, 12),
     (Feature::WeakDurability, 20),
     (Feature::ValueCache, 60),
+    (Feature::CpuBound, 25),
     (Feature::FewHints, 30),
     (Feature::RedisClients, 75),
     (Feature::NativeClients, 60),
@@ -228,6 +231,7 @@ impl Plan {
             survives_crash: true,
             limits_memory: true,
             waits_for_unreadable_disk: true,
+            is_cpu_bound: self.has(Feature::CpuBound),
             ..Setup::default()
         }
     }
