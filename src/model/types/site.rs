@@ -42,7 +42,7 @@ impl Zone {
     }
 
     /// Returns whether the zone is outside the default site.
-    #[cfg(feature = "server")]
+    #[cfg(feature = "cli")]
     pub(crate) fn names_site(&self) -> bool {
         self.0.contains('/')
     }
