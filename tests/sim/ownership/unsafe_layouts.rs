@@ -55,16 +55,18 @@ async fn violations_after(simulation: Simulation, founders: usize, layout: Layou
         cluster.start_node(number).await;
     }
     sleep(Duration::from_secs(5)).await;
-    let faults = async {
-        sleep(Duration::from_secs(1)).await;
-        for number in cluster.running() {
-            let request = Request::Layout(LayoutRequest::Announce(Box::new(layout.clone())));
-            drop(cluster.request_as("node/n1", number, request).await.unwrap());
-        }
+    for number in cluster.running() {
+        let request = Request::Layout(LayoutRequest::Announce(Box::new(layout.clone())));
+        drop(cluster.request_as("node/n1", number, request).await.unwrap());
+    }
+
+    // The first client learns of a layout that removes all founders at once only if it has a long poll open.
+    let reader = cluster.client(2).await;
+    let stop = async {
         sleep(Duration::from_secs(2)).await;
         history.stop();
     };
-    tokio::join!(faults, history.reader(&client, simulation.rng("reader"), 0..KEYS, 5..20));
+    tokio::join!(stop, history.reader(&reader, simulation.rng("reader"), 0..KEYS, 5..20));
     history.violations()
 }
 
