@@ -295,9 +295,7 @@ impl Proposer {
         if is_conflict || must_resolve {
             self.failures += 1;
             let duration = step.since(round.scope.arrived).max(BACKOFF_MIN);
-            // After a conflict, the next round waits for the winner anyway, so the backoff need not grow.
-            let exponent = if is_conflict { 0 } else { self.failures.min(10) };
-            let max = (duration * (1 << exponent)).min(BACKOFF_MAX);
+            let max = (duration * (1 << self.failures.min(10))).min(BACKOFF_MAX);
             // Near the deadline, spend the remaining time on rounds. Newer batches keep winning while this one waits.
             let max = max.min(duration.max(round.deadline().saturating_duration_since(step.now) / 4));
             let backoff = max.mul_f64(shared.env.rng("backoff").random_range(0.0..1.0));
