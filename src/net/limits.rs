@@ -47,8 +47,8 @@ pub const SEND_WINDOW: usize = FRAME_MAX + 8 * 1024 * 1024;
 /// Initial congestion window. It lets a new connection send about twenty small requests before the first
 /// acknowledgement.
 pub const INITIAL_WINDOW: u64 = 48 * 1024;
-/// The default number of packets that a peer may leave unacknowledged. With 24, bulk transfers at 3% loss take
-/// more than twice as long.
+/// The default number of packets that a peer may leave unacknowledged. A larger number slows recovery from loss:
+/// at 3% loss, a bulk transfer takes more than twice as long if the number is 24.
 pub const ACK_EVERY: u32 = 10;
 /// The longest time for which a peer may delay an acknowledgement. It covers a typical disk sync.
 pub const ACK_DELAY_MAX: Duration = Duration::from_millis(5);

@@ -232,7 +232,7 @@ impl SimWorld {
         self.polls.load(Ordering::Relaxed)
     }
 
-    /// Makes the process behave as if it were CPU-bound. It cannot become so by itself, because code takes no time.
+    /// Makes the process behave as if it were CPU-bound. Simulated code takes no time, so load has no such effect.
     pub(crate) fn set_cpu_bound(&self, is_cpu_bound: bool) {
         self.is_cpu_bound.store(is_cpu_bound, Ordering::Relaxed);
     }

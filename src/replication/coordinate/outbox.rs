@@ -116,7 +116,7 @@ impl Outbox {
     }
 
     /// Removes the messages that must be sent now. A peer's messages keep their order, so a message can wait only if
-    /// it is the peer's only one.
+    /// no other message is queued for the same peer.
     pub(super) fn take_due(&mut self, now: Instant, is_cpu_bound: bool) -> impl Iterator<Item = Message> {
         let Self { messages, unanswered } = self;
         let may_wait = |message: &&Message| {

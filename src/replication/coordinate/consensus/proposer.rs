@@ -50,11 +50,11 @@ const FAST_RETRIES: u32 = 2;
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
-/// The maximum amount by which phase 1 (prepare) raises the ballot. The actual amount is random, which breaks ties
-/// between proposers. A large step also lets this node overtake another proposer that keeps raising the ballot by one
-/// in fast rounds.
+/// The upper bound of the random amount by which phase 1 (prepare) raises the ballot. Randomness breaks ties between
+/// proposers. A large step also lets this node overtake another proposer that keeps raising the ballot by one in fast
+/// rounds.
 const BALLOT_STEPS_MAX: u64 = 1024;
-/// The additional amount for each failed round of a batch. If two prepares cross, the batch that has waited longer wins.
+/// The additional amount for each failed round of a batch. It favors the batch that has failed more often.
 const BALLOT_STEPS_PER_FAILURE: u64 = 4 * BALLOT_STEPS_MAX;
 
 /// The age, in round trips to the farthest owner, from which a promise no longer counts as a round in progress. The
