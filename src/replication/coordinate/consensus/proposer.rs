@@ -10,6 +10,7 @@
 //! | Full | [`Proposer::full_round`], [`Proposer::on_promises`], [`Proposer::finish_full_round`] |
 //! | Both | [`Proposer::on_votes`], and then the [completion](super::completion) |
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -59,9 +60,10 @@ const BALLOT_STEPS_PER_FAILURE: u64 = 4 * BALLOT_STEPS_MAX;
 
 /// The age, in round trips to the farthest owner, from which a promise no longer counts as a round in progress. The
 /// proposal arrives one round trip after the prepare, unless its proposer has failed or had nothing to propose.
-const PROMISE_ROUND_TRIPS: u32 = 2;
-/// The longest time for which a full round waits for the rounds of other proposers, in the same unit.
-const DEFERRAL_ROUND_TRIPS: u32 = 6;
+/// A lost packet delays the proposal by several round trips, so each failed round of the waiting batch adds one.
+const PROMISE_ROUND_TRIPS: RangeInclusive<u32> = 2..=6;
+/// The number of rounds of other proposers for which a full round waits at most.
+const DEFERRAL_ROUNDS: u32 = 3;
 
 /// The state of one batch.
 pub(super) struct Proposer {
@@ -459,8 +461,9 @@ impl Proposer {
         // then abort this one. As in Ethernet's carrier sense, wait for a gap and check at random intervals.
         if let Some(promise) = shared.replica.acceptor().open_promise(&round.key) {
             let rtt = round.longest_rtt(step).max(BACKOFF_MIN);
-            let is_in_progress = promise.ballot > self.ballot && step.since(promise.made) < PROMISE_ROUND_TRIPS * rtt;
-            if is_in_progress && step.now < *self.defer_until.get_or_insert(step.now + DEFERRAL_ROUND_TRIPS * rtt) {
+            let round_time = rtt * (PROMISE_ROUND_TRIPS.start() + self.failures).min(*PROMISE_ROUND_TRIPS.end());
+            let is_in_progress = promise.ballot > self.ballot && step.since(promise.made) < round_time;
+            if is_in_progress && step.now < *self.defer_until.get_or_insert(step.now + DEFERRAL_ROUNDS * round_time) {
                 coverage::reached(Branch::RoundDeferred);
                 let pause = (rtt / 2).mul_f64(shared.env.rng("backoff").random_range(0.0..1.0)).max(BACKOFF_MIN);
                 step.set_timer(round.deadline().min(step.now + pause));
