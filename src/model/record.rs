@@ -13,11 +13,12 @@
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 use crate::model::hash::ClusterHash;
 use crate::model::keyspace;
 use crate::model::types::Namespace;
-use crate::model::version::{Actor, Ballot, Context, Dot, RequestId, Siblings, Stamp, Version};
+use crate::model::version::{Actor, Ballot, Context, Dot, Entries, RequestId, Siblings, Stamp, Version, Versions};
 
 const FORMAT: u8 = 1;
 const FORMAT_STRIPPED: u8 = 2;
@@ -82,12 +83,8 @@ pub fn position(hash: &ClusterHash, stored: &[u8]) -> Option<u64> {
     Some(hash.position_in(keyspace::namespace_name(prefix), &stored[prefix.len() + 1..]))
 }
 
-#[derive(Deserialize)]
-struct Header {
-    context: Vec<(Actor, u64)>,
-    versions: Vec<VersionHeader<Vec<RequestId>>>,
-}
-
+/// The part of a record's header that describes one version. The header consists of two sequences: the entries of the
+/// causal context, and then the versions.
 #[derive(Serialize, Deserialize)]
 struct VersionHeader<Requests> {
     /// The index of the dot's actor in the record's context. The context covers every dot, so it always lists the
@@ -128,7 +125,7 @@ fn estimated_size(siblings: &Siblings) -> usize {
     PREFIX_LEN + header + siblings.value_bytes()
 }
 
-/// Appends the bytes that serializing a [`Header`] would produce, without allocating a `Header`.
+/// Appends the header of a record.
 fn put_header(siblings: &Siblings, bytes: Vec<u8>) -> postcard::Result<Vec<u8>> {
     let context = siblings.context().entries();
     let index_of = |actor| context.binary_search_by_key(&actor, |entry| entry.0).unwrap_or(usize::MAX);
@@ -256,12 +253,6 @@ pub(crate) fn is_header_only(record: &[u8]) -> bool {
 
 /// Returns a record's lifetime and the offset at which its header ends.
 fn read_lifetime(record: &[u8]) -> Option<(Lifetime, usize)> {
-    fn take<T: DeserializeOwned>(rest: &mut &[u8]) -> Option<T> {
-        let (value, after) = postcard::take_from_bytes(rest).ok()?;
-        *rest = after;
-        Some(value)
-    }
-
     let mut rest = header_and_values(record)?;
     for _ in 0..take::<usize>(&mut rest)? {
         take::<(Actor, u64)>(&mut rest)?;
@@ -333,32 +324,38 @@ pub fn ballot(record: &[u8]) -> Ballot {
     }
 }
 
-fn parse(record: &Bytes, header: &[u8], has_values: bool) -> Option<Siblings> {
-    let (header, rest): (Header, &[u8]) = postcard::take_from_bytes(header).ok()?;
-    let mut values = record.slice(record.len() - rest.len()..);
-    let mut versions = Vec::with_capacity(header.versions.len());
-    for version in header.versions {
-        let (actor, _) = *header.context.get(usize::try_from(version.actor).ok()?)?;
-        let value = match version.value_len {
-            Some(_) if is_stripped(record) => None,
-            Some(_) if !has_values => Some(Bytes::new()),
-            Some(len) => {
-                let len = usize::try_from(len).ok()?;
-                (len <= values.len()).then(|| values.split_to(len)).map(Some)?
-            }
+/// Decodes a value from the front of `rest`, and advances `rest` past it.
+fn take<T: DeserializeOwned>(rest: &mut &[u8]) -> Option<T> {
+    let (value, after) = postcard::take_from_bytes(rest).ok()?;
+    *rest = after;
+    Some(value)
+}
+
+/// Decodes a record. `rest` is the part of the record that starts with the header.
+fn parse(record: &Bytes, mut rest: &[u8], has_values: bool) -> Option<Siblings> {
+    let mut context = Entries::new();
+    for _ in 0..take::<usize>(&mut rest)? {
+        context.push(take(&mut rest)?);
+    }
+
+    let (mut versions, mut lengths) = (Versions::new(), SmallVec::<[Option<u32>; 2]>::new());
+    for _ in 0..take::<usize>(&mut rest)? {
+        let VersionHeader { actor, counter, stamp, request, expires_at, value_len, supersedes } = take(&mut rest)?;
+        let (actor, _) = *context.get(usize::try_from(actor).ok()?)?;
+        versions.push(Version { dot: Dot { actor, counter }, stamp, request, expires_at, value: None, supersedes });
+        lengths.push(value_len.filter(|_| !is_stripped(record)));
+    }
+
+    // The values follow the header, in the order of their versions.
+    for (version, length) in versions.iter_mut().zip(lengths) {
+        version.value = match length {
+            Some(length) if has_values => Some(record.slice_ref(rest.split_off(..usize::try_from(length).ok()?)?)),
+            Some(_) => Some(Bytes::new()),
             None => None,
         };
-        versions.push(Version {
-            dot: Dot { actor, counter: version.counter },
-            stamp: version.stamp,
-            request: version.request,
-            expires_at: version.expires_at,
-            value,
-            supersedes: version.supersedes,
-        });
     }
-    (values.is_empty() || !has_values).then_some(())?;
-    Siblings::from_parts(Context::from_entries(header.context)?, versions)
+    (rest.is_empty() || !has_values).then_some(())?;
+    Siblings::validated(Context::unvalidated(context), versions)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Causal contexts, which record how many writes of each actor have been seen. An actor is a node in one storage epoch.
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use smallvec::SmallVec;
 
 use crate::common::limits;
 use crate::model::version::dot::{Actor, Dot};
@@ -19,9 +20,23 @@ pub enum Causality {
 }
 
 /// A version vector. It is sorted by actor and has no zero counts, so equal contexts have equal encodings.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Context(Vec<(Actor, u64)>);
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub struct Context(Entries);
+
+/// The actors and their counts. A key that is written only through consensus has one actor, which is stored inline.
+pub(in crate::model) type Entries = SmallVec<[(Actor, u64); 1]>;
+
+impl Serialize for Context {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.entries().serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Context {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Vec::deserialize(deserializer).map(|entries| Self(entries.into()))
+    }
+}
 
 impl Context {
     /// Creates an empty context.
@@ -31,8 +46,13 @@ impl Context {
 
     /// Creates a context from untrusted entries. Returns `None` if the result would not be [valid](Self::is_valid).
     pub fn from_entries(entries: Vec<(Actor, u64)>) -> Option<Self> {
-        let context = Self(entries);
+        let context = Self(entries.into());
         context.is_valid().then_some(context)
+    }
+
+    /// Like [`Self::from_entries`], but leaves the validation to the caller.
+    pub(in crate::model) fn unvalidated(entries: Entries) -> Self {
+        Self(entries)
     }
 
     /// Returns whether the context is within the size limit, sorted by actor, and free of zero or implausibly large

@@ -17,8 +17,10 @@ mod siblings;
 #[cfg(test)]
 mod tests;
 
+pub(super) use context::Entries;
 pub use context::{Causality, Context};
 pub use dot::{Actor, Dot, RequestId};
 pub use hlc::{Clock, Stamp};
 pub use register::{Ballot, NewValue};
+pub(super) use siblings::Versions;
 pub use siblings::{NewVersion, PutOutcome, Siblings, Version};

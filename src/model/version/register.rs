@@ -156,7 +156,7 @@ impl Siblings {
             }
         };
         let request = RequestId { client: requests.len() as u64, sequence };
-        Self::assemble(seen, vec![Version { dot: ballot.dot(), stamp, request, expires_at, value, supersedes }])
+        Self::assemble(seen, [Version { dot: ballot.dot(), stamp, request, expires_at, value, supersedes }])
     }
 
     /// Returns this record under a higher ballot, with the same values.

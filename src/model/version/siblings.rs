@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use crate::model::limits;
 use crate::model::types::ConflictPolicy;
@@ -119,8 +120,11 @@ pub enum PutOutcome {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Siblings {
     context: Context,
-    versions: Vec<Version>,
+    versions: Versions,
 }
+
+/// The versions of a key. Most keys have one version, which is stored inline.
+pub(in crate::model) type Versions = SmallVec<[Version; 1]>;
 
 impl Siblings {
     /// Creates the state of a key that was never written.
@@ -130,7 +134,7 @@ impl Siblings {
 
     /// Creates a state with a context but no versions.
     pub fn from_context(context: Context) -> Self {
-        Self { context, versions: Vec::new() }
+        Self { context, versions: Versions::new() }
     }
 
     /// Returns whether every version was written before `wall_ms`, and is deleted or expired at that time.
@@ -141,6 +145,11 @@ impl Siblings {
     /// Creates a state from untrusted parts. Returns `None` unless the versions are strictly sorted by dot and covered
     /// by the context.
     pub fn from_parts(context: Context, versions: Vec<Version>) -> Option<Self> {
+        Self::validated(context, versions.into())
+    }
+
+    /// Like [`Self::from_parts`], for versions that may be stored inline.
+    pub(in crate::model) fn validated(context: Context, versions: Versions) -> Option<Self> {
         let state = Self { context, versions };
         (state.context.is_valid() && state.is_canonical()).then_some(state)
     }
@@ -156,8 +165,8 @@ impl Siblings {
     }
 
     /// Like [`Self::from_parts`], for parts that are valid by construction.
-    pub(super) fn assemble(context: Context, versions: Vec<Version>) -> Self {
-        let state = Self { context, versions };
+    pub(super) fn assemble(context: Context, versions: impl Into<Versions>) -> Self {
+        let state = Self { context, versions: versions.into() };
         debug_assert!(state.is_canonical(), "{state:?}");
         state
     }
@@ -354,7 +363,7 @@ impl Siblings {
     fn supersede(&mut self, seen: &Context, after: Vec<RequestId>) -> Vec<RequestId> {
         let mut requests = after;
         loop {
-            let (mut removed, kept): (Vec<Version>, Vec<Version>) = std::mem::take(&mut self.versions)
+            let (mut removed, kept): (Versions, Versions) = std::mem::take(&mut self.versions)
                 .into_iter()
                 .partition(|version| seen.covers(version.dot) || request_ids::contains(&requests, version.origin()));
             self.versions = kept;
@@ -400,7 +409,7 @@ impl Siblings {
         let survives_theirs =
             |version: &&Version| !has(mine, version.dot) && (keeps_theirs || !self.context.covers(version.dot));
 
-        let mut versions: Vec<Version> = mine.iter().filter(survives_mine).cloned().collect();
+        let mut versions: Versions = mine.iter().filter(survives_mine).cloned().collect();
         versions.extend(theirs.iter().filter(survives_theirs).cloned());
         versions.sort_by_key(|version| version.dot);
         self.versions = versions;

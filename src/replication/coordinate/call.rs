@@ -35,6 +35,7 @@ pub(super) enum PeerCall {
 }
 
 /// A call to the local replica.
+#[expect(clippy::large_enum_variant, reason = "boxing the record would add an allocation to every write")]
 pub(super) enum LocalCall {
     /// Answered by [`Response::Fetched`].
     Fetch { key: StorageKey, options: FetchOptions, deadline: Instant },

@@ -29,6 +29,7 @@ pub(super) trait StateMachine: Send {
 }
 
 /// An input for one operation.
+#[expect(clippy::large_enum_variant, reason = "boxing the record would add an allocation to every write")]
 pub(super) enum Event {
     Start,
     /// A node's response to a call of the operation's current phase.

@@ -62,6 +62,7 @@ pub(super) struct Read {
     is_unconfirmed: bool,
 }
 
+#[expect(clippy::large_enum_variant, reason = "a read has one phase, which is changed in place")]
 enum Phase {
     Starting(Candidates),
     /// One replica sends its record, and the others send digests.

@@ -79,6 +79,21 @@ impl Rescan {
     }
 }
 
+/// The effect of a [`TreeChange`] on the leaf that `tree_key` selects.
+struct LeafUpdate {
+    tree_key: u64,
+    removed: Option<u128>,
+    added: Option<u128>,
+}
+
+impl LeafUpdate {
+    fn new(hash: &ClusterHash, change: &TreeChange) -> Self {
+        let tree_key = hash.tree_key(&change.key);
+        let item = |digest| hash.tree_item(tree_key, digest);
+        Self { tree_key, removed: change.old.map(item), added: change.new.map(item) }
+    }
+}
+
 /// All hash trees of one node: one per partition and replica count.
 #[derive(Debug)]
 pub struct Forest {
@@ -181,9 +196,12 @@ impl Forest {
 
     /// Reports that a batch was stored, and applies it to the trees.
     pub fn stored(&mut self, handle: &PendingBatch) {
-        for change in self.pending.remove(&handle.0).into_iter().flatten() {
+        // Each leaf is likely to miss the CPU cache. With the hashing out of the way, those misses overlap.
+        let changes = self.pending.remove(&handle.0).unwrap_or_default();
+        let updates: Vec<LeafUpdate> = changes.iter().map(|change| LeafUpdate::new(&self.hash, change)).collect();
+        for (change, update) in changes.iter().zip(&updates) {
             if change.readable {
-                self.apply(&change);
+                self.apply(change, update);
             } else {
                 self.invalidate(self.partitions.of(change.position));
             }
@@ -254,17 +272,15 @@ impl Forest {
         self.live.get_mut(self.partitions.index_of(partition)?)
     }
 
-    fn apply(&mut self, change: &TreeChange) {
+    fn apply(&mut self, change: &TreeChange, update: &LeafUpdate) {
         let shape = self.shape;
-        let hash = self.hash;
-        let tree_key = hash.tree_key(&change.key);
         let replace = |trees: &mut PartitionTrees| {
             let tree = trees.entry(change.copies).or_insert_with(|| Tree::new(shape));
-            if let Some(old) = change.old {
-                tree.remove(tree_key, hash.tree_item(tree_key, old));
+            if let Some(removed) = update.removed {
+                tree.remove(update.tree_key, removed);
             }
-            if let Some(new) = change.new {
-                tree.add(tree_key, hash.tree_item(tree_key, new));
+            if let Some(added) = update.added {
+                tree.add(update.tree_key, added);
             }
         };
 
