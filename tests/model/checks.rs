@@ -170,6 +170,11 @@ fn detects_missing_doubt_after_restart() {
 }
 
 #[test]
+fn detects_merge_that_counts_as_vote() {
+    assert_detected(Bug::MergeIsAlwaysVote, one_restart());
+}
+
+#[test]
 fn detects_missing_fence_after_restart() {
     assert_detected(Bug::NoFenceAfterRestart, one_restart());
 }

@@ -48,9 +48,11 @@ pub(crate) struct Owner {
     pub(crate) promised: Ballot,
     /// The owner rejects all ballots up to this one.
     pub(crate) fence: Ballot,
-    /// The owner does not confirm proposals up to this ballot, because the owner may have promised a higher ballot and
-    /// then forgotten the promise. To confirm a proposal means to vouch for it as the key's current value.
+    /// The owner may have forgotten promises up to this ballot, so it confirms such a proposal only if it has voted for
+    /// it. To confirm a proposal means to vouch for it as the key's current value.
     pub(crate) unconfirmable_up_to: Ballot,
+    /// Whether `accepted` was merged while a higher ballot may have been promised. The flag survives a restart.
+    pub(crate) is_unvoted: bool,
     /// The requests that the owner remembers as applied.
     pub(crate) applied: Set,
     /// The requests that began before the owner last restarted or lost its disk. The owner cannot tell whether these
@@ -69,7 +71,12 @@ impl Owner {
     }
 
     pub(crate) fn confirms(&self, ballot: Ballot) -> bool {
-        ballot == 0 || (self.promised <= ballot && ballot > self.unconfirmable_up_to)
+        ballot == 0 || (self.promised <= ballot && !self.may_have_broken_promise(ballot))
+    }
+
+    fn may_have_broken_promise(&self, ballot: Ballot) -> bool {
+        let has_voted = ballot == self.accepted.ballot && !self.is_unvoted;
+        ballot <= self.unconfirmable_up_to && !has_voted
     }
 
     pub(crate) fn can_promise(&self, ballot: Ballot) -> bool {
@@ -95,13 +102,13 @@ impl Owner {
         ballot > self.fence
             && self.accepted.ballot <= base
             && self.promised <= base
-            && (base == 0 || base > self.unconfirmable_up_to)
+            && (base == 0 || !self.may_have_broken_promise(base))
             && !duplicate
             && !forgotten
     }
 
     pub(crate) fn store(&mut self, scenario: &Scenario, proposal: Proposal) {
-        self.accepted = proposal;
+        (self.accepted, self.is_unvoted) = (proposal, false);
         self.applied = self.applied.union(proposal.ids(scenario).skip(1).collect());
     }
 
@@ -118,6 +125,8 @@ impl Owner {
     pub(crate) fn merge(&mut self, scenario: &Scenario, proposal: Proposal) {
         if proposal.ballot > self.accepted.ballot {
             self.store(scenario, proposal);
+            let is_forgotten = proposal.ballot <= self.unconfirmable_up_to && !scenario.has(Bug::MergeIsAlwaysVote);
+            self.is_unvoted = proposal.ballot < self.promised || is_forgotten || !self.votes();
         }
     }
 
@@ -133,6 +142,7 @@ impl Owner {
         let unconfirmable_up_to = if scenario.has(Bug::NoDoubtAfterRestart) { 0 } else { ceiling };
         *self = Self {
             accepted: self.accepted,
+            is_unvoted: self.is_unvoted,
             ceiling,
             fence: if scenario.has(Bug::NoFenceAfterRestart) { 0 } else { ceiling },
             unconfirmable_up_to,

@@ -423,6 +423,7 @@ impl State {
             }
             Stage::Merge => {
                 owner.unconfirmable_up_to = 0;
+                owner.is_unvoted &= owner.promised > owner.accepted.ballot;
                 self.milestone = Milestone(SETTLE);
                 None
             }
@@ -458,6 +459,7 @@ impl State {
             owner.forgotten = owner.forgotten.intersection(open);
             if stable {
                 owner.ceiling = 0;
+                owner.is_unvoted &= owner.unconfirmable_up_to > 0;
                 if owner.promised <= owner.accepted.ballot {
                     owner.promised = 0;
                 }

@@ -44,6 +44,8 @@ pub(crate) struct Client {
 pub(crate) enum Bug {
     ReadsIgnorePromises,
     NoDoubtAfterRestart,
+    /// A restarted owner counts a merged proposal as its vote, although it may have promised a higher ballot.
+    MergeIsAlwaysVote,
     NoFenceAfterRestart,
     /// The proposer of a fast round stores its proposal before a receiver has accepted it.
     ProposerStoresFirst,

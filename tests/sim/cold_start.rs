@@ -317,8 +317,33 @@ fn power_cut_beside_a_dead_node_needs_no_operator() {
         for number in [2, 3] {
             cluster.restart_node(number).await;
         }
-        sleep(Duration::from_secs(60)).await;
-        wait_until_ready(&cluster).await;
+        sleep(Duration::from_secs(12)).await;
         assert_counters_are_intact(&cluster, 2).await;
     });
+}
+
+/// A restarted node cannot settle while an owner is down, but it can still confirm the proposals that it has voted for.
+#[test]
+fn reads_write_nothing_after_restart_beside_a_dead_node() {
+    for (seed, fault) in [(1, "stop"), (2, "crash"), (3, "power cut")] {
+        simulate(seed, 0.1, move |simulation| async move {
+            let mut cluster = start(simulation, true).await;
+            fill_counters(&cluster, 3).await;
+            sleep(Duration::from_secs(1)).await;
+            cluster.crash(1);
+            match fault {
+                "stop" => cluster.stop(2).await,
+                "crash" => cluster.crash(2),
+                _ => drop(cluster.power_cut(2)),
+            }
+            cluster.restart_node(2).await;
+            sleep(Duration::from_secs(12)).await;
+
+            for number in [2, 3] {
+                let before = cluster.counter(number, "consensus_full_rounds").await;
+                assert_counters_are_intact(&cluster, number).await;
+                assert_eq!(cluster.counter(number, "consensus_full_rounds").await, before, "n{number} after a {fault}");
+            }
+        });
+    }
 }

@@ -29,6 +29,10 @@ const SEED_MAX: u64 = 1 << 61;
 /// The number of change counters. Keys are hashed to the counters, and a collision only sends an operation to the slow
 /// path.
 const COUNTERS: usize = 16 * 1024;
+/// The number of [`Unvoted`] keys from which only keys with an open promise are added.
+const UNVOTED_KEYS_MAX: usize = 1024;
+/// The maximum total size of the unvoted keys that are stored as a list. The list is rewritten whenever it changes.
+const UNVOTED_LIST_BYTES_MAX: usize = 4096;
 
 /// The acceptor for all keys of one node.
 #[derive(Debug)]
@@ -47,6 +51,7 @@ struct State {
     fence: Ballot,
     /// Promises up to this ballot may have been forgotten.
     forgotten: Ballot,
+    unvoted: Unvoted,
     promises: BTreeMap<StorageKey, OpenPromise>,
     shards: Shards,
     /// For each shard, the proposals in the batch that is being written.
@@ -57,6 +62,31 @@ struct State {
     /// The change counters. Each counts the proposals that were stored for the keys that hash to it.
     changes: Vec<u32>,
     forwarded: AttemptTable,
+}
+
+/// The keys whose stored proposal is not a vote, because it arrived while a higher ballot may have been promised.
+///
+/// Every other stored proposal was accepted by the rules of Paxos, and that stays true whatever is promised later. These
+/// keys are kept on disk, so that a restarted node can confirm all other records at once.
+#[derive(Debug, Default)]
+struct Unvoted {
+    keys: BTreeSet<StorageKey>,
+    /// Whether any key with a ballot up to [`State::forgotten`] may be unvoted too.
+    is_incomplete: bool,
+    /// The number of changes to the two fields above.
+    version: u64,
+    /// The latest version that is on disk.
+    stored_version: u64,
+    /// The version that must be on disk before the next promise, because it has changes that no write batch caused.
+    required_version: u64,
+}
+
+/// The form in which the unvoted keys are stored.
+#[derive(Debug)]
+pub(crate) struct UnvotedList {
+    pub(crate) version: u64,
+    /// `None` if any key may be unvoted.
+    pub(crate) keys: Option<Vec<StorageKey>>,
 }
 
 /// A promise for which no proposal has been stored yet.
@@ -108,6 +138,7 @@ impl Acceptor {
             ceiling: (Ballot::NONE, Epoch(0)),
             fence: Ballot::NONE,
             forgotten: Ballot::NONE,
+            unvoted: Unvoted::default(),
             promises: BTreeMap::new(),
             shards,
             storing: vec![BTreeMap::new(); shards.count()],
@@ -121,12 +152,18 @@ impl Acceptor {
         self.0.lock()
     }
 
-    /// Loads the ceiling that the previous process stored.
-    pub(crate) fn load(&self, ceiling: Ballot, epoch: Epoch) {
+    /// Loads the ceiling and the unvoted keys that the previous process stored.
+    pub(crate) fn load(&self, ceiling: Ballot, unvoted: Option<Vec<StorageKey>>, epoch: Epoch) {
         let mut state = self.state();
         state.is_loaded = true;
         state.ceiling = (ceiling, epoch);
         state.forget_up_to(ceiling);
+        match unvoted {
+            Some(keys) => state.unvoted.keys.extend(keys),
+            // Without a ceiling, nothing was ever promised. The empty list is stored with the first ceiling.
+            None if ceiling == Ballot::NONE => {}
+            None => state.unvoted.mark_incomplete(),
+        }
     }
 
     /// Returns a ballot at least as high as any that this node has used or heard of.
@@ -151,13 +188,29 @@ impl Acceptor {
     /// Returns the ceiling that must be stored before `ballot` is promised, or `None` if the stored one is high enough.
     pub(crate) fn ceiling_for(&self, ballot: Ballot, epoch: Epoch) -> Option<Ballot> {
         let state = self.state();
-        let is_covered = ballot == Ballot::NONE || (state.ceiling.1 == epoch && ballot <= state.ceiling.0);
+        let is_current = state.ceiling.1 == epoch && state.unvoted.stored_version >= state.unvoted.required_version;
+        let is_covered = ballot == Ballot::NONE || (is_current && ballot <= state.ceiling.0);
         (!is_covered).then(|| state.highest.max(ballot).plus(CEILING_MARGIN))
     }
 
     /// Records that a new ceiling is on disk.
     pub(crate) fn ceiling_stored(&self, ceiling: Ballot, epoch: Epoch) {
         self.state().ceiling = (ceiling, epoch);
+    }
+
+    /// Returns the unvoted keys, unless they are already on disk and `if_changed` is set.
+    pub(crate) fn unvoted_list(&self, if_changed: bool) -> Option<UnvotedList> {
+        let Unvoted { keys, is_incomplete, version, stored_version, .. } = &self.state().unvoted;
+        (!if_changed || version != stored_version).then(|| {
+            let fits = keys.len() <= UNVOTED_KEYS_MAX
+                && keys.iter().map(|key| key.key.len()).sum::<usize>() <= UNVOTED_LIST_BYTES_MAX;
+            UnvotedList { version: *version, keys: (fits && !is_incomplete).then(|| keys.iter().cloned().collect()) }
+        })
+    }
+
+    /// Records that a version of the unvoted keys is on disk.
+    pub(crate) fn unvoted_stored(&self, version: u64) {
+        self.state().unvoted.stored_version = version;
     }
 
     /// Returns a ticket for a read of the key's record that starts now.
@@ -175,7 +228,7 @@ impl Acceptor {
             return Ok(());
         }
         state.check_unchanged(key, ticket)?;
-        state.check_no_promise_above(key, accepted)
+        state.check_confirmable(key, accepted, accepted)
     }
 
     /// Promises `ballot` to this node's own proposer, provided that the record on which the proposal builds can be
@@ -191,7 +244,7 @@ impl Acceptor {
         debug_assert!(base < ballot, "a proposal has a higher ballot than its base");
         let mut state = self.state();
         state.check_unchanged(key, ticket)?;
-        state.check_no_promise_above(key, base)?;
+        state.check_confirmable(key, base, base)?;
         if ballot <= state.fence {
             return Err(Unconfirmed::Contended);
         }
@@ -209,6 +262,9 @@ impl Acceptor {
         let mut state = self.state();
         if state.promised(key) == ballot {
             state.promises.remove(key);
+            if state.forgotten == Ballot::NONE {
+                state.unvoted.remove(key);
+            }
         }
     }
 
@@ -221,7 +277,7 @@ impl Acceptor {
         if ballot <= to_exceed {
             return Err(to_exceed);
         }
-        let confirmed = accepted == Ballot::NONE || state.check_no_promise_above(key, accepted).is_ok();
+        let confirmed = accepted == Ballot::NONE || state.check_confirmable(key, accepted, accepted).is_ok();
         state.promise(key, ballot);
         debug_assert!(state.ballot_to_exceed(key, accepted) >= ballot, "a ballot is promised at most once");
         Ok(confirmed)
@@ -260,7 +316,7 @@ impl Acceptor {
     ) -> Result<(), Ballot> {
         let mut state = self.state();
         let to_exceed = state.ballot_to_exceed(key, accepted);
-        if accepted > base || ballot <= to_exceed || state.check_no_promise_above(key, base).is_err() {
+        if accepted > base || ballot <= to_exceed || state.check_confirmable(key, accepted, base).is_err() {
             return Err(to_exceed);
         }
         state.begin_storing(key, ballot);
@@ -285,7 +341,15 @@ impl Acceptor {
     /// Records that the batch stores a proposal that arrived through a merge, such as read repair, rather than through
     /// a vote.
     pub(super) fn merging(&self, key: &StorageKey, ballot: Ballot) {
-        self.state().begin_storing(key, ballot);
+        let mut state = self.state();
+        let breaks_promise = ballot > Ballot::NONE && ballot < state.promised(key);
+        let may_break_promise = ballot > Ballot::NONE && ballot <= state.forgotten && !state.unvoted.is_incomplete;
+        if breaks_promise || may_break_promise && state.unvoted.keys.len() < UNVOTED_KEYS_MAX {
+            state.mark_unvoted(key);
+        } else if may_break_promise {
+            state.unvoted.mark_incomplete();
+        }
+        state.begin_storing(key, ballot);
     }
 
     /// Ends the current write batch of a shard. A promise is removed if the batch stored a proposal with at least the
@@ -296,7 +360,12 @@ impl Acceptor {
             let changes = &mut state.changes[counter_of(&key)];
             *changes = changes.wrapping_add(1);
             match result {
-                BatchResult::Stored if state.promised(&key) <= ballot => drop(state.promises.remove(&key)),
+                BatchResult::Stored if state.promised(&key) <= ballot => {
+                    state.promises.remove(&key);
+                    if ballot > state.forgotten {
+                        state.unvoted.remove(&key);
+                    }
+                }
                 // The proposal may still appear in the store. Treat its ballot as promised, so that no older record of
                 // the key is confirmed.
                 BatchResult::Unknown => state.promise(&key, ballot),
@@ -315,6 +384,7 @@ impl Acceptor {
             let ballot = state.highest.plus(1);
             state.promise(key, ballot);
         }
+        state.mark_unvoted(key);
     }
 
     /// Checks whether a proposal of the key may have been lost with a corrupt record.
@@ -334,6 +404,16 @@ impl Acceptor {
         self.state().forget_up_to(ballot);
     }
 
+    /// Like [`Self::forget_up_to`], for promises that may be older than the stored records.
+    pub(crate) fn inherit_all(&self, ballot: Ballot) {
+        let mut state = self.state();
+        if ballot > Ballot::NONE {
+            state.forget_up_to(ballot);
+            state.unvoted.mark_incomplete();
+            state.unvoted.required_version = state.unvoted.version;
+        }
+    }
+
     /// Returns the promises for which no proposal has been stored yet. Returns `None` if some promises may have been
     /// forgotten, or if there are too many for one message.
     pub(crate) fn open_promises(&self) -> Option<Vec<(StorageKey, Ballot)>> {
@@ -344,7 +424,10 @@ impl Acceptor {
 
     /// Adopts a promise that a previous owner of the key made before an ownership change.
     pub(crate) fn inherit(&self, key: &StorageKey, ballot: Ballot) {
-        self.state().promise(key, ballot);
+        let mut state = self.state();
+        state.promise(key, ballot);
+        state.mark_unvoted(key);
+        state.unvoted.required_version = state.unvoted.version;
     }
 
     /// Returns the state that a recovery pass would clear, if there is any. Promises up to `abandoned` count as
@@ -362,10 +445,14 @@ impl Acceptor {
     pub(crate) fn complete_recovery(&self, pending: &PendingRecovery) {
         let mut state = self.state();
         debug_assert!(state.forgotten <= state.fence, "a ballot whose promise may be forgotten is never accepted");
-        if state.forgotten <= pending.ballot {
-            state.forgotten = Ballot::NONE;
-        }
         state.promises.retain(|_, promise| promise.ballot > pending.ballot);
+        if state.forgotten <= pending.ballot {
+            let State { forgotten, unvoted, promises, .. } = &mut *state;
+            *forgotten = Ballot::NONE;
+            unvoted.keys.retain(|key| promises.contains_key(key));
+            unvoted.is_incomplete = false;
+            unvoted.version += 1;
+        }
         state.corrupt.retain(|key| !pending.corrupt.contains(key));
         // Invalidate all tickets, because a record that was read before the exchange may be older than one of the
         // removed promises.
@@ -388,12 +475,15 @@ impl State {
         if has_changed { Err(Unconfirmed::Contended) } else { Ok(()) }
     }
 
-    fn check_no_promise_above(&self, key: &StorageKey, ballot: Ballot) -> Result<(), Unconfirmed> {
+    /// Checks that this node has voted for the proposal with `ballot`, or could do so now. `accepted` is the ballot of
+    /// the stored record.
+    fn check_confirmable(&self, key: &StorageKey, accepted: Ballot, ballot: Ballot) -> Result<(), Unconfirmed> {
         if self.promised(key) > ballot {
             return Err(Unconfirmed::Contended);
         }
         let may_have_forgotten = ballot > Ballot::NONE && ballot <= self.forgotten;
-        if !self.is_loaded || may_have_forgotten || self.corrupt.contains(key) {
+        let has_voted = || ballot == accepted && !self.unvoted.is_incomplete && !self.unvoted.keys.contains(key);
+        if !self.is_loaded || may_have_forgotten && !has_voted() || self.corrupt.contains(key) {
             return Err(Unconfirmed::NeedsRecovery);
         }
         Ok(())
@@ -405,12 +495,24 @@ impl State {
             // Forgetting all promises is safe, because a restart also forgets them and is handled in the same way.
             self.promises.clear();
             self.forget_up_to(self.highest);
+            self.unvoted.mark_incomplete();
         }
         let promise = OpenPromise { ballot, made: Instant::now() };
         let open = self.promises.entry(key.detached()).or_insert(promise);
         if open.ballot < ballot {
             *open = promise;
         }
+    }
+
+    /// Records that the key's proposal is not a vote.
+    fn mark_unvoted(&mut self, key: &StorageKey) {
+        if self.unvoted.keys.len() >= UNVOTED_KEYS_MAX + limits::PROMISES_MAX {
+            // A recovery pass makes the set complete again, but only for the ballots that it fences.
+            self.forget_up_to(self.highest);
+            self.unvoted.keys.clear();
+            self.unvoted.mark_incomplete();
+        }
+        self.unvoted.version += u64::from(self.unvoted.keys.insert(key.detached()));
     }
 
     fn begin_storing(&mut self, key: &StorageKey, ballot: Ballot) {
@@ -422,6 +524,17 @@ impl State {
         self.forgotten = self.forgotten.max(ballot);
         self.fence = self.fence.max(ballot);
         self.highest = self.highest.max(ballot);
+    }
+}
+
+impl Unvoted {
+    fn remove(&mut self, key: &StorageKey) {
+        self.version += u64::from(self.keys.remove(key));
+    }
+
+    fn mark_incomplete(&mut self) {
+        self.is_incomplete = true;
+        self.version += 1;
     }
 }
 
@@ -440,7 +553,7 @@ mod tests {
 
     fn loaded(ceiling: u64) -> Acceptor {
         let acceptor = Acceptor::new(0, Shards::new(1));
-        acceptor.load(Ballot(ceiling), Epoch(1));
+        acceptor.load(Ballot(ceiling), None, Epoch(1));
         acceptor
     }
 
@@ -496,6 +609,50 @@ mod tests {
             Err(Ballot(10)),
             "ballots up to the old ceiling must still be rejected after recovery"
         );
+    }
+
+    #[test]
+    fn restarted_acceptor_confirms_its_votes() {
+        let restart = |acceptor: &Acceptor| {
+            let restarted = Acceptor::new(0, Shards::new(1));
+            restarted.load(Ballot(10), acceptor.unvoted_list(false).unwrap().keys, Epoch(1));
+            restarted
+        };
+        let merge = |acceptor: &Acceptor, ballot| {
+            acceptor.merging(&KEY, Ballot(ballot));
+            acceptor.end_batch(0, BatchResult::Stored);
+        };
+
+        // A promise that follows a vote does not take the vote back.
+        let acceptor = loaded(0);
+        merge(&acceptor, 2);
+        acceptor.prepare(&KEY, Ballot(2), Ballot(5)).unwrap();
+        let restarted = restart(&acceptor);
+        assert_eq!(confirm(&restarted, 2), Ok(()));
+        assert!(restarted.accept_unprepared(&KEY, Ballot(2), Ballot(3), Ballot(11)).is_err(), "3 breaks the promise");
+
+        // A proposal that arrives after the promise is no vote, whether the promise is known or forgotten.
+        for acceptor in [acceptor, restarted] {
+            merge(&acceptor, 3);
+            assert!(confirm(&acceptor, 3).is_err());
+            let restarted = restart(&acceptor);
+            assert_eq!(confirm(&restarted, 3), Err(Unconfirmed::NeedsRecovery));
+            merge(&restarted, 11);
+            assert_eq!(restarted.unvoted_list(true).unwrap().keys, Some(Vec::new()));
+        }
+    }
+
+    #[test]
+    fn inherited_promise_is_stored_before_the_next_one() {
+        let acceptor = loaded(10);
+        acceptor.complete_recovery(&acceptor.pending_recovery(Ballot::NONE).unwrap());
+        assert_eq!(acceptor.ceiling_for(Ballot(5), Epoch(1)), None);
+        acceptor.inherit(&KEY, Ballot(5));
+        assert!(acceptor.ceiling_for(Ballot(5), Epoch(1)).is_some());
+        let list = acceptor.unvoted_list(true).unwrap();
+        assert_eq!(list.keys, Some(vec![KEY]));
+        acceptor.unvoted_stored(list.version);
+        assert_eq!(acceptor.ceiling_for(Ballot(5), Epoch(1)), None);
     }
 
     #[test]

@@ -28,9 +28,9 @@ use crate::replication::replica::trees::Trees;
 use crate::replication::stats::{Meters, StorageCall};
 use crate::storage::{BeforeSync, Engine, Health, Mutation, StoreError};
 
-/// The maximum number of mutations in a group, excluding the counter floor, the ballot ceiling and the deduplication
-/// entries.
-pub(super) const MUTATIONS_MAX: usize = limits::STORE_CALL_MAX - dedup_store::MUTATIONS_MAX - 2;
+/// The maximum number of mutations in a group, excluding the counter floor, the ballot ceiling, the unvoted keys and
+/// the deduplication entries.
+pub(super) const MUTATIONS_MAX: usize = limits::STORE_CALL_MAX - dedup_store::MUTATIONS_MAX - 3;
 /// A batch or a group is closed once its values reach this size.
 pub(super) const BATCH_BYTES: usize = 4 * 1024 * 1024;
 
@@ -149,6 +149,7 @@ impl Committer {
             floor: &mut state.floor,
             acceptor: &self.acceptor,
             dedup: &self.dedup.lock(),
+            has_mutations: !mutations.is_empty(),
         });
         mutations.extend(update.mutations);
 
@@ -189,6 +190,9 @@ impl Committer {
         if let Some(ceiling) = update.ceiling {
             self.acceptor.ceiling_stored(ceiling, epoch);
         }
+        if let Some(version) = update.unvoted {
+            self.acceptor.unvoted_stored(version);
+        }
         self.dedup.lock().commit(update.dedup);
         Ok(())
     }
@@ -205,7 +209,9 @@ impl Committer {
         }
 
         let epoch = self.engine.epoch();
-        let mut read = self.engine.get_many(&[system::floor_key(self.node), system::ceiling_key(self.node)]).await?;
+        let keys = [system::floor_key, system::ceiling_key, system::unvoted_key].map(|key| key(self.node));
+        let mut read = self.engine.get_many(&keys).await?;
+        let unvoted = read.pop().flatten().and_then(|stored| system::decode_unvoted(&self.hash, &stored));
         let ceiling = read.pop().flatten();
         if let Some(stored) = read.pop().flatten() {
             let floor = system::decode_floor(&self.hash, &stored);
@@ -220,7 +226,7 @@ impl Committer {
         let substitute = || self.acceptor.highest().plus(1024 * CEILING_MARGIN);
         let ceiling =
             ceiling.map_or(Ballot::NONE, |stored| system::decode(&self.hash, &stored).unwrap_or_else(substitute));
-        self.acceptor.load(ceiling, epoch);
+        self.acceptor.load(ceiling, unvoted, epoch);
         state.is_loaded = true;
         Ok(state.floor)
     }

@@ -102,6 +102,24 @@ pub(crate) fn ceiling_key(node: NodeId) -> StorageKey {
     storage_key(node, b"ceiling", b"")
 }
 
+/// Returns the key of the list of records whose proposal is not a vote of this node.
+pub(crate) fn unvoted_key(node: NodeId) -> StorageKey {
+    storage_key(node, b"merged", b"")
+}
+
+/// Encodes the unvoted keys. `None` means that any key may be unvoted.
+pub(crate) fn encode_unvoted(hash: &ClusterHash, keys: Option<&[StorageKey]>) -> Bytes {
+    let keys: Option<Vec<(u32, &[u8])>> =
+        keys.map(|keys| keys.iter().map(|key| (key.bucket.0, &key.key[..])).collect());
+    encode(hash, &keys)
+}
+
+/// Decodes the unvoted keys. Also returns `None` if the list is corrupt.
+pub(crate) fn decode_unvoted(hash: &ClusterHash, stored: &[u8]) -> Option<Vec<StorageKey>> {
+    let keys: Vec<(u32, Vec<u8>)> = decode::<Option<_>>(hash, stored)??;
+    Some(keys.into_iter().map(|(bucket, key)| StorageKey { bucket: Bucket(bucket), key: key.into() }).collect())
+}
+
 /// Returns the key of a deduplication entry.
 pub(crate) fn dedup_key(node: NodeId, number: u64) -> StorageKey {
     storage_key(node, DEDUP_TAG, &number.to_be_bytes())
@@ -241,6 +259,7 @@ mod tests {
             lineage_key(node),
             floor_key(node),
             ceiling_key(node),
+            unvoted_key(node),
             self_test_key(node),
         ];
         let distinct: std::collections::BTreeSet<_> = keys.iter().collect();

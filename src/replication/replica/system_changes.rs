@@ -1,5 +1,5 @@
-//! The changes that write batches make to the state that all shards share: the counter floor, the ballot ceiling and
-//! the deduplication table.
+//! The changes that write batches make to the state that all shards share: the counter floor, the ballot ceiling,
+//! the unvoted keys and the deduplication table.
 //!
 //! A batch only lists its changes. The stored values are computed when the batch is committed, so a batch that was
 //! planned earlier and commits later cannot overwrite a newer value. This module does no I/O.
@@ -38,6 +38,8 @@ pub(crate) struct SystemState<'a> {
     pub(crate) floor: &'a mut u64,
     pub(crate) acceptor: &'a Acceptor,
     pub(crate) dedup: &'a DedupTable,
+    /// Whether the batches themselves have mutations.
+    pub(crate) has_mutations: bool,
 }
 
 /// The mutations that store [`SystemChanges`], and the updates to apply in memory once they are stored.
@@ -45,6 +47,8 @@ pub(crate) struct SystemUpdate {
     pub(crate) mutations: Vec<Mutation>,
     /// The new ballot ceiling, if the mutations store one.
     pub(crate) ceiling: Option<Ballot>,
+    /// The version of the unvoted keys, if the mutations store them.
+    pub(crate) unvoted: Option<u64>,
     pub(crate) dedup: DedupUpdate,
 }
 
@@ -60,7 +64,7 @@ impl SystemChanges {
 
     /// Returns the update that applies these changes to `state`, and raises `state.floor`.
     pub(crate) fn plan(self, state: SystemState<'_>) -> SystemUpdate {
-        let SystemState { hash, node, epoch, floor, acceptor, dedup } = state;
+        let SystemState { hash, node, epoch, floor, acceptor, dedup, has_mutations } = state;
         let mut mutations = Vec::new();
         // Write the floor even if it is unchanged. The stored floor is missing if the store was wiped while the node
         // was running.
@@ -74,9 +78,18 @@ impl SystemChanges {
             mutations.push(Mutation::Put { slot: system::ceiling_key(node), value: system::encode(hash, &ceiling) });
         }
 
+        // A key becomes unvoted while its batch is planned, so the list is stored no later than the record. The list
+        // never causes a write of its own, which a full store would reject.
+        let may_store_unvoted = ceiling.is_some() || self.stores_records && has_mutations;
+        let unvoted = may_store_unvoted.then(|| acceptor.unvoted_list(ceiling.is_none())).flatten();
+        if let Some(list) = &unvoted {
+            let value = system::encode_unvoted(hash, list.keys.as_deref());
+            mutations.push(Mutation::Put { slot: system::unvoted_key(node), value });
+        }
+
         let update =
             if self.stores_records { dedup.plan_update(self.replaced, self.retried) } else { DedupUpdate::default() };
         mutations.extend(dedup.persisted.mutations(hash, node, &update.update));
-        SystemUpdate { mutations, ceiling, dedup: update }
+        SystemUpdate { mutations, ceiling, unvoted: unvoted.map(|list| list.version), dedup: update }
     }
 }

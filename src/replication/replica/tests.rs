@@ -164,6 +164,7 @@ impl TestReplica {
             self.garbage.announce(gc::TREE, changed.lifetime.map_or(NEVER, |lifetime| lifetime.dead_at));
         }
         let update = std::mem::take(&mut plan.system).plan(SystemState {
+            has_mutations: !plan.mutations.is_empty(),
             hash: &self.hash,
             node: self.node,
             epoch: self.epoch,

@@ -196,11 +196,17 @@ impl Replica {
                     highest = highest.max(ballot);
                 }
             }
-            None => self.acceptor.forget_up_to(fenced.highest),
+            None => self.acceptor.inherit_all(fenced.highest),
         }
         // This node does not know which requests the other owner has applied, so it can no longer claim to remember all
         // requests that were applied before now.
         self.dedup.lock().restart_dedup_window();
+        self.raise_ceiling(highest).await
+    }
+
+    /// Assumes that this node may have promised any ballot up to `highest`, but has lost none of its votes.
+    pub(crate) async fn forget_promises(&self, highest: Ballot) -> Result<(), ServeError> {
+        self.acceptor.forget_up_to(highest);
         self.raise_ceiling(highest).await
     }
 

@@ -40,8 +40,10 @@ use crate::wire::recovery::{DroppedReply, DroppedRequest, KeyVersions};
 use crate::wire::rpc::{Reply, Request};
 use crate::wire::sync::TreeId;
 
-/// How long to wait for owners that are down after a machine crash, and for an owner to build its hash trees.
+/// How long to wait for an owner to build its hash trees.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
+/// How long to wait for owners that are down, if catching up is only a precaution.
+const PRECAUTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for asking an owner for its layout, or which versions it has garbage collected.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of trees that are checked concurrently. Most checks are one small request, but each can be slow under
@@ -88,12 +90,16 @@ async fn catch_up(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Re
 }
 
 /// Checks whether catching up needs an owner. An owner that is down may hold the only other copy of a write that this
-/// node has lost, so it is needed until it is given up. After a machine crash, the completed syncs are evidence that
-/// nothing was lost. Catching up is then only a precaution, and does not wait beyond the grace period.
+/// node has lost, so it is needed until it is given up.
 fn is_needed(repairer: &Repairer, owner: NodeId, began: Instant) -> bool {
-    let is_precaution = || repairer.replica.gate().catching_up() == Some(MACHINE_CRASHED);
     repairer.peer(owner).is_connected()
-        || !(awaited::is_given_up(repairer, owner) || began.elapsed() >= GRACE_PERIOD && is_precaution())
+        || !(awaited::is_given_up(repairer, owner) || began.elapsed() >= PRECAUTION_TIMEOUT && is_precaution(repairer))
+}
+
+/// Checks whether the only reason for catching up is a machine crash. The completed syncs are then evidence that nothing
+/// was lost.
+fn is_precaution(repairer: &Repairer) -> bool {
+    repairer.replica.gate().catching_up() == Some(MACHINE_CRASHED)
 }
 
 /// Pauses between two passes. `pending` has the owners that the next pass needs. While all of them are down, a pass
@@ -114,7 +120,8 @@ async fn fence(base: &Repairer, began: Instant, start_id: u64) -> Result<(), Str
         let is_awaited = |owner: &NodeId| is_needed(base, *owner, began);
         let owners = pairs(base).into_iter().map(|(_, owner)| owner).collect::<BTreeSet<NodeId>>();
         let owners = owners.into_iter().filter(is_awaited).collect();
-        let fenced = check_layout(base, &owners).and_then(|()| promises::fence_lost_votes(base, &owners)).await;
+        let fence_votes = |()| promises::fence_lost_votes(base, &owners, is_precaution(base));
+        let fenced = check_layout(base, &owners).and_then(fence_votes).await;
         track("invalidate the consensus votes that were lost", "", &fenced);
         if fenced.is_ok() {
             return Ok(());

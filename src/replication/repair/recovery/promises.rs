@@ -1,7 +1,7 @@
 //! Recovery from forgotten consensus promises (see `docs/design/consensus.md`).
 //!
-//! A node that has restarted does not know which ballots it has promised, so it cannot confirm any proposal from before
-//! the restart. To recover, the node makes the other owners reject those ballots (fencing) and then synchronizes its
+//! A node that has restarted does not know which ballots it has promised, so it cannot confirm an older proposal for
+//! which it has not voted. To recover, the node makes the other owners reject those ballots (fencing) and then synchronizes its
 //! partitions with them. Afterwards, every proposal that relied on a forgotten promise is either stored locally or can
 //! no longer be accepted.
 
@@ -85,12 +85,21 @@ async fn recover(repairer: &Arc<Repairer>, pending_recovery: &PendingRecovery) -
 
 /// Makes the other owners reject every ballot that this node may have voted on before it lost data. After that, a
 /// consensus round that is still running cannot succeed on the basis of a vote that this node has forgotten.
-pub(super) async fn fence_lost_votes(base: &NodeHandles, owners: &BTreeSet<NodeId>) -> Result<(), String> {
+/// `is_precaution` is set if the store has synced all of its votes.
+pub(super) async fn fence_lost_votes(
+    base: &NodeHandles,
+    owners: &BTreeSet<NodeId>,
+    is_precaution: bool,
+) -> Result<(), String> {
     let highest = fence(base, owners, Ballot::NONE).await?;
     // Add a margin for this node's own most recent ballots, which the other owners may not have seen yet.
     let highest = highest.max(base.replica.acceptor().highest()).plus(CEILING_MARGIN);
     fence(base, owners, highest).await?;
-    base.replica.inherit(Fenced { highest, open: None }).await.map_err(|error| error.to_string())
+    let stored = match is_precaution {
+        true => base.replica.forget_promises(highest).await,
+        false => base.replica.inherit(Fenced { highest, open: None }).await,
+    };
+    stored.map_err(|error| error.to_string())
 }
 
 /// Makes `nodes` reject all ballots up to `ballot`, and returns the highest ballot that any of them knows.
