@@ -16,7 +16,8 @@ use tokio::time::Instant;
 use crate::common::env::millis;
 use crate::membership::members::outages::OutageLog;
 use crate::membership::members::peers::CallOptions;
-use crate::model::types::{Bucket, Namespace, NodeId, TraceId};
+use crate::model::hash::ClusterHash;
+use crate::model::types::{Bucket, Consistency, Namespace, NodeId, NodeName, TraceId};
 use crate::model::version::RequestId;
 use crate::net::trust::Verdict;
 use crate::net::{Endpoint, Identity};
@@ -30,10 +31,10 @@ use crate::node::redis_limitations::RedisLimitations;
 use crate::node::redis_meters::RedisMeters;
 use crate::node::request::Caller;
 use crate::node::serve::Serve;
-use crate::node::{key_count, limits};
+use crate::node::{key_count, limits, readiness};
 use crate::placement::catalog::{CatalogChange, CatalogError, NamespaceSettings};
 use crate::placement::view::ClusterView;
-use crate::replication::coordinate::consensus;
+use crate::replication::coordinate::{self, consensus};
 use crate::replication::replica::{stopped_midway, storage_error};
 use crate::wire::command::{CommandRequest, Inputs, Interpreter};
 use crate::wire::consensus::Applied;
@@ -180,6 +181,17 @@ impl LocalClient {
             Reply::Put(outcomes) => Ok(outcomes),
             other => Err(into_error(other)),
         }
+    }
+
+    /// Checks whether a write of a key cannot succeed, because too many of its owners are known to be down.
+    pub fn is_write_quorum_down(
+        &self,
+        namespace: &Namespace,
+        key: &[u8],
+        w: Option<Consistency>,
+        needs_consensus: bool,
+    ) -> bool {
+        coordinate::is_write_quorum_down(self.core(), (namespace, key), w, needs_consensus)
     }
 
     /// Registers the interpreter that evaluates read-modify-write commands, such as Redis's `INCR`. Only the first call
@@ -363,6 +375,13 @@ impl LocalClient {
         template: &Namespace,
         deadline: Instant,
     ) -> Result<(), ServeError> {
+        let view = self.view();
+        let is_down = |name: &&NodeName| self.core().peer(ClusterHash::node_id(name)).is_known_down();
+        let (voters, down) = (view.layout().voters().count(), view.layout().voters().filter(is_down).count());
+        if down > 0 && 2 * down >= voters {
+            return Err(ServeError::Unavailable(format!("{down} of the {voters} voting members are down")));
+        }
+
         let change = CatalogChange::CreateNamespace {
             namespace: namespace.clone(),
             like: Some(template.clone()),
@@ -431,6 +450,11 @@ impl LocalClient {
             }
         };
         Ok(address.map_or(RedisAddress::Disabled, RedisAddress::At))
+    }
+
+    /// Checks whether this node is a useful place to send requests, as `/health/ready` reports it.
+    pub fn is_ready(&self) -> bool {
+        readiness::not_ready_reasons(self.core()).is_empty()
     }
 
     /// Checks whether a node is connected and has recently responded in time.

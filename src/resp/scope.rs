@@ -200,14 +200,14 @@ impl CommandScope {
     }
 
     async fn fetch(&self, key: &Bytes) -> Result<KeyState, CommandError> {
-        let outcome = self.get(self.namespace(key), vec![Blob(key.clone())]).await?.pop();
+        let outcome = self.get(self.namespace(key), &[Blob(key.clone())]).await?.pop();
         key_state(outcome.unwrap_or_else(|| Err(missing_outcome())))
     }
 
     async fn fetch_all(&self, keys: &[Bytes]) -> Result<Vec<KeyState>, CommandError> {
         let Some(namespace) = keys.first().map(|key| self.namespace(key)) else { return Ok(Vec::new()) };
         if keys.len() <= limits::BATCH_KEYS_MAX && keys.iter().all(|key| self.namespace(key) == namespace) {
-            let outcomes = self.get(namespace, keys.iter().cloned().map(Blob).collect()).await?;
+            let outcomes = self.get(namespace, &keys.iter().cloned().map(Blob).collect::<Vec<_>>()).await?;
             return outcomes.into_iter().map(key_state).collect();
         }
 
@@ -229,15 +229,30 @@ impl CommandScope {
     async fn get(
         &self,
         namespace: &Namespace,
-        keys: Vec<Blob>,
+        keys: &[Blob],
     ) -> Result<Vec<Result<KeyRead, ServeError>>, CommandError> {
         let strict = self.state.is_watching;
         let r = if strict && self.state.r != Some(Consistency::All) { Some(Consistency::Quorum) } else { self.state.r };
-        let request = GetRequest { namespace: namespace.clone(), keys, r, strict };
-        let principal = self.principal()?;
+        let (principal, local) = (self.principal()?, &self.server.local);
         self.open(principal, namespace, Permission::Get).await.map_err(|error| CommandError::from_read(&error))?;
-        let outcomes = self.server.local.get(principal, request, self.deadline).await;
-        outcomes.map_err(|error| CommandError::from_read(&error))
+
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        loop {
+            let version = local.view().version();
+            let request = GetRequest { namespace: namespace.clone(), keys: keys.to_vec(), r, strict };
+            let outcomes = local.get(principal, request, self.deadline).await;
+            let error = outcomes.as_ref().map_or_else(Some, |all| all.iter().find_map(|one| one.as_ref().err()));
+            // While the owners change, they reject a read that was started under an earlier layout.
+            let may_be_outdated = || {
+                let view = local.view();
+                let is_down = |key: &Blob| local.is_write_quorum_down(namespace, &key.0, r, true);
+                (view.version() != version || view.layout().next.is_some()) && !keys.iter().any(is_down)
+            };
+            match error {
+                Some(error) if may_be_outdated() && self.wait_to_retry(error, &mut backoff, self.deadline).await => {}
+                _ => return outcomes.map_err(|error| CommandError::from_read(&error)),
+            }
+        }
     }
 
     /// Runs a read-modify-write command atomically at an owner of `key`. The command table must have an update
@@ -263,7 +278,7 @@ impl CommandScope {
     }
 
     async fn get_one(&self, key: &Bytes) -> Result<KeyRead, CommandError> {
-        let outcome = self.get(self.namespace(key), vec![Blob(key.clone())]).await?.pop();
+        let outcome = self.get(self.namespace(key), &[Blob(key.clone())]).await?.pop();
         outcome.unwrap_or_else(|| Err(missing_outcome())).map_err(|error| CommandError::from_read(&error))
     }
 
@@ -330,7 +345,10 @@ impl CommandScope {
             };
             // A retry would run as a new command and not be deduplicated, so retry only if the failed attempt was
             // certainly not applied.
-            if error.may_have_applied() || !self.wait_to_retry(&error, &mut backoff, self.deadline).await {
+            if error.may_have_applied()
+                || self.server.local.is_write_quorum_down(namespace, key, self.state.w, true)
+                || !self.wait_to_retry(&error, &mut backoff, self.deadline).await
+            {
                 return Err(CommandError::from_write(&error));
             }
         }
@@ -417,7 +435,7 @@ impl CommandScope {
         let mut any_written = false;
         // Whether a failed attempt may have been applied.
         let mut retry = false;
-        let first_sent = Instant::now();
+        let mut first_sent = Instant::now();
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
 
         loop {
@@ -447,11 +465,18 @@ impl CommandScope {
 
             // A permanent error takes precedence, because it makes further attempts pointless.
             let Some(error) = errors.into_iter().min_by_key(ServeError::is_retryable) else { return Ok(()) };
-            if !self.wait_to_retry(&error, &mut backoff, deadline).await {
+            let is_down = |item: &PutItem| {
+                self.server.local.is_write_quorum_down(namespace, &item.key.0, self.state.w, item.condition.is_some())
+            };
+            if pending.iter().any(is_down) || !self.wait_to_retry(&error, &mut backoff, deadline).await {
                 // Report an uncertain outcome if an earlier attempt may have written something. This also applies to a
                 // failed condition, because the earlier attempt may itself have made the condition fail.
                 let is_misleading = (any_written || retry) && !error.may_have_applied();
                 return Err(if is_misleading { ServeError::Uncertain(error.to_string()) } else { error });
+            }
+            // The owners need to remember only the attempts that may have been applied.
+            if !retry {
+                first_sent = Instant::now();
             }
         }
     }
@@ -462,7 +487,7 @@ impl CommandScope {
         if !error.is_retryable() || Instant::now() + 2 * backoff.max_delay() > deadline {
             return false;
         }
-        tracing::debug!(%error, "Redis write failed; will retry");
+        tracing::debug!(%error, "Redis command failed; will retry");
         let delay = backoff.next(&mut self.server.env.rng("redis"));
         sleep(delay).await;
         self.check_not_paused().is_ok()

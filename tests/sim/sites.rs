@@ -149,6 +149,29 @@ fn local_quorum_has_the_latency_of_one_site() {
     });
 }
 
+/// Once the other site is known to be down, a command that needs it must not hold up the commands behind it.
+#[test]
+fn commands_fail_at_once_in_a_cut_off_site() {
+    simulate(1, 0.1, |simulation| async move {
+        let sites = Sites::pair(simulation).await;
+        let mut client = sites.cluster.listeners.connection(1);
+        assert_eq!(client.call("SET page p").await, Reply::ok());
+        sites.set_wan(|link| link.blocked = true);
+        sleep(Duration::from_secs(20)).await;
+
+        let started = Instant::now();
+        for command in ["EXPIRE page 9", "INCR count", "HSET hash a b", "SET lock 1 NX", "EVAL return(1) 1 page"] {
+            let replies = client.pipeline(&[command, "GET page"]).await;
+            assert!(replies[0].is_error_with("UNAVAILABLE"), "{command}: {}", replies[0]);
+            assert_eq!(replies[1], Reply::bulk("p"));
+        }
+        // The first use of a database creates its namespace.
+        let replies = client.pipeline(&["SELECT 7", "GET page"]).await;
+        assert!(replies[1].to_string().contains("3 of the 6 voting members are down"), "{}", replies[1]);
+        assert!(started.elapsed() < Duration::from_millis(200), "{:?}", started.elapsed());
+    });
+}
+
 #[test]
 fn both_sites_serve_requests_during_a_long_partition() {
     simulate(1, 0.1, |simulation| async move {

@@ -87,6 +87,12 @@ impl PeerState {
         self.health.map_or_else(|| !self.is_connected(), |health| !health.is_reachable())
     }
 
+    /// Like [`Self::is_down`], but returns `false` while the first connection attempt is in progress.
+    pub(crate) fn is_known_down(&self) -> bool {
+        let has_failed = || self.peer.as_ref().is_some_and(|peer| matches!(peer.link.state(), LinkState::Down { .. }));
+        self.health.map_or_else(has_failed, |health| !health.is_reachable())
+    }
+
     /// Returns whether the member can serve reads.
     pub(crate) fn accepts_reads(&self) -> bool {
         self.is_connected() && !matches!(self.storage(), StorageHealth::Down | StorageHealth::CatchingUp)

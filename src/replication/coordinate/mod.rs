@@ -190,6 +190,24 @@ fn has_quorums(owners: Owners<'_>, needed: [Quorum; 2], counts: impl Fn(&NodeId)
     needed[0].is_met(owners.read, &counts) && (owners.other.is_empty() || needed[1].is_met(owners.other, &counts))
 }
 
+/// Checks whether a write of a key lacks its quorum because owners are known to be down. Repeating such a write is
+/// pointless until one of them returns.
+pub(crate) fn is_write_quorum_down(
+    base: &NodeHandles,
+    (namespace, key): (&Namespace, &[u8]),
+    w: Option<Consistency>,
+    needs_consensus: bool,
+) -> bool {
+    let view = base.view();
+    let (Ok(policy), Ok(needed)) = (policy(&view, namespace), quorums(&view, namespace, Verb::Write, w)) else {
+        return false;
+    };
+    let owners = Owners::at(&view, namespace, base.locator.hash().position(namespace, key));
+    let is_met = |needed| has_quorums(owners, needed, |node| !base.peer(*node).is_known_down());
+    !is_met(joint_quorums(needed, owners))
+        || needs_consensus && !is_met(consensus::majority(&view, namespace, policy, owners))
+}
+
 /// Returns the failures of a request that has stopped waiting. `is_write` is whether the nodes that have not responded
 /// may still apply it.
 fn failures_at_deadline(tally: &Tally, is_write: bool) -> Vec<ReplicaFailure> {

@@ -76,7 +76,6 @@ pub(super) const KNOWN_FAILURES: &[(Symptom, &str)] = &[
         Symptom::RetriedConditionIsUncertain,
         "A retry whose condition fails cannot rule out that the first attempt applies later.",
     ),
-    (Symptom::UnreachableQuorumIsAwaited, "Consensus is retried until the deadline even if no majority is connected."),
     (Symptom::FullQuorumIsAwaited, "A write that does not fit is retried until the deadline."),
     (Symptom::OneNamespaceMakesNodeUnready, "Readiness requires the quorums of every namespace."),
     (Symptom::MissedChangeIsMisdiagnosed, "`doctor` compares namespace settings without the versions of the catalogs."),

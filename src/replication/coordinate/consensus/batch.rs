@@ -149,7 +149,12 @@ impl Batch {
             // The first attempt of a command can only have been applied by a later one, which is checked below.
             let may_be_duplicate = id.is_some() && (!pending.is_command() || pending.submission.is_repeated());
             if may_be_duplicate && !promises.history_covers(round, pending.age(now)) {
-                return History::Unknown;
+                // A first attempt must not be applied either, because its retry may have overtaken it. But its sender
+                // knows whether it has sent a retry, so the error only needs to describe this attempt.
+                let is_first = matches!(pending.operation(), Operation::Write(Write { retry: false, .. }))
+                    && !pending.submission.is_repeated()
+                    && index >= self.in_doubt;
+                return if is_first { History::Abandoned { was_proposed: false } } else { History::Unknown };
             }
             let age = pending.attempt_age(now);
             let is_superseded = pending.attempt().is_some_and(|attempt| !promises.is_latest(round, attempt, age));

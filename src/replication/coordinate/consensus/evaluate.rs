@@ -96,7 +96,8 @@ pub(super) fn evaluate<'a>(
         let outcome = match (&submission.operation, history) {
             (Operation::Read, _) => Outcome::Read,
             (_, History::Abandoned { was_proposed }) => {
-                let text = "timed out waiting for consensus on the key, or was repeated at another owner".to_owned();
+                let text =
+                    "the attempt was too late for consensus on the key, or was repeated at another owner".to_owned();
                 Outcome::Failed(if was_proposed { ServeError::Uncertain(text) } else { ServeError::Overloaded(text) })
             }
             (Operation::Command(_), History::New) if environment.interpreter.is_none() => {

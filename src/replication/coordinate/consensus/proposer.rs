@@ -36,6 +36,7 @@ use crate::replication::coordinate::shared::Shared;
 use crate::replication::limits;
 use crate::replication::quorum::Tally;
 use crate::replication::replica::acceptor::Unconfirmed;
+use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::read_gate::RecoveryPhase;
 use crate::replication::replica::voting::LocalRecord;
@@ -78,6 +79,9 @@ pub(super) struct Proposer {
     ballot: Ballot,
     /// The time from which the next full round no longer waits for another proposer.
     defer_until: Option<Instant>,
+    /// Keeps an ownership change from removing this node from the key's owners while operations are in doubt, because
+    /// only this proposer can find out whether they were applied.
+    layout_guard: Option<WorkGuard>,
     /// The current round, or `None` during the backoff between rounds.
     round: Option<Box<Round>>,
     phase: Option<Phase>,
@@ -175,7 +179,7 @@ impl Proposer {
     }
 
     fn of_batch(batch: Batch, has_queue: bool) -> Self {
-        let (fast_retries, failures, defer_until, round, phase) = Default::default();
+        let (fast_retries, failures, defer_until, layout_guard, round, phase) = Default::default();
         Self {
             batch,
             has_queue,
@@ -184,6 +188,7 @@ impl Proposer {
             failures,
             ballot: Ballot::NONE,
             defer_until,
+            layout_guard,
             round,
             phase,
         }
@@ -262,7 +267,8 @@ impl Proposer {
                 return Ok(Some(Progress::Finished));
             }
         }
-        if !is_owner {
+        let is_resolving = self.batch.in_doubt > 0 && round.owners().other.contains(&shared.id);
+        if !is_owner && !is_resolving {
             return Err(ServeError::Unavailable("this node does not own the key".to_owned()));
         }
         readable.map(|_| None)
@@ -664,6 +670,7 @@ impl Proposer {
                 coverage::reached(Branch::ProposalUndecided);
                 self.batch.in_doubt = self.batch.in_doubt.max(undecided.outcomes.len());
                 self.batch.undecided.push(undecided);
+                self.layout_guard.get_or_insert_with(|| round.layout_guard.clone());
                 Err(failure)
             }
             (Err(failure), _) => {

@@ -66,7 +66,7 @@ pub(super) struct Round {
     /// The owners that could not vote when the round started, with the reasons.
     absent: Vec<(NodeId, &'static str)>,
     /// Makes an ownership change wait for this round.
-    _layout_guard: WorkGuard,
+    pub(super) layout_guard: WorkGuard,
 }
 
 /// A proposal that was sent to the owners.
@@ -126,7 +126,7 @@ impl Round {
             majority,
             scope,
             absent,
-            _layout_guard: layout_guard,
+            layout_guard,
         }))
     }
 
