@@ -29,7 +29,7 @@ const SEED_MAX: u64 = 1 << 61;
 /// The number of change counters. Keys are hashed to the counters, and a collision only sends an operation to the slow
 /// path.
 const COUNTERS: usize = 16 * 1024;
-/// The number of [`Unvoted`] keys from which only keys with an open promise are added.
+/// Above this many [`Unvoted`] keys, only keys with an open promise are added.
 const UNVOTED_KEYS_MAX: usize = 1024;
 /// The maximum total size of the unvoted keys that are stored as a list. The list is rewritten whenever it changes.
 const UNVOTED_LIST_BYTES_MAX: usize = 4096;
@@ -81,7 +81,7 @@ struct Unvoted {
     required_version: u64,
 }
 
-/// The form in which the unvoted keys are stored.
+/// A snapshot of the unvoted keys, to be stored.
 #[derive(Debug)]
 pub(crate) struct UnvotedList {
     pub(crate) version: u64,

@@ -209,9 +209,16 @@ impl Committer {
         }
 
         let epoch = self.engine.epoch();
+        // Read the checkpoint first: by the time that it is replaced, an outdated list of unvoted keys is deleted.
+        let checkpoint = self.engine.get_many(&[system::own_checkpoint_key(self.node)]).await?.pop().flatten();
+        let is_maintained = checkpoint.is_some_and(|stored| system::maintains_unvoted(&self.hash, &stored));
         let keys = [system::floor_key, system::ceiling_key, system::unvoted_key].map(|key| key(self.node));
         let mut read = self.engine.get_many(&keys).await?;
-        let unvoted = read.pop().flatten().and_then(|stored| system::decode_unvoted(&self.hash, &stored));
+        let unvoted = read
+            .pop()
+            .flatten()
+            .filter(|_| is_maintained)
+            .and_then(|stored| system::decode_unvoted(&self.hash, &stored));
         let ceiling = read.pop().flatten();
         if let Some(stored) = read.pop().flatten() {
             let floor = system::decode_floor(&self.hash, &stored);

@@ -54,6 +54,17 @@ pub(super) fn own_checkpoint_key(node: NodeId) -> StorageKey {
     storage_key(node, b"past", b"")
 }
 
+/// Encodes the store's own checkpoint, followed by a byte which says that this release maintains the list of unvoted
+/// keys. Release 0.2.0 ignores that byte, and omits it when it records its own start after a downgrade.
+pub(super) fn encode_own_checkpoint(hash: &ClusterHash, own: OwnCheckpoint) -> Bytes {
+    encode(hash, &(own, true))
+}
+
+/// Checks whether the process that stored this checkpoint has maintained the list of unvoted keys.
+pub(super) fn maintains_unvoted(hash: &ClusterHash, checkpoint: &[u8]) -> bool {
+    decode::<(OwnCheckpoint, bool)>(hash, checkpoint).is_some_and(|(_, maintains)| maintains)
+}
+
 /// Returns the key of a peer's last seen checkpoint.
 pub(super) fn peer_checkpoint_key(node: NodeId, peer: NodeId) -> StorageKey {
     storage_key(node, b"seen", &peer.0.to_be_bytes())
@@ -104,7 +115,7 @@ pub(crate) fn ceiling_key(node: NodeId) -> StorageKey {
 
 /// Returns the key of the list of records whose proposal is not a vote of this node.
 pub(crate) fn unvoted_key(node: NodeId) -> StorageKey {
-    storage_key(node, b"merged", b"")
+    storage_key(node, b"novote", b"")
 }
 
 /// Encodes the unvoted keys. `None` means that any key may be unvoted.
@@ -216,7 +227,9 @@ mod tests {
             epoch: Epoch(6),
             serving_reads: true,
         };
-        let stored = encode(&hash, &own);
+        assert!(!maintains_unvoted(&hash, &encode(&hash, &own)), "this is the format of 0.2.0");
+        let stored = encode_own_checkpoint(&hash, own);
+        assert!(maintains_unvoted(&hash, &stored));
         assert_eq!(decode::<OwnCheckpoint>(&hash, &stored), Some(own));
         for at in 0..stored.len() {
             let mut corrupted = stored.to_vec();

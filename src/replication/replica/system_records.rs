@@ -10,8 +10,9 @@ use crate::model::types::{Bucket, Epoch, NodeId, PartitionId};
 use crate::model::version::Stamp;
 use crate::replication::replica::Replica;
 use crate::replication::replica::system::{
-    OwnCheckpoint, decode, decode_frontier, discarded_key, encode, frontier_key, frontier_prefix, lineage_key,
-    own_checkpoint_key, peer_checkpoint_key, peer_checkpoint_prefix, peer_of_checkpoint_key, self_test_key,
+    OwnCheckpoint, decode, decode_frontier, discarded_key, encode, encode_own_checkpoint, frontier_key,
+    frontier_prefix, lineage_key, maintains_unvoted, own_checkpoint_key, peer_checkpoint_key, peer_checkpoint_prefix,
+    peer_of_checkpoint_key, self_test_key, unvoted_key,
 };
 use crate::storage::{Mutation, StorageKey, StoreError};
 use crate::wire::recovery::Checkpoint;
@@ -24,8 +25,14 @@ impl Replica {
 
     /// Writes the store's own checkpoint and syncs it to disk.
     pub(crate) async fn write_own_checkpoint(&self, own: OwnCheckpoint) -> Result<(), StoreError> {
-        let put = Mutation::Put { slot: own_checkpoint_key(self.node), value: encode(self.locator.hash(), &own) };
-        self.engine.write(own.epoch, vec![put]).await?;
+        let (hash, slot) = (self.locator.hash(), own_checkpoint_key(self.node));
+        let previous = self.engine.get_many(std::slice::from_ref(&slot)).await?.pop().flatten();
+        let mut mutations = vec![Mutation::Put { slot, value: encode_own_checkpoint(hash, own) }];
+        // After a downgrade, the list of unvoted keys is outdated. The new checkpoint must not make it look valid.
+        if previous.is_some_and(|previous| !maintains_unvoted(hash, &previous)) {
+            mutations.push(Mutation::Delete { slot: unvoted_key(self.node) });
+        }
+        self.engine.write(own.epoch, mutations).await?;
         self.engine.flush().await
     }
 
