@@ -36,6 +36,8 @@ metadata:
   labels: {app.kubernetes.io/name: dynamomini}
 spec:
   maxUnavailable: 1
+  # A pod that is not ready must not block the draining of its host.
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {app.kubernetes.io/name: dynamomini}
 ---
@@ -69,11 +71,13 @@ metadata:
 spec:
   serviceName: dynamomini
   replicas: 3
-  # Start the pods in parallel, because no pod of a new cluster becomes ready until all of them run. Updates still
-  # restart one pod at a time.
+  # Start the pods in parallel, because no pod of a new cluster becomes ready until all of them run.
   podManagementPolicy: Parallel
-  # A restarted pod has a new address, which peers and clients find only when their cached DNS record expires. That
-  # usually takes at most 30 seconds, so wait longer than that before an update restarts the next pod.
+  # With this policy, a rolling update deletes a healthy pod while another is not ready, which costs the quorum. The script
+  # `restart` evicts the pods instead, which respects the disruption budget.
+  updateStrategy: {type: OnDelete}
+  # A restarted pod has a new address, which clients find only when their cached DNS record expires. That usually takes at
+  # most 30 seconds, so `restart` waits longer than that before it evicts the next pod.
   minReadySeconds: 45
   selector:
     matchLabels: {app.kubernetes.io/name: dynamomini}
@@ -97,6 +101,11 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       # Use DoNotSchedule if you have at least as many hosts as pods.
       topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: dynamomini}
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway

@@ -1,5 +1,6 @@
 """Runs deploy/kubernetes as Kubernetes would, with the commands in docs/containers.md."""
 
+import json
 import os
 import re
 import shutil
@@ -71,6 +72,8 @@ def follow_manual(fragment):
 
 def project(volume, pod_name, group):
     """Writes a ConfigMap or a secret to a directory, with the owner and modes that the kubelet gives it."""
+    if "persistentVolumeClaim" in volume:
+        return claim(OBJECTS["PersistentVolumeClaim", volume["persistentVolumeClaim"]["claimName"]], pod_name, group)
     directory = WORK / "volumes" / pod_name / volume["name"]
     directory.mkdir(parents=True, exist_ok=True)
     if "secret" in volume:
@@ -177,7 +180,7 @@ def scale(replicas):
 def carry_out(requests, admin):
     for request in requests:
         match request:
-            case ["exec", admin.name, "--", *command]:
+            case ["exec", "deploy/dynamomini-admin", "--", *command]:
                 admin.output(command)
             case ["scale", "statefulset/dynamomini", replicas]:
                 scale(int(replicas.removeprefix("--replicas=")))
@@ -214,8 +217,23 @@ def rolling_restart(admin):
         pod = start(name)
         eventually(f"{name} is ready while DNS still has its old address", lambda: is_ready(pod))
         update_dns()
-        # This wait emulates the StatefulSet's minReadySeconds.
+        # This wait emulates the pause of deploy/kubernetes/restart.
         eventually(f"all nodes reach {name}", lambda: is_healthy(admin, len(pods)))
+
+
+def restart_with_stale_dns():
+    """Restarts every pod while DNS keeps all old addresses. The nodes must find each other through gossip."""
+    for name in sorted(pods, reverse=True):
+        delete(name)
+        start(name)
+        eventually(f"the nodes reach {name} without DNS", lambda: all(map(reaches_all_peers, pods.values())))
+    update_dns()
+
+
+def reaches_all_peers(pod):
+    status, body = pod.get(PORTS["admin"], "/status")
+    states = [peer["state"] for peer in json.loads(body)["peers"]] if status == 200 else []
+    return is_ready(pod) and states == ["up"] * (len(pods) - 1)
 
 
 def has_keys(admin, count):
@@ -226,7 +244,7 @@ with host():
     check_references()
     follow_manual("init --name")
     scale(STATEFUL_SET["replicas"])
-    admin = create("dynamomini-admin", OBJECTS["Pod", "dynamomini-admin"]["spec"])
+    admin = create("dynamomini-admin", OBJECTS["Deployment", "dynamomini-admin"]["spec"]["template"]["spec"])
     eventually("doctor finds no problems", lambda: is_healthy(admin, 3))
     check_memory_limit(pods["dynamomini-0"], PORTS["admin"])
 
@@ -248,6 +266,11 @@ with host():
     written = writer.result()
     assert written > 0
     ok(f"all {written} writes succeeded during the rolling restart")
+
+    restart_with_stale_dns()
+    eventually("the cluster is healthy after DNS has caught up", lambda: admin.run(["dynamomini", "status"]).returncode == 0)
+    carry_out(follow_manual("backup create"), admin)
+    ok("the admin pod writes a backup to its volume")
 
     carry_out(follow_manual("--replicas=4"), admin)
     eventually("the new node is a member", lambda: is_healthy(admin, 4))
