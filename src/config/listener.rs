@@ -29,6 +29,10 @@ pub struct RedisListener {
     pub tls: bool,
     /// Whether the commands of a connection run one at a time.
     pub ordered_pipelines: bool,
+    /// Whether subscribers are disconnected when they may have missed a message.
+    pub disconnects_at_gap: bool,
+    /// The master name for Sentinel clients, if the node answers them.
+    pub sentinel_name: Option<String>,
 }
 
 /// The values of `redis.mode`.
@@ -70,5 +74,7 @@ pub(super) fn build(merged: &mut MergedSettings) -> Option<RedisListener> {
         users,
         tls,
         ordered_pipelines,
+        disconnects_at_gap: merged.text("redis.missed_messages") == Some("disconnect"),
+        sentinel_name: merged.text("redis.sentinel_name").map(str::to_owned),
     })
 }

@@ -12,8 +12,10 @@ use crate::config::listener::RedisListener;
 use crate::config::merge::{MergedSettings, SourcedValue};
 use crate::config::problem::Source;
 use crate::config::redis::RedisConfig;
+use crate::config::settings::findings;
 use crate::config::value::{HostPort, Value};
 use crate::config::{Problem, listener, rate_limits, redis};
+use crate::model::finding_kind;
 use crate::model::rate_limits::RateLimits;
 use crate::model::types::{
     ClusterName, ConflictPolicy, Namespace, NamespacePolicy, NodeName, Partitions, Zone, parse_duration,
@@ -67,6 +69,8 @@ pub struct NodeConfig {
     pub gossip: GossipConfig,
     /// Logging options.
     pub log: LogConfig,
+    /// The warnings of `doctor` that are accepted as known risks.
+    pub accepted_findings: Vec<finding_kind::Kind>,
     /// The number of threads that serve the network. `None` means one per core.
     pub threads: Option<usize>,
     /// The QUIC addresses of other nodes, used to discover the cluster.
@@ -288,6 +292,7 @@ pub(crate) fn build(merged: &mut MergedSettings) -> Option<NodeConfig> {
             json: merged.text("log.format") == Some("json"),
             slow: Some(millis(merged, "log.slow_ms")).filter(|slow| !slow.is_zero()),
         },
+        accepted_findings: merged.text("doctor.accepted").map(findings).transpose().ok()?.unwrap_or_default(),
         threads,
         seeds,
         auto_join: merged.text("cluster.join") != Some("approve"),

@@ -12,7 +12,9 @@ use std::str::FromStr;
 #[cfg(feature = "cli")]
 pub use node::{NODE, log_level};
 #[cfg(feature = "cli")]
-pub(crate) use node::{client_bytes, client_requests, databases, namespace_bytes, namespace_requests, prefixes};
+pub(crate) use node::{
+    client_bytes, client_requests, databases, findings, namespace_bytes, namespace_requests, prefixes,
+};
 
 use crate::common::limits;
 use crate::model::types::{ClusterName, Namespace, Site, Zone};

@@ -2,6 +2,7 @@
 //!
 //! Start with `serve`, which builds the node's parts from its configuration and shuts them down again.
 
+mod crl;
 pub(crate) mod journal;
 pub(crate) mod logging;
 pub(crate) mod parent;
@@ -29,6 +30,7 @@ use crate::common::env::Env;
 use crate::common::limits;
 use crate::config::merge::Inputs;
 use crate::config::{ConfigError, HostChecks, NodeConfig, Problem, load_node};
+use crate::daemon::crl::CrlFile;
 use crate::daemon::logging::ThisProcess;
 use crate::daemon::renewal::Reloader;
 use crate::daemon::signals::Signals;
@@ -38,7 +40,7 @@ use crate::daemon::startup::{
 use crate::membership::members::gossip::{Bootstrap, GossipParts};
 use crate::membership::members::keys;
 use crate::net::link::LinkSettings;
-use crate::net::{BindConfig, Endpoint, Socket, TransportSettings, tls};
+use crate::net::{BindConfig, Endpoint, Socket, TlsMaterial, TransportSettings, tls};
 use crate::node::admin::Admin;
 use crate::node::{AdmissionLimits, Node, Parts, ProcessHost};
 use crate::placement::view::ClusterView;
@@ -179,7 +181,11 @@ async fn start(
     let cluster = discover_cluster(env, config, &endpoint, startup).await?;
     let gossip = startup.step(async || parts::gossip(config, &endpoint, address)).await?;
     let engine = open_storage(env, config, &cluster, startup).await?;
-    let process = ProcessHost { host: Arc::new(host.with_data_dir(&config.data_dir)), slow: config.log.slow };
+    let process = ProcessHost {
+        host: Arc::new(host.with_data_dir(&config.data_dir)),
+        slow: config.log.slow,
+        accepted_findings: config.accepted_findings.clone(),
+    };
     let node = Node::start(assemble(config, endpoint, cluster, gossip, engine, process), env).await?;
     admin_state.set_node(node.observer());
     warn_about_ignored_namespaces(config, &node.local().view());
@@ -245,7 +251,9 @@ fn bind(env: &Env, config: &NodeConfig) -> anyhow::Result<Endpoint> {
     };
     let bind = BindConfig {
         socket: Socket::Address(config.listen.quic),
-        material: renewal::load_material(&config.tls, config.crl.as_deref())?,
+        material: CrlFile::of(config)
+            .iter()
+            .try_fold(TlsMaterial::load(&config.tls)?, |material, crl| crl.load(material))?,
         provider: tls::ring_provider(),
         keys: keys::load_or_create(&config.data_dir, env)?,
         settings,

@@ -33,6 +33,8 @@ pub(super) async fn bind(config: &NodeConfig) -> anyhow::Result<Option<(RespList
         timeout: config.timeouts.request,
         scripts: script_limits(config),
         ordered_pipelines: listener_config.ordered_pipelines,
+        disconnects_at_gap: listener_config.disconnects_at_gap,
+        sentinel_name: listener_config.sentinel_name.clone(),
     };
     Ok(Some((listener, settings)))
 }

@@ -4,7 +4,7 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use tokio::signal::unix::Signal;
@@ -12,7 +12,8 @@ use tokio::signal::unix::Signal;
 use crate::common::env::Env;
 use crate::common::meter::quantity::span;
 use crate::config::NodeConfig;
-use crate::net::{TlsError, TlsFiles, TlsMaterial};
+use crate::daemon::crl::CrlFile;
+use crate::net::{TlsFiles, TlsMaterial};
 use crate::node::{Node, RenewError};
 use crate::resp::Users;
 
@@ -24,15 +25,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// the same length.
 type FileStamp = Option<(u64, SystemTime, u64)>;
 
-/// Loads a node's certificates and CRLs.
-pub(super) fn load_material(files: &TlsFiles, crl: Option<&Path>) -> Result<TlsMaterial, TlsError> {
-    crl.into_iter().try_fold(TlsMaterial::load(files)?, TlsMaterial::with_crl_file)
-}
-
 /// Watches and reloads the files that control access to a node: its certificates, CRLs and Redis users.
 pub(crate) struct Reloader {
     tls: TlsFiles,
-    crl: Option<PathBuf>,
+    crl: Option<CrlFile>,
     tls_files: WatchedFiles,
     /// The users file, if the Redis listener has one.
     users_file: WatchedFiles,
@@ -46,7 +42,7 @@ impl Reloader {
         let TlsFiles { ca, cert, key } = config.tls.clone();
         Self {
             tls: config.tls.clone(),
-            crl: config.crl.clone(),
+            crl: CrlFile::of(config),
             tls_files: WatchedFiles::new([ca, cert, key].into_iter().chain(config.crl.clone()).collect()),
             users_file: WatchedFiles::new(config.redis.iter().filter_map(|redis| redis.users.clone()).collect()),
             users: None,
@@ -72,8 +68,9 @@ impl Reloader {
 
     async fn reload_certificates(&mut self, node: &Node, env: &Env) {
         let file = self.tls.cert.display().to_string();
-        let (tls, crl) = (self.tls.clone(), self.crl.clone());
-        let Some(loaded) = env.blocking(move || load_material(&tls, crl.as_deref())).await else { return };
+        let (tls, crl, current) = (self.tls.clone(), self.crl.clone(), node.tls_material());
+        let add_crls = move |material| crl.iter().fold(material, |material, crl| crl.reload(material, &current));
+        let Some(loaded) = env.blocking(move || TlsMaterial::load(&tls).map(add_crls)).await else { return };
         let outcome = match loaded {
             Ok(material) => node.renew(&material).await.map(|()| material),
             Err(error) => Err(error.into()),
@@ -137,6 +134,7 @@ fn file_stamps(paths: &[PathBuf]) -> Vec<FileStamp> {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::symlink;
+    use std::path::Path;
 
     use super::*;
 

@@ -6,7 +6,8 @@ use std::fmt;
 use crate::doctor::format::{list, names, verb};
 use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
 use crate::model::hash::ClusterHash;
-use crate::model::types::{Namespace, NodeId, NodeName, Site};
+use crate::model::types::{Namespace, NodeId, NodeName, PartitionId, Site};
+use crate::placement::quorum::Quorum;
 use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 
@@ -28,7 +29,7 @@ pub struct Availability {
 }
 
 impl Availability {
-    fn of_ring(ring: &Ring, replicas: u8, unavailable: &BTreeSet<NodeId>) -> Self {
+    pub(super) fn of_ring(ring: &Ring, replicas: u8, unavailable: &BTreeSet<NodeId>) -> Self {
         let mut availability = Self { replicas, ..Self::default() };
         for partition in ring.partitions().iter() {
             let owners = ring.preference_list(partition);
@@ -66,6 +67,46 @@ impl fmt::Display for Availability {
             self.no_quorum(),
         )?;
         if *no_replica > 0 { write!(f, " ({no_replica} of them no replica at all)") } else { Ok(()) }
+    }
+}
+
+/// The read and write levels of a namespace, as they apply to the requests in one site.
+pub(crate) struct Levels<'a> {
+    pub(crate) ring: &'a Ring,
+    /// The owners that a read and a write need together.
+    pub(crate) quorum: Quorum,
+    /// The members that may take each other's place in a sloppy quorum. Empty if the namespace has strict quorums.
+    substitutes: BTreeSet<NodeId>,
+}
+
+impl<'a> Levels<'a> {
+    pub(crate) fn of(view: &'a ClusterView, namespace: &Namespace, site: Option<&Site>) -> Option<Self> {
+        let (ring, policy) = view.ring_of(namespace).zip(view.policy(namespace))?;
+        // A quorum above N was already rejected when the view was built.
+        let quorum = |level| Quorum::of_level(ring, level, site).ok();
+        let members = view.members().iter().filter(|_| policy.sloppy);
+        let local = members.filter(|(_, member)| site.is_none_or(|site| member.zone.site() == *site));
+        let substitutes = local.map(|(node, _)| *node).collect();
+        Some(Self { ring, quorum: quorum(policy.r)?.and(quorum(policy.w)?), substitutes })
+    }
+
+    /// Checks whether a partition can be read and written with the nodes for which `is_up` returns true.
+    pub(crate) fn are_met(&self, partition: PartitionId, is_up: impl Fn(&NodeId) -> bool) -> bool {
+        let owners = self.ring.preference_list(partition);
+        let is_met_with_fallbacks = || {
+            let fallbacks = self.ring.fallback_nodes(partition).into_iter();
+            let fallbacks = fallbacks.filter(|node| is_up(node) && self.substitutes.contains(node)).count();
+            let coverable = owners.iter().filter(|owner| !is_up(owner) && self.substitutes.contains(owner));
+            let covered: Vec<&NodeId> = coverable.take(fallbacks).collect();
+            self.quorum.is_met(owners, |owner| is_up(owner) || covered.contains(&owner))
+        };
+        owners.len() >= usize::from(self.quorum.size())
+            && (self.quorum.is_met(owners, &is_up) || !self.substitutes.is_empty() && is_met_with_fallbacks())
+    }
+
+    /// Checks whether every partition can be read and written without the `unavailable` nodes.
+    pub(super) fn are_met_without(&self, unavailable: &BTreeSet<NodeId>) -> bool {
+        self.ring.partitions().iter().all(|partition| self.are_met(partition, |node| !unavailable.contains(node)))
     }
 }
 
@@ -122,5 +163,40 @@ pub(super) fn no_quorum(availability: &[Availability], unavailable: &BTreeSet<No
             list(namespaces),
         ),
         remedy: "restore these nodes first; `dynamomini ring KEY` shows the owners of a key".to_owned(),
+    })
+}
+
+/// Reports the namespaces whose levels cannot be met, although every partition has a majority of its replicas.
+pub(super) fn unmet_levels(
+    view: &ClusterView,
+    availability: &[Availability],
+    unavailable: &BTreeSet<NodeName>,
+) -> Option<Finding> {
+    let down: BTreeSet<NodeId> = unavailable.iter().map(ClusterHash::node_id).collect();
+    let running = view.members().iter().filter(|(node, _)| !down.contains(node));
+    let sites: BTreeSet<Site> = running.map(|(_, member)| member.zone.site()).collect();
+    let is_unmet = |namespace: &&Namespace| {
+        let mut levels = sites.iter().filter_map(|site| Levels::of(view, namespace, Some(site)));
+        levels.any(|levels| !levels.are_met_without(&down))
+    };
+    let degraded = availability.iter().filter(|entry| entry.quorum > 0 && entry.no_quorum() == 0);
+    let unmet: Vec<String> =
+        degraded.flat_map(|entry| &entry.namespaces).filter(is_unmet).map(ToString::to_string).collect();
+
+    (!unmet.is_empty()).then(|| Finding {
+        kind: Kind::NoQuorum,
+        severity: Severity::Critical,
+        nodes: unavailable.iter().cloned().collect(),
+        summary: format!(
+            "requests fail in {} {}",
+            verb(unmet.len(), "namespace", "namespaces"),
+            list(unmet.iter().cloned())
+        ),
+        evidence: format!(
+            "{} {} unavailable, so some keys have too few replicas for the configured read or write level",
+            names(unavailable),
+            verb(unavailable.len(), "is", "are"),
+        ),
+        remedy: "restore these nodes, or lower the level with `dynamomini namespace set`".to_owned(),
     })
 }

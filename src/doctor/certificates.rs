@@ -1,5 +1,5 @@
 //! Detects certificates that have expired or expire soon. Each node's own certificate and the CA certificates in its
-//! chain are checked.
+//! chain are checked. Also reports revocation lists that may be out of date.
 
 use std::collections::BTreeMap;
 
@@ -40,6 +40,22 @@ pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
         }
     }
     expiring.into_iter().map(|(certificate, (nodes, remaining_s))| finding(certificate, &nodes, remaining_s)).collect()
+}
+
+/// Reports the nodes that may accept revoked certificates, because their revocation lists are not current.
+pub(super) fn outdated_crls(queries: &[QueryResult]) -> Option<Finding> {
+    let affected: Vec<_> = responders(queries).filter(|(_, report)| !report.details.crl_problems.is_empty()).collect();
+    let (first, report) = affected.first()?;
+    let nodes: Vec<NodeName> = affected.iter().map(|(query, _)| query.node.clone()).collect();
+    Some(Finding {
+        kind: Kind::RevocationList,
+        severity: Severity::Warning,
+        summary: format!("the certificate revocation lists of {} may be out of date", names(&nodes)),
+        nodes,
+        evidence: format!("{} reports: {}", first.node, report.details.crl_problems.join("; ")),
+        remedy: "install a current CRL from the CA in tls.crl; until then, the last accepted lists stay in force"
+            .to_owned(),
+    })
 }
 
 fn finding(certificate: &CertificateExpiry, nodes: &[&NodeName], remaining_s: i64) -> Finding {

@@ -1,5 +1,6 @@
 //! A finding: one diagnosed problem with its evidence and remedy.
 
+use crate::model::finding_kind::Kind;
 use crate::model::types::NodeName;
 
 /// The severity of a finding. The most severe sorts first.
@@ -17,109 +18,6 @@ impl Severity {
         match self {
             Self::Critical => "critical",
             Self::Warning => "warning",
-        }
-    }
-}
-
-/// The category of a finding. Findings of equal severity are reported in this order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
-    /// Some partitions have no majority of their replicas.
-    NoQuorum,
-    /// A member is down or was stopped.
-    MemberDown,
-    /// A member repeatedly goes down and recovers.
-    MemberFlaps,
-    /// A member is alive, but nothing responds at its advertised address.
-    AddressUnreachable,
-    /// A member could not be queried.
-    QueryFailed,
-    /// A member is not ready to serve requests.
-    NotReady,
-    StorageUnhealthy,
-    /// A disk is almost full.
-    DiskAlmostFull,
-    /// A store has lost records. The records have not been repaired, and no operator has accepted the loss.
-    RecordsLost,
-    /// A node is close to its memory limit.
-    MemoryLow,
-    /// A Redis server may lose data.
-    RedisLosesData,
-    /// A certificate has expired or will expire soon.
-    CertificateExpiry,
-    ClockSkew,
-    /// Packets from one member to another are blocked.
-    PortBlocked,
-    /// Replicas do not converge.
-    ReplicasDiffer,
-    /// Garbage collection is blocked: tombstones that are old enough to be removed remain in the store.
-    TombstonesBlocked,
-    /// A background job keeps failing.
-    JobFailing,
-    /// Settings that must match differ between nodes.
-    SettingsDiffer,
-    /// Redis clients have tried something that is not supported.
-    RedisLimitation,
-    /// A key has too many siblings.
-    TooManySiblings,
-    /// A process's open file limit is too low or almost reached.
-    OpenFileLimit,
-    /// The loss of one site would stop conditional writes or layout changes.
-    SiteHoldsMajority,
-}
-
-impl Kind {
-    /// All kinds, in reporting order.
-    pub const ALL: [Self; 22] = [
-        Self::NoQuorum,
-        Self::MemberDown,
-        Self::MemberFlaps,
-        Self::AddressUnreachable,
-        Self::QueryFailed,
-        Self::NotReady,
-        Self::StorageUnhealthy,
-        Self::DiskAlmostFull,
-        Self::RecordsLost,
-        Self::MemoryLow,
-        Self::RedisLosesData,
-        Self::CertificateExpiry,
-        Self::ClockSkew,
-        Self::PortBlocked,
-        Self::ReplicasDiffer,
-        Self::TombstonesBlocked,
-        Self::JobFailing,
-        Self::SettingsDiffer,
-        Self::RedisLimitation,
-        Self::TooManySiblings,
-        Self::OpenFileLimit,
-        Self::SiteHoldsMajority,
-    ];
-
-    /// Returns the machine-readable name.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::NoQuorum => "no_quorum",
-            Self::MemberDown => "member_down",
-            Self::MemberFlaps => "member_flaps",
-            Self::AddressUnreachable => "address_silent",
-            Self::QueryFailed => "not_asked",
-            Self::NotReady => "not_ready",
-            Self::StorageUnhealthy => "storage_fails",
-            Self::DiskAlmostFull => "disk_fills",
-            Self::RecordsLost => "records_lost",
-            Self::MemoryLow => "memory_low",
-            Self::RedisLosesData => "redis_loses_data",
-            Self::CertificateExpiry => "certificate_ends",
-            Self::ClockSkew => "clock_wrong",
-            Self::PortBlocked => "port_blocked",
-            Self::ReplicasDiffer => "replicas_differ",
-            Self::TombstonesBlocked => "tombstones_blocked",
-            Self::JobFailing => "job_failing",
-            Self::SettingsDiffer => "settings_differ",
-            Self::RedisLimitation => "redis_limitation",
-            Self::TooManySiblings => "siblings_pile_up",
-            Self::OpenFileLimit => "few_open_files",
-            Self::SiteHoldsMajority => "site_holds_majority",
         }
     }
 }

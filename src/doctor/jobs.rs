@@ -16,7 +16,7 @@ pub(super) fn find(queries: &[QueryResult], other: &[Finding]) -> Vec<Finding> {
 
     let mut findings = Vec::new();
     for (_, report) in responders(queries) {
-        for FailingJob { job, step, attempts, duration_ms, error } in &report.failing_jobs {
+        for FailingJob { job, step, attempts, duration_ms, error } in &report.details.failing_jobs {
             findings.push(Finding {
                 kind: Kind::JobFailing,
                 severity: Severity::Warning,

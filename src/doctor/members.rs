@@ -81,7 +81,8 @@ fn diagnose_member(query: &QueryResult, queries: &[QueryResult]) -> Option<Findi
     }
     // Require a strict majority. If only half of the other members consider this member down, those observers may
     // themselves be cut off by a network partition.
-    if query.report.is_err() && 2 * down_or_left.len() > observations.others {
+    let has_failed = matches!(query.process, Some(ProcessState::Exited | ProcessState::Frozen));
+    if query.report.is_err() && (has_failed || 2 * down_or_left.len() > observations.others) {
         return Some(down(node, query.process, &down_or_left, &connect_failures));
     }
     // A member that returned a health report is reported as cut off only if two conditions hold. First, it has not just
@@ -99,7 +100,10 @@ fn diagnose_member(query: &QueryResult, queries: &[QueryResult]) -> Option<Findi
     let reason = query.report.as_ref().err()?;
     let evidence = match observations.others - connect_failures.len() {
         0 => reason.clone(),
-        others => format!("{reason}; {others} of the other members {} connected to it", verb(others, "is", "are")),
+        others => format!(
+            "{reason}; {others} of the other members {} not reported a problem with it",
+            verb(others, "has", "have")
+        ),
     };
     Some(Finding {
         kind: Kind::QueryFailed,
@@ -108,8 +112,8 @@ fn diagnose_member(query: &QueryResult, queries: &[QueryResult]) -> Option<Findi
         summary: format!("failed to get a health report from {node}"),
         evidence,
         remedy: format!(
-            "try again; if this persists, open the UDP port of {node} to the host that runs this check, or see the \
-             node's log"
+            "try again in a few seconds, when the members will have noticed a failure; if this persists, open the UDP \
+             port of {node} to the host that runs this check, or see the node's log"
         ),
     })
 }
@@ -122,9 +126,11 @@ fn down(
 ) -> Finding {
     let since = duration(down_or_left.iter().map(|(_, observation)| observation.since_ms).max().unwrap_or(0));
     let observers = names(down_or_left.iter().map(|(observers, _)| *observers));
-    let graceful = down_or_left.iter().all(|(_, observation)| observation.state == MemberState::Left);
+    let graceful =
+        !down_or_left.is_empty() && down_or_left.iter().all(|(_, observation)| observation.state == MemberState::Left);
     let mut evidence = match graceful {
         true => format!("it notified {observers} of its shutdown {since} ago"),
+        false if down_or_left.is_empty() => "the other members have not declared it down yet".to_owned(),
         false => format!("{observers} {} considered it down for {since}", verb(down_or_left.len(), "has", "have")),
     };
     if let Some((_, ConnectFailure { address, error, .. })) = connect_failures.first() {

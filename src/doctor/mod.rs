@@ -6,6 +6,7 @@
 mod availability;
 mod certificates;
 mod clocks;
+mod cuts;
 mod finding;
 mod format;
 mod jobs;
@@ -20,10 +21,13 @@ mod storage;
 mod tests;
 
 pub use availability::Availability;
+pub(crate) use availability::Levels;
 pub use certificates::renewal_deadline;
 pub use clocks::describe_clock_skew;
-pub use finding::{Finding, Kind, Severity};
+pub use finding::{Finding, Severity};
 
+use crate::doctor::cuts::Cuts;
+pub use crate::model::finding_kind::Kind;
 use crate::model::types::NodeName;
 use crate::placement::view::ClusterView;
 use crate::wire::examine::NodeReport;
@@ -60,36 +64,61 @@ pub enum ProcessState {
 pub struct Diagnosis {
     /// The findings, worst first.
     pub findings: Vec<Finding>,
-    /// The state of the partitions, for each replication factor.
+    /// The warnings that the operator has accepted as known risks. They are not among `findings`.
+    pub accepted: Vec<Finding>,
+    /// The state of the partitions, for each replication factor. If sites are cut off from each other, it is the state
+    /// on the largest side.
     pub availability: Vec<Availability>,
 }
 
 /// Diagnoses the cluster. `queries` must hold exactly one entry per member of the view.
 pub fn diagnose(view: &ClusterView, queries: &[QueryResult]) -> Diagnosis {
-    let findings = examine(queries);
-    let unavailable = availability::unavailable_members(queries, &findings);
-    let availability = availability::count(view, &unavailable);
-    let findings = availability::no_quorum(&availability, &unavailable)
-        .into_iter()
-        .chain(findings)
-        .chain(sites::find(view))
-        .collect();
-    Diagnosis { findings, availability }
+    // A cut between sites explains every failure across it, so the other rules do not see those failures.
+    let cuts = Cuts::find(view, queries);
+    let remaining = cuts.without_explained_failures(queries);
+    let mut findings = examine(&remaining, !cuts.is_empty());
+    let mut unavailable = availability::unavailable_members(&remaining, &findings);
+    let cut_findings = cuts.findings(view, &unavailable);
+    findings.retain(|finding| {
+        let is_cut_off = |node| cut_findings.iter().any(|cut| cut.nodes.contains(node));
+        finding.kind != Kind::NotReady || !finding.nodes.iter().all(is_cut_off)
+    });
+
+    // The findings about cuts describe their own effect on the quorums.
+    let mut availability = availability::count(view, &unavailable);
+    let mut all = cut_findings;
+    all.extend(availability::no_quorum(&availability, &unavailable));
+    all.extend(availability::unmet_levels(view, &availability, &unavailable));
+    if !cuts.is_empty() {
+        unavailable.extend(cuts.outside_largest_side());
+        availability = availability::count(view, &unavailable);
+    }
+    all.extend(findings.into_iter().chain(sites::find(view)));
+
+    let is_accepted = |finding: &Finding| {
+        let mut names = responders(queries).flat_map(|(_, report)| &report.details.accepted_findings);
+        finding.severity == Severity::Warning && names.any(|name| name == finding.kind.as_str())
+    };
+    let (accepted, findings) = all.into_iter().partition(is_accepted);
+    Diagnosis { findings, accepted, availability }
 }
 
-/// Returns the findings about nodes, worst first.
-fn examine(queries: &[QueryResult]) -> Vec<Finding> {
+/// Returns the findings about nodes, worst first. `has_cut` is set if some sites are cut off from each other.
+fn examine(queries: &[QueryResult], has_cut: bool) -> Vec<Finding> {
     let mut findings = members::find(queries);
     let diagnosed: Vec<NodeName> = findings.iter().flat_map(|finding| finding.nodes.iter().cloned()).collect();
     findings.extend(members::flapping(queries, &diagnosed));
     findings.extend(paths::find(queries, &diagnosed));
     findings.extend(clocks::find(queries));
     findings.extend(certificates::find(queries));
+    findings.extend(certificates::outdated_crls(queries));
     findings.extend(storage::find(queries));
     findings.extend(settings::find(queries));
     findings.extend(replicas::find(queries));
     findings.extend(redis_clients::find(queries));
-    findings.extend(jobs::find(queries, &findings));
+    if !has_cut {
+        findings.extend(jobs::find(queries, &findings));
+    }
     let explained: Vec<NodeName> = critical(&findings).flat_map(|finding| finding.nodes.iter().cloned()).collect();
     findings.extend(members::not_ready(queries, &explained));
     findings.sort_by(|a, b| (a.severity, a.kind, &a.nodes).cmp(&(b.severity, b.kind, &b.nodes)));

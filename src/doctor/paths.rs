@@ -1,4 +1,4 @@
-//! Detects blocked network paths between two members that are both reachable from the rest of the cluster.
+//! Detects blocked network paths between members that are running.
 
 use crate::doctor::format::{duration, names};
 use crate::doctor::members::UNREACHABLE_MS;
@@ -20,8 +20,13 @@ pub(super) fn find(queries: &[QueryResult], diagnosed: &[NodeName]) -> Vec<Findi
         .collect();
     let mut findings = Vec::new();
     for (node, report) in &usable {
-        let unreachable: Vec<(&PeerReport, &ConnectFailure)> =
-            report.peers.iter().filter(|peer| !diagnosed.contains(&peer.name)).filter_map(persistent_failure).collect();
+        // A peer that gossip considers down is on the other side of a partition if it responds to this check.
+        let is_running = |peer: &&PeerReport| {
+            matches!(peer.state, MemberState::Alive | MemberState::Suspect)
+                || usable.iter().any(|(name, report)| **name == peer.name && report.uptime_s >= UNREACHABLE_MS / 1_000)
+        };
+        let peers = report.peers.iter().filter(|peer| !diagnosed.contains(&peer.name)).filter(is_running);
+        let unreachable: Vec<(&PeerReport, &ConnectFailure)> = peers.filter_map(persistent_failure).collect();
         let can_reach_node = |peer: &NodeName| {
             let peer_report = usable.iter().find(|(name, _)| *name == peer);
             peer_report.is_some_and(|(_, peer_report)| {
@@ -43,10 +48,7 @@ pub(super) fn find(queries: &[QueryResult], diagnosed: &[NodeName]) -> Vec<Findi
 }
 
 fn persistent_failure(peer: &PeerReport) -> Option<(&PeerReport, &ConnectFailure)> {
-    let persistent_failure =
-        peer.connect_failure.as_ref().filter(|persistent_failure| persistent_failure.duration_ms >= UNREACHABLE_MS)?;
-    let is_alive = matches!(peer.state, MemberState::Alive | MemberState::Suspect);
-    is_alive.then_some((peer, persistent_failure))
+    Some((peer, peer.connect_failure.as_ref().filter(|failure| failure.duration_ms >= UNREACHABLE_MS)?))
 }
 
 fn blocked(node: &NodeName, unreachable: &[(&PeerReport, &ConnectFailure)], one_way: bool) -> Option<Finding> {

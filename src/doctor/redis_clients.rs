@@ -11,7 +11,7 @@ use crate::wire::examine::RedisLimitation;
 pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
     let mut by_remedy: BTreeMap<&str, Vec<(&NodeName, &RedisLimitation)>> = BTreeMap::new();
     for (_, report) in responders(queries) {
-        for hit in &report.redis_limitations {
+        for hit in &report.details.redis_limitations {
             by_remedy.entry(&hit.remedy).or_default().push((&report.node, hit));
         }
     }

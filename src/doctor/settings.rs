@@ -5,14 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::doctor::format::names;
 use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
 use crate::model::types::NodeName;
+use crate::wire::examine::NodeReport;
 
 /// The value shown for a node that does not have a setting.
 const MISSING: &str = "not set";
 
 pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
+    // A node with an older catalog has missed a namespace change, which it will learn without the operator's help.
+    let newest = responders(queries).filter_map(|(_, report)| report.details.catalog_version).max();
+    let is_current = |report: &&NodeReport| report.details.catalog_version.is_none_or(|own| Some(own) == newest);
+    let current: Vec<&NodeReport> = responders(queries).map(|(_, report)| report).filter(is_current).collect();
+
     let all_names: BTreeSet<&str> =
-        responders(queries).flat_map(|(_, report)| report.settings.iter().map(|(name, _)| name.as_str())).collect();
-    let mut findings: Vec<Finding> = all_names.into_iter().filter_map(|name| differs(name, queries)).collect();
+        current.iter().flat_map(|report| report.settings.iter().map(|(name, _)| name.as_str())).collect();
+    let mut findings: Vec<Finding> = all_names.into_iter().filter_map(|name| differs(name, &current)).collect();
     findings.extend(responders(queries).filter(|(_, report)| !report.overridden.is_empty()).map(|(query, report)| {
         Finding {
             kind: Kind::SettingsDiffer,
@@ -26,11 +32,11 @@ pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
     findings
 }
 
-fn differs(name: &str, queries: &[QueryResult]) -> Option<Finding> {
+fn differs(name: &str, reports: &[&NodeReport]) -> Option<Finding> {
     let mut values: BTreeMap<&str, Vec<&NodeName>> = BTreeMap::new();
-    for (query, report) in responders(queries) {
+    for report in reports {
         let own = report.settings.iter().find(|(own, _)| own == name).map_or(MISSING, |(_, value)| value);
-        values.entry(own).or_default().push(&query.node);
+        values.entry(own).or_default().push(&report.node);
     }
     let majority = *values.iter().max_by_key(|(_, nodes)| nodes.len())?.0;
     let others: Vec<&NodeName> =

@@ -43,7 +43,8 @@ fn check(view: &ClusterView, site: &Site) -> Option<Finding> {
         summary: format!("the loss of site {site} would stop {}", stopped.join(" and ")),
         evidence: format!("site {site} {}", evidence.join(", and ")),
         remedy: "use at least three sites, each with less than half of the copies and members; a third site with one \
-                 node is enough for two sites of equal size"
+                 node is enough for two sites of equal size. To accept the risk instead, add site_holds_majority to \
+                 doctor.accepted"
             .to_owned(),
     })
 }

@@ -1,13 +1,13 @@
 //! Checks that synthetic node reports produce each finding, and that a healthy cluster produces none.
 
 use crate::doctor::{Diagnosis, Finding, Kind, ProcessState, QueryResult, Severity, diagnose, examine};
-use crate::model::types::{Namespace, NamespacePolicy, NodeName, Partitions};
+use crate::model::types::{Consistency, Namespace, NamespacePolicy, NodeName, Partitions};
 use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
 use crate::placement::layout::Layout;
 use crate::placement::view::ClusterView;
 use crate::wire::examine::{
-    CertificateExpiry, ConnectFailure, DiskSpace, NodeReport, OpenFiles, PeerReport, RepairState, SiblingWarning,
-    StorageState,
+    CertificateExpiry, ConnectFailure, DiskSpace, NodeDetails, NodeReport, OpenFiles, PeerReport, RepairState,
+    SiblingWarning, StorageState,
 };
 use crate::wire::gc::GcReport;
 use crate::wire::gossip::MemberState;
@@ -46,8 +46,7 @@ fn healthy(node: &str) -> QueryResult {
         hints: 0,
         tasks: Vec::new(),
         gc: GcReport::default(),
-        failing_jobs: Vec::new(),
-        redis_limitations: Vec::new(),
+        details: NodeDetails::default(),
     };
     QueryResult { node: name(node), report: Ok(report), at_ms: NOW_MS, uncertainty_ms: 3, process: None }
 }
@@ -56,7 +55,7 @@ fn healthy(node: &str) -> QueryResult {
 fn examine_with(change: impl FnOnce(&mut [QueryResult])) -> Vec<Finding> {
     let mut queries = ["n1", "n2", "n3"].map(healthy);
     change(&mut queries);
-    examine(&queries)
+    examine(&queries, false)
 }
 
 /// Like `examine_with`, but changes only the first node's report and expects exactly one finding.
@@ -107,8 +106,8 @@ fn assert_finding(finding: &Finding, kind: Kind, severity: Severity, nodes: &[&s
 #[test]
 fn a_healthy_cluster_has_no_findings() {
     assert_eq!(examine_with(|_| {}), []);
-    assert_eq!(examine(&[healthy("n1")]), []);
-    assert_eq!(examine(&[]), []);
+    assert_eq!(examine(&[healthy("n1")], false), []);
+    assert_eq!(examine(&[], false), []);
 }
 
 #[test]
@@ -196,7 +195,7 @@ fn outage_is_counted_in_partitions() {
 #[test]
 fn lost_quorum_is_the_first_finding() {
     assert_eq!(only(diagnose_outage(1).findings).kind, Kind::MemberDown);
-    let Diagnosis { findings, availability } = diagnose_outage(2);
+    let Diagnosis { findings, availability, .. } = diagnose_outage(2);
     let summary = format!("{} of 1024 partitions have no quorum", availability[0].minority);
     let fragments = [&*summary, "n1 and n2 are unavailable", "in namespaces carts and default;"];
     assert_finding(&findings[0], Kind::NoQuorum, Severity::Critical, &["n1", "n2"], &fragments);
@@ -258,9 +257,9 @@ fn failed_query_does_not_mean_dead() {
         Kind::QueryFailed,
         Severity::Warning,
         &["n3"],
-        &["2 of the other members are connected to it"],
+        &["2 of the other members have not reported a problem with it"],
     );
-    let alone = only(examine(&[QueryResult { report: Err("closed".to_owned()), ..healthy("n1") }]));
+    let alone = only(examine(&[QueryResult { report: Err("closed".to_owned()), ..healthy("n1") }], false));
     assert_finding(&alone, Kind::QueryFailed, Severity::Warning, &["n1"], &["closed"]);
 }
 
@@ -294,7 +293,13 @@ fn blocked_paths() {
     let mut two = ["n1", "n2"].map(healthy);
     report(&mut two[0]).peers.push(unreached("n2", MemberState::Alive));
     report(&mut two[1]).peers.push(unreached("n1", MemberState::Alive));
-    assert_finding(&only(examine(&two)), Kind::PortBlocked, Severity::Warning, &["n1", "n2"], &["in both directions"]);
+    assert_finding(
+        &only(examine(&two, false)),
+        Kind::PortBlocked,
+        Severity::Warning,
+        &["n1", "n2"],
+        &["in both directions"],
+    );
     let restart =
         examine_with(|queries| report(&mut queries[0]).peers.push(recently(unreached("n3", MemberState::Alive))));
     assert_eq!(restart, [], "reconnecting after a restart takes a moment");
@@ -332,7 +337,7 @@ fn clock_skew() {
     let mut two = ["n1", "n2"].map(healthy);
     report(&mut two[1]).wall_ms += 5_000;
     assert_finding(
-        &only(examine(&two)),
+        &only(examine(&two, false)),
         Kind::ClockSkew,
         Severity::Warning,
         &["n1", "n2"],
@@ -484,7 +489,7 @@ fn long_node_lists_are_truncated() {
     let mut queries: Vec<QueryResult> = names.iter().map(|name| healthy(name)).collect();
     queries[99].report = Err("gone".to_owned());
     queries[..99].iter_mut().for_each(|query| report(query).peers.push(unreached("n100", MemberState::Failed)));
-    let finding = only(examine(&queries));
+    let finding = only(examine(&queries, false));
     assert!(finding.evidence.contains("n1, n2, n3, n4, n5, n6 and 93 more"), "{}", finding.evidence);
 }
 
@@ -505,12 +510,12 @@ fn blocked_tombstones_are_one_finding_with_counts_and_reason() {
 fn failing_job_is_reported_unless_explained() {
     let [job, step, error] = ["hints", "read hints", "corrupt"].map(str::to_owned);
     let failing = crate::wire::examine::FailingJob { job, step, attempts: 9, duration_ms: 90_000, error };
-    let finding = single_finding(|report| report.failing_jobs.push(failing.clone()));
+    let finding = single_finding(|report| report.details.failing_jobs.push(failing.clone()));
     assert_eq!(finding.summary, "the background job `hints` of n1 keeps failing");
     assert!(finding.evidence.starts_with("failed to read hints 9 times") && finding.evidence.ends_with(": corrupt"));
 
     let finding = single_finding(|report| {
-        report.failing_jobs.push(failing);
+        report.details.failing_jobs.push(failing);
         report.storage.health = "down".to_owned();
     });
     assert_eq!(finding.kind, Kind::StorageUnhealthy);
@@ -540,12 +545,114 @@ fn redis_limitations_are_grouped_by_remedy() {
         ago_ms: 1_000 * count,
     };
     let findings = examine_with(|queries| {
-        report(&mut queries[0]).redis_limitations = vec![hit("BLPOP", "poll", "a", 3), hit("BRPOP", "poll", "a", 1)];
-        report(&mut queries[2]).redis_limitations = vec![hit("BLPOP", "poll", "b", 4), hit("MOVE", "copy", "b", 2)];
+        report(&mut queries[0]).details.redis_limitations =
+            vec![hit("BLPOP", "poll", "a", 3), hit("BRPOP", "poll", "a", 1)];
+        report(&mut queries[2]).details.redis_limitations =
+            vec![hit("BLPOP", "poll", "b", 4), hit("MOVE", "copy", "b", 2)];
     });
     let [polling, copying] = &findings[..] else { panic!("{findings:#?}") };
     assert_eq!((polling.kind, &polling.nodes), (Kind::RedisLimitation, &vec![name("n1"), name("n3")]));
     assert_eq!(polling.summary, "Redis clients hit a limitation: BLPOP (7 times), BRPOP (once)");
     assert!(polling.evidence.ends_with("the clients include a and b"), "{}", polling.evidence);
     assert_eq!((polling.remedy.as_str(), copying.remedy.as_str()), ("poll", "copy"));
+}
+
+/// Returns a cluster in which n1 to n3 form the site `east`, and n4 to n6 form `west`.
+fn two_sites() -> (ClusterView, Vec<QueryResult>) {
+    let nodes = ["n1", "n2", "n3", "n4", "n5", "n6"];
+    let member = |node: &str| {
+        let zone = if node < "n4" { "east/z" } else { "west/z" };
+        MemberInfo { name: name(node), quic: String::new(), zone: zone.parse().unwrap(), weight: 100 }
+    };
+    let namespace = |(name, level)| {
+        (Namespace::new(name).unwrap(), NamespacePolicy { r: level, w: level, ..NamespacePolicy::default() })
+    };
+    let levels = [("default", Consistency::LOCAL_QUORUM), ("locks", Consistency::Quorum), ("orders", Consistency::All)];
+    let info = ClusterInfo {
+        cluster: "shop".parse().unwrap(),
+        partitions: Partitions::new(16).unwrap(),
+        members: nodes.map(member).into(),
+        namespaces: levels.map(namespace).into(),
+        node: name("n1"),
+        layout: Layout::default(),
+    };
+    let mut queries = Vec::from(nodes.map(healthy));
+    report(&mut queries[0]).details.accepted_findings = vec!["site_holds_majority".to_owned(), "no_quorum".to_owned()];
+    (ClusterView::new(info.with_initial_layout()).unwrap(), queries)
+}
+
+/// Makes the members at the positions `one` and `other` consider each other down.
+fn cut(queries: &mut [QueryResult], one: &[usize], other: &[usize]) {
+    for (observers, members) in [(one, other), (other, one)] {
+        for observer in observers {
+            let failed = members.iter().map(|member| unreached(&format!("n{}", member + 1), MemberState::Failed));
+            report(&mut queries[*observer]).peers.extend(failed);
+        }
+    }
+}
+
+#[test]
+fn cut_between_sites_is_one_finding() {
+    let (view, mut queries) = two_sites();
+    cut(&mut queries, &[0, 1, 2], &[3, 4, 5]);
+    let Diagnosis { findings, availability, .. } = diagnose(&view, &queries);
+    let fragments = [
+        "site west and site east cannot reach each other",
+        "In site east, reads and plain writes work in namespace default, but conditional writes",
+        "requests fail in namespaces locks and orders. In site west",
+    ];
+    let all = ["n1", "n2", "n3", "n4", "n5", "n6"];
+    assert_finding(&only(findings), Kind::SiteUnreachable, Severity::Critical, &all, &fragments);
+    assert_eq!(availability[0].minority, 16);
+
+    // A check that runs in one site gets no reports from the other.
+    queries[3..].iter_mut().for_each(|query| query.report = Err("no response".to_owned()));
+    let finding = only(diagnose(&view, &queries).findings);
+    assert_finding(&finding, Kind::SiteUnreachable, Severity::Critical, &all[3..], &["site west is unreachable"]);
+    assert!(!finding.remedy.contains("replace") && !finding.evidence.contains("In site west"), "{finding:?}");
+}
+
+#[test]
+fn dead_member_is_reported_during_a_cut() {
+    let (view, mut queries) = two_sites();
+    cut(&mut queries, &[0, 1, 2], &[3, 4, 5]);
+    cut(&mut queries, &[0], &[1, 2]);
+    queries[0].report = Err("no response".to_owned());
+    let kinds: Vec<Kind> = diagnose(&view, &queries).findings.iter().map(|finding| finding.kind).take(2).collect();
+    assert_eq!(kinds, [Kind::SiteUnreachable, Kind::MemberDown]);
+}
+
+#[test]
+fn partition_within_sites_is_reported() {
+    let (view, mut queries) = two_sites();
+    cut(&mut queries, &[0, 1, 3], &[2, 4, 5]);
+    let findings = diagnose(&view, &queries).findings;
+    assert!(!findings.is_empty() && findings.iter().all(|finding| finding.kind == Kind::PortBlocked), "{findings:?}");
+}
+
+#[test]
+fn only_warnings_can_be_accepted() {
+    let (view, mut queries) = two_sites();
+    let Diagnosis { findings, accepted, .. } = diagnose(&view, &queries);
+    assert_eq!((findings, accepted.len()), (Vec::new(), 2));
+
+    // The members have not noticed the failure yet.
+    (queries[5].report, queries[5].process) = (Err("no response".to_owned()), Some(ProcessState::Exited));
+    let findings = diagnose(&view, &queries).findings;
+    assert_finding(&findings[0], Kind::NoQuorum, Severity::Critical, &["n6"], &["requests fail in namespace orders"]);
+    assert_finding(&findings[1], Kind::MemberDown, Severity::Critical, &["n6"], &["not declared it down yet"]);
+}
+
+#[test]
+fn missed_namespace_change_is_no_difference_in_settings() {
+    let findings = |version_of_n3| {
+        examine_with(|queries| {
+            for (query, version) in queries.iter_mut().zip([2, 2, version_of_n3]) {
+                report(query).details.catalog_version = Some(version);
+            }
+            report(&mut queries[2]).settings.push(("namespaces.dropped.r".to_owned(), "one".to_owned()));
+        })
+    };
+    assert_eq!(findings(1), []);
+    assert_eq!(only(findings(2)).kind, Kind::SettingsDiffer);
 }

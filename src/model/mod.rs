@@ -4,6 +4,8 @@
 
 #[cfg(feature = "server")]
 pub mod collection;
+#[cfg(feature = "server")]
+pub mod finding_kind;
 pub mod hash;
 pub mod keyspace;
 pub mod limits;

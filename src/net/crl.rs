@@ -4,15 +4,18 @@
 //! issuer, the certificate counts as not revoked. A list stays in force after its `nextUpdate` time, so that an outage
 //! of the CA does not stop the cluster.
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::Path;
+use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
-use x509_parser::oid_registry::{OID_X509_EXT_DELTA_CRL_INDICATOR, OID_X509_EXT_ISSUER_DISTRIBUTION_POINT};
-use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
+use x509_parser::num_bigint::BigUint;
+use x509_parser::oid_registry::OID_X509_EXT_DELTA_CRL_INDICATOR;
+use x509_parser::prelude::{CertificateRevocationList, FromDer, ParsedExtension, X509Certificate};
 
 use crate::net::limits;
 use crate::net::pem::separate_blocks;
@@ -35,13 +38,26 @@ pub(crate) enum CrlError {
     Untrusted(String),
     #[error("the CRL of {0} is a delta CRL or an indirect CRL; only complete CRLs are supported")]
     Unsupported(String),
+    #[error("the CRL of {0} has the unknown critical extension {1}")]
+    UnknownExtension(String, String),
 }
 
 /// A CRL whose signature has been verified.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Crl {
+    #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the daemon uses this"))]
+    pub(crate) der: Arc<[u8]>,
     /// The issuer's distinguished name, in DER.
     issuer: Vec<u8>,
+    /// The issuer's name, for messages.
+    #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only nodes use this"))]
+    pub(crate) issuer_name: String,
+    /// The issuing distribution point, in DER. A CA may divide its certificates among several lists.
+    scope: Vec<u8>,
+    /// The list's sequence number, if it has one.
+    number: Option<BigUint>,
+    /// The time at which the list was issued, in seconds since the Unix epoch.
+    this_update_s: i64,
     /// The public key that signed the list.
     issuer_key: Vec<u8>,
     /// The serial numbers of the revoked certificates, in big-endian order and without leading zeros.
@@ -64,30 +80,45 @@ pub(crate) fn parse(
     authorities: &[&CertificateDer<'_>],
     provider: &CryptoProvider,
 ) -> Result<Vec<Crl>, CrlError> {
-    let malformed = |error: &dyn std::fmt::Display| CrlError::Malformed(error.to_string());
     let mut der = Vec::new();
     if bytes.first() == Some(&DER_SEQUENCE) {
         der.extend_from_slice(bytes);
     } else {
         let text = separate_blocks(&String::from_utf8_lossy(bytes));
         for block in CertificateRevocationListDer::pem_slice_iter(text.as_bytes()) {
-            der.extend_from_slice(&block.map_err(|error| malformed(&error))?);
+            der.extend_from_slice(&block.map_err(|error| CrlError::Malformed(error.to_string()))?);
         }
     }
 
+    if der.is_empty() { Err(CrlError::Empty) } else { parse_each(&der, authorities, provider).into_iter().collect() }
+}
+
+/// Parses and verifies consecutive CRLs in DER, up to the first malformed one.
+pub(crate) fn parse_each(
+    mut der: &[u8],
+    authorities: &[&CertificateDer<'_>],
+    provider: &CryptoProvider,
+) -> Vec<Result<Crl, CrlError>> {
     let mut lists = Vec::new();
-    let mut rest = der.as_slice();
-    while !rest.is_empty() {
-        let (after, list) = CertificateRevocationList::from_der(rest).map_err(|error| malformed(&error))?;
-        lists.push(Crl::verify(&list, authorities, provider)?);
-        rest = after;
+    while !der.is_empty() {
+        match CertificateRevocationList::from_der(der) {
+            Ok((rest, list)) => {
+                lists.push(Crl::verify(&list, &der[..der.len() - rest.len()], authorities, provider));
+                der = rest;
+            }
+            Err(error) => {
+                lists.push(Err(CrlError::Malformed(error.to_string())));
+                break;
+            }
+        }
     }
-    if lists.is_empty() { Err(CrlError::Empty) } else { Ok(lists) }
+    lists
 }
 
 impl Crl {
     fn verify(
         list: &CertificateRevocationList<'_>,
+        der: &[u8],
         authorities: &[&CertificateDer<'_>],
         provider: &CryptoProvider,
     ) -> Result<Self, CrlError> {
@@ -104,19 +135,33 @@ impl Crl {
         let issuer_key = authorities.iter().find_map(signer_key);
         let issuer_key = issuer_key.ok_or_else(|| CrlError::Untrusted(list.issuer().to_string()))?;
 
-        // The issuing distribution point extension only narrows which certificates a list covers, so it is safe to
-        // ignore. Every other critical extension changes the meaning of the entries.
-        let changes_meaning = list.extensions().iter().any(|extension| {
-            extension.oid == OID_X509_EXT_DELTA_CRL_INDICATOR
-                || (extension.critical && extension.oid != OID_X509_EXT_ISSUER_DISTRIBUTION_POINT)
-        });
-        let mut entry_extensions = list.iter_revoked_certificates().flat_map(|entry| entry.extensions());
-        if changes_meaning || entry_extensions.any(|extension| extension.critical) {
-            return Err(CrlError::Unsupported(list.issuer().to_string()));
+        // Apart from its indirect flag, the issuing distribution point only narrows which certificates a list covers, so
+        // it is safe to ignore. Every other critical extension changes the meaning of the entries.
+        let mut scope = Vec::new();
+        let entry_extensions = list.iter_revoked_certificates().flat_map(|entry| entry.extensions());
+        for extension in list.extensions().iter().chain(entry_extensions) {
+            let is_indirect = match extension.parsed_extension() {
+                ParsedExtension::IssuingDistributionPoint(point) => {
+                    scope = extension.value.to_vec();
+                    Some(point.indirect_crl)
+                }
+                _ => None,
+            };
+            if is_indirect == Some(true) || extension.oid == OID_X509_EXT_DELTA_CRL_INDICATOR {
+                return Err(CrlError::Unsupported(list.issuer().to_string()));
+            }
+            if extension.critical && is_indirect.is_none() {
+                return Err(CrlError::UnknownExtension(list.issuer().to_string(), extension.oid.to_string()));
+            }
         }
 
         Ok(Self {
+            der: der.into(),
             issuer: issuer.to_vec(),
+            issuer_name: list.issuer().to_string(),
+            scope,
+            number: list.crl_number().cloned(),
+            this_update_s: list.last_update().timestamp(),
             issuer_key,
             serials: list.iter_revoked_certificates().map(|entry| entry.serial().to_bytes_be()).collect(),
             next_update_s: list.next_update().map(|time| time.timestamp()),
@@ -127,6 +172,30 @@ impl Crl {
     #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only nodes use this"))]
     pub(crate) fn entries(&self) -> usize {
         self.serials.len()
+    }
+
+    /// Checks whether `other` is a later list of the same CA and scope.
+    #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the daemon uses this"))]
+    pub(crate) fn is_older_than(&self, other: &Self) -> bool {
+        let by_number = self.number.as_ref().zip(other.number.as_ref()).map(|(own, other)| own.cmp(other));
+        let order = by_number.unwrap_or(Ordering::Equal).then(self.this_update_s.cmp(&other.this_update_s));
+        self.has_issuer_of(other) && self.scope == other.scope && order.is_lt()
+    }
+
+    /// Checks whether this list is no longer needed beside `lists`. That is the case if they hold a version of it that is
+    /// at least as new. If they hold no version of it, they must revoke all of its certificates.
+    #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the daemon uses this"))]
+    pub(crate) fn is_replaced_by(&self, lists: &[Self]) -> bool {
+        let of_issuer = || lists.iter().filter(|list| list.has_issuer_of(self));
+        let mut versions = of_issuer().filter(|list| list.scope == self.scope).peekable();
+        match versions.peek() {
+            Some(_) => versions.any(|version| !version.is_older_than(self)),
+            None => self.serials.iter().all(|serial| of_issuer().any(|list| list.serials.contains(serial))),
+        }
+    }
+
+    fn has_issuer_of(&self, other: &Self) -> bool {
+        self.issuer == other.issuer && self.issuer_key == other.issuer_key
     }
 
     /// Checks whether this list revokes the certificate.

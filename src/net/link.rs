@@ -112,6 +112,8 @@ struct LinkCore {
     offer: Option<Arc<Offer>>,
     settings: LinkSettings,
     addresses: Mutex<Vec<String>>,
+    /// See [`Link::set_fallback_address`].
+    fallback_address: Mutex<Option<SocketAddr>>,
     phase: PhaseCell,
     retry: Notify,
     addresses_changed: Notify,
@@ -161,6 +163,7 @@ impl Link {
             offer,
             settings,
             addresses: Mutex::new(addresses),
+            fallback_address: Mutex::default(),
             phase: PhaseCell::default(),
             retry: Notify::new(),
             addresses_changed: Notify::new(),
@@ -355,6 +358,14 @@ impl Link {
 
         if is_new {
             self.0.core.addresses_changed.notify_one();
+            self.retry_now();
+        }
+    }
+
+    /// Sets an address that is tried if all others fail. An existing connection is kept.
+    #[cfg(feature = "server")]
+    pub(crate) fn set_fallback_address(&self, address: Option<SocketAddr>) {
+        if std::mem::replace(&mut *self.0.core.fallback_address.lock(), address) != address {
             self.retry_now();
         }
     }
@@ -650,6 +661,7 @@ impl LinkCore {
         let deadline = Instant::now() + self.settings.connect_timeout;
         let mut failure = NetError::not_sent(&self.label(), "no address is configured");
         let addresses = self.addresses();
+        let mut fallback = *self.fallback_address.lock();
 
         for (tried, address) in addresses.iter().take(limits::ADDRESSES_MAX).enumerate() {
             // Divide the remaining time evenly, so that an unresponsive address cannot use up the time of the later
@@ -672,12 +684,20 @@ impl LinkCore {
             let remaining = deadline.saturating_duration_since(Instant::now());
             let attempt_timeout = remaining / u32::try_from(resolved.len().max(1)).unwrap_or(u32::MAX);
             for address in resolved {
+                fallback = fallback.filter(|fallback| *fallback != address);
                 failure = match timeout(attempt_timeout, self.connect(address)).await {
                     Ok(Ok(connection)) => return Ok(connection),
                     Ok(Err(error)) => error,
                     Err(_) => NetError::not_sent(&self.label(), format!("no response from {address}")),
                 };
             }
+        }
+
+        // If the fallback fails too, the operator needs to know why the configured address fails.
+        if let Some(address) = fallback
+            && let Ok(Ok(connection)) = timeout(self.settings.connect_timeout, self.connect(address)).await
+        {
+            return Ok(connection);
         }
         Err(failure)
     }

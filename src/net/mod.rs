@@ -45,7 +45,7 @@ mod bulk;
 mod chain;
 mod compression;
 mod congestion;
-mod crl;
+pub(crate) mod crl;
 mod duplex;
 mod established;
 mod frame;

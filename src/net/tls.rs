@@ -119,6 +119,8 @@ pub struct TlsMaterial {
     /// The certificates of the roots.
     authorities: Arc<[CertificateDer<'static>]>,
     crls: Arc<[Crl]>,
+    /// The reason why `crls` are not the lists in the configured file.
+    crl_rejection: Option<Arc<str>>,
     certificate: Certificate,
     /// Validity periods of the chain up to the CA.
     chain_links: Arc<[ChainLink]>,
@@ -193,6 +195,7 @@ impl TlsMaterial {
             roots: Arc::new(store),
             authorities: authorities.into(),
             crls: Arc::default(),
+            crl_rejection: None,
             certificate,
             chain_links,
             record_seed,
@@ -206,11 +209,33 @@ impl TlsMaterial {
     /// or by an intermediate CA in this process's own chain.
     #[doc(hidden)]
     pub fn with_crl_file(self, path: &Path) -> Result<Self, TlsError> {
-        let authorities: Vec<_> = self.authorities.iter().chain(self.chain().iter().skip(1)).collect();
-        let crls = crl::read_file(path).and_then(|bytes| crl::parse(&bytes, &authorities, &ring_provider()));
+        let crls = crl::read_file(path).and_then(|bytes| crl::parse(&bytes, &self.crl_signers(), &ring_provider()));
         let crls =
             crls.map_err(|error| TlsError::File { file: path.display().to_string(), problem: error.to_string() })?;
-        Ok(Self { crls: crls.into(), ..self })
+        Ok(Self { crls: crls.into(), crl_rejection: None, ..self })
+    }
+
+    fn crl_signers(&self) -> Vec<&CertificateDer<'static>> {
+        self.authorities.iter().chain(self.chain().iter().skip(1)).collect()
+    }
+
+    /// Parses revocation lists in DER, and skips those whose CA is no longer trusted.
+    #[cfg(feature = "cli")]
+    pub(crate) fn trusted_crls(&self, der: &[u8]) -> Result<Vec<Crl>, crl::CrlError> {
+        let lists = crl::parse_each(der, &self.crl_signers(), &ring_provider());
+        lists.into_iter().filter(|list| !matches!(list, Err(crl::CrlError::Untrusted(_)))).collect()
+    }
+
+    /// Sets revocation lists that differ from the configured file for the given reason.
+    #[cfg(feature = "cli")]
+    pub(crate) fn with_kept_crls(self, crls: Vec<Crl>, reason: &str) -> Self {
+        Self { crls: crls.into(), crl_rejection: Some(reason.into()), ..self }
+    }
+
+    /// Returns the reason why the configured file of revocation lists is not in force.
+    #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only nodes use this"))]
+    pub(crate) fn crl_rejection(&self) -> Option<&str> {
+        self.crl_rejection.as_deref()
     }
 
     /// Returns the certificate revocation lists.

@@ -74,8 +74,7 @@ impl Action {
                                 | ExamineRequest::Tombstones
                                 | ExamineRequest::Load
                                 | ExamineRequest::RedisAddress
-                                | ExamineRequest::Jobs
-                                | ExamineRequest::RedisLimitations
+                                | ExamineRequest::Details
                         )
                     ) =>
             {

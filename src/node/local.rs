@@ -41,7 +41,8 @@ use crate::wire::consensus::Applied;
 use crate::wire::examine::{ExamineReply, ExamineRequest};
 use crate::wire::properties::PAGE_COST;
 use crate::wire::rpc::{
-    GetRequest, KeyRead, PutAck, PutRequest, Reply, Request, ScanReply, ScanRequest, ServeError, Traced, WriteMode,
+    GetRequest, KeyRead, PutAck, PutRequest, Reply, Request, ScanReply, ScanRequest, ServeError, Traced, Verb,
+    WriteMode,
 };
 use crate::wire::script::ScriptRequest;
 use crate::wire::status::ProcessUsage;
@@ -183,15 +184,15 @@ impl LocalClient {
         }
     }
 
-    /// Checks whether a write of a key cannot succeed, because too many of its owners are known to be down.
-    pub fn is_write_quorum_down(
+    /// Checks whether a read or a write of a key cannot succeed, because too many of its owners are known to be down.
+    pub fn is_quorum_down(
         &self,
         namespace: &Namespace,
         key: &[u8],
-        w: Option<Consistency>,
+        level: (Verb, Option<Consistency>),
         needs_consensus: bool,
     ) -> bool {
-        coordinate::is_write_quorum_down(self.core(), (namespace, key), w, needs_consensus)
+        coordinate::is_quorum_down(self.core(), (namespace, key), level, needs_consensus)
     }
 
     /// Registers the interpreter that evaluates read-modify-write commands, such as Redis's `INCR`. Only the first call

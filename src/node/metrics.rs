@@ -209,9 +209,9 @@ fn layout(core: &Core) -> Vec<Family> {
 fn site_lag(core: &Core) -> impl Iterator<Item = Family> {
     let mut writes =
         Family::new("dynamomini_site_lag_writes", "Writes that this node has not yet delivered to another site.");
-    let help = "Age of the oldest write that this node has not yet delivered to another site, or 0 if there is none.";
+    let help = "Age of the oldest write that another site may lack, or 0 if there is none.";
     let mut seconds = Family::new("dynamomini_site_lag_seconds", help);
-    for lag in core.coordinator.site_lag() {
+    for lag in status::site_lag(core) {
         let labels = [("site", lag.site.as_str())];
         writes = writes.with(labels, Value::Gauge(lag.writes as f64));
         seconds = seconds.with(labels, Value::Gauge(lag.oldest_ms as f64 / 1e3));

@@ -361,6 +361,11 @@ impl Node {
         Ok(())
     }
 
+    /// Returns the certificates, CAs and CRLs in use.
+    pub fn tls_material(&self) -> Arc<TlsMaterial> {
+        self.endpoint.trust().material()
+    }
+
     /// Switches to new certificates, CAs and CRLs. Peers that are no longer trusted are disconnected, and no other
     /// request is interrupted.
     ///

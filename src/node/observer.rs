@@ -60,6 +60,11 @@ impl Observer {
         readiness::not_ready_reasons(&self.0)
     }
 
+    /// Returns the reasons why the node cannot serve all requests of a namespace, or `None` if the namespace does not exist.
+    pub fn namespace_not_ready_reasons(&self, namespace: &Namespace) -> Option<Vec<String>> {
+        readiness::namespace_not_ready_reasons(&self.0, namespace)
+    }
+
     pub async fn status(&self) -> NodeStatus {
         status::status(&self.0).await
     }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::doctor::Kind;
 use crate::wire::examine::DiskSpace;
 use crate::wire::status::ProcessUsage;
 
@@ -53,18 +54,20 @@ impl Host for NoHost {
     }
 }
 
-/// The enclosing process and its logging preferences.
+/// The enclosing process and its reporting preferences.
 #[derive(Clone)]
 pub struct ProcessHost {
     /// The services that the process provides.
     pub host: Arc<dyn Host>,
     /// The threshold above which a request is logged as slow. `None` disables the slow log.
     pub slow: Option<Duration>,
+    /// The warnings of `doctor` that the operator has accepted as known risks.
+    pub accepted_findings: Vec<Kind>,
 }
 
 impl Default for ProcessHost {
     fn default() -> Self {
-        Self { host: Arc::new(NoHost), slow: None }
+        Self { host: Arc::new(NoHost), slow: None, accepted_findings: Vec::new() }
     }
 }
 

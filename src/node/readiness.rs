@@ -1,10 +1,12 @@
 //! Determines whether this node is ready, and if not, why.
+//!
+//! A node is ready if it is a useful place to send requests. A load balancer drops the nodes that are not, so a problem
+//! counts only if other nodes are likely to be better off.
 
-use crate::model::types::NodeId;
+use crate::doctor::Levels;
+use crate::model::types::{Namespace, NodeId};
 use crate::net::ChainLink;
 use crate::node::core::Core;
-use crate::placement::quorum::Quorum;
-use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::replication::repair::recovery;
@@ -15,6 +17,20 @@ const REASONS_MAX: usize = 8;
 
 /// Returns the reasons why this node is not ready, or nothing if it is ready.
 pub(crate) fn not_ready_reasons(core: &Core) -> Vec<String> {
+    let view = core.view();
+    // A node with a full disk still serves reads and deletes, and forwards other writes.
+    let writable = || view.others().filter(|node| core.peer(*node).accepts_writes()).count();
+    reasons(core, || 2 * writable() > view.members().len(), isolation(core, &view))
+}
+
+/// Returns the reasons why this node cannot serve all requests of a namespace, or `None` if the namespace does not exist.
+pub(crate) fn namespace_not_ready_reasons(core: &Core, namespace: &Namespace) -> Option<Vec<String>> {
+    let view = core.view();
+    view.policy(namespace)?;
+    Some(reasons(core, || true, Vec::from_iter(quorum_problem(core, &view, namespace))))
+}
+
+fn reasons(core: &Core, needs_space: impl Fn() -> bool, quorum_problems: Vec<String>) -> Vec<String> {
     let base = &core.base;
     let mut reasons = Vec::from_iter(core.exclusion.get().map(|exclusion| exclusion.to_string()));
     if base.env.is_stopping() {
@@ -23,8 +39,8 @@ pub(crate) fn not_ready_reasons(core: &Core) -> Vec<String> {
 
     match base.replica.health() {
         Health::Down { reason } => reasons.push(format!("storage is down: {reason}")),
-        Health::ReadOnly { reason } => reasons.push(format!("storage is read-only: {reason}")),
-        Health::Ok | Health::Slow { .. } | Health::LosingData { .. } => {}
+        Health::ReadOnly { reason } if needs_space() => reasons.push(format!("storage is read-only: {reason}")),
+        Health::ReadOnly { .. } | Health::Ok | Health::Slow { .. } | Health::LosingData { .. } => {}
     }
 
     if !base.gossip.running.is_cancelled() {
@@ -32,7 +48,7 @@ pub(crate) fn not_ready_reasons(core: &Core) -> Vec<String> {
     }
 
     reasons.extend(base.peers.endpoint().chain().iter().find_map(|link| certificate_problem(link, base.env.wall_ms())));
-    reasons.extend(quorum_problems(base));
+    reasons.extend(quorum_problems);
     // A quorum problem comes first because it names the connection error, but it must not crowd out the last reason.
     reasons.truncate(REASONS_MAX - 1);
     reasons.extend(recovery::not_ready_reason(&core.repairer));
@@ -58,59 +74,46 @@ fn certificate_problem(link: &ChainLink, wall_ms: u64) -> Option<String> {
     })
 }
 
-/// Describes the namespaces in which some of this node's partitions cannot reach a quorum.
-fn quorum_problems(base: &NodeHandles) -> Vec<String> {
-    let view = base.view();
-    let disconnected: Vec<NodeId> = view.others().filter(|id| !base.peer(*id).is_connected()).collect();
-    if disconnected.is_empty() {
+/// Returns the quorum problems of a node that is alone or reaches less than half of the members, unless its own site
+/// still serves some namespace.
+fn isolation(base: &NodeHandles, view: &ClusterView) -> Vec<String> {
+    let count = |counts: &dyn Fn(NodeId) -> bool| view.members().keys().filter(|node| counts(**node)).count();
+    let is_connected = |node| base.peer(node).is_connected();
+    let is_alone = !view.others().any(is_connected);
+    if !is_alone && 2 * count(&is_connected) >= view.members().len() {
         return Vec::new();
     }
 
-    // Report only the first error. The same cause, such as a different CA, usually applies to all disconnected peers.
-    let cause = disconnected
-        .iter()
-        .find_map(|id| Some(format!(" ({}: {})", view.name_of(*id), base.peers.disconnection(*id)?.error)));
-    let names: Vec<String> = disconnected.iter().map(|id| view.name_of(*id).to_string()).collect();
-    let disconnected = names.join(", ") + &cause.unwrap_or_default();
-
-    let problems = view.namespaces().filter_map(|(name, policy)| {
-        let ring = view.ring_of(name)?;
-        // A quorum above N was already rejected when the view was built.
-        let quorum = |level| Quorum::of_level(ring, level, view.local_site()).ok();
-        let quorum = quorum(policy.r)?.and(quorum(policy.w)?);
-        let (owned, without_quorum) = count_partitions(base, &view, ring, policy.sloppy, quorum);
-        let needed = quorum.size();
-        (without_quorum > 0).then(|| {
-            format!("namespace {name}: {without_quorum} of this node's {owned} partitions lack a quorum of {needed}: not connected to {disconnected}")
-        })
-    });
-    problems.collect()
+    let problems: Vec<String> = view.namespaces().filter_map(|(name, _)| quorum_problem(base, view, name)).collect();
+    let is_local = |node| !view.is_remote(node);
+    let has_site = 2 * count(&|node| is_local(node) && is_connected(node)) > count(&is_local);
+    if has_site && problems.len() < view.namespaces().count() { Vec::new() } else { problems }
 }
 
-/// Returns the number of partitions that this node owns, and how many of them cannot reach a quorum.
-fn count_partitions(
-    base: &NodeHandles,
-    view: &ClusterView,
-    ring: &Ring,
-    sloppy: bool,
-    quorum: Quorum,
-) -> (usize, usize) {
-    let is_connected = |node: &NodeId| base.peer(*node).is_connected();
-    let (mut owned, mut without_quorum) = (0, 0);
-    for partition in ring.owned(base.id) {
+/// Describes the problem if some of this node's partitions cannot reach the quorums of a namespace.
+fn quorum_problem(base: &NodeHandles, view: &ClusterView, namespace: &Namespace) -> Option<String> {
+    let disconnected: Vec<NodeId> = view.others().filter(|id| !base.peer(*id).is_connected()).collect();
+    disconnected.first()?;
+    let levels = Levels::of(view, namespace, view.local_site())?;
+    let (mut owned, mut unmet) = (0, 0);
+    for partition in levels.ring.owned(base.id) {
         owned += 1;
-        let owners = ring.preference_list(partition);
-        let mut has_quorum = quorum.is_met(owners, is_connected);
-        if !has_quorum && sloppy {
-            let fallbacks = ring.fallback_nodes(partition).into_iter();
-            let fallbacks = fallbacks.filter(|node| is_connected(node) && !view.is_remote(*node)).count();
-            let coverable = owners.iter().filter(|owner| !is_connected(owner) && !view.is_remote(**owner));
-            let covered: Vec<&NodeId> = coverable.take(fallbacks).collect();
-            has_quorum = quorum.is_met(owners, |owner| is_connected(owner) || covered.contains(&owner));
-        }
-        without_quorum += usize::from(!has_quorum || owners.len() < usize::from(quorum.size()));
+        unmet += usize::from(!levels.are_met(partition, |node| !disconnected.contains(node)));
     }
-    (owned, without_quorum)
+
+    (unmet > 0).then(|| {
+        // Report only the first error. The same cause, such as a different CA, usually applies to all disconnected peers.
+        let cause = disconnected
+            .iter()
+            .find_map(|id| Some(format!(" ({}: {})", view.name_of(*id), base.peers.disconnection(*id)?.error)));
+        let names: Vec<String> = disconnected.iter().map(|id| view.name_of(*id).to_string()).collect();
+        format!(
+            "namespace {namespace}: {unmet} of this node's {owned} partitions lack a quorum of {}: not connected to {}{}",
+            levels.quorum.size(),
+            names.join(", "),
+            cause.unwrap_or_default(),
+        )
+    })
 }
 
 #[cfg(test)]

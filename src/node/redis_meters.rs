@@ -33,6 +33,10 @@ pub struct RedisMeters {
     pub messages_published: Counter,
     /// Messages queued for this node's subscribers, once for each subscription.
     pub messages_delivered: Counter,
+    /// Failures of other nodes after which this node's subscribers may have missed messages.
+    pub message_gaps: Counter,
+    /// Messages that are known to be missing in those gaps.
+    pub messages_missed: Counter,
     /// Scripts that clients have sent to this node.
     pub scripts: Counter,
     /// `EVALSHA` commands whose script was not in this node's cache.
@@ -83,6 +87,16 @@ impl RedisMeters {
                 "dynamomini_pubsub_delivered_total",
                 "Messages queued for this node's subscribers, once for each subscription.",
                 &self.messages_delivered,
+            ),
+            (
+                "dynamomini_pubsub_gaps_total",
+                "Times that this node's subscribers may have missed messages from another node.",
+                &self.message_gaps,
+            ),
+            (
+                "dynamomini_pubsub_missed_total",
+                "Messages that are known to be missing in those gaps. The last messages of a crashed node cannot be counted.",
+                &self.messages_missed,
             ),
         ];
         let counters = counters.map(|(name, help, counter)| Family::counter(name, help, counter.get()));

@@ -1,8 +1,13 @@
 //! A node's status report and its view of the members.
 
+use tokio::time::Instant;
+
+use crate::common::env::millis;
 use crate::common::meter::Distribution;
 use crate::membership::members::views::override_warnings;
 use crate::membership::swim::StorageHealth;
+use crate::model::hash::ClusterHash;
+use crate::model::types::NodeId;
 use crate::node::core::Core;
 use crate::node::readiness;
 use crate::placement::layout::Change;
@@ -14,6 +19,7 @@ use crate::replication::transfer::tasks;
 use crate::storage::Health;
 use crate::wire::gossip::MembersReport;
 use crate::wire::properties::RequestKind;
+use crate::wire::relay::SiteLag;
 use crate::wire::rpc::ServeError;
 use crate::wire::status::{ChangeStatus, LayoutStatus, NodeStatus};
 
@@ -64,6 +70,31 @@ pub(crate) fn layout(core: &Core) -> LayoutStatus {
         copies_left: tasks::copies_left(&core.rebalancer),
     });
     LayoutStatus { version: view.version(), change, overruled: override_warnings(&view) }
+}
+
+/// Returns how far each other site is behind this node's site, as far as this node knows.
+///
+/// A member that has failed may hold writes that it has not delivered. Their number is unknown, but a site counts as
+/// behind from that failure until anti-entropy has compared this node's partitions with that site.
+pub(crate) fn site_lag(core: &Core) -> Vec<SiteLag> {
+    let view = core.view();
+    let local = view.others().filter(|node| !view.is_remote(*node));
+    let failures: Vec<Instant> = local.filter_map(|node| core.peers.latest_failure(node)).collect();
+
+    let mut lags = core.coordinator.site_lag();
+    for lag in lags.iter_mut().filter(|_| !failures.is_empty()) {
+        let peers = sync::status(&core.repairer).peers.into_iter().map(|peer| ClusterHash::node_id(&peer.name));
+        let mut peers: Vec<NodeId> = peers.filter(|peer| view.remote_site(*peer) == Some(&lag.site)).collect();
+        // A node of that site that is down does not make the site lag, as long as others can be compared.
+        let is_connected = |peer: &NodeId| core.peer(*peer).is_connected();
+        if peers.iter().any(is_connected) {
+            peers.retain(is_connected);
+        }
+        let compared = peers.iter().filter_map(|peer| sync::oldest_comparison(&core.repairer, *peer)).min();
+        let unverified = failures.iter().filter(|failure| !peers.is_empty() && compared < Some(**failure));
+        lag.oldest_ms = unverified.map(|failure| millis(failure.elapsed())).fold(lag.oldest_ms, u64::max);
+    }
+    lags
 }
 
 /// Returns the request kind whose latencies are reported under the label of `kind`. In earlier releases, the label

@@ -54,7 +54,7 @@ pub(super) async fn cluster(scope: CommandScope, args: Args) -> CommandResult {
 }
 
 /// Returns a stable node ID in Redis's format of 40 hexadecimal digits.
-fn node_id(name: &NodeName) -> String {
+pub(super) fn node_id(name: &NodeName) -> String {
     let hash = digest::digest(&digest::SHA256, name.as_str().as_bytes());
     hash.as_ref().iter().take(20).map(|byte| format!("{byte:02x}")).collect()
 }

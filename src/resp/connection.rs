@@ -409,7 +409,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Reports a command to the operator if it is not implemented. Only authenticated clients can cause a report.
     fn report_if_unknown(&self, name: &[u8]) {
-        if self.is_authenticated() && table::find(name).is_none() && !limitation::is_probe(&self.session.state, name) {
+        if self.is_authenticated() && table::find(name).is_none() {
             let remedy = unsupported::reason_for(name).unwrap_or(limitation::UNKNOWN_COMMAND);
             self.session.report_limitation(&limitation::command_name(name), remedy);
         }

@@ -14,6 +14,7 @@ pub(super) const KEYSPACE_EVENTS: &str = "no keyspace notification is ever sent;
 pub(super) const CLUSTER_DETECTED: &str = "set redis.mode = \"standalone\", because this library otherwise rejects \
      commands on several keys and other databases; if the application is written for Redis Cluster, set redis.mode = \
      \"cluster\" instead, in which SCAN and KEYS cover only one node's share of the keys, for every client";
+pub(super) const SENTINEL_DISABLED: &str = "set redis.sentinel_name to the master name that the application uses";
 pub(super) const TRANSACTION_KEYS: &str = "set redis.transactions = \"per-key\" to run the commands of each key as a \
      separate transaction, or use a pipeline without MULTI";
 pub(super) const TRANSACTION_COMMAND: &str = "send the command outside MULTI";
@@ -50,9 +51,9 @@ pub(super) fn describe_client(client: &ConnectionState) -> String {
     format!("{name}{} (user {}{library})", client.address.ip(), printable(client.user().as_bytes()))
 }
 
-/// Checks whether a client's library sends a command on every connection only to find out what kind of server this is.
-pub(super) fn is_probe(client: &ConnectionState, command: &[u8]) -> bool {
-    command.eq_ignore_ascii_case(b"sentinel") && client.library[0].starts_with(STACK_EXCHANGE)
+/// Checks whether a client's library sends `SENTINEL` on every connection, and sends no data commands if that succeeds.
+pub(super) fn probes_sentinel(client: &ConnectionState) -> bool {
+    client.library[0].starts_with(STACK_EXCHANGE)
 }
 
 /// Returns the name of a client's library if it switches to Redis Cluster's rules whenever `CLUSTER` commands work.

@@ -31,7 +31,7 @@ use crate::wire::blob;
 use crate::wire::blob::Blob;
 use crate::wire::command::{CommandRequest, Expiry, LiveValue, Watch};
 use crate::wire::rpc::{
-    GetRequest, KeyContext, KeyRead, PutItem, PutRequest, ServeError, WriteMode, check_key, check_value,
+    GetRequest, KeyContext, KeyRead, PutItem, PutRequest, ServeError, Verb, WriteMode, check_key, check_value,
 };
 
 /// Upper bound of the delay before the first retry. It doubles with each further retry.
@@ -245,7 +245,7 @@ impl CommandScope {
             // While the owners change, they reject a read that was started under an earlier layout.
             let may_be_outdated = || {
                 let view = local.view();
-                let is_down = |key: &Blob| local.is_write_quorum_down(namespace, &key.0, r, true);
+                let is_down = |key: &Blob| local.is_quorum_down(namespace, &key.0, (Verb::Read, r), strict);
                 (view.version() != version || view.layout().next.is_some()) && !keys.iter().any(is_down)
             };
             match error {
@@ -346,7 +346,7 @@ impl CommandScope {
             // A retry would run as a new command and not be deduplicated, so retry only if the failed attempt was
             // certainly not applied.
             if error.may_have_applied()
-                || self.server.local.is_write_quorum_down(namespace, key, self.state.w, true)
+                || self.server.local.is_quorum_down(namespace, key, (Verb::Write, self.state.w), true)
                 || !self.wait_to_retry(&error, &mut backoff, self.deadline).await
             {
                 return Err(CommandError::from_write(&error));
@@ -466,7 +466,12 @@ impl CommandScope {
             // A permanent error takes precedence, because it makes further attempts pointless.
             let Some(error) = errors.into_iter().min_by_key(ServeError::is_retryable) else { return Ok(()) };
             let is_down = |item: &PutItem| {
-                self.server.local.is_write_quorum_down(namespace, &item.key.0, self.state.w, item.condition.is_some())
+                self.server.local.is_quorum_down(
+                    namespace,
+                    &item.key.0,
+                    (Verb::Write, self.state.w),
+                    item.condition.is_some(),
+                )
             };
             if pending.iter().any(is_down) || !self.wait_to_retry(&error, &mut backoff, deadline).await {
                 // Report an uncertain outcome if an earlier attempt may have written something. This also applies to a

@@ -24,7 +24,7 @@ use crate::resp::stats::Stats;
 use crate::resp::subscriptions::Registry;
 use crate::resp::topology::{Mode, Topology};
 use crate::resp::users::Users;
-use crate::resp::{databases, limitation};
+use crate::resp::{databases, failover, limitation};
 use crate::wire::rpc::ServeError;
 
 /// Minimum interval between two warnings about HTTP requests.
@@ -65,6 +65,10 @@ pub struct Settings {
     pub scripts: ScriptLimits,
     /// Whether the commands of a connection run one at a time, even if they use different keys.
     pub ordered_pipelines: bool,
+    /// Whether subscribers are disconnected when they may have missed a message.
+    pub disconnects_at_gap: bool,
+    /// The master name for Sentinel clients. `None` disables the `SENTINEL` command.
+    pub sentinel_name: Option<String>,
 }
 
 impl Default for Settings {
@@ -80,6 +84,8 @@ impl Default for Settings {
             timeout: Duration::from_secs(5),
             scripts: ScriptLimits::default(),
             ordered_pipelines: false,
+            disconnects_at_gap: false,
+            sentinel_name: None,
         }
     }
 }
@@ -126,7 +132,7 @@ impl Server {
         port: u16,
         env: &Env,
     ) -> Arc<Self> {
-        let subscriptions = Registry::new(local.redis_meters().clone());
+        let subscriptions = Registry::new(local.redis_meters().clone(), settings.disconnects_at_gap);
         local.pubsub().set_subscribers(subscriptions.clone());
         let access = AccessControl::new(local.clone(), settings.users.clone());
         env.job("redis_access", access.clone().run());
@@ -158,6 +164,12 @@ impl Server {
         if server.settings.mode == Mode::Cluster {
             let server = server.clone();
             env.job("redis_slots", async move { server.topology.track_changes(&server.local).await });
+        }
+        if let Some(name) = server.settings.sentinel_name.clone() {
+            let server = server.clone();
+            env.job("redis_sentinel", async move {
+                failover::announce_changes(&name, &server.topology, &server.local, &server.subscriptions).await
+            });
         }
         server
     }

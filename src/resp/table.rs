@@ -14,7 +14,7 @@ use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
 use crate::resp::update::{ParsePut, ParseUpdate, Read, ReadAll, Store};
-use crate::resp::{cluster, config, eval, info, pubsub, session};
+use crate::resp::{cluster, config, eval, info, pubsub, sentinel, session};
 
 /// The maximum length of a command name.
 const NAME_MAX: usize = 24;
@@ -412,6 +412,7 @@ static COMMANDS: &[Command] = &[
     read_all("sdiff", -2, (1, -1, 1), sets::sdiff),
     store("sdiffstore", -3, (1, -1, 1), sets::sdiffstore),
     immediate("select", 2, session::select),
+    row!("sentinel", -2, Nothing, (0, 0, 0), sentinel::sentinel),
     row!("set", -3, Write, (1, 1, 1), strings::set, strings::set_update),
     update("setbit", 4, bits::setbit),
     put("setex", 4, strings::setex),

@@ -123,6 +123,11 @@ impl Topology {
         self.compute_shards(local, ADDRESS_TTL).await
     }
 
+    /// Like [`Self::shards`], but requests only the addresses of the listeners that have just come up.
+    pub(super) async fn known_shards(&self, local: &LocalClient) -> Vec<Shard> {
+        self.compute_shards(local, Duration::MAX).await
+    }
+
     /// Computes the slot map. A listener's address is requested again if it is older than `max_age`.
     async fn compute_shards(&self, local: &LocalClient, max_age: Duration) -> Vec<Shard> {
         let view = local.view();
@@ -175,7 +180,7 @@ impl Topology {
     /// Keeps track of the slot map for [`Topology::redirection`]. It never returns.
     pub(super) async fn track_changes(&self, local: &LocalClient) {
         loop {
-            let shards = self.compute_shards(local, Duration::MAX).await;
+            let shards = self.known_shards(local).await;
             if self.latest.read().0 != shards {
                 let mut latest = self.latest.write();
                 let changed_at = (!latest.0.is_empty()).then(Instant::now);

@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::common::meter::Distribution;
-use crate::model::types::{Namespace, NodeName};
+use crate::model::types::{Namespace, NodeName, Site};
 use crate::model::version::{Dot, Stamp};
 use crate::wire::blob::Blob;
 use crate::wire::data::{GetRequest, KeyRead, PutAck, PutRequest};
@@ -38,10 +38,8 @@ pub enum ExamineRequest {
     Load,
     /// Protocol 3: report the address of the node's Redis listener.
     RedisAddress,
-    /// Report the background jobs that keep failing. See [`NodeReport::supplements`].
-    Jobs,
-    /// Report the limitations that Redis clients have recently hit. See [`NodeReport::supplements`].
-    RedisLimitations,
+    /// Report the node's [`NodeDetails`]. See [`NodeReport::supplements`].
+    Details,
 }
 
 /// The requests that can be explained. This is a separate type so that requests cannot be nested recursively.
@@ -73,8 +71,24 @@ pub enum ExamineReply {
     Load(NodeLoad),
     /// The `host:port` that Redis clients connect to, or `None` if the node does not serve them.
     RedisAddress(Option<String>),
-    Jobs(Vec<FailingJob>),
-    RedisLimitations(Vec<RedisLimitation>),
+    Details(NodeDetails),
+}
+
+/// The part of a node's report that release 0.3.0 has added.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeDetails {
+    /// The background jobs that keep failing.
+    pub failing_jobs: Vec<FailingJob>,
+    /// The limitations that Redis clients have recently hit.
+    pub redis_limitations: Vec<RedisLimitation>,
+    /// The version of the node's catalog, or `None` if the node has not reported it.
+    pub catalog_version: Option<u64>,
+    /// The reasons why the node's certificate revocation lists may be out of date.
+    pub crl_problems: Vec<String>,
+    /// The names of the findings that the node's configuration accepts as known risks.
+    pub accepted_findings: Vec<String>,
+    /// The shortest round-trip time to each other site that the node is connected to, in microseconds.
+    pub site_rtts_us: Vec<(Site, u64)>,
 }
 
 /// Something that Redis clients have tried and that this server does not support.
@@ -163,31 +177,27 @@ pub struct NodeReport {
     /// release.
     #[serde(skip)]
     pub gc: GcReport,
-    /// The jobs that keep failing. Like `gc`, the caller fills this field in, from [`ExamineRequest::Jobs`].
+    /// Like `gc`, the caller fills this field in, from [`ExamineRequest::Details`].
     #[serde(skip)]
-    pub failing_jobs: Vec<FailingJob>,
-    /// The limitations that Redis clients have hit, from [`ExamineRequest::RedisLimitations`].
-    #[serde(skip)]
-    pub redis_limitations: Vec<RedisLimitation>,
+    pub details: NodeDetails,
 }
 
 impl NodeReport {
     /// Returns the requests for the fields that are not sent with the report.
     pub fn supplements(&self) -> Vec<ExamineRequest> {
-        // Release 0.2.0 cannot decode the later requests. The protocol number does not show this, because that release
+        // Release 0.2.0 cannot decode the later request. The protocol number does not show this, because that release
         // also speaks protocol 3.
         if self.version.starts_with("0.1.") || self.version.starts_with("0.2.") {
             return vec![ExamineRequest::Tombstones];
         }
-        vec![ExamineRequest::Tombstones, ExamineRequest::Jobs, ExamineRequest::RedisLimitations]
+        vec![ExamineRequest::Tombstones, ExamineRequest::Details]
     }
 
     /// Fills in a field from the reply to one of the [`Self::supplements`].
     pub fn supplement(&mut self, reply: ExamineReply) {
         match reply {
             ExamineReply::Tombstones(gc) => self.gc = gc,
-            ExamineReply::Jobs(jobs) => self.failing_jobs = jobs,
-            ExamineReply::RedisLimitations(limitations) => self.redis_limitations = limitations,
+            ExamineReply::Details(details) => self.details = details,
             _ => {}
         }
     }
@@ -467,8 +477,7 @@ mod tests {
     fn node_report_encoding_is_stable() {
         let report = NodeReport {
             gc: GcReport::default(),
-            failing_jobs: Vec::new(),
-            redis_limitations: Vec::new(),
+            details: NodeDetails::default(),
             node: name("n"),
             version: "v".to_owned(),
             quic: "q".to_owned(),

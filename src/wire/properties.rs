@@ -116,8 +116,7 @@ impl Request {
                 ExamineRequest::Tombstones
                 | ExamineRequest::Load
                 | ExamineRequest::RedisAddress
-                | ExamineRequest::Jobs
-                | ExamineRequest::RedisLimitations,
+                | ExamineRequest::Details,
             ) => (3, RequestKind::Status, GarbageCollection, Admins, 0),
             Self::Examine(_) => (2, RequestKind::Status, GarbageCollection, Admins, 0),
             Self::Log(_) => (1, RequestKind::Log, GarbageCollection, Admins, 0),

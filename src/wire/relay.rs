@@ -86,6 +86,7 @@ pub struct SiteLag {
     pub site: Site,
     /// The number of writes in transit or stored as hints. A bucket hint counts as one write.
     pub writes: u64,
-    /// The age of the oldest of those writes in milliseconds, or 0 if there is none.
+    /// The age of the oldest write that the site may lack, in milliseconds, or 0 if there is none. This includes the
+    /// writes of a failed node, which `writes` cannot count.
     pub oldest_ms: u64,
 }

@@ -39,7 +39,7 @@ async fn subscribe(cluster: &Cluster, node: usize, publisher: &mut Connection) -
 
 #[tokio::test]
 async fn subscribers_are_served_or_disconnected() {
-    let cluster = Cluster::start(&["--storage", "memory"]).await;
+    let cluster = Cluster::start(&["--storage", "memory", "--", "--set", "redis.missed_messages=disconnect"]).await;
     let mut publisher = connect(&cluster, 1).await;
     let mut subscriber = subscribe(&cluster, 0, &mut publisher).await;
 

@@ -129,6 +129,38 @@ async fn client_gets_no_wrong_reply_when_node_is_killed() {
     check_script(SCRIPT, &result.unwrap());
 }
 
+/// Kills the master of a Sentinel client, and then the next master. The script runs one burst of commands for each line
+/// of input.
+#[tokio::test]
+async fn sentinel_clients_fail_over() {
+    for (interpreter, script) in [("python3", "sentinel.py"), ("node", "sentinel.js")] {
+        let settings = ["--set", "redis.sentinel_name=mymaster", "--cluster-partitions", "16"];
+        let mut cluster =
+            Cluster::start(&[&["--nodes", "5", "--"][..], &settings, &["--set", "namespaces.default.n=5"]].concat())
+                .await;
+        cluster.wait_until_connected().await;
+        let mut command = tokio::process::Command::from(script_command(&cluster, interpreter, script));
+        command.args((1..5).map(|node| redis_port(&cluster, node)));
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        let mut client = command.spawn().unwrap();
+        let (mut input, mut lines) =
+            (client.stdin.take().unwrap(), BufReader::new(client.stdout.take().unwrap()).lines());
+
+        let mut bursts = 0;
+        while timeout(TIMEOUT, lines.next_line()).await.expect("the client makes progress").unwrap().is_some() {
+            bursts += 1;
+            if bursts == 3 {
+                break;
+            }
+            cluster.kill(bursts - 1).await;
+            input.write_all(b"\n").await.unwrap();
+        }
+        drop(input);
+        let result = timeout(TIMEOUT, client.wait_with_output()).await.expect("the client exits");
+        assert!(!check_script(script, &result.unwrap()) || bursts == 3);
+    }
+}
+
 #[tokio::test]
 async fn redis_cli_command_printed_by_dev_works() {
     if !has_redis() {

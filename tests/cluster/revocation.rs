@@ -90,14 +90,14 @@ async fn assert_closed(connection: &mut Connection, error: &str) {
 }
 
 /// Returns a CRL of the cluster's CA that lists the given certificates.
-fn crl(fixture: &Fixture, certificates: &[&PathBuf]) -> rcgen::CertificateRevocationList {
+fn crl(fixture: &Fixture, number: u64, certificates: &[&PathBuf]) -> rcgen::CertificateRevocationList {
     let read = |name| std::fs::read_to_string(fixture.file(name)).unwrap();
     let issuer = rcgen::Issuer::from_ca_cert_pem(&read("ca.crt"), rcgen::KeyPair::from_pem(&read("ca.key")).unwrap());
     let serial = |path: &&PathBuf| {
         let der = CertificateDer::from_pem_file(path).unwrap();
         rcgen::SerialNumber::from_slice(X509Certificate::from_der(&der).unwrap().1.raw_serial())
     };
-    crate::certs::revocation_list(&issuer.unwrap(), certificates.iter().map(serial))
+    crate::certs::revocation_list(&issuer.unwrap(), number, certificates.iter().map(serial))
 }
 
 async fn mistakes_are_rejected(fixture: &Fixture, web: &TlsFiles) {
@@ -156,7 +156,7 @@ async fn client_is_revoked(fixture: &Fixture, web: &TlsFiles) {
 async fn files_are_reloaded(fixture: &mut Fixture, web: &TlsFiles) {
     let (listed, user) = (fixture.issue("listed").await, fixture.issue("user").await);
     let (crl_path, users_path) = (fixture.file("ca.crl"), fixture.file("redis.users"));
-    std::fs::write(&crl_path, crl(fixture, &[]).pem().unwrap()).unwrap();
+    std::fs::write(&crl_path, crl(fixture, 1, &[]).pem().unwrap()).unwrap();
     std::fs::write(&users_path, "app nopass *:*").unwrap();
     fixture.0.launch_wrapped(
         2,
@@ -177,11 +177,28 @@ async fn files_are_reloaded(fixture: &mut Fixture, web: &TlsFiles) {
         send_signal(fixture.0.launched_pid(2), Signal::HUP);
         eventually(logged, async || fixture.log(2).contains(logged)).await;
     };
-    reload(b"junk", "app", "failed to reload certificates").await;
+    // A rejected CRL file does not keep the node from reloading its certificates.
+    reload(b"junk", "app", "reloaded certificates").await;
     assert!(fixture.log(2).contains("failed to reload Redis users") && !app.call("GET k").await.is_error());
-    reload(crl(fixture, &[&listed.cert]).der(), "other nopass *:*", "reloaded certificates").await;
+    wait_for_crl_finding(fixture, "no CRL found").await;
+    reload(crl(fixture, 2, &[&listed.cert]).der(), "other nopass *:*", "reloaded Redis users").await;
     assert_closed(&mut listed_client, "the certificate of client listed has been revoked").await;
     assert_closed(&mut app, "user app was removed").await;
+    wait_for_crl_finding(fixture, "should have been replaced").await;
+
+    // An older list readmits nobody, not even after a restart.
+    reload(crl(fixture, 1, &[]).der(), "other nopass *:*", "is older than the one in force").await;
+    assert_closed(&mut fixture.redis(2, &redis_config(&listed)).await.0, "has been revoked").await;
+    fixture.0.kill(2).await;
+    fixture.0.launch_wrapped(2, &["env", &format!("DYNAMOMINI_TLS_CRL={crl_path}")]);
+    wait_for_crl_finding(fixture, "is older than the one in force").await;
+    assert_closed(&mut fixture.redis(2, &redis_config(&listed)).await.0, "has been revoked").await;
+}
+
+async fn wait_for_crl_finding(fixture: &Fixture, evidence: &str) {
+    let matches =
+        |found: &Value| found["finding"] == "revocation_list" && found["evidence"].to_string().contains(evidence);
+    eventually(evidence, async || crate::doctor::doctor(&fixture.0).await.iter().any(matches)).await;
 }
 
 async fn node_is_revoked(fixture: &Fixture) {

@@ -98,13 +98,22 @@ pub(crate) struct Setup {
     pub(crate) waits_for_unreadable_disk: bool,
     /// Makes the nodes delay writes to form larger batches.
     pub(crate) is_cpu_bound: bool,
+    /// Makes the Redis listeners disconnect subscribers that may have missed a message.
+    pub(crate) disconnects_at_gap: bool,
+    /// The master name under which the Redis listeners answer Sentinel clients.
+    pub(crate) sentinel_name: Option<&'static str>,
+    /// Makes joining nodes name no site.
+    pub(crate) joins_without_site: bool,
+    /// Gives the first site a name other than `default`.
+    pub(crate) names_first_site: bool,
 }
 
 impl Setup {
     /// Returns the zone of a node, which includes its site.
     pub(crate) fn zone(&self, number: usize) -> Zone {
-        let index = self.site_size.map_or(0, |size| (number - 1) / size);
-        Zone::new("default").unwrap().in_site(&site(index)).unwrap()
+        let index = self.site_size.map_or(0, |size| (number - 1) / size + usize::from(self.names_first_site));
+        let is_unnamed = self.joins_without_site && number > self.nodes;
+        Zone::new("default").unwrap().in_site(&site(if is_unnamed { 0 } else { index })).unwrap()
     }
 }
 
@@ -407,7 +416,12 @@ impl Cluster {
         };
         let node = Node::start(parts, &world.env()).await.map_err(|error| self.exit(number, &world, error))?;
         let prefixes = self.setup.namespaces.iter().map(|(name, _)| (format!("{name}:"), name.clone())).collect();
-        let settings = dynamomini::resp::Settings { prefixes, ..listeners::settings() };
+        let settings = dynamomini::resp::Settings {
+            prefixes,
+            disconnects_at_gap: self.setup.disconnects_at_gap,
+            sentinel_name: self.setup.sentinel_name.map(str::to_owned),
+            ..listeners::settings()
+        };
         self.listeners.open(number, &node, settings, &world.env());
         self.running.insert(number, RunningNode { world, address: address(number), engine, node });
         Ok(())

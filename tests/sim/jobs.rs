@@ -21,8 +21,8 @@ fn failing_job_is_reported_until_it_succeeds() {
         cluster.crash(1);
         cluster.restart_node(1).await;
         let client = cluster.client(1).await;
-        let failing_jobs = async || match client.examine(&node(1), ExamineRequest::Jobs).await.unwrap() {
-            ExamineReply::Jobs(jobs) => jobs.into_iter().map(|job| job.job).collect::<Vec<_>>(),
+        let failing_jobs = async || match client.examine(&node(1), ExamineRequest::Details).await.unwrap() {
+            ExamineReply::Details(details) => details.failing_jobs.into_iter().map(|job| job.job).collect::<Vec<_>>(),
             other => panic!("{other:?}"),
         };
 

@@ -4,10 +4,11 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use dynamomini::common::env::Env;
-use dynamomini::node::Node;
+use dynamomini::node::{Node, RedisMeters};
 use dynamomini::resp::{ScriptLimits, Settings, StreamListener};
 
 use crate::linearizability::workload::Servers;
@@ -26,13 +27,21 @@ pub(crate) fn settings() -> Settings {
     Settings { timeout: COMMAND_TIMEOUT, scripts, ..Settings::default() }
 }
 
+type MeteredListener = (StreamListener, Arc<RedisMeters>);
+
 /// The listeners of the running nodes. Clones share them, so clients can connect while a test mutates the cluster.
 #[derive(Clone, Default)]
-pub(crate) struct Listeners(Rc<RefCell<BTreeMap<usize, StreamListener>>>);
+pub(crate) struct Listeners(Rc<RefCell<BTreeMap<usize, MeteredListener>>>);
 
 impl Listeners {
     pub(crate) fn open(&self, number: usize, node: &Node, settings: Settings, env: &Env) {
-        self.0.borrow_mut().insert(number, StreamListener::new(node.local(), settings, 6379, &env.child()));
+        let listener = StreamListener::new(node.local(), settings, 6379, &env.child());
+        self.0.borrow_mut().insert(number, (listener, node.local().redis_meters().clone()));
+    }
+
+    /// Returns the counters of a running node's listener.
+    pub(crate) fn meters(&self, number: usize) -> Arc<RedisMeters> {
+        self.0.borrow()[&number].1.clone()
     }
 
     pub(crate) fn close(&self, number: usize) {
@@ -42,7 +51,7 @@ impl Listeners {
     /// Connects to a running node.
     pub(crate) fn connection(&self, number: usize) -> Connection {
         let (client, server) = tokio::io::duplex(PIPE_BYTES);
-        self.0.borrow()[&number].accept(server, "127.0.0.1:50000".parse().unwrap());
+        self.0.borrow()[&number].0.accept(server, "127.0.0.1:50000".parse().unwrap());
         Connection::new(client)
     }
 }

@@ -42,6 +42,7 @@ mod kv;
 mod library;
 mod locks;
 mod membership;
+mod outages;
 mod overdue;
 mod overload;
 mod overwrite;

@@ -25,6 +25,13 @@ async fn start(simulation: Simulation, nodes: usize) -> Cluster {
     cluster
 }
 
+/// Starts three nodes, of which n1 disconnects its subscribers when they may have missed a message.
+async fn start_strict(simulation: Simulation) -> Cluster {
+    let cluster = start(simulation, 3).await;
+    cluster.configure_listener(1, Settings { disconnects_at_gap: true, ..settings() });
+    cluster
+}
+
 async fn subscriber(cluster: &Cluster, node: usize, command: &str) -> Connection {
     let mut connection = cluster.listeners.connection(node);
     let confirmation = connection.call(command).await;
@@ -131,7 +138,7 @@ fn paused_node_stalls_publishers_once() {
 #[test]
 fn lost_last_message_disconnects() {
     simulate(1, 0.0, |simulation| async move {
-        let mut cluster = start(simulation, 3).await;
+        let mut cluster = start_strict(simulation).await;
         let mut first = subscriber(&cluster, 1, "SUBSCRIBE a").await;
         cluster.partition(&[1], &[3], true);
         assert_eq!(call(&mut cluster.listeners.connection(3), "PUBLISH a lost").await, "0");
@@ -146,9 +153,35 @@ fn lost_last_message_disconnects() {
 }
 
 #[test]
-fn clean_restart_and_join_keep_subscribers() {
+fn subscribers_stay_connected_when_another_node_fails() {
     simulate(1, 0.0, |simulation| async move {
         let mut cluster = start(simulation, 3).await;
+        let mut subscriber = subscriber(&cluster, 1, "SUBSCRIBE a").await;
+        let meters = cluster.listeners.meters(1);
+
+        // The link stays broken until n3 has freed these messages.
+        cluster.partition(&[1], &[3], true);
+        for _ in 0..3 {
+            assert_eq!(call(&mut cluster.listeners.connection(3), "PUBLISH a lost").await, "0");
+        }
+        sleep(3 * limits::PUBSUB_RETENTION).await;
+        assert_eq!((meters.message_gaps.get(), meters.messages_missed.get()), (1, 0));
+        cluster.partition(&[1], &[3], false);
+        assert_eq!(next(&mut subscriber).await, "nothing");
+        assert_eq!((meters.message_gaps.get(), meters.messages_missed.get()), (2, 3));
+
+        cluster.crash(3);
+        assert_eq!(next(&mut subscriber).await, "nothing");
+        assert_eq!(call(&mut cluster.listeners.connection(2), "PUBLISH a next").await, "1");
+        assert_eq!(next(&mut subscriber).await, "[message a next]");
+        assert_eq!(meters.message_gaps.get(), 3);
+    });
+}
+
+#[test]
+fn clean_restart_and_join_keep_subscribers() {
+    simulate(1, 0.0, |simulation| async move {
+        let mut cluster = start_strict(simulation).await;
         let mut subscriber = subscriber(&cluster, 1, "SUBSCRIBE a").await;
         cluster.stop(3).await;
         assert_eq!(next(&mut subscriber).await, "nothing");

@@ -27,8 +27,8 @@ async fn send(cluster: &Cluster, commands: &str) {
 }
 
 pub(crate) async fn limitations(client: &Client) -> Vec<RedisLimitation> {
-    match client.examine(&node(1), ExamineRequest::RedisLimitations).await.unwrap() {
-        ExamineReply::RedisLimitations(limitations) => limitations,
+    match client.examine(&node(1), ExamineRequest::Details).await.unwrap() {
+        ExamineReply::Details(details) => details.redis_limitations,
         other => panic!("{other:?}"),
     }
 }

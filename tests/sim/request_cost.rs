@@ -52,6 +52,7 @@ fn set_and_get_stay_within_their_budgets() {
             ("GET KEY", BURST, Cost { allocations: 2_450, tasks: 0 }),
         ] {
             let cost = cost_of(&cluster, command, burst).await;
+            println!("100 times {command} in bursts of {burst}: {cost:?}");
             if cost.allocations > limit.allocations || cost.tasks > limit.tasks {
                 exceeded.push(format!("100 times {command} in bursts of {burst}: {cost:?}, the limit is {limit:?}"));
             }

@@ -269,7 +269,7 @@ fn node_is_shut_out_while_a_crl_lists_it() {
         let serial = rcgen::SerialNumber::from_slice(pem.parse_x509().unwrap().raw_serial());
         let reload = async |serials: Vec<rcgen::SerialNumber>| {
             let file = tempfile::NamedTempFile::new().unwrap();
-            let list = crate::certs::revocation_list(&cluster.authority.issuer, serials.into_iter());
+            let list = crate::certs::revocation_list(&cluster.authority.issuer, 1, serials.into_iter());
             std::fs::write(file.path(), list.der()).unwrap();
             for node in [1, 2] {
                 let material = cluster.load_material(&issue(node), "reload").with_crl_file(file.path()).unwrap();

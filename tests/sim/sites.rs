@@ -172,6 +172,28 @@ fn commands_fail_at_once_in_a_cut_off_site() {
     });
 }
 
+/// Only the coordinator knows which of its writes the other site lacks.
+#[test]
+fn lag_outlives_the_coordinator() {
+    simulate(1, 0.1, |simulation| async move {
+        let mut sites = Sites::pair(simulation).await;
+        sites.set_wan(|link| link.blocked = true);
+        assert_eq!(sites.cluster.listeners.connection(1).call("SET key value").await, Reply::ok());
+        sites.cluster.crash(1);
+        sleep(Duration::from_secs(60)).await;
+        let lag = async || sites.cluster.metric_sum(2, "dynamomini_site_lag_seconds").await;
+        assert!((45.0..=60.0).contains(&lag().await), "{}", lag().await);
+
+        sites.set_wan(|link| link.blocked = false);
+        let healed = Instant::now();
+        while lag().await > 0.0 {
+            assert!(healed.elapsed() < Duration::from_secs(120), "the lag is {} s", lag().await);
+            sleep(Duration::from_secs(1)).await;
+        }
+        assert_eq!(sites.cluster.listeners.connection(4).call("GET key").await, Reply::bulk("value"));
+    });
+}
+
 #[test]
 fn both_sites_serve_requests_during_a_long_partition() {
     simulate(1, 0.1, |simulation| async move {

@@ -41,7 +41,7 @@ impl Authority {
     /// Signs a CRL that revokes the certificates with these serial numbers.
     #[allow(dead_code, reason = "only some of the crates that share this file use CRLs")]
     pub(crate) fn revocation_list(&self, serials: &[u64]) -> rcgen::CertificateRevocationList {
-        revocation_list(&self.issuer, serials.iter().map(|serial| (*serial).into()))
+        revocation_list(&self.issuer, 1, serials.iter().map(|serial| (*serial).into()))
     }
 
     /// Like [`Self::issue`], but lets `customize` modify the parameters first.
@@ -57,6 +57,7 @@ impl Authority {
 /// Signs a certificate revocation list (CRL) that revokes `serials`. The list's `next_update` time is in the past.
 pub(crate) fn revocation_list(
     issuer: &Issuer<'_, KeyPair>,
+    number: u64,
     serials: impl Iterator<Item = rcgen::SerialNumber>,
 ) -> rcgen::CertificateRevocationList {
     let revoked = |serial_number| rcgen::RevokedCertParams {
@@ -68,7 +69,7 @@ pub(crate) fn revocation_list(
     let params = rcgen::CertificateRevocationListParams {
         this_update: rcgen::date_time_ymd(2020, 1, 1),
         next_update: rcgen::date_time_ymd(2020, 2, 1),
-        crl_number: 1_u64.into(),
+        crl_number: number.into(),
         issuing_distribution_point: None,
         revoked_certs: serials.map(revoked).collect(),
         key_identifier_method: rcgen::KeyIdMethod::Sha256,

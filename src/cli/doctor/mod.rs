@@ -31,7 +31,7 @@ severity, with evidence and a remedy for each. The command then counts the parti
 available, only a quorum available, and no quorum available.
 
 The exit status is 0 if no problem is found. It is 1 if a problem is found, or if none of the nodes responds. Requires \
-an administrator certificate.
+an administrator certificate. A warning that the setting doctor.accepted lists does not count as a problem.
 
 Nodes also run these checks themselves. They report the results at the HTTP path /health, in the metric \
 dynamomini_findings and on the status page.
@@ -133,14 +133,20 @@ fn object(reports: &[QueryResult], diagnosis: &Diagnosis) -> Value {
     object
 }
 
-fn text(reports: &[QueryResult], Diagnosis { findings, availability }: &Diagnosis) -> String {
+fn text(reports: &[QueryResult], Diagnosis { findings, accepted, availability }: &Diagnosis) -> String {
+    let accepted: String = accepted.iter().map(|finding| format!("accepted risk: {}\n", finding.summary)).collect();
     if findings.is_empty() {
         let noun = if reports.len() == 1 { "node" } else { "nodes" };
-        return format!("no problems found ({} {noun} checked)\n", reports.len());
+        return format!("no problems found ({} {noun} checked)\n{accepted}", reports.len());
     }
 
     let finding = |Finding { severity, summary, evidence, remedy, .. }: &Finding| {
         format!("{}: {summary}\n  evidence: {evidence}\n  remedy: {remedy}\n\n", severity.as_str().to_uppercase())
     };
-    findings.iter().map(finding).chain(availability.iter().map(|entry| format!("{entry}\n"))).collect()
+    findings
+        .iter()
+        .map(finding)
+        .chain([accepted])
+        .chain(availability.iter().map(|entry| format!("{entry}\n")))
+        .collect()
 }

@@ -5,6 +5,7 @@ use crate::config::settings::DefaultValue::{Absent, Required, Value};
 use crate::config::settings::{
     CLUSTER, ENV_PREFIX, Kind, SITE, Setting, SettingsTable, any_text, validate, validation_result,
 };
+use crate::model::finding_kind;
 use crate::model::rate_limits::Rates;
 use crate::model::types::{Invalid, Namespace, NodeName, RateLimit, Zone};
 use crate::net::{Grants, Identity};
@@ -67,6 +68,8 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("redis.script_memory_mib", Kind::Integer(1, 1_024), Value("64"), "Maximum memory of a Lua script on this node in MiB. A script that exceeds it writes nothing."),
     Setting::new("redis.tls", Kind::Bool, Value("false"), "Whether the Redis listener uses TLS even on a loopback address."),
     Setting::new("redis.pipelines", Kind::Choice(&["concurrent", "ordered"]), Value("concurrent"), "Whether pipelined commands on different keys run concurrently, or one at a time in the order in which they were sent."),
+    Setting::new("redis.missed_messages", Kind::Choice(&["count", "disconnect"]), Value("count"), "Action when subscribers may have missed messages because another node has failed. `count` keeps the subscribers connected, and counts the event in the metrics. `disconnect` also closes their connections."),
+    Setting::new("redis.sentinel_name", Kind::Text(sentinel_name, "name without spaces"), Absent, "Master name under which the node answers Sentinel clients, such as mymaster. Without it, the SENTINEL command is disabled."),
     Setting::new("rate_limits.client_requests", Kind::Text(|text| validation_result(client_requests(text)), "NAME=COUNT, separated by commas"), Absent, "Requests per second that this node accepts from each client, such as *=1000, shop=5000. Each key of a batch counts as one request. Unlimited by default."),
     Setting::new("rate_limits.client_bytes", Kind::Text(|text| validation_result(client_bytes(text)), "NAME=SIZE, separated by commas"), Absent, "Bytes per second that this node exchanges with each client, such as *=10MiB, shop=unlimited. Unlimited by default."),
     Setting::new("rate_limits.namespace_requests", Kind::Text(|text| validation_result(namespace_requests(text)), "NAME=COUNT, separated by commas"), Absent, "Requests per second that this node accepts for each namespace, from all clients together. A limit from `namespace set` takes precedence."),
@@ -91,6 +94,7 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("gossip.suspicion_min_ms", Kind::Millis(100, 600_000), Absent, "Time before a suspect member is declared down, if several members suspect it. Presets: 1000 local, 1800 lan, 5000 wan."),
     Setting::new("gossip.suspicion_max_ms", Kind::Millis(100, 600_000), Absent, "Time before a suspect member is declared down, if only one member suspects it. Presets: 5000 local, 8000 lan, 30000 wan."),
     Setting::new("gossip.push_pull_ms", Kind::Millis(100, 3_600_000), Absent, "Minimum time that this node waits before it starts another exchange of the full membership state. Presets: 1000 local and lan, 3000 wan."),
+    Setting::new("doctor.accepted", Kind::Text(|text| validation_result(findings(text)), "findings, separated by commas"), Absent, "Warnings of `doctor` that are accepted risks, such as site_holds_majority. They are still listed, but the cluster counts as healthy. Critical findings cannot be accepted."),
     Setting::new("log.level", Kind::Text(log_level, "level or filters"), Value("info"), "error, warn, info, debug, trace, or filters such as info,dynamomini::net=debug."),
     Setting::new("log.slow_ms", Kind::Millis(0, 600_000), Value("500"), "Requests that take longer than this are logged with the duration of each stage. At most ten are logged per second. 0 disables the slow request log."),
     Setting::new("log.format", Kind::Choice(&["text", "json"]), Value("text"), "Format of the log lines written to standard error."),
@@ -127,6 +131,25 @@ fn partitions(text: &str) -> Result<(), String> {
 /// Fails if a name is invalid.
 pub(crate) fn databases(text: &str) -> Result<Vec<Namespace>, Invalid> {
     text.split(',').map(|name| Namespace::new(name.trim())).collect()
+}
+
+/// Parses the value of `doctor.accepted`.
+pub(crate) fn findings(text: &str) -> Result<Vec<finding_kind::Kind>, String> {
+    let parse = |name: &str| {
+        let kind = finding_kind::Kind::ALL.into_iter().find(|kind| kind.as_str() == name);
+        kind.ok_or_else(|| format!("{name:?} is not a finding; `dynamomini doctor --json` shows their names"))
+    };
+    text.split(',').map(str::trim).map(parse).collect()
+}
+
+/// Validates a master name. Sentinel's events separate it from the addresses with a space.
+fn sentinel_name(text: &str) -> Result<(), String> {
+    let is_valid = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
+    if is_valid {
+        Ok(())
+    } else {
+        Err("the name must consist of printable ASCII characters other than space".to_owned())
+    }
 }
 
 /// Parses a comma-separated list of mappings from key prefix to namespace, such as `cart:=carts`.

@@ -23,7 +23,9 @@ pub(crate) struct FailureHistory(BTreeMap<NodeId, VecDeque<Instant>>);
 impl FailureHistory {
     /// Records that a member failed, or restarted without leaving first.
     pub(crate) fn record(&mut self, node: NodeId, now: Instant) {
-        self.0.retain(|_, failures| failures.back().is_some_and(|last| now - *last < WINDOW));
+        if self.0.len() >= limits::MEMBERS_REMEMBERED_MAX {
+            self.0.retain(|_, failures| failures.back().is_some_and(|last| now - *last < WINDOW));
+        }
         if self.0.len() < limits::MEMBERS_REMEMBERED_MAX || self.0.contains_key(&node) {
             let failures = self.0.entry(node).or_default();
             failures.push_back(now);
@@ -31,6 +33,11 @@ impl FailureHistory {
                 failures.pop_front();
             }
         }
+    }
+
+    /// Returns the time of the member's latest failure, even if it is outside the window.
+    pub(crate) fn latest(&self, node: NodeId) -> Option<Instant> {
+        self.0.get(&node)?.back().copied()
     }
 
     /// Returns the number of the member's failures within the window.
@@ -55,6 +62,9 @@ mod tests {
         (0..1_000).for_each(|_| history.record(NodeId(1), began + WINDOW));
         assert_eq!(history.recent(NodeId(1), began + WINDOW), 32);
         history.record(NodeId(2), began + 2 * WINDOW);
-        assert_eq!(history.0.len(), 1, "expired entries are removed");
+        assert_eq!(history.latest(NodeId(1)), Some(began + WINDOW));
+        (3..=limits::MEMBERS_REMEMBERED_MAX as u64).for_each(|node| history.record(NodeId(node), began + 2 * WINDOW));
+        history.record(NodeId(0), began + 4 * WINDOW);
+        assert_eq!(history.0.len(), 1, "expired entries are removed when the table is full");
     }
 }

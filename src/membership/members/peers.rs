@@ -16,6 +16,7 @@ use crate::common::limits;
 use crate::membership::members::call_recorder::CallRecorder;
 use crate::membership::members::failures::FailureHistory;
 use crate::membership::members::peer::{MemberHealth, Peer, PeerState};
+use crate::membership::swim::Record;
 use crate::model::types::{NodeId, NodeName, TraceId};
 use crate::model::version::Ballot;
 use crate::net::link::{Link, LinkSettings, LinkState};
@@ -89,6 +90,8 @@ struct PeerTable {
     peers: BTreeMap<NodeId, Arc<Peer>>,
     /// The name and QUIC address of every member known to gossip, whether or not it owns data.
     addresses: BTreeMap<NodeId, (NodeName, String)>,
+    /// The gossip address of each of those members.
+    gossip_addresses: BTreeMap<NodeId, SocketAddr>,
     /// The health of each member that gossip has reported on.
     health: BTreeMap<NodeId, MemberHealth>,
     /// Recent failures of each member.
@@ -144,23 +147,27 @@ impl Peers {
         table.peers.retain(|id, _| wanted.contains_key(id));
 
         for (id, (name, quic)) in wanted {
+            let fallback = table.gossip_addresses.get(&id).and_then(|gossip| fallback_address(&quic, *gossip));
             let addresses = vec![quic];
             if let Some(peer) = table.peers.get(&id) {
                 peer.link.set_addresses(addresses);
+                peer.link.set_fallback_address(fallback);
                 continue;
             }
 
             let link = Link::duplex(&self.endpoint, name, addresses, self.settings.clone(), &self.env);
+            link.set_fallback_address(fallback);
             link.start();
             table.peers.insert(id, Arc::new(Peer::new(link)));
         }
     }
 
     /// Registers a member discovered by gossip. The next call to [`Peers::reconcile`] connects to it.
-    pub(crate) fn add_known(&self, node: NodeId, name: &NodeName, quic: &str) {
-        let addresses = &mut self.table_mut().addresses;
-        if addresses.len() < limits::MEMBERS_MAX || addresses.contains_key(&node) {
-            addresses.insert(node, (name.clone(), quic.to_owned()));
+    pub(crate) fn add_known(&self, node: NodeId, record: &Record) {
+        let mut table = self.table_mut();
+        if table.addresses.len() < limits::MEMBERS_MAX || table.addresses.contains_key(&node) {
+            table.addresses.insert(node, (record.name.clone(), record.quic.clone()));
+            table.gossip_addresses.insert(node, record.gossip);
         }
     }
 
@@ -168,6 +175,7 @@ impl Peers {
     pub(crate) fn forget(&self, node: NodeId) {
         let mut table = self.table_mut();
         table.addresses.remove(&node);
+        table.gossip_addresses.remove(&node);
         table.health.remove(&node);
     }
 
@@ -281,6 +289,11 @@ impl Peers {
     /// Returns the number of a member's recent failures.
     pub(crate) fn recent_failures(&self, node: NodeId) -> u32 {
         self.table().failures.recent(node, Instant::now())
+    }
+
+    /// Returns the time at which gossip last found that a member had failed.
+    pub(crate) fn latest_failure(&self, node: NodeId) -> Option<Instant> {
+        self.table().failures.latest(node)
     }
 
     /// Returns the reason and duration of a member's disconnection. Returns `None` if the member is connected or
@@ -461,6 +474,13 @@ impl Peers {
             reply => Ok((reply, Traffic { sent, received: response.len() as u64 })),
         }
     }
+}
+
+/// Returns the address to try if a member's host name does not lead to it. After a restart with a new IP address, DNS
+/// may keep the old one for a while, whereas gossip has the new one at once.
+fn fallback_address(quic: &str, gossip: SocketAddr) -> Option<SocketAddr> {
+    let (_, port) = quic.rsplit_once(':').filter(|_| quic.parse::<SocketAddr>().is_err())?;
+    Some(SocketAddr::new(gossip.ip(), port.parse().ok()?))
 }
 
 /// Returns the error for a reply that lacks the requested result.

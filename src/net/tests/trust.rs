@@ -167,3 +167,17 @@ async fn replacing_the_ca_fails_no_request() {
         () = replace => {}
     }
 }
+
+#[test]
+fn crl_is_replaced_only_by_one_that_readmits_nobody_by_accident() {
+    let crls = |number, serials: &[u64]| {
+        let list = certs::revocation_list(&authority().issuer, number, serials.iter().map(|serial| (*serial).into()));
+        with_crl(material(NODE), list.der()).unwrap().crls().to_vec()
+    };
+    let in_force = &crls(2, &[7])[0];
+    assert!(in_force.is_replaced_by(&crls(2, &[7])));
+    assert!(in_force.is_replaced_by(&crls(3, &[])), "the CA may drop expired certificates from its list");
+    assert!(!in_force.is_replaced_by(&crls(1, &[])));
+    assert!(!in_force.is_replaced_by(&[]));
+    assert!(crls(2, &[])[0].is_replaced_by(&[]));
+}

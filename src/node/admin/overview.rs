@@ -1,6 +1,6 @@
 //! The cluster overview as JSON, for the web page.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
@@ -24,6 +24,7 @@ pub(crate) fn object(overview: &Overview) -> Value {
         self::member(member, reports.get(name).copied(), shares_by_node.get(name).copied(), loads.get(&member.name))
     };
     let health = report::health(&examination.diagnosis);
+    let site_links = site_links(members, &reports, loads);
     json!({
         "cluster": cluster,
         "node": members.node.as_str(),
@@ -32,25 +33,48 @@ pub(crate) fn object(overview: &Overview) -> Value {
         "findings": health["findings"],
         "availability": health["availability"],
         "namespaces": namespaces.iter().map(namespace).collect::<Vec<_>>(),
-        "site_lag": site_lag(members, loads),
+        "accepted": health["accepted"],
+        "site_lag": site_links.iter().filter(|link| !link["writes"].is_null()).collect::<Vec<_>>(),
+        "site_links": site_links,
         "members": members.members.iter().map(member).collect::<Vec<_>>(),
         "tasks": tasks(&examination.reports),
         "hour": activity.intervals.iter().map(interval).collect::<Vec<_>>(),
     })
 }
 
-/// Sums the lag that the nodes of each site report for each other site.
-fn site_lag(members: &MembersReport, loads: &BTreeMap<NodeName, NodeLoad>) -> Vec<Value> {
-    let mut lags: BTreeMap<(&Site, Site), (u64, u64)> = BTreeMap::new();
-    for member in &members.members {
-        let (Ok(zone), Some(load)) = (member.zone.parse::<Zone>(), loads.get(&member.name)) else { continue };
-        for lag in &load.site_lag {
-            let (writes, oldest_ms) = lags.entry((&lag.site, zone.site())).or_default();
-            (*writes, *oldest_ms) = (writes.saturating_add(lag.writes), lag.oldest_ms.max(*oldest_ms));
-        }
-    }
-    let object = |((site, behind), (writes, oldest_ms))| json!({"site": site, "behind": behind, "writes": writes, "oldest_ms": oldest_ms});
-    lags.into_iter().map(object).collect()
+fn site_of(member: &MemberStatus) -> Site {
+    member.zone.parse::<Zone>().map(|zone| zone.site()).unwrap_or_default()
+}
+
+/// Describes how far each site is behind each other site, and the round trip between them. A value is null if no node has
+/// reported it.
+fn site_links(
+    members: &MembersReport,
+    reports: &BTreeMap<&str, &QueryResult>,
+    loads: &BTreeMap<NodeName, NodeLoad>,
+) -> Vec<Value> {
+    // Only the members of the layout are asked for a report.
+    let owners = || members.members.iter().filter(|member| reports.contains_key(member.name.as_str()));
+    let link = |site: &Site, source: &Site| {
+        let senders: Vec<&MemberStatus> = owners().filter(|member| site_of(member) == *source).collect();
+        let lags = senders.iter().filter_map(|member| loads.get(&member.name)).flat_map(|load| &load.site_lag);
+        let lags: Vec<_> = lags.filter(|lag| lag.site == *site).collect();
+        let details =
+            senders.iter().filter_map(|member| Some(&reports[member.name.as_str()].report.as_ref().ok()?.details));
+        let rtts = details.flat_map(|details| &details.site_rtts_us).filter(|(to, _)| to == site);
+        json!({
+            "site": site,
+            "behind": source,
+            "writes": lags.iter().map(|lag| lag.writes).reduce(u64::saturating_add),
+            "oldest_ms": lags.iter().map(|lag| lag.oldest_ms).max(),
+            "complete": lags.len() == senders.len(),
+            "rtt_us": rtts.map(|(_, rtt_us)| *rtt_us).min(),
+        })
+    };
+
+    let sites: BTreeSet<Site> = owners().map(site_of).collect();
+    let pairs = sites.iter().flat_map(|site| sites.iter().map(move |source| (site, source)));
+    pairs.filter(|(site, source)| site != source).map(|(site, source)| link(site, source)).collect()
 }
 
 fn namespace((name, policy, rate_limit): &(Namespace, NamespacePolicy, RateLimit)) -> Value {
@@ -78,6 +102,7 @@ fn member(
         "since_ms": member.since_ms,
         "ownership": member.ownership,
         "zone": member.zone,
+        "site": site_of(member),
         "health": member.storage,
         "version": member.software,
         "clock_offset_ms": member.clock_offset_ms,

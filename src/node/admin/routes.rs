@@ -16,6 +16,8 @@ const INDEX: &str = "\
 /metrics       metrics in the Prometheus text format
 /health/live   200 while the process is running
 /health/ready  200 if the node is ready, or 503 with the reasons
+/health/ready/NAMESPACE
+               the same, but 200 only if the node can serve all requests of that namespace
 /status        this node's status, as JSON
 /log           the current log filters (to change them: dynamomini log-level)
 ";
@@ -46,6 +48,13 @@ pub(crate) async fn handle(method: &Method, path: &str, accepts_html: bool, stat
         let mut rejection = response(StatusCode::METHOD_NOT_ALLOWED, TEXT, text.to_owned());
         rejection.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));
         return rejection;
+    }
+    if let Some(name) = path.strip_prefix("/health/ready/") {
+        let Some(node) = state.node() else { return ready(&state.startup_status()) };
+        return match name.parse().ok().and_then(|namespace| node.namespace_not_ready_reasons(&namespace)) {
+            Some(reasons) => ready(&reasons),
+            None => response(StatusCode::NOT_FOUND, TEXT, format!("there is no namespace {name:?}\n")),
+        };
     }
     match (path, state.node()) {
         ("/", _) if accepts_html => page(HTML, include_str!("page/page.html")),

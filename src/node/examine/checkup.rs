@@ -1,14 +1,15 @@
 //! This node's health report, including its view of the other members.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use crate::common::env::{Env, JobStatus, PersistentFailure, millis};
-use crate::common::meter::quantity;
+use crate::common::meter::{micros, quantity};
 use crate::doctor::renewal_deadline;
 use crate::membership::members::gossip::{GossipSummary, PeerSummary};
 use crate::membership::members::views;
-use crate::model::types::NodeId;
-use crate::net::ChainLink;
+use crate::model::types::{NodeId, Site};
+use crate::net::{ChainLink, TlsMaterial};
 use crate::node::core::Core;
 use crate::node::{limits, status};
 use crate::replication::base::NodeHandles;
@@ -16,7 +17,7 @@ use crate::replication::repair::{gc, sync};
 use crate::replication::transfer::tasks;
 use crate::storage::{MemoryPressure, MemoryReport};
 use crate::wire::examine::{
-    CertificateExpiry, FailingJob, NodeLoad, NodeReport, OpenFiles, PeerReport, StorageAlert, StorageState,
+    CertificateExpiry, FailingJob, NodeDetails, NodeLoad, NodeReport, OpenFiles, PeerReport, StorageAlert, StorageState,
 };
 use crate::wire::gossip::MemberState;
 use crate::wire::tasks::Task;
@@ -49,8 +50,7 @@ pub(super) async fn build_report(core: &Core) -> NodeReport {
         peers: peers(core, others),
         repair: sync::repair_state(&core.repairer),
         gc: gc::status(&core.repairer).into(),
-        failing_jobs: failing_jobs(&core.env),
-        redis_limitations: core.redis_limitations.report(),
+        details: details(core),
         siblings: core.meters.sibling_peak.read(),
         hints: core.replica.hint_budget().total(),
         tasks: tasks::list(&core.rebalancer)
@@ -61,8 +61,39 @@ pub(super) async fn build_report(core: &Core) -> NodeReport {
     }
 }
 
+/// Returns the part of the health report that is sent separately.
+pub(super) fn details(core: &Core) -> NodeDetails {
+    let view = core.view();
+    let mut site_rtts_us: BTreeMap<Site, u64> = BTreeMap::new();
+    for node in view.others().filter(|node| core.peer(*node).is_connected()) {
+        if let Some((site, rtt)) = view.remote_site(node).zip(core.peer(node).rtt()) {
+            let shortest = site_rtts_us.entry(site.clone()).or_insert(u64::MAX);
+            *shortest = micros(rtt).min(*shortest);
+        }
+    }
+
+    NodeDetails {
+        failing_jobs: failing_jobs(&core.env),
+        redis_limitations: core.redis_limitations.report(),
+        catalog_version: Some(view.catalog().version),
+        crl_problems: crl_problems(&core.peers.endpoint().trust().material(), core.env.wall_ms()),
+        accepted_findings: core.process.accepted_findings.iter().map(|kind| kind.as_str().to_owned()).collect(),
+        site_rtts_us: site_rtts_us.into_iter().collect(),
+    }
+}
+
+/// Returns the reason why `tls.crl` was not loaded, and a description of each list that is overdue.
+fn crl_problems(material: &TlsMaterial, wall_ms: u64) -> Vec<String> {
+    let overdue = material.crls().iter().filter_map(|crl| {
+        let overdue_s = (wall_ms / 1_000).checked_sub(u64::try_from(crl.next_update_s?).unwrap_or(0))?;
+        let overdue = quantity::span(Duration::from_secs(overdue_s));
+        Some(format!("the CRL of {} should have been replaced {overdue} ago", crl.issuer_name))
+    });
+    material.crl_rejection().map(str::to_owned).into_iter().chain(overdue).collect()
+}
+
 /// Returns the background jobs that keep failing.
-pub(super) fn failing_jobs(env: &Env) -> Vec<FailingJob> {
+fn failing_jobs(env: &Env) -> Vec<FailingJob> {
     let describe = |job: JobStatus| {
         let PersistentFailure { step, subject, attempts, duration, error } = job.failing?;
         let step = if subject.is_empty() { step.to_owned() } else { format!("{step} ({subject})") };
@@ -80,7 +111,7 @@ pub(super) fn load(core: &Core) -> NodeLoad {
         memory: usage.map(|usage| usage.used).or_else(|| Some(core.process.host.usage()?.resident)),
         memory_limit: usage.map(|usage| usage.limit),
         traffic: core.activity.recent(&core.meters),
-        site_lag: core.coordinator.site_lag(),
+        site_lag: status::site_lag(core),
     }
 }
 

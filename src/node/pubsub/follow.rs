@@ -1,5 +1,6 @@
 //! Reads the pub/sub logs of all other nodes while this node has subscribers. Reading a node's log by repeated long
-//! polls is called *following* that node. The subscribers are disconnected whenever they may have missed a message.
+//! polls is called *following* that node. Whenever the subscribers may have missed a message, the gap is
+//! counted, and they are disconnected if the operator has asked for that.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,8 +37,13 @@ pub trait Subscribers: Send + Sync {
     /// Queues a message for its subscribers, and returns their number.
     fn deliver(&self, message: &Message) -> u64;
 
-    /// Disconnects all subscribers, because they may have missed a message. Returns their number.
+    /// Disconnects all subscribers, because this node no longer receives the messages of most nodes. Returns their
+    /// number.
     fn disconnect_all(&self) -> usize;
+
+    /// Handles a gap in the messages of one node. `missed` is the number of messages that are known to be missing.
+    /// Returns the number of affected subscribers.
+    fn on_gap(&self, missed: u64) -> usize;
 
     /// Returns channels or patterns, each with its number of subscribers.
     ///
@@ -68,7 +74,7 @@ enum SourceState {
     /// The subscribers have received all messages up to the cursor, and the peer has responded recently enough.
     Current,
 
-    /// The peer is unreachable. Any subscribers that existed when it became unreachable were disconnected.
+    /// The peer is unreachable. This was reported as a gap to the subscribers that existed at the time.
     Lost,
 }
 
@@ -81,6 +87,20 @@ struct State {
     is_running: bool,
     /// The state of each peer that is being followed, or `None` while this node is not following its peers.
     sources: Option<BTreeMap<NodeId, SourceState>>,
+}
+
+impl State {
+    fn coverage(&self) -> Coverage {
+        let Some(sources) = &self.sources else { return Coverage::Pending };
+        let count = |wanted| sources.values().filter(|source| **source == wanted).count();
+        if count(SourceState::Attaching) > 0 {
+            Coverage::Pending
+        } else if 2 * count(SourceState::Lost) > sources.len() + 1 {
+            Coverage::Isolated
+        } else {
+            Coverage::Sufficient
+        }
+    }
 }
 
 /// The receiving side of a node's pub/sub service.
@@ -106,16 +126,7 @@ impl std::fmt::Debug for Interest {
 impl Interest {
     /// Returns whether this node is currently reading the logs of enough other nodes.
     pub fn coverage(&self) -> Coverage {
-        let state = self.0.state.lock();
-        let Some(sources) = &state.sources else { return Coverage::Pending };
-        let count = |wanted| sources.values().filter(|source| **source == wanted).count();
-        if count(SourceState::Attaching) > 0 {
-            Coverage::Pending
-        } else if 2 * count(SourceState::Lost) > sources.len() + 1 {
-            Coverage::Isolated
-        } else {
-            Coverage::Sufficient
-        }
+        self.0.state.lock().coverage()
     }
 
     /// Waits until this node is reading the logs of enough other nodes, which is `Coverage::Sufficient`.
@@ -248,7 +259,8 @@ impl Following {
                 Ok(batch) => {
                     if batch.follows_gap {
                         coverage::reached(Branch::PubsubGap);
-                        self.disconnect_subscribers(node, "the peer could not resume from the last message received");
+                        let reason = "the peer could not resume from the last message received";
+                        self.report_gap(node, skipped(cursor, &batch), reason);
                     }
                     let subscribers = self.subscribers();
                     let deliver = |message| subscribers.as_ref().map_or(0, |subscribers| subscribers.deliver(message));
@@ -266,7 +278,7 @@ impl Following {
                     } else if Instant::now() >= due || state == SourceState::Attaching && peer.is_down() {
                         if state == SourceState::Current {
                             coverage::reached(Branch::PubsubPeerLost);
-                            self.disconnect_subscribers(node, &error.reason);
+                            self.report_gap(node, 0, &error.reason);
                         }
                         self.set_state(node, &mut state, SourceState::Lost);
                     }
@@ -276,7 +288,7 @@ impl Following {
         }
 
         if !matches!(cursor, Cursor::Start(_)) {
-            self.disconnect_subscribers(node, "the peer was removed before its last messages were received");
+            self.report_gap(node, 0, "the peer was removed before its last messages were received");
         }
         node
     }
@@ -302,14 +314,19 @@ impl Following {
                 sources.insert(node, next);
             }
             self.changed.notify_waiters();
+
+            // The subscribers of an isolated node would receive no messages from other nodes, so disconnect them.
+            let is_isolated = self.state.lock().coverage() == Coverage::Isolated;
+            if is_isolated && self.subscribers().is_some_and(|subscribers| subscribers.disconnect_all() > 0) {
+                tracing::warn!("most members are unreachable; disconnecting all subscribers");
+            }
         }
     }
 
-    fn disconnect_subscribers(&self, node: NodeId, reason: &str) {
-        let Some(subscribers) = self.subscribers() else { return };
-        if subscribers.disconnect_all() > 0 {
+    fn report_gap(&self, node: NodeId, missed: u64, reason: &str) {
+        if self.subscribers().is_some_and(|subscribers| subscribers.on_gap(missed) > 0) {
             let peer = self.base.views.name_of(node);
-            tracing::warn!(%peer, reason, "messages from a peer may have been missed; disconnecting all subscribers");
+            tracing::warn!(%peer, reason, missed, "subscribers may have missed messages from a peer");
         }
     }
 
@@ -326,4 +343,16 @@ impl Following {
             );
         }
     }
+}
+
+/// Returns the number of messages that are known to lie between the cursor of a poll and the batch that it returned. The
+/// last messages of a process that has crashed cannot be counted.
+fn skipped(polled: Cursor, batch: &Batch) -> u64 {
+    let Cursor::At { log, sequence: end } = batch.cursor else { return 0 };
+    let next = match polled {
+        Cursor::Unknown => return 0,
+        Cursor::At { log: polled_log, sequence } if polled_log == log => sequence,
+        Cursor::At { .. } | Cursor::Start(_) => 0,
+    };
+    end.saturating_sub(batch.messages.len() as u64).saturating_sub(next)
 }

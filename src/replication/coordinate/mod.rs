@@ -190,18 +190,22 @@ fn has_quorums(owners: Owners<'_>, needed: [Quorum; 2], counts: impl Fn(&NodeId)
     needed[0].is_met(owners.read, &counts) && (owners.other.is_empty() || needed[1].is_met(owners.other, &counts))
 }
 
-/// Checks whether a write of a key lacks its quorum because owners are known to be down. Repeating such a write is
+/// Checks whether a request for a key lacks its quorum because owners are known to be down. Repeating such a request is
 /// pointless until one of them returns.
-pub(crate) fn is_write_quorum_down(
+pub(crate) fn is_quorum_down(
     base: &NodeHandles,
     (namespace, key): (&Namespace, &[u8]),
-    w: Option<Consistency>,
+    (verb, level): (Verb, Option<Consistency>),
     needs_consensus: bool,
 ) -> bool {
     let view = base.view();
-    let (Ok(policy), Ok(needed)) = (policy(&view, namespace), quorums(&view, namespace, Verb::Write, w)) else {
+    let (Ok(policy), Ok(needed)) = (policy(&view, namespace), quorums(&view, namespace, verb, level)) else {
         return false;
     };
+    // Other nodes may take the place of the owners.
+    if policy.sloppy && !needs_consensus {
+        return false;
+    }
     let owners = Owners::at(&view, namespace, base.locator.hash().position(namespace, key));
     let is_met = |needed| has_quorums(owners, needed, |node| !base.peer(*node).is_known_down());
     !is_met(joint_quorums(needed, owners))

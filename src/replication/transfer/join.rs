@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::common::env::{Backoff, pause, track};
-use crate::model::types::Zone;
+use crate::model::types::{Site, Zone};
 use crate::placement::layout::Change;
 use crate::replication::transfer::{Rebalancer, propose};
 
@@ -27,9 +27,9 @@ pub struct JoinRole {
 }
 
 /// Retries the join until this node is in the layout. A former member does not rejoin, because it was removed on
-/// purpose.
+/// purpose. A node that names no site does not create one by accident.
 pub(super) async fn run(rebalancer: Arc<Rebalancer>, JoinRole { quic, zone, weight }: JoinRole) {
-    let name = rebalancer.own_name();
+    let (name, site) = (rebalancer.own_name(), zone.site());
     let change = Change::Join { name: name.clone(), quic, zone, weight };
     let mut backoff = Backoff::new(BACKOFF.0, BACKOFF.1);
     let mut rng = rebalancer.env.rng("ownership/join");
@@ -42,6 +42,17 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>, JoinRole { quic, zone, weig
             tracing::warn!(
                 "this node was removed from the layout and will not rejoin automatically; to add it again, run \
                  `dynamomini cluster join {name}`"
+            );
+            return;
+        }
+
+        let sites = rebalancer.view().layout().current.sites();
+        if site == Site::default() && !sites.is_empty() && !sites.contains_key(&site) {
+            let sites: Vec<&str> = sites.keys().map(Site::as_str).collect();
+            tracing::error!(
+                sites = sites.join(", "),
+                "node.site is unset or default, but all members are in named sites; this node will not join. Set \
+                 node.site and restart it, or run `dynamomini cluster join {name}` to create the site default"
             );
             return;
         }

@@ -182,11 +182,13 @@ pub(in crate::resp) struct Registry {
     tables: Mutex<Tables>,
     queued: QueuedBytes,
     meters: Arc<RedisMeters>,
+    /// Whether the subscribers are disconnected when they may have missed a message.
+    disconnects_at_gap: bool,
 }
 
 impl Registry {
-    pub(in crate::resp) fn new(meters: Arc<RedisMeters>) -> Arc<Self> {
-        Arc::new(Self { tables: Mutex::default(), queued: QueuedBytes::default(), meters })
+    pub(in crate::resp) fn new(meters: Arc<RedisMeters>, disconnects_at_gap: bool) -> Arc<Self> {
+        Arc::new(Self { tables: Mutex::default(), queued: QueuedBytes::default(), meters, disconnects_at_gap })
     }
 
     pub(super) fn new_mailbox(&self) -> Arc<Mailbox> {
@@ -313,6 +315,15 @@ impl Subscribers for Registry {
         tables.members.len()
     }
 
+    fn on_gap(&self, missed: u64) -> usize {
+        let affected = if self.disconnects_at_gap { self.disconnect_all() } else { self.subscriber_count() };
+        if affected > 0 {
+            self.meters.message_gaps.increment();
+            self.meters.messages_missed.add(missed);
+        }
+        affected
+    }
+
     fn query(&self, query: &SubscriptionQuery) -> Result<Vec<(Blob, u64)>, ServeError> {
         let row = |(name, mailboxes): (&Bytes, &BTreeMap<u64, _>)| (Blob(name.clone()), mailboxes.len() as u64);
         let tables = self.tables.lock();
@@ -366,7 +377,7 @@ mod tests {
 
     #[test]
     fn shared_message_is_charged_once_and_released() {
-        let registry = Registry::new(Arc::default());
+        let registry = Registry::new(Arc::default(), true);
         let mailboxes: Vec<_> = (0..100).map(|id| subscribed(&registry, id, Topic::Pattern, "c*")).collect();
         assert_eq!(deliver(&registry, "c", limits::VALUE_MAX), 100);
         assert!(registry.queued.get() < 2 * limits::VALUE_MAX);
@@ -379,7 +390,7 @@ mod tests {
 
     #[test]
     fn node_limit_evicts_largest_backlog() {
-        let registry = Registry::new(Arc::default());
+        let registry = Registry::new(Arc::default(), true);
         let size = limits::PUBSUB_SUBSCRIBER_BYTES / 2;
         let count = (limits::PUBSUB_QUEUED_BYTES / size) as u64;
         let mailboxes: Vec<_> =
@@ -405,7 +416,7 @@ mod tests {
 
     #[test]
     fn pattern_limit_counts_distinct_wildcard_bytes() {
-        let registry = Registry::new(Arc::default());
+        let registry = Registry::new(Arc::default(), true);
         let costly = |prefix: &str| format!("{prefix}{}", "?".repeat(limits::PUBSUB_PATTERN_BYTES / 2));
         let mailbox = subscribed(&registry, 1, Topic::Pattern, &costly("a"));
         subscribed(&registry, 2, Topic::Pattern, &costly("a"));

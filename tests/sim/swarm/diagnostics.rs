@@ -11,7 +11,7 @@ use dynamomini::types::{Bucket, Consistency, Namespace};
 use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
 use futures_util::future::join_all;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, NODES_MAX, address};
 use crate::ownership::node;
 use crate::replicas::records;
 use crate::resp_client::Reply;
@@ -76,14 +76,32 @@ impl<'a> Inspection<'a> {
 
             let symptom = if reasons.is_empty() {
                 (component(&self.lasting, member, &self.members) == [member]).then_some(Symptom::UselessNodeIsReady)
-            } else if view.namespaces().all(|(name, policy)| has_quorums(name, policy.w)) {
-                Some(Symptom::UsefulNodeIsUnready)
             } else {
-                has_quorums(&Namespace::default(), Consistency::Quorum).then_some(Symptom::OneNamespaceMakesNodeUnready)
+                has_quorums(&Namespace::default(), Consistency::Quorum).then_some(Symptom::UsefulNodeIsUnready)
             };
             symptom.map(|symptom| symptom.with(format!("n{member} reports {reasons:?}")))
         };
         self.intact_members().into_iter().filter_map(check).collect()
+    }
+
+    /// Checks that each ready node sends Sentinel clients to a node that it can reach.
+    pub(super) async fn check_sentinel(&self) -> Vec<Violation> {
+        let mut violations = Vec::new();
+        for member in self.intact_members().into_iter().filter(|_| self.plan.has(Feature::Sentinel)) {
+            let command = "SENTINEL get-master-addr-by-name swarm";
+            let reply = self.cluster.listeners.connection(member).call(command).await;
+            let is_named = |master: &usize| match &reply {
+                Reply::Array(named) => named.first() == Some(&Reply::bulk(address(*master).ip().to_string())),
+                _ => false,
+            };
+            let is_right = match (1..=NODES_MAX).find(is_named) {
+                Some(master) => !self.lasting.iter().any(|one| one.separates(member, master)),
+                None => !reply.is_error() && !self.recent.is_empty(),
+            };
+            violations
+                .extend((!is_right).then(|| Symptom::WrongSentinelMaster.with(format!("n{member} names {reply}"))));
+        }
+        violations
     }
 
     /// Runs `doctor` on a host that reaches every node. Each finding needs a cause, and each lasting fault that takes a
@@ -100,12 +118,7 @@ impl<'a> Inspection<'a> {
         let mut findings = doctor::diagnose(self.injector.timeline.view(), &queries).findings;
         findings.retain(|finding| finding.kind != Kind::SiteHoldsMajority);
 
-        let may_have_missed_change = self.plan.has(Feature::Namespaces) && !self.recent.is_empty();
-        let violation = |finding: &Finding| {
-            let is_misdiagnosed = finding.kind == Kind::SettingsDiffer && may_have_missed_change;
-            let symptom = if is_misdiagnosed { Symptom::MissedChangeIsMisdiagnosed } else { Symptom::FalseFinding };
-            symptom.with(format!("{finding:?}"))
-        };
+        let violation = |finding: &Finding| Symptom::FalseFinding.with(format!("{finding:?}"));
         let mut violations: Vec<Violation> =
             findings.iter().filter(|finding| !self.has_cause(finding)).map(violation).collect();
 
@@ -135,9 +148,9 @@ impl<'a> Inspection<'a> {
         };
         let uncertainty_ms = (self.injector.wall_ms(self.cluster) - sent_ms) / 2;
         if let Ok(report) = &mut report
-            && let Ok(ExamineReply::Jobs(jobs)) = admin.examine(&name, ExamineRequest::Jobs).await
+            && let Ok(details) = admin.examine(&name, ExamineRequest::Details).await
         {
-            report.failing_jobs = jobs;
+            report.supplement(details);
         }
         QueryResult { node: name, report, at_ms: sent_ms + uncertainty_ms, uncertainty_ms, process: None }
     }
@@ -161,6 +174,9 @@ impl<'a> Inspection<'a> {
                 };
                 self.recent.iter().any(|one| one.affects(&[*node]) || involves(one))
             }),
+            Kind::SiteUnreachable => {
+                self.recent.iter().any(|one| matches!(one.fault.layer(), Layer::Network | Layer::Process))
+            }
             Kind::SettingsDiffer => OwnershipChange::of(self.plan) == Some(OwnershipChange::AddCopies),
             Kind::NoQuorum
             | Kind::AddressUnreachable

@@ -173,6 +173,7 @@ impl Director {
         let inspection = Inspection::new(&self.plan, &self.cluster, &self.injector);
         let (nodes, logins) = (inspection.intact_members(), logins.borrow().clone());
         self.violations.extend(inspection.check_readiness());
+        self.violations.extend(inspection.check_sentinel().await);
         self.violations.extend(inspection.check_doctor(FIRST_DOCTOR + 3 * round.index).await);
         self.violations.extend(resources::check_activity(&self.cluster, &self.cluster.running()).await);
         self.violations.extend(inspection.check_lag(&logins).await);
@@ -275,6 +276,7 @@ impl Director {
 
         let mut inspection = Inspection::new(&self.plan, &self.cluster, &self.injector);
         self.violations.extend(inspection.check_readiness());
+        self.violations.extend(inspection.check_sentinel().await);
         // A finding about a background job or a pair of replicas remains until the next attempt.
         if !inspection.check_doctor(FIRST_DOCTOR + 3 * round.index + 1).await.is_empty() {
             sleep(FINDINGS_CLEAR_WITHIN).await;

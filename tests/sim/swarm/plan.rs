@@ -48,6 +48,9 @@ pub(super) enum Feature {
     Locks,
     Logins,
     PubSub,
+    /// Subscribers are disconnected when they may have missed a message.
+    StrictSubscribers,
+    Sentinel,
     Backups,
     Namespaces,
     Renames,
@@ -62,7 +65,7 @@ pub(super) enum Feature {
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 27] = [
+const FEATURES: [(Feature, u32); 29] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
@@ -82,6 +85,8 @@ const FEATURES: [(Feature, u32); 27] = [
     (Feature::Locks, 25),
     (Feature::Logins, 25),
     (Feature::PubSub, 20),
+    (Feature::StrictSubscribers, 50),
+    (Feature::Sentinel, 15),
     (Feature::Backups, 25),
     (Feature::Namespaces, 15),
     (Feature::Renames, 15),
@@ -232,6 +237,8 @@ impl Plan {
             limits_memory: true,
             waits_for_unreadable_disk: true,
             is_cpu_bound: self.has(Feature::CpuBound),
+            disconnects_at_gap: self.has(Feature::StrictSubscribers),
+            sentinel_name: self.has(Feature::Sentinel).then_some("swarm"),
             ..Setup::default()
         }
     }

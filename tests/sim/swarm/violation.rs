@@ -34,16 +34,14 @@ pub(super) enum Symptom {
     NoRecovery,
 
     // Diagnostics
-    /// A node that can serve every namespace is not ready.
+    /// A node that can serve the default namespace at `quorum` is not ready.
     UsefulNodeIsUnready,
-    /// A node that can serve `quorum` is not ready, because one namespace has another level.
-    OneNamespaceMakesNodeUnready,
     /// A node that reaches no other node is ready.
     UselessNodeIsReady,
     /// `doctor` or a metric reports a problem that does not exist.
     FalseFinding,
-    /// `doctor` reports different configurations, although a node has only missed a namespace change.
-    MissedChangeIsMisdiagnosed,
+    /// A node sends Sentinel clients to no master, or to one that has long been down.
+    WrongSentinelMaster,
     /// `doctor` does not report a node that is down or out of space.
     MissingFinding,
     /// `doctor` reports nothing although running nodes cannot reach each other.
@@ -77,9 +75,6 @@ pub(super) const KNOWN_FAILURES: &[(Symptom, &str)] = &[
         "A retry whose condition fails cannot rule out that the first attempt applies later.",
     ),
     (Symptom::FullQuorumIsAwaited, "A write that does not fit is retried until the deadline."),
-    (Symptom::OneNamespaceMakesNodeUnready, "Readiness requires the quorums of every namespace."),
-    (Symptom::MissedChangeIsMisdiagnosed, "`doctor` compares namespace settings without the versions of the catalogs."),
-    (Symptom::MissingFindingAboutCut, "`doctor` has no rule for a partition that leaves each side some peers."),
 ];
 
 impl Symptom {

@@ -145,7 +145,7 @@ impl Driver {
         let swim = Swim::new(parts.config, record, restored, gossip.signer.clone(), seed, now)?;
 
         for member in swim.members() {
-            gossip.peers.add_known(member.node, &member.record.name, &member.record.quic);
+            gossip.peers.add_known(member.node, &member.record);
             gossip.peers.set_health(member.node, health(&member));
             // The configuration may still list an address that the member no longer uses.
             gossip.views.update_address(member.node, &member.record.quic);
@@ -556,7 +556,7 @@ impl Driver {
         self.apply_state(node);
         // Connect even to a member that no longer owns data, because it may still be transferring data to the new
         // owners.
-        self.gossip.peers.add_known(node, &record.name, &record.quic);
+        self.gossip.peers.add_known(node, record);
         if !self.gossip.views.update_address(node, &record.quic) {
             self.gossip.peers.reconcile(&self.gossip.views.latest());
         }

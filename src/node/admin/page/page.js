@@ -7,6 +7,8 @@ const CHART = { width: 420, height: 150, left: 44, right: 6, bottom: 20, top: 8 
 // The length of one sample. A chart with at most DOTS_MAX samples marks each of them with a dot.
 const SAMPLE_S = 30;
 const DOTS_MAX = 20;
+// A lag between sites is highlighted from this age on.
+const LAG_WARNING_MS = 10000;
 
 const find = (id) => document.getElementById(id);
 const number = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
@@ -216,7 +218,7 @@ function clockOffset({ state, clock_offset_ms: offset }) {
 const MEMBER_COLUMNS = [
   { label: "Member", show: (member) => member.id },
   { label: "State", show: (member) => make("span", conditionSeverity(member), condition(member)) },
-  { label: "Zone", show: (member) => member.zone || "–" },
+  { label: "Zone", show: (member) => member.zone.split("/").pop() || "–" },
   { label: "Version", show: (member) => member.version || "–" },
   { label: "Uptime", numeric: true, finding: "member_flaps", show: (member) => duration(isMissing(member.uptime_s) ? null : member.uptime_s * 1000) },
   { label: "Reads/s", numeric: true, help: "Keys read through this node, in the last minute or less", show: (member) => short(member.traffic?.gets_per_s) },
@@ -234,9 +236,26 @@ const MEMBER_COLUMNS = [
 const SITE_COLUMNS = [
   { label: "Site", show: (lag) => lag.site },
   { label: "Behind site", show: (lag) => lag.behind },
-  { label: "Writes", numeric: true, help: "Writes that have not reached the site yet", show: (lag) => short(lag.writes) },
-  { label: "Lag", numeric: true, help: "The age of the oldest of those writes", show: (lag) => (lag.writes ? duration(lag.oldest_ms) : "none") },
+  { label: "Round trip", numeric: true, help: "The shortest round trip between two nodes of the sites", show: roundTrip },
+  { label: "Missing writes", numeric: true, help: "Writes that have not reached the site yet", show: missingWrites },
+  { label: "Lag", numeric: true, help: "The age of the oldest write that the site may lack", show: lagTime },
 ];
+
+function roundTrip({ rtt_us: rtt, writes }) {
+  if (isMissing(rtt)) return isMissing(writes) ? make("span", "dim", "unknown") : make("span", "critical", "not connected");
+  return `${short(millis(rtt))} ms`;
+}
+
+// The writes of a node that has failed or has not reported cannot be counted.
+function missingWrites({ writes, oldest_ms: age, complete }) {
+  if (complete && (writes || !age)) return short(writes);
+  return writes ? `at least ${short(writes)}` : make("span", "dim", "unknown");
+}
+
+function lagTime({ oldest_ms: age, complete }) {
+  if (!age) return complete ? "none" : make("span", "dim", "unknown");
+  return make("span", age >= LAG_WARNING_MS && "warning", age < 1000 ? `${age} ms` : duration(age, true));
+}
 
 const NAMESPACE_COLUMNS = [
   { label: "Namespace", show: (namespace) => namespace.name },
@@ -252,8 +271,9 @@ function rateLimit({ requests_per_s: requests, bytes_per_s: size }) {
   return [requests && `${number.format(requests)} requests/s`, size && `${bytes(size)}/s`].filter(Boolean).join(", ") || "none";
 }
 
-// Fills a table. `findingsOf` returns the findings about an item, worst first.
-function table(id, columns, items, findingsOf = () => []) {
+// Fills a table. `findingsOf` returns the findings about an item, worst first. `groupOf` returns the heading under which
+// an item is listed, if it has one.
+function table(id, columns, items, findingsOf = () => [], groupOf = () => "") {
   const heading = ({ label, numeric, help }) => Object.assign(make("th", numeric && "number", label), help && { title: help });
   const row = (item) => {
     const findings = findingsOf(item);
@@ -266,7 +286,12 @@ function table(id, columns, items, findingsOf = () => []) {
     });
     return make("tr", findings[0]?.severity, ...cells);
   };
-  find(id).replaceChildren(make("thead", "", make("tr", "", ...columns.map(heading))), make("tbody", "", ...items.map(row)));
+  const group = (title) => {
+    const head = make("tr", "group", Object.assign(make("th", "", title), { colSpan: columns.length, scope: "rowgroup" }));
+    return make("tbody", "", ...(title ? [head] : []), ...items.filter((item) => groupOf(item) === title).map(row));
+  };
+  const titles = [...new Set(items.map(groupOf))].sort(collator.compare);
+  find(id).replaceChildren(make("thead", "", make("tr", "", ...columns.map(heading))), ...titles.map(group));
 }
 
 let shown = null;
@@ -278,7 +303,11 @@ function members() {
   const filter = find("filter").value.trim().toLowerCase();
   const matches = (member) => [member.id, member.zone, condition(member)].some((text) => text.toLowerCase().includes(filter));
   const list = shown.members.filter(matches).sort((a, b) => rank(a) - rank(b) || collator.compare(a.id, b.id));
-  table("members", MEMBER_COLUMNS, list, findingsOf);
+  const siteOf = ({ site }) => {
+    const all = shown.members.filter((member) => member.site === site);
+    return `Site ${site}: ${all.filter((member) => member.state === "alive").length} of ${all.length} alive`;
+  };
+  table("members", MEMBER_COLUMNS, list, findingsOf, shown.site_links.length ? siteOf : undefined);
   find("none").hidden = list.length > 0;
 }
 
@@ -287,7 +316,10 @@ function totals({ members: all, availability: entries }) {
   const expected = all.filter((member) => member.state !== "left" || member.share !== null);
   const alive = expected.filter((member) => member.state === "alive").length;
   const reporting = all.filter((member) => !isMissing(member.keys));
-  const sum = (read) => total(reporting.map(read));
+  const sum = (read) => {
+    const known = reporting.map(read).filter((value) => !isMissing(value));
+    return known.length ? total(known) : null;
+  };
   const scope = reporting.length < expected.length ? `on ${reporting.length} of ${expected.length} nodes` : "all replicas";
   const failures = sum((member) => member.traffic?.failures_per_s);
   const hints = sum((member) => member.hints);
@@ -310,7 +342,9 @@ function totals({ members: all, availability: entries }) {
 
 // Summarizes the effect of the findings on clients.
 function verdict({ findings, availability: entries }) {
+  if (findings.some((found) => found.finding === "site_unreachable")) return ["critical", "Sites are cut off from each other"];
   if (entries.some((entry) => entry.no_quorum)) return ["critical", "Some keys have no quorum"];
+  if (findings.some((found) => found.finding === "no_quorum")) return ["critical", "Some namespaces have no quorum"];
   if (entries.some((entry) => entry.quorum)) return ["warning", "Degraded: all keys have a quorum"];
   if (findings.length) return [findings[0].severity, `${findings.length} ${findings.length === 1 ? "finding" : "findings"}`];
   return ["good", "Healthy"];
@@ -328,6 +362,9 @@ function show(cluster) {
   find("verdict").hidden = false;
   find("findings").hidden = !findings.length;
   find("finding-list").replaceChildren(...findings.map(finding));
+  find("accepted").hidden = !cluster.accepted.length;
+  find("accepted").textContent = `Accepted risks: ${cluster.accepted.map(({ what }) => what).join("; ")}.`;
+  find("cut-note").hidden = !findings.some((found) => found.finding === "site_unreachable");
   find("tasks").hidden = !tasks.length;
   find("task-list").replaceChildren(...tasks.map(task));
   totals(cluster);
@@ -335,12 +372,12 @@ function show(cluster) {
   find("young").hidden = hour.length > 0;
   find("charts").hidden = !hour.length;
   // Do not redraw the charts while the pointer is over them.
-  if (!find("charts").matches(":hover") || !find("charts").childElementCount) {
+  if (hour.length && (!find("charts").matches(":hover") || !find("charts").childElementCount)) {
     find("charts").replaceChildren(...CHARTS.map((one) => chart(one, hour)));
   }
   members();
-  find("sites").hidden = !cluster.site_lag.length;
-  table("site-lag", SITE_COLUMNS, cluster.site_lag);
+  find("sites").hidden = !cluster.site_links.length;
+  table("site-lag", SITE_COLUMNS, cluster.site_links);
   table("namespaces", NAMESPACE_COLUMNS, cluster.namespaces);
 }
 

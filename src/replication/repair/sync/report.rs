@@ -82,7 +82,7 @@ pub(crate) fn repair(repairer: &Repairer, request: RepairRequest) -> Result<Repa
         tree,
         peers: progress.pairs,
         done: progress.done,
-        age_ms: progress.oldest.map(|oldest| millis(now - oldest)),
+        age_ms: progress.oldest().map(|oldest| millis(now - oldest)),
         refused: repairer.sync.rejected(tree),
     };
     Ok(RepairProgress { since_ms, trees: trees.into_iter().map(age).collect(), sync: status(repairer) })
@@ -117,6 +117,12 @@ pub(crate) fn status(repairer: &Repairer) -> SyncStatus {
     SyncStatus { partitions: owned.len() as u64, known: known as u64, peers: peers.collect() }
 }
 
+/// Returns the time of the least recent comparison with a peer. Trees that have not been compared yet, such as those that
+/// an ownership change has just added, do not count.
+pub(crate) fn oldest_comparison(repairer: &Repairer, peer: NodeId) -> Option<Instant> {
+    repairer.sync.schedule().peer_progress(peer).oldest_verified
+}
+
 fn peer_status(repairer: &Repairer, peer: NodeId) -> Option<PeerSync> {
     let progress = repairer.sync.schedule().peer_progress(peer);
     let traffic = repairer.sync.traffic.lock().get(&peer).copied().unwrap_or_default();
@@ -124,7 +130,7 @@ fn peer_status(repairer: &Repairer, peer: NodeId) -> Option<PeerSync> {
         name: repairer.view().name_of(peer),
         trees: progress.pairs.into(),
         verified: progress.verified.into(),
-        oldest_ms: progress.oldest.map(|oldest| millis(oldest.elapsed())),
+        oldest_ms: progress.oldest().map(|oldest| millis(oldest.elapsed())),
         records_in: traffic.records_in,
         records_out: traffic.records_out,
         bytes_in: traffic.bytes_in,

@@ -31,6 +31,8 @@ pub(super) struct Subscription {
     /// Pairs of a received message and the number that the subscriber then read from the publisher's key.
     pub(super) reads: Vec<(MessageId, u64)>,
     pub(super) is_disconnected: bool,
+    /// Whether the node has counted a gap, and is allowed to keep its subscribers connected after one.
+    pub(super) may_have_gap: bool,
 }
 
 /// A history that ends after the cluster has healed and all messages have had time to arrive.
@@ -64,7 +66,7 @@ impl History {
         let received: BTreeSet<_> = subscription.received.iter().collect();
         for (id @ (publisher, number), publication) in &self.publications {
             let is_due = publication.outcome == Outcome::Published && publication.sent_at > subscription.confirmed_at;
-            if is_due && !received.contains(id) {
+            if is_due && !received.contains(id) && !subscription.may_have_gap {
                 if latest.get(publisher).is_some_and(|latest| latest > number) {
                     return Err(format!("{id:?} is missing before a later message"));
                 }

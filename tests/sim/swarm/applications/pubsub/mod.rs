@@ -1,12 +1,14 @@
 //! A publisher and a subscriber on every founding member. Messages must arrive in order, once, and after the preceding
-//! write, and none may be missing without a disconnection.
+//! write, and none may be missing without a disconnection or a counted gap.
 
 mod checker;
 
 use std::cell::{Cell, RefCell};
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
+use dynamomini::node::RedisMeters;
 use futures_util::future::join_all;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -31,7 +33,10 @@ pub(super) struct PubSub {
     nodes: usize,
     uses_transactions: bool,
     uses_scripts: bool,
+    is_strict: bool,
     history: RefCell<History>,
+    /// For each subscription, the counters of its node and the number of gaps before it began.
+    gaps: RefCell<Vec<(Arc<RedisMeters>, u64)>>,
     connections: Cell<u64>,
 }
 
@@ -42,7 +47,9 @@ impl PubSub {
             nodes: plan.nodes(),
             uses_transactions: plan.has(Feature::Transactions),
             uses_scripts: plan.has(Feature::Scripts),
+            is_strict: plan.has(Feature::StrictSubscribers),
             history: RefCell::default(),
+            gaps: RefCell::default(),
             connections: Cell::new(0),
         }
     }
@@ -125,7 +132,8 @@ impl PubSub {
             if !self.listeners.nodes().contains(&node) {
                 continue;
             }
-            let mut connection = self.listeners.connection(node);
+            let (mut connection, meters) = (self.listeners.connection(node), self.listeners.meters(node));
+            let gaps_before = meters.message_gaps.get();
             let confirmation = async { connection.send(&[command]).await.and(connection.receive().await) };
             if !matches!(confirmation.await, Ok(Reply::Array(_))) {
                 continue;
@@ -134,6 +142,7 @@ impl PubSub {
             let subscription =
                 Subscription { node, confirmed_at: round.simulation.elapsed(), ..Subscription::default() };
             self.history.borrow_mut().subscriptions.push(subscription);
+            self.gaps.borrow_mut().push((meters, gaps_before));
 
             // A node that has left the cluster sends an error before it closes the connection.
             while let Ok(message @ Reply::Array(_)) = connection.receive().await {
@@ -182,7 +191,10 @@ impl Application for PubSub {
                 _ = join_all((1..=self.nodes).map(|node| self.subscribe_forever(round, node))) => {}
             }
 
-            let history = self.history.borrow();
+            let mut history = self.history.borrow_mut();
+            for (subscription, (meters, before)) in history.subscriptions.iter_mut().zip(self.gaps.take()) {
+                subscription.may_have_gap = !self.is_strict && meters.message_gaps.get() > before;
+            }
             let result = history.check();
             ensure(result.is_ok(), || format!("pub/sub: {result:?}"))?;
             let is_served =

@@ -1,0 +1,117 @@
+//! The guidance that clients and load balancers get during an outage: readiness, and the master for Sentinel clients.
+
+use std::time::Duration;
+
+use dynamomini::resp::Settings;
+use dynamomini::storage::Durability;
+use dynamomini::types::{Consistency, Namespace, NamespacePolicy};
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::{Cluster, Setup};
+use crate::listeners::settings;
+use crate::network::Conditions;
+use crate::resp_client::Reply;
+use crate::world::{Simulation, simulate};
+
+/// The time that nodes need to notice a failure or a recovery.
+const SETTLE_TIME: Duration = Duration::from_secs(15);
+
+async fn start(simulation: Simulation, setup: Setup) -> Cluster {
+    let setup = Setup { strict: true, durability: Some(Durability::EveryBatch), survives_crash: true, ..setup };
+    let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+    sleep(Duration::from_secs(5)).await;
+    cluster
+}
+
+fn namespace(name: &str, level: Consistency) -> (Namespace, NamespacePolicy) {
+    (name.parse().unwrap(), NamespacePolicy { r: level, w: level, sloppy: false, ..NamespacePolicy::default() })
+}
+
+fn ready_nodes(cluster: &Cluster) -> Vec<usize> {
+    cluster.running().into_iter().filter(|number| cluster.is_ready(*number)).collect()
+}
+
+#[test]
+fn readiness_ignores_the_strictest_and_the_laxest_namespace() {
+    simulate(1, 0.0, |simulation| async move {
+        let namespaces = vec![namespace("all", Consistency::All), namespace("one", Consistency::One)];
+        let cluster = start(simulation, Setup { nodes: 3, namespaces, ..Setup::default() }).await;
+        cluster.isolate(3, true);
+        sleep(SETTLE_TIME).await;
+        assert_eq!(ready_nodes(&cluster), [1, 2]);
+
+        let reasons = |number, name: &str| {
+            cluster.node(number).observer().namespace_not_ready_reasons(&name.parse().unwrap()).map(|all| all.len())
+        };
+        assert_eq!(["default", "all", "missing"].map(|name| reasons(1, name)), [Some(0), Some(1), None]);
+        assert_eq!(reasons(3, "one"), Some(0));
+    });
+}
+
+/// Of three sites, the one that is cut off is ready only if it can serve some namespace. Two equal sites both stay ready.
+#[test]
+fn readiness_during_a_cut_between_sites() {
+    for (nodes, level, ready) in
+        [(6, Consistency::LOCAL_QUORUM, 6), (6, Consistency::Quorum, 4), (4, Consistency::Quorum, 4)]
+    {
+        simulate(1, 0.0, move |simulation| async move {
+            let namespaces = vec![namespace("sessions", level)];
+            let cluster = start(simulation, Setup { nodes, site_size: Some(2), namespaces, ..Setup::default() }).await;
+            cluster.partition(&Vec::from_iter(1..nodes - 1), &[nodes - 1, nodes], true);
+            sleep(SETTLE_TIME).await;
+            assert_eq!(ready_nodes(&cluster), Vec::from_iter(1..=ready), "{nodes} nodes at {level}");
+        });
+    }
+}
+
+#[test]
+fn node_without_site_founds_none() {
+    simulate(1, 0.0, |simulation| async move {
+        let setup = Setup { nodes: 4, site_size: Some(2), ..Setup::default() };
+        let mut cluster = start(simulation, Setup { names_first_site: true, joins_without_site: true, ..setup }).await;
+        let version = cluster.layout_of(1).layout.version;
+        cluster.start_joining(5).await;
+        sleep(4 * SETTLE_TIME).await;
+        assert_eq!((cluster.member_states(1).await.len(), cluster.layout_of(1).layout.version), (5, version));
+    });
+}
+
+#[test]
+fn sentinels_announce_a_live_master() {
+    simulate(1, 0.0, |simulation| async move {
+        let mut cluster = start(simulation, Setup { nodes: 3, sentinel_name: Some("main"), ..Setup::default() }).await;
+        let master = async |cluster: &Cluster, number| {
+            cluster.listeners.connection(number).call("SENTINEL get-master-addr-by-name main").await
+        };
+        let listener = |number| Reply::Array(vec![Reply::bulk(format!("10.0.0.{number}")), Reply::bulk("6379")]);
+        let mut events = cluster.listeners.connection(3);
+        events.call("SUBSCRIBE +switch-master").await;
+        for number in 1..=3 {
+            assert_eq!(master(&cluster, number).await, listener(1));
+        }
+
+        cluster.crash(1);
+        let event = timeout(SETTLE_TIME, events.receive()).await.unwrap().unwrap();
+        assert!(event.to_string().contains("main 10.0.0.1 6379 10.0.0.2 6379"), "{event}");
+        assert_eq!(master(&cluster, 3).await, listener(2));
+
+        // A node that is cut off leaves the answer to the others.
+        cluster.isolate(3, true);
+        sleep(SETTLE_TIME).await;
+        assert_eq!(cluster.listeners.connection(3).call("SENTINEL masters").await, Reply::Array(Vec::new()));
+    });
+}
+
+#[test]
+fn sentinel_is_hidden_from_libraries_that_probe_for_it() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, Setup { nodes: 3, ..Setup::default() }).await;
+        let probe = async |library: &str| {
+            let commands = [format!("CLIENT SETINFO lib-name {library}"), "SENTINEL masters".to_owned()];
+            cluster.listeners.connection(1).pipeline(&commands).await.remove(1)
+        };
+        assert!(probe("redis-py").await.is_error());
+        cluster.configure_listener(1, Settings { sentinel_name: Some("main".to_owned()), ..settings() });
+        assert!(!probe("redis-py").await.is_error() && probe("SE.Redis").await.is_error());
+    });
+}
