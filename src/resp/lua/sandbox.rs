@@ -8,6 +8,7 @@ use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use mlua::chunk::ChunkMode;
+use mlua::state::{GcIncParams, GcMode};
 use mlua::{Error, Function, HookTriggers, Lua, LuaOptions, LuaString, RegistryKey, StdLib, Table, Value, VmState};
 
 use crate::resp::limits;
@@ -108,6 +109,9 @@ struct Sandbox {
 impl Sandbox {
     fn new() -> mlua::Result<Self> {
         let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::default())?;
+        // Lua 5.1 does not collect garbage when an allocation fails, and by default does little work per allocation, however
+        // large it is. A multiplier of 0 completes a whole collection whenever the heap has doubled.
+        lua.gc_set_mode(GcMode::Incremental(GcIncParams::default().step_multiplier(0)));
         let budget = Rc::new(Budget::new());
         let library = |name| Library::open(&lua, &budget, name);
         strings::define(&library("string")?)?;

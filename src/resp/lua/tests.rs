@@ -171,6 +171,11 @@ fn memory_limit_cannot_be_caught() {
 }
 
 #[test]
+fn garbage_does_not_exhaust_the_memory_limit() {
+    assert_eq!(eval("local s = ('x'):rep(1e6) for i = 1, 200 do s = s:sub(2) end return #s"), ":999800");
+}
+
+#[test]
 fn allocation_may_fail_anywhere() {
     let source = "local t = cjson.decode('{\"a\":[1,\"b\"]}') pcall(redis.call, 'fail') pcall(cjson.decode, '')
                   return {t.a, ('ab'):gsub('%w', string.upper), cmsgpack.unpack(cmsgpack.pack(t.a)), redis.call('x')}";
