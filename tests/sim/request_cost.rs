@@ -46,10 +46,10 @@ fn set_and_get_stay_within_their_budgets() {
         // Only a message that waits for a peer's disk has a task, on that peer.
         let mut exceeded = Vec::new();
         for (command, burst, limit) in [
-            ("SET KEY value", 1, Cost { allocations: 18_500, tasks: 200 }),
-            ("SET KEY value", BURST, Cost { allocations: 8_200, tasks: 20 }),
-            ("GET KEY", 1, Cost { allocations: 4_700, tasks: 0 }),
-            ("GET KEY", BURST, Cost { allocations: 2_450, tasks: 0 }),
+            ("SET KEY value", 1, Cost { allocations: 15_900, tasks: 200 }),
+            ("SET KEY value", BURST, Cost { allocations: 5_550, tasks: 20 }),
+            ("GET KEY", 1, Cost { allocations: 4_350, tasks: 0 }),
+            ("GET KEY", BURST, Cost { allocations: 2_080, tasks: 0 }),
         ] {
             let cost = cost_of(&cluster, command, burst).await;
             println!("100 times {command} in bursts of {burst}: {cost:?}");
