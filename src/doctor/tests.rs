@@ -618,8 +618,9 @@ fn dead_member_is_reported_during_a_cut() {
     cut(&mut queries, &[0, 1, 2], &[3, 4, 5]);
     cut(&mut queries, &[0], &[1, 2]);
     queries[0].report = Err("no response".to_owned());
-    let kinds: Vec<Kind> = diagnose(&view, &queries).findings.iter().map(|finding| finding.kind).take(2).collect();
-    assert_eq!(kinds, [Kind::SiteUnreachable, Kind::MemberDown]);
+    let kinds: Vec<Kind> = diagnose(&view, &queries).findings.iter().map(|finding| finding.kind).take(3).collect();
+    // One namespace needs all replicas, so it would fail without the cut too.
+    assert_eq!(kinds, [Kind::SiteUnreachable, Kind::NoQuorum, Kind::MemberDown]);
 }
 
 #[test]
