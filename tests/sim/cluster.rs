@@ -417,6 +417,8 @@ impl Cluster {
         let node = Node::start(parts, &world.env()).await.map_err(|error| self.exit(number, &world, error))?;
         let prefixes = self.setup.namespaces.iter().map(|(name, _)| (format!("{name}:"), name.clone())).collect();
         let settings = dynamomini::resp::Settings {
+            // Like the daemon, set the address: a node that has yet to join is not in the layout.
+            address: Some(format!("{}:6379", address(number).ip())),
             prefixes,
             disconnects_at_gap: self.setup.disconnects_at_gap,
             sentinel_name: self.setup.sentinel_name.map(str::to_owned),
