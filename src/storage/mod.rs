@@ -510,7 +510,7 @@ impl Engine {
             Self::Memory(engine) => engine.write(epoch, batch, options).await,
             Self::Embedded(engine) => engine.write(epoch, batch, headers, options, before_sync).await,
             #[cfg(feature = "redis")]
-            Self::Redis(engine) => engine.write(epoch, batch, options).await,
+            Self::Redis(engine) => engine.write(epoch, batch, &headers, options).await,
         }
     }
 

@@ -123,13 +123,41 @@ impl Redis {
         self.link.get_cached(storage_keys)
     }
 
+    /// Writes a batch. Like the embedded engine, a full server still accepts a batch that only deletes records.
     pub(super) async fn write(
         &self,
         epoch: Epoch,
-        batch: Vec<Mutation>,
+        mut batch: Vec<Mutation>,
+        headers: &[usize],
         options: WriteOptions,
     ) -> Result<(), StoreError> {
-        self.link.write(Some(epoch), &batch, options.is_checked).await
+        let written = self.link.write(Some(epoch), &batch, options.is_checked).await;
+        if matches!(written, Err(StoreError::Full(_)))
+            && let Some(slot) = self.find_deleted(&batch, headers).await?
+        {
+            // Redis does not enforce `maxmemory` in a script that has already written, and always allows a delete.
+            batch.insert(0, Mutation::Delete { slot });
+            return self.link.write(Some(epoch), &batch, options.is_checked).await;
+        }
+        written
+    }
+
+    /// Returns the key of a record that the batch removes, or replaces with a tombstone. Returns `None` if there is no such
+    /// record, or if the batch stores a value.
+    async fn find_deleted(&self, batch: &[Mutation], headers: &[usize]) -> Result<Option<StorageKey>, StoreError> {
+        let mut keys = Vec::new();
+        for (position, mutation) in batch.iter().enumerate() {
+            match mutation {
+                Mutation::Put { slot, .. } if slot.bucket == Bucket::SYSTEM => {}
+                Mutation::Put { value, .. } if headers.get(position) != Some(&value.len()) => return Ok(None),
+                Mutation::Put { slot, .. } | Mutation::Delete { slot } => keys.push(slot.clone()),
+            }
+        }
+        if keys.is_empty() {
+            return Ok(None);
+        }
+        let stored = self.link.get_many(&keys).await?;
+        Ok(keys.into_iter().zip(stored).find_map(|(key, stored)| stored.value.map(|_| key)))
     }
 
     pub(super) async fn scan(&self, range: ScanRange) -> Result<ScanPage, StoreError> {

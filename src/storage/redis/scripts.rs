@@ -72,10 +72,12 @@ return {0, redis.call('HINCRBY', KEYS[1], 'seq', 1), gone}
 ";
 
 /// Replaces the sentinel with `ARGV[2]` if it currently equals `ARGV[1]`. An empty `ARGV[1]` means that the database
-/// must have no sentinel. Also raises the write count above both its old value and `ARGV[3]`.
+/// must have no sentinel. Also raises the write count above both its old value and `ARGV[3]`. The `HDEL` lets the script
+/// run on a server that has reached its `maxmemory`, which Redis enforces only until a script's first write.
 const CLAIM: &str = r"
 if (redis.call('HGET', KEYS[1], 'id') or '') ~= ARGV[1] then return {1} end
 local seq = math.max(tonumber(redis.call('HGET', KEYS[1], 'seq') or '0'), tonumber(ARGV[3])) + 1
+redis.call('HDEL', KEYS[1], '')
 redis.call('HSET', KEYS[1], 'id', ARGV[2], 'seq', string.format('%.0f', seq))
 return {0, seq}
 ";

@@ -364,6 +364,27 @@ async fn flushed_scripts_are_reloaded() {
 }
 
 #[tokio::test]
+async fn full_server_can_be_opened_and_accepts_tombstones() {
+    let Some(server) = TestServer::start(&[]).await else { return };
+    let (engine, _) = open_with_transactions(&server).await;
+    server.command("CONFIG SET maxmemory 1").await.unwrap();
+    engine.close().await.unwrap();
+
+    let engine = server.open().await;
+    // A tombstone is a record that consists only of its header.
+    let write = async |key, header| {
+        engine.write_checked(engine.epoch(), vec![put(1, key, "gone")], vec![header], true, None).await
+    };
+    for (key, header) in [("a", 1), ("absent", 4)] {
+        let result = write(key, header).await;
+        assert!(matches!(result, Err(StoreError::Full(_))), "{key}: {result:?}");
+    }
+    write("a", 4).await.unwrap();
+    assert_eq!(get(&engine, 1, "a").await.as_deref(), Some(&b"gone"[..]));
+    assert_eq!(engine.size().await.unwrap().keys, 1);
+}
+
+#[tokio::test]
 async fn full_server_serves_reads_and_recovers() {
     let Some(server) = TestServer::start(&[]).await else { return };
     let (engine, epoch) = open_with_transactions(&server).await;
@@ -373,7 +394,6 @@ async fn full_server_serves_reads_and_recovers() {
     assert_eq!(get(&engine, 1, "a").await.as_deref(), Some(&b"3"[..]));
     for reconnects in [false, true] {
         if reconnects {
-            // A session that starts on a full server is read-only.
             server.command("CLIENT KILL TYPE normal").await.ok();
             eventually("reads work", async || engine.get_many(&[storage_key(1, "a")]).await.is_ok()).await;
         }
