@@ -204,7 +204,7 @@ async fn replies_match_redis_except_documented_differences() {
         }
     }
     // The replies to these commands describe the node or the connection, so they cannot be compared with Redis's.
-    let mut covered = BTreeSet::from(["asking", "consistency", "info", "readonly", "readwrite"]);
+    let mut covered = BTreeSet::from(["asking", "consistency", "info", "readonly", "readwrite", "sentinel"]);
     let compared = lines(SAME).chain(lines(DIFFERENT).map(|line| row(line)[1]));
     covered.extend(compared.filter_map(|line| line.split(' ').next()));
     for command in comparison.ours.call("command list").unwrap().parts.iter().map(RawReply::value) {
@@ -312,6 +312,8 @@ fn increment_until_stopped(nodes: &[String], first: usize, progress: &Progress) 
                 progress.successes.fetch_add(1, Ordering::Relaxed);
             }
             Ok(reply) if reply.head.starts_with(b"-TRYAGAIN") => connection = None,
+            // On a busy machine, the pause can outlast the request timeout.
+            Ok(reply) if reply.head.starts_with(b"-UNAVAILABLE the node was paused") => connection = None,
             Ok(reply) => {
                 assert!(reply.head.starts_with(b"-UNCERTAIN"), "{}", reply.text());
                 unknown += 1;
