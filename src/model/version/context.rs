@@ -1,6 +1,6 @@
 //! Causal contexts, which record how many writes of each actor have been seen. An actor is a node in one storage epoch.
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use crate::common::limits;
@@ -20,21 +20,25 @@ pub enum Causality {
 }
 
 /// A version vector. It is sorted by actor and has no zero counts, so equal contexts have equal encodings.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct Context(Entries);
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Context(#[serde(with = "as_vec")] Entries);
 
 /// The actors and their counts. A key that is written only through consensus has one actor, which is stored inline.
 pub(in crate::model) type Entries = SmallVec<[(Actor, u64); 1]>;
 
-impl Serialize for Context {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.entries().serialize(serializer)
-    }
-}
+/// Encodes [`Entries`] as a sequence. Unlike `SmallVec`, `Vec` limits what it allocates for an untrusted length.
+mod as_vec {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-impl<'de> Deserialize<'de> for Context {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Vec::deserialize(deserializer).map(|entries| Self(entries.into()))
+    use super::Entries;
+
+    pub(super) fn serialize<S: Serializer>(entries: &Entries, serializer: S) -> Result<S::Ok, S::Error> {
+        entries.as_slice().serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Entries, D::Error> {
+        Vec::deserialize(deserializer).map(Entries::from_vec)
     }
 }
 
