@@ -5,8 +5,9 @@ use std::cell::Cell;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use dynamomini::client::{Client, GetOptions, SetOptions};
+use dynamomini::client::{Client, GetOptions, PutOptions, SetOptions};
 use dynamomini::placement::layout::Change;
+use dynamomini::storage::Durability;
 use dynamomini::types::{Consistency, Namespace};
 use dynamomini::wire::backup::{BackupReply, BackupRequest, RecordsPageRequest};
 use dynamomini::wire::rpc::{self, Request};
@@ -548,5 +549,34 @@ fn delete_replaces_earlier_write_of_cut_off_site() {
         sleep(Duration::from_secs(30)).await;
         assert!(!far.call("CONSISTENCY READ all").await.is_error());
         assert_eq!(far.call("GET key").await, Reply::Nil);
+    });
+}
+
+/// Each node needs an exchange with the other, and both start at the same moment.
+#[test]
+fn distant_nodes_catch_up_with_each_other() {
+    simulate(1, 0.0, |simulation| async move {
+        let (level, durability) = (Some(Consistency::One), Some(Durability::EveryBatch));
+        let setup = Setup { nodes: 2, site_size: Some(1), level, durability, hints_max: Some(0), ..Setup::default() };
+        let setup = Setup { survives_crash: true, ..setup };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let mut sites = Sites { cluster, site_size: 1, count: 2 };
+        sites.set_wan(|link| link.latency = WAN_ROUND_TRIP);
+        sleep(Duration::from_secs(10)).await;
+
+        sites.cluster.partition(&[1], &[2], true);
+        for number in [1, 2] {
+            let client = sites.cluster.pinned(2 + number, number).await;
+            client.put("key", number.to_string(), PutOptions::default()).await.unwrap();
+            sites.cluster.power_cut(number);
+        }
+        sites.cluster.partition(&[1], &[2], false);
+        for number in [1, 2] {
+            sites.cluster.restart_node(number).await;
+        }
+
+        sleep(Duration::from_secs(20)).await;
+        assert!(sites.cluster.is_ready(1) && sites.cluster.is_ready(2));
+        assert_eq!(values(&sites.client(0).await, "key", Consistency::One).await, ["1", "2"]);
     });
 }

@@ -5,10 +5,13 @@
 //! reserves the partitions, limits the concurrency and records every failure for the job.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
+use rand::RngExt;
+use tokio::time::{Instant, sleep};
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::run_concurrently;
@@ -20,6 +23,8 @@ use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
 
 /// The number of concurrent exchanges for [`Purpose::Refill`]. Other passes run one exchange at a time.
 const REFILL_CONCURRENCY: usize = 16;
+/// The random delay after a peer was busy, in round trips.
+const BUSY_BACKOFF: Range<f64> = 0.0..2.0;
 
 /// A hash tree, and one of its owners other than this node.
 pub(crate) type Pair = (TreeId, NodeId);
@@ -28,6 +33,7 @@ pub(crate) type Pair = (TreeId, NodeId);
 /// exchange began. Unless the purpose is a handover, this node has also merged every record that the peer held.
 pub(crate) async fn sync_pair(repairer: &Arc<Repairer>, purpose: Purpose, (tree, peer): Pair) -> Result<(), SyncError> {
     let exchange = Exchange { repairer, peer, purpose };
+    let mut backoff = None;
     let steps = async {
         let Some(_guard) = repairer.sync.locks.try_lock(tree.partition) else {
             coverage::reached(Branch::ExchangeCollided);
@@ -35,11 +41,13 @@ pub(crate) async fn sync_pair(repairer: &Arc<Repairer>, purpose: Purpose, (tree,
         };
         let _work = repairer.in_flight.begin();
 
+        let began = Instant::now();
         match exchange.compare_root(tree).await? {
             RootVerdict::Equal => Ok(()),
             RootVerdict::Differs => exchange.run(tree).await.map(drop),
             RootVerdict::NotOwner => Err(SyncError::Peer("the peer does not own the partition".to_owned())),
             RootVerdict::NotReady => {
+                backoff = Some(began.elapsed().mul_f64(repairer.sync.random(|rng| rng.random_range(BUSY_BACKOFF))));
                 Err(SyncError::Peer("one side is busy or has not built its hash tree yet".to_owned()))
             }
         }
@@ -47,6 +55,11 @@ pub(crate) async fn sync_pair(repairer: &Arc<Repairer>, purpose: Purpose, (tree,
 
     let result = steps.await;
     exchange.track(tree, &result);
+    // The peer may be busy because it is trying the same exchange. If both retried at a fixed interval, each would keep
+    // finding the partition reserved by the other.
+    if let Some(backoff) = backoff {
+        sleep(backoff).await;
+    }
     match result {
         Err(SyncError::Records(..)) if purpose == Purpose::Refill => Ok(()),
         result => result,

@@ -94,15 +94,8 @@ pub(crate) struct Progress {
     pub(crate) verified: u32,
     /// The number of pairs verified since the requested time.
     pub(crate) done: u32,
-    /// The time of the least recent verification, among the pairs that have been verified.
-    pub(crate) oldest_verified: Option<Instant>,
-}
-
-impl Progress {
-    /// Returns the time of the least recent verification, or `None` if some pair has never been verified.
-    pub(crate) fn oldest(&self) -> Option<Instant> {
-        self.oldest_verified.filter(|_| self.verified == self.pairs)
-    }
+    /// The time of the least recent verification, or `None` if some pair has never been verified.
+    pub(crate) oldest: Option<Instant>,
 }
 
 impl Schedule {
@@ -250,7 +243,7 @@ fn progress<'a>(comparisons: impl IntoIterator<Item = &'a Comparison>, since: Op
         oldest = Some(oldest.map_or(verified, |oldest| oldest.min(verified)));
     }
 
-    progress.oldest_verified = oldest;
+    progress.oldest = oldest.filter(|_| progress.verified == progress.pairs);
     progress
 }
 
@@ -386,15 +379,10 @@ mod tests {
         let mut schedule = schedule(now);
         schedule.verified(NodeId(1), tree(0), None, now, NONE);
         let progress = schedule.by_tree(Some(PartitionId(0)), now)[&tree(0)];
-        assert_eq!(progress, Progress { pairs: 2, verified: 1, done: 1, oldest_verified: Some(now) });
-        assert_eq!(progress.oldest(), None);
+        assert_eq!(progress, Progress { pairs: 2, verified: 1, done: 1, oldest: None });
         schedule.verified(NodeId(2), tree(0), None, now + SECOND, NONE);
         let progress = schedule.by_tree(None, now + SECOND)[&tree(0)];
-        assert_eq!(progress, Progress { pairs: 2, verified: 2, done: 1, oldest_verified: Some(now) });
-        assert_eq!(progress.oldest(), Some(now));
-        assert_eq!(
-            schedule.peer_progress(NodeId(2)),
-            Progress { pairs: 3, verified: 1, done: 0, oldest_verified: Some(now + SECOND) }
-        );
+        assert_eq!(progress, Progress { pairs: 2, verified: 2, done: 1, oldest: Some(now) });
+        assert_eq!(schedule.peer_progress(NodeId(2)), Progress { pairs: 3, verified: 1, done: 0, oldest: None });
     }
 }
