@@ -6,7 +6,6 @@ use crate::common::env::millis;
 use crate::common::meter::Distribution;
 use crate::membership::members::views::override_warnings;
 use crate::membership::swim::StorageHealth;
-use crate::model::hash::ClusterHash;
 use crate::model::types::NodeId;
 use crate::node::core::Core;
 use crate::node::readiness;
@@ -83,15 +82,15 @@ pub(crate) fn site_lag(core: &Core) -> Vec<SiteLag> {
 
     let mut lags = core.coordinator.site_lag();
     for lag in lags.iter_mut().filter(|_| !failures.is_empty()) {
-        let peers = sync::status(&core.repairer).peers.into_iter().map(|peer| ClusterHash::node_id(&peer.name));
-        let mut peers: Vec<NodeId> = peers.filter(|peer| view.remote_site(*peer) == Some(&lag.site)).collect();
+        let peers = view.others().filter(|peer| view.remote_site(*peer) == Some(&lag.site));
+        let mut peers: Vec<(NodeId, Instant)> =
+            peers.filter_map(|peer| Some((peer, sync::unverified_since(&core.repairer, peer)?))).collect();
         // A node of that site that is down does not make the site lag, as long as others can be compared.
-        let is_connected = |peer: &NodeId| core.peer(*peer).is_connected();
+        let is_connected = |(peer, _): &(NodeId, Instant)| core.peer(*peer).is_connected();
         if peers.iter().any(is_connected) {
             peers.retain(is_connected);
         }
-        let compared = peers.iter().filter_map(|peer| sync::oldest_comparison(&core.repairer, *peer)).min();
-        let unverified = failures.iter().filter(|failure| !peers.is_empty() && compared < Some(**failure));
+        let unverified = failures.iter().filter(|failure| peers.iter().any(|(_, since)| since < *failure));
         lag.oldest_ms = unverified.map(|failure| millis(failure.elapsed())).fold(lag.oldest_ms, u64::max);
     }
     lags

@@ -29,7 +29,7 @@ use std::time::Duration;
 
 pub(crate) use driver::{Pair, sync_pair, sync_pairs};
 pub(crate) use exchange::Purpose;
-pub(crate) use report::{all_trees_built, oldest_comparison, repair, repair_state, repair_task, status};
+pub(crate) use report::{all_trees_built, repair, repair_state, repair_task, status, unverified_since};
 pub(crate) use state::SyncState;
 
 use crate::model::types::{NodeId, PartitionId};

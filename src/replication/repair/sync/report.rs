@@ -82,7 +82,7 @@ pub(crate) fn repair(repairer: &Repairer, request: RepairRequest) -> Result<Repa
         tree,
         peers: progress.pairs,
         done: progress.done,
-        age_ms: progress.oldest().map(|oldest| millis(now - oldest)),
+        age_ms: progress.oldest.map(|oldest| millis(now - oldest)),
         refused: repairer.sync.rejected(tree),
     };
     Ok(RepairProgress { since_ms, trees: trees.into_iter().map(age).collect(), sync: status(repairer) })
@@ -117,10 +117,9 @@ pub(crate) fn status(repairer: &Repairer) -> SyncStatus {
     SyncStatus { partitions: owned.len() as u64, known: known as u64, peers: peers.collect() }
 }
 
-/// Returns the time of the least recent comparison with a peer. Trees that have not been compared yet, such as those that
-/// an ownership change has just added, do not count.
-pub(crate) fn oldest_comparison(repairer: &Repairer, peer: NodeId) -> Option<Instant> {
-    repairer.sync.schedule().peer_progress(peer).oldest_verified
+/// Returns the earliest time since which some tree has not been found equal to a peer's, or `None` if they share no tree.
+pub(crate) fn unverified_since(repairer: &Repairer, peer: NodeId) -> Option<Instant> {
+    repairer.sync.schedule().unverified_since(peer)
 }
 
 fn peer_status(repairer: &Repairer, peer: NodeId) -> Option<PeerSync> {
@@ -130,7 +129,7 @@ fn peer_status(repairer: &Repairer, peer: NodeId) -> Option<PeerSync> {
         name: repairer.view().name_of(peer),
         trees: progress.pairs.into(),
         verified: progress.verified.into(),
-        oldest_ms: progress.oldest().map(|oldest| millis(oldest.elapsed())),
+        oldest_ms: progress.oldest.map(|oldest| millis(oldest.elapsed())),
         records_in: traffic.records_in,
         records_out: traffic.records_out,
         bytes_in: traffic.bytes_in,

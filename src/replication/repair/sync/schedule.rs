@@ -26,6 +26,8 @@ const BACKOFF_DOUBLINGS_MAX: u32 = 6;
 /// The state of comparing one tree with one other owner.
 #[derive(Debug, Clone, Copy)]
 struct Comparison {
+    /// The time at which the trees were last found equal, or else at which the comparison was added.
+    unverified_since: Instant,
     verified: Option<Instant>,
     /// This node has received every record that the peer held at this time. The time is tracked separately from
     /// `verified`, because a tree with a constantly written key may never be found equal.
@@ -101,8 +103,15 @@ pub(crate) struct Progress {
 impl Schedule {
     /// Replaces the set of comparisons. Existing ones keep their state, and new ones are due immediately.
     pub(crate) fn set_pairs(&mut self, wanted: &BTreeSet<(NodeId, TreeId)>, now: Instant) {
-        let new =
-            Comparison { verified: None, received_at: None, root: None, due: now, failures: 0, may_run_early: false };
+        let new = Comparison {
+            unverified_since: now,
+            verified: None,
+            received_at: None,
+            root: None,
+            due: now,
+            failures: 0,
+            may_run_early: false,
+        };
         let before = std::mem::take(self);
 
         for &(peer, tree) in wanted {
@@ -127,8 +136,15 @@ impl Schedule {
     /// interval plus `jitter`.
     pub(crate) fn verified(&mut self, peer: NodeId, tree: TreeId, root: Option<u128>, now: Instant, jitter: Duration) {
         let due = now + limits::SYNC_INTERVAL + jitter;
-        let verified =
-            Comparison { verified: Some(now), received_at: Some(now), root, due, failures: 0, may_run_early: true };
+        let verified = Comparison {
+            unverified_since: now,
+            verified: Some(now),
+            received_at: Some(now),
+            root,
+            due,
+            failures: 0,
+            may_run_early: true,
+        };
         self.change(peer, tree, |comparison| *comparison = verified);
     }
 
@@ -215,6 +231,12 @@ impl Schedule {
             .map(|(peer, peer_schedule)| (*peer, count(peer_schedule)))
             .filter(|(_, count)| *count > 0)
             .collect()
+    }
+
+    /// Returns the earliest time since which some tree has not been found equal to the peer's. A tree that an ownership
+    /// change has added counts from that change.
+    pub(crate) fn unverified_since(&self, peer: NodeId) -> Option<Instant> {
+        self.peers.get(&peer)?.comparisons.values().map(|comparison| comparison.unverified_since).min()
     }
 
     /// Returns the progress of the comparisons with one peer.
