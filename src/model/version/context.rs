@@ -55,6 +55,7 @@ impl Context {
     }
 
     /// Like [`Self::from_entries`], but leaves the validation to the caller.
+    #[cfg(feature = "server")]
     pub(in crate::model) fn unvalidated(entries: Entries) -> Self {
         Self(entries)
     }

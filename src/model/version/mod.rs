@@ -17,10 +17,12 @@ mod siblings;
 #[cfg(test)]
 mod tests;
 
+#[cfg(feature = "server")]
 pub(super) use context::Entries;
 pub use context::{Causality, Context};
 pub use dot::{Actor, Dot, RequestId};
 pub use hlc::{Clock, Stamp};
 pub use register::{Ballot, NewValue};
+#[cfg(feature = "server")]
 pub(super) use siblings::Versions;
 pub use siblings::{NewVersion, PutOutcome, Siblings, Version};
