@@ -65,7 +65,7 @@ impl<'a> Cuts<'a> {
                 if has_no_reports(members) {
                     continue;
                 }
-                // A member that does not respond while the rest of its site does has failed by itself.
+                // A member that does not respond while the rest of its site does has failed independently of the cut.
                 let is_explained = |peer: &PeerReport| {
                     self.unreachable_from(site).any(|far| far.node == peer.name && far.report.is_ok())
                 };
@@ -125,7 +125,7 @@ impl<'a> Cuts<'a> {
             affected.flat_map(|site| &self.members[site]).map(|query| query.node.clone()).collect();
         nodes.sort();
         let remedy = format!(
-            "check the network between the sites{}; they exchange the missed writes by themselves once they reconnect",
+            "check the network between the sites{}; they exchange the missed writes automatically once they reconnect",
             if has_no_reports { format!(", and whether the nodes of {site} are running") } else { String::new() }
         );
         Finding { kind: Kind::SiteUnreachable, severity: Severity::Critical, nodes, summary, evidence, remedy }

@@ -84,7 +84,7 @@ pub fn diagnose(view: &ClusterView, queries: &[QueryResult]) -> Diagnosis {
         finding.kind != Kind::NotReady || !finding.nodes.iter().all(is_cut_off)
     });
 
-    // The findings about cuts describe their own effect on the quorums.
+    // Report the quorums that are lost regardless of the cuts. Each cut's finding describes its own effect.
     let mut availability = availability::count(view, &unavailable);
     let mut all = cut_findings;
     all.extend(availability::no_quorum(&availability, &unavailable));

@@ -186,7 +186,7 @@ async fn files_are_reloaded(fixture: &mut Fixture, web: &TlsFiles) {
     assert_closed(&mut app, "user app was removed").await;
     wait_for_crl_finding(fixture, "should have been replaced").await;
 
-    // An older list readmits nobody, not even after a restart.
+    // An older list does not readmit the certificate, even after a restart.
     reload(crl(fixture, 1, &[]).der(), "other nopass *:*", "is older than the one in force").await;
     assert_closed(&mut fixture.redis(2, &redis_config(&listed)).await.0, "has been revoked").await;
     fixture.0.kill(2).await;

@@ -65,7 +65,7 @@ fn readiness_during_a_cut_between_sites() {
 }
 
 #[test]
-fn node_without_site_founds_none() {
+fn node_without_site_does_not_join() {
     simulate(1, 0.0, |simulation| async move {
         let setup = Setup { nodes: 4, site_size: Some(2), ..Setup::default() };
         let mut cluster = start(simulation, Setup { names_first_site: true, joins_without_site: true, ..setup }).await;

@@ -169,7 +169,7 @@ async fn replacing_the_ca_fails_no_request() {
 }
 
 #[test]
-fn crl_is_replaced_only_by_one_that_readmits_nobody_by_accident() {
+fn crl_is_not_replaced_by_an_older_or_missing_list() {
     let crls = |number, serials: &[u64]| {
         let list = certs::revocation_list(&authority().issuer, number, serials.iter().map(|serial| (*serial).into()));
         with_crl(material(NODE), list.der()).unwrap().crls().to_vec()
