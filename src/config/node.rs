@@ -33,6 +33,8 @@ pub struct NodeConfig {
     pub name: NodeName,
     /// The node's failure zone, which also names its site.
     pub zone: Zone,
+    /// Whether the operator has set the site, even if only to its default value.
+    pub is_site_set: bool,
     /// The node's share of the data, relative to the weights of other nodes.
     pub weight: u32,
     /// The directory that holds the node's state.
@@ -270,6 +272,7 @@ pub(crate) fn build(merged: &mut MergedSettings) -> Option<NodeConfig> {
         partitions: Partitions::new(merged.parsed("cluster.partitions")?).ok()?,
         name,
         zone,
+        is_site_set: merged.source("node.site") != Source::Default,
         weight,
         data_dir: merged.path("node.data_dir")?,
         listen: listen?,

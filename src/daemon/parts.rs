@@ -35,7 +35,7 @@ pub(super) fn timeouts(config: &NodeConfig) -> Timeouts {
 /// Builds the settings for ownership changes, including whether the node joins automatically.
 pub(super) fn ownership(config: &NodeConfig, gossip: &GossipParts) -> OwnershipParts {
     let GossipParts { quic, zone, weight, .. } = gossip;
-    let joining = JoinRole { quic: quic.clone(), zone: zone.clone(), weight: *weight };
+    let joining = JoinRole { quic: quic.clone(), zone: zone.clone(), is_site_set: config.is_site_set, weight: *weight };
     let joining = (config.auto_join && *weight > 0).then_some(joining);
     OwnershipParts { data_dir: Some(config.data_dir.clone()), joining }
 }

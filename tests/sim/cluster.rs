@@ -104,6 +104,8 @@ pub(crate) struct Setup {
     pub(crate) sentinel_name: Option<&'static str>,
     /// Makes joining nodes name no site.
     pub(crate) joins_without_site: bool,
+    /// Makes joining nodes name the site `default`.
+    pub(crate) joins_default_site: bool,
     /// Gives the first site a name other than `default`.
     pub(crate) names_first_site: bool,
 }
@@ -112,8 +114,8 @@ impl Setup {
     /// Returns the zone of a node, which includes its site.
     pub(crate) fn zone(&self, number: usize) -> Zone {
         let index = self.site_size.map_or(0, |size| (number - 1) / size + usize::from(self.names_first_site));
-        let is_unnamed = self.joins_without_site && number > self.nodes;
-        Zone::new("default").unwrap().in_site(&site(if is_unnamed { 0 } else { index })).unwrap()
+        let is_default = (self.joins_without_site || self.joins_default_site) && number > self.nodes;
+        Zone::new("default").unwrap().in_site(&site(if is_default { 0 } else { index })).unwrap()
     }
 }
 
@@ -369,7 +371,8 @@ impl Cluster {
         let (surviving, data_dir) =
             surviving.map(|surviving| (surviving.engine.clone(), surviving.directory.path().to_owned())).unzip();
         let zone = self.setup.zone(name_number);
-        let joining = joins.then(|| JoinRole { quic: address(number).to_string(), zone, weight: 100 });
+        let is_site_set = !self.setup.joins_without_site;
+        let joining = joins.then(|| JoinRole { quic: address(number).to_string(), zone, is_site_set, weight: 100 });
         let name = format!("n{name_number}");
         let world = self.simulation.world(&name, self.incarnations);
         world.set_cpu_bound(self.setup.is_cpu_bound);

@@ -22,13 +22,15 @@ pub struct JoinRole {
     pub quic: String,
     /// The node's failure zone.
     pub zone: Zone,
+    /// Whether the operator has set the site. If not, the node does not create the default site.
+    pub is_site_set: bool,
     /// The node's relative weight.
     pub weight: u32,
 }
 
 /// Retries the join until this node is in the layout. A former member does not rejoin, because it was removed on
 /// purpose. A node that names no site does not create one by accident.
-pub(super) async fn run(rebalancer: Arc<Rebalancer>, JoinRole { quic, zone, weight }: JoinRole) {
+pub(super) async fn run(rebalancer: Arc<Rebalancer>, JoinRole { quic, zone, is_site_set, weight }: JoinRole) {
     let (name, site) = (rebalancer.own_name(), zone.site());
     let change = Change::Join { name: name.clone(), quic, zone, weight };
     let mut backoff = Backoff::new(BACKOFF.0, BACKOFF.1);
@@ -47,12 +49,11 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>, JoinRole { quic, zone, weig
         }
 
         let sites = rebalancer.view().layout().current.sites();
-        if site == Site::default() && !sites.is_empty() && !sites.contains_key(&site) {
+        if !is_site_set && !sites.is_empty() && !sites.contains_key(&site) {
             let sites: Vec<&str> = sites.keys().map(Site::as_str).collect();
             tracing::error!(
                 sites = sites.join(", "),
-                "node.site is unset or default, but all members are in named sites; this node will not join. Set \
-                 node.site and restart it, or run `dynamomini cluster join {name}` to create the site default"
+                "node.site is not set, but all members are in named sites; this node will not join until node.site is set"
             );
             return;
         }
