@@ -262,8 +262,9 @@ fn read_lifetime(record: &[u8]) -> Option<(Lifetime, usize)> {
     for _ in 0..take::<usize>(&mut rest)? {
         // A sequence is encoded as its length followed by its elements.
         let version = take::<VersionHeader<usize>>(&mut rest)?;
-        for _ in 0..version.supersedes {
-            take::<RequestId>(&mut rest)?;
+        // A request ID is two varints, and only the last byte of a varint is below 0x80.
+        for _ in 0..version.supersedes.saturating_mul(2) {
+            rest = &rest[rest.iter().position(|byte| *byte < 0x80)? + 1..];
         }
 
         lifetime.dead_at = lifetime.dead_at.max(version.stamp.wall_ms());

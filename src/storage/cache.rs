@@ -12,9 +12,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Buf, Bytes};
+use smallvec::SmallVec;
 
 use crate::model::hash::AlreadyHashed;
 use crate::model::types::Bucket;
+use crate::storage::prefetch::prefetch;
 use crate::storage::{StoredValue, limits};
 
 /// The bytes that an entry takes outside its allocation: its table slot, its queue slot and allocator overhead.
@@ -28,6 +30,8 @@ const TABLES: usize = 64;
 const SECOND_CHANCES_MAX: usize = 64;
 /// The bytes that [`Cache::shrink_step`] evicts at a time.
 const SHRINK_STEP: usize = 256 * 1024;
+/// The length of the start of an entry that usually holds the key and the record's header.
+const PREFETCH_BYTES: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Cache {
@@ -81,6 +85,16 @@ impl Cache {
     pub(super) fn shrink_step(&mut self) -> bool {
         self.evict(SHRINK_STEP, None);
         self.bytes > self.bytes_max
+    }
+
+    /// Loads the entries of a batch into the CPU cache. Each step runs for all keys before the next one starts, so that
+    /// its cache misses overlap.
+    pub(super) fn prefetch<'a>(&self, keys: impl Iterator<Item = (Bucket, &'a [u8])>) {
+        type Batch<T> = SmallVec<[T; 64]>;
+        let hashes: Batch<u64> = keys.map(|(bucket, key)| self.hasher.hash_one((bucket.0, key))).collect();
+        let entries: Batch<&Entry> =
+            hashes.iter().filter_map(|hash| self.tables[table_index(*hash)].get(hash)).collect();
+        entries.iter().for_each(|entry| prefetch(&entry.bytes[..entry.bytes.len().min(PREFETCH_BYTES)]));
     }
 
     pub(super) fn get(&self, bucket: Bucket, key: &[u8]) -> Option<StoredValue> {

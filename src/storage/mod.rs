@@ -31,6 +31,7 @@ pub(crate) mod lock;
 mod memory;
 mod memory_limit;
 mod position_file;
+mod prefetch;
 mod records;
 #[cfg(feature = "redis")]
 mod redis;

@@ -6,7 +6,6 @@
 //! effect.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -22,7 +21,7 @@ use crate::replication::limits;
 use crate::replication::replica::acceptor::Acceptor;
 use crate::replication::replica::dedup::SharedDedupTable;
 use crate::replication::replica::dedup_store::{self, Fingerprint};
-use crate::replication::replica::errors::check_keyspace;
+use crate::replication::replica::errors::{check_keyspace, storage_error};
 use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::hint_record::{self, HintRecord};
 #[cfg(doc)]
@@ -31,11 +30,12 @@ use crate::replication::replica::op::{
     Apply, Cleanup, Forget, Merged, Mint, Minted, Op, OverwriteCutoff, PrepareVote, Proposal, Purge, RemoveHint,
 };
 use crate::replication::replica::send_times::SendTimes;
+use crate::replication::replica::sorted_map::SortedMap;
 use crate::replication::replica::stored::{HeaderOnlyRecords, PreviousRecord, StoredRecord};
 use crate::replication::replica::system;
 use crate::replication::replica::system_changes::SystemChanges;
 use crate::replication::stats::siblings;
-use crate::storage::{Mutation, StorageKey};
+use crate::storage::{Mutation, StorageKey, StoreError};
 use crate::wire::consensus::{Unprepared, Vote};
 use crate::wire::rpc::ServeError;
 
@@ -123,7 +123,7 @@ pub(crate) struct BatchPlan {
     pub(crate) system: SystemChanges,
     /// A key that now has many siblings, with its sibling count.
     pub(crate) many_siblings: Option<(StorageKey, usize)>,
-    entries: BTreeMap<StorageKey, BatchEntry>,
+    entries: SortedMap<StorageKey, BatchEntry>,
 }
 
 impl BatchPlan {
@@ -212,7 +212,7 @@ impl BatchEntry {
     }
 }
 
-/// Plans a batch. `stored` holds the current value of each of `storage_keys`.
+/// Plans a batch. `stored` holds the current value of each of `storage_keys`, which are sorted and distinct.
 pub(crate) fn plan(
     ops: &[Op],
     storage_keys: Vec<StorageKey>,
@@ -224,7 +224,8 @@ pub(crate) fn plan(
         storage_keys.into_iter().zip(stored).map(|(storage_key, stored)| (storage_key, BatchEntry::new(stored)));
     let stores_records = ops.iter().flat_map(Op::records_with_hints).next().is_some();
     let system = SystemChanges { stores_records, ..SystemChanges::default() };
-    let mut batch = Planner { entries: entries.collect(), context, system, many_siblings: None };
+    let mut batch =
+        Planner { entries: SortedMap::from_sorted(entries.collect()), context, system, many_siblings: None };
     let outcomes: Vec<_> = ops.iter().map(|op| batch.apply(op)).collect();
 
     let Planner { mut entries, context, mut system, many_siblings } = batch;
@@ -234,7 +235,7 @@ pub(crate) fn plan(
         let is_written = || ops.iter().flat_map(Op::records_with_hints).any(|(written, _)| written == storage_key);
         entries.get(storage_key)?.written_versions().or_else(|| (!is_written()).then_some(&[]))
     });
-    for (storage_key, entry) in &mut entries {
+    for (storage_key, entry) in entries.iter_mut() {
         if let (None, Some(state)) = (&entry.record, &entry.state) {
             entry.record = Some(record::encode(context.hash, &storage_key.key, state));
         }
@@ -246,10 +247,10 @@ pub(crate) fn plan(
     }
     renew_hints(ops, &mut entries, context.wall_ms);
 
-    let mut mutations = Vec::with_capacity(entries.len());
-    let mut headers = Vec::with_capacity(entries.len());
-    let mut changed = Vec::with_capacity(entries.len());
-    for (storage_key, entry) in &entries {
+    let count = entries.iter().len();
+    let (mut mutations, mut headers, mut changed) =
+        (Vec::with_capacity(count), Vec::with_capacity(count), Vec::with_capacity(count));
+    for (storage_key, entry) in entries.iter() {
         let after = match &entry.record {
             _ if entry.drop => None,
             Some(record) if entry.dirty => Some(record),
@@ -271,7 +272,7 @@ pub(crate) fn plan(
 }
 
 /// Creates or renews the batch's hints and bucket hints. Must run after the records have their final encoding.
-fn renew_hints(ops: &[Op], entries: &mut BTreeMap<StorageKey, BatchEntry>, wall_ms: u64) {
+fn renew_hints(ops: &[Op], entries: &mut SortedMap<StorageKey, BatchEntry>, wall_ms: u64) {
     for (storage_key, hints) in ops.iter().flat_map(Op::records_with_hints) {
         let Some(entry) = entries.get_mut(storage_key).filter(|_| !hints.is_empty()) else { continue };
         let Some(digest) = entry.record.as_deref().and_then(record::digest) else { continue };
@@ -280,7 +281,7 @@ fn renew_hints(ops: &[Op], entries: &mut BTreeMap<StorageKey, BatchEntry>, wall_
         // the older hints, so cancel that deletion.
         entry.drop = false;
         for hint in hints {
-            let entry = entries.entry(hint.clone()).or_default();
+            let entry = entries.get_or_default(hint);
             let before = entry.record.as_deref().filter(|_| !entry.drop).and_then(HintRecord::decode);
             let created_ms = before.map_or(wall_ms, |before| before.created_ms);
             let is_bucket_hint =
@@ -295,7 +296,7 @@ fn renew_hints(ops: &[Op], entries: &mut BTreeMap<StorageKey, BatchEntry>, wall_
 }
 
 struct Planner<'a, 'b> {
-    entries: BTreeMap<StorageKey, BatchEntry>,
+    entries: SortedMap<StorageKey, BatchEntry>,
     context: &'a mut PlanContext<'b>,
     system: SystemChanges,
     /// The last key in this batch that reached `MANY_SIBLINGS` siblings, with its sibling count.
@@ -346,7 +347,7 @@ impl Planner<'_, '_> {
     /// Returns the entry of a record that may be changed. A corrupt record counts as absent.
     fn entry(&mut self, storage_key: &StorageKey) -> Result<&mut BatchEntry, ServeError> {
         check_keyspace(self.context.catalog, &storage_key.key)?;
-        let entry = self.entries.entry(storage_key.clone()).or_default();
+        let entry = self.entries.get_or_default(storage_key);
         if let Some(format_error) = &entry.format_error {
             return Err(ServeError::Unavailable(format_error.to_string()));
         }
@@ -454,7 +455,7 @@ impl Planner<'_, '_> {
             if is_corrupt {
                 self.context.acceptor.mark_corrupt(&mint.storage_key);
             }
-            let entry = self.entries.entry(mint.storage_key.clone()).or_default();
+            let entry = self.entries.get_or_default(&mint.storage_key);
             let removed = RemovedRequests::since(entry.state.as_ref(), &state);
             let siblings = state.versions().len();
             *entry = BatchEntry { state: Some(state), dirty: true, before: entry.before, ..BatchEntry::default() };
@@ -612,9 +613,9 @@ impl Planner<'_, '_> {
             let entry = self.entry(storage_key)?;
             if entry.before == PreviousRecord::Absent && entry.state.is_none() {
                 coverage::reached(Branch::OutOfMemoryRejected);
-                let text =
-                    "out of memory: this node rejects new keys until keys are deleted or its memory limit is raised";
-                return Err(ServeError::Unavailable(text.to_owned()));
+                let limit = "this node is out of memory, and rejects new keys until keys are deleted or its memory limit \
+                             is raised";
+                return Err(storage_error(&StoreError::Full(limit.to_owned())));
             }
         }
         Ok(())
@@ -765,7 +766,7 @@ impl Planner<'_, '_> {
         // which would win over a new proposal with a lower ballot.
         self.context.acceptor.fence(highest_ballot);
         self.system.promised = self.system.promised.max(highest_ballot);
-        self.advance_frontier(purge.frontier.clone(), latest_stamp);
+        self.advance_frontier(&purge.frontier, latest_stamp);
         removed
     }
 
@@ -811,9 +812,9 @@ impl Planner<'_, '_> {
 
     /// Raises a garbage collection frontier (the latest stamp of any collected record) to `latest`. The new frontier is
     /// stored in the same batch that removes the record.
-    fn advance_frontier(&mut self, storage_key: StorageKey, latest: Stamp) {
+    fn advance_frontier(&mut self, storage_key: &StorageKey, latest: Stamp) {
         let hash = self.context.hash;
-        let entry = self.entries.entry(storage_key).or_default();
+        let entry = self.entries.get_or_default(storage_key);
         let before = system::decode_frontier(hash, entry.record.as_ref());
         if latest > before {
             (entry.record, entry.dirty) = (Some(system::encode_frontier(hash, latest)), true);

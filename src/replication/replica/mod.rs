@@ -33,6 +33,7 @@ mod reads;
 mod send_times;
 pub(crate) mod shards;
 mod size_cache;
+mod sorted_map;
 mod storage;
 pub(crate) mod stored;
 pub(crate) mod system;

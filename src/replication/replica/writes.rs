@@ -106,10 +106,12 @@ impl Writer {
 
         let mut previous_count = 0;
         while let Some(first) = next(&env, &mut inbox).await {
+            let mut yields = if previous_count > 1 { GATHER_YIELDS } else { 0 };
             if GROUP_COMMIT_WRITES.contains(&previous_count) && env.is_cpu_bound() {
                 sleep(GROUP_COMMIT_DELAY).await;
+                yields = 1;
             }
-            let gathered = gather(first, &mut inbox, if previous_count > 1 { GATHER_YIELDS } else { 0 }).await;
+            let gathered = gather(first, &mut inbox, yields).await;
             previous_count = gathered.iter().map(|write| write.op.count()).sum();
             let now = Instant::now();
             for write in &gathered {

@@ -105,6 +105,9 @@ impl EngineCore {
     ) -> Result<Vec<Option<StoredValue>>, StoreError> {
         self.check_open()?;
         let index = self.shared.read();
+        if storage_keys.len() > 1 {
+            index.cache.prefetch(storage_keys.iter().map(|storage_key| (storage_key.bucket, &*storage_key.key)));
+        }
         let header =
             |of: &StorageKey| index.header(of.bucket, &of.key).filter(|stored| !stored.is_header || is_enough(of));
         Ok(storage_keys

@@ -146,7 +146,10 @@ impl Index {
         mut payload: Payload<'_>,
     ) {
         let Some(metadata) = frame.get(..FRAME_HEAD_LEN + head.entries_len as usize) else { return };
-        let mut entries = EntryCursor::new(head);
+        let (mut entries, mut ahead) = (EntryCursor::new(head), EntryCursor::new(head));
+        if matches!(payload, Payload::Values { .. }) {
+            self.cache.prefetch(std::iter::from_fn(|| ahead.next(metadata)).map(|entry| (entry.bucket, entry.key)));
+        }
         while let Some(entry) = entries.next(metadata) {
             let (value, header) = match &mut payload {
                 Payload::Values { is_checked } => {

@@ -12,6 +12,8 @@ use std::ops::{Bound, Range};
 
 use smallvec::SmallVec;
 
+use crate::storage::prefetch::prefetch;
+
 /// A page that grows beyond this many bytes is split, unless it has only one row.
 const PAGE_MAX: usize = 2048;
 const ROW_PREFIX_LEN: usize = 4;
@@ -137,6 +139,7 @@ fn rows(mut page: &[u8]) -> impl Iterator<Item = Row<'_>> {
 
 /// Returns the row with this key and its byte range, or the empty range at which the row would be inserted.
 fn seek<'a>(page: &'a [u8], key: &[u8]) -> (Range<usize>, Option<Row<'a>>) {
+    prefetch(page);
     let mut offset = 0;
     for row in rows(page) {
         match row.key.cmp(key) {
