@@ -1,5 +1,6 @@
 //! `dynamomini status`: the status of each node.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::bail;
@@ -12,6 +13,7 @@ use crate::cli::{AlreadyReported, Context, redraw};
 use crate::common::meter::quantity::{bytes, span};
 use crate::model::types::NodeName;
 use crate::node::admin;
+use crate::wire::status::{NodeStatus, PeerStatus};
 use crate::wire::sync::SyncStatus;
 
 /// Arguments of `status`.
@@ -20,7 +22,7 @@ use crate::wire::sync::SyncStatus;
     after_help = "Queries all nodes in parallel, waiting up to --timeout for each. The exit status is 1 if a node does not respond.
 
 STATE     up, not ready or down. If a node is not up, the reason is printed below the table
-KEYS      the number of stored keys, including tombstones
+KEYS      the number of stored keys, including tombstones. \"-\" means that the node's store does not respond
 COMPARED  how long ago anti-entropy last compared the node's partitions with their other replicas. Partitions are
           compared at different times, and the oldest comparison is shown. \"-\" means that some partition has not
           yet been compared with all of its other replicas, or that there are no other replicas
@@ -80,7 +82,6 @@ fn text(reports: &[StatusResponse]) -> String {
     ];
     let mut rows = vec![row(head)];
     let mut problems = String::new();
-    let is_down = |name: &NodeName| reports.iter().any(|(member, response)| member.name == *name && response.is_err());
     for (member, response) in reports {
         let Ok(status) = response else {
             rows.push(row([member.name.as_str(), "down"]));
@@ -88,14 +89,15 @@ fn text(reports: &[StatusResponse]) -> String {
         };
         let up = status.peers.iter().filter(|peer| peer.state == "up").count();
         let health = status.health.split(':').next().unwrap_or_default();
+        let [keys, size] = size_cells(status);
         rows.push(row([
             member.name.as_str(),
             if status.not_ready.is_empty() { "up" } else { "not ready" },
             &status.version,
             &status.engine,
             health,
-            &status.keys.to_string(),
-            &bytes(status.bytes),
+            &keys,
+            &size,
             &status.hints.to_string(),
             &oldest_comparison(&status.sync),
             &span(Duration::from_secs(status.uptime_s)),
@@ -111,12 +113,11 @@ fn text(reports: &[StatusResponse]) -> String {
         for text in &status.layout.overruled {
             problems.push_str(&format!("{}: {text}\n", member.name));
         }
-        // Skip peers that are down. Each of them is reported once further below, instead of once by every node that
-        // cannot reach it.
-        for peer in status.peers.iter().filter(|peer| peer.state != "up" && !is_down(&peer.name)) {
-            problems.push_str(&format!("{} cannot reach {} ({})\n", member.name, peer.name, peer.state));
-        }
     }
+    let statuses = || reports.iter().filter_map(|(_, response)| response.as_ref().ok());
+    // Skip peers that are down. Each of them is reported once further below.
+    let is_up = |peer: &&PeerStatus| statuses().any(|status| status.node == peer.name);
+    problems.push_str(&cuts(statuses().map(|status| (&status.node, status.peers.iter().filter(is_up).collect()))));
     problems.push_str(&change_in_progress(reports));
     for (member, response) in reports {
         if let Err(error) = response {
@@ -125,6 +126,27 @@ fn text(reports: &[StatusResponse]) -> String {
     }
     let gap = if problems.is_empty() { "" } else { "\n" };
     format!("{}{gap}{problems}", table(&rows))
+}
+
+/// Formats the number of keys and the size of a node's store.
+pub(super) fn size_cells(status: &NodeStatus) -> [String; 2] {
+    if status.has_size() { [status.keys.to_string(), bytes(status.bytes)] } else { ["-", "-"].map(str::to_owned) }
+}
+
+/// Describes the broken links, given the peers of each node. Nodes that cannot reach the same peers share a line, so a
+/// cut between two sites takes two lines. Each line shows the state of one of its links.
+fn cuts<'a>(nodes: impl Iterator<Item = (&'a NodeName, Vec<&'a PeerStatus>)>) -> String {
+    let mut groups: BTreeMap<Vec<&str>, (Vec<&str>, &str)> = BTreeMap::new();
+    for (node, mut peers) in nodes {
+        peers.retain(|peer| peer.state != "up");
+        let Some(first) = peers.first() else { continue };
+        let unreachable = peers.iter().map(|peer| peer.name.as_str()).collect();
+        groups.entry(unreachable).or_insert((Vec::new(), &first.state)).0.push(node.as_str());
+    }
+    let line = |(unreachable, (nodes, state)): (Vec<&str>, (Vec<&str>, &str))| {
+        format!("{} cannot reach {} ({state})\n", nodes.join(", "), unreachable.join(", "))
+    };
+    groups.into_iter().map(line).collect()
 }
 
 /// Describes the ownership change in progress, according to the newest layout that any node reported.
@@ -162,4 +184,26 @@ fn object((member, response): &StatusResponse) -> Value {
         fields.extend(details);
     }
     object
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cut_takes_one_line_per_side() {
+        let names = ["a1", "a2", "b1", "b2"].map(|name| NodeName::new(name).unwrap());
+        let peers = |node: &NodeName| -> Vec<PeerStatus> {
+            let peer = |name: &NodeName| {
+                let state = if name.as_str()[..1] == node.as_str()[..1] { "up" } else { "down: timed out" };
+                PeerStatus { name: name.clone(), quic: String::new(), state: state.to_owned(), rtt_us: None }
+            };
+            names.iter().map(peer).collect()
+        };
+        let peers = names.each_ref().map(peers);
+        assert_eq!(
+            cuts(names.iter().zip(peers.iter().map(|peers| peers.iter().collect()))),
+            "b1, b2 cannot reach a1, a2 (down: timed out)\na1, a2 cannot reach b1, b2 (down: timed out)\n"
+        );
+    }
 }

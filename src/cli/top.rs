@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use crate::cli::connect::Connect;
 use crate::cli::rates::Rates;
 use crate::cli::redraw::{Frame, StatusResponse};
+use crate::cli::status::size_cells;
 use crate::cli::table::{row, table};
 use crate::cli::{Context, redraw};
 use crate::common::meter::Distribution;
@@ -177,6 +178,7 @@ fn cells(name: &str, status: &NodeStatus, rates: Option<&Rates>) -> Vec<String> 
     let latency =
         |field: fn(&Rates) -> &Distribution| rates.map_or_else(|| "-".to_owned(), |rates| millis(field(rates)));
     let cores = rates.and_then(|rates| rates.cores);
+    let [keys, size] = size_cells(status);
     row([
         name,
         state(status),
@@ -189,8 +191,8 @@ fn cells(name: &str, status: &NodeStatus, rates: Option<&Rates>) -> Vec<String> 
         &latency(|rates| &rates.get),
         &latency(|rates| &rates.read),
         &latency(|rates| &rates.write),
-        &status.keys.to_string(),
-        &bytes(status.bytes),
+        &keys,
+        &size,
         &status.hints.to_string(),
         &status.connections.to_string(),
         &status.in_flight.to_string(),
@@ -220,8 +222,8 @@ fn object(samples: &[NodeSample], interval: Duration) -> Value {
             "reachable": true,
             "state": state(status),
             "rates": rates.as_ref().map(Rates::object),
-            "keys": status.keys,
-            "bytes": status.bytes,
+            "keys": status.has_size().then_some(status.keys),
+            "bytes": status.has_size().then_some(status.bytes),
             "hints": status.hints,
             "connections": status.connections,
             "in_flight": status.in_flight,

@@ -33,7 +33,7 @@ pub struct NodeStatus {
     pub health: String,
     /// The number of keys in the store, including tombstones and hints.
     pub keys: u64,
-    /// The size of the store in bytes, as reported by the engine.
+    /// The size of the store in bytes, as reported by the engine. See [`NodeStatus::has_size`].
     pub bytes: u64,
     /// The number of hints that the node holds for other nodes.
     pub hints: u64,
@@ -66,6 +66,12 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
+    /// Checks whether `keys` and `bytes` are known. A node reports both as 0 if its store does not respond. A store
+    /// that responds is never empty, because it holds the node's own records.
+    pub fn has_size(&self) -> bool {
+        self.bytes > 0
+    }
+
     /// Checks whether the node is still comparing its store with what the other members remember.
     pub fn is_startup_check_pending(&self) -> bool {
         self.not_ready.iter().any(|reason| reason.starts_with(STARTUP_CHECK_PENDING))

@@ -203,6 +203,10 @@ async fn redis_crash_under_load_causes_no_errors() {
                 member_status(&watcher, VICTIM_NAME).await.is_some_and(|member| member.storage == "down")
             })
             .await;
+            eventually("the size of the store is reported as unknown", async || {
+                watcher.status(&cluster.name(VICTIM)).await.is_ok_and(|status| !status.has_size())
+            })
+            .await;
             assert_eq!(
                 member_status(&watcher, VICTIM_NAME).await.unwrap().state,
                 MemberState::Alive,

@@ -123,12 +123,14 @@ fn member(
 
 /// Returns the fields that come from the member's own health report.
 fn report_fields(report: &NodeReport) -> [(String, Value); 8] {
+    // See `NodeStatus::has_size`.
+    let size = Some(&report.storage).filter(|storage| storage.bytes > 0);
     [
         ("ready", json!(report.not_ready.is_empty())),
         ("uptime_s", json!(report.uptime_s)),
         ("engine", json!(report.storage.engine)),
-        ("keys", json!(report.storage.keys)),
-        ("bytes", json!(report.storage.bytes)),
+        ("keys", json!(size.map(|size| size.keys))),
+        ("bytes", json!(size.map(|size| size.bytes))),
         ("disk_free", json!(report.disk.map(|disk| disk.free as f64 / disk.total.max(1) as f64))),
         ("hints", json!(report.hints)),
         ("verified_ms", json!(report.repair.verified_ms)),
