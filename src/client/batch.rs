@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
-use crate::client::call::{Operation, unexpected};
+use crate::client::call::{AttemptOrder, Operation, unexpected};
 use crate::client::choose::Strategy;
 use crate::client::hedge::RequestShape;
 use crate::client::metrics::OperationKind;
@@ -90,7 +90,7 @@ impl Batch for Puts {
 
     fn request(&self, items: Vec<PutItem>, retry: bool) -> Request {
         let Self { namespace, w, sloppy, replaces } = self;
-        let put = PutRequest { namespace: namespace.clone(), items, w: *w, sloppy: *sloppy, retry };
+        let put = PutRequest { namespace: namespace.clone(), items, w: *w, sloppy: *sloppy, retry, attempt: None };
         if *replaces { Request::Set(put) } else { Request::Put(put) }
     }
 
@@ -242,7 +242,12 @@ impl<B: Batch> Operation for BatchOperation<B> {
         (self.batch.request(requests, self.retry), sent)
     }
 
-    fn on_reply(&mut self, sent: &SentItems, reply: Reply) -> Result<Option<ServeError>, ClientError> {
+    fn on_reply(
+        &mut self,
+        sent: &SentItems,
+        order: AttemptOrder,
+        reply: Reply,
+    ) -> Result<Option<ServeError>, ClientError> {
         let outcomes = match reply {
             Reply::Error(error) if error.is_retryable() => {
                 let may_have_applied = B::WRITES && ClientError::from(error.clone()).may_have_applied();
@@ -269,6 +274,13 @@ impl<B: Batch> Operation for BatchOperation<B> {
             let Some(item) = self.items.get_mut(item_index).filter(|item| item.result.is_none()) else { continue };
 
             match outcome {
+                Err(ServeError::Condition(text)) if order == AttemptOrder::Latest => {
+                    item.result = Some(Err(ClientError::Condition(text)));
+                }
+                Err(ServeError::Condition(_)) if order == AttemptOrder::Superseded => {
+                    let text = "the condition failed in an attempt that has since been repeated";
+                    retry_error = Some(ServeError::Unavailable(text.to_owned()));
+                }
                 Err(error) if error.is_retryable() => {
                     item.may_have_applied |= B::WRITES && ClientError::from(error.clone()).may_have_applied();
                     self.retry |= item.may_have_applied;
@@ -454,8 +466,9 @@ mod tests {
     fn finished_items_are_not_resent() {
         let mut operation = puts(3);
         let limit = ServeError::Limit("too much".into());
-        let retry_error =
-            operation.on_reply(&None, Reply::Put(vec![ack(1), quorum_error(false), Err(limit.clone())])).unwrap();
+        let retry_error = operation
+            .on_reply(&None, AttemptOrder::Unordered, Reply::Put(vec![ack(1), quorum_error(false), Err(limit.clone())]))
+            .unwrap();
         assert!(matches!(retry_error, Some(ServeError::Quorum(_))));
         assert_eq!(sent_sequences(&operation), (vec![2], false));
         let general = Unreachable { timed_out: true, maybe: false, tried: Vec::new(), trace: None };
@@ -466,12 +479,27 @@ mod tests {
     }
 
     #[test]
+    fn failed_condition_is_final_only_in_latest_attempt() {
+        let outcome = |order| {
+            let mut operation = puts(1);
+            operation.on_missing_reply();
+            let reply = Reply::Put(vec![Err(ServeError::Condition("the key exists".into()))]);
+            let retry_error = operation.on_reply(&None, order, reply).unwrap();
+            retry_error.is_none().then(|| operation.finish(Ok(())).remove(0).unwrap_err())
+        };
+        assert!(matches!(outcome(AttemptOrder::Latest), Some(ClientError::Condition(_))));
+        assert!(matches!(outcome(AttemptOrder::Unordered), Some(ClientError::Uncertain(_))));
+        assert!(outcome(AttemptOrder::Superseded).is_none());
+    }
+
+    #[test]
     fn unanswered_write_is_flagged_and_uncertain() {
         let mut operation = puts(2);
         operation.on_missing_reply();
         assert_eq!(sent_sequences(&operation), (vec![1, 2], true));
-        let retry_error =
-            operation.on_reply(&None, Reply::Put(vec![ack(1), Err(ServeError::Limit("full".into()))])).unwrap();
+        let retry_error = operation
+            .on_reply(&None, AttemptOrder::Unordered, Reply::Put(vec![ack(1), Err(ServeError::Limit("full".into()))]))
+            .unwrap();
         assert_eq!(retry_error, None);
         let outcomes = operation.finish(Ok(()));
         assert!(outcomes[0].is_ok());
@@ -483,9 +511,9 @@ mod tests {
     #[test]
     fn context_records_client_side_retry() {
         let mut operation = puts(2);
-        operation.on_reply(&None, Reply::Put(vec![ack(1), quorum_error(false)])).unwrap();
+        operation.on_reply(&None, AttemptOrder::Unordered, Reply::Put(vec![ack(1), quorum_error(false)])).unwrap();
         operation.on_duplicate();
-        operation.on_reply(&Some(vec![1]), Reply::Put(vec![ack(2)])).unwrap();
+        operation.on_reply(&Some(vec![1]), AttemptOrder::Unordered, Reply::Put(vec![ack(2)])).unwrap();
         let outcomes = operation.finish(Ok(()));
         let wrote = |index: usize| &outcomes[index].as_ref().unwrap().context.0.request_ids;
         assert_eq!((wrote(0).as_slice(), wrote(1).as_slice()), (&[][..], &[request_id(2).sent_twice()][..]));
@@ -494,9 +522,11 @@ mod tests {
     #[test]
     fn uncertainty_survives_later_errors() {
         let mut operation = puts(1);
-        operation.on_reply(&None, Reply::Put(vec![quorum_error(true)])).unwrap();
+        operation.on_reply(&None, AttemptOrder::Unordered, Reply::Put(vec![quorum_error(true)])).unwrap();
         assert_eq!(sent_sequences(&operation), (vec![1], true));
-        operation.on_reply(&None, Reply::Error(ServeError::Unavailable("stopping".into()))).unwrap();
+        operation
+            .on_reply(&None, AttemptOrder::Unordered, Reply::Error(ServeError::Unavailable("stopping".into())))
+            .unwrap();
         let general = Unreachable { timed_out: true, maybe: true, tried: Vec::new(), trace: None };
         let outcomes = operation.finish(Err(ClientError::Unreachable(general)));
         assert!(matches!(&outcomes[0], Err(error) if error.may_have_applied()));
@@ -504,7 +534,13 @@ mod tests {
 
     #[test]
     fn short_reply_is_a_protocol_error() {
-        assert!(matches!(puts(2).on_reply(&None, Reply::Put(vec![ack(1)])), Err(ClientError::Protocol(_))));
-        assert!(matches!(puts(1).on_reply(&None, Reply::Get(vec![])), Err(ClientError::Protocol(_))));
+        assert!(matches!(
+            puts(2).on_reply(&None, AttemptOrder::Unordered, Reply::Put(vec![ack(1)])),
+            Err(ClientError::Protocol(_))
+        ));
+        assert!(matches!(
+            puts(1).on_reply(&None, AttemptOrder::Unordered, Reply::Get(vec![])),
+            Err(ClientError::Protocol(_))
+        ));
     }
 }

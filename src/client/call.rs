@@ -63,11 +63,17 @@ pub(crate) trait Operation {
     fn describe(&self) -> (&'static str, Option<&Namespace>);
     /// Builds the request for the items that have no final result yet.
     fn request(&self) -> (Request, SentItems);
-    /// Handles a reply. Returns `None` if the operation is complete, or the error that calls for a retry.
+    /// Handles a reply. Returns `None` if the operation is complete, or the error that calls for a retry. `order`
+    /// relates the attempt that got the reply to the operation's other attempts.
     ///
     /// # Errors
     /// Fails if retrying cannot help.
-    fn on_reply(&mut self, sent: &SentItems, reply: Reply) -> Result<Option<ServeError>, ClientError>;
+    fn on_reply(
+        &mut self,
+        sent: &SentItems,
+        order: AttemptOrder,
+        reply: Reply,
+    ) -> Result<Option<ServeError>, ClientError>;
     /// Notifies the operation that the next request duplicates an earlier one, which may still be in flight.
     fn on_duplicate(&mut self) {}
     /// Notifies the operation that a request without a reply may have been executed. Returns `true` if the operation is
@@ -75,6 +81,18 @@ pub(crate) trait Operation {
     fn on_missing_reply(&mut self) -> bool {
         false
     }
+}
+
+/// The position of an attempt among the attempts of a conditional write. It determines whether a failed condition is
+/// the final result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AttemptOrder {
+    /// The attempt supersedes all others, so none of them can be applied after its condition has failed.
+    Latest,
+    /// A later attempt exists, which may still be applied.
+    Superseded,
+    /// The attempts are not numbered, so any other attempt may still be applied.
+    Unordered,
 }
 
 /// State shared by all operations of one client.
@@ -184,9 +202,20 @@ struct OperationDriver<'a> {
     /// Whether a request may have reached a node. The flag is reset whenever the timer triggers an attempt. If no
     /// request reached a node, a retry adds no load and is not charged to the retry budget.
     may_have_reached_node: bool,
-    /// The number of attempts that ended in this round, and how many of them ended because the connection was rejected
-    /// during the handshake. A round is one pass through all nodes that may serve the request.
-    round_counts: (u32, u32),
+    round_counts: RoundCounts,
+    /// The number of the latest attempt. `None` if the operation has no conditional write, or if its attempts cannot be
+    /// numbered.
+    attempt_number: Option<u8>,
+}
+
+/// The attempts that have ended in one round. A round is one pass through all nodes that may serve the request.
+#[derive(Default)]
+struct RoundCounts {
+    ended: u32,
+    /// The attempts whose connection was rejected during the handshake.
+    refused: u32,
+    /// The attempts that failed because a store is full.
+    full: u32,
 }
 
 impl<'a> OperationDriver<'a> {
@@ -203,7 +232,8 @@ impl<'a> OperationDriver<'a> {
             rate_limited_by: None,
             round: 1,
             may_have_reached_node: false,
-            round_counts: (0, 0),
+            round_counts: RoundCounts::default(),
+            attempt_number: shape.exclusive.then_some(0),
         }
     }
 
@@ -259,6 +289,12 @@ impl<'a> OperationDriver<'a> {
             };
 
             match ended {
+                Some((attempt, Ok(Reply::Error(error))))
+                    if attempt.number.is_some() && error == ServeError::attempts_unsupported() =>
+                {
+                    self.attempt_number = None;
+                    self.start(operation, attempt.target, attempt.reason, Instant::now());
+                }
                 Some((attempt, Ok(reply))) if self.must_resend_with_retry_flag(&attempt, &reply) => {
                     self.resend_with_retry_flag(operation, attempt)
                 }
@@ -294,12 +330,14 @@ impl<'a> OperationDriver<'a> {
             }
         }
 
-        if self.race.is_empty()
-            && self.round_counts.0 > 0
-            && self.round_counts.0 == self.round_counts.1
-            && !self.failures.may_have_applied
-        {
+        let RoundCounts { ended, refused, full } = self.round_counts;
+        let is_round_over = self.race.is_empty() && ended > 0;
+        if is_round_over && refused == ended && !self.failures.may_have_applied {
             return Err(ClientError::Refused(std::mem::take(&mut self.failures.tried)));
+        }
+        // Waiting does not free any space.
+        if is_round_over && full == ended {
+            return Err(self.give_up(false));
         }
 
         if self.call.once {
@@ -309,7 +347,7 @@ impl<'a> OperationDriver<'a> {
 
         self.schedule_retry(now);
         self.round += 1;
-        self.round_counts = (0, 0);
+        self.round_counts = RoundCounts::default();
         self.order.next_round();
         Ok(())
     }
@@ -335,14 +373,18 @@ impl<'a> OperationDriver<'a> {
         &mut self,
         target: Arc<Target>,
         reason: AttemptReason,
-        (request, sent): (Request, SentItems),
+        (mut request, sent): (Request, SentItems),
         now: Instant,
     ) {
         let ttls = TtlAdjuster::for_request(&request, self.called_at, self.order.view());
         let is_repeated = !self.race.is_empty() || self.failures.may_have_applied;
+        self.attempt_number = self.attempt_number.and_then(|number| number.checked_add(u8::from(is_repeated)));
+        if let Some(put) = request.as_write_mut() {
+            put.attempt = self.attempt_number;
+        }
         self.routes().meter.attempts.increment();
         self.race.start(
-            Attempt::new(target, reason, sent, is_repeated, self.routes().now_us()),
+            Attempt::new(target, reason, sent, is_repeated, self.attempt_number, self.routes().now_us()),
             self.call.deadline.saturating_duration_since(now),
             Traced { trace: self.call.trace, layout: None, request },
             ttls,
@@ -398,7 +440,12 @@ impl<'a> OperationDriver<'a> {
             // Even if this node rejects the write, a concurrent attempt may apply it.
             self.failures.may_have_applied |= operation.on_missing_reply();
         }
-        let result = operation.on_reply(&attempt.sent, reply);
+        let order = match self.attempt_number {
+            Some(latest) if attempt.number == Some(latest) => AttemptOrder::Latest,
+            Some(_) => AttemptOrder::Superseded,
+            None => AttemptOrder::Unordered,
+        };
+        let result = operation.on_reply(&attempt.sent, order, reply);
         if let Ok(Some(error)) = &result
             && let Some(delay) = error.retry_after()
         {
@@ -425,12 +472,15 @@ impl<'a> OperationDriver<'a> {
                 }
                 return Ok(true);
             }
-            Ok(Some(error)) => self.failures.record_error_reply(&attempt.target, error),
+            Ok(Some(error)) => {
+                self.round_counts.full += u32::from(error.is_full());
+                self.failures.record_error_reply(&attempt.target, error);
+            }
             Err(error) => return Err(error.uncertain_if(self.failures.may_have_applied)),
         }
 
         self.may_have_reached_node = true;
-        self.round_counts.0 += 1;
+        self.round_counts.ended += 1;
         if !self.race.is_empty() {
             return Ok(false);
         }
@@ -460,8 +510,8 @@ impl<'a> OperationDriver<'a> {
             self.routes().mark_suspect(&attempt.target);
         }
 
-        self.round_counts.0 += 1;
-        self.round_counts.1 += u32::from(matches!(error, NetError::Refused { .. }));
+        self.round_counts.ended += 1;
+        self.round_counts.refused += u32::from(matches!(error, NetError::Refused { .. }));
         if !error.surely_not_executed() {
             self.may_have_reached_node = true;
             self.failures.may_have_applied |= operation.on_missing_reply();
@@ -675,7 +725,7 @@ impl Operation for SingleRequest {
         (self.request.clone(), None)
     }
 
-    fn on_reply(&mut self, _sent: &SentItems, reply: Reply) -> Result<Option<ServeError>, ClientError> {
+    fn on_reply(&mut self, _: &SentItems, _: AttemptOrder, reply: Reply) -> Result<Option<ServeError>, ClientError> {
         match reply {
             Reply::Error(error) if error.is_retryable() => Ok(Some(error)),
             Reply::Error(error) => Err(error.into()),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 use tracing::Instrument;
@@ -16,7 +17,7 @@ use crate::client::target::Target;
 use crate::client::ttl::TtlAdjuster;
 use crate::common::env::millis;
 use crate::net::NetError;
-use crate::wire::rpc::{Reply, Request, Traced};
+use crate::wire::rpc::{Reply, Request, ServeError, Traced};
 use crate::wire::{consensus, fields};
 
 /// The indices of the batch items that a request contains. `None` means all items.
@@ -53,6 +54,8 @@ pub(crate) struct Attempt {
     /// Whether, at the start of this attempt, an earlier attempt was still in flight or might already have been
     /// applied. A write carries the retry flag in that case.
     pub(crate) is_retry: bool,
+    /// The attempt number, if the request has conditional writes and the cluster supports attempt numbers.
+    pub(crate) number: Option<u8>,
     /// The start time on the client's clock.
     pub(crate) started_us: u64,
     /// The time of the last call to `Race::sample_packets`, and the number of packets received from the node by then.
@@ -66,9 +69,10 @@ impl Attempt {
         reason: AttemptReason,
         sent: SentItems,
         is_retry: bool,
+        number: Option<u8>,
         started_us: u64,
     ) -> Self {
-        Self { target, reason, sent, is_retry, started_us, sample: (started_us, None) }
+        Self { target, reason, sent, is_retry, number, started_us, sample: (started_us, None) }
     }
 
     /// Returns whether the node has sent nothing since the last sample: no reply to any request, and not even a QUIC
@@ -181,16 +185,26 @@ async fn send_attempt(
         ttls.shorten(&mut request.request);
     }
 
-    if matches!(&request.request, Request::Put(put) | Request::Set(put) if put.retry) {
+    if let Request::Put(put) | Request::Set(put) = &request.request
+        && (put.retry || put.attempt.is_some())
+    {
         // The node's protocol version is known only once it is connected.
-        target.link.connection(deadline).await.map_err(AttemptError::Link)?;
-        if target.link.protocol() >= Some(consensus::PROTOCOL) {
+        let protocol = target.link.connection(deadline).await.map_err(AttemptError::Link)?.peer().protocol();
+        if put.attempt.is_some() && protocol < fields::PROTOCOL {
+            return Ok(Reply::Error(ServeError::attempts_unsupported()));
+        }
+        if put.retry && protocol >= consensus::PROTOCOL {
             request.request = request.request.into_retry(millis(called_at.elapsed()));
         }
     }
 
     let protocol = request.request.protocol();
-    match target.link.request_with_protocol(protocol, deadline, |frame| encode(&request, frame)).await {
+    let trailer = fields::trailer(&mut request, protocol);
+    let write_frame = |frame: &mut BytesMut| {
+        encode(&request, frame);
+        frame.extend_from_slice(&trailer);
+    };
+    match target.link.request_with_protocol(protocol, deadline, write_frame).await {
         Ok(bytes) => fields::decode::<Reply>(&bytes).map_err(|error| {
             let message =
                 format!("failed to decode the reply from {}: {error}; upgrade the node or this client", target.label);

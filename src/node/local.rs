@@ -184,15 +184,16 @@ impl LocalClient {
         }
     }
 
-    /// Checks whether a read or a write of a key cannot succeed, because too many of its owners are known to be down.
-    pub fn is_quorum_down(
+    /// Checks whether a read or a write of a key that has failed with `error` would fail again, because too many of the
+    /// key's owners are known to be down or full.
+    pub fn is_hopeless(
         &self,
-        namespace: &Namespace,
-        key: &[u8],
+        key: (&Namespace, &[u8]),
         level: (Verb, Option<Consistency>),
         needs_consensus: bool,
+        error: &ServeError,
     ) -> bool {
-        coordinate::is_quorum_down(self.core(), (namespace, key), level, needs_consensus)
+        coordinate::is_hopeless(self.core(), key, level, needs_consensus, error)
     }
 
     /// Registers the interpreter that evaluates read-modify-write commands, such as Redis's `INCR`. Only the first call

@@ -243,13 +243,14 @@ impl CommandScope {
             let outcomes = local.get(principal, request, self.deadline).await;
             let error = outcomes.as_ref().map_or_else(Some, |all| all.iter().find_map(|one| one.as_ref().err()));
             // While the owners change, they reject a read that was started under an earlier layout.
-            let may_be_outdated = || {
+            let may_be_outdated = |error| {
                 let view = local.view();
-                let is_down = |key: &Blob| local.is_quorum_down(namespace, &key.0, (Verb::Read, r), strict);
-                (view.version() != version || view.layout().next.is_some()) && !keys.iter().any(is_down)
+                let is_hopeless = |key: &Blob| local.is_hopeless((namespace, key), (Verb::Read, r), strict, error);
+                (view.version() != version || view.layout().next.is_some()) && !keys.iter().any(is_hopeless)
             };
             match error {
-                Some(error) if may_be_outdated() && self.wait_to_retry(error, &mut backoff, self.deadline).await => {}
+                Some(error)
+                    if may_be_outdated(error) && self.wait_to_retry(error, &mut backoff, self.deadline).await => {}
                 _ => return outcomes.map_err(|error| CommandError::from_read(&error)),
             }
         }
@@ -346,7 +347,7 @@ impl CommandScope {
             // A retry would run as a new command and not be deduplicated, so retry only if the failed attempt was
             // certainly not applied.
             if error.may_have_applied()
-                || self.server.local.is_quorum_down(namespace, key, (Verb::Write, self.state.w), true)
+                || self.server.local.is_hopeless((namespace, key), (Verb::Write, self.state.w), true, &error)
                 || !self.wait_to_retry(&error, &mut backoff, self.deadline).await
             {
                 return Err(CommandError::from_write(&error));
@@ -445,6 +446,7 @@ impl CommandScope {
                 w: self.state.w,
                 sloppy: None,
                 retry,
+                attempt: None,
             };
 
             let mut errors = Vec::new();
@@ -465,15 +467,11 @@ impl CommandScope {
 
             // A permanent error takes precedence, because it makes further attempts pointless.
             let Some(error) = errors.into_iter().min_by_key(ServeError::is_retryable) else { return Ok(()) };
-            let is_down = |item: &PutItem| {
-                self.server.local.is_quorum_down(
-                    namespace,
-                    &item.key.0,
-                    (Verb::Write, self.state.w),
-                    item.condition.is_some(),
-                )
+            let is_hopeless = |item: &PutItem| {
+                let (key, level) = ((namespace, &*item.key), (Verb::Write, self.state.w));
+                self.server.local.is_hopeless(key, level, item.condition.is_some(), &error)
             };
-            if pending.iter().any(is_down) || !self.wait_to_retry(&error, &mut backoff, deadline).await {
+            if pending.iter().any(is_hopeless) || !self.wait_to_retry(&error, &mut backoff, deadline).await {
                 // Report an uncertain outcome if an earlier attempt may have written something. This also applies to a
                 // failed condition, because the earlier attempt may itself have made the condition fail.
                 let is_misleading = (any_written || retry) && !error.may_have_applied();

@@ -22,6 +22,10 @@ pub struct PutRequest {
     pub sloppy: Option<bool>,
     /// Set if the client has sent these writes before and does not know their outcome.
     pub retry: bool,
+    /// The [attempt number](crate::wire::consensus::Attempt::number) of the conditional writes. If the condition of a
+    /// numbered attempt fails, no attempt with a lower number can be applied later.
+    #[serde(skip)]
+    pub attempt: Option<u8>,
 }
 
 /// A write that specifies an absolute expiry time (or no expiry) instead of a TTL. With a TTL, each rewrite of a value

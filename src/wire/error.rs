@@ -13,6 +13,9 @@ use crate::model::types::{NodeName, TraceId};
 const RATE_LIMITED: &str = "rate limit exceeded: ";
 /// The text before the delay in such a message.
 const RETRY_AFTER: &str = "; retry after ";
+/// The text that marks the rejection of a write by a store that is out of memory or disk space. It is part of the
+/// message for the same reason, and because a [`QuorumError`] holds only the messages of the replicas.
+pub(crate) const STORE_FULL: &str = "the store is full";
 
 /// The error of a request, or of one key in a request. The variants differ in how the client can react.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
@@ -61,12 +64,29 @@ impl ServeError {
         Self::Overloaded(format!("{RATE_LIMITED}{limit}{RETRY_AFTER}{delay_ms} ms"))
     }
 
+    /// Returns the error for a write with an attempt number that a member of the cluster would ignore. The client then
+    /// sends the write without the number.
+    #[cfg(feature = "client")]
+    pub(crate) fn attempts_unsupported() -> Self {
+        Self::Unavailable("a member does not support attempt numbers".to_owned())
+    }
+
     /// Returns the time to wait before a retry if the request exceeded a rate limit, and `None` for any other error.
     pub fn retry_after(&self) -> Option<Duration> {
         let Self::Overloaded(message) = self else { return None };
         let (_, delay) = message.strip_prefix(RATE_LIMITED)?.rsplit_once(RETRY_AFTER)?;
         let (delay_ms, _) = delay.split_once(" ms")?;
         delay_ms.parse::<u32>().ok().map(|delay_ms| Duration::from_millis(delay_ms.into()))
+    }
+
+    /// Returns whether a write failed because a store is out of memory or disk space. Other nodes may have space, but
+    /// repeating the write at the same nodes does not help until data is deleted.
+    pub fn is_full(&self) -> bool {
+        match self {
+            Self::Unavailable(message) | Self::Uncertain(message) => message.contains(STORE_FULL),
+            Self::Quorum(quorum) => quorum.full_nodes().next().is_some(),
+            _ => false,
+        }
     }
 
     /// Returns whether a write may have been applied despite this error. Nodes and clients share this definition.
@@ -149,6 +169,13 @@ pub struct QuorumError {
     /// The trace ID of the failed request. The client fills it in; it is not sent on the wire.
     #[serde(skip)]
     pub trace: Option<TraceId>,
+}
+
+impl QuorumError {
+    /// Returns the nodes that have rejected the write for lack of memory or disk space.
+    pub(crate) fn full_nodes(&self) -> impl Iterator<Item = &NodeName> {
+        self.missing.iter().filter(|(_, reason)| reason.contains(STORE_FULL)).map(|(node, _)| node)
+    }
 }
 
 /// The kind of operation: a read or a write.

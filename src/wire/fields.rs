@@ -25,6 +25,7 @@ const SUBMISSION_FORWARDED: u16 = 1;
 const PREPARE_ATTEMPTS: u16 = 2;
 const PROMISE_FORWARDED: u16 = 3;
 const ACCEPT_FORWARDED: u16 = 4;
+const PUT_ATTEMPT: u16 = 5;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -81,7 +82,7 @@ impl Message for Traced {
                     Payload::Write(_) => Ok(()),
                 })
             }
-            _ => Ok(()),
+            request => request.as_write_mut().map_or(Ok(()), |put| fields.field(PUT_ATTEMPT, 0, &mut put.attempt)),
         }
     }
 }

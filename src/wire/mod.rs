@@ -11,7 +11,7 @@ pub mod command;
 pub mod consensus;
 mod data;
 pub mod direct;
-mod error;
+pub(crate) mod error;
 pub mod examine;
 pub mod fields;
 pub mod gc;

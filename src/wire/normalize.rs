@@ -96,6 +96,17 @@ impl Request {
         }
     }
 
+    /// Like [`Self::as_write`], but returns a mutable reference.
+    pub fn as_write_mut(&mut self) -> Option<&mut PutRequest> {
+        match self {
+            Self::Put(put)
+            | Self::Set(put)
+            | Self::Until(ExpiringPutRequest { put, .. })
+            | Self::Retry(RetryRequest { put, .. }) => Some(put),
+            _ => None,
+        }
+    }
+
     /// Checks whether the request asks the receiver to coordinate a write, a consensus operation or a change of the
     /// catalog or the layout, as opposed to storing what another node has coordinated.
     pub fn starts_write(&self) -> bool {
@@ -139,8 +150,14 @@ mod tests {
 
     #[test]
     fn every_write_mode_survives_encoding_as_a_request() {
-        let put =
-            PutRequest { namespace: Namespace::default(), items: Vec::new(), w: None, sloppy: None, retry: false };
+        let put = PutRequest {
+            namespace: Namespace::default(),
+            items: Vec::new(),
+            w: None,
+            sloppy: None,
+            retry: false,
+            attempt: None,
+        };
         for replaces in [false, true] {
             for expires_at in [None, Some(None), Some(Some(7))] {
                 let mode = WriteMode { replaces, expires_at };

@@ -175,6 +175,7 @@ impl Request {
             Self::Checkpoint(_) => (1, RequestKind::Checkpoint, GarbageCollection, Members, 0),
             Self::Dropped(_) => (1, RequestKind::Dropped, GarbageCollection, Members, 0),
         };
+        let protocol = if self.as_write().is_some_and(|put| put.attempt.is_some()) { 4 } else { protocol };
         RequestProperties { protocol, kind, awaited_by, callers, cost }
     }
 

@@ -352,6 +352,7 @@ mod tests {
             w: Some(Consistency::Quorum),
             sloppy: None,
             retry: false,
+            attempt: None,
         })
     }
 

@@ -24,7 +24,14 @@ fn item(key: &[u8], value: usize, sequence: u64) -> PutItem {
 }
 
 fn put(items: Vec<PutItem>) -> Request {
-    Request::Put(PutRequest { namespace: Namespace::default(), items, w: None, sloppy: None, retry: false })
+    Request::Put(PutRequest {
+        namespace: Namespace::default(),
+        items,
+        w: None,
+        sloppy: None,
+        retry: false,
+        attempt: None,
+    })
 }
 
 fn get(keys: Vec<Blob>) -> Request {

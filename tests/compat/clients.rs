@@ -122,7 +122,14 @@ impl<'a> ReleasedClient<'a> {
             ttl: None,
             condition,
         };
-        PutRequest { namespace: get.namespace.clone(), items: vec![item], w: None, sloppy: None, retry: false }
+        PutRequest {
+            namespace: get.namespace.clone(),
+            items: vec![item],
+            w: None,
+            sloppy: None,
+            retry: false,
+            attempt: None,
+        }
     }
 
     /// Runs every kind of read and write that the release has on a new key, and checks the results.

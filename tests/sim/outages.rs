@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use dynamomini::resp::Settings;
-use dynamomini::storage::Durability;
+use dynamomini::storage::{DiskFaults, Durability};
 use dynamomini::types::{Consistency, Namespace, NamespacePolicy};
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{Cluster, Setup};
+use crate::cluster::{Cluster, Setup, address};
 use crate::listeners::settings;
 use crate::network::Conditions;
 use crate::resp_client::Reply;
@@ -15,6 +15,9 @@ use crate::world::{Simulation, simulate};
 
 /// The time that nodes need to notice a failure or a recovery.
 const SETTLE_TIME: Duration = Duration::from_secs(15);
+
+/// The latency of a request that waits for no timeout.
+const PROMPT: Duration = Duration::from_millis(200);
 
 async fn start(simulation: Simulation, setup: Setup) -> Cluster {
     let setup = Setup { strict: true, durability: Some(Durability::EveryBatch), survives_crash: true, ..setup };
@@ -74,6 +77,71 @@ fn node_without_site_does_not_join() {
         sleep(4 * SETTLE_TIME).await;
         assert_eq!((cluster.member_states(1).await.len(), cluster.layout_of(1).layout.version), (5, version));
     });
+}
+
+#[test]
+fn node_that_names_the_default_site_joins() {
+    simulate(1, 0.0, |simulation| async move {
+        let setup = Setup { nodes: 4, site_size: Some(2), ..Setup::default() };
+        let mut cluster = start(simulation, Setup { names_first_site: true, joins_default_site: true, ..setup }).await;
+        cluster.start_joining(5).await;
+        sleep(4 * SETTLE_TIME).await;
+        assert_eq!(cluster.layout_of(1).layout.members().len(), 5);
+    });
+}
+
+/// A node still receives gossip from a member that it cannot send to, so gossip may keep that member alive.
+#[test]
+fn commands_fail_at_once_behind_a_one_way_cut() {
+    for is_outgoing in [false, true] {
+        simulate(1, 0.0, move |simulation| async move {
+            let cluster = start(simulation, Setup { nodes: 3, ..Setup::default() }).await;
+            for other in [2, 3] {
+                let (from, to) = if is_outgoing { (1, other) } else { (other, 1) };
+                cluster.network.set(address(from).ip(), address(to).ip(), |link| link.blocked = true);
+            }
+            sleep(SETTLE_TIME).await;
+            for _ in 0..60 {
+                let reply = timeout(PROMPT, cluster.listeners.connection(1).call("SET k v")).await.unwrap();
+                assert!(reply.is_error_with("TRYAGAIN"), "{reply}");
+                sleep(Duration::from_secs(1)).await;
+            }
+        });
+    }
+}
+
+#[test]
+fn writes_fail_at_once_if_the_owners_are_full() {
+    for is_disk_full in [false, true] {
+        simulate(1, 0.0, move |simulation| async move {
+            let namespaces = vec![namespace("one", Consistency::One)];
+            let setup = Setup { nodes: 4, namespaces, limits_memory: true, ..Setup::default() };
+            let cluster = start(simulation, setup).await;
+            let (mut redis, native) = (cluster.listeners.connection(1), cluster.client(1).await);
+            assert_eq!(redis.call("MSET old v one:old v").await, Reply::ok());
+            for number in 1..=4 {
+                cluster.host(number).set_low_memory(!is_disk_full);
+                cluster.host(number).disk.set_faults(DiskFaults { full: is_disk_full, ..DiskFaults::default() });
+            }
+            // A full disk accepts writes until its preallocated files are used up.
+            for index in 0..if is_disk_full { 200 } else { 0 } {
+                redis.call(&format!("SET one:filler{index} {}", "x".repeat(20_000))).await;
+            }
+            sleep(SETTLE_TIME).await;
+
+            // Node 1 owns only some of the keys.
+            for key in (0..8).flat_map(|index| [format!("new{index}"), format!("one:new{index}")]) {
+                for command in ["SET KEY v", "SET KEY v EX 1", "SET KEY v NX", "INCR KEY"] {
+                    let command = command.replace("KEY", &key);
+                    let reply = timeout(PROMPT, redis.call(&command)).await.expect(&command);
+                    assert!(reply.is_error_with("OOM"), "{command}: {reply}");
+                }
+                let error = timeout(PROMPT, native.set(key, "v")).await.unwrap().unwrap_err();
+                assert!(!error.may_have_applied() && error.to_string().contains("the store is full"), "{error}");
+            }
+            assert_eq!(redis.call("MGET old one:old").await, Reply::Array(vec![Reply::bulk("v"); 2]));
+        });
+    }
 }
 
 #[test]

@@ -11,6 +11,9 @@ use crate::net::link::{Link, LinkState};
 /// Time for which a peer is deprioritized after a request to it went unanswered.
 const AVOID_DURATION: Duration = Duration::from_secs(1);
 
+/// Time for which requests wait for the connection to a member that gossip considers alive. It covers a restart.
+const RECONNECT_GRACE: Duration = Duration::from_secs(3);
+
 /// The connection to another member.
 pub(super) struct Peer {
     pub(super) link: Link,
@@ -87,10 +90,23 @@ impl PeerState {
         self.health.map_or_else(|| !self.is_connected(), |health| !health.is_reachable())
     }
 
-    /// Like [`Self::is_down`], but returns `false` while the first connection attempt is in progress.
+    /// Returns whether waiting for the member is pointless: gossip considers it down, or this node has been unable to
+    /// connect to it for some time. The second case covers a link that fails in only one direction, through which
+    /// gossip still learns that the member is alive.
     pub(crate) fn is_known_down(&self) -> bool {
-        let has_failed = || self.peer.as_ref().is_some_and(|peer| matches!(peer.link.state(), LinkState::Down { .. }));
-        self.health.map_or_else(has_failed, |health| !health.is_reachable())
+        let down_for = self.peer.as_ref().and_then(|peer| match peer.link.state() {
+            LinkState::Down { since, .. } => Some(since.elapsed()),
+            LinkState::Idle | LinkState::Connecting | LinkState::Up => None,
+        });
+        match self.health {
+            Some(health) => !health.is_reachable() || down_for.is_some_and(|down_for| down_for >= RECONNECT_GRACE),
+            None => down_for.is_some(),
+        }
+    }
+
+    /// Returns whether the member is connected, but has reported that its store rejects writes.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.is_connected() && self.storage() == StorageHealth::ReadOnly
     }
 
     /// Returns whether the member can serve reads.
@@ -127,6 +143,11 @@ impl PeerState {
     /// Returns the member's protocol version, if the member is connected.
     pub(crate) fn protocol(&self) -> Option<u8> {
         self.peer.as_ref()?.link.protocol()
+    }
+
+    /// Returns whether the member supports a protocol version, or its version is unknown.
+    pub(crate) fn may_support(&self, protocol: u8) -> bool {
+        self.protocol().is_none_or(|known| known >= protocol)
     }
 
     /// Returns whether several requests to the member may be batched into one message. Batching is not used while the

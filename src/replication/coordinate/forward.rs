@@ -19,7 +19,7 @@ use crate::replication::coordinate::machine::{Event, Step};
 use crate::replication::coordinate::quorum_error;
 use crate::replication::quorum::ReplicaFailure;
 use crate::wire::consensus::Applied;
-use crate::wire::rpc::{Reply, ServeError, Verb};
+use crate::wire::rpc::{QuorumError, Reply, ServeError, Verb};
 
 /// The time between probes, in addition to two round trips. An owner that stops is left within two intervals.
 const PROBE_INTERVAL: Duration = Duration::from_millis(60);
@@ -32,7 +32,7 @@ pub(super) enum Failover {
     /// The next owner runs it as a later [`Attempt`](crate::wire::consensus::Attempt), which supersedes the earlier
     /// ones.
     Supersede,
-    /// The request fails at once, because the node that it came from can supersede it.
+    /// The request fails at once, because the node or client that it came from can supersede it.
     LeaveToSender,
     /// The request fails after half of the remaining time, so that the client can still try another node. Only the
     /// client may retry it, because this node cannot know whether the client has written a newer value meanwhile.
@@ -143,6 +143,13 @@ impl Forwarding {
                     let is_in_doubt = self.abandoned > 0 || error.may_have_applied();
                     if self.failover != Failover::Supersede || !is_in_doubt {
                         return Forward::Finish(Err(error));
+                    }
+                    // The next owner would find the same stores full.
+                    if let ServeError::Quorum(quorum) = &error
+                        && quorum.full_nodes().any(|full| *full != step.shared.view().name_of(node))
+                    {
+                        let quorum = QuorumError { may_appear: true, ..(**quorum).clone() };
+                        return Forward::Finish(Err(ServeError::Quorum(Box::new(quorum))));
                     }
                     if !error.is_retryable() {
                         return Forward::Finish(Err(ServeError::Uncertain(error.to_string())));

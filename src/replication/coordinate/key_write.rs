@@ -16,12 +16,12 @@ use crate::replication::coordinate::key_queue::Key;
 use crate::replication::coordinate::machine::ResponseSender;
 use crate::replication::coordinate::put_context::PutContext;
 use crate::replication::coordinate::shared::Shared;
-use crate::replication::coordinate::{ClientKind, consensus, has_quorums, joint_quorums};
+use crate::replication::coordinate::{ClientKind, consensus, has_quorums, joint_quorums, write_obstacle};
 use crate::replication::quorum::PutQuorum;
 use crate::replication::replica::locator::{KeyLocation, Owners};
 use crate::replication::replica::{Mint, Minted};
 use crate::storage::Health;
-use crate::wire::consensus::{Operation, Submission, Write};
+use crate::wire::consensus::{Attempt, Forwarded, Operation, Submission, Write};
 use crate::wire::rpc;
 use crate::wire::rpc::{KeyContext, PutItem, PutRequest, Request, ServeError, WriteMode};
 use crate::wire::sync::TreeId;
@@ -146,6 +146,8 @@ impl KeyWrite {
             context: item.context,
             sees_newest_only: request.client_kind == ClientKind::SingleValue,
         };
+        let attempt = request.header.attempt.filter(|_| write.condition.is_some());
+        let attempt = attempt.map(|number| Attempt { id: write.request, number });
         Submission {
             namespace: request.header.namespace.clone(),
             key: item.key,
@@ -154,7 +156,7 @@ impl KeyWrite {
             sloppy: request.settings.sloppy && write.condition.is_none(),
             age_ms: millis(request.age),
             operation: Operation::Write(write),
-            forwarded: None,
+            forwarded: attempt.map(|attempt| Box::new(Forwarded { attempt, age_ms: 0, more: Vec::new() })),
         }
     }
 
@@ -190,13 +192,10 @@ impl KeyWrite {
         let shared = &request.shared;
 
         let fallbacks = self.fallbacks();
-        let is_writable = |node: NodeId| {
-            let peer = shared.peer(node);
-            if self.is_delete { peer.accepts_deletes() } else { peer.accepts_writes() }
-        };
+        let obstacle = |node| write_obstacle(shared, node, self.is_delete);
         let reachable = || fallbacks.reachable(shared);
         let (needed, is_remote) = (self.needed(), |node| request.settings.view.is_remote(node));
-        let quorum = PutQuorum::start(needed, [owners.read, owners.other], is_writable, is_remote, reachable);
+        let quorum = PutQuorum::start(needed, [owners.read, owners.other], obstacle, is_remote, reachable);
         let needs_other_sites = !has_quorums(owners, needed, |node| !is_remote(*node));
         let options =
             ReplicationOptions { replaces: self.replaces, needs_other_sites, ..ReplicationOptions::default() };
@@ -232,7 +231,8 @@ impl KeyWrite {
     /// Checks whether this owner should leave the write to another one, because of the state of its store.
     pub(super) fn has_better_coordinator(&self) -> bool {
         let replica = &self.request.shared.replica;
-        let is_writable = matches!(replica.health(), Health::Ok | Health::Slow { .. } | Health::LosingData { .. });
+        let is_writable = matches!(replica.health(), Health::Ok | Health::Slow { .. } | Health::LosingData { .. })
+            && (self.is_delete || !replica.is_full());
         // A store that is catching up may hold stale versions, which a write would replicate to the other owners.
         !replica.is_caught_up() && self.has_caught_up_owner()
             || !is_writable && !self.request.is_forwarded && self.has_other_coordinator(|owner| owner.accepts_writes())
@@ -256,7 +256,8 @@ impl KeyWrite {
         let expires_at = request.mode.expires_at.or_else(|| request.expires_at(&item).map(Some));
         let mode = WriteMode { replaces: request.replaces_all(&item), expires_at };
         let retry = request.header.retry || request.shared.env.wall_ms() > request.settings.cutoff.until_ms;
-        mode.request(PutRequest { items: vec![item], w: self.forwarded_level(), retry, ..request.header.clone() })
+        let (items, w) = (vec![item], self.forwarded_level());
+        mode.request(PutRequest { items, w, retry, attempt: None, ..request.header.clone() })
     }
 
     /// Returns the level for a forwarded write. A per-site level that means a plain majority here is sent as a count,

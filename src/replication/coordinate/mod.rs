@@ -67,6 +67,7 @@ use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::quorum::{ReplicaFailure, Tally};
 use crate::replication::replica::locator::Owners;
+use crate::wire::error::STORE_FULL;
 use crate::wire::rpc::{QuorumError, ServeError, Verb};
 
 /// The error for an unknown namespace lists at most this many existing namespaces.
@@ -190,26 +191,46 @@ fn has_quorums(owners: Owners<'_>, needed: [Quorum; 2], counts: impl Fn(&NodeId)
     needed[0].is_met(owners.read, &counts) && (owners.other.is_empty() || needed[1].is_met(owners.other, &counts))
 }
 
-/// Checks whether a request for a key lacks its quorum because owners are known to be down. Repeating such a request is
-/// pointless until one of them returns.
-pub(crate) fn is_quorum_down(
+/// Checks whether repeating a request for a key is pointless, because it would lack its quorum again. An owner does not
+/// count if it is known to be down, or if the request has failed with `error` because the owner's store is full.
+pub(crate) fn is_hopeless(
     base: &NodeHandles,
     (namespace, key): (&Namespace, &[u8]),
     (verb, level): (Verb, Option<Consistency>),
     needs_consensus: bool,
+    error: &ServeError,
 ) -> bool {
     let view = base.view();
     let (Ok(policy), Ok(needed)) = (policy(&view, namespace), quorums(&view, namespace, verb, level)) else {
         return false;
     };
-    // Other nodes may take the place of the owners.
+    // Fallback nodes may take the place of owners that are down. They were tried for the owners that are full.
     if policy.sloppy && !needs_consensus {
-        return false;
+        return error.is_full();
     }
+
+    let has_rejected = |node: NodeId| match error {
+        ServeError::Quorum(quorum) => quorum.full_nodes().any(|full| *full == view.name_of(node)),
+        _ => node == base.id,
+    };
+    let counts = |node: &NodeId| {
+        let peer = base.peer(*node);
+        let is_known_full = || if *node == base.id { base.replica.is_full() } else { peer.is_read_only() };
+        let is_full = error.is_full() && (has_rejected(*node) || is_known_full());
+        !peer.is_known_down() && !is_full
+    };
     let owners = Owners::at(&view, namespace, base.locator.hash().position(namespace, key));
-    let is_met = |needed| has_quorums(owners, needed, |node| !base.peer(*node).is_known_down());
-    !is_met(joint_quorums(needed, owners))
-        || needs_consensus && !is_met(consensus::majority(&view, namespace, policy, owners))
+    !has_quorums(owners, joint_quorums(needed, owners), counts)
+        || needs_consensus && !has_quorums(owners, consensus::majority(&view, namespace, policy, owners), counts)
+}
+
+/// Returns the reason why a node is not sent a write, or `None` if it is. A full store still accepts deletes.
+fn write_obstacle(base: &NodeHandles, node: NodeId, may_be_delete: bool) -> Option<String> {
+    let peer = base.peer(node);
+    if !peer.accepts_deletes() {
+        return Some("is down".to_owned());
+    }
+    (!may_be_delete && peer.is_read_only()).then(|| format!("{STORE_FULL} or read-only"))
 }
 
 /// Returns the failures of a request that has stopped waiting. `is_write` is whether the nodes that have not responded

@@ -76,8 +76,8 @@ async fn pass_on_write(
         Fallbacks { view, copies: sloppy.then_some(tree.copies), partition: tree.partition, includes_self: false };
     let all = [Quorum::any(u8::try_from(targets.len()).unwrap_or(u8::MAX)); 2];
     // A full disk still accepts deletes, so leave it to each owner to reject the record.
-    let is_up = |node| coordinator.peer(node).accepts_deletes();
-    let quorum = PutQuorum::start(all, [&targets, &[]], is_up, |_| false, || fallbacks.reachable(coordinator));
+    let obstacle = |node| super::write_obstacle(coordinator, node, true);
+    let quorum = PutQuorum::start(all, [&targets, &[]], obstacle, |_| false, || fallbacks.reachable(coordinator));
     let minted = Minted { dot, may_replace: replaces, record: record.0 };
     let options = ReplicationOptions { replaces, waits_for_site: true, ..ReplicationOptions::default() };
     let (sender, receipts) = oneshot::channel();

@@ -40,6 +40,8 @@ pub(crate) fn put(
 /// Submits a write to consensus.
 fn propose(coordinator: &Coordinator, write: KeyWrite, item: PutItem) {
     let (mut context, key, submission) = (write.context_after(&item), write.consensus_key(), write.submission(item));
+    // A repeated attempt stays with this owner, because the preferred owner may be the one that failed.
+    let is_pinned = submission.is_repeated() && write.owners().read.contains(&coordinator.id);
     let KeyWrite { request, index, .. } = write;
     let scope_owner = request.clone();
     let respond = move |applied: Result<Applied, ServeError>| {
@@ -57,5 +59,6 @@ fn propose(coordinator: &Coordinator, write: KeyWrite, item: PutItem) {
         });
         request.finish(index, ack);
     };
-    consensus::start(coordinator, key, Pending::new(submission, scope_owner.scope.borrow(), Box::new(respond)));
+    let pending = Pending::new(submission, scope_owner.scope.borrow(), Box::new(respond));
+    consensus::start(coordinator, key, Pending { is_pinned, ..pending });
 }

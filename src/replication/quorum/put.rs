@@ -48,12 +48,13 @@ impl PutQuorum {
     /// Starts a write. Returns the state and the initial sends.
     ///
     /// `owners` is the preference list, which must meet `needed[0]`. During an ownership change, `others` is the second
-    /// set of owners, which must meet `needed[1]`. A node in both sets counts for both. `fallbacks` returns the
-    /// available fallback nodes in order of preference, or none for a strict quorum.
+    /// set of owners, which must meet `needed[1]`. A node in both sets counts for both. `obstacle` returns the
+    /// reason why an owner must not be sent the write, if there is one. `fallbacks` returns the available fallback nodes
+    /// in order of preference, or none for a strict quorum.
     pub fn start(
         needed: [Quorum; 2],
         [owners, others]: [&[NodeId]; 2],
-        is_up: impl Fn(NodeId) -> bool,
+        obstacle: impl Fn(NodeId) -> Option<String>,
         is_remote: impl Fn(NodeId) -> bool,
         fallbacks: impl FnOnce() -> Vec<NodeId>,
     ) -> (Self, Vec<SendTo>) {
@@ -71,11 +72,11 @@ impl PutQuorum {
         let mut find_fallbacks = Some(fallbacks);
         let mut sends = Vec::with_capacity(owners.len());
         for owner in all_owners() {
-            if is_up(owner) {
+            let Some(reason) = obstacle(owner) else {
                 sends.push(SendTo { to: owner, hint: None });
                 continue;
-            }
-            put.tally.fail(owner, "is down", false);
+            };
+            put.tally.fail(owner, reason, false);
             if !put.remote.contains(&owner) {
                 put.fallbacks
                     .get_or_insert_with(|| find_fallbacks.take().map(|find| find().into()).unwrap_or_default());
@@ -171,6 +172,10 @@ mod tests {
         put.tally().agreed_for().map(|(to, owner)| SendTo { to, hint: (to != owner).then_some(owner) }).collect()
     }
 
+    fn down_unless(is_up: impl Fn(NodeId) -> bool) -> impl Fn(NodeId) -> Option<String> {
+        move |node| (!is_up(node)).then(|| "is down".to_owned())
+    }
+
     fn start(
         needed: u8,
         owners: &[NodeId],
@@ -187,13 +192,14 @@ mod tests {
         is_up: impl Fn(NodeId) -> bool,
         fallbacks: impl FnOnce() -> Vec<NodeId>,
     ) -> (PutQuorum, Vec<SendTo>) {
-        PutQuorum::start(needed.map(Quorum::any), [owners, others], is_up, |_| false, fallbacks)
+        PutQuorum::start(needed.map(Quorum::any), [owners, others], down_unless(is_up), |_| false, fallbacks)
     }
 
     #[test]
     fn remote_owners_get_no_fallback() {
         let (is_up, is_remote, fallbacks) = (|node: NodeId| node.0 != 2, |node: NodeId| node.0 > 1, || vec![NodeId(8)]);
-        let (mut put, sends) = PutQuorum::start([Quorum::any(2); 2], [&OWNERS, &[]], is_up, is_remote, fallbacks);
+        let (mut put, sends) =
+            PutQuorum::start([Quorum::any(2); 2], [&OWNERS, &[]], down_unless(is_up), is_remote, fallbacks);
         assert_eq!(sends, [send(1, None), send(3, None)]);
         assert_eq!(put.fail(NodeId(3), "timed out", true, fallbacks), (PutStep::GiveUp, None));
         assert_eq!(put.uncovered(), []);

@@ -22,6 +22,11 @@ impl Replica {
         self.engine.health()
     }
 
+    /// Returns whether the store rejects new keys, for lack of memory or because it is read-only.
+    pub(crate) fn is_full(&self) -> bool {
+        self.engine.is_out_of_memory() || matches!(self.health(), Health::ReadOnly { .. })
+    }
+
     /// Returns the health that is gossiped and displayed. A node that is catching up reports `CatchingUp`, unless its
     /// storage engine has a worse problem.
     pub(crate) fn health_status(&self) -> StorageHealth {

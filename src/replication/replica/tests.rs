@@ -665,7 +665,7 @@ fn out_of_memory_rejects_only_new_keys() {
     let ops =
         [replica.mint_op(&key("new"), None, &[]), replica.mint_op(&key("old"), None, &[]), single_mint(tombstone)];
     let results = replica.run(&ops);
-    assert!(matches!(&results[0], Err(ServeError::Unavailable(text)) if text.contains("out of memory")));
+    assert!(matches!(&results[0], Err(error) if error.is_full() && error.to_string().contains("out of memory")));
     assert!(results[1].is_ok() && results[2].is_ok());
 
     for (name, is_accepted) in [("new", false), ("old", true)] {

@@ -6,8 +6,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 use dynamomini::client::PutOptions;
 use dynamomini::model::version::RequestId;
 use dynamomini::net::{Expect, Link, LinkSettings};
+use dynamomini::types::Condition;
 use dynamomini::wire::blob::{self, Blob};
-use dynamomini::wire::rpc::{GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest, Reply, Request, Traced};
+use dynamomini::wire::fields;
+use dynamomini::wire::rpc::{
+    GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest, Reply, Request, ServeError, Traced,
+};
 use futures_util::{StreamExt, stream};
 use tokio::time::sleep;
 
@@ -30,7 +34,9 @@ fn raw_links(cluster: &Cluster) -> Vec<Link> {
 
 async fn request_on(link: &Link, request: &Request) -> Reply {
     let encode = |frame: &mut BytesMut| {
-        postcard::to_io(&Traced::untraced(request.clone()), frame.writer()).unwrap();
+        let mut traced = Traced::untraced(request.clone());
+        postcard::to_io(&traced, frame.writer()).unwrap();
+        frame.put(fields::trailer(&mut traced, fields::PROTOCOL));
     };
     blob::decode(&link.request(Duration::from_secs(10), encode).await.unwrap()).unwrap()
 }
@@ -44,7 +50,14 @@ fn put(key: &str, value: String, context: KeyContext, sequence: u64, retry: bool
         ttl: None,
         condition: None,
     };
-    Request::Put(PutRequest { namespace: namespace("default"), items: vec![item], w: None, sloppy: None, retry })
+    Request::Put(PutRequest {
+        namespace: namespace("default"),
+        items: vec![item],
+        w: None,
+        sloppy: None,
+        retry,
+        attempt: None,
+    })
 }
 
 async fn send_put(link: &Link, request: &Request) -> PutAck {
@@ -99,6 +112,32 @@ fn retry_after_lost_reply_creates_no_sibling() {
             .buffer_unordered(16)
             .collect::<()>()
             .await;
+    });
+}
+
+/// The first attempt to take a lock is delayed until its retry has failed and the lock has been released.
+#[test]
+fn failed_condition_supersedes_earlier_attempts() {
+    with_cluster(three_nodes(), async |cluster| {
+        let (links, client) = (raw_links(&cluster), cluster.client(2).await);
+        for (sequence, late_link) in (0..).zip(&links) {
+            let acquire = async |link: &Link, attempt: u8| {
+                let mut request = put("lock", "late".to_owned(), KeyContext::default(), sequence, attempt > 0);
+                let put = request.as_write_mut().unwrap();
+                (put.attempt, put.items[0].condition) = (Some(attempt), Some(Condition::IfAbsent));
+                let request = if attempt > 0 { request.into_retry(1) } else { request };
+                let Reply::Put(mut outcomes) = request_on(link, &request).await else { panic!("not a put") };
+                outcomes.remove(0)
+            };
+            client.set("lock", "held").await.unwrap();
+            assert!(matches!(acquire(&links[0], 2).await, Err(ServeError::Condition(_))));
+            client.delete("lock", PutOptions::default()).await.unwrap();
+            for attempt in [0, 1] {
+                assert!(matches!(acquire(late_link, attempt).await, Err(ServeError::Overloaded(_))));
+            }
+            assert_eq!(get(late_link, "lock").await.siblings, []);
+            acquire(late_link, 3).await.unwrap();
+        }
     });
 }
 

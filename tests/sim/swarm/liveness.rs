@@ -20,9 +20,6 @@ use crate::swarm::violation::{Symptom, Violation};
 /// The latency from which a request counts as having waited for its deadline.
 const STALL: Duration = Duration::from_millis(COMMAND_TIMEOUT.as_secs() * 900);
 
-/// Part of the error of a native write whose condition has failed in a retry.
-const RETRY_REJECTED: &str = "the retry was rejected: the key ";
-
 /// The result of checking the requests of a run.
 #[derive(Default)]
 pub(super) struct Judgement {
@@ -138,16 +135,8 @@ impl<'a> Request<'a> {
         let is_degraded = |one: &&Impairment| {
             one.scope == Scope::Recovery || one.fault.layer() != Layer::Process && one.fault != Fault::Isolate
         };
-        let is_rejected_retry =
-            matches!(&self.operation.outcome, Outcome::Indeterminate(error) if error.contains(RETRY_REJECTED));
 
-        // Between sites, a few rounds of contention take longer than the client waits before it tries another node.
-        let may_be_slow =
-            self.plan.has(Feature::LossyNetwork) || self.plan.has(Feature::Sites) || !self.impairments.is_empty();
-
-        if is_rejected_retry && may_be_slow {
-            Symptom::RetriedConditionIsUncertain
-        } else if nearby.iter().any(|one| !one.spans(self.window)) {
+        if nearby.iter().any(|one| !one.spans(self.window)) {
             Symptom::RequestFailsDuringFailover
         } else if self.is_layout_changing {
             Symptom::RequestFailsDuringOwnershipChange

@@ -24,8 +24,6 @@ pub(super) enum Symptom {
     RequestFailsDuringOwnershipChange,
     /// Like `RequestFails`, but the quorum included a node that had restarted with an intact disk.
     RequestFailsAfterRestart,
-    /// Like `RequestFails`, for a conditional write of a native client whose first attempt was slow.
-    RetriedConditionIsUncertain,
     /// A request waited for its deadline although most owners had long been unreachable.
     UnreachableQuorumIsAwaited,
     /// A request waited for its deadline although most owners had long been out of memory or disk space.
@@ -70,11 +68,6 @@ pub(super) const KNOWN_FAILURES: &[(Symptom, &str)] = &[
         Symptom::RequestFailsAfterRestart,
         "After a power cut or a start on a full disk, a node waits for owners that are down before it votes.",
     ),
-    (
-        Symptom::RetriedConditionIsUncertain,
-        "A retry whose condition fails cannot rule out that the first attempt applies later.",
-    ),
-    (Symptom::FullQuorumIsAwaited, "A write that does not fit is retried until the deadline."),
 ];
 
 impl Symptom {

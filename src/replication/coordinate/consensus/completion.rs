@@ -13,6 +13,7 @@ use crate::replication::coordinate::fanout::{Fallbacks, Replication, Replication
 use crate::replication::coordinate::key_queue::Pending;
 use crate::replication::coordinate::machine::{Deferred, Event, Status, Step};
 use crate::replication::coordinate::shared::Shared;
+use crate::replication::coordinate::write_obstacle;
 use crate::replication::quorum::{PutQuorum, Verdict};
 use crate::replication::replica::{Apply, Minted};
 use crate::wire::blob::Blob;
@@ -148,13 +149,19 @@ impl Completion {
         let holders: Vec<NodeId> = votes.agreed().chain(is_holder.then_some(shared.id)).collect();
         let (view, copies) = (round.view.clone(), round.sloppy.then_some(round.tree.copies));
         let fallbacks = Fallbacks { view, copies, partition: round.tree.partition, includes_self: false };
-        let is_up = |node: NodeId| {
-            let has_failed = votes.failures().iter().any(|failure| failure.node == node && failure.maybe_applied);
-            holders.contains(&node) || node != shared.id && !has_failed && shared.peer(node).accepts_writes()
+        let obstacle = |node: NodeId| {
+            // An owner whose vote got no response is not asked again. Neither is this node, which has had its chance.
+            let failure = votes.failures().iter().find(|failure| failure.node == node);
+            match failure.filter(|failure| failure.maybe_applied || node == shared.id) {
+                _ if holders.contains(&node) => None,
+                Some(failure) => Some(failure.reason.clone()),
+                None if node == shared.id => Some("failed to store the proposal".to_owned()),
+                None => write_obstacle(shared, node, false),
+            }
         };
         let is_remote = |node| round.view.is_remote(node);
         let reachable = || fallbacks.reachable(shared);
-        let quorum = PutQuorum::start(round.needed, [owners.read, owners.other], is_up, is_remote, reachable);
+        let quorum = PutQuorum::start(round.needed, [owners.read, owners.other], obstacle, is_remote, reachable);
 
         let minted = Minted { dot: ballot.dot(), may_replace: false, record: record.clone() };
         let needs_other_sites = round.needed != round.majority;

@@ -88,8 +88,7 @@ impl Forwarder {
         let owners = Owners::at(&view, &key.namespace, key.location.position);
 
         let Pending { trace, deadline, .. } = self.operations[0];
-        let knows_attempts =
-            |owner: &NodeId| shared.peer(*owner).protocol().is_none_or(|known| known >= fields::PROTOCOL);
+        let knows_attempts = |owner: &NodeId| shared.peer(*owner).may_support(fields::PROTOCOL);
         let failover = match self.operations[0].operation() {
             Operation::Read => Failover::Repeat,
             _ if self.operations[0].attempt().is_some() => Failover::LeaveToSender,

@@ -21,7 +21,7 @@ use crate::common::coverage;
 use crate::common::coverage::Branch;
 use crate::common::env::millis;
 use crate::model::record;
-use crate::model::types::NamespacePolicy;
+use crate::model::types::{Consistency, NamespacePolicy};
 use crate::model::version::{Ballot, NewValue, Siblings};
 use crate::replication::coordinate::call::{LocalCall, Response};
 use crate::replication::coordinate::consensus::batch::{Base, Batch, Undecided};
@@ -30,6 +30,7 @@ use crate::replication::coordinate::consensus::evaluate::{Environment, Evaluatio
 use crate::replication::coordinate::consensus::owners::{is_healthy, prefers_another};
 use crate::replication::coordinate::consensus::promises::Promises;
 use crate::replication::coordinate::consensus::round::{Failure, Proposed, Round};
+use crate::replication::coordinate::is_hopeless;
 use crate::replication::coordinate::key_queue::{Key, Pending};
 use crate::replication::coordinate::machine::{Deferred, Event, StateMachine, Status, Step};
 use crate::replication::coordinate::shared::Shared;
@@ -41,7 +42,7 @@ use crate::replication::replica::locator::Owners;
 use crate::replication::replica::read_gate::RecoveryPhase;
 use crate::replication::replica::voting::LocalRecord;
 use crate::wire::consensus::Unprepared;
-use crate::wire::rpc::{Fetched, ServeError};
+use crate::wire::rpc::{Fetched, ServeError, Verb};
 
 /// The maximum number of times that a fast round is retried after finding another write to the key in progress. Such a
 /// round has sent no proposal.
@@ -297,9 +298,14 @@ impl Proposer {
         };
 
         // If a proposal may have been stored, keep trying for the sake of any commands in the batch. A client can safely
-        // retry a write, but not a command: only this proposer can find out whether the command was applied.
-        let must_resolve =
-            batch.in_doubt > 0 && batch.operations.iter().any(Pending::is_command) && error.is_retryable();
+        // retry a write, but not a command: only this proposer can find out whether the command was applied. Owners
+        // that are down may return in time, but full ones stay full.
+        let stays_full = || {
+            let key = (&batch.key.namespace, &*batch.operations[0].submission.key);
+            error.is_full() && is_hopeless(shared, key, (Verb::Write, Some(Consistency::Quorum)), true, &error)
+        };
+        let has_command = batch.operations.iter().any(Pending::is_command);
+        let must_resolve = batch.in_doubt > 0 && has_command && error.is_retryable() && !stays_full();
         if is_conflict || must_resolve {
             self.failures += 1;
             let duration = step.since(round.scope.arrived).max(BACKOFF_MIN);
