@@ -285,7 +285,10 @@ impl<B: Batch> Operation for BatchOperation<B> {
                     item.may_have_applied |= B::WRITES && ClientError::from(error.clone()).may_have_applied();
                     self.retry |= item.may_have_applied;
                     item.last_error = Some(error.clone());
-                    retry_error = Some(error);
+                    // An item that does not fit must not end the retries of the other items.
+                    if retry_error.is_none() || !error.is_full() {
+                        retry_error = Some(error);
+                    }
                 }
                 Ok(mut output) => {
                     if was_retried {
@@ -476,6 +479,16 @@ mod tests {
         assert_eq!(outcomes[0].as_ref().unwrap().dot.counter, 1);
         assert!(matches!(&outcomes[1], Err(ClientError::Quorum(error)) if !error.may_appear));
         assert!(matches!(&outcomes[2], Err(ClientError::Rejected(error)) if *error == limit));
+    }
+
+    #[test]
+    fn any_uncertain_item_flags_the_retry() {
+        let mut operation = puts(2);
+        let full = ServeError::Unavailable("the store is full".into());
+        let reply = Reply::Put(vec![quorum_error(true), Err(full)]);
+        let retry_error = operation.on_reply(&None, AttemptOrder::Latest, reply).unwrap().unwrap();
+        assert!(!retry_error.is_full());
+        assert_eq!(sent_sequences(&operation), (vec![1, 2], true));
     }
 
     #[test]

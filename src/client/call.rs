@@ -335,7 +335,7 @@ impl<'a> OperationDriver<'a> {
         if is_round_over && refused == ended && !self.failures.may_have_applied {
             return Err(ClientError::Refused(std::mem::take(&mut self.failures.tried)));
         }
-        // Waiting does not free any space.
+        // Every node has reported full stores, so a retry cannot help.
         if is_round_over && full == ended {
             return Err(self.give_up(false));
         }
@@ -378,8 +378,10 @@ impl<'a> OperationDriver<'a> {
     ) {
         let ttls = TtlAdjuster::for_request(&request, self.called_at, self.order.view());
         let is_repeated = !self.race.is_empty() || self.failures.may_have_applied;
-        self.attempt_number = self.attempt_number.and_then(|number| number.checked_add(u8::from(is_repeated)));
         if let Some(put) = request.as_write_mut() {
+            // Only the retry flag shows whether any item of a batch may have been applied.
+            let step = u8::from(is_repeated || put.retry);
+            self.attempt_number = self.attempt_number.and_then(|number| number.checked_add(step));
             put.attempt = self.attempt_number;
         }
         self.routes().meter.attempts.increment();

@@ -272,7 +272,7 @@ pub(crate) fn build(merged: &mut MergedSettings) -> Option<NodeConfig> {
         partitions: Partitions::new(merged.parsed("cluster.partitions")?).ok()?,
         name,
         zone,
-        is_site_set: merged.source("node.site") != Source::Default,
+        is_site_set: is_site_set(merged),
         weight,
         data_dir: merged.path("node.data_dir")?,
         listen: listen?,
@@ -301,6 +301,14 @@ pub(crate) fn build(merged: &mut MergedSettings) -> Option<NodeConfig> {
         auto_join: merged.text("cluster.join") != Some("approve"),
         members,
     })
+}
+
+/// Checks whether the operator has set the node's site, either directly or in the node's member entry.
+fn is_site_set(merged: &MergedSettings) -> bool {
+    match merged.source("node.site") {
+        Source::Derived(member_key) => merged.source(&member_key) != Source::Default,
+        source => source != Source::Default,
+    }
 }
 
 /// Combines the `site` and `zone` settings of a table.

@@ -79,12 +79,12 @@ impl ServeError {
         delay_ms.parse::<u32>().ok().map(|delay_ms| Duration::from_millis(delay_ms.into()))
     }
 
-    /// Returns whether a write failed because a store is out of memory or disk space. Other nodes may have space, but
+    /// Returns whether a write failed only because stores are out of memory or disk space. Other nodes may have space, but
     /// repeating the write at the same nodes does not help until data is deleted.
     pub fn is_full(&self) -> bool {
         match self {
             Self::Unavailable(message) | Self::Uncertain(message) => message.contains(STORE_FULL),
-            Self::Quorum(quorum) => quorum.full_nodes().next().is_some(),
+            Self::Quorum(quorum) => !quorum.missing.is_empty() && quorum.full_nodes().count() == quorum.missing.len(),
             _ => false,
         }
     }
@@ -226,6 +226,18 @@ mod tests {
         for other in ["busy; retry after 2 ms", "rate limit exceeded: ; retry after 99999999999999999999 ms"] {
             assert_eq!(ServeError::Overloaded(other.to_owned()).retry_after(), None);
         }
+    }
+
+    #[test]
+    fn quorum_error_is_full_only_without_other_causes() {
+        let is_full = |reasons: &[&str]| {
+            let missing = reasons.iter().map(|reason| (NodeName::new("n").unwrap(), (*reason).to_owned())).collect();
+            let error =
+                QuorumError { verb: Verb::Write, needed: 2, got: vec![], missing, may_appear: false, trace: None };
+            ServeError::Quorum(Box::new(error)).is_full()
+        };
+        let full = "storage: the store is full: no space left on device";
+        assert_eq!([is_full(&[full, full]), is_full(&[full, "is down"]), is_full(&[])], [true, false, false]);
     }
 
     #[test]

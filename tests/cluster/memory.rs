@@ -26,7 +26,6 @@ async fn node_rejects_new_keys_at_its_limit_and_reports_what_it_needs() {
     let client = cluster.client().await;
     client.set("old", "1").await.unwrap();
 
-    // A rejected write is retried until its timeout.
     let writer = cluster.builder().timeout(Duration::from_secs(3)).connect().await.unwrap();
     for first in (0..).step_by(200) {
         assert!(first < 64_000, "twice the limit was written without a rejection");

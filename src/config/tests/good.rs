@@ -56,6 +56,15 @@ fn sites_and_their_levels_are_read() {
 }
 
 #[test]
+fn default_site_counts_as_set_only_if_written() {
+    let member = "[[members]]\nname = 'n1'\nquic = 'h1:1'\n";
+    for (site, is_set) in [("", false), ("site = 'default'\n", true)] {
+        let inputs = file("default-site", &format!("{NODE}{member}{site}"));
+        assert_eq!(load_node(&inputs, HostChecks::All, NOW_MS).into_result().unwrap().is_site_set, is_set);
+    }
+}
+
+#[test]
 fn rate_limits_are_read_by_name() {
     let limits = "[rate_limits]\nclient_requests = '*=10, web@shop=20'\nclient_bytes = 'web@shop=1KiB'\n\
                   namespace_requests = 'carts=30'\nnamespace_bytes = '*=2MiB'\n";

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use crate::common::coverage;
 use crate::common::coverage::Branch;
 use crate::membership::members::peers::{CallOptions, PeerError};
+use crate::model::hash::ClusterHash;
 use crate::model::types::{NodeId, TraceId};
 use crate::placement::quorum::Quorum;
 use crate::replication::coordinate::call::{PeerCall, Response};
@@ -146,7 +147,8 @@ impl Forwarding {
                     }
                     // The next owner would find the same stores full.
                     if let ServeError::Quorum(quorum) = &error
-                        && quorum.full_nodes().any(|full| *full != step.shared.view().name_of(node))
+                        && error.is_full()
+                        && quorum.full_nodes().any(|full| ClusterHash::node_id(full) != node)
                     {
                         let quorum = QuorumError { may_appear: true, ..(**quorum).clone() };
                         return Forward::Finish(Err(ServeError::Quorum(Box::new(quorum))));

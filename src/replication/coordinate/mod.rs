@@ -58,6 +58,7 @@ pub(crate) use put_context::ClientPut;
 pub(crate) use scan::{live_page, page, scan};
 pub(crate) use shared::ReplicaTimeouts;
 
+use crate::model::hash::ClusterHash;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{Consistency, Namespace, NamespacePolicy, NodeId};
 use crate::placement::quorum::Quorum;
@@ -204,20 +205,17 @@ pub(crate) fn is_hopeless(
     let (Ok(policy), Ok(needed)) = (policy(&view, namespace), quorums(&view, namespace, verb, level)) else {
         return false;
     };
-    // Fallback nodes may take the place of owners that are down. They were tried for the owners that are full.
-    if policy.sloppy && !needs_consensus {
-        return error.is_full();
-    }
-
-    let has_rejected = |node: NodeId| match error {
-        ServeError::Quorum(quorum) => quorum.full_nodes().any(|full| *full == view.name_of(node)),
-        _ => node == base.id,
+    let rejected: Vec<NodeId> = match error {
+        ServeError::Quorum(quorum) => quorum.full_nodes().map(ClusterHash::node_id).collect(),
+        _ => error.is_full().then_some(base.id).into_iter().collect(),
     };
+    // Fallback nodes may take the place of owners that are down. They were already tried for the owners that are full.
+    let has_fallbacks = policy.sloppy && !needs_consensus;
     let counts = |node: &NodeId| {
         let peer = base.peer(*node);
         let is_known_full = || if *node == base.id { base.replica.is_full() } else { peer.is_read_only() };
-        let is_full = error.is_full() && (has_rejected(*node) || is_known_full());
-        !peer.is_known_down() && !is_full
+        let is_full = rejected.contains(node) || !rejected.is_empty() && is_known_full();
+        !is_full && (has_fallbacks || !peer.is_known_down())
     };
     let owners = Owners::at(&view, namespace, base.locator.hash().position(namespace, key));
     !has_quorums(owners, joint_quorums(needed, owners), counts)

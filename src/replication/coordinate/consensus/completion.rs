@@ -150,7 +150,8 @@ impl Completion {
         let (view, copies) = (round.view.clone(), round.sloppy.then_some(round.tree.copies));
         let fallbacks = Fallbacks { view, copies, partition: round.tree.partition, includes_self: false };
         let obstacle = |node: NodeId| {
-            // An owner whose vote got no response is not asked again. Neither is this node, which has had its chance.
+            // An owner whose vote got no response is not asked again. Neither is this node, which has already tried to store
+            // the proposal.
             let failure = votes.failures().iter().find(|failure| failure.node == node);
             match failure.filter(|failure| failure.maybe_applied || node == shared.id) {
                 _ if holders.contains(&node) => None,

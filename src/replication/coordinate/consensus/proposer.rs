@@ -299,7 +299,7 @@ impl Proposer {
 
         // If a proposal may have been stored, keep trying for the sake of any commands in the batch. A client can safely
         // retry a write, but not a command: only this proposer can find out whether the command was applied. Owners
-        // that are down may return in time, but full ones stay full.
+        // that are down may return in time, but a full store does not recover before the deadline.
         let stays_full = || {
             let key = (&batch.key.namespace, &*batch.operations[0].submission.key);
             error.is_full() && is_hopeless(shared, key, (Verb::Write, Some(Consistency::Quorum)), true, &error)
