@@ -60,6 +60,7 @@ pub(super) fn check(plan: &Plan, timeline: &Timeline, history: &History) -> Judg
 /// A request, with the state of the cluster while it ran.
 struct Request<'a> {
     plan: &'a Plan,
+    timeline: &'a Timeline,
     operation: &'a Operation,
     window: Window,
     /// The node that the client is connected to. An unpinned native client may use any node.
@@ -100,7 +101,18 @@ impl<'a> Request<'a> {
         // No request depends on the clocks.
         let mut impairments = timeline.overlapping(window);
         impairments.retain(|impairment| impairment.fault.layer() != Layer::Clock);
-        Self { plan, operation, window, node, client_host, owner_sets, members, is_layout_changing, impairments }
+        Self {
+            plan,
+            timeline,
+            operation,
+            window,
+            node,
+            client_host,
+            owner_sets,
+            members,
+            is_layout_changing,
+            impairments,
+        }
     }
 
     fn latency(&self) -> Duration {
@@ -180,6 +192,15 @@ impl<'a> Request<'a> {
             lasting.iter().any(|one| one.node == *member && matches!(one.fault, Fault::FullDisk | Fault::LowMemory))
         };
         let with_space: Vec<usize> = self.members.iter().copied().filter(|member| !is_full(member)).collect();
-        lacks_quorum(&with_space).then_some(Symptom::FullQuorumIsAwaited)
+        let has_restart_since = |full: &&Impairment| {
+            self.timeline.impairments.iter().any(|one| {
+                let is_restart = matches!(one.fault, Fault::Stop | Fault::Kill | Fault::PowerCut | Fault::LoseDisk);
+                let is_owner = self.owner_sets.iter().any(|owners| owners.contains(&one.node));
+                is_restart && is_owner && (full.start..self.operation.invoked.elapsed).contains(&one.end)
+            })
+        };
+        let has_restart = lasting.iter().filter(|one| one.fault == Fault::FullDisk).any(has_restart_since);
+        let symptom = if has_restart { Symptom::FullQuorumIsAwaitedAfterRestart } else { Symptom::FullQuorumIsAwaited };
+        lacks_quorum(&with_space).then_some(symptom)
     }
 }

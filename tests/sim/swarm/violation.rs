@@ -28,6 +28,8 @@ pub(super) enum Symptom {
     UnreachableQuorumIsAwaited,
     /// A request waited for its deadline although most owners had long been out of memory or disk space.
     FullQuorumIsAwaited,
+    /// Like `FullQuorumIsAwaited`, after an owner had restarted while its own or another owner's disk was full.
+    FullQuorumIsAwaitedAfterRestart,
     /// The cluster did not return to full health after the faults had ended.
     NoRecovery,
 
@@ -45,6 +47,8 @@ pub(super) enum Symptom {
     /// `doctor` reports nothing although running nodes cannot reach each other.
     MissingFindingAboutCut,
     WrongKeyCount,
+    /// Like `WrongKeyCount`, for a `DBSIZE` that ran out of time on a lossy network.
+    KeyCountIsEstimated,
     WrongLag,
 
     // Resources
@@ -68,6 +72,11 @@ pub(super) const KNOWN_FAILURES: &[(Symptom, &str)] = &[
         Symptom::RequestFailsAfterRestart,
         "After a power cut or a start on a full disk, a node waits for owners that are down before it votes.",
     ),
+    (
+        Symptom::FullQuorumIsAwaitedAfterRestart,
+        "A node can neither record its start nor catch up while a disk is full, and requests wait for it.",
+    ),
+    (Symptom::KeyCountIsEstimated, "DBSIZE stops after half of its timeout, and extrapolates from however few keys."),
 ];
 
 impl Symptom {
