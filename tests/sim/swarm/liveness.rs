@@ -186,7 +186,14 @@ impl<'a> Request<'a> {
 
         let lacks_quorum = |votes: &[usize]| self.owner_sets.iter().all(|owners| !self.is_quorum(owners, votes));
         if lacks_quorum(&component(&lasting, node, &self.members)) {
-            return Some(Symptom::UnreachableQuorumIsAwaited);
+            let is_new_owner = |one: &&Impairment| {
+                let is_owner = self.owner_sets.iter().any(|owners| owners.contains(&one.node));
+                is_owner && one.fault == Fault::LoseDisk && !one.spans(self.window)
+            };
+            return Some(match self.impairments.iter().any(is_new_owner) {
+                true => Symptom::UnreachableQuorumIsAwaitedAfterDiskLoss,
+                false => Symptom::UnreachableQuorumIsAwaited,
+            });
         }
         let is_full = |member: &usize| {
             lasting.iter().any(|one| one.node == *member && matches!(one.fault, Fault::FullDisk | Fault::LowMemory))
@@ -200,7 +207,11 @@ impl<'a> Request<'a> {
             })
         };
         let has_restart = lasting.iter().filter(|one| one.fault == Fault::FullDisk).any(has_restart_since);
-        let symptom = if has_restart { Symptom::FullQuorumIsAwaitedAfterRestart } else { Symptom::FullQuorumIsAwaited };
+        let has_other_fault = lasting.iter().any(|one| !matches!(one.fault, Fault::FullDisk | Fault::LowMemory));
+        let symptom = match has_restart || has_other_fault {
+            true => Symptom::FullQuorumIsAwaitedBesideFault,
+            false => Symptom::FullQuorumIsAwaited,
+        };
         lacks_quorum(&with_space).then_some(symptom)
     }
 }

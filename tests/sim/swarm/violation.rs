@@ -26,10 +26,12 @@ pub(super) enum Symptom {
     RequestFailsAfterRestart,
     /// A request waited for its deadline although most owners had long been unreachable.
     UnreachableQuorumIsAwaited,
+    /// Like `UnreachableQuorumIsAwaited`, but shortly after an owner had started with an empty disk.
+    UnreachableQuorumIsAwaitedAfterDiskLoss,
     /// A request waited for its deadline although most owners had long been out of memory or disk space.
     FullQuorumIsAwaited,
-    /// Like `FullQuorumIsAwaited`, after an owner had restarted while its own or another owner's disk was full.
-    FullQuorumIsAwaitedAfterRestart,
+    /// Like `FullQuorumIsAwaited`, but beside another lasting fault, or after an owner had restarted beside a full disk.
+    FullQuorumIsAwaitedBesideFault,
     /// The cluster did not return to full health after the faults had ended.
     NoRecovery,
 
@@ -73,8 +75,13 @@ pub(super) const KNOWN_FAILURES: &[(Symptom, &str)] = &[
         "After a power cut or a start on a full disk, a node waits for owners that are down before it votes.",
     ),
     (
-        Symptom::FullQuorumIsAwaitedAfterRestart,
-        "A node can neither record its start nor catch up while a disk is full, and requests wait for it.",
+        Symptom::FullQuorumIsAwaitedBesideFault,
+        "Requests wait for an owner that cannot finish starting or catching up because a store is full. Gossip does not \
+         report low memory.",
+    ),
+    (
+        Symptom::UnreachableQuorumIsAwaitedAfterDiskLoss,
+        "A forwarded write waits for an owner that has just started, although the other owners are down.",
     ),
     (Symptom::KeyCountIsEstimated, "DBSIZE stops after half of its timeout, and extrapolates from however few keys."),
 ];
