@@ -147,12 +147,17 @@ fn join(left: Found, right: Found, last_wins: bool) -> Found {
         !right.is_empty() && right.iter().all(|write| left.contains(write))
     };
     let dots = |found: &Found| found.siblings.iter().map(|sibling| sibling.dot).collect::<Vec<_>>();
+    let survives = |dot, other: &Found| dots(other).contains(&dot) || !other.context.0.context.covers(dot);
+    // A consensus round that proposes a value again gives it a new dot, which replaces the old one.
+    let is_current = |one: &Found, other: &Found| one.siblings.iter().all(|sibling| survives(sibling.dot, other));
     let (keep_left, keep_right) = match (has_all_request_ids(&left, &right), has_all_request_ids(&right, &left)) {
+        (true, true) if is_current(&left, &right) != is_current(&right, &left) => {
+            (is_current(&left, &right), is_current(&right, &left))
+        }
         (true, true) => (dots(&left) <= dots(&right), dots(&left) > dots(&right)),
         (left_knows, right_knows) => (!right_knows, !left_knows),
     };
 
-    let survives = |dot, other: &Found| dots(other).contains(&dot) || !other.context.0.context.covers(dot);
     let from_left = left.siblings.iter().filter(|sibling| keep_left && survives(sibling.dot, &right));
     let mut siblings: Vec<Sibling> = from_left.cloned().collect();
     let from_right = right.siblings.iter().filter(|sibling| keep_right && survives(sibling.dot, &left));
@@ -222,5 +227,10 @@ mod tests {
         let cut_off = || found(&[(3, 1)], &[], &[7]);
         assert_eq!(values(cut_off(), found(&[(1, 1)], &[], &[7]), false).len(), 1);
         assert_eq!(values(cut_off(), found(&[(1, 2)], &[(1, 1)], &[7, 8]), false), ["1:2"]);
+        assert_eq!(
+            values(cut_off(), found(&[(4, 1)], &[(3, 1)], &[7]), false),
+            ["4:1"],
+            "the value was proposed again"
+        );
     }
 }
