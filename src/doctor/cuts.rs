@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::doctor::availability::Levels;
 use crate::doctor::format::{duration, list, verb};
 use crate::doctor::members::UNREACHABLE_MS;
-use crate::doctor::{Availability, Finding, Kind, ProcessState, QueryResult, Severity};
+use crate::doctor::{Availability, Finding, Kind, ProcessState, QueryResult, Severity, jobs};
 use crate::model::hash::ClusterHash;
 use crate::model::types::{NodeId, NodeName, Site};
 use crate::placement::view::ClusterView;
@@ -70,6 +70,12 @@ impl<'a> Cuts<'a> {
                     self.unreachable_from(site).any(|far| far.node == peer.name && far.report.is_ok())
                 };
                 query.report.iter_mut().for_each(|report| report.peers.retain(|peer| !is_explained(peer)));
+            }
+            if let Some((site, _)) = site.filter(|_| !self.is_empty())
+                && let Ok(report) = &mut query.report
+            {
+                let unreachable: Vec<&NodeName> = self.unreachable_from(site).map(|far| &far.node).collect();
+                report.details.failing_jobs.retain(|job| !jobs::is_explained_by_cut(job, &unreachable));
             }
             remaining.push(query);
         }

@@ -2,7 +2,44 @@
 
 use crate::doctor::format::duration;
 use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
+use crate::model::hash::ClusterHash;
+use crate::model::types::NodeName;
 use crate::wire::examine::FailingJob;
+
+/// The steps that need other members, as the jobs name them in their calls to `track`. All other steps are local.
+const REMOTE_STEPS: &[&str] = &[
+    "ask an owner for removed versions",
+    "catch up with the other replicas",
+    "check that an owner serves reads",
+    "compare hash trees",
+    "complete a garbage collection round",
+    "complete a gossip handshake",
+    "deliver a bucket hint",
+    "deliver a hint",
+    "exchange checkpoints with a member",
+    "get an owner's consensus promises",
+    "invalidate the consensus votes that were lost",
+    "join the layout",
+    "make a member enforce the layout",
+    "make an owner enforce the layout",
+    "poll a member for a newer layout",
+    "read the clock of a member",
+    "recover forgotten consensus promises",
+    "release the request IDs of retried writes",
+    "send the catalog",
+    "synchronize a partition",
+];
+
+/// Checks whether a cut explains a failure. `unreachable` has the members that are cut off from the job's node.
+pub(super) fn is_explained_by_cut(job: &FailingJob, unreachable: &[&NodeName]) -> bool {
+    // The subject of a remote step ends with the name or ID of the peer. A step without a subject needs many members.
+    let (step, subject) = job.step.split_once(" (").unzip();
+    let peer = subject.and_then(|subject| subject.trim_end_matches(')').rsplit(' ').next());
+    let is_unreachable = |peer: &str| {
+        unreachable.iter().any(|name| name.as_str() == peer || ClusterHash::node_id(name).to_string() == peer)
+    };
+    REMOTE_STEPS.contains(&step.unwrap_or(&job.step)) && peer.is_none_or(is_unreachable)
+}
 
 /// Reports the jobs that keep failing, unless one of the `other` findings already names a likely cause. Most jobs fail
 /// while a member or a store is unavailable.
@@ -28,4 +65,27 @@ pub(super) fn find(queries: &[QueryResult], other: &[Finding]) -> Vec<Finding> {
         }
     }
     findings
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+
+    use super::*;
+
+    fn read_all(path: &Path) -> String {
+        match fs::read_dir(path) {
+            Ok(entries) => entries.map(|entry| read_all(&entry.unwrap().path())).collect(),
+            Err(_) => fs::read_to_string(path).unwrap_or_default(),
+        }
+    }
+
+    #[test]
+    fn remote_steps_exist() {
+        let sources = read_all(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
+        for step in REMOTE_STEPS {
+            assert!(sources.contains(&format!("track({step:?}")), "no job tracks the step {step:?}");
+        }
+    }
 }

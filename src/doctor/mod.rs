@@ -76,7 +76,7 @@ pub fn diagnose(view: &ClusterView, queries: &[QueryResult]) -> Diagnosis {
     // A cut between sites explains every failure across it, so the other rules do not see those failures.
     let cuts = Cuts::find(view, queries);
     let remaining = cuts.without_explained_failures(queries);
-    let mut findings = examine(&remaining, !cuts.is_empty());
+    let mut findings = examine(&remaining);
     let mut unavailable = availability::unavailable_members(&remaining, &findings);
     let cut_findings = cuts.findings(view, &unavailable);
     findings.retain(|finding| {
@@ -103,8 +103,8 @@ pub fn diagnose(view: &ClusterView, queries: &[QueryResult]) -> Diagnosis {
     Diagnosis { findings, accepted, availability }
 }
 
-/// Returns the findings about nodes, worst first. `has_cut` is set if some sites are cut off from each other.
-fn examine(queries: &[QueryResult], has_cut: bool) -> Vec<Finding> {
+/// Returns the findings about nodes, worst first.
+fn examine(queries: &[QueryResult]) -> Vec<Finding> {
     let mut findings = members::find(queries);
     let diagnosed: Vec<NodeName> = findings.iter().flat_map(|finding| finding.nodes.iter().cloned()).collect();
     findings.extend(members::flapping(queries, &diagnosed));
@@ -116,9 +116,7 @@ fn examine(queries: &[QueryResult], has_cut: bool) -> Vec<Finding> {
     findings.extend(settings::find(queries));
     findings.extend(replicas::find(queries));
     findings.extend(redis_clients::find(queries));
-    if !has_cut {
-        findings.extend(jobs::find(queries, &findings));
-    }
+    findings.extend(jobs::find(queries, &findings));
     let explained: Vec<NodeName> = critical(&findings).flat_map(|finding| finding.nodes.iter().cloned()).collect();
     findings.extend(members::not_ready(queries, &explained));
     findings.sort_by(|a, b| (a.severity, a.kind, &a.nodes).cmp(&(b.severity, b.kind, &b.nodes)));

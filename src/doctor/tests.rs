@@ -1,13 +1,14 @@
 //! Checks that synthetic node reports produce each finding, and that a healthy cluster produces none.
 
 use crate::doctor::{Diagnosis, Finding, Kind, ProcessState, QueryResult, Severity, diagnose, examine};
+use crate::model::hash::ClusterHash;
 use crate::model::types::{Consistency, Namespace, NamespacePolicy, NodeName, Partitions};
 use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
 use crate::placement::layout::Layout;
 use crate::placement::view::ClusterView;
 use crate::wire::examine::{
-    CertificateExpiry, ConnectFailure, DiskSpace, NodeDetails, NodeReport, OpenFiles, PeerReport, RepairState,
-    SiblingWarning, StorageState,
+    CertificateExpiry, ConnectFailure, DiskSpace, FailingJob, NodeDetails, NodeReport, OpenFiles, PeerReport,
+    RepairState, SiblingWarning, StorageState,
 };
 use crate::wire::gc::GcReport;
 use crate::wire::gossip::MemberState;
@@ -55,7 +56,7 @@ fn healthy(node: &str) -> QueryResult {
 fn examine_with(change: impl FnOnce(&mut [QueryResult])) -> Vec<Finding> {
     let mut queries = ["n1", "n2", "n3"].map(healthy);
     change(&mut queries);
-    examine(&queries, false)
+    examine(&queries)
 }
 
 /// Like `examine_with`, but changes only the first node's report and expects exactly one finding.
@@ -106,8 +107,8 @@ fn assert_finding(finding: &Finding, kind: Kind, severity: Severity, nodes: &[&s
 #[test]
 fn a_healthy_cluster_has_no_findings() {
     assert_eq!(examine_with(|_| {}), []);
-    assert_eq!(examine(&[healthy("n1")], false), []);
-    assert_eq!(examine(&[], false), []);
+    assert_eq!(examine(&[healthy("n1")]), []);
+    assert_eq!(examine(&[]), []);
 }
 
 #[test]
@@ -259,7 +260,7 @@ fn failed_query_does_not_mean_dead() {
         &["n3"],
         &["2 of the other members have not reported a problem with it"],
     );
-    let alone = only(examine(&[QueryResult { report: Err("closed".to_owned()), ..healthy("n1") }], false));
+    let alone = only(examine(&[QueryResult { report: Err("closed".to_owned()), ..healthy("n1") }]));
     assert_finding(&alone, Kind::QueryFailed, Severity::Warning, &["n1"], &["closed"]);
 }
 
@@ -293,13 +294,7 @@ fn blocked_paths() {
     let mut two = ["n1", "n2"].map(healthy);
     report(&mut two[0]).peers.push(unreached("n2", MemberState::Alive));
     report(&mut two[1]).peers.push(unreached("n1", MemberState::Alive));
-    assert_finding(
-        &only(examine(&two, false)),
-        Kind::PortBlocked,
-        Severity::Warning,
-        &["n1", "n2"],
-        &["in both directions"],
-    );
+    assert_finding(&only(examine(&two)), Kind::PortBlocked, Severity::Warning, &["n1", "n2"], &["in both directions"]);
     let restart =
         examine_with(|queries| report(&mut queries[0]).peers.push(recently(unreached("n3", MemberState::Alive))));
     assert_eq!(restart, [], "reconnecting after a restart takes a moment");
@@ -337,7 +332,7 @@ fn clock_skew() {
     let mut two = ["n1", "n2"].map(healthy);
     report(&mut two[1]).wall_ms += 5_000;
     assert_finding(
-        &only(examine(&two, false)),
+        &only(examine(&two)),
         Kind::ClockSkew,
         Severity::Warning,
         &["n1", "n2"],
@@ -489,7 +484,7 @@ fn long_node_lists_are_truncated() {
     let mut queries: Vec<QueryResult> = names.iter().map(|name| healthy(name)).collect();
     queries[99].report = Err("gone".to_owned());
     queries[..99].iter_mut().for_each(|query| report(query).peers.push(unreached("n100", MemberState::Failed)));
-    let finding = only(examine(&queries, false));
+    let finding = only(examine(&queries));
     assert!(finding.evidence.contains("n1, n2, n3, n4, n5, n6 and 93 more"), "{}", finding.evidence);
 }
 
@@ -509,7 +504,7 @@ fn blocked_tombstones_are_one_finding_with_counts_and_reason() {
 #[test]
 fn failing_job_is_reported_unless_explained() {
     let [job, step, error] = ["hints", "read hints", "corrupt"].map(str::to_owned);
-    let failing = crate::wire::examine::FailingJob { job, step, attempts: 9, duration_ms: 90_000, error };
+    let failing = FailingJob { job, step, attempts: 9, duration_ms: 90_000, error };
     let finding = single_finding(|report| report.details.failing_jobs.push(failing.clone()));
     assert_eq!(finding.summary, "the background job `hints` of n1 keeps failing");
     assert!(finding.evidence.starts_with("failed to read hints 9 times") && finding.evidence.ends_with(": corrupt"));
@@ -621,6 +616,28 @@ fn dead_member_is_reported_during_a_cut() {
     let kinds: Vec<Kind> = diagnose(&view, &queries).findings.iter().map(|finding| finding.kind).take(3).collect();
     // One namespace needs all replicas, so it would fail without the cut too.
     assert_eq!(kinds, [Kind::SiteUnreachable, Kind::NoQuorum, Kind::MemberDown]);
+}
+
+#[test]
+fn cut_hides_only_the_job_failures_that_it_explains() {
+    let id = |node| ClusterHash::node_id(&name(node));
+    for (step, is_reported) in [
+        ("write a checkpoint".to_owned(), true),
+        (format!("read hints ({})", id("n4")), true),
+        (format!("deliver a hint ({})", id("n2")), true),
+        (format!("deliver a hint ({})", id("n4")), false),
+        (format!("synchronize a partition (partition 3 with {})", id("n5")), false),
+        ("make a member enforce the layout (n6)".to_owned(), false),
+        ("complete a garbage collection round".to_owned(), false),
+    ] {
+        let (view, mut queries) = two_sites();
+        cut(&mut queries, &[0, 1, 2], &[3, 4, 5]);
+        let [job, error] = ["job", "error"].map(str::to_owned);
+        let failing = FailingJob { job, step: step.clone(), attempts: 9, duration_ms: 90_000, error };
+        report(&mut queries[0]).details.failing_jobs.push(failing);
+        let findings = diagnose(&view, &queries).findings;
+        assert_eq!(findings.iter().any(|finding| finding.kind == Kind::JobFailing), is_reported, "{step}");
+    }
 }
 
 #[test]
