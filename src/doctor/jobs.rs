@@ -64,6 +64,8 @@ pub(super) fn find(queries: &[QueryResult], other: &[Finding]) -> Vec<Finding> {
             });
         }
     }
+    // Report each job once, with the step that has been failing for the longest time.
+    findings.dedup_by(|later, first| later.summary == first.summary);
     findings
 }
 

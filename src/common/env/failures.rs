@@ -86,15 +86,26 @@ impl Failures {
 
     /// Returns the step that has kept failing for the longest time, if any.
     pub(super) fn persistent(&self, now: Instant) -> Option<PersistentFailure> {
+        self.persistent_steps(now).into_iter().next()
+    }
+
+    /// Returns the longest failure of each step that keeps failing, longest first.
+    pub(super) fn persistent_steps(&self, now: Instant) -> Vec<PersistentFailure> {
         let failing = self.streaks.iter().filter(|(_, streak)| streak.is_persistent() && !streak.is_abandoned(now));
-        let ((step, subject), streak) = failing.min_by_key(|(_, streak)| streak.first)?;
-        Some(PersistentFailure {
-            step,
-            subject: subject.clone(),
-            attempts: streak.attempts,
-            duration: now - streak.first,
-            error: streak.error.clone(),
-        })
+        let mut failing: Vec<_> = failing.collect();
+        failing.sort_by_key(|((step, _), streak)| (*step, streak.first));
+        failing.dedup_by_key(|((step, _), _)| *step);
+        failing.sort_by_key(|(_, streak)| streak.first);
+        failing
+            .into_iter()
+            .map(|((step, subject), streak)| PersistentFailure {
+                step,
+                subject: subject.clone(),
+                attempts: streak.attempts,
+                duration: now - streak.first,
+                error: streak.error.clone(),
+            })
+            .collect()
     }
 }
 
@@ -129,6 +140,19 @@ mod tests {
 
         failures.record_success("step", "n2".to_owned());
         assert_eq!(failures.persistent(now), None);
+    }
+
+    #[test]
+    fn older_failure_does_not_hide_another_step() {
+        let (mut failures, start) = (Failures::default(), Instant::now());
+        fail(&mut failures, "n3", start, 9, 10);
+        let now = fail(&mut failures, "n2", start + Duration::from_secs(1), 9, 10);
+        for seconds in [10, 30, 50, 70, 80] {
+            failures.record_failure("other", String::new(), "error".to_owned(), start + Duration::from_secs(seconds));
+        }
+        let steps = failures.persistent_steps(now);
+        let steps: Vec<_> = steps.iter().map(|failure| (failure.step, failure.subject.as_str())).collect();
+        assert_eq!(steps, [("step", "n3"), ("other", "")]);
     }
 
     #[test]

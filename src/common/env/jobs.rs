@@ -84,6 +84,14 @@ impl Jobs {
         CURRENT.scope(job, counted(1, work))
     }
 
+    pub(super) fn failing_steps(&self) -> Vec<(&'static str, PersistentFailure)> {
+        let steps = |job: &Arc<Job>| {
+            let (name, steps) = (job.name, job.state.lock().failures.persistent_steps(Instant::now()));
+            steps.into_iter().map(move |step| (name, step))
+        };
+        self.0.lock().values().flat_map(steps).collect()
+    }
+
     pub(super) fn status(&self) -> Vec<JobStatus> {
         let status = |job: &Arc<Job>| {
             let state = job.state.lock();

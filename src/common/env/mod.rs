@@ -202,6 +202,11 @@ impl Env {
         self.jobs.status()
     }
 
+    /// Returns every step that keeps failing, with the name of its job.
+    pub fn failing_steps(&self) -> Vec<(&'static str, PersistentFailure)> {
+        self.jobs.failing_steps()
+    }
+
     /// Runs blocking work and waits for its result. Returns `None` if the work panicked or the runtime is shutting
     /// down.
     pub async fn blocking<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Option<T> {

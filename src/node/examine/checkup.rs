@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::common::env::{Env, JobStatus, PersistentFailure, millis};
+use crate::common::env::{Env, PersistentFailure, millis};
 use crate::common::meter::{micros, quantity};
 use crate::doctor::renewal_deadline;
 use crate::membership::members::gossip::{GossipSummary, PeerSummary};
@@ -92,14 +92,14 @@ fn crl_problems(material: &TlsMaterial, wall_ms: u64) -> Vec<String> {
     material.crl_rejection().map(str::to_owned).into_iter().chain(overdue).collect()
 }
 
-/// Returns the background jobs that keep failing.
+/// Returns the steps of background jobs that keep failing. A job can have several, of which a cut may explain only some.
 fn failing_jobs(env: &Env) -> Vec<FailingJob> {
-    let describe = |job: JobStatus| {
-        let PersistentFailure { step, subject, attempts, duration, error } = job.failing?;
+    let describe = |(job, failure): (&str, PersistentFailure)| {
+        let PersistentFailure { step, subject, attempts, duration, error } = failure;
         let step = if subject.is_empty() { step.to_owned() } else { format!("{step} ({subject})") };
-        Some(FailingJob { job: job.name.to_owned(), step, attempts, duration_ms: millis(duration), error })
+        FailingJob { job: job.to_owned(), step, attempts, duration_ms: millis(duration), error }
     };
-    env.jobs().into_iter().filter_map(describe).collect()
+    env.failing_steps().into_iter().map(describe).collect()
 }
 
 /// Returns this node's memory use and recent client traffic.
