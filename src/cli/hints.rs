@@ -10,11 +10,11 @@ use anyhow::bail;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
+use crate::cli::collect::StatusResponse;
 use crate::cli::connect::Connect;
-use crate::cli::redraw::StatusResponse;
 use crate::cli::table::{row, table};
 use crate::cli::waiting::WaitFlags;
-use crate::cli::{AlreadyReported, Context, output, redraw};
+use crate::cli::{AlreadyReported, Context, collect, output};
 use crate::common::meter::quantity::{bytes, span};
 use crate::node::admin;
 use crate::wire::status::NodeStatus;
@@ -53,7 +53,7 @@ impl Args {
             let started = Instant::now();
             let show_progress = std::io::stderr().is_terminal();
             loop {
-                let reports = redraw::fetch_statuses(client, config.timeout).await;
+                let (_, reports) = collect::statuses(client, config.timeout).await;
                 let pending = count_pending(&reports, started.elapsed());
                 let timed_out = within.is_some_and(|within| started.elapsed() >= within);
                 if !wait || pending == Some(0) || timed_out {

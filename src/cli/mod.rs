@@ -10,6 +10,7 @@ mod batch;
 mod bench;
 mod certs;
 mod cluster;
+mod collect;
 mod completions;
 mod config;
 mod confirm;

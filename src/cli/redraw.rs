@@ -4,25 +4,18 @@
 use std::io::IsTerminal;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::MissedTickBehavior;
 
 use crate::cli::Context;
-use crate::client::{Client, ClientError, Unreachable};
 use crate::model::types::parse_duration;
-use crate::wire::rpc::MemberInfo;
-use crate::wire::status::NodeStatus;
 
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// The minimum timeout for a status request. It applies when the refresh interval is shorter than this.
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The ANSI sequence that moves the cursor to the top left and clears the screen.
 const CLEAR: &str = "\u{1b}[H\u{1b}[J";
-
-/// A member with its status, or with the error from requesting it.
-pub(crate) type StatusResponse = (MemberInfo, Result<NodeStatus, String>);
 
 /// One refresh of the display.
 pub(crate) struct Frame {
@@ -39,29 +32,6 @@ pub(crate) fn interval(text: &str) -> Result<Duration, String> {
         return Err(format!("{text:?} is too short: the minimum is {} ms", INTERVAL_MIN.as_millis()));
     }
     Ok(span)
-}
-
-/// Requests the status of all members in parallel, with `timeout` for each.
-pub(crate) async fn fetch_statuses(client: &Client, timeout: Duration) -> Vec<StatusResponse> {
-    // Discover new members. If that fails, query the last known ones.
-    match tokio::time::timeout(timeout, client.refresh()).await {
-        Ok(Ok(_)) => {}
-        Ok(Err(error)) => tracing::debug!(%error, "failed to refresh the cluster view"),
-        Err(_) => tracing::debug!("timed out refreshing the cluster view"),
-    }
-    let view = client.view();
-    let members = &view.info().members;
-    let requests =
-        members.iter().map(async |member| match tokio::time::timeout(timeout, client.status(&member.name)).await {
-            Ok(response) => response.map_err(|error| match error {
-                // Use only the cause, because the full error message would repeat the node's name.
-                ClientError::Unreachable(Unreachable { mut tried, .. }) if tried.len() == 1 => tried.remove(0).1,
-                error => error.to_string(),
-            }),
-            Err(_) => Err(format!("no response within {} ms", timeout.as_millis())),
-        });
-    let responses = join_all(requests).await;
-    members.iter().cloned().zip(responses).collect()
 }
 
 /// Returns the status request timeout for a refresh interval.

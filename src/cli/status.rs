@@ -6,8 +6,9 @@ use std::time::Duration;
 use anyhow::bail;
 use serde_json::{Value, json};
 
+use crate::cli::collect::{self, StatusResponse};
 use crate::cli::connect::Connect;
-use crate::cli::redraw::{Frame, StatusResponse};
+use crate::cli::redraw::Frame;
 use crate::cli::table::{row, table};
 use crate::cli::{AlreadyReported, Context, redraw};
 use crate::common::meter::quantity::{bytes, span};
@@ -51,7 +52,7 @@ impl Args {
         if let Some(interval) = interval {
             return connect.run(context, async |client, _| {
                 redraw::run(context, interval, count, async || {
-                    let reports = redraw::fetch_statuses(client, redraw::timeout_for(interval)).await;
+                    let (_, reports) = collect::statuses(client, redraw::timeout_for(interval)).await;
                     let cluster = client.view().info().cluster.clone();
                     Some(Frame { object: cluster_object(cluster.as_str(), &reports), text: text(&reports) })
                 })
@@ -59,7 +60,7 @@ impl Args {
             });
         }
         let (cluster, reports) = connect.run(context, async |client, config| {
-            let reports = redraw::fetch_statuses(client, config.timeout).await;
+            let (_, reports) = collect::statuses(client, config.timeout).await;
             Ok((client.view().info().cluster.clone(), reports))
         })?;
         context.output.print(&cluster_object(cluster.as_str(), &reports), |_| text(&reports))?;

@@ -8,9 +8,10 @@ use clap::ValueEnum;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use crate::cli::collect::{self, StatusResponse};
 use crate::cli::connect::Connect;
 use crate::cli::rates::Rates;
-use crate::cli::redraw::{Frame, StatusResponse};
+use crate::cli::redraw::Frame;
 use crate::cli::status::size_cells;
 use crate::cli::table::{row, table};
 use crate::cli::{Context, redraw};
@@ -85,7 +86,7 @@ impl Args {
             let mut before: BTreeMap<NodeName, (Instant, NodeStatus)> = BTreeMap::new();
             let mut is_first = true;
             redraw::run(context, interval, count, async || {
-                let reports = redraw::fetch_statuses(client, redraw::timeout_for(interval)).await;
+                let (_, reports) = collect::statuses(client, redraw::timeout_for(interval)).await;
                 let now = Instant::now();
                 let sample = |report: StatusResponse| {
                     let status = report.1.as_ref().ok();

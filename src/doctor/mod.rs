@@ -71,6 +71,23 @@ pub struct Diagnosis {
     pub availability: Vec<Availability>,
 }
 
+/// A snapshot of the cluster: each member's report or the reason why it is unknown, and the findings derived from them.
+/// `status`, `top`, `doctor`, the status page and the health metrics all show this type.
+#[derive(Debug, Default)]
+pub struct Examination {
+    /// One report per member.
+    pub reports: Vec<QueryResult>,
+    /// The findings and their effect on the partitions.
+    pub diagnosis: Diagnosis,
+}
+
+impl Examination {
+    /// Diagnoses the reports, which must include exactly one per member of the view.
+    pub fn new(view: &ClusterView, reports: Vec<QueryResult>) -> Self {
+        Self { diagnosis: diagnose(view, &reports), reports }
+    }
+}
+
 /// Diagnoses the cluster. `queries` must hold exactly one entry per member of the view.
 pub fn diagnose(view: &ClusterView, queries: &[QueryResult]) -> Diagnosis {
     // A cut between sites explains every failure across it, so the other rules do not see those failures.

@@ -45,6 +45,8 @@ use std::time::Duration;
 
 pub use admission::AdmissionLimits;
 pub use audit::{AUDIT_TARGET, AuditOutcome};
+#[cfg(feature = "cli")]
+pub(crate) use examine::query_report;
 pub use exclusion::Exclusion;
 pub use key_count::KeyCount;
 pub use local::{LocalClient, Principal, RedisAddress, Resources};

@@ -7,18 +7,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::doctor::{Diagnosis, QueryResult};
+pub use crate::doctor::Examination;
 use crate::model::types::NodeName;
 use crate::wire::examine::{NodeLoad, TrafficInterval};
-
-/// The health reports of all members, and the findings derived from them.
-#[derive(Debug, Default)]
-pub struct Examination {
-    /// One report per member.
-    pub reports: Vec<QueryResult>,
-    /// The findings and their effect on the partitions.
-    pub diagnosis: Diagnosis,
-}
 
 /// The client activity of all members in the last hour.
 #[derive(Debug, Default)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 
 use crate::cli::cluster::command::ChangeRequest;
-use crate::cli::redraw;
+use crate::cli::collect;
 use crate::client::Client;
 use crate::model::types::{Invalid, NodeName, Zone};
 use crate::placement::layout::Change;
@@ -36,8 +36,7 @@ pub(crate) struct ClusterSnapshot {
 impl ClusterSnapshot {
     /// Queries all members, with `timeout` for each.
     pub(crate) async fn fetch(client: &Client, timeout: Duration) -> anyhow::Result<Self> {
-        let reports = redraw::fetch_statuses(client, timeout).await;
-        let view = client.view();
+        let (view, reports) = collect::statuses(client, timeout).await;
         let members = client.members().await?.members;
         let mut observations = Observations::default();
         for (member, response) in reports {

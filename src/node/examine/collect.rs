@@ -7,14 +7,14 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::common::env::millis;
-use crate::doctor::{self, QueryResult};
+use crate::common::env::{Env, millis};
+use crate::doctor::{Examination, QueryResult};
 use crate::membership::members::peers::{Peers, unexpected};
 use crate::model::types::{NodeId, NodeName};
 use crate::node::core::Core;
 use crate::node::examine::checkup;
-use crate::node::report_cache::{Activity, Examination};
-use crate::wire::examine::{ExamineReply, ExamineRequest, NodeLoad, NodeReport, TrafficInterval};
+use crate::node::report_cache::Activity;
+use crate::wire::examine::{ExamineReply, ExamineRequest, NodeLoad, TrafficInterval};
 use crate::wire::rpc::{Reply, Request};
 
 /// How long health and load reports are cached.
@@ -48,31 +48,9 @@ pub(crate) async fn cached_examination(core: &Arc<Core>) -> Arc<Examination> {
 
 async fn examine(core: &Core) -> Examination {
     let view = core.view();
-    let others: Vec<(NodeId, NodeName)> = view.others().map(|node| (node, view.name_of(node))).collect();
-    let requests = others.into_iter().map(|(node, name)| async move {
-        let began = Instant::now();
-        let sent_ms = core.env.wall_ms();
-        let mut result = match query_member(&core.peers, node, ExamineRequest::Node).await {
-            Ok(ExamineReply::Node(node_report)) => Ok::<NodeReport, String>(*node_report),
-            Ok(_) => Err("sent an unexpected response".to_owned()),
-            Err(reason) => Err(reason),
-        };
-        let half_rtt_ms = millis(began.elapsed()) / 2;
-        if let Ok(node_report) = &mut result {
-            for request in node_report.supplements() {
-                // Ignore a failure, because nodes of older releases do not support all of these requests.
-                if let Ok(reply) = query_member(&core.peers, node, request).await {
-                    node_report.supplement(reply);
-                }
-            }
-        }
-        QueryResult {
-            node: name,
-            report: result,
-            at_ms: sent_ms.saturating_add(half_rtt_ms),
-            uncertainty_ms: half_rtt_ms,
-            process: None,
-        }
+    let others: Vec<NodeId> = view.others().collect();
+    let requests = others.into_iter().map(|node| {
+        query_report(&core.env, view.name_of(node), move |request| query_member(&core.peers, node, request))
     });
 
     let (mut reports, local_report) = tokio::join!(join_all(requests), checkup::build_report(core));
@@ -84,7 +62,30 @@ async fn examine(core: &Core) -> Examination {
         report: Ok(local_report),
     });
     reports.sort_by(|one, other| one.node.cmp(&other.node));
-    Examination { diagnosis: doctor::diagnose(&view, &reports), reports }
+    Examination::new(&view, reports)
+}
+
+/// Requests a member's health report and its supplements. Nodes and the command line differ only in `send`.
+pub(crate) async fn query_report<F: Future<Output = Result<ExamineReply, String>>>(
+    env: &Env,
+    node: NodeName,
+    send: impl Fn(ExamineRequest) -> F,
+) -> QueryResult {
+    let (began, sent_ms) = (Instant::now(), env.wall_ms());
+    let mut report = send(ExamineRequest::Node).await.and_then(|reply| match reply {
+        ExamineReply::Node(report) => Ok(*report),
+        _ => Err("sent an unexpected response".to_owned()),
+    });
+    let uncertainty_ms = millis(began.elapsed()) / 2;
+    if let Ok(report) = &mut report {
+        for request in report.supplements() {
+            // Ignore a failure, because nodes of older releases do not support all of these requests.
+            if let Ok(reply) = send(request).await {
+                report.supplement(reply);
+            }
+        }
+    }
+    QueryResult { node, report, at_ms: sent_ms.saturating_add(uncertainty_ms), uncertainty_ms, process: None }
 }
 
 /// Sends a request to a member. A timeout does not mark the member as unresponsive.

@@ -9,6 +9,8 @@ mod key;
 
 use std::sync::Arc;
 
+#[cfg(feature = "cli")]
+pub(crate) use collect::query_report;
 pub(crate) use collect::{activity, cached_examination, examination, loads};
 pub(crate) use explain::{ExplainGuard, unwrap_explain};
 
