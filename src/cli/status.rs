@@ -1,6 +1,5 @@
 //! `dynamomini status`: the status of each node.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::bail;
@@ -11,19 +10,23 @@ use crate::cli::connect::Connect;
 use crate::cli::redraw::Frame;
 use crate::cli::table::{row, table};
 use crate::cli::{AlreadyReported, Context, redraw};
+use crate::client::Client;
 use crate::common::meter::quantity::{bytes, span};
-use crate::model::types::NodeName;
+use crate::doctor::{Examination, Finding};
 use crate::node::admin;
-use crate::wire::status::{NodeStatus, PeerStatus};
+use crate::wire::status::NodeStatus;
 use crate::wire::sync::SyncStatus;
 
 /// Arguments of `status`.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Queries all nodes in parallel, waiting up to --timeout for each. The exit status is 1 if a node does not respond.
+Problems with readiness, storage and connections are listed below the table, as `doctor` reports them.
 
-STATE     up, not ready or down. If a node is not up, the reason is printed below the table
+STATE     up, not ready, or the HEALTH of a store that is not ok. A node that does not respond is unreachable, or
+          down once its failure is confirmed
 KEYS      the number of stored keys, including tombstones. \"-\" means that the node's store does not respond
+HINTS     the number of writes that the node holds for other nodes. \"-\" means that it is still counting them
 COMPARED  how long ago anti-entropy last compared the node's partitions with their other replicas. Partitions are
           compared at different times, and the oldest comparison is shown. \"-\" means that some partition has not
           yet been compared with all of its other replicas, or that there are no other replicas
@@ -51,19 +54,12 @@ impl Args {
         let Self { watch: interval, count, connect } = self;
         if let Some(interval) = interval {
             return connect.run(context, async |client, _| {
-                redraw::run(context, interval, count, async || {
-                    let (_, reports) = collect::statuses(client, redraw::timeout_for(interval)).await;
-                    let cluster = client.view().info().cluster.clone();
-                    Some(Frame { object: cluster_object(cluster.as_str(), &reports), text: text(&reports) })
-                })
-                .await
+                let timeout = redraw::timeout_for(interval);
+                redraw::run(context, interval, count, async || Some(frame(client, timeout).await.0)).await
             });
         }
-        let (cluster, reports) = connect.run(context, async |client, config| {
-            let (_, reports) = collect::statuses(client, config.timeout).await;
-            Ok((client.view().info().cluster.clone(), reports))
-        })?;
-        context.output.print(&cluster_object(cluster.as_str(), &reports), |_| text(&reports))?;
+        let (frame, reports) = connect.run(context, async |client, config| Ok(frame(client, config.timeout).await))?;
+        context.output.print(&frame.object, |_| frame.text.clone())?;
         match reports.iter().filter(|(_, response)| response.is_err()).count() {
             0 => Ok(()),
             _ if context.output.is_json() => Err(AlreadyReported.into()),
@@ -72,82 +68,62 @@ impl Args {
     }
 }
 
-fn cluster_object(cluster: &str, reports: &[StatusResponse]) -> Value {
-    json!({"cluster": cluster, "nodes": reports.iter().map(object).collect::<Vec<_>>()})
+async fn frame(client: &Client, timeout: Duration) -> (Frame, Vec<StatusResponse>) {
+    let (view, reports) = collect::statuses(client, timeout).await;
+    let examination = collect::examine_statuses(client, timeout, &view, &reports).await;
+    let nodes: Vec<Value> = reports.iter().map(object).collect();
+    let object = json!({"cluster": view.info().cluster.as_str(), "nodes": nodes});
+    (Frame { object, text: text(&reports, &examination) }, reports)
 }
 
-fn text(reports: &[StatusResponse]) -> String {
+fn text(reports: &[StatusResponse], examination: &Examination) -> String {
     let head = [
         "NODE", "STATE", "VERSION", "ENGINE", "HEALTH", "KEYS", "BYTES", "HINTS", "COMPARED", "UPTIME", "PEERS",
         "GOSSIP",
     ];
     let mut rows = vec![row(head)];
-    let mut problems = String::new();
     for (member, response) in reports {
+        let state = examination.state(&member.name);
         let Ok(status) = response else {
-            rows.push(row([member.name.as_str(), "down"]));
+            rows.push(row([member.name.as_str(), state]));
             continue;
         };
         let up = status.peers.iter().filter(|peer| peer.state == "up").count();
         let health = status.health.split(':').next().unwrap_or_default();
-        let [keys, size] = size_cells(status);
+        let [keys, size, hints] = store_cells(status);
         rows.push(row([
             member.name.as_str(),
-            if status.not_ready.is_empty() { "up" } else { "not ready" },
+            state,
             &status.version,
             &status.engine,
             health,
             &keys,
             &size,
-            &status.hints.to_string(),
+            &hints,
             &oldest_comparison(&status.sync),
             &span(Duration::from_secs(status.uptime_s)),
             &format!("{up}/{}", status.peers.len()),
             &status.gossip,
         ]));
-        if status.health != "ok" {
-            problems.push_str(&format!("{}: {}\n", member.name, status.health));
-        }
-        for reason in &status.not_ready {
-            problems.push_str(&format!("{}: {reason}\n", member.name));
-        }
-        for text in &status.layout.overruled {
-            problems.push_str(&format!("{}: {text}\n", member.name));
-        }
     }
-    let statuses = || reports.iter().filter_map(|(_, response)| response.as_ref().ok());
-    // Skip peers that are down. Each of them is reported once further below.
-    let is_up = |peer: &&PeerStatus| statuses().any(|status| status.node == peer.name);
-    problems.push_str(&cuts(statuses().map(|status| (&status.node, status.peers.iter().filter(is_up).collect()))));
-    problems.push_str(&change_in_progress(reports));
-    for (member, response) in reports {
-        if let Err(error) = response {
-            problems.push_str(&format!("{}: {error}\n", member.name));
-        }
-    }
-    let gap = if problems.is_empty() { "" } else { "\n" };
-    format!("{}{gap}{problems}", table(&rows))
+    format!("{}{}{}", table(&rows), problems(examination), change_in_progress(reports))
 }
 
-/// Formats the number of keys and the size of a node's store.
-pub(super) fn size_cells(status: &NodeStatus) -> [String; 2] {
-    if status.has_size() { [status.keys.to_string(), bytes(status.bytes)] } else { ["-", "-"].map(str::to_owned) }
+/// Formats the findings, after an empty line. Returns an empty string if there are none.
+pub(super) fn problems(examination: &Examination) -> String {
+    let describe = |Finding { summary, evidence, .. }: &Finding| format!("{summary}\n  {evidence}\n");
+    let problems: String = examination.diagnosis.findings.iter().map(describe).collect();
+    if problems.is_empty() { problems } else { format!("\n{problems}") }
 }
 
-/// Describes the broken links, given the peers of each node. Nodes that cannot reach the same peers share a line, so a
-/// cut between two sites takes two lines. Each line shows the state of one of its links.
-fn cuts<'a>(nodes: impl Iterator<Item = (&'a NodeName, Vec<&'a PeerStatus>)>) -> String {
-    let mut groups: BTreeMap<Vec<&str>, (Vec<&str>, &str)> = BTreeMap::new();
-    for (node, mut peers) in nodes {
-        peers.retain(|peer| peer.state != "up");
-        let Some(first) = peers.first() else { continue };
-        let unreachable = peers.iter().map(|peer| peer.name.as_str()).collect();
-        groups.entry(unreachable).or_insert((Vec::new(), &first.state)).0.push(node.as_str());
-    }
-    let line = |(unreachable, (nodes, state)): (Vec<&str>, (Vec<&str>, &str))| {
-        format!("{} cannot reach {} ({state})\n", nodes.join(", "), unreachable.join(", "))
-    };
-    groups.into_iter().map(line).collect()
+/// Formats the number of keys, the size and the number of hints of a node's store.
+pub(super) fn store_cells(status: &NodeStatus) -> [String; 3] {
+    let cells = [
+        status.has_size().then(|| status.keys.to_string()),
+        status.has_size().then(|| bytes(status.bytes)),
+        status.hints_counted.then(|| status.hints.to_string()),
+    ];
+    cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
 }
 
 /// Describes the ownership change in progress, according to the newest layout that any node reported.
@@ -159,7 +135,7 @@ fn change_in_progress(reports: &[StatusResponse]) -> String {
     let since = change.since;
     let stage = change.stage.as_str();
     let changes = change.what.join("; ");
-    format!("ownership change in progress (layout-{since}, {stage}): {changes}; see `dynamomini tasks list`\n")
+    format!("\nownership change in progress (layout-{since}, {stage}): {changes}; see `dynamomini tasks list`\n")
 }
 
 /// Formats the time since the last anti-entropy comparison, taking the maximum over the node's partitions and peers.
@@ -185,26 +161,4 @@ fn object((member, response): &StatusResponse) -> Value {
         fields.extend(details);
     }
     object
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn cut_takes_one_line_per_side() {
-        let names = ["a1", "a2", "b1", "b2"].map(|name| NodeName::new(name).unwrap());
-        let peers = |node: &NodeName| -> Vec<PeerStatus> {
-            let peer = |name: &NodeName| {
-                let state = if name.as_str()[..1] == node.as_str()[..1] { "up" } else { "down: timed out" };
-                PeerStatus { name: name.clone(), quic: String::new(), state: state.to_owned(), rtt_us: None }
-            };
-            names.iter().map(peer).collect()
-        };
-        let peers = names.each_ref().map(peers);
-        assert_eq!(
-            cuts(names.iter().zip(peers.iter().map(|peers| peers.iter().collect()))),
-            "b1, b2 cannot reach a1, a2 (down: timed out)\na1, a2 cannot reach b1, b2 (down: timed out)\n"
-        );
-    }
 }

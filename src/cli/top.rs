@@ -12,11 +12,12 @@ use crate::cli::collect::{self, StatusResponse};
 use crate::cli::connect::Connect;
 use crate::cli::rates::Rates;
 use crate::cli::redraw::Frame;
-use crate::cli::status::size_cells;
+use crate::cli::status::{problems, store_cells};
 use crate::cli::table::{row, table};
 use crate::cli::{Context, redraw};
 use crate::common::meter::Distribution;
 use crate::common::meter::quantity::bytes;
+use crate::doctor::Examination;
 use crate::model::types::NodeName;
 use crate::wire::status::NodeStatus;
 
@@ -26,7 +27,8 @@ const LEGEND: &str = "Latencies are p50/p99. READ and WRITE are those of the sto
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "All rates and latencies are measured over the last refresh interval. Latencies are shown as p50/p99, \
-in milliseconds. They are estimated from histogram buckets and may be off by up to 50%.
+in milliseconds. They are estimated from histogram buckets and may be off by up to 50%. A value that is \
+unknown is shown as \"-\". The row ALL covers the nodes whose rates are known. STATE is the same as in `status`.
 
 PUT/S, GET/S       keys that clients wrote or read through the node, per second
 SCAN/S             pages of scan results returned per second
@@ -86,8 +88,10 @@ impl Args {
             let mut before: BTreeMap<NodeName, (Instant, NodeStatus)> = BTreeMap::new();
             let mut is_first = true;
             redraw::run(context, interval, count, async || {
-                let (_, reports) = collect::statuses(client, redraw::timeout_for(interval)).await;
+                let timeout = redraw::timeout_for(interval);
+                let (view, reports) = collect::statuses(client, timeout).await;
                 let now = Instant::now();
+                let examination = collect::examine_statuses(client, timeout, &view, &reports).await;
                 let sample = |report: StatusResponse| {
                     let status = report.1.as_ref().ok();
                     let rates = status.and_then(|status| {
@@ -103,7 +107,10 @@ impl Args {
                 sort.apply(&mut samples);
                 // Rates are computed from two consecutive samples, so there is nothing to show after the first sample.
                 let has_baseline = !std::mem::take(&mut is_first);
-                has_baseline.then(|| Frame { object: object(&samples, interval), text: text(&samples) })
+                has_baseline.then(|| Frame {
+                    object: object(&samples, &examination, interval),
+                    text: text(&samples, &examination),
+                })
             })
             .await
         })
@@ -129,37 +136,19 @@ impl Sort {
     }
 }
 
-/// Summarizes a node's health and readiness.
-pub(crate) fn state(status: &NodeStatus) -> &str {
-    match status.health.split(':').next().unwrap_or_default() {
-        "ok" if status.not_ready.is_empty() => "up",
-        "ok" => "not ready",
-        health => health,
-    }
-}
-
-fn text(samples: &[NodeSample]) -> String {
+fn text(samples: &[NodeSample], examination: &Examination) -> String {
     let head = [
         "NODE", "STATE", "PUT/S", "GET/S", "SCAN/S", "PEER/S", "FAIL/S", "PUT MS", "GET MS", "READ MS", "WRITE MS",
         "KEYS", "BYTES", "HINTS", "CONNS", "BUSY", "CPU", "RSS",
     ];
     let mut rows = vec![row(head)];
-    let mut problems = String::new();
-    let mut sum = Rates::default();
+    let mut total: Option<Rates> = None;
     for NodeSample { report: (member, response), rates } in samples {
-        match response {
-            Ok(status) => {
-                rows.push(cells(member.name.as_str(), status, rates.as_ref()));
-                for reason in &status.not_ready {
-                    problems.push_str(&format!("{}: {reason}\n", member.name));
-                }
-            }
-            Err(error) => {
-                rows.push(row([member.name.as_str(), "down"]));
-                problems.push_str(&format!("{}: {error}\n", member.name));
-            }
-        }
+        let mut line = row([member.name.as_str(), examination.state(&member.name)]);
+        line.extend(response.iter().flat_map(|status| cells(status, rates.as_ref())));
+        rows.push(line);
         if let Some(rates) = rates {
+            let sum = total.get_or_insert_default();
             sum.puts += rates.puts;
             sum.gets += rates.gets;
             sum.scans += rates.scans;
@@ -167,22 +156,21 @@ fn text(samples: &[NodeSample]) -> String {
             sum.get.merge(&rates.get);
         }
     }
-    let total =
-        ["ALL", "", &rate(sum.puts), &rate(sum.gets), &rate(sum.scans), "", "", &millis(&sum.put), &millis(&sum.get)];
-    rows.push(row(total));
-    let gap = if problems.is_empty() { "" } else { "\n" };
-    format!("{}{LEGEND}{gap}{problems}", table(&rows))
+    let [puts, gets, scans, put, get] = total.map_or_else(
+        || ["-"; 5].map(str::to_owned),
+        |sum| [rate(sum.puts), rate(sum.gets), rate(sum.scans), millis(&sum.put), millis(&sum.get)],
+    );
+    rows.push(row(["ALL", "", &puts, &gets, &scans, "", "", &put, &get]));
+    format!("{}{LEGEND}{}", table(&rows), problems(examination))
 }
 
-fn cells(name: &str, status: &NodeStatus, rates: Option<&Rates>) -> Vec<String> {
+fn cells(status: &NodeStatus, rates: Option<&Rates>) -> Vec<String> {
     let number = |field: fn(&Rates) -> f64| rates.map_or_else(|| "-".to_owned(), |rates| rate(field(rates)));
     let latency =
         |field: fn(&Rates) -> &Distribution| rates.map_or_else(|| "-".to_owned(), |rates| millis(field(rates)));
     let cores = rates.and_then(|rates| rates.cores);
-    let [keys, size] = size_cells(status);
+    let [keys, size, hints] = store_cells(status);
     row([
-        name,
-        state(status),
         &number(|rates| rates.puts),
         &number(|rates| rates.gets),
         &number(|rates| rates.scans),
@@ -194,7 +182,7 @@ fn cells(name: &str, status: &NodeStatus, rates: Option<&Rates>) -> Vec<String> 
         &latency(|rates| &rates.write),
         &keys,
         &size,
-        &status.hints.to_string(),
+        &hints,
         &status.connections.to_string(),
         &status.in_flight.to_string(),
         &cores.map_or_else(|| "-".to_owned(), |cores| format!("{:.0}%", cores * 100.0)),
@@ -215,17 +203,17 @@ fn millis(samples: &Distribution) -> String {
     }
 }
 
-fn object(samples: &[NodeSample], interval: Duration) -> Value {
+fn object(samples: &[NodeSample], examination: &Examination, interval: Duration) -> Value {
     let nodes = samples.iter().map(|NodeSample { report: (member, response), rates }| match response {
         Err(error) => json!({"id": member.name.as_str(), "reachable": false, "state": "unreachable", "error": error}),
         Ok(status) => json!({
             "id": member.name.as_str(),
             "reachable": true,
-            "state": state(status),
+            "state": examination.state(&member.name),
             "rates": rates.as_ref().map(Rates::object),
             "keys": status.has_size().then_some(status.keys),
             "bytes": status.has_size().then_some(status.bytes),
-            "hints": status.hints,
+            "hints": status.hints_counted.then_some(status.hints),
             "connections": status.connections,
             "in_flight": status.in_flight,
             "pid": status.process.map(|usage| usage.pid),

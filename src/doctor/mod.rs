@@ -16,6 +16,7 @@ mod redis_clients;
 mod replicas;
 mod settings;
 mod sites;
+mod statuses;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -25,6 +26,7 @@ pub(crate) use availability::Levels;
 pub use certificates::renewal_deadline;
 pub use clocks::describe_clock_skew;
 pub use finding::{Finding, Severity};
+pub use statuses::partial_reports;
 
 use crate::doctor::cuts::Cuts;
 pub use crate::model::finding_kind::Kind;
@@ -85,6 +87,19 @@ impl Examination {
     /// Diagnoses the reports, which must include exactly one per member of the view.
     pub fn new(view: &ClusterView, reports: Vec<QueryResult>) -> Self {
         Self { diagnosis: diagnose(view, &reports), reports }
+    }
+
+    /// Returns a member's state: `up`, `not ready`, or the health of its store if that is not `ok`. A member without a
+    /// report is `down` if a finding says so, and otherwise only `unreachable`.
+    pub fn state(&self, node: &NodeName) -> &str {
+        let is_down = |finding: &Finding| finding.kind == Kind::MemberDown && finding.nodes.contains(node);
+        match responders(&self.reports).find(|(query, _)| query.node == *node) {
+            Some((_, report)) if report.storage.health != "ok" => &report.storage.health,
+            Some((_, report)) if !report.not_ready.is_empty() => "not ready",
+            Some(_) => "up",
+            None if self.diagnosis.findings.iter().any(is_down) => "down",
+            None => "unreachable",
+        }
     }
 }
 

@@ -1,8 +1,10 @@
 //! Checks that synthetic node reports produce each finding, and that a healthy cluster produces none.
 
-use crate::doctor::{Diagnosis, Finding, Kind, ProcessState, QueryResult, Severity, diagnose, examine};
+use crate::doctor::{
+    Diagnosis, Examination, Finding, Kind, ProcessState, QueryResult, Severity, diagnose, examine, partial_reports,
+};
 use crate::model::hash::ClusterHash;
-use crate::model::types::{Consistency, Namespace, NamespacePolicy, NodeName, Partitions};
+use crate::model::types::{Consistency, Epoch, Namespace, NamespacePolicy, NodeName, Partitions};
 use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
 use crate::placement::layout::Layout;
 use crate::placement::view::ClusterView;
@@ -11,7 +13,8 @@ use crate::wire::examine::{
     RepairState, SiblingWarning, StorageState,
 };
 use crate::wire::gc::GcReport;
-use crate::wire::gossip::MemberState;
+use crate::wire::gossip::{MemberState, MemberStatus};
+use crate::wire::status::{NodeStatus, PeerStatus};
 
 const NOW_MS: u64 = 1_700_000_000_000;
 const DAY_S: i64 = 86_400;
@@ -673,4 +676,97 @@ fn missed_namespace_change_is_no_difference_in_settings() {
     };
     assert_eq!(findings(1), []);
     assert_eq!(only(findings(2)).kind, Kind::SettingsDiffer);
+}
+
+/// Examines the cluster of `two_sites` through statuses. No connection works between the members in `isolated` and the
+/// rest. The members in `failed` are down in gossip, and the members in `silent` do not respond.
+fn examine_statuses(isolated: &[&str], failed: &[&str], silent: &[&str]) -> Examination {
+    let (view, _) = two_sites();
+    let members = &view.info().members;
+    let status = |node: &NodeName| {
+        let peer = |peer: &MemberInfo| {
+            let is_up = isolated.contains(&node.as_str()) == isolated.contains(&peer.name.as_str());
+            let state = if is_up { "up" } else { "down: timed out" }.to_owned();
+            PeerStatus { name: peer.name.clone(), quic: format!("{}:7400", peer.name), state, rtt_us: None }
+        };
+        NodeStatus {
+            node: node.clone(),
+            version: "0.2.0".to_owned(),
+            uptime_s: 5_000,
+            engine: "memory".to_owned(),
+            epoch: Epoch(1),
+            health: "ok".to_owned(),
+            keys: 0,
+            bytes: 1,
+            hints: 0,
+            peers: members.iter().filter(|member| member.name != *node).map(peer).collect(),
+            counters: Vec::new(),
+            gossip: String::new(),
+            process: None,
+            connections: 0,
+            in_flight: 0,
+            not_ready: Vec::new(),
+            requests: Vec::new(),
+            storage: Vec::new(),
+            sync: Default::default(),
+            hints_for: Vec::new(),
+            hints_counted: true,
+            layout: Default::default(),
+        }
+    };
+    let gossip = |node: &&str| MemberStatus {
+        name: name(node),
+        state: MemberState::Failed,
+        since_ms: 60_000,
+        ownership: String::new(),
+        quic: String::new(),
+        gossip: String::new(),
+        zone: String::new(),
+        weight: 100,
+        storage: String::new(),
+        software: String::new(),
+        protocol: 3,
+        rtt_us: None,
+        clock_offset_ms: None,
+        certificate_expires_s: 0,
+        config: 0,
+        incarnation: 0,
+        admin: None,
+    };
+    let response = |member: &MemberInfo| match silent.contains(&member.name.as_str()) {
+        true => (member.clone(), Err("no response".to_owned())),
+        false => (member.clone(), Ok(status(&member.name))),
+    };
+    let responses: Vec<_> = members.iter().map(response).collect();
+    let gossip: Vec<_> = failed.iter().map(gossip).collect();
+    let mut examination = Examination::new(&view, partial_reports(&responses, &gossip));
+    examination.diagnosis.findings.retain(|finding| finding.kind != Kind::SiteHoldsMajority);
+    examination
+}
+
+#[test]
+fn statuses_show_the_same_cut_as_health_reports() {
+    let (view, mut queries) = two_sites();
+    cut(&mut queries, &[0, 1, 2], &[3, 4, 5]);
+    let mut expected = only(diagnose(&view, &queries).findings);
+    let west = ["n4", "n5", "n6"];
+
+    // A status has no duration for a connection failure, so the duration comes from gossip or is unknown.
+    expected.evidence = expected.evidence.replace("3m 0s", "1m 0s");
+    assert_eq!(only(examine_statuses(&west, &west, &[]).diagnosis.findings), expected);
+    expected.evidence = expected.evidence.replace("1m 0s", "an unknown time");
+    assert_eq!(only(examine_statuses(&west, &[], &[]).diagnosis.findings), expected);
+
+    let from_east = examine_statuses(&west, &west, &west);
+    assert_eq!([from_east.state(&name("n1")), from_east.state(&name("n4"))], ["up", "unreachable"]);
+    assert_eq!(only(from_east.diagnosis.findings).summary, "site west is unreachable from site east");
+}
+
+#[test]
+fn silent_member_is_down_only_if_its_peers_agree() {
+    assert_eq!(examine_statuses(&[], &[], &[]).diagnosis.findings, []);
+    let n6 = ["n6"];
+    assert_eq!(examine_statuses(&[], &[], &n6).state(&name("n6")), "unreachable");
+    assert_eq!(examine_statuses(&n6, &[], &n6).state(&name("n6")), "unreachable");
+    assert_eq!(examine_statuses(&n6, &n6, &n6).state(&name("n6")), "down");
 }

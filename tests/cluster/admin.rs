@@ -304,7 +304,11 @@ async fn status_watch_repeats_and_top_shows_rates() {
     assert!(node("n1")["rates"]["put"]["p99_us"].as_u64().unwrap() > 0, "{last}");
     assert!(node("n2")["rates"]["replica_requests_per_s"].as_f64().unwrap() > 1.0, "{last}");
     assert_eq!((node("n3")["state"].as_str(), node("n3")["reachable"].as_bool()), (Some("unreachable"), Some(false)));
-    let plain = run(&["top", "--config", &config, "--interval", "100ms", "--count", "1"]).await;
-    let plain = String::from_utf8(plain.stdout).unwrap();
-    assert!(plain.starts_with("NODE") && plain.contains(" down") && plain.contains("PUT/S"), "{plain}");
+    eventually("top shows that n3 is down", async || {
+        let plain = run(&["top", "--config", &config, "--interval", "100ms", "--count", "1"]).await;
+        let plain = String::from_utf8(plain.stdout).unwrap();
+        assert!(plain.starts_with("NODE") && plain.contains("PUT/S"), "{plain}");
+        plain.lines().any(|line| line.split_whitespace().eq(["n3", "down"])) && plain.contains("n3 is down")
+    })
+    .await;
 }

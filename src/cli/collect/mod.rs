@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 
 use crate::client::{Client, ClientError, Unreachable};
 use crate::common::env::Env;
-use crate::doctor::{Examination, QueryResult};
+use crate::doctor::{Examination, Kind, QueryResult, partial_reports};
 use crate::node::query_report;
 use crate::placement::view::ClusterView;
 use crate::wire::gossip::MemberStatus;
@@ -46,6 +46,24 @@ pub(crate) async fn examine(env: &Env, client: &Client, timeout: Duration) -> Re
         probe_processes(&gossip_members(client, timeout).await, &mut reports).await;
     }
     Ok(Examination::new(&view, reports))
+}
+
+/// Like [`examine`], for the responses of [`statuses`]. Any client may do this, and it finds fewer kinds of problems.
+pub(crate) async fn examine_statuses(
+    client: &Client,
+    timeout: Duration,
+    view: &ClusterView,
+    responses: &[StatusResponse],
+) -> Examination {
+    let is_connected = |status: &NodeStatus| status.peers.iter().all(|peer| peer.state == "up");
+    let all_connected = responses.iter().all(|(_, response)| response.as_ref().is_ok_and(is_connected));
+    let members = if all_connected { Vec::new() } else { gossip_members(client, timeout).await };
+    let mut reports = partial_reports(responses, &members);
+    probe_processes(&members, &mut reports).await;
+    let mut examination = Examination::new(view, reports);
+    // The operator may have accepted this standing risk, which a status does not show.
+    examination.diagnosis.findings.retain(|finding| finding.kind != Kind::SiteHoldsMajority);
+    examination
 }
 
 /// Requests the status of all members. Returns the responses with the view that lists those members.

@@ -1,0 +1,69 @@
+//! Converts node statuses into partial health reports, so that `status` and `top` apply the same rules as `doctor`.
+//!
+//! Those commands cannot request health reports, which need an administrator and cost too much to poll. A status covers
+//! readiness, storage health and connections. The other fields of a report get values that cause no finding.
+
+use crate::doctor::QueryResult;
+use crate::doctor::format::UNKNOWN_MS;
+use crate::doctor::members::UNREACHABLE_MS;
+use crate::model::types::NodeName;
+use crate::placement::cluster_info::MemberInfo;
+use crate::wire::examine::{ConnectFailure, NodeReport, PeerReport, StorageState};
+use crate::wire::gossip::{MemberState, MemberStatus};
+use crate::wire::status::{NodeStatus, PeerStatus};
+
+/// Returns one partial report per response. `gossip` has the members as any one node sees them, and may be empty.
+pub fn partial_reports(
+    responses: &[(MemberInfo, Result<NodeStatus, String>)],
+    gossip: &[MemberStatus],
+) -> Vec<QueryResult> {
+    let gossip_state = |name: &NodeName| {
+        let member = gossip.iter().find(|member| member.name == *name && member.state != MemberState::Alive)?;
+        Some((member.state, member.since_ms))
+    };
+    let has_run_long = |status: &NodeStatus| status.uptime_s >= UNREACHABLE_MS / 1_000;
+    let peer_report = |observer: &NodeStatus, peer: &PeerStatus| {
+        let (_, response) = responses.iter().find(|(member, _)| peer.state != "up" && member.name == peer.name)?;
+        // An observer that responds although gossip considers it down is on the other side of a partition. It considers
+        // its peers on this side down in turn.
+        let mirrored = gossip_state(&observer.node).filter(|(state, _)| *state == MemberState::Failed);
+        let (state, since_ms) = gossip_state(&peer.name).or(mirrored).unwrap_or((MemberState::Alive, 0));
+        // A status does not say when a connection failed. Assume that the failure lasts unless a restart explains it.
+        let is_lasting = has_run_long(observer) && response.as_ref().is_ok_and(has_run_long);
+        let duration_ms = if is_lasting && since_ms < UNREACHABLE_MS { UNKNOWN_MS } else { since_ms };
+        let failure = |error: &str| ConnectFailure { address: peer.quic.clone(), error: error.to_owned(), duration_ms };
+        let connect_failure = peer.state.strip_prefix("down: ").map(failure);
+        let name = peer.name.clone();
+        Some(PeerReport { name, state, since_ms, connect_failure, losses: 0, indirect_probes: 0, silent_ms: 0 })
+    };
+
+    let query = |(member, response): &(MemberInfo, Result<NodeStatus, String>)| {
+        let report = response.as_ref().map_err(String::clone).map(|status| {
+            let (health, reason) = status.health.split_once(": ").unwrap_or((&status.health, ""));
+            NodeReport {
+                node: status.node.clone(),
+                version: status.version.clone(),
+                uptime_s: status.uptime_s,
+                not_ready: status.not_ready.clone(),
+                storage: StorageState { health: health.to_owned(), reason: reason.to_owned(), ..Default::default() },
+                overridden: status.layout.overruled.clone(),
+                peers: status.peers.iter().filter_map(|peer| peer_report(status, peer)).collect(),
+                hints: status.hints,
+                quic: member.quic.clone(),
+                gossip: String::new(),
+                wall_ms: 0,
+                disk: None,
+                files: None,
+                settings: Vec::new(),
+                certificates: Vec::new(),
+                repair: Default::default(),
+                siblings: None,
+                tasks: Vec::new(),
+                gc: Default::default(),
+                details: Default::default(),
+            }
+        });
+        QueryResult { node: member.name.clone(), report, at_ms: 0, uncertainty_ms: 0, process: None }
+    };
+    responses.iter().map(query).collect()
+}
