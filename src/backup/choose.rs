@@ -84,15 +84,17 @@ pub(super) fn combined_metadata(chosen: &[ChosenBackup]) -> BackupMetadata {
         settings: [].into(),
         site_copies: [].into(),
         rate_limits: [].into(),
+        quotas: [].into(),
         keyspaces: [].into(),
         ..newest
     };
     for ChosenBackup { backup, namespaces } in chosen {
-        let BackupMetadata { settings, site_copies, rate_limits, keyspaces, .. } = &backup.manifest.metadata;
+        let BackupMetadata { settings, site_copies, rate_limits, quotas, keyspaces, .. } = &backup.manifest.metadata;
         for name in namespaces {
             combined.namespaces.push(name.clone());
             combined.settings.extend(settings.get(name).map(|policy| (name.clone(), policy.clone())));
             combined.site_copies.extend(site_copies.get(name).map(|sites| (name.clone(), sites.clone())));
+            combined.quotas.extend(quotas.get(name).map(|quota| (name.clone(), *quota)));
             combined.rate_limits.extend(rate_limits.get(name).map(|limit| (name.clone(), *limit)));
             combined.keyspaces.extend(keyspaces.get(name).map(|keyspace| (name.clone(), keyspace.clone())));
         }

@@ -26,7 +26,7 @@ use crate::backup::{BackupMetadata, Entry, ResumePoint, Scope, lineage, namespac
 use crate::client::Client;
 use crate::common::env::Env;
 use crate::model::record;
-use crate::model::types::{Consistency, Namespace, NodeName};
+use crate::model::types::{Consistency, Namespace, NodeName, Quota};
 use crate::storage;
 use crate::storage::lock::Lock;
 use crate::wire::backup::{BackupReply, BackupRequest, RecordsPageRequest};
@@ -86,10 +86,11 @@ pub(crate) async fn create(
         settings.insert(name.clone(), recreate::with_copies(policy, copies.default));
         site_copies.insert(name.clone(), copies.overrides);
     }
-    let NamespaceSurvey { mut keyspaces, mut rate_limits, configured_elsewhere } =
+    let NamespaceSurvey { mut keyspaces, mut rate_limits, mut quotas, configured_elsewhere } =
         namespaces::survey(client, &lineages.unresponsive).await?;
     keyspaces.retain(|name, _| namespaces.contains(name));
     rate_limits.retain(|name, _| namespaces.contains(name));
+    quotas.retain(|name, quota| namespaces.contains(name) && *quota != Quota::default());
     let omitted = if scope == Scope::All { configured_elsewhere } else { BTreeSet::new() };
     let begun_ms = env.wall_ms();
     let metadata = BackupMetadata {
@@ -101,6 +102,7 @@ pub(crate) async fn create(
         settings,
         site_copies,
         rate_limits,
+        quotas,
         keyspaces,
     };
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::backup::block::FileDigest;
 use crate::backup::order::KeyPosition;
 use crate::model::keyspace::Keyspace;
-use crate::model::types::{Bucket, ClusterName, Namespace, NamespacePolicy, Partitions, RateLimit, Site};
+use crate::model::types::{Bucket, ClusterName, Namespace, NamespacePolicy, Partitions, Quota, RateLimit, Site};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::ScanCursor;
 
@@ -58,6 +58,9 @@ pub struct BackupMetadata {
     /// The rate limits of the namespaces. Backups of release 0.2.0 do not contain them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub rate_limits: BTreeMap<Namespace, RateLimit>,
+    /// The namespaces that have a quota or an eviction policy.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub quotas: BTreeMap<Namespace, Quota>,
     /// The keyspace of each namespace that was created at run time. A namespace gets a new keyspace when it is dropped
     /// and created again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

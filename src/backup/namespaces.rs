@@ -11,7 +11,7 @@ use crate::backup::waiting;
 use crate::client::{Client, ClientError};
 use crate::common::escape::join;
 use crate::model::keyspace::Keyspace;
-use crate::model::types::{Namespace, NodeName, RateLimit};
+use crate::model::types::{Namespace, NodeName, Quota, RateLimit};
 use crate::placement::catalog::{CatalogChange, NamespaceSettings};
 use crate::wire::catalog::NamespacesReport;
 use crate::wire::rpc::ServeError;
@@ -41,6 +41,7 @@ pub(super) struct NamespaceSurvey {
     /// and created again.
     pub(super) keyspaces: BTreeMap<Namespace, Keyspace>,
     pub(super) rate_limits: BTreeMap<Namespace, RateLimit>,
+    pub(super) quotas: BTreeMap<Namespace, Quota>,
     /// The namespaces that the client does not know, but that some node has in its configuration file.
     pub(super) configured_elsewhere: BTreeSet<Namespace>,
 }
@@ -60,6 +61,7 @@ pub(super) async fn survey(client: &Client, unresponsive: &[NodeName]) -> anyhow
     Ok(NamespaceSurvey {
         keyspaces: created.map(|info| (info.name.clone(), info.keyspace.clone())).collect(),
         rate_limits: current.iter().map(|info| (info.name.clone(), info.rate_limit)).collect(),
+        quotas: current.iter().map(|info| (info.name.clone(), info.quota)).collect(),
         configured_elsewhere: unknown.map(|info| info.name.clone()).collect(),
     })
 }

@@ -80,7 +80,13 @@ impl NewNamespace {
             new.copies.extend(overrides.into_iter().map(|(site, n)| (Some(site.clone()), *n)));
         }
         let policy = with_copies(policy, new.n.unwrap_or(saved.default));
-        new.settings = settings(&policy, metadata.rate_limits.get(name).copied());
+        let quota = metadata.quotas.get(name).copied().unwrap_or_default();
+        new.settings = NamespaceSettings {
+            max_keys: quota.max_keys,
+            max_bytes: quota.max_bytes,
+            eviction: quota.is_cache().then_some(quota.eviction),
+            ..settings(&policy, metadata.rate_limits.get(name).copied())
+        };
         Ok(new)
     }
 
@@ -120,6 +126,7 @@ fn settings(policy: &NamespacePolicy, rate_limit: Option<RateLimit>) -> Namespac
         sloppy: Some(policy.sloppy),
         requests_per_second: rate_limit.map(|limit| limit.requests.unwrap_or(NamespaceSettings::UNLIMITED)),
         bytes_per_second: rate_limit.map(|limit| limit.bytes.unwrap_or(NamespaceSettings::UNLIMITED)),
+        ..NamespaceSettings::default()
     }
 }
 
@@ -135,6 +142,9 @@ fn flags(settings: &NamespaceSettings) -> Vec<String> {
         settings.sloppy.map(|sloppy| format!(" --sloppy {sloppy}")),
         settings.requests_per_second.map(|requests| format!(" --requests-per-second {}", rate(requests))),
         settings.bytes_per_second.map(|bytes| format!(" --bytes-per-second {}", rate(bytes))),
+        settings.max_keys.map(|keys| format!(" --max-keys {keys}")),
+        settings.max_bytes.map(|bytes| format!(" --max-bytes {bytes}")),
+        settings.eviction.map(|policy| format!(" --eviction {policy}")),
     ];
     flags.into_iter().flatten().collect()
 }

@@ -16,7 +16,9 @@ use crate::cli::{AlreadyReported, Context, Usage, confirm, output};
 use crate::client::{Client, ClientError};
 use crate::common::env::millis;
 use crate::common::meter::quantity;
-use crate::model::types::{ConflictPolicy, Invalid, Namespace, NamespacePolicy, NodeName, RateLimit, parse_duration};
+use crate::model::types::{
+    ConflictPolicy, EvictionPolicy, Invalid, Namespace, NamespacePolicy, NodeName, Quota, RateLimit, parse_duration,
+};
 use crate::placement::catalog::{CatalogChange, CatalogError, NamespaceSettings};
 use crate::wire::catalog::{CatalogOutcome, NamespaceInfo};
 
@@ -39,6 +41,7 @@ Examples:
   dynamomini namespace list
   dynamomini namespace create orders -n 3 -w all
   dynamomini namespace create sessions --ttl 1d --conflict last-write-wins
+  dynamomini namespace create pages --max-bytes 2GiB --eviction allkeys-lru
   dynamomini namespace set sessions --ttl never
   dynamomini namespace set orders -n 5 --wait
   dynamomini namespace drop sessions"
@@ -50,13 +53,14 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List the namespaces and their settings.
+    /// List the namespaces with their settings, and the usage of those that have a quota or an eviction policy.
     #[command(visible_alias = "ls")]
     List {
         #[command(flatten)]
         connect: Connect,
     },
-    /// Create an empty namespace. Any setting that you omit is copied from the default namespace.
+    /// Create an empty namespace. Any setting that you omit is copied from the default namespace, except for
+    /// the quota and the eviction policy.
     Create(CreateArgs),
     /// Change the settings of a namespace. Any setting that you omit stays unchanged.
     Set(SetArgs),
@@ -148,6 +152,17 @@ struct SettingFlags {
     /// `unlimited`.
     #[arg(long, value_name = "SIZE", value_parser = |text: &str| RateLimit::parse_bytes(text).map(or_unlimited))]
     bytes_per_second: Option<u64>,
+    /// The maximum number of keys in the namespace. Give a number or `unlimited`.
+    #[arg(long, value_name = "COUNT", value_parser = |text: &str| Quota::parse_keys(text).map(or_unlimited))]
+    max_keys: Option<u64>,
+    /// The maximum total size of the keys and values, counting one replica of each. Give a size such as 10GiB, or
+    /// `unlimited`.
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| Quota::parse_bytes(text).map(or_unlimited))]
+    max_bytes: Option<u64>,
+    /// The keys that are deleted when the namespace reaches its quota, or a node runs short of memory or disk space:
+    /// noeviction (none), allkeys-lru, volatile-lru or volatile-ttl. The volatile policies delete only keys with a TTL.
+    #[arg(long, value_name = "POLICY")]
+    eviction: Option<EvictionPolicy>,
     #[command(flatten)]
     connect: Connect,
 }
@@ -176,6 +191,9 @@ impl SettingFlags {
             sloppy: self.sloppy,
             requests_per_second: self.requests_per_second,
             bytes_per_second: self.bytes_per_second,
+            max_keys: self.max_keys,
+            max_bytes: self.max_bytes,
+            eviction: self.eviction,
         })
     }
 }
@@ -405,7 +423,9 @@ fn object(info: &NamespaceInfo) -> Value {
         "name": info.name, "n": n, "r": r.to_string(), "w": w.to_string(), "conflict": conflict.to_string(),
         "sloppy": sloppy, "ttl_ms": ttl.map(millis), "requests_per_second": info.rate_limit.requests,
         "bytes_per_second": info.rate_limit.bytes, "previous_n": info.copies.is_changing().then_some(info.copies.now),
-        "source": source(info), "site_copies": info.site_copies,
+        "source": source(info), "site_copies": info.site_copies, "max_keys": info.quota.max_keys,
+        "max_bytes": info.quota.max_bytes, "eviction": info.quota.eviction, "keys": info.usage.map(|usage| usage.keys),
+        "bytes": info.usage.map(|usage| usage.bytes),
     })
 }
 
@@ -431,7 +451,25 @@ fn text(namespaces: &[NamespaceInfo]) -> String {
             source(info),
         ])
     }));
-    table(&rows)
+    table(&rows) + &quota_text(namespaces)
+}
+
+/// Returns a second table for the namespaces that have a quota or an eviction policy, if there are any.
+fn quota_text(namespaces: &[NamespaceInfo]) -> String {
+    let mut rows = vec![row(["NAMESPACE", "KEYS", "MAX KEYS", "SIZE", "MAX SIZE", "EVICTION"])];
+    rows.extend(namespaces.iter().filter(|info| info.quota != Quota::default()).map(
+        |NamespaceInfo { name, quota, usage, .. }| {
+            row([
+                name.as_str(),
+                &usage.map_or_else(|| "-".to_owned(), |usage| usage.keys.to_string()),
+                &quota.max_keys.map_or_else(|| "none".to_owned(), |max| max.to_string()),
+                &usage.map_or_else(|| "-".to_owned(), |usage| quantity::bytes(usage.bytes)),
+                &quota.max_bytes.map_or_else(|| "none".to_owned(), quantity::bytes),
+                quota.eviction.as_str(),
+            ])
+        },
+    ));
+    if rows.len() == 1 { String::new() } else { format!("\n{}", table(&rows)) }
 }
 
 fn outcome_object(info: &NamespaceInfo, outcome: Option<&CatalogOutcome>) -> Value {

@@ -102,8 +102,7 @@ impl Batch for Puts {
         item.key.len() + item.value.as_ref().map_or(0, |value| value.len())
     }
 
-    /// Disables hedging for conditional writes. Two concurrent attempts at the same write would compete for the key,
-    /// and the losing attempt could report that the condition failed.
+    /// Disables early hedging for conditional writes, because two concurrent attempts would compete for the key.
     fn is_exclusive(item: &PutItem) -> bool {
         item.condition.is_some()
     }

@@ -413,6 +413,7 @@ impl<'a> OperationDriver<'a> {
         self.routes().meter.overloads.increment();
         self.failures.record_error_reply(&attempt.target, error);
         if !self.race.is_empty() {
+            self.watch_remaining_attempts();
             return Ok(());
         }
 
@@ -484,6 +485,7 @@ impl<'a> OperationDriver<'a> {
         self.may_have_reached_node = true;
         self.round_counts.ended += 1;
         if !self.race.is_empty() {
+            self.watch_remaining_attempts();
             return Ok(false);
         }
 
@@ -525,7 +527,21 @@ impl<'a> OperationDriver<'a> {
             return Err(self.give_up(true));
         }
         // The failed node is no longer working on the request, so this retry adds no load and needs no budget.
-        if self.race.is_empty() { self.try_next_node(operation, AttemptReason::Retry) } else { Ok(()) }
+        if self.race.is_empty() {
+            return self.try_next_node(operation, AttemptReason::Retry);
+        }
+        self.watch_remaining_attempts();
+        Ok(())
+    }
+
+    /// Restarts the failover timer after an attempt has ended. No timer runs while the maximum number of attempts is in
+    /// flight, and the remaining attempts may all be at unresponsive nodes.
+    fn watch_remaining_attempts(&mut self) {
+        let delay = self.call.calls.hedge_policy.failover_delay(self.shape);
+        if let Some(delay) = delay.filter(|_| self.wake_at == self.call.deadline && !self.call.once) {
+            self.wake_at = (Instant::now() + delay / 2).min(self.call.deadline);
+            self.next_timer = Timer::Sample(delay / 2);
+        }
     }
 
     /// Handles the timer: gives up at the deadline, or decides whether to hedge, fail over or retry.
@@ -605,13 +621,18 @@ impl<'a> OperationDriver<'a> {
     /// postpones the timer until that delay has passed.
     fn is_slow_or_postpone(&mut self, now: Instant, now_us: u64) -> bool {
         let waited = self.race.since_last_attempt(now_us);
-        let remaining = match self.call.calls.hedge_policy.hedge_delay(self.shape) {
+        // A node can be alive and still unable to finish, so the others must get their turn before the deadline. That is
+        // safe for a conditional write too, if its attempts are numbered.
+        let delay_max = self.call.deadline.saturating_duration_since(self.called_at) / 4;
+        let is_numbered = self.attempt_number.is_some() && self.shape.bytes <= limits::LANE_FRAME_MAX;
+        let hedge_delay = self.call.calls.hedge_policy.hedge_delay(self.shape).map(|delay| delay.min(delay_max));
+        let remaining = match hedge_delay.or(is_numbered.then_some(delay_max)) {
             Some(hedge_delay) => hedge_delay.saturating_sub(waited),
-            // This request is never hedged. Keep checking for an unresponsive node at growing intervals.
-            None => waited.max(BACKOFF),
+            None => Duration::MAX,
         };
 
-        self.wake_at = (now + remaining).min(self.call.deadline);
+        // Meanwhile, keep checking for an unresponsive node at growing intervals.
+        self.wake_at = (now + remaining.min(waited.max(BACKOFF))).min(self.call.deadline);
         self.race.sample_packets(now_us);
         remaining.is_zero()
     }

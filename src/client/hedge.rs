@@ -58,7 +58,7 @@ pub(crate) struct RequestShape {
     pub(crate) items: usize,
     /// The total size of the keys and values.
     pub(crate) bytes: usize,
-    /// Whether hedging is disabled because a second attempt would interfere with the first. Failover still applies.
+    /// Whether early hedging is disabled because a second attempt would compete with the first. Failover still applies.
     pub(crate) exclusive: bool,
 }
 
@@ -103,7 +103,7 @@ impl HedgePolicy {
     }
 
     /// Returns how long to wait for a live but slow node before hedging, or `None` if the request is never hedged. The
-    /// delay grows with the recent latency. It has no upper bound, because when all requests are slow, another node
+    /// delay grows with the recent latency. Only the deadline bounds it, because when all requests are slow, another node
     /// would be no faster, and the extra load would make things worse.
     pub(crate) fn hedge_delay(&self, shape: RequestShape) -> Option<Duration> {
         let recent = match shape.kind {

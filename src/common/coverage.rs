@@ -169,6 +169,8 @@ branches! {
     DiskFaultRecovered,
     /// A node at its memory limit rejected a new key.
     OutOfMemoryRejected,
+/// A cache evicted a key.
+KeyEvicted,
 }
 
 #[cfg(feature = "simulation")]

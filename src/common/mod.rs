@@ -7,6 +7,8 @@
 pub mod coverage;
 pub mod env;
 pub mod escape;
+#[cfg(feature = "server")]
+pub(crate) mod headroom;
 pub mod limits;
 #[cfg(feature = "server")]
 pub(crate) mod log_limiter;

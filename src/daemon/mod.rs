@@ -45,7 +45,7 @@ use crate::node::admin::Admin;
 use crate::node::{AdmissionLimits, Node, Parts, ProcessHost};
 use crate::placement::view::ClusterView;
 use crate::storage::lock::Lock;
-use crate::storage::{self, Engine, StoreIdentity};
+use crate::storage::{self, Engine, MemoryProbe, StoreIdentity};
 use crate::wire::rpc::ClusterInfo;
 
 /// The maximum time by which another node's timestamp may be ahead of the local wall clock. A timestamp that is further
@@ -187,6 +187,7 @@ async fn start(
         accepted_findings: config.accepted_findings.clone(),
     };
     let node = Node::start(assemble(config, endpoint, cluster, gossip, engine, process), env).await?;
+    node.limit_memory(MemoryProbe::system(config.storage.memory_limit));
     admin_state.set_node(node.observer());
     warn_about_ignored_namespaces(config, &node.local().view());
     let redis_tasks = env.child();

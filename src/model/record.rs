@@ -223,6 +223,8 @@ pub(crate) struct Lifetime {
     /// The time from which the record is dead. A record is dead when every version is a delete or has expired, and the
     /// timestamps of all versions are in the past. Stripping the record does not change this time.
     pub(crate) dead_at: u64,
+    /// The latest timestamp of any version.
+    pub(crate) written_at: u64,
     /// Whether any version is an explicit delete.
     pub(crate) has_delete: bool,
     /// The total size of the values that the record still holds.
@@ -267,7 +269,8 @@ fn read_lifetime(record: &[u8]) -> Option<(Lifetime, usize)> {
             rest = &rest[rest.iter().position(|byte| *byte < 0x80)? + 1..];
         }
 
-        lifetime.dead_at = lifetime.dead_at.max(version.stamp.wall_ms());
+        lifetime.written_at = lifetime.written_at.max(version.stamp.wall_ms());
+        lifetime.dead_at = lifetime.dead_at.max(lifetime.written_at);
         let Some(length) = version.value_len else {
             lifetime.has_delete = true;
             continue;
@@ -412,7 +415,8 @@ mod tests {
         assert_eq!(strip(&hash(), b"k", &record[..record.len() - 100]), Some(stripped.clone()));
         assert_eq!(strip(&hash(), b"k", &stripped), None);
 
-        let expected = Lifetime { live_until: 2_000, dead_at: 2_000, has_delete: true, value_bytes: 100 };
+        let written_at = lifetime(&record).unwrap().written_at;
+        let expected = Lifetime { live_until: 2_000, dead_at: 2_000, has_delete: true, value_bytes: 100, written_at };
         assert_eq!(lifetime(&record), Some(expected));
         assert_eq!(lifetime(&stripped), Some(Lifetime { live_until: 0, value_bytes: 0, ..expected }));
 

@@ -14,6 +14,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 
+use crate::common::headroom::Headroom;
 use crate::common::meter::{Counter, Gauge, GaugeGuard};
 use crate::node::limits;
 use crate::wire::rpc::ServeError;
@@ -71,6 +72,7 @@ pub(crate) struct Admission {
     work: Semaphore,
     waiting: Gauge,
     bytes: Gauge,
+    headroom: Arc<Headroom>,
     /// The moving average of a request's duration while the node is saturated, in microseconds. Zero if unknown.
     mean_duration_us: AtomicU64,
     rejected: [Counter; Overload::ALL.len()],
@@ -96,9 +98,10 @@ impl Drop for Admitted {
 }
 
 impl Admission {
-    pub(crate) fn new(limits: AdmissionLimits) -> Arc<Self> {
+    pub(crate) fn new(limits: AdmissionLimits, headroom: Arc<Headroom>) -> Arc<Self> {
         Arc::new(Self {
             limits,
+            headroom,
             work: Semaphore::new(limits.work),
             waiting: Gauge::default(),
             bytes: Gauge::default(),
@@ -110,7 +113,7 @@ impl Admission {
     /// Admits a request if there is free capacity right now, and returns `None` if the request would have to wait.
     /// `None` is not counted as a rejection, because the caller then calls [`Admission::enter`].
     pub(crate) fn try_enter(self: &Arc<Self>, units: usize, bytes: usize) -> Option<Admitted> {
-        let bytes_guard = self.bytes.hold_within(self.limits.bytes, bytes)?;
+        let bytes_guard = self.hold_bytes(bytes)?;
         let permit = self.work.try_acquire_many(u32::try_from(units.max(1)).ok()?).ok()?;
         Some(self.admitted(permit, bytes_guard, bytes))
     }
@@ -126,8 +129,7 @@ impl Admission {
         bytes: usize,
         deadline: Instant,
     ) -> Result<Admitted, ServeError> {
-        let bytes_guard =
-            self.bytes.hold_within(self.limits.bytes, bytes).ok_or_else(|| self.reject(Overload::Bytes))?;
+        let bytes_guard = self.hold_bytes(bytes).ok_or_else(|| self.reject(Overload::Bytes))?;
         let units = units.clamp(1, self.limits.work);
         let permits = u32::try_from(units).unwrap_or(u32::MAX);
         if let Ok(permit) = self.work.try_acquire_many(permits) {
@@ -145,6 +147,15 @@ impl Admission {
             Ok(permit) => Ok(self.admitted(permit.map_err(|_| self.reject(Overload::Full))?, bytes_guard, bytes)),
             Err(_) => Err(self.reject(Overload::Expired)),
         }
+    }
+
+    fn hold_bytes(&self, bytes: usize) -> Option<GaugeGuard<'_>> {
+        let guard = self.bytes.hold_within(self.limits.bytes, bytes)?;
+        let total = self.bytes.get();
+        self.headroom.fits(bytes, total).then(|| {
+            self.headroom.take(bytes, total);
+            guard
+        })
     }
 
     /// Returns 1, or 0 if queueing is disabled. The queue must have space for this many requests, even if a request has
@@ -230,7 +241,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn queues_up_to_the_limit_and_then_rejects() {
-        let admission = Admission::new(AdmissionLimits { waiting: 1, ..SMALL });
+        let admission = Admission::new(AdmissionLimits { waiting: 1, ..SMALL }, Arc::default());
         let all = admission.enter(10, 0, soon()).await.unwrap();
         let (second, third) = (admission.enter(1, 0, soon()), admission.enter(1, 0, soon()));
         let mut second = std::pin::pin!(second);
@@ -244,20 +255,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn oversized_request_may_wait_in_an_empty_queue() {
-        let admission = Admission::new(AdmissionLimits { waiting: 1, ..SMALL });
+        let admission = Admission::new(AdmissionLimits { waiting: 1, ..SMALL }, Arc::default());
         let one = admission.enter(1, 0, soon()).await.unwrap();
         let mut large = std::pin::pin!(admission.enter(1_000, 0, soon()));
         assert!(futures_util::poll!(large.as_mut()).is_pending());
         drop(one);
         assert_eq!(large.await.map(|_| ()), Ok(()));
-        let none = Admission::new(AdmissionLimits { waiting: 0, ..SMALL });
+        let none = Admission::new(AdmissionLimits { waiting: 0, ..SMALL }, Arc::default());
         let _one = none.enter(1, 0, soon()).await.unwrap();
         assert!(none.enter(1_000, 0, soon()).await.is_err());
     }
 
     #[tokio::test(start_paused = true)]
     async fn bytes_are_limited_and_released() {
-        let admission = Admission::new(SMALL);
+        let admission = Admission::new(SMALL, Arc::default());
         let held = admission.enter(1, 600, soon()).await.unwrap();
         assert!(admission.enter(1, 600, soon()).await.is_err());
         assert_eq!((admission.bytes(), admission.rejected(Overload::Bytes)), (600, 1));
@@ -268,7 +279,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn expired_request_is_rejected() {
-        let admission = Admission::new(SMALL);
+        let admission = Admission::new(SMALL, Arc::default());
         let _all = admission.enter(10, 0, soon()).await.unwrap();
         let started = Instant::now();
         assert!(matches!(admission.enter(1, 0, soon()).await, Err(ServeError::Overloaded(_))));
@@ -281,7 +292,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn goodput_holds_under_triple_load() {
         const WORK: Duration = Duration::from_millis(20);
-        let admission = Admission::new(SMALL);
+        let admission = Admission::new(SMALL, Arc::default());
         let request = |number: u32| {
             let admission = admission.clone();
             async move {

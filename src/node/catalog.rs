@@ -61,6 +61,8 @@ fn namespaces(core: &Core) -> NamespacesReport {
             rate_limit: catalog.rate_limit(name),
             is_in_catalog: catalog.namespaces.contains_key(name),
             keyspace: catalog.keyspace(name),
+            quota: catalog.quota(name),
+            usage: core.replica.usage().estimate(&catalog.keyspace(name)),
         }
     };
 

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::time::Instant;
 
+use crate::common::headroom::Headroom;
 use crate::common::log_limiter::LogLimiter;
 use crate::node::activity::ActivityHistory;
 use crate::node::admission::Admission;
@@ -44,6 +45,7 @@ pub(crate) struct Core {
     pub(crate) client_admission: Arc<Admission>,
     /// Admission control for requests from other nodes.
     pub(crate) node_admission: Arc<Admission>,
+    pub(crate) headroom: Arc<Headroom>,
     pub(crate) process: ProcessHost,
     pub(crate) slow_log: LogLimiter,
     pub(crate) redis_meters: Arc<RedisMeters>,

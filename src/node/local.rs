@@ -14,10 +14,11 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::common::env::millis;
+use crate::common::headroom::Headroom;
 use crate::membership::members::outages::OutageLog;
 use crate::membership::members::peers::CallOptions;
 use crate::model::hash::ClusterHash;
-use crate::model::types::{Bucket, Consistency, Namespace, NodeId, NodeName, TraceId};
+use crate::model::types::{Bucket, Consistency, Namespace, NamespaceUsage, NodeId, NodeName, TraceId};
 use crate::model::version::RequestId;
 use crate::net::trust::Verdict;
 use crate::net::{Endpoint, Identity};
@@ -343,6 +344,22 @@ impl LocalClient {
     #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the Redis listener uses this"))]
     pub(crate) fn endpoint(&self) -> &Endpoint {
         self.core().peers.endpoint()
+    }
+
+    /// Returns the memory that buffers and scripts may still take.
+    #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the Redis listener uses this"))]
+    pub(crate) fn headroom(&self) -> &Arc<Headroom> {
+        &self.core().headroom
+    }
+
+    /// Returns this node's estimate of a namespace's usage, if the namespace has a quota or an eviction policy.
+    pub fn usage(&self, namespace: &Namespace) -> Option<NamespaceUsage> {
+        self.core().replica.usage().estimate(self.view().keyspace(namespace)?)
+    }
+
+    /// Returns the number of keys that this node has evicted.
+    pub fn evicted_keys(&self) -> u64 {
+        self.core().meters.evicted_keys.get()
     }
 
     /// Returns the periods in which the node was paused or cut off.

@@ -12,6 +12,7 @@ use crate::doctor::{Kind as FindingKind, renewal_deadline};
 use crate::membership::members::gossip::Gossip;
 use crate::membership::members::peers::Peers;
 use crate::membership::swim::StorageHealth;
+use crate::model::types::{Namespace, Quota};
 use crate::net::NetCounters;
 use crate::net::counters::HandshakeFailure;
 use crate::net::trust::Distrust;
@@ -45,6 +46,7 @@ pub(crate) async fn read(core: &Arc<Core>) -> Vec<Family> {
     families.extend(jobs(&core.env));
     families.extend(layout(core));
     families.extend(tombstones(core));
+    families.extend(quotas(core).into_iter().filter(|family| !family.samples.is_empty()));
     families.extend(site_lag(core));
     families.extend(core.redis_meters.families());
     families.extend(core.pubsub.families());
@@ -176,6 +178,31 @@ fn memory(report: MemoryReport) -> Vec<Family> {
         families.push(Family::gauge("dynamomini_memory_limit_bytes", help, usage.limit));
     }
     families
+}
+
+/// Returns the usage and the limits of the namespaces that have a quota or an eviction policy.
+fn quotas(base: &NodeHandles) -> [Family; 4] {
+    let view = base.view();
+    let usage = |namespace: &Namespace| base.replica.usage().estimate(view.keyspace(namespace)?);
+    let family = |name: &'static str, help, value: &dyn Fn(&Namespace, &Quota) -> Option<u64>| {
+        let values =
+            view.catalog().quotas.iter().filter_map(|(namespace, quota)| Some((namespace, value(namespace, quota)?)));
+        values.fold(Family::new(name, help), |family, (namespace, value)| {
+            family.with([("namespace", namespace.as_str())], Value::Gauge(value as f64))
+        })
+    };
+    [
+        family(
+            "dynamomini_namespace_keys",
+            "Estimated live keys of the namespace in the whole cluster.",
+            &|name, _| Some(usage(name)?.keys),
+        ),
+        family("dynamomini_namespace_bytes", "Estimated size of those keys and their values.", &|name, _| {
+            Some(usage(name)?.bytes)
+        }),
+        family("dynamomini_namespace_max_keys", "The namespace's quota of keys.", &|_, quota| quota.max_keys),
+        family("dynamomini_namespace_max_bytes", "The namespace's quota of bytes.", &|_, quota| quota.max_bytes),
+    ]
 }
 
 /// Returns the metrics for the layout and any ownership change in progress.

@@ -60,6 +60,7 @@ pub use report_cache::{Activity, Examination};
 pub use timeouts::Timeouts;
 
 use crate::common::env::Env;
+use crate::common::headroom::Headroom;
 use crate::common::log_limiter::LogLimiter;
 use crate::membership::members::gossip::{self, DriverCommand, Gossip, GossipError, GossipParts};
 #[cfg(feature = "cli")]
@@ -87,6 +88,7 @@ use crate::placement::layout::Layout;
 use crate::placement::view::{ClusterView, ViewError};
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::{Coordinator, ReplicaTimeouts};
+use crate::replication::quota;
 use crate::replication::repair::{self, Repairer, recovery};
 use crate::replication::replica::in_flight::InFlight;
 use crate::replication::replica::locator::KeyLocator;
@@ -95,7 +97,7 @@ use crate::replication::replica::trees::{self, Trees};
 use crate::replication::replica::{Replica, ReplicaSettings};
 use crate::replication::stats::Meters;
 use crate::replication::transfer::{self, JoinRole, Ownership, Rebalancer};
-use crate::storage::{Engine, StoreError};
+use crate::storage::{Engine, MemoryProbe, MemoryUsage, StoreError};
 use crate::wire::gossip::MembersReport;
 use crate::wire::layout::LayoutReport;
 use crate::wire::rpc::{ClusterInfo, ServeError};
@@ -296,6 +298,7 @@ impl Node {
         let repairer = Repairer::new(base.clone(), ownership.clone(), timeouts.replica, data_dir, env);
         let replica_timeouts = ReplicaTimeouts { replica: timeouts.replica, hedge: timeouts.hedge };
         let coordinator = Coordinator::new(base.clone(), replica_timeouts);
+        let headroom: Arc<Headroom> = Arc::default();
         let core = Arc::new(Core {
             coordinator,
             rebalancer: Arc::new(Rebalancer { repairer: repairer.clone(), ownership }),
@@ -307,8 +310,10 @@ impl Node {
             exclusion: Arc::default(),
             audit: AuditLog::default(),
             rate_limiter: RateLimiter::new(parts.rate_limits),
-            client_admission: Admission::new(admission_limits),
-            node_admission: Admission::new(AdmissionLimits::NODES),
+            client_admission: Admission::new(admission_limits, headroom.clone()),
+            // The coordinator of a request has already admitted it.
+            node_admission: Admission::new(AdmissionLimits::NODES, Arc::default()),
+            headroom,
             process,
             slow_log: LogLimiter::new(limits::SLOW_LOGGED_PER_SECOND, Duration::from_secs(1)),
             redis_meters: Arc::default(),
@@ -329,11 +334,17 @@ impl Node {
         core.exclusion.refresh(&core.rebalancer);
         core.env.job("exclusion", core.exclusion.clone().run(core.rebalancer.clone()));
         repair::start(&core.repairer);
+        quota::start(&core.coordinator);
         core.env.job("activity", examine::record_activity(core.clone()));
         transfer::start(&core.rebalancer, joining);
         endpoint.serve(Serve(core.clone()));
         gossip::start(core.clone(), &core.gossip, prepared);
         Ok(Self { core, endpoint, storage, trees: trees_path })
+    }
+
+    /// Keeps requests, replies and scripts within the memory limit that `probe` reports. Only the first call has an effect.
+    pub fn limit_memory(&self, probe: MemoryProbe) {
+        self.core.headroom.measure_with(move || probe.measure().map(MemoryUsage::headroom));
     }
 
     /// Returns a read-only handle to the node, which stays usable during shutdown.

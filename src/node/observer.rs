@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::common::meter::Family;
-use crate::model::types::{Namespace, NamespacePolicy, NodeName, RateLimit};
+use crate::model::types::{Namespace, NamespacePolicy, NamespaceUsage, NodeName, Quota, RateLimit};
 use crate::node::core::Core;
 use crate::node::report_cache::{Activity, Examination};
 use crate::node::{examine, metrics, readiness, status};
@@ -35,6 +35,8 @@ pub struct Overview {
     pub loads: Arc<BTreeMap<NodeName, NodeLoad>>,
     /// The namespaces, each with its policy and its rate limit on this node.
     pub namespaces: Vec<(Namespace, NamespacePolicy, RateLimit)>,
+    /// The namespaces that have a quota or an eviction policy, each with its usage if this node knows it.
+    pub quotas: BTreeMap<Namespace, (Quota, Option<NamespaceUsage>)>,
 }
 
 /// A member's share of the data.
@@ -104,6 +106,8 @@ impl Observer {
             .namespaces()
             .map(|(name, policy)| (name.clone(), policy.clone(), core.rate_limiter.namespace_limit(name)));
 
+        let usage = |name| core.replica.usage().estimate(view.keyspace(name)?);
+        let quotas = view.catalog().quotas.iter().map(|(name, quota)| (name.clone(), (*quota, usage(name))));
         Ok(Overview {
             cluster: view.info().cluster.to_string(),
             partitions: view.partitions().count(),
@@ -113,6 +117,7 @@ impl Observer {
             activity,
             loads,
             namespaces: namespaces.collect(),
+            quotas: quotas.collect(),
         })
     }
 

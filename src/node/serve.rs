@@ -27,6 +27,7 @@ use crate::replication::repair::{gc, recovery, sync};
 use crate::replication::replica::fetch::FetchOptions;
 use crate::wire::blob::Blob;
 use crate::wire::changes::ChangesRequest;
+use crate::wire::layout::LayoutRequest;
 use crate::wire::normalize::{ClientWrite, Normalized};
 use crate::wire::properties::Callers;
 use crate::wire::rpc::{Fetched, PageRequest, Reply, Request, ScanRequest, ServeError, StorageKeyRef, Traced};
@@ -408,7 +409,8 @@ impl Serve {
             }
             Request::Clock => Ok(Reply::Clock(core.env.wall_ms())),
             Request::Drain => Box::pin(core.in_flight.drained()).map(|()| Ok(Reply::Done)).await,
-            Request::Layout(order) => Box::pin(core.rebalancer.serve(order, scope.deadline)).await.map(Reply::Layout),
+            Request::IdleTimes(hashes) => core.replica.idle_times(&hashes).map(Reply::IdleTimes),
+            Request::Layout(order) => Box::pin(self.layout(caller, order, scope.deadline)).await,
             Request::Catalog(request) => {
                 Box::pin(catalog::serve(core, from, request, scope.deadline)).await.map(Reply::Catalog)
             }
@@ -431,6 +433,20 @@ impl Serve {
     async fn scan(&self, scan: ScanRequest, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
         let span = tracing::debug_span!("coordinate_scan", limit = scan.limit);
         Box::pin(coordinate::scan(&self.0.coordinator, scan, scope).instrument(span)).await.map(Reply::Scan)
+    }
+
+    async fn layout(&self, caller: Caller<'_>, request: LayoutRequest, deadline: Instant) -> Result<Reply, ServeError> {
+        let check_release = |has_quotas: bool| {
+            let text = "the cluster has namespaces with quotas, which this node's release does not support; upgrade it";
+            let is_old = caller.peer.is_some_and(|peer| peer.protocol() < fields::PROTOCOL);
+            if has_quotas && is_old { Err(ServeError::Unavailable(text.to_owned())) } else { Ok(()) }
+        };
+        // An older node would propose a catalog without the quotas.
+        let is_proposal = matches!(request, LayoutRequest::AcceptWithCatalog { .. });
+        check_release(is_proposal && !self.0.view().catalog().quotas.is_empty())?;
+        let reply = self.0.rebalancer.serve(request, deadline).await?;
+        check_release(reply.has_quotas())?;
+        Ok(Reply::Layout(reply))
     }
 
     async fn changes(

@@ -95,6 +95,12 @@ pub const HINTS_IN_MESSAGE_MAX: usize = 256;
 /// has.
 pub const HINTS_PROBE_BYTES: usize = 256 * 1024;
 
+// Quotas and eviction.
+/// Maximum number of keys that a node evicts from one cache at a time.
+pub const EVICTION_BATCH_MAX: usize = 1024;
+/// Maximum number of keys whose last reads are requested from another owner at a time.
+pub const EVICTION_SAMPLE_MAX: usize = 4 * EVICTION_BATCH_MAX;
+
 // Diagnostics and the admin listener.
 
 /// Timeout for querying the size of the store for metrics and status.

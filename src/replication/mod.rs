@@ -15,6 +15,7 @@ pub(crate) mod coordinate;
 pub mod limits;
 pub mod merkle;
 pub mod quorum;
+pub(crate) mod quota;
 pub(crate) mod repair;
 pub(crate) mod replica;
 pub(crate) mod stats;

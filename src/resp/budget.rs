@@ -53,23 +53,19 @@ impl MemoryBudget {
                 && self.fits_server(bytes)
     }
 
-    /// Returns whether `bytes` more fit within the limit of the server.
+    /// Returns whether `bytes` more fit within the limit of the server and the node's memory limit.
     pub(super) fn fits_server(&self, bytes: usize) -> bool {
-        self.server.buffered_bytes.load(Ordering::Relaxed).saturating_add(bytes) <= limits::REDIS_BUFFERS_MAX
+        let total = self.server.buffered_bytes.load(Ordering::Relaxed).saturating_add(bytes);
+        total <= limits::REDIS_BUFFERS_MAX && self.server.local.headroom().fits(bytes, total)
     }
 
-    /// Returns whether all connections together exceed the limit of the server.
-    pub(super) fn is_server_overdrawn(&self) -> bool {
-        !self.fits_server(0)
-    }
-
-    /// Records the sizes of the connection's input and output. Returns whether the input has grown.
+    /// Records the sizes of the connection's input and output. Returns `false` if the input has grown beyond a limit.
     pub(super) fn set_buffers(&self, input: usize, output: usize) -> bool {
         let old_output = self.output_bytes.load(Ordering::Relaxed);
         if output != old_output {
             self.output_bytes.store(output, Ordering::Relaxed);
             self.remove(old_output);
-            self.add(output);
+            self.charge(output, output.saturating_sub(old_output));
         }
 
         let old_input = self.input_bytes.load(Ordering::Relaxed);
@@ -78,14 +74,24 @@ impl MemoryBudget {
             self.server.buffered_bytes.fetch_sub(old_input, Ordering::Relaxed);
             self.server.buffered_bytes.fetch_add(input, Ordering::Relaxed);
         }
-        input > old_input
+        let Some(growth @ 1..) = input.checked_sub(old_input) else { return true };
+        let (headroom, total) = (self.server.local.headroom(), self.server.buffered_bytes.load(Ordering::Relaxed));
+        let fits = total <= limits::REDIS_BUFFERS_MAX && headroom.fits(growth, total);
+        headroom.take(growth, total);
+        fits
     }
 
     /// Charges an allocation to the budget.
     pub(super) fn add(&self, bytes: usize) {
+        self.charge(bytes, bytes);
+    }
+
+    /// Charges a buffer of `bytes`, of which `new_bytes` have just been allocated.
+    fn charge(&self, bytes: usize, new_bytes: usize) {
         if bytes > UNCOUNTED_MAX {
             self.buffered_bytes.fetch_add(bytes, Ordering::Relaxed);
-            self.server.buffered_bytes.fetch_add(bytes, Ordering::Relaxed);
+            let before = self.server.buffered_bytes.fetch_add(bytes, Ordering::Relaxed);
+            self.server.local.headroom().take(new_bytes, before + bytes);
         }
     }
 
@@ -123,7 +129,7 @@ impl MemoryBudget {
         }
         let limit = limits::REDIS_BUFFERS_MAX;
         Err(CommandError::unavailable(format!(
-            "this node has reached its limit of {limit} buffered bytes for Redis clients"
+            "this node has reached its memory limit, or its limit of {limit} buffered bytes for Redis clients"
         )))
     }
 }

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 
+use crate::model::types::EvictionPolicy;
 use crate::resp::args::{glob_matches, integer, is};
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
@@ -39,7 +40,7 @@ enum Change {
 
 pub(super) fn config(session: &mut Session, args: &Args) -> CommandResult {
     let server = &session.server;
-    let settings = settings(server);
+    let settings = settings(server, session.state.database);
     match &args[1..] {
         [subcommand, patterns @ ..] if is(subcommand, "get") && !patterns.is_empty() => {
             let is_requested = |name: &str| {
@@ -73,8 +74,9 @@ fn parse_change(
     value: &Bytes,
 ) -> Result<Option<Change>, CommandError> {
     let is_current = settings.iter().any(|(setting, current)| is(name, setting) && is(value, current));
-    // `maxmemory 0` disables eviction, and a node never evicts.
-    let disables_eviction = is(name, "maxmemory") && is(value, "0");
+    // `maxmemory 0` disables eviction, which is off unless an administrator has enabled it for the namespace.
+    let never_evicts = settings.contains(&("maxmemory-policy", EvictionPolicy::NoEviction.to_string()));
+    let disables_eviction = is(name, "maxmemory") && is(value, "0") && never_evicts;
     if is_current || disables_eviction || ENCODING_SETTINGS.iter().any(|(setting, _)| is(name, setting)) {
         Ok(None)
     } else if is(name, SLOWLOG_THRESHOLD) {
@@ -88,18 +90,22 @@ fn parse_change(
         let remedy =
             if is(name, "notify-keyspace-events") { limitation::KEYSPACE_EVENTS } else { limitation::CONFIG_SET };
         session.report_limitation(&format!("CONFIG SET {}", limitation::printable(name)), remedy);
-        Err(CommandError::from_static("ERR CONFIG SET failed: a node is configured by its file, flags and environment"))
+        Err(CommandError::from_static(if is(name, "maxmemory") || is(name, "maxmemory-policy") {
+            "ERR CONFIG SET failed: use the flags --max-bytes and --eviction of dynamomini namespace set"
+        } else {
+            "ERR CONFIG SET failed: a node is configured by its file, flags and environment"
+        }))
     }
 }
 
-fn settings(server: &Server) -> Vec<(&'static str, String)> {
+fn settings(server: &Server, database: usize) -> Vec<(&'static str, String)> {
     let memory_limit = server.measurements.resources(&server.local).memory_limit;
     let mut settings = vec![
         ("appendonly", "yes".to_owned()),
         ("databases", server.settings.databases.len().to_string()),
         ("maxclients", limits::REDIS_CONNECTIONS_MAX.to_string()),
         ("maxmemory", memory_limit.unwrap_or(0).to_string()),
-        ("maxmemory-policy", "noeviction".to_owned()),
+        ("maxmemory-policy", server.local.view().catalog().quota(server.database(database)).eviction.to_string()),
         ("port", server.port.to_string()),
         ("proto-max-bulk-len", limits::VALUE_MAX.to_string()),
         ("save", String::new()),

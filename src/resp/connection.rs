@@ -644,10 +644,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         // The input of an unauthenticated client is not charged. It is small, and it must not use up the memory budget
         // that authenticated clients need.
         let input = if self.is_authenticated() { self.input.chargeable_bytes() } else { 0 };
-        let has_input_grown = self.budget.set_buffers(input, self.output.chargeable_bytes());
-        if has_input_grown && stall == Stall::NeedsInput && self.budget.is_server_overdrawn() {
+        let fits = self.budget.set_buffers(input, self.output.chargeable_bytes());
+        if !fits && stall == Stall::NeedsInput {
             let limit = limits::REDIS_BUFFERS_MAX;
-            let message = format!("Redis connections buffer more than {limit} bytes of commands and replies in total");
+            let message = format!(
+                "Redis connections buffer more than {limit} bytes of commands and replies in total, or more than the \
+                 node's memory limit allows"
+            );
             self.close_with(CommandError::err(message));
         }
     }

@@ -28,26 +28,26 @@ impl Fields {
     }
 }
 
-type Section = (&'static str, fn(&Server) -> Fields);
+type Section = (&'static str, fn(&CommandScope) -> Fields);
 
 /// The sections in Redis's order. The `Keyspace` section comes last and is not listed here, because it is computed
 /// asynchronously.
 const SECTIONS: [Section; 8] = [
-    ("Server", server),
-    ("Clients", clients),
+    ("Server", |scope| server(&scope.server)),
+    ("Clients", |scope| clients(&scope.server)),
     ("Memory", memory),
-    ("Persistence", persistence),
-    ("Stats", stats),
-    ("Replication", replication),
-    ("Commandstats", command_stats),
-    ("Cluster", cluster),
+    ("Persistence", |scope| persistence(&scope.server)),
+    ("Stats", |scope| stats(&scope.server)),
+    ("Replication", |scope| replication(&scope.server)),
+    ("Commandstats", |scope| command_stats(&scope.server)),
+    ("Cluster", |scope| cluster(&scope.server)),
 ];
 
 pub(super) async fn info(scope: CommandScope, args: Args) -> CommandResult {
     let mut sections = Vec::new();
     for (name, fields) in SECTIONS {
         if is_requested(name, &args[1..]) {
-            sections.push(format!("# {name}\r\n{}", fields(&scope.server).0));
+            sections.push(format!("# {name}\r\n{}", fields(&scope).0));
         }
     }
     if is_requested("Keyspace", &args[1..]) {
@@ -86,7 +86,8 @@ fn clients(server: &Server) -> Fields {
         .with("pubsub_clients", server.subscriptions.counts().subscribers)
 }
 
-fn memory(server: &Server) -> Fields {
+fn memory(scope: &CommandScope) -> Fields {
+    let server = &scope.server;
     let resources = server.measurements.resources(&server.local);
     let mut fields = Fields::default();
     let resident = resources.process.map(|process| process.resident);
@@ -96,7 +97,19 @@ fn memory(server: &Server) -> Fields {
             fields = fields.with(name, bytes).with(format!("{name}_human"), human_bytes(bytes));
         }
     }
-    fields.with("maxmemory_policy", "noeviction").with("number_of_cached_scripts", server.scripts.cache.count())
+    let view = server.local.view();
+    let policy = view.catalog().quota(server.database(scope.state.database)).eviction;
+    fields = fields.with("maxmemory_policy", policy).with("number_of_cached_scripts", server.scripts.cache.count());
+
+    // A limit of 0 means none, as for `maxmemory`. A usage that is not known is left out.
+    for (namespace, quota) in &view.catalog().quotas {
+        let (max_keys, max_bytes) = (quota.max_keys.unwrap_or(0), quota.max_bytes.unwrap_or(0));
+        let usage = server.local.usage(namespace).map(|usage| format!(",keys={},bytes={}", usage.keys, usage.bytes));
+        let values =
+            format!("policy={},max_keys={max_keys},max_bytes={max_bytes}{}", quota.eviction, usage.unwrap_or_default());
+        fields = fields.with(format!("quota_{namespace}"), values);
+    }
+    fields
 }
 
 /// Formats a size as Redis does, for example `1.50M`.
@@ -121,7 +134,7 @@ fn stats(server: &Server) -> Fields {
         .with("total_net_input_bytes", stats.bytes_read.get())
         .with("total_net_output_bytes", stats.bytes_written.get())
         .with("rejected_connections", stats.rejected_connections.get())
-        .with("evicted_keys", 0)
+        .with("evicted_keys", server.local.evicted_keys())
         .with("keyspace_hits", stats.hits.get())
         .with("keyspace_misses", stats.misses.get())
         .with("pubsub_channels", subscriptions.channels)

@@ -35,7 +35,8 @@ pub struct CommandInterpreter {
 impl CommandInterpreter {
     /// Creates an interpreter that runs scripts within these limits, and makes it the interpreter of `node`.
     pub fn register(node: &LocalClient, limits: ScriptLimits, env: &Env) -> Arc<Self> {
-        let scripts = Arc::new(ScriptState::new(limits, node.redis_limitations().clone(), env));
+        let scripts =
+            Arc::new(ScriptState::new(limits, node.redis_limitations().clone(), node.headroom().clone(), env));
         let interpreter = Arc::new(Self { scripts });
         node.set_interpreter(interpreter.clone());
         interpreter
@@ -181,7 +182,7 @@ mod tests {
     const ADMIN: Caller = Caller { resp3: false, may_put: true, may_delete: true };
 
     fn interpret(inputs: Inputs<'_>) -> Effect {
-        let scripts = Arc::new(ScriptState::new(ScriptLimits::default(), Arc::default(), &Env::real()));
+        let scripts = Arc::new(ScriptState::new(ScriptLimits::default(), Arc::default(), Arc::default(), &Env::real()));
         CommandInterpreter { scripts }.interpret(inputs)
     }
 

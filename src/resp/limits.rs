@@ -88,6 +88,8 @@ pub const SCRIPT_PATTERN_DEPTH_MAX: usize = 200;
 pub const SCRIPT_CACHE_COUNT_MAX: usize = 4096;
 /// Maximum total size of the scripts in a node's cache.
 pub const SCRIPT_CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Memory that a script gets at first if the node is too close to its memory limit to promise it more.
+pub const SCRIPT_MEMORY_MIN: usize = 512 * 1024;
 /// Memory that a thread's Lua state may keep between scripts, mostly as compiled code. A larger state is discarded.
 pub const SCRIPT_IDLE_STATE_MAX: usize = 2 * 1024 * 1024;
 /// Maximum number of messages from `redis.log` that a node logs per second.

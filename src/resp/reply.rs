@@ -128,7 +128,7 @@ impl CommandError {
         match error {
             ServeError::Forbidden(_) => Self::denied(error),
             error if error.retry_after().is_some() => Self::prefixed("RATELIMITED", error),
-            error if error.is_full() => Self::prefixed("OOM", error),
+            error if error.is_full() || error.is_over_quota() => Self::prefixed("OOM", error),
             error if error.is_retryable() => Self::unavailable(error),
             _ => Self::err(error),
         }

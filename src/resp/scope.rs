@@ -487,6 +487,8 @@ impl CommandScope {
     /// Sleeps before the next attempt. Returns false at once if the error is permanent or too little time is left, and
     /// after the sleep if the process was paused.
     async fn wait_to_retry(&self, error: &ServeError, backoff: &mut Backoff, deadline: Instant) -> bool {
+        // Another owner may be restarting, but a full store will not recover before the deadline.
+        let deadline = if error.has_full_owner() { deadline - self.server.settings.timeout / 2 } else { deadline };
         if !error.is_retryable() || Instant::now() + 2 * backoff.max_delay() > deadline {
             return false;
         }

@@ -23,6 +23,10 @@ use crate::wire::rpc::{check_key, check_value};
 /// A published message counts toward the script's output limit with its channel, its payload and this many extra bytes.
 const MESSAGE_OVERHEAD: usize = 1024;
 
+const NODE_OUT_OF_MEMORY: CommandError = CommandError::from_static(
+    "OOM the script wrote nothing because the node is too close to its memory limit (storage.memory_limit_mib)",
+);
+
 /// Runs the scripts of one transaction, which share the limits on time and output.
 pub(super) struct ScriptRunner {
     state: Arc<ScriptState>,
@@ -56,11 +60,47 @@ impl ScriptRunner {
         kind: EvalKind,
         args: &[Bytes],
     ) -> Result<CommandResult, CommandError> {
-        let Parsed { keys, argv, is_read_only } = match parse(kind, args) {
+        let parsed = match parse(kind, args) {
             Ok(parsed) => parsed,
             Err(error) => return Ok(Err(error)),
         };
-        let seed = workspace.next_seed();
+        let (state, seed) = (self.state.clone(), workspace.next_seed());
+        let (headroom, full) = (&state.headroom, state.limits.memory);
+        // The buffers of library functions may take as much memory again as the script's values.
+        let reservation = Some(headroom.reserve(2 * full)).filter(|reservation| reservation.bytes == 2 * full);
+        let mut memory = if reservation.is_some() { full } else { full.min(limits::SCRIPT_MEMORY_MIN) };
+        let mut result = self.attempt(workspace, index, &parsed, seed, memory);
+
+        // Most scripts need little memory. The others run again, one at a time, with as much as the node can spare. An
+        // aborted attempt has had no effect.
+        if self.report.abort == Some(Abort::Memory)
+            && memory < full
+            && let Some(_turn) = state.large_script.try_lock_for(state.limits.timeout)
+        {
+            headroom.invalidate();
+            let reservation = headroom.reserve(2 * full);
+            (memory, self.report.abort, self.started) = (reservation.bytes / 2, None, Instant::now());
+            result = self.attempt(workspace, index, &parsed, seed, memory);
+        }
+        if self.report.abort == Some(Abort::Memory) {
+            // The allocator may keep the script's memory for a while.
+            headroom.invalidate();
+            if memory < full {
+                return Err(NODE_OUT_OF_MEMORY);
+            }
+        }
+        result
+    }
+
+    /// Runs a script once, with a limit of `memory` bytes.
+    fn attempt(
+        &mut self,
+        workspace: &mut Workspace,
+        index: usize,
+        &Parsed { source, keys, argv, is_read_only }: &Parsed<'_>,
+        seed: u64,
+        memory: usize,
+    ) -> Result<CommandResult, CommandError> {
         let host = Rc::new(RefCell::new(CommandHost {
             state: self.state.clone(),
             workspace: workspace.clone(),
@@ -76,12 +116,12 @@ impl ScriptRunner {
 
         let timeout = self.state.limits.timeout.saturating_sub(self.started.elapsed());
         let outcome = lua::run(Invocation {
-            source: &args[1],
+            source,
             keys,
             args: argv,
             resp3: self.resp3,
             seed,
-            limits: ScriptLimits { timeout, ..self.state.limits },
+            limits: ScriptLimits { timeout, memory },
             is_killed: self.state.running.start(),
             host: host.clone(),
         });
@@ -105,6 +145,7 @@ impl ScriptRunner {
 }
 
 struct Parsed<'a> {
+    source: &'a [u8],
     keys: &'a [Bytes],
     argv: &'a [Bytes],
     is_read_only: bool,
@@ -121,7 +162,12 @@ fn parse(kind: EvalKind, args: &[Bytes]) -> Result<Parsed<'_>, CommandError> {
         Declared::Writes if kind.is_read_only => {
             Err(CommandError::err("Can not execute a script with write flag using *_ro command."))
         }
-        declared => Ok(Parsed { keys, argv, is_read_only: kind.is_read_only || declared == Declared::NoWrites }),
+        declared => Ok(Parsed {
+            source: &args[1],
+            keys,
+            argv,
+            is_read_only: kind.is_read_only || declared == Declared::NoWrites,
+        }),
     }
 }
 

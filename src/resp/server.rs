@@ -132,7 +132,8 @@ impl Server {
         port: u16,
         env: &Env,
     ) -> Arc<Self> {
-        let subscriptions = Registry::new(local.redis_meters().clone(), settings.disconnects_at_gap);
+        let subscriptions =
+            Registry::new(local.redis_meters().clone(), local.headroom().clone(), settings.disconnects_at_gap);
         local.pubsub().set_subscribers(subscriptions.clone());
         let access = AccessControl::new(local.clone(), settings.users.clone());
         env.job("redis_access", access.clone().run());

@@ -36,6 +36,37 @@ pub(crate) struct SavedPosition {
     pub(crate) synced: bool,
     /// The boot ID of the machine, or the run ID of the Redis server. Empty if unknown.
     pub(crate) run_id: String,
+    /// Stored after the other fields, where release 0.2.0 ignores it.
+    #[serde(skip)]
+    pub(crate) lineage: Option<EpochLineage>,
+}
+
+/// The earlier epochs whose writes a store still has. Epochs only increase, so each field is a lower bound.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct EpochLineage {
+    /// The store has lost nothing since this epoch. The later epochs were started only to keep dots unique.
+    pub(crate) complete_since: Epoch,
+    /// The store has lost nothing since this epoch, unless the disk lied about a sync before a crash of the machine.
+    pub(crate) synced_since: Epoch,
+}
+
+impl EpochLineage {
+    /// Returns the lineage of a store that may lack writes of any earlier epoch.
+    pub(crate) fn starting_at(epoch: Epoch) -> Self {
+        Self { complete_since: epoch, synced_since: epoch }
+    }
+
+    /// Returns the lineage of a store that has been opened in `epoch`. `synced` is the store's last position if all
+    /// writes up to it were synced, and recovery found them intact.
+    pub(crate) fn after_open(epoch: Epoch, synced: Option<&StoragePosition>, saved: Option<&SavedPosition>) -> Self {
+        let Some(saved) = saved else { return Self::starting_at(epoch) };
+        let before = saved.lineage.unwrap_or(Self::starting_at(saved.position.epoch));
+        match decide(synced, Some(saved), true) {
+            _ if epoch == saved.position.epoch => before,
+            EpochDecision::Keep(_) => Self { complete_since: epoch, ..before },
+            EpochDecision::Renew(_) => Self::starting_at(epoch),
+        }
+    }
 }
 
 /// The store metadata that is written with every batch.
@@ -154,7 +185,8 @@ mod tests {
     const POSITION: StoragePosition = StoragePosition { epoch: Epoch(7), opens: 3, commits: 10 };
 
     fn saved(change: impl FnOnce(&mut SavedPosition)) -> SavedPosition {
-        let mut saved = SavedPosition { position: POSITION, clean: false, synced: true, run_id: String::new() };
+        let mut saved =
+            SavedPosition { position: POSITION, clean: false, synced: true, run_id: String::new(), lineage: None };
         change(&mut saved);
         saved
     }
@@ -208,5 +240,17 @@ mod tests {
         let ahead = Epoch(u64::MAX / 2);
         assert_eq!(generate(&Env::real(), &[Some(ahead), None, Some(Epoch(1))]), Epoch(ahead.0 + 1));
         assert!(generate(&Env::real(), &[]).0 >> 16 > 1_700_000_000_000);
+    }
+
+    #[test]
+    fn lineage_survives_only_crashes() {
+        let (first, next) = (Epoch(1), Epoch(POSITION.epoch.0 + 1));
+        let saved = saved(|saved| saved.lineage = Some(EpochLineage::starting_at(first)));
+        let open = |epoch, synced| EpochLineage::after_open(epoch, synced, Some(&saved));
+        assert_eq!(open(POSITION.epoch, None), EpochLineage::starting_at(first));
+        assert_eq!(open(next, Some(&POSITION)), EpochLineage { complete_since: next, synced_since: first });
+        assert_eq!(open(next, None), EpochLineage::starting_at(next));
+        let rolled_back = StoragePosition { commits: POSITION.commits - 1, ..POSITION };
+        assert_eq!(open(next, Some(&rolled_back)), EpochLineage::starting_at(next));
     }
 }

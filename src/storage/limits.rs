@@ -41,6 +41,8 @@ pub const STORE_CLEAN_MIN: u64 = 1024;
 pub const STORE_CLEAN_PIECE: u64 = 256 * 1024;
 /// Maximum number of background log cleaning steps per maintenance interval.
 pub const STORE_CLEAN_PIECES: usize = 64;
+/// Maximum number of steps per maintenance interval that drop the headers of dead records from the index.
+pub const STORE_COMPACTION_STEPS: usize = 64;
 /// Maximum number of unreadable values whose attempts are counted at the same time.
 pub const STORE_FAILING_VALUES_MAX: usize = 16_384;
 /// Maximum number of unreadable values that are read again per maintenance interval.

@@ -2,10 +2,13 @@
 //!
 //! | usage | response |
 //! |---|---|
+//! | 60%, not counting the cache | the index drops the headers of dead records, and hints cover whole buckets |
+//! | 65%, not counting the cache | namespaces with an eviction policy evict keys |
 //! | above 70% | the value cache shrinks |
-//! | 80%, not counting the cache | [`MemoryPressure::High`]: the node warns |
+//! | 80%, not counting the cache | [`MemoryPressure::High`]: the node warns, and namespaces with an eviction policy take no new keys |
 //! | 90%, not counting the cache | [`MemoryPressure::Critical`]: the node rejects new keys |
 //! | 95% during recovery | the store does not open |
+//! | 97% | the node buffers only a few MiB of requests and replies, and rejects deletes of keys that it does not have |
 //!
 //! Usage is the process's anonymous resident memory, so it includes allocator overhead and everything outside the
 //! store. The page cache is excluded, because the kernel reclaims it before it kills a process.
@@ -14,16 +17,21 @@ use std::path::Path;
 use std::sync::Arc;
 use std::{fmt, fs};
 
+const TIGHT_PERCENT: u64 = 60;
+const EVICTION_PERCENT: u64 = 65;
 const CACHE_PERCENT: u64 = 70;
 const HIGH_PERCENT: u64 = 80;
 const CRITICAL_PERCENT: u64 = 90;
 const RECOVERY_PERCENT: u64 = 95;
+const CEILING_PERCENT: u64 = 97;
+/// Eviction does not shrink the index below this percentage of the limit, because that could not free much.
+const INDEX_MIN_PERCENT: u64 = 10;
 /// The pressure level drops only when usage is this many percentage points below the level's threshold. This keeps the
 /// level from flapping.
 const HYSTERESIS_PERCENT: u64 = 2;
 /// Memory freed by the index is subtracted from the measured usage, up to this percentage of the limit. The allocator
 /// may keep freed memory resident for reuse, so deleting keys does not always lower the measurement itself.
-const REUSABLE_PERCENT: u64 = 5;
+const REUSABLE_PERCENT: u64 = 8;
 /// Memory usage is measured again whenever the index has grown by `limit / SAMPLES_PER_LIMIT` bytes.
 const SAMPLES_PER_LIMIT: u64 = 200;
 
@@ -45,6 +53,16 @@ pub(crate) enum MemoryPressure {
     High = 1,
     /// The node rejects writes of new keys.
     Critical = 2,
+}
+
+/// The restrictions that follow from the latest measurement.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct MemoryState {
+    pub(crate) pressure: MemoryPressure,
+    /// Whether the node trades speed for memory.
+    pub(crate) is_tight: bool,
+    /// Whether not even a tombstone may add a key to the index.
+    pub(crate) is_exhausted: bool,
 }
 
 /// The memory state of the embedded engine.
@@ -78,6 +96,24 @@ impl MemoryUsage {
             required >= self.percent_of_limit(percent - hysteresis)
         };
         levels.into_iter().find(is_reached).map_or(MemoryPressure::Normal, |(level, _)| level)
+    }
+
+    /// Checks whether the node should trade speed for memory. Freeing memory in that way must not end the state at once.
+    pub(super) fn is_tight(self, was_tight: bool, cache_bytes: u64) -> bool {
+        let percent = if was_tight { TIGHT_PERCENT / 2 } else { TIGHT_PERCENT };
+        self.used.saturating_sub(cache_bytes) >= self.percent_of_limit(percent)
+    }
+
+    /// Returns the index size above which caches evict keys. `peak_index_bytes` is the largest size that the index has had
+    /// recently, because the allocator may not have returned that memory yet.
+    pub(super) fn index_target(self, cache_bytes: u64, peak_index_bytes: u64) -> u64 {
+        let other = self.used.saturating_sub(cache_bytes).saturating_sub(peak_index_bytes);
+        self.percent_of_limit(EVICTION_PERCENT).saturating_sub(other).max(self.percent_of_limit(INDEX_MIN_PERCENT))
+    }
+
+    /// Returns the memory that requests, replies and scripts may still take.
+    pub(crate) fn headroom(self) -> u64 {
+        self.percent_of_limit(CEILING_PERCENT).saturating_sub(self.used)
     }
 
     /// Returns the number of bytes by which the index may grow before memory usage must be measured again.
@@ -209,7 +245,7 @@ mod tests {
             (Critical, 885, 0, 0, Critical),
             (Critical, 879, 0, 0, High),
             (Critical, 900, 0, 30, High),
-            (Critical, 950, 0, 500, Critical),
+            (Critical, 980, 0, 500, Critical),
         ];
         for case @ (previous, used, cache, freed, expected) in cases {
             assert_eq!(MemoryUsage { used, limit: 1_000 }.pressure(previous, cache, freed), expected, "{case:?}");

@@ -46,12 +46,13 @@ use bytes::Bytes;
 pub use config::{Durability, RedisConfig, RedisSecrets, RedisTls, RedisTlsIdentity, StoreConfig};
 pub use embedded::loss::{accept_loss, has_lost_records};
 pub use embedded::{Embedded, EmbeddedOptions};
+pub(crate) use epoch::EpochLineage;
 pub use error::{OpenError, StoreError, Warning};
 pub use files::create_directory;
 pub(crate) use files::{read_file, remove_file, replace_file};
 pub use health::Health;
 pub use memory::{Memory, MemorySnapshot};
-pub(crate) use memory_limit::{MemoryPressure, MemoryReport};
+pub(crate) use memory_limit::{MemoryPressure, MemoryReport, MemoryState};
 pub use memory_limit::{MemoryProbe, MemoryUsage};
 #[cfg(feature = "redis")]
 pub use redis::Redis;
@@ -199,6 +200,25 @@ pub struct StoreSize {
     pub bytes: u64,
 }
 
+/// The amounts by which a store is too large for its memory or its disk.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Shortage {
+    /// Bytes of the index, whose size depends only on the keys.
+    pub(crate) index_bytes: u64,
+    /// Bytes of whole records.
+    pub(crate) record_bytes: u64,
+}
+
+/// The parts of the records that a scan needs. An engine may return more.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ScanFilter {
+    All,
+    /// Only the headers of the records that have expired by this time, and all of the other records.
+    LiveValues(u64),
+    /// Only the headers of the records that are live at this time.
+    LiveHeaders(u64),
+}
+
 /// The node and cluster that a store belongs to. Opening a store fails if it has recorded a different identity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreIdentity {
@@ -301,10 +321,25 @@ impl Engine {
         if let Self::Embedded(engine) = self { engine.gaps() } else { None }
     }
 
-    /// Returns whether the caller should reject new keys, because the index is close to the memory limit. The engine
-    /// does not reject them itself, because that would also fail the overwrites and deletes in the same batch.
+    /// Returns the restrictions that the memory limit imposes. The engine does not reject new keys itself, because that
+    /// would also fail the overwrites and deletes in the same batch.
+    pub(crate) fn memory_state(&self) -> MemoryState {
+        if let Self::Embedded(engine) = self { engine.memory_state() } else { MemoryState::default() }
+    }
+
+    /// Returns whether the caller should reject new keys, because the index is close to the memory limit.
     pub(crate) fn is_out_of_memory(&self) -> bool {
-        matches!(self, Self::Embedded(engine) if engine.memory_pressure() == MemoryPressure::Critical)
+        self.memory_state().pressure == MemoryPressure::Critical
+    }
+
+    /// Returns the amounts that caches should free to keep the store away from its limits.
+    pub(crate) async fn shortage(&self) -> Result<Shortage, StoreError> {
+        match self {
+            Self::Memory(_) => Ok(Shortage::default()),
+            Self::Embedded(engine) => Ok(engine.shortage()),
+            #[cfg(feature = "redis")]
+            Self::Redis(engine) => engine.shortage().await,
+        }
     }
 
     /// Returns the memory state. Only the embedded engine has one.
@@ -343,10 +378,9 @@ impl Engine {
         }
     }
 
-    /// Returns the previous epoch if the store renewed it only because the machine crashed. Every acknowledged write
-    /// had been synced, so the store has lost nothing unless the disk lied about a sync.
-    pub(crate) fn epoch_before_machine_crash(&self) -> Option<Epoch> {
-        if let Self::Embedded(engine) = self { engine.epoch_before_machine_crash() } else { None }
+    /// Returns the earlier epochs whose writes the store still has.
+    pub(crate) fn epoch_lineage(&self) -> EpochLineage {
+        if let Self::Embedded(engine) = self { engine.epoch_lineage() } else { EpochLineage::starting_at(self.epoch()) }
     }
 
     /// Durably replaces the epoch `from` with a new one, for example because the node found a corrupt record. The
@@ -356,7 +390,17 @@ impl Engine {
     /// [`StoreError::EpochChanged`] if the current epoch is not `from`, so only the first of several concurrent
     /// renewals takes effect. After any other error, the epoch may or may not have changed.
     pub async fn renew_epoch(&self, from: Epoch, reason: &str) -> Result<Epoch, StoreError> {
-        let epoch = dispatch!(self, engine => engine.renew_epoch(from, reason).await)?;
+        self.renew_epoch_as(from, reason, false).await
+    }
+
+    /// Like [`Engine::renew_epoch`]. If `is_intact` is set, the [lineage](Engine::epoch_lineage) continues.
+    pub(crate) async fn renew_epoch_as(&self, from: Epoch, reason: &str, is_intact: bool) -> Result<Epoch, StoreError> {
+        let epoch = match self {
+            Self::Memory(engine) => engine.renew_epoch(from, reason).await,
+            Self::Embedded(engine) => engine.renew_epoch(from, is_intact).await,
+            #[cfg(feature = "redis")]
+            Self::Redis(engine) => engine.renew_epoch(from, reason).await,
+        }?;
         tracing::warn!(%epoch, reason, "renewed the storage epoch");
         Ok(epoch)
     }
@@ -529,20 +573,19 @@ impl Engine {
         limit: usize,
         bytes: usize,
     ) -> Result<ScanPage, StoreError> {
-        self.scan_live_values(bucket, prefix, after, (limit, bytes), None).await
+        self.scan_filtered(bucket, prefix, after, (limit, bytes), ScanFilter::All).await
     }
 
-    /// Like [`Self::scan`], but for a record that has expired by `wall_ms` the engine may return only the header, if
-    /// that saves a disk read.
-    pub(crate) async fn scan_live_values(
+    /// Like [`Self::scan`], but the engine may leave out what the filter does not ask for.
+    pub(crate) async fn scan_filtered(
         &self,
         bucket: Bucket,
         prefix: &[u8],
         after: Option<&[u8]>,
         (limit, bytes): (usize, usize),
-        wall_ms: Option<u64>,
+        filter: ScanFilter,
     ) -> Result<ScanPage, StoreError> {
-        let range = ScanRange { live_at: wall_ms, ..ScanRange::new(bucket, prefix, after, limit, bytes)? };
+        let range = ScanRange { filter, ..ScanRange::new(bucket, prefix, after, limit, bytes)? };
         dispatch!(self, engine => {
             check_bucket(bucket, engine.buckets())?;
             engine.scan(range).await
@@ -638,15 +681,19 @@ struct ScanRange {
     after: Option<Bytes>,
     limit: usize,
     bytes: usize,
-    /// If set, the values of records that have expired by this time are not needed.
-    live_at: Option<u64>,
+    filter: ScanFilter,
 }
 
 impl ScanRange {
     /// Checks whether a record's header can be returned in place of the record, which has `length` bytes.
     fn accepts_header(&self, header: &[u8], length: usize) -> bool {
         let is_expired = |wall_ms| record::lifetime(header).is_some_and(|lifetime| lifetime.is_expired(wall_ms));
-        !header.is_empty() && self.live_at.is_some_and(|wall_ms| header.len() == length || is_expired(wall_ms))
+        match self.filter {
+            _ if header.is_empty() => false,
+            ScanFilter::All => false,
+            ScanFilter::LiveValues(wall_ms) => header.len() == length || is_expired(wall_ms),
+            ScanFilter::LiveHeaders(_) => true,
+        }
     }
 
     fn new(
@@ -668,7 +715,7 @@ impl ScanRange {
 
         // A cursor that sorts before the prefix has no effect.
         let after = after.filter(|after| *after >= prefix).map(Bytes::copy_from_slice);
-        Ok(Self { bucket, prefix: Bytes::copy_from_slice(prefix), after, limit, bytes, live_at: None })
+        Ok(Self { bucket, prefix: Bytes::copy_from_slice(prefix), after, limit, bytes, filter: ScanFilter::All })
     }
 }
 

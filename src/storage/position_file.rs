@@ -2,12 +2,14 @@
 //!
 //! The file is replaced atomically. [`super::epoch`] uses it to detect a store that was rolled back or replaced.
 
+use std::fs::OpenOptions;
 use std::io;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use crate::model::hash::ClusterHash;
 use crate::storage::epoch::SavedPosition;
-use crate::storage::files::{read_file, replace_file};
+use crate::storage::files::{is_full, read_file, replace_file};
 use crate::storage::{envelope, limits};
 
 /// The path of a position file, which may not exist yet.
@@ -43,10 +45,24 @@ impl PositionFile {
         Ok(read_file(&self.0, limits::STORE_POSITION_FILE_MAX)?.unwrap_or_default())
     }
 
-    /// Atomically and durably replaces the file.
+    /// Durably replaces the contents. A full disk has no space for a new file, so the old one is then overwritten. If a
+    /// crash tears that write, the file reads as corrupt, which is safe.
+    pub(crate) fn write(&self, bytes: &[u8]) -> io::Result<()> {
+        match replace_file(&self.0, bytes) {
+            Err(error) if is_full(&error) && self.0.exists() => {
+                let mut file = OpenOptions::new().write(true).open(&self.0)?;
+                file.write_all(bytes)?;
+                file.set_len(bytes.len() as u64)?;
+                file.sync_all()
+            }
+            replaced => replaced,
+        }
+    }
+
+    /// Encodes and writes the file.
     #[allow(dead_code, reason = "the embedded engine accesses the file through its `Disk`")]
     pub(crate) fn save(&self, saved: &SavedPosition, hash: &ClusterHash) -> io::Result<()> {
-        replace_file(&self.0, &encode(saved, hash)?)
+        self.write(&encode(saved, hash)?)
     }
 }
 
@@ -64,12 +80,16 @@ pub(crate) fn parse(bytes: &[u8], hash: &ClusterHash) -> PositionFileState {
 
 /// Encodes the bytes of a position file.
 pub(crate) fn encode(saved: &SavedPosition, hash: &ClusterHash) -> io::Result<Vec<u8>> {
-    let body = postcard::to_stdvec(saved).map_err(io::Error::other)?;
+    let mut body = postcard::to_stdvec(saved).map_err(io::Error::other)?;
+    if let Some(lineage) = &saved.lineage {
+        body = postcard::to_extend(lineage, body).map_err(io::Error::other)?;
+    }
     Ok(envelope::wrap(MAGIC, &body, checksum(hash)))
 }
 
 fn decode(bytes: &[u8], hash: &ClusterHash) -> Option<SavedPosition> {
-    postcard::from_bytes(envelope::body(MAGIC, bytes, checksum(hash))?).ok()
+    let (saved, rest) = postcard::take_from_bytes(envelope::body(MAGIC, bytes, checksum(hash))?).ok()?;
+    Some(SavedPosition { lineage: postcard::from_bytes(rest).ok(), ..saved })
 }
 
 fn checksum(hash: &ClusterHash) -> impl Fn(&[u8]) -> [u8; 8] {
@@ -82,7 +102,7 @@ mod tests {
 
     use super::*;
     use crate::model::types::{ClusterName, Epoch};
-    use crate::storage::epoch::StoragePosition;
+    use crate::storage::epoch::{EpochLineage, StoragePosition};
 
     fn hash(name: &str) -> ClusterHash {
         ClusterHash::new(&ClusterName::new(name).unwrap())
@@ -90,7 +110,13 @@ mod tests {
 
     fn saved() -> SavedPosition {
         let position = StoragePosition { epoch: Epoch(9), opens: 2, commits: 1 << 40 };
-        SavedPosition { position, clean: true, synced: false, run_id: "abc".into() }
+        SavedPosition {
+            position,
+            clean: true,
+            synced: false,
+            run_id: "abc".into(),
+            lineage: Some(EpochLineage::starting_at(Epoch(7))),
+        }
     }
 
     #[test]

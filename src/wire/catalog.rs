@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::model::keyspace::Keyspace;
-use crate::model::types::{Copies, Namespace, NamespacePolicy, NodeName, RateLimit, Site};
+use crate::model::types::{Copies, Namespace, NamespacePolicy, NamespaceUsage, NodeName, Quota, RateLimit, Site};
 use crate::placement::catalog::{Catalog, CatalogChange, CatalogError};
 
 /// The first protocol version with a catalog.
@@ -84,10 +84,16 @@ pub struct NamespaceInfo {
     /// The prefix of the namespace's stored keys. A namespace that is dropped and created again gets a new prefix.
     #[doc(hidden)]
     pub keyspace: Keyspace,
+    /// The limits on the namespace's data, and its eviction policy.
+    #[serde(skip)]
+    pub quota: Quota,
+    /// The node's estimate of the namespace's data. Only a namespace with a quota or an eviction policy is counted.
+    #[serde(skip)]
+    pub usage: Option<NamespaceUsage>,
 }
 
-/// Returns the error message for a catalog request that is rejected because `members` still run a release that has no
-/// catalog.
+/// Returns the error message for a catalog request that is rejected because `members` still run a release that does not
+/// support it.
 pub fn upgrade_incomplete(members: &[NodeName]) -> String {
     let names: Vec<&str> = members.iter().map(NodeName::as_str).collect();
     let verb = if names.len() == 1 { "runs" } else { "run" };

@@ -16,6 +16,11 @@ const RETRY_AFTER: &str = "; retry after ";
 /// The text that marks the rejection of a write by a store that is out of memory or disk space. It is part of the
 /// message for the same reason, and because a [`QuorumError`] holds only the messages of the replicas.
 pub(crate) const STORE_FULL: &str = "the store is full";
+/// The text that marks the rejection of a read or a vote by a node that has been recovering for longer than a restart takes.
+#[cfg(feature = "server")]
+pub(crate) const RECOVERY_DELAYED: &str = "its recovery is delayed";
+/// The start of the message with which a namespace at its quota rejects a write.
+pub(crate) const OVER_QUOTA: &str = "quota exceeded";
 
 /// The error of a request, or of one key in a request. The variants differ in how the client can react.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
@@ -87,6 +92,17 @@ impl ServeError {
             Self::Quorum(quorum) => !quorum.missing.is_empty() && quorum.full_nodes().count() == quorum.missing.len(),
             _ => false,
         }
+    }
+
+    /// Returns whether a full store is among the reasons for this error.
+    #[cfg(feature = "server")]
+    pub(crate) fn has_full_owner(&self) -> bool {
+        self.is_full() || matches!(self, Self::Quorum(quorum) if quorum.full_nodes().next().is_some())
+    }
+
+    /// Returns whether a write was rejected because its namespace has reached its quota.
+    pub fn is_over_quota(&self) -> bool {
+        matches!(self, Self::Limit(message) if message.starts_with(OVER_QUOTA))
     }
 
     /// Returns whether a write may have been applied despite this error. Nodes and clients share this definition.
@@ -172,6 +188,12 @@ pub struct QuorumError {
 }
 
 impl QuorumError {
+    /// Returns the nodes that have rejected the request because their recovery is delayed.
+    #[cfg(feature = "server")]
+    pub(crate) fn recovering_nodes(&self) -> impl Iterator<Item = &NodeName> {
+        self.missing.iter().filter(|(_, reason)| reason.contains(RECOVERY_DELAYED)).map(|(node, _)| node)
+    }
+
     /// Returns the nodes that have rejected the write for lack of memory or disk space.
     pub(crate) fn full_nodes(&self) -> impl Iterator<Item = &NodeName> {
         self.missing.iter().filter(|(_, reason)| reason.contains(STORE_FULL)).map(|(node, _)| node)

@@ -7,13 +7,18 @@
 //! To add a field, declare it with `#[serde(skip)]` and list it with a new tag in [`Message::visit`]. If a receiver must
 //! not ignore the field, also raise the result of [`Request::protocol`] for the requests that set it.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::placement::catalog::{Catalog, CatalogChange};
 use crate::wire::blob;
 use crate::wire::blob::Blob;
+use crate::wire::catalog::{CatalogOutcome, CatalogReply, CatalogRequest};
 use crate::wire::consensus::Prepared;
+use crate::wire::layout::{LayoutReply, LayoutRequest, Update};
 use crate::wire::relay::Payload;
 use crate::wire::rpc::{Reply, Request, Traced};
 
@@ -26,6 +31,12 @@ const PREPARE_ATTEMPTS: u16 = 2;
 const PROMISE_FORWARDED: u16 = 3;
 const ACCEPT_FORWARDED: u16 = 4;
 const PUT_ATTEMPT: u16 = 5;
+const CATALOG_QUOTAS: u16 = 6;
+const SETTINGS_MAX_KEYS: u16 = 7;
+const SETTINGS_MAX_BYTES: u16 = 8;
+const SETTINGS_EVICTION: u16 = 9;
+const NAMESPACE_QUOTA: u16 = 10;
+const NAMESPACE_USAGE: u16 = 11;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -56,6 +67,16 @@ impl Fields {
         }
         Ok(())
     }
+
+    /// Copies the optional fields of a catalog, which may be shared and is therefore cloned only if it changes.
+    fn catalog(&mut self, catalog: &mut Arc<Catalog>) -> Result<(), postcard::Error> {
+        let mut quotas = catalog.quotas.clone();
+        self.field(CATALOG_QUOTAS, 0, &mut quotas)?;
+        if quotas != catalog.quotas {
+            Arc::make_mut(catalog).quotas = quotas;
+        }
+        Ok(())
+    }
 }
 
 /// A request or a reply.
@@ -82,6 +103,17 @@ impl Message for Traced {
                     Payload::Write(_) => Ok(()),
                 })
             }
+            Request::Layout(
+                LayoutRequest::Sync(Update { catalog: Some(catalog), .. })
+                | LayoutRequest::AcceptWithCatalog { catalog, .. },
+            ) => fields.catalog(catalog),
+            Request::Catalog(CatalogRequest::Change(
+                CatalogChange::CreateNamespace { settings, .. } | CatalogChange::AlterNamespace { settings, .. },
+            )) => {
+                fields.field(SETTINGS_MAX_KEYS, 0, &mut settings.max_keys)?;
+                fields.field(SETTINGS_MAX_BYTES, 0, &mut settings.max_bytes)?;
+                fields.field(SETTINGS_EVICTION, 0, &mut settings.eviction)
+            }
             request => request.as_write_mut().map_or(Ok(()), |put| fields.field(PUT_ATTEMPT, 0, &mut put.attempt)),
         }
     }
@@ -92,6 +124,19 @@ impl Message for Reply {
         match self {
             Self::Prepared(Prepared::Promised(promise) | Prepared::PromisedKnown(promise)) => {
                 fields.field(PROMISE_FORWARDED, 0, &mut promise.forwarded)
+            }
+            Self::Layout(
+                LayoutReply::Synced { update: Update { catalog: Some(catalog), .. }, .. }
+                | LayoutReply::PreparedWithCatalog { accepted: Some(catalog), .. },
+            )
+            | Self::Catalog(CatalogReply::Show(catalog) | CatalogReply::Changed(CatalogOutcome { catalog, .. })) => {
+                fields.catalog(catalog)
+            }
+            Self::Catalog(CatalogReply::Namespaces(report)) => {
+                report.namespaces.iter_mut().enumerate().try_for_each(|(item, info)| {
+                    fields.field(NAMESPACE_QUOTA, item, &mut info.quota)?;
+                    fields.field(NAMESPACE_USAGE, item, &mut info.usage)
+                })
             }
             _ => Ok(()),
         }

@@ -6,7 +6,7 @@ use crate::model::types::{Namespace, TraceId};
 use crate::wire::catalog::CatalogRequest;
 use crate::wire::consensus::{Operation, Submission};
 use crate::wire::examine::ExamineRequest;
-use crate::wire::layout::LayoutRequest;
+use crate::wire::layout::{LayoutRequest, Update};
 use crate::wire::rpc::{ExpiringPutRequest, Reply, Request, ServeError, Traced};
 use crate::wire::tasks::TaskOrder;
 
@@ -127,10 +127,17 @@ impl Request {
             Self::Tasks(_) => (1, RequestKind::Tasks, Nothing, Admins, 0),
             Self::Layout(LayoutRequest::Show) => (1, RequestKind::Layout, Nothing, All, 0),
             Self::Layout(LayoutRequest::Change(_)) => (1, RequestKind::Layout, Nothing, Admins, 0),
+            Self::Layout(
+                LayoutRequest::Sync(Update { catalog: Some(catalog), .. })
+                | LayoutRequest::AcceptWithCatalog { catalog, .. },
+            ) if !catalog.quotas.is_empty() => (4, RequestKind::Layout, Nothing, Members, 0),
             Self::Layout(LayoutRequest::Sync(_) | LayoutRequest::AcceptWithCatalog { .. }) => {
                 (3, RequestKind::Layout, Nothing, Members, 0)
             }
             Self::Catalog(CatalogRequest::Namespaces) => (3, RequestKind::Catalog, Nothing, All, 0),
+            Self::Catalog(CatalogRequest::Change(change)) if change.has_quota() => {
+                (4, RequestKind::Catalog, Nothing, Admins, 0)
+            }
             Self::Catalog(_) => (3, RequestKind::Catalog, Nothing, Admins, 0),
             Self::Layout(_) => (1, RequestKind::Layout, Nothing, Members, 0),
             Self::Apply(writes) => (1, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
@@ -167,6 +174,7 @@ impl Request {
             Self::SyncRecords(_) => (1, RequestKind::SyncRecords, GarbageCollection, Members, PAGE_COST),
             Self::Reap(_) => (1, RequestKind::Reap, GarbageCollection, Members, 0),
             Self::Gc(_) => (3, RequestKind::Reap, Nothing, Members, 0),
+            Self::IdleTimes(_) => (4, RequestKind::Upkeep, Nothing, Members, 0),
             Self::Clock => (3, RequestKind::Reap, Nothing, Members, 0),
             Self::FetchLivePage(_) => (3, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),
             Self::Pubsub(_) => (3, RequestKind::Watch, Nothing, Members, 0),
@@ -263,6 +271,7 @@ impl Reply {
             | Self::FetchPage { .. }
             | Self::DirectRead(_)
             | Self::Duplicates(_)
+            | Self::IdleTimes(_)
             | Self::Pubsub(_)
             | Self::Done
             | Self::Unchanged => None,

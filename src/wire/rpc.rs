@@ -207,6 +207,8 @@ pub enum Request {
     DirectGet(DirectGet),
     /// Protocol 4: report which siblings of a key are delayed duplicates, as far as this owner knows.
     Duplicates(DuplicatesRequest),
+    /// Protocol 4, peers only: report how long ago the keys of a cache with these hashes were last read.
+    IdleTimes(Vec<u64>),
 }
 
 /// A node's reply to a request.
@@ -304,6 +306,8 @@ pub enum Reply {
     DirectRead(DirectRead),
     /// The reply to [`Request::Duplicates`].
     Duplicates(DuplicatesReply),
+    /// The milliseconds since each key was last read, or `None` if no read is known.
+    IdleTimes(Vec<Option<u64>>),
 }
 
 impl From<ExplainableRequest> for Request {

@@ -42,6 +42,7 @@ mod memory;
 mod ownership;
 mod package;
 mod pubsub;
+mod quotas;
 mod recovery;
 mod redis_clients;
 mod rejections;

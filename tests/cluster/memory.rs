@@ -4,9 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::net::TcpStream;
 
 use crate::doctor::doctor;
-use crate::processes::{Cluster, eventually};
+use crate::processes::{Cluster, eventually, has_redis};
+use crate::resp_client::{Connection, Reply};
 
 /// Returns a key that takes about 2 KB in the index.
 fn key(number: usize) -> String {
@@ -48,4 +50,32 @@ async fn node_rejects_new_keys_at_its_limit_and_reports_what_it_needs() {
         std::fs::read_to_string(&log).unwrap().contains("not enough memory for the index: it needs about")
     })
     .await;
+}
+
+/// Each of the scripts alone may use a quarter of the node's memory.
+#[tokio::test]
+async fn runaway_scripts_stay_within_the_memory_limit() {
+    const LIMIT_MIB: u64 = 512;
+    for storage in ["embedded"].into_iter().chain(has_redis().then_some("redis")) {
+        let limit = format!("--set=storage.memory_limit_mib={LIMIT_MIB}");
+        let cluster = Cluster::start(&["--nodes", "1", "--storage", storage, "--", &limit]).await;
+        let address = cluster.field(0, "redis");
+        let run_scripts = async |number| {
+            let mut redis = Connection::new(TcpStream::connect(address).await.unwrap());
+            for _ in 0..2 {
+                let reply = redis.call(&format!("EVAL local\ts='x'\twhile\ttrue\tdo\ts=s..s\tend 1 k{number}")).await;
+                assert!(matches!(reply, Reply::Error(_)), "{reply}");
+            }
+        };
+        join_all((0..16).map(run_scripts)).await;
+
+        let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.pid(0, "pid"))).unwrap();
+        let kib = |field| -> u64 {
+            let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
+            line.split_whitespace().next().unwrap().parse().unwrap()
+        };
+        // The peak includes the mapped program file.
+        let peak_mib = (kib("VmHWM:") - kib("RssFile:")) / 1024;
+        assert!(peak_mib <= LIMIT_MIB, "the node used {peak_mib} MiB with {storage} storage");
+    }
 }

@@ -9,11 +9,13 @@ use std::time::Duration;
 use dynamomini::client::{Client, GetOptions, PutOptions};
 use dynamomini::types::Consistency;
 use dynamomini::wire::gossip::MemberState;
+use rustix::process::Signal;
 use tokio::time::sleep;
 
 use crate::admin;
 use crate::membership::member_status;
-use crate::processes::{Cluster, eventually, has_redis, unshared};
+use crate::ownership::cli;
+use crate::processes::{Cluster, eventually, has_redis, is_running, send_signal, unshared};
 use crate::restart::redis_command;
 use crate::startup::{wait_until_blocked_on, wait_until_ready};
 use crate::steady::{Load, Report, run};
@@ -144,6 +146,61 @@ async fn full_disk_causes_no_errors_and_recovers() {
     };
     let (report, ()) = tokio::join!(run(&client, LOAD, "key"), faults);
     assert_no_errors(&report);
+}
+
+/// The wrapper starts the node a second time, so that the file system outlives the first process.
+#[tokio::test]
+async fn node_restarted_on_full_disk_serves_reads_and_deletes() {
+    for signal in [Signal::TERM, Signal::KILL] {
+        let mut cluster = Cluster::start(&["--nodes", "1"]).await;
+        let data = PathBuf::from(cluster.field(0, "dir")).join("data");
+        let Some(mut wrapper) = small_disk(&data) else { return };
+        wrapper.extend(["sh", "-c", "\"$@\"; exec \"$@\"", "sh"].map(str::to_owned));
+        cluster.kill(0).await;
+        cluster.launch_wrapped(0, &wrapper.iter().map(String::as_str).collect::<Vec<_>>());
+        cluster.wait_until_connected().await;
+
+        let (client, value) = (cluster.client().await, vec![b'x'; 100_000]);
+        for key in 0..100 {
+            client.set(key.to_string(), value.clone()).await.unwrap();
+        }
+        let inside = PathBuf::from(format!("/proc/{}/root{}", cluster.launched_pid(0), data.display()));
+        fill(&inside.join("filler"));
+        for key in 100.. {
+            if let Err(error) = client.set(key.to_string(), value.clone()).await {
+                assert!(error.to_string().contains("the store is full"), "{error}");
+                break;
+            }
+        }
+
+        let first = std::fs::read_to_string(inside.join("lock")).unwrap().trim().parse().unwrap();
+        send_signal(first, signal);
+        eventually("the first process has exited", async || !is_running(first)).await;
+        eventually("a key can be read", async || client.get("0").await.is_ok_and(|found| found.exists())).await;
+        for key in 0..100 {
+            eventually("a key can be deleted", async || client.remove(key.to_string()).await.is_ok()).await;
+        }
+        eventually("writes succeed again", async || client.set("new", "v").await.is_ok()).await;
+    }
+}
+
+#[tokio::test]
+async fn cache_without_quota_does_not_fill_the_disk() {
+    let mut cluster = Cluster::start(&["--nodes", "1"]).await;
+    let Some(wrapper) = small_disk(&PathBuf::from(cluster.field(0, "dir")).join("data")) else { return };
+    cluster.kill(0).await;
+    cluster.launch_wrapped(0, &wrapper.iter().map(String::as_str).collect::<Vec<_>>());
+    cluster.wait_until_connected().await;
+    cli(&cluster, "namespace create cache --eviction allkeys-lru").await;
+
+    let durable = cluster.client().await;
+    durable.set("durable", "v").await.unwrap();
+    let cache = durable.in_namespace("cache".parse().unwrap());
+    // The values add up to three times the size of the disk.
+    for key in 0..10_000 {
+        cache.set(key.to_string(), vec![b'x'; 50_000]).await.unwrap_or_else(|error| panic!("key {key}: {error}"));
+    }
+    assert!(durable.get("durable").await.unwrap().exists() && cache.get("9999").await.unwrap().exists());
 }
 
 #[tokio::test]

@@ -49,6 +49,7 @@ mod overwrite;
 mod ownership;
 mod pubsub;
 mod quorum;
+mod quotas;
 mod rate_limits;
 mod recovery;
 mod redis_connections;

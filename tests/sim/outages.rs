@@ -183,3 +183,41 @@ fn sentinel_is_hidden_from_libraries_that_probe_for_it() {
         assert!(!probe("redis-py").await.is_error() && probe("SE.Redis").await.is_error());
     });
 }
+
+/// The second power cut interrupts the catch-up that follows the first.
+#[test]
+fn node_serves_soon_after_repeated_power_cuts_beside_a_dead_node() {
+    simulate(1, 0.0, |simulation| async move {
+        let mut cluster = start(simulation, Setup { nodes: 3, ..Setup::default() }).await;
+        assert_eq!(cluster.listeners.connection(1).call("SET k v").await, Reply::ok());
+        cluster.crash(3);
+        sleep(SETTLE_TIME).await;
+        for uptime in [Duration::from_millis(50), Duration::from_secs(5)] {
+            cluster.power_cut(2);
+            cluster.restart_node(2).await;
+            sleep(uptime).await;
+        }
+        assert_eq!(cluster.listeners.connection(1).call("GETSET k w").await, Reply::bulk("v"));
+    });
+}
+
+/// Gossip considers such an owner alive, so it would otherwise remain the preferred owner of its keys.
+#[test]
+fn contended_keys_avoid_a_distant_owner() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, Setup { nodes: 3, ..Setup::default() }).await;
+        for (from, to) in [(1, 3), (2, 3), (3, 1), (3, 2)] {
+            let delay = Duration::from_millis(200);
+            cluster.network.set(address(from).ip(), address(to).ip(), |link| link.latency = delay);
+        }
+        sleep(SETTLE_TIME).await;
+        let increment = async |number| {
+            let mut redis = cluster.listeners.connection(number);
+            for index in 0..120 {
+                let reply = redis.call(&format!("INCR k{}", index / 10)).await;
+                assert!(matches!(reply, Reply::Integer(_)), "{reply}");
+            }
+        };
+        tokio::join!(increment(1), increment(2));
+    });
+}

@@ -624,12 +624,20 @@ fn node_started_on_full_disk_serves_reads_and_recovers() {
         // The successful read shows that the node has finished checking its storage against its peers. Now cut it off,
         // so that the next read must come from its own disk.
         cluster.partition(&[3], &[1, 2], true);
-        assert_eq!(pinned.get_with("key", one).await.unwrap().single().unwrap(), "value");
+        assert_eq!(pinned.get_with("key", one.clone()).await.unwrap().single().unwrap(), "value");
         cluster.partition(&[3], &[1, 2], false);
-        assert!(
-            client.put("key", "refused", write_all.clone()).await.is_err(),
-            "a write with W = all succeeded although one node is full"
-        );
+
+        // The log's files still have unused space. The node must store every write that it acknowledges, until that runs out.
+        let mut stored = 0;
+        while client.put(key(stored), vec![0; 1_000], write_all.clone()).await.is_ok() {
+            stored += 1;
+            assert!(stored < 1_000, "writes with W = all succeed although one node is full");
+        }
+        cluster.partition(&[3], &[1, 2], true);
+        for index in 0..stored {
+            assert_eq!(pinned.get_with(key(index), one.clone()).await.unwrap().single().unwrap().len(), 1_000);
+        }
+        cluster.partition(&[3], &[1, 2], false);
 
         cluster.host(3).disk.set_faults(DiskFaults::default());
         let deadline = simulation.elapsed() + CATCH_UP_TIMEOUT;

@@ -16,6 +16,7 @@ pub(super) fn metadata() -> BackupMetadata {
         settings: [].into(),
         site_copies: [].into(),
         rate_limits: [].into(),
+        quotas: [].into(),
         keyspaces: [].into(),
     }
 }

@@ -21,6 +21,8 @@ use crate::wire::status::NodeStatus;
 /// The timeout for probing the admin listener of an unresponsive node. It applies separately to connecting and to
 /// waiting for the response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same timeout for the commands that refresh their output.
+const QUICK_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A member with its status, or with the error from requesting it.
 pub(crate) type StatusResponse = (MemberInfo, Result<NodeStatus, String>);
@@ -43,7 +45,7 @@ pub(crate) async fn examine(env: &Env, client: &Client, timeout: Duration) -> Re
         return Err(ClientError::Rejected(rejection));
     }
     if reports.iter().any(|query| query.report.is_err()) {
-        probe_processes(&gossip_members(client, timeout).await, &mut reports).await;
+        probe_processes(&gossip_members(client, timeout).await, &mut reports, PROBE_TIMEOUT).await;
     }
     Ok(Examination::new(&view, reports))
 }
@@ -59,7 +61,7 @@ pub(crate) async fn examine_statuses(
     let all_connected = responses.iter().all(|(_, response)| response.as_ref().is_ok_and(is_connected));
     let members = if all_connected { Vec::new() } else { gossip_members(client, timeout).await };
     let mut reports = partial_reports(responses, &members);
-    probe_processes(&members, &mut reports).await;
+    probe_processes(&members, &mut reports, QUICK_PROBE_TIMEOUT).await;
     let mut examination = Examination::new(view, reports);
     // The operator may have accepted this standing risk, which a status does not show.
     examination.diagnosis.findings.retain(|finding| finding.kind != Kind::SiteHoldsMajority);
@@ -106,11 +108,11 @@ async fn gossip_members(client: &Client, timeout: Duration) -> Vec<MemberStatus>
 
 /// For each node that sent no report, checks whether its process has exited, is frozen or is running. Nodes that do not
 /// advertise the address of their admin listener are skipped.
-async fn probe_processes(members: &[MemberStatus], reports: &mut [QueryResult]) {
+async fn probe_processes(members: &[MemberStatus], reports: &mut [QueryResult], timeout: Duration) {
     let probes = reports.iter_mut().filter(|query| query.report.is_err()).map(async |query| {
         let member = members.iter().find(|member| member.name == query.node);
         if let Some(address) = member.and_then(|member| member.admin.as_deref()) {
-            query.process = probe::process_state(address, PROBE_TIMEOUT).await;
+            query.process = probe::process_state(address, timeout).await;
         }
     });
     join_all(probes).await;

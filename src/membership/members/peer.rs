@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use crate::membership::members::expiring_flag::ExpiringFlag;
 use crate::membership::swim::{Liveness, StorageHealth};
 use crate::net::link::{Link, LinkState};
@@ -13,6 +15,9 @@ const AVOID_DURATION: Duration = Duration::from_secs(1);
 
 /// Time for which requests wait for the connection to a member that gossip considers alive. It covers a restart.
 const RECONNECT_GRACE: Duration = Duration::from_secs(3);
+
+/// Time in which a member that is wrongly declared dead refutes that.
+const REFUTATION_GRACE: Duration = Duration::from_millis(250);
 
 /// The connection to another member.
 pub(super) struct Peer {
@@ -44,6 +49,8 @@ pub(crate) struct MemberHealth {
     pub(crate) storage: StorageHealth,
     /// The ID of the process that this information describes. A member gets a new process ID on every restart.
     pub(crate) process_id: u64,
+    /// The time since which the member's reachability and storage health have been the same.
+    pub(crate) since: Instant,
 }
 
 impl MemberHealth {
@@ -98,10 +105,23 @@ impl PeerState {
             LinkState::Down { since, .. } => Some(since.elapsed()),
             LinkState::Idle | LinkState::Connecting | LinkState::Up => None,
         });
-        match self.health {
-            Some(health) => !health.is_reachable() || down_for.is_some_and(|down_for| down_for >= RECONNECT_GRACE),
-            None => down_for.is_some(),
-        }
+        let grace = if self.health.is_some() { RECONNECT_GRACE } else { Duration::ZERO };
+        self.is_declared_down() || down_for.is_some_and(|down_for| down_for >= grace)
+    }
+
+    /// Returns whether gossip considers the member down, and the member has had time to refute that.
+    pub(crate) fn is_declared_down(&self) -> bool {
+        self.health.is_some_and(|health| !health.is_reachable() && health.since.elapsed() >= REFUTATION_GRACE)
+    }
+
+    /// Returns whether the member has been catching up for longer than a restart takes.
+    pub(crate) fn is_long_behind(&self) -> bool {
+        self.is_catching_up() && self.health.is_some_and(|health| health.since.elapsed() >= RECONNECT_GRACE)
+    }
+
+    /// Returns whether a round trip to the member takes at least half of the timeout for a request to a replica.
+    pub(crate) fn is_distant(&self, replica_timeout: Duration) -> bool {
+        self.rtt().is_some_and(|rtt| rtt >= replica_timeout / 2)
     }
 
     /// Returns whether the member is connected, but has reported that its store rejects writes.

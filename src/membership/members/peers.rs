@@ -190,8 +190,11 @@ impl Peers {
     }
 
     /// Updates a member's health from gossip.
-    pub(crate) fn set_health(&self, node: NodeId, health: MemberHealth) {
+    pub(crate) fn set_health(&self, node: NodeId, mut health: MemberHealth) {
         let mut table = self.table_mut();
+        let is_same =
+            |old: &&MemberHealth| (old.is_reachable(), old.storage) == (health.is_reachable(), health.storage);
+        health.since = table.health.get(&node).filter(is_same).map_or(health.since, |old| old.since);
         let before = table.health.insert(node, health);
         if before.is_some_and(|before| before.is_failure(health)) {
             table.failures.record(node, Instant::now());

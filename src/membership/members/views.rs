@@ -84,13 +84,18 @@ impl Views {
 
     /// Waits for a view whose digest differs from `known`, and returns it.
     pub(crate) async fn wait_for_change(&self, known: u64) -> Arc<ClusterView> {
+        self.wait_until(|view| view.digest() != known).await
+    }
+
+    /// Waits for a view that satisfies a condition, and returns it.
+    pub(crate) async fn wait_until(&self, condition: impl Fn(&ClusterView) -> bool) -> Arc<ClusterView> {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             // Register before reading the view, so that no change is missed.
             changed.as_mut().enable();
 
             let latest = self.latest();
-            if latest.digest() != known {
+            if condition(&latest) {
                 return latest;
             }
             changed.await;

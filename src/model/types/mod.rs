@@ -3,6 +3,7 @@
 //! Names and partition counts are validated on construction. This module performs no I/O.
 
 mod partition;
+mod quota;
 mod rate_limit;
 mod site;
 
@@ -13,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use partition::{Bucket, PartitionId, Partitions};
+pub use quota::{EvictionPolicy, NamespaceUsage, Quota};
 pub use rate_limit::RateLimit;
 use serde::{Deserialize, Deserializer, Serialize};
 pub(crate) use site::site_qualified;

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::common::env::millis;
 use crate::doctor::QueryResult;
-use crate::model::types::{Namespace, NamespacePolicy, NodeName, RateLimit, Site, Zone};
+use crate::model::types::{Namespace, NamespacePolicy, NamespaceUsage, NodeName, Quota, RateLimit, Site, Zone};
 use crate::node::admin::report;
 use crate::node::{Overview, Share};
 use crate::wire::examine::{NodeLoad, NodeReport, TrafficInterval};
@@ -15,7 +15,7 @@ use crate::wire::tasks::{Task, TaskKind};
 
 /// Builds the JSON object with all data that the page displays.
 pub(crate) fn object(overview: &Overview) -> Value {
-    let Overview { cluster, partitions, members, shares, examination, activity, loads, namespaces } = overview;
+    let Overview { cluster, partitions, members, shares, examination, activity, loads, namespaces, quotas } = overview;
     let reports: BTreeMap<&str, &QueryResult> =
         examination.reports.iter().map(|node_report| (node_report.node.as_str(), node_report)).collect();
     let shares_by_node: BTreeMap<&str, &Share> = shares.iter().map(|share| (share.node.as_str(), share)).collect();
@@ -32,7 +32,7 @@ pub(crate) fn object(overview: &Overview) -> Value {
         "gossip": members.gossip,
         "findings": health["findings"],
         "availability": health["availability"],
-        "namespaces": namespaces.iter().map(namespace).collect::<Vec<_>>(),
+        "namespaces": namespaces.iter().map(|entry| namespace(entry, quotas.get(&entry.0).copied().unwrap_or_default())).collect::<Vec<_>>(),
         "accepted": health["accepted"],
         "site_lag": site_links.iter().filter(|link| !link["writes"].is_null()).collect::<Vec<_>>(),
         "site_links": site_links,
@@ -77,7 +77,10 @@ fn site_links(
     pairs.filter(|(site, source)| site != source).map(|(site, source)| link(site, source)).collect()
 }
 
-fn namespace((name, policy, rate_limit): &(Namespace, NamespacePolicy, RateLimit)) -> Value {
+fn namespace(
+    (name, policy, rate_limit): &(Namespace, NamespacePolicy, RateLimit),
+    (quota, usage): (Quota, Option<NamespaceUsage>),
+) -> Value {
     json!({
         "name": name,
         "n": policy.n,
@@ -87,6 +90,11 @@ fn namespace((name, policy, rate_limit): &(Namespace, NamespacePolicy, RateLimit
         "ttl_ms": policy.ttl.map(millis),
         "requests_per_s": rate_limit.requests,
         "bytes_per_s": rate_limit.bytes,
+        "max_keys": quota.max_keys,
+        "max_bytes": quota.max_bytes,
+        "eviction": quota.eviction,
+        "keys": usage.map(|usage| usage.keys),
+        "bytes": usage.map(|usage| usage.bytes),
     })
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::model::keyspace::Keyspace;
-use crate::model::types::{Namespace, NamespacePolicy};
+use crate::model::types::{Namespace, NamespacePolicy, Quota};
 use crate::placement::catalog::error::CatalogError;
 use crate::placement::catalog::revocations::RevocationChange;
 use crate::placement::catalog::settings::NamespaceSettings;
@@ -81,6 +81,11 @@ impl CatalogChange {
         Ok(Proposal { layout, catalog: Some(Arc::new(catalog)) })
     }
 
+    /// Checks whether the change sets a quota or an eviction policy, which release 0.2.0 does not support.
+    pub(crate) fn has_quota(&self) -> bool {
+        matches!(self, Self::CreateNamespace { settings, .. } | Self::AlterNamespace { settings, .. } if settings.has_quota())
+    }
+
     /// Returns a short description for logs.
     pub fn describe(&self) -> String {
         match self {
@@ -140,8 +145,11 @@ impl Draft<'_> {
     ) -> Result<(), CatalogError> {
         let policy = settings.applied_to(&self.defaults(like, n)?)?;
         let rate_limit = settings.applied_to_limit(self.catalog.rate_limit(like))?;
+        // A namespace must ask for eviction itself, so nothing is copied from `like`.
+        let quota = settings.applied_to_quota(Quota::default())?;
         if let Ok(existing) = self.policy(namespace) {
-            let is_identical = existing == policy && self.catalog.rate_limit(namespace) == rate_limit;
+            let limits = (self.catalog.rate_limit(namespace), self.catalog.quota(namespace));
+            let is_identical = existing == policy && limits == (rate_limit, quota);
             return Err(CatalogError::Exists { namespace: namespace.clone(), is_identical });
         }
 
@@ -161,6 +169,7 @@ impl Draft<'_> {
 
         let keyspace = Keyspace::created(namespace, self.catalog.version);
         self.catalog.namespaces.insert(namespace.clone(), NamespaceEntry { keyspace, policy, rate_limit });
+        self.set_quota(namespace, quota);
         Ok(())
     }
 
@@ -172,7 +181,9 @@ impl Draft<'_> {
             policy: settings.applied_to(&before)?,
             rate_limit,
         };
-        let is_unchanged = entry.policy == before && rate_limit == self.catalog.rate_limit(namespace);
+        let quota = settings.applied_to_quota(self.catalog.quota(namespace))?;
+        let limits = (self.catalog.rate_limit(namespace), self.catalog.quota(namespace));
+        let is_unchanged = entry.policy == before && limits == (rate_limit, quota);
         if is_unchanged && self.catalog.namespaces.contains_key(namespace) {
             return Err(CatalogError::NoChange(format!("namespace {namespace} already has these settings")));
         }
@@ -186,7 +197,13 @@ impl Draft<'_> {
             }
         }
         self.catalog.namespaces.insert(namespace.clone(), entry);
+        self.set_quota(namespace, quota);
         Ok(())
+    }
+
+    fn set_quota(&mut self, namespace: &Namespace, quota: Quota) {
+        self.catalog.quotas.remove(namespace);
+        self.catalog.quotas.extend((quota != Quota::default()).then(|| (namespace.clone(), quota)));
     }
 
     fn drop_namespace(&mut self, namespace: &Namespace, expected: Option<&Keyspace>) -> Result<(), CatalogError> {
@@ -204,6 +221,7 @@ impl Draft<'_> {
         }
         self.remove_copies(namespace);
         self.catalog.namespaces.remove(namespace);
+        self.catalog.quotas.remove(namespace);
         self.catalog.dropped.insert(keyspace, self.catalog.version);
         Ok(())
     }

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 pub use settings::NamespaceSettings;
 
 use crate::model::keyspace::{self, Keyspace};
-use crate::model::types::{Namespace, NamespacePolicy, RateLimit};
+use crate::model::types::{Namespace, NamespacePolicy, Quota, RateLimit};
 use crate::placement::layout::Layout;
 use crate::placement::limits;
 
@@ -34,6 +34,10 @@ pub struct Catalog {
     pub dropped: BTreeMap<Keyspace, u64>,
     /// The certificates that the cluster no longer accepts.
     pub revocations: Revocations,
+    /// The namespaces that have a quota or an eviction policy. Release 0.2.0 does not know this field, so messages and
+    /// files carry it after the rest of the catalog.
+    #[serde(skip)]
+    pub quotas: BTreeMap<Namespace, Quota>,
 }
 
 /// A namespace in the catalog.
@@ -72,6 +76,11 @@ impl Catalog {
     /// Returns the rate limit of a namespace.
     pub fn rate_limit(&self, namespace: &Namespace) -> RateLimit {
         self.namespaces.get(namespace).map(|entry| entry.rate_limit).unwrap_or_default()
+    }
+
+    /// Returns the quota of a namespace.
+    pub fn quota(&self, namespace: &Namespace) -> Quota {
+        self.quotas.get(namespace).copied().unwrap_or_default()
     }
 
     /// Iterates over the namespaces that have a rate limit.
@@ -168,6 +177,7 @@ impl Catalog {
         };
         self.namespaces.len() <= limits::NAMESPACES_MAX
             && self.namespaces.iter().all(is_valid)
+            && self.quotas.keys().all(|name| self.namespaces.contains_key(name))
             && self.dropped.len() <= limits::DROPPED_NAMESPACES_MAX
             && self.revocations.is_sound()
             && self.encoded_size() <= limits::CATALOG_BYTES_MAX

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::common::meter::quantity;
-use crate::model::types::{ConflictPolicy, Consistency, NamespacePolicy, RateLimit};
+use crate::model::types::{ConflictPolicy, Consistency, EvictionPolicy, NamespacePolicy, Quota, RateLimit};
 use crate::placement::catalog::error::CatalogError;
 
 /// The settings to apply to a namespace. When an existing namespace is altered, a setting that is `None` keeps its
@@ -30,13 +30,41 @@ pub struct NamespaceSettings {
     pub requests_per_second: Option<u64>,
     /// The bytes per second that each node accepts. [`NamespaceSettings::UNLIMITED`] removes the limit.
     pub bytes_per_second: Option<u64>,
+    /// The maximum number of keys. [`NamespaceSettings::UNLIMITED`] removes the limit. It is never copied from a template.
+    #[serde(skip)]
+    pub max_keys: Option<u64>,
+    /// The maximum total size of the keys and values. [`NamespaceSettings::UNLIMITED`] removes the limit. It is never
+    /// copied from a template.
+    #[serde(skip)]
+    pub max_bytes: Option<u64>,
+    /// The keys that may be deleted to make room. It is never copied from a template.
+    #[serde(skip)]
+    pub eviction: Option<EvictionPolicy>,
 }
 
 impl NamespaceSettings {
     /// The special value of `ttl` that removes the default TTL, so that values expire only if the write sets a TTL.
     pub const NO_TTL: Duration = Duration::MAX;
-    /// The special value of `requests_per_second` or `bytes_per_second` that removes the limit.
+    /// The special value of a rate limit or a quota that removes the limit.
     pub const UNLIMITED: u64 = u64::MAX;
+
+    /// Checks whether these settings change a quota or an eviction policy.
+    pub(crate) fn has_quota(&self) -> bool {
+        self.max_keys.is_some() || self.max_bytes.is_some() || self.eviction.is_some()
+    }
+
+    /// Returns `quota` with these settings applied.
+    pub(super) fn applied_to_quota(&self, quota: Quota) -> Result<Quota, CatalogError> {
+        if [self.max_keys, self.max_bytes].contains(&Some(0)) {
+            return Err(CatalogError::Invalid("a quota of 0 would reject every write".to_owned()));
+        }
+        let limit = |new: Option<u64>, old| new.or(old).filter(|limit| *limit != Self::UNLIMITED);
+        Ok(Quota {
+            max_keys: limit(self.max_keys, quota.max_keys),
+            max_bytes: limit(self.max_bytes, quota.max_bytes),
+            eviction: self.eviction.unwrap_or(quota.eviction),
+        })
+    }
 
     /// Returns `limit` with these settings applied.
     pub(super) fn applied_to_limit(&self, limit: RateLimit) -> Result<RateLimit, CatalogError> {
@@ -89,6 +117,9 @@ impl fmt::Display for NamespaceSettings {
             ("sloppy", self.sloppy.map(|sloppy| sloppy.to_string())),
             ("requests_per_second", self.requests_per_second.map(rate)),
             ("bytes_per_second", self.bytes_per_second.map(rate)),
+            ("max_keys", self.max_keys.map(rate)),
+            ("max_bytes", self.max_bytes.map(rate)),
+            ("eviction", self.eviction.map(|eviction| eviction.to_string())),
         ];
         values.iter().try_for_each(|(name, value)| value.iter().try_for_each(|value| write!(f, " {name}={value}")))
     }

@@ -18,6 +18,7 @@ use crate::replication::coordinate::consensus;
 use crate::replication::coordinate::coordinator::Coordinator;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::replica::locator::KeyLocation;
+use crate::storage::StorageKey;
 use crate::wire::consensus::{Applied, Operation, Write};
 use crate::wire::rpc::{KeyContext, KeyRead, ServeError};
 
@@ -49,7 +50,7 @@ impl ExpiredRead<'_> {
         let now = Instant::now();
         let deadline =
             if self.is_sloppy { now + scope.deadline.saturating_duration_since(now) / 2 } else { scope.deadline };
-        let scope = RequestScope { deadline, ..scope };
+        let (key, scope) = (&self.location.storage_key, RequestScope { deadline, ..scope });
 
         loop {
             let wall_ms = coordinator.env.wall_ms();
@@ -67,14 +68,13 @@ impl ExpiredRead<'_> {
             }
 
             coverage::reached(Branch::ExpiredKeyRead);
-            let error = match self.delete(coordinator, read.context.clone(), scope).await {
+            let error = match delete_unchanged(coordinator, key, self.needed, read.context.clone(), scope).await {
                 Ok(context) => return Ok(KeyRead { context, ..read }),
                 // The key was renewed, replaced or deleted in the meantime.
                 Err(ServeError::Condition(_)) => {
                     coverage::reached(Branch::ExpiredKeyChanged);
-                    let applied = self.submit(coordinator, Operation::Read, scope).await;
-                    match applied.and_then(|read| consensus::read::state(coordinator, &self.location.storage_key, read))
-                    {
+                    let applied = submit(coordinator, key, self.needed, Operation::Read, scope).await;
+                    match applied.and_then(|read| consensus::read::state(coordinator, key, read)) {
                         Ok(current) => {
                             state = current;
                             continue;
@@ -91,45 +91,47 @@ impl ExpiredRead<'_> {
             return Err(ServeError::Unavailable(format!("the key has expired, but could not be deleted: {error}")));
         }
     }
+}
 
-    /// Deletes the key unless it has changed since the read that returned `context`. Returns the new context.
-    async fn delete(
-        &self,
-        coordinator: &Arc<Coordinator>,
-        mut context: KeyContext,
-        scope: RequestScope<'_>,
-    ) -> Result<KeyContext, ServeError> {
-        let request = coordinator.next_id();
-        let delete = Operation::Write(Write {
-            request,
-            retry: false,
-            resolves_duplicates: false,
-            value: None,
-            expires_at: None,
-            condition: Some(Condition::IfCurrent),
-            context: context.clone(),
-            sees_newest_only: false,
-        });
-        let applied = self.submit(coordinator, delete, scope).await?;
-        let Applied::Written { ballot, is_current, .. } = applied else {
-            return Err(ServeError::Internal("a write returned an unexpected result type".to_owned()));
-        };
+/// Deletes a key unless it has changed since the read that returned `context`. Returns the new context.
+pub(crate) async fn delete_unchanged(
+    coordinator: &Coordinator,
+    key: &StorageKey,
+    needed: Quorum,
+    mut context: KeyContext,
+    scope: RequestScope<'_>,
+) -> Result<KeyContext, ServeError> {
+    let request = coordinator.next_id();
+    let delete = Operation::Write(Write {
+        request,
+        retry: false,
+        resolves_duplicates: false,
+        value: None,
+        expires_at: None,
+        condition: Some(Condition::IfCurrent),
+        context: context.clone(),
+        sees_newest_only: false,
+    });
+    let applied = submit(coordinator, key, needed, delete, scope).await?;
+    let Applied::Written { ballot, is_current, .. } = applied else {
+        return Err(ServeError::Internal("a write returned an unexpected result type".to_owned()));
+    };
 
-        context.record_write(request);
-        // If another write of the same batch followed the delete, the client has not seen the value of this ballot.
-        if is_current {
-            context.context.add(ballot.dot());
-        }
-        Ok(context)
+    context.record_write(request);
+    // If another write of the same batch followed the delete, the client has not seen the value of this ballot.
+    if is_current {
+        context.context.add(ballot.dot());
     }
+    Ok(context)
+}
 
-    async fn submit(
-        &self,
-        coordinator: &Coordinator,
-        operation: Operation,
-        scope: RequestScope<'_>,
-    ) -> Result<Applied, ServeError> {
-        let submission = consensus::read::submission(coordinator, &self.location.storage_key, operation, self.needed)?;
-        scope.wait_for(|scope, respond| consensus::run(coordinator, submission, None, scope, respond)).await
-    }
+async fn submit(
+    coordinator: &Coordinator,
+    key: &StorageKey,
+    needed: Quorum,
+    operation: Operation,
+    scope: RequestScope<'_>,
+) -> Result<Applied, ServeError> {
+    let submission = consensus::read::submission(coordinator, key, operation, needed)?;
+    scope.wait_for(|scope, respond| consensus::run(coordinator, submission, None, scope, respond)).await
 }

@@ -141,6 +141,10 @@ impl Forwarding {
                 // A failed condition was decided by consensus, which has also ruled out the earlier attempts.
                 Some(error @ ServeError::Condition(_)) => return Forward::Finish(Err(error)),
                 Some(error) => {
+                    // The owner may be the only one that is cut off, so a retry should start at another owner.
+                    if matches!(error, ServeError::Quorum(_)) && !error.is_full() {
+                        step.shared.peers.avoid(node);
+                    }
                     let is_in_doubt = self.abandoned > 0 || error.may_have_applied();
                     if self.failover != Failover::Supersede || !is_in_doubt {
                         return Forward::Finish(Err(error));
@@ -182,9 +186,7 @@ impl Forwarding {
         }
 
         coverage::reached(Branch::ForwardAbandoned);
-        if is_silent {
-            step.shared.peers.avoid(node);
-        }
+        step.shared.peers.avoid(node);
         self.leave(node, PeerError { reason: "did not respond in time".to_owned(), maybe_executed: true }, step)
     }
 
@@ -204,12 +206,13 @@ impl Forwarding {
         }
 
         let node = self.owners[usize::from(self.sends) % self.owners.len()];
-        let slow_at = step.now + self.deadline.saturating_duration_since(step.now) / 2;
+        let remaining = self.deadline.saturating_duration_since(step.now);
+        let slow_at = step.now + remaining / 2;
         self.sends += 1;
         self.outstanding += 1;
         (self.current, self.is_probing) = (Some((node, slow_at)), false);
         let deadline = match self.failover {
-            Failover::LeaveToClient => slow_at,
+            Failover::LeaveToClient => step.now + remaining / 2,
             Failover::Never => self.deadline,
             Failover::Repeat | Failover::Supersede | Failover::LeaveToSender => {
                 step.set_timer(if node == step.shared.id { slow_at } else { step.now + probe_interval(node, step) });

@@ -51,6 +51,7 @@ mod write;
 pub(crate) use changes::changes;
 pub(crate) use coordinator::Coordinator;
 pub(crate) use direct_get::{direct_get, find_duplicates};
+pub(crate) use expiry::delete_unchanged;
 pub(crate) use get::get;
 pub(crate) use pass_on::pass_on;
 pub(crate) use put::put;
@@ -193,7 +194,8 @@ fn has_quorums(owners: Owners<'_>, needed: [Quorum; 2], counts: impl Fn(&NodeId)
 }
 
 /// Checks whether repeating a request for a key is pointless, because it would lack its quorum again. An owner does not
-/// count if it is known to be down, or if the request has failed with `error` because the owner's store is full.
+/// count if it is known to be down, if it has been catching up for some time, or if the request has failed with `error`
+/// because the owner's store is full.
 pub(crate) fn is_hopeless(
     base: &NodeHandles,
     (namespace, key): (&Namespace, &[u8]),
@@ -209,13 +211,25 @@ pub(crate) fn is_hopeless(
         ServeError::Quorum(quorum) => quorum.full_nodes().map(ClusterHash::node_id).collect(),
         _ => error.is_full().then_some(base.id).into_iter().collect(),
     };
+    // Gossip reports a node that is both full and catching up only as full.
+    let recovering: Vec<NodeId> = match error {
+        ServeError::Quorum(quorum) => quorum.recovering_nodes().map(ClusterHash::node_id).collect(),
+        _ => Vec::new(),
+    };
     // Fallback nodes may take the place of owners that are down. They were already tried for the owners that are full.
     let has_fallbacks = policy.sloppy && !needs_consensus;
+    // An owner that is catching up still stores the writes that bypass consensus.
+    let needs_votes = needs_consensus || verb == Verb::Read || !needed[0].is_local() && needed[0].size() > policy.n / 2;
     let counts = |node: &NodeId| {
         let peer = base.peer(*node);
         let is_known_full = || if *node == base.id { base.replica.is_full() } else { peer.is_read_only() };
         let is_full = rejected.contains(node) || !rejected.is_empty() && is_known_full();
-        !is_full && (has_fallbacks || !peer.is_known_down())
+        let is_behind = if *node == base.id {
+            base.replica.gate().is_long_closed()
+        } else {
+            peer.is_long_behind() || recovering.contains(node)
+        };
+        !is_full && (has_fallbacks || !(peer.is_known_down() || is_behind && needs_votes))
     };
     let owners = Owners::at(&view, namespace, base.locator.hash().position(namespace, key));
     !has_quorums(owners, joint_quorums(needed, owners), counts)

@@ -29,13 +29,14 @@ use crate::replication::replica::op::MintResult;
 use crate::replication::replica::op::{
     Apply, Cleanup, Forget, Merged, Mint, Minted, Op, OverwriteCutoff, PrepareVote, Proposal, Purge, RemoveHint,
 };
+use crate::replication::replica::quota::QuotaCheck;
 use crate::replication::replica::send_times::SendTimes;
 use crate::replication::replica::sorted_map::SortedMap;
 use crate::replication::replica::stored::{HeaderOnlyRecords, PreviousRecord, StoredRecord};
 use crate::replication::replica::system;
 use crate::replication::replica::system_changes::SystemChanges;
 use crate::replication::stats::siblings;
-use crate::storage::{Mutation, StorageKey, StoreError};
+use crate::storage::{MemoryPressure, MemoryState, Mutation, StorageKey, StoreError};
 use crate::wire::consensus::{Unprepared, Vote};
 use crate::wire::rpc::ServeError;
 
@@ -49,8 +50,9 @@ pub(crate) struct PlanContext<'a> {
     pub(crate) is_caught_up: bool,
     /// Fails if this node must not vote on a key, although it is caught up.
     pub(crate) check_may_vote: &'a (dyn Fn(&StorageKey) -> Result<(), ServeError> + Sync),
-    /// Whether the node is too close to its memory limit to store new keys.
-    pub(crate) is_out_of_memory: bool,
+    pub(crate) memory: MemoryState,
+    /// Returns the limits that apply to a client's write of a key.
+    pub(crate) quota_check: &'a (dyn Fn(&StorageKey) -> Option<QuotaCheck> + Sync),
     /// The hybrid clock that stamps new versions.
     pub(crate) clock: &'a mut Clock,
     /// The current wall-clock time, in milliseconds since the Unix epoch.
@@ -360,9 +362,7 @@ impl Planner<'_, '_> {
             return Err(ServeError::Unavailable(text.to_owned()));
         }
 
-        if mint.value.is_some() {
-            self.admit_key(&mint.storage_key)?;
-        }
+        self.admit_client_write(&mint.storage_key, mint.value.is_some())?;
 
         let actor = self.actor();
         let floor = self.context.floor.get().max(self.context.start_floor);
@@ -446,6 +446,7 @@ impl Planner<'_, '_> {
                     true => ServeError::Unavailable(format!("this node's record of the key is stale: {error}")),
                     false => error,
                 })?;
+                self.check_quota(&mint.storage_key, &state)?;
             }
             if !state.context().is_valid() {
                 let text =
@@ -564,7 +565,7 @@ impl Planner<'_, '_> {
                 let is_covered = entry.state.as_ref().is_none_or(|local| state.context().includes(local.context()));
                 let requests = state.proposal().map_or(&[][..], Version::own_requests);
                 let dedup = dedup.lock();
-                let is_new = *age_ms <= millis(dedup.dedup_window())
+                let is_new = *age_ms <= millis(dedup.dedup_window(key.bucket))
                     && !requests.iter().any(|id| dedup.was_replaced(hash, key, *id))
                     && !forwarded
                         .iter()
@@ -583,7 +584,9 @@ impl Planner<'_, '_> {
             // If the merge fails, the batch does not store the new ballot. Report the previously accepted ballot to the
             // acceptor instead, so that the acceptor keeps its promise when the batch ends.
             Ok(()) => {
-                let merged = self.merge_decoded(apply, state.clone());
+                let has_value = state.versions().iter().any(|version| version.value.is_some());
+                let merged =
+                    self.admit_client_write(key, has_value).and_then(|()| self.merge_decoded(apply, state.clone()));
                 merged.inspect_err(|_| acceptor.merging(key, accepted))?;
                 if let Some(entry) = self.entries.get_mut(key) {
                     entry.is_accepted = true;
@@ -606,10 +609,26 @@ impl Planner<'_, '_> {
         }
     }
 
-    /// Rejects a value for a key that is not stored yet, if the node is out of memory. Tombstones are exempt, because a
-    /// delete must succeed even on a replica that has missed the key.
+    /// Rejects a write that would replace the key's state with `new` and exceed a quota.
+    fn check_quota(&self, storage_key: &StorageKey, new: &Siblings) -> Result<(), ServeError> {
+        let Some(check) = (self.context.quota_check)(storage_key) else { return Ok(()) };
+        let Some(entry) = self.entries.get(storage_key) else { return check.admit(None, new.value_bytes()) };
+        let is_live = entry.state.as_ref().is_some_and(|old| old.live(self.context.wall_ms).next().is_some());
+        // Only the header of the stored record may have been read, and only the header has the lengths of the values then.
+        let stored = entry.record.as_deref().and_then(record::lifetime).map(|lifetime| lifetime.value_bytes);
+        let old_len = stored.or(entry.state.as_ref().map(Siblings::value_bytes));
+        check.admit(old_len.filter(|_| is_live), new.value_bytes())
+    }
+
+    /// Applies the memory limit to a client's write. Even a value that has already expired takes memory. A tombstone is
+    /// admitted for as long as possible, because a delete should succeed on a replica that has missed the key.
+    fn admit_client_write(&mut self, storage_key: &StorageKey, has_value: bool) -> Result<(), ServeError> {
+        if has_value || self.context.memory.is_exhausted { self.admit_key(storage_key) } else { Ok(()) }
+    }
+
+    /// Rejects a key that is not stored yet, if the node is out of memory.
     fn admit_key(&mut self, storage_key: &StorageKey) -> Result<(), ServeError> {
-        if self.context.is_out_of_memory {
+        if self.context.memory.pressure == MemoryPressure::Critical {
             let entry = self.entry(storage_key)?;
             if entry.before == PreviousRecord::Absent && entry.state.is_none() {
                 coverage::reached(Branch::OutOfMemoryRejected);

@@ -260,6 +260,6 @@ impl Committer {
 
     /// Starts a new epoch for a store that has not lost data.
     pub(super) async fn renew_epoch(&self, from: Epoch, reason: &str) -> Result<Epoch, StoreError> {
-        self.gate.renew(&self.engine, &self.trees, from, reason).await
+        self.gate.renew(&self.engine, &self.trees, from, reason, false).await
     }
 }

@@ -41,7 +41,7 @@
 //! - If corruption destroys a range of the log together with the keys in it, it is unknown which records are missing.
 //!   All IDs that were stored before the corruption was detected are then invalid.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::model::hash::ClusterHash;
-use crate::model::types::Epoch;
+use crate::model::types::{Bucket, Epoch};
 use crate::model::version::RequestId;
 use crate::replication::limits;
 use crate::replication::replica::dedup_store::{
@@ -88,6 +88,8 @@ pub(crate) struct DedupTable {
     began: VecDeque<Instant>,
     /// The table is incomplete for requests that were applied before this moment.
     complete_since: Instant,
+    /// The same for the buckets in which this replica has gained a partition.
+    gained_at: BTreeMap<Bucket, Instant>,
     /// The maximum number of fingerprints in a generation.
     generation_max: usize,
     /// The part of the table that is stored on disk. It covers only retried requests, and keeps them longer than the
@@ -115,6 +117,7 @@ impl DedupTable {
             generations: VecDeque::from([FingerprintSet::default()]),
             began: VecDeque::from([Instant::now()]),
             complete_since: Instant::now(),
+            gained_at: BTreeMap::new(),
             generation_max,
             persisted: DedupStore::default(),
             pending_markers: Vec::new(),
@@ -157,9 +160,15 @@ impl DedupTable {
         epoch == self.epoch
     }
 
-    /// Returns the length of the period, ending now, for which the table is complete.
-    pub(crate) fn dedup_window(&self) -> Duration {
-        self.began.back().map_or(self.complete_since, |oldest| self.complete_since.max(*oldest)).elapsed()
+    /// Returns the length of the period, ending now, for which the table is complete for the keys of a bucket.
+    pub(crate) fn dedup_window(&self, bucket: Bucket) -> Duration {
+        let limits = self.began.back().into_iter().chain(self.gained_at.get(&bucket));
+        limits.copied().fold(self.complete_since, Instant::max).elapsed()
+    }
+
+    /// Like [`Self::restart_dedup_window`], for the keys of one bucket.
+    pub(crate) fn restart_bucket_window(&mut self, bucket: Bucket) {
+        self.gained_at.insert(bucket, Instant::now());
     }
 
     /// Marks the table as incomplete for the time before now, because requests may have been applied without this
@@ -240,6 +249,17 @@ impl DedupTable {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn gained_partition_shortens_only_the_window_of_its_bucket() {
+        let (mut table, second) = (DedupTable::new(Epoch(1)), Duration::from_secs(1));
+        tokio::time::advance(second).await;
+        table.restart_bucket_window(Bucket(1));
+        tokio::time::advance(second).await;
+        assert_eq!([0, 1].map(|bucket| table.dedup_window(Bucket(bucket))), [2 * second, second]);
+        table.restart_dedup_window();
+        assert_eq!([0, 1].map(|bucket| table.dedup_window(Bucket(bucket))), [Duration::ZERO; 2]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn retention_is_bounded_by_count_and_age() {

@@ -102,6 +102,9 @@ impl Replica {
         if let Some(record) = stored.value.as_ref().filter(|_| digest_only && !stored.is_checked) {
             self.verify(&key.key, record)?;
         }
+        if stored.value.is_some() {
+            self.record_read(&key.key);
+        }
         let fetched = match stored.value {
             ref record if ticket.is_some_and(|ticket| !self.confirms(key, ticket, record.as_ref())) => {
                 Fetched::Unconfirmed

@@ -256,7 +256,7 @@ mod tests {
     }
 
     fn expiring(dead_at: u64, value_bytes: usize) -> Lifetime {
-        Lifetime { live_until: dead_at, dead_at, has_delete: false, value_bytes }
+        Lifetime { live_until: dead_at, dead_at, has_delete: false, value_bytes, written_at: 0 }
     }
 
     fn key(number: u64) -> StorageKey {

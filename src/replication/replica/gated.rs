@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use crate::model::types::Epoch;
 use crate::replication::replica::Replica;
 use crate::replication::replica::read_gate::ReadGate;
-use crate::storage::{StorageKey, StoreError};
+use crate::storage::{EpochLineage, StorageKey, StoreError};
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
 
@@ -77,16 +77,15 @@ impl Replica {
         self.engine.had_unclean_shutdown()
     }
 
-    /// See [`Engine::epoch_before_machine_crash`](crate::storage::Engine::epoch_before_machine_crash).
-    pub(crate) fn epoch_before_machine_crash(&self) -> Option<Epoch> {
-        self.engine.epoch_before_machine_crash()
+    pub(crate) fn epoch_lineage(&self) -> EpochLineage {
+        self.engine.epoch_lineage()
     }
 
-    /// Starts a new epoch for a store that has not lost any data.
+    /// Starts a new epoch, and keeps the hash trees. `is_intact` is whether the store has all of its writes.
     ///
     /// # Errors
     /// As [`Engine::renew_epoch`](crate::storage::Engine::renew_epoch).
-    pub(crate) async fn renew(&self, from: Epoch, reason: &str) -> Result<Epoch, StoreError> {
-        self.gate.renew(&self.engine, &self.trees, from, reason).await
+    pub(crate) async fn renew(&self, from: Epoch, reason: &str, is_intact: bool) -> Result<Epoch, StoreError> {
+        self.gate.renew(&self.engine, &self.trees, from, reason, is_intact).await
     }
 }

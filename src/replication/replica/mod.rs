@@ -9,6 +9,7 @@
 //! the loops share).
 
 pub(crate) mod acceptor;
+pub(crate) mod access_times;
 pub(crate) mod batch;
 mod commit;
 pub(crate) mod dedup;
@@ -28,6 +29,7 @@ pub(crate) mod last_seen_writes;
 pub(crate) mod locator;
 pub(crate) mod op;
 pub(crate) mod pace;
+pub(crate) mod quota;
 pub(crate) mod read_gate;
 mod reads;
 mod send_times;
@@ -42,6 +44,7 @@ mod system_records;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod trees;
+pub(crate) mod usage;
 pub(crate) mod voting;
 pub(crate) mod walk;
 mod write_queues;
@@ -88,11 +91,12 @@ use crate::replication::replica::send_times::SendTimes;
 use crate::replication::replica::shards::Shards;
 use crate::replication::replica::size_cache::SizeCache;
 use crate::replication::replica::trees::Trees;
+use crate::replication::replica::usage::UsageTable;
 use crate::replication::replica::walk::{Walk, WalkRange};
 use crate::replication::replica::write_queues::{WriteQueue, WriteQueues};
 use crate::replication::replica::writes::Writer;
 use crate::replication::stats::Meters;
-use crate::storage::{Engine, ScanPage, StorageKey, StoreError, StoredValue};
+use crate::storage::{Engine, ScanFilter, ScanPage, StorageKey, StoreError, StoredValue};
 use crate::wire::changes::{JournalOffset, Watermark};
 use crate::wire::rpc::ServeError;
 
@@ -114,6 +118,7 @@ pub(crate) struct Replica {
     acceptor: Arc<Acceptor>,
     hint_budget: Arc<HintBudget>,
     last_seen_writes: Arc<LastSeenWrites>,
+    usage: Arc<UsageTable>,
 }
 
 /// The settings of a [`Replica`].
@@ -142,6 +147,7 @@ impl Replica {
         let dedup = SharedDedupTable::new(engine.epoch());
         let acceptor = Arc::new(Acceptor::new(env.wall_ms(), shards));
         let hint_budget = Arc::new(HintBudget::new(settings.hints_max));
+        let usage = Arc::new(UsageTable::new(*locator.hash()));
         let (writes, inboxes) = WriteQueues::new(shards);
         let (reads, read_inbox) = mpsc::channel(limits::REPLICA_QUEUE_MAX);
 
@@ -165,6 +171,7 @@ impl Replica {
                 env: env.clone(),
                 journal: journal.clone(),
                 hint_budget: hint_budget.clone(),
+                usage: usage.clone(),
                 clock: clock.clone(),
                 send_times: SendTimes::default(),
                 floor: DotFloor::default(),
@@ -190,6 +197,7 @@ impl Replica {
             acceptor,
             hint_budget,
             last_seen_writes: Arc::default(),
+            usage,
         }
     }
 
@@ -280,7 +288,10 @@ impl Replica {
     /// Returns the hint key to write for each target: an individual hint if the budget allows, or else a bucket hint.
     pub(crate) fn hint_keys(&self, storage_key: &StorageKey, targets: &[NodeId]) -> Vec<StorageKey> {
         let hint_key = |target: &NodeId| {
-            if self.hint_budget.reserve(*target, storage_key, self.env.wall_ms()) {
+            // Each individual hint is a key of the index.
+            if !self.engine.memory_state().is_tight
+                && self.hint_budget.reserve(*target, storage_key, self.env.wall_ms())
+            {
                 return hint_record::storage_key(*target, storage_key);
             }
             coverage::reached(Branch::BucketHintStored);
@@ -432,7 +443,7 @@ impl Replica {
         after: Option<&[u8]>,
         limit: (usize, usize),
     ) -> Result<ScanPage, StoreError> {
-        walk::page(&self.engine, &self.locator, partition, prefix, after, limit, None).await
+        walk::page(&self.engine, &self.locator, partition, prefix, after, limit, ScanFilter::All).await
     }
 
     /// Like [`Self::scan`], but a record that has expired by `wall_ms` may be returned as its header alone.
@@ -444,7 +455,7 @@ impl Replica {
         size: (usize, usize),
         wall_ms: u64,
     ) -> Result<ScanPage, StoreError> {
-        walk::page(&self.engine, &self.locator, partition, prefix, after, size, Some(wall_ms)).await
+        walk::page(&self.engine, &self.locator, partition, prefix, after, size, ScanFilter::LiveValues(wall_ms)).await
     }
 
     /// Like [`Self::scan`], but any record may be returned as its header alone.
@@ -457,6 +468,18 @@ impl Replica {
         let size = (self.engine.header_page_max(), limits::TREE_PAGE_BYTES);
         // Every value counts as expired at the latest possible time, so the engine may omit all values.
         self.scan_live_values(partition, prefix, after, size, garbage::NEVER).await
+    }
+
+    /// Like [`Self::scan_headers`], but records that are not live at `wall_ms` may be left out.
+    pub(crate) async fn scan_live_headers(
+        &self,
+        partition: PartitionId,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+        wall_ms: u64,
+    ) -> Result<ScanPage, StoreError> {
+        let size = (self.engine.header_page_max(), limits::TREE_PAGE_BYTES);
+        walk::page(&self.engine, &self.locator, partition, prefix, after, size, ScanFilter::LiveHeaders(wall_ms)).await
     }
 
     /// Verifies a record's checksum. A corrupt record is counted in the metrics, and results in an `Unavailable` error.

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -16,9 +17,13 @@ use crate::model::types::Epoch;
 use crate::replication::limits;
 use crate::replication::replica::trees::Trees;
 use crate::storage::{Engine, StorageKey, StoreError};
+use crate::wire::error::RECOVERY_DELAYED;
 use crate::wire::recovery::Checkpoint;
 use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
+
+/// The time for which requests wait for a gate that is closed. It covers the startup check and a restart's catching up.
+const OPENING_TIME: Duration = Duration::from_secs(4);
 
 /// The recovery phase, which determines the requests that this node serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,6 +63,8 @@ pub(crate) struct ReadGate {
 #[derive(Debug)]
 struct GateState {
     phase: RecoveryPhase,
+    /// The time at which the gate was created or last stopped serving reads.
+    closed_at: Instant,
     /// The storage epoch that this state describes.
     epoch: Epoch,
     /// The number of epoch renewals that this node has started and not finished.
@@ -101,6 +108,7 @@ impl ReadGate {
     pub(super) fn new(epoch: Epoch) -> Self {
         let state = GateState {
             phase: RecoveryPhase::Checking,
+            closed_at: Instant::now(),
             epoch,
             renewing: 0,
             checkpoint: Checkpoint::default(),
@@ -146,6 +154,17 @@ impl ReadGate {
 
     pub(crate) fn phase(&self) -> RecoveryPhase {
         self.state().phase
+    }
+
+    /// Checks whether the node has served no reads for so long that requests should no longer wait for it.
+    pub(crate) fn is_long_closed(&self) -> bool {
+        let state = self.state();
+        !state.phase.serves_reads() && state.closed_at.elapsed() >= OPENING_TIME
+    }
+
+    /// Checks whether the startup check is stuck, for example because the store cannot be written.
+    pub(crate) fn is_check_overdue(&self) -> bool {
+        self.phase() == RecoveryPhase::Checking && self.is_long_closed()
     }
 
     /// Sets the trees on whose keys this node does not vote.
@@ -237,10 +256,11 @@ impl ReadGate {
         trees: &Trees,
         from: Epoch,
         reason: &str,
+        is_intact: bool,
     ) -> Result<Epoch, StoreError> {
         self.state().renewing += 1;
         let renewing = RenewalGuard(self);
-        let epoch = engine.renew_epoch(from, reason).await?;
+        let epoch = engine.renew_epoch_as(from, reason, is_intact).await?;
         trees.with(|forest| forest.advance_epoch(from, epoch));
 
         let mut state = self.state();
@@ -263,6 +283,9 @@ impl ReadGate {
             state.checked.clear();
         }
 
+        if state.phase.serves_reads() {
+            state.closed_at = Instant::now();
+        }
         state.phase = phase;
         state.epoch = epoch;
         state.checkpoint = checkpoint;
@@ -292,6 +315,7 @@ impl ReadGate {
 
     /// Waits until the startup check has a result or is held up, or until the deadline passes.
     pub(crate) async fn wait_for_check(&self, deadline: Instant) {
+        let deadline = deadline.min(self.state().closed_at + OPENING_TIME);
         // A timeout needs no handling here, because the callers check the phase afterwards.
         drop(timeout_at(deadline, self.wait_until(|gate| gate.phase() != RecoveryPhase::Checking)).await);
     }
@@ -321,7 +345,8 @@ impl ReadGate {
             }
             RecoveryPhase::Serving => "the storage epoch changed during the read; please retry",
         };
-        ServeError::Unavailable(format!("this node cannot serve reads now: {reason}"))
+        let delay = if self.is_long_closed() { format!(", and {RECOVERY_DELAYED}") } else { String::new() };
+        ServeError::Unavailable(format!("this node cannot serve reads now: {reason}{delay}"))
     }
 }
 

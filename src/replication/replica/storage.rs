@@ -31,7 +31,8 @@ impl Replica {
     /// storage engine has a worse problem.
     pub(crate) fn health_status(&self) -> StorageHealth {
         let health_status = health_status(&self.health());
-        let catching_up = self.gate.catching_up().map_or(StorageHealth::Ok, |_| StorageHealth::CatchingUp);
+        let is_behind = self.gate.catching_up().is_some() || self.gate.is_check_overdue();
+        let catching_up = if is_behind { StorageHealth::CatchingUp } else { StorageHealth::Ok };
         if catching_up.rank() > health_status.rank() { catching_up } else { health_status }
     }
 

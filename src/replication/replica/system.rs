@@ -33,6 +33,9 @@ pub(crate) struct OwnCheckpoint {
     pub(crate) epoch: Epoch,
     /// Whether the node was serving reads.
     pub(crate) serving_reads: bool,
+    /// Whether the node was catching up only because its machine had crashed.
+    #[serde(skip)]
+    pub(crate) is_precaution: bool,
 }
 
 fn storage_key(node: NodeId, kind: &[u8], suffix: &[u8]) -> StorageKey {
@@ -55,9 +58,16 @@ pub(super) fn own_checkpoint_key(node: NodeId) -> StorageKey {
 }
 
 /// Encodes the store's own checkpoint, followed by a byte which says that this release maintains the list of unvoted
-/// keys. Release 0.2.0 ignores that byte, and omits it when it records its own start after a downgrade.
+/// keys. Release 0.2.0 ignores that byte, and omits it when it records its own start after a downgrade. The last byte is
+/// [`OwnCheckpoint::is_precaution`].
 pub(super) fn encode_own_checkpoint(hash: &ClusterHash, own: OwnCheckpoint) -> Bytes {
-    encode(hash, &(own, true))
+    encode(hash, &(own, true, own.is_precaution))
+}
+
+/// Decodes the store's own checkpoint. Returns `None` if it is corrupt.
+pub(super) fn decode_own_checkpoint(hash: &ClusterHash, stored: &[u8]) -> Option<OwnCheckpoint> {
+    let is_precaution = decode::<(OwnCheckpoint, bool, bool)>(hash, stored).is_some_and(|(.., flag)| flag);
+    Some(OwnCheckpoint { is_precaution, ..decode(hash, stored)? })
 }
 
 /// Checks whether the process that stored this checkpoint has maintained the list of unvoted keys.
@@ -226,11 +236,15 @@ mod tests {
             checkpoint: Checkpoint { starts: 3, start_id: 4, sequence: 5 },
             epoch: Epoch(6),
             serving_reads: true,
+            is_precaution: false,
         };
         assert!(!maintains_unvoted(&hash, &encode(&hash, &own)), "this is the format of 0.2.0");
         let stored = encode_own_checkpoint(&hash, own);
         assert!(maintains_unvoted(&hash, &stored));
         assert_eq!(decode::<OwnCheckpoint>(&hash, &stored), Some(own));
+        let precaution = OwnCheckpoint { is_precaution: true, ..own };
+        assert_eq!(decode_own_checkpoint(&hash, &encode_own_checkpoint(&hash, precaution)), Some(precaution));
+        assert_eq!(decode_own_checkpoint(&hash, &encode(&hash, &precaution)), Some(own));
         for at in 0..stored.len() {
             let mut corrupted = stored.to_vec();
             corrupted[at] ^= 1;

@@ -10,9 +10,9 @@ use crate::model::types::{Bucket, Epoch, NodeId, PartitionId};
 use crate::model::version::Stamp;
 use crate::replication::replica::Replica;
 use crate::replication::replica::system::{
-    OwnCheckpoint, decode, decode_frontier, discarded_key, encode, encode_own_checkpoint, frontier_key,
-    frontier_prefix, lineage_key, maintains_unvoted, own_checkpoint_key, peer_checkpoint_key, peer_checkpoint_prefix,
-    peer_of_checkpoint_key, self_test_key, unvoted_key,
+    OwnCheckpoint, decode, decode_frontier, decode_own_checkpoint, discarded_key, encode, encode_own_checkpoint,
+    frontier_key, frontier_prefix, lineage_key, maintains_unvoted, own_checkpoint_key, peer_checkpoint_key,
+    peer_checkpoint_prefix, peer_of_checkpoint_key, self_test_key, unvoted_key,
 };
 use crate::storage::{Mutation, StorageKey, StoreError};
 use crate::wire::recovery::Checkpoint;
@@ -20,7 +20,8 @@ use crate::wire::recovery::Checkpoint;
 impl Replica {
     /// Reads the store's own checkpoint.
     pub(crate) async fn own_checkpoint(&self) -> Result<Option<OwnCheckpoint>, StoreError> {
-        self.read_system_record(&own_checkpoint_key(self.node)).await
+        let stored = self.engine.get_many(&[own_checkpoint_key(self.node)]).await?.pop().flatten();
+        Ok(stored.and_then(|stored| decode_own_checkpoint(self.locator.hash(), &stored)))
     }
 
     /// Writes the store's own checkpoint and syncs it to disk.

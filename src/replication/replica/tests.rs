@@ -28,7 +28,7 @@ use crate::replication::replica::system_changes::SystemState;
 use crate::replication::replica::write_queues::QueuedWrite;
 use crate::replication::replica::writes::gather;
 use crate::replication::replica::{hint_record, system};
-use crate::storage::{Mutation, StorageKey, StoredValue, UNREADABLE};
+use crate::storage::{MemoryPressure, MemoryState, Mutation, StorageKey, StoredValue, UNREADABLE};
 use crate::wire::rpc::ServeError;
 
 /// A batch planner with an in-memory store.
@@ -137,7 +137,11 @@ impl TestReplica {
             epoch: self.epoch,
             is_caught_up: self.is_caught_up,
             check_may_vote: &|_| Ok(()),
-            is_out_of_memory: self.is_out_of_memory,
+            memory: MemoryState {
+                pressure: if self.is_out_of_memory { MemoryPressure::Critical } else { MemoryPressure::Normal },
+                ..MemoryState::default()
+            },
+            quota_check: &|_| None,
             clock: &mut self.clock,
             wall_ms: self.wall_ms,
             start_floor: self.start_floor,

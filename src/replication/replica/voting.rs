@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::common::env::millis;
 use crate::model::record;
-use crate::model::types::Epoch;
+use crate::model::types::{Bucket, Epoch, PartitionId};
 use crate::model::version::{Ballot, Siblings};
 use crate::replication::limits;
 use crate::replication::replica::acceptor::{Acceptor, Ticket};
@@ -125,7 +125,7 @@ impl Replica {
                 applied.push(request.without_retry_flag());
             }
         }
-        let history_ms = millis(self.dedup_window());
+        let history_ms = millis(self.dedup_window(key.bucket));
         self.check_still_readable(epoch)?;
         let promise = Promise { record, confirmed, applied, history_ms, forwarded };
         if known.is_some() && known == promise.record.as_ref().and_then(|record| record::digest(record)) {
@@ -198,10 +198,20 @@ impl Replica {
             }
             None => self.acceptor.inherit_all(fenced.highest),
         }
-        // This node does not know which requests the other owner has applied, so it can no longer claim to remember all
-        // requests that were applied before now.
-        self.dedup.lock().restart_dedup_window();
         self.raise_ceiling(highest).await
+    }
+
+    /// Stops claiming to remember the requests that were applied before now.
+    pub(crate) fn forget_requests(&self) {
+        self.dedup.lock().restart_dedup_window();
+    }
+
+    /// Like [`Self::forget_requests`], for a partition whose requests were applied by other owners.
+    pub(crate) fn forget_requests_of(&self, partition: PartitionId) {
+        match self.locator.bucket_containing(partition) {
+            Ok(bucket) => self.dedup.lock().restart_bucket_window(bucket),
+            Err(_) => self.forget_requests(),
+        }
     }
 
     /// Assumes that this node may have promised any ballot up to `highest`, but has lost none of its votes.
@@ -210,9 +220,10 @@ impl Replica {
         self.raise_ceiling(highest).await
     }
 
-    /// Returns the length of the period, ending now, for which this replica remembers the applied requests.
-    pub(crate) fn dedup_window(&self) -> Duration {
+    /// Returns the length of the period, ending now, for which this replica remembers the applied requests of a
+    /// bucket.
+    pub(crate) fn dedup_window(&self, bucket: Bucket) -> Duration {
         let dedup = self.dedup.lock();
-        if dedup.is_for_epoch(self.epoch()) { dedup.dedup_window() } else { Duration::ZERO }
+        if dedup.is_for_epoch(self.epoch()) { dedup.dedup_window(bucket) } else { Duration::ZERO }
     }
 }

@@ -1,6 +1,7 @@
 //! A write loop: takes the queued operations of one shard, reads the affected records, plans the changes in memory
 //! ([`batch`]) and commits them as one atomic batch.
 
+use std::collections::BTreeMap;
 use std::mem::take;
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,18 +15,21 @@ use tracing::Instrument;
 use crate::common::env::Env;
 use crate::common::limits;
 use crate::model::record;
-use crate::model::types::{Epoch, NodeId};
+use crate::model::record::Lifetime;
+use crate::model::types::{Bucket, Epoch, NodeId};
 use crate::model::version::Clock;
 use crate::replication::replica::acceptor::BatchResult;
-use crate::replication::replica::batch::{self, BatchPlan, OpOutcome, PlanContext, PlannedMint};
+use crate::replication::replica::batch::{self, BatchPlan, OpOutcome, PlanContext, PlannedChange, PlannedMint};
 use crate::replication::replica::commit::{self, BATCH_BYTES, Commit, Committer};
 use crate::replication::replica::errors::{storage_error, write_error};
 use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::hints::HintBudget;
 use crate::replication::replica::journal::Journal;
 use crate::replication::replica::op::{self, Mint, MintProgress, MintReply, MintResult, Minted, Op};
+use crate::replication::replica::quota::QuotaCheck;
 use crate::replication::replica::send_times::SendTimes;
 use crate::replication::replica::stored::{HeaderOnlyRecords, StoredRecord};
+use crate::replication::replica::usage::{UsageChange, UsageTable};
 use crate::replication::replica::write_queues::QueuedWrite;
 use crate::replication::replica::{hint_record, stored};
 use crate::replication::stats::{Stage, StorageCall};
@@ -52,6 +56,7 @@ pub(super) struct Writer {
     pub(super) env: Env,
     pub(super) journal: Arc<Journal>,
     pub(super) hint_budget: Arc<HintBudget>,
+    pub(super) usage: Arc<UsageTable>,
     /// The node's hybrid clock. Each batch is planned with a copy, so that the loops do not wait for each other.
     pub(super) clock: Arc<Mutex<Clock>>,
     // Each loop has its own send times and counter floor, because both relate only the writes to one key.
@@ -225,13 +230,18 @@ impl Writer {
         let catalog = trees.catalog();
         self.floor.observe_catalog(catalog.version);
         let check_may_vote = |key: &StorageKey| gate.check_may_vote(trees, key);
+        let memory = engine.memory_state();
+        let is_tracked = self.usage.tracks_any(storage_keys.iter().map(|key| &key.key[..]));
+        let quota_check = |key: &StorageKey| is_tracked.then(|| QuotaCheck::new(&self.usage, || memory, &key.key))?;
+        let lifetimes = is_tracked.then(|| lifetimes(&storage_keys, &stored));
         let mut context = PlanContext {
             hash,
             node: *node,
             epoch,
             is_caught_up: gate.serves_reads(epoch),
             check_may_vote: &check_may_vote,
-            is_out_of_memory: engine.is_out_of_memory(),
+            memory,
+            quota_check: &quota_check,
             clock: &mut clock,
             wall_ms: batch.wall_ms,
             start_floor,
@@ -260,9 +270,12 @@ impl Writer {
             headers: take(&mut plan.headers),
             system: take(&mut plan.system),
         };
+        let mut usage_changes = lifetimes.map(|lifetimes| usage_changes(&lifetimes, &plan.changed));
+        usage_changes.iter_mut().for_each(|changes| self.usage.begin(changes));
         let tree_update =
             (!commit.mutations.is_empty()).then(|| trees.begin(epoch, take(&mut plan.changed), batch.wall_ms));
         let written = committer.commit(commit).await;
+        usage_changes.iter().for_each(|changes| self.usage.end(changes, written.is_ok()));
         if let Some(tree_update) = tree_update {
             tree_update.end(&written);
             batch.end(&written, plan.written());
@@ -277,6 +290,22 @@ impl Writer {
         }
         Ok(plan)
     }
+}
+
+/// Returns the lifetimes of a batch's records before the batch.
+fn lifetimes(keys: &[StorageKey], stored: &[StoredRecord]) -> BTreeMap<StorageKey, Lifetime> {
+    let lifetime =
+        |(key, stored): (&StorageKey, &StoredRecord)| Some((key.clone(), record::lifetime(stored.bytes.as_ref()?)?));
+    keys.iter().zip(stored).filter(|(key, _)| key.bucket != Bucket::SYSTEM).filter_map(lifetime).collect()
+}
+
+fn usage_changes(lifetimes: &BTreeMap<StorageKey, Lifetime>, changed: &[PlannedChange]) -> Vec<UsageChange> {
+    let change = |PlannedChange { storage_key, lifetime, .. }: &PlannedChange| UsageChange {
+        key: storage_key.key.clone(),
+        before: lifetimes.get(storage_key).copied(),
+        after: *lifetime,
+    };
+    changed.iter().map(change).collect()
 }
 
 /// Reads the records of a batch, and starts a new epoch if the batch is about to overwrite a corrupt record. Also

@@ -142,6 +142,8 @@ pub(crate) struct Meters {
     pub(crate) cleaned_up: Counter,
     /// Records deleted because their namespace was dropped.
     pub(crate) discarded: Counter,
+    /// Keys that this node has evicted from caches.
+    pub(crate) evicted_keys: Counter,
     /// Reads by Redis clients that found siblings and returned only one.
     pub(crate) siblings_left_out: Counter,
     /// The highest recent sibling count.
@@ -203,7 +205,7 @@ impl Meters {
     }
 
     /// Returns the plain counters, each with its name in the status report and its help text.
-    pub(crate) fn counters(&self) -> [(&'static str, &'static str, &Counter); 44] {
+    pub(crate) fn counters(&self) -> [(&'static str, &'static str, &Counter); 45] {
         [
             ("puts", "Keys written or deleted through this node, or forwarded by it.", &self.puts),
             ("gets", "Keys read through this node.", &self.gets),
@@ -284,6 +286,7 @@ impl Meters {
                 "Reads by Redis clients that returned only the newest of several siblings.",
                 &self.siblings_left_out,
             ),
+            ("evicted_keys", "Keys that this node has evicted from caches.", &self.evicted_keys),
             ("slow_requests", "Requests that took longer than log.slow_ms.", &self.slow_requests),
         ]
     }

@@ -17,7 +17,8 @@ use crate::placement::view::ClusterView;
 use crate::replication::transfer::exchange::EXCHANGE_TIMEOUT;
 use crate::replication::transfer::propose::{self, ProposeError, Rejection, VOTE_TIMEOUT};
 use crate::replication::transfer::{PROBE_VERSION, Rebalancer, request_by_name};
-use crate::wire::catalog::CatalogOutcome;
+use crate::wire::catalog::{CatalogOutcome, upgrade_incomplete};
+use crate::wire::fields;
 use crate::wire::gossip::MemberStatus;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::rpc::ServeError;
@@ -50,6 +51,15 @@ impl Rebalancer {
             return Err(self.no_majority());
         }
         self.await_intact_majority(deadline).await?;
+        if change.has_quota() {
+            let is_old = |member: &&MemberStatus| (1..u16::from(fields::PROTOCOL)).contains(&member.protocol);
+            let (view, gossiped) = (self.view(), self.gossip.report().await?.members);
+            let old = gossiped.iter().filter(is_old).map(|member| member.name.clone());
+            let old: Vec<NodeName> = old.filter(|name| view.layout().members().contains_key(name)).collect();
+            if !old.is_empty() {
+                return Ok(Err(CatalogError::Invalid(upgrade_incomplete(&old))));
+            }
+        }
 
         let mut change = change.clone();
         // A retry must not drop a namespace that was created again after the first attempt succeeded.

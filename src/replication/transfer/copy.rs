@@ -79,6 +79,7 @@ async fn copy(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>) -> bool {
 
     let mut ready = enforcing_owners(rebalancer, view, &gained).await;
     let promises = open_promises(rebalancer, &mut ready).await;
+    gained.iter().for_each(|target| rebalancer.replica.forget_requests_of(target.tree.partition));
     for promises in promises {
         if let Err(error) = rebalancer.replica.inherit(promises).await {
             tracing::warn!(%error, "failed to import the consensus state (Paxos promises) of a previous owner; will \

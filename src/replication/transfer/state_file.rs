@@ -2,14 +2,14 @@
 //!
 //! There are two files, one for the layout and one for the vote. The catalog is the last field of both, so it is
 //! written atomically with the layout that it belongs to. Older releases that do not support the catalog ignore this
-//! trailing field when they read a file, and omit it when they write a file.
+//! trailing field when they read a file, and omit it when they write a file. The catalog's quotas follow in the same way.
 
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Serialize, Serializer};
 
 use crate::common::env::Env;
 use crate::model::types::Epoch;
@@ -30,13 +30,14 @@ pub(super) struct SavedLayout {
     /// The store epoch for which `copied` is valid.
     pub(super) copied_in: Option<Epoch>,
     /// The latest known catalog.
+    #[serde(serialize_with = "serialize_catalog")]
     pub(super) catalog: Arc<Catalog>,
 }
 
 impl SavedLayout {
     fn decode(body: &[u8]) -> Option<Self> {
-        let ((layout, was_member, copied, copied_in), catalog) = decode_with_trailer(body)?;
-        Some(Self { layout, was_member, copied, copied_in, catalog })
+        let ((layout, was_member, copied, copied_in), catalog, quotas) = decode_with_trailers(body)?;
+        Some(Self { layout, was_member, copied, copied_in, catalog: Arc::new(Catalog { quotas, ..catalog }) })
     }
 }
 
@@ -45,19 +46,39 @@ impl SavedLayout {
 pub(super) struct SavedVote {
     pub(super) vote: Vote,
     /// The catalog that came with the accepted layout, if any.
+    #[serde(serialize_with = "serialize_optional_catalog")]
     pub(super) catalog: Option<Arc<Catalog>>,
 }
 
 impl SavedVote {
     fn decode(body: &[u8]) -> Option<Self> {
-        decode_with_trailer(body).map(|(vote, catalog)| Self { vote, catalog })
+        let (vote, catalog, quotas): (_, Option<Catalog>, _) = decode_with_trailers(body)?;
+        Some(Self { vote, catalog: catalog.map(|catalog| Arc::new(Catalog { quotas, ..catalog })) })
     }
 }
 
-/// Decodes a value that is followed by an optional second value.
-fn decode_with_trailer<T: DeserializeOwned, U: DeserializeOwned + Default>(body: &[u8]) -> Option<(T, U)> {
-    let (value, trailer) = postcard::take_from_bytes(body).ok()?;
-    Some((value, if trailer.is_empty() { U::default() } else { postcard::from_bytes(trailer).ok()? }))
+fn serialize_catalog<S: Serializer>(catalog: &Arc<Catalog>, serializer: S) -> Result<S::Ok, S::Error> {
+    (catalog, &catalog.quotas).serialize(serializer)
+}
+
+fn serialize_optional_catalog<S: Serializer>(catalog: &Option<Arc<Catalog>>, serializer: S) -> Result<S::Ok, S::Error> {
+    catalog.as_ref().map(|catalog| (catalog, &catalog.quotas)).serialize(serializer)
+}
+
+/// Decodes a value that is followed by up to two optional values.
+fn decode_with_trailers<T, U, V>(body: &[u8]) -> Option<(T, U, V)>
+where
+    T: DeserializeOwned,
+    U: DeserializeOwned + Default,
+    V: DeserializeOwned + Default,
+{
+    fn take_optional<T: DeserializeOwned + Default>(bytes: &[u8]) -> Option<(T, &[u8])> {
+        if bytes.is_empty() { Some((T::default(), bytes)) } else { postcard::take_from_bytes(bytes).ok() }
+    }
+
+    let (first, rest) = postcard::take_from_bytes(body).ok()?;
+    let (second, rest) = take_optional(rest)?;
+    Some((first, second, take_optional(rest)?.0))
 }
 
 /// The guard of the write lock. `save` takes ownership of the guard, and the lock stays held until the file is written,

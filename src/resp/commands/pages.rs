@@ -14,6 +14,11 @@ use crate::wire::rpc::{ScanCursor, ScanRequest};
 /// The minimum page size. Requesting a smaller page would not be any cheaper.
 const PAGE_MIN: usize = 100;
 
+/// The number of keys below which a sample is too small to be cut short by a slow scan.
+const SAMPLE_MIN: usize = 1_000;
+/// The number of request timeouts after which even a small sample is cut short.
+const SAMPLE_TIMEOUTS_MAX: u32 = 4;
+
 /// A scan over the keys with a prefix.
 pub(super) struct Pages<'a> {
     scope: &'a CommandScope,
@@ -75,6 +80,13 @@ impl<'a> Pages<'a> {
         Ok(Some(page.items.into_iter().map(|(key, _)| key.0).collect()))
     }
 
+    /// Checks whether a scan that has collected this many keys should stop at the end of the current bucket.
+    fn is_overdue(&self, keys: usize) -> bool {
+        let timeout = self.scope.server.settings.timeout;
+        let is_enough = self.is_single_step || keys >= SAMPLE_MIN;
+        self.started.elapsed() > if is_enough { timeout / 2 } else { timeout * SAMPLE_TIMEOUTS_MAX }
+    }
+
     /// Reads at least `min_keys` keys, and then continues to the end of the current bucket. If the scan is slow, stops
     /// at the end of an earlier bucket, with fewer keys. Returns the keys and the number of the next bucket, which is
     /// `None` if the scan is complete.
@@ -83,9 +95,8 @@ impl<'a> Pages<'a> {
         min_keys: usize,
     ) -> Result<(Vec<Bytes>, Option<u32>), CommandError> {
         let local = &self.scope.server.local;
-        let timeout = self.scope.server.settings.timeout;
         let mut keys: Vec<Bytes> = Vec::new();
-        // The last bucket to read. It is set once enough keys were collected or half of the timeout has passed.
+        // The last bucket to read. It is set once enough keys were collected or the scan is overdue.
         let mut stop_bucket = None;
 
         // The bucket of the last key collected, or the starting bucket while no key has been collected.
@@ -103,7 +114,7 @@ impl<'a> Pages<'a> {
                 }
                 keys.push(key);
                 current = bucket;
-                if keys.len() >= min_keys || self.started.elapsed() > timeout / 2 {
+                if keys.len() >= min_keys || self.is_overdue(keys.len()) {
                     stop_bucket = Some(bucket);
                 }
             }
@@ -112,7 +123,7 @@ impl<'a> Pages<'a> {
             // stop here, because the next call starts that bucket from its beginning.
             if let Some(ScanCursor { bucket, .. }) = &self.next
                 && *bucket > current
-                && (stop_bucket.is_some() || (self.is_single_step && is_short) || self.started.elapsed() > timeout / 2)
+                && (stop_bucket.is_some() || (self.is_single_step && is_short) || self.is_overdue(keys.len()))
             {
                 return Ok((keys, Some(bucket.0)));
             }

@@ -13,8 +13,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 pub(super) use cache::Origin;
+use parking_lot::Mutex;
 
 use crate::common::env::Env;
+use crate::common::headroom::Headroom;
 use crate::common::log_limiter::LogLimiter;
 use crate::node::RedisLimitations;
 use crate::resp::args::{integer, is};
@@ -41,10 +43,18 @@ pub(super) struct ScriptState {
     /// Limits the rate at which `redis.log` writes to the node's log.
     pub(super) log_limiter: LogLimiter,
     pub(super) limitations: Arc<RedisLimitations>,
+    pub(super) headroom: Arc<Headroom>,
+    /// Held by the one script that may use much memory while the node has little.
+    pub(super) large_script: Mutex<()>,
 }
 
 impl ScriptState {
-    pub(super) fn new(limits: ScriptLimits, limitations: Arc<RedisLimitations>, env: &Env) -> Self {
+    pub(super) fn new(
+        limits: ScriptLimits,
+        limitations: Arc<RedisLimitations>,
+        headroom: Arc<Headroom>,
+        env: &Env,
+    ) -> Self {
         let log_limiter = LogLimiter::new(limits::SCRIPT_LOGGED_PER_SECOND, Duration::from_secs(1));
         Self {
             limits,
@@ -53,6 +63,8 @@ impl ScriptState {
             clock: Clock::new(env),
             log_limiter,
             limitations,
+            headroom,
+            large_script: Mutex::default(),
         }
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::common::headroom::Headroom;
 use crate::node::{RedisMeters, Subscribers};
 use crate::resp::args::{glob_matches, literal_prefix};
 use crate::resp::limits;
@@ -182,13 +183,24 @@ pub(in crate::resp) struct Registry {
     tables: Mutex<Tables>,
     queued: QueuedBytes,
     meters: Arc<RedisMeters>,
+    headroom: Arc<Headroom>,
     /// Whether the subscribers are disconnected when they may have missed a message.
     disconnects_at_gap: bool,
 }
 
 impl Registry {
-    pub(in crate::resp) fn new(meters: Arc<RedisMeters>, disconnects_at_gap: bool) -> Arc<Self> {
-        Arc::new(Self { tables: Mutex::default(), queued: QueuedBytes::default(), meters, disconnects_at_gap })
+    pub(in crate::resp) fn new(
+        meters: Arc<RedisMeters>,
+        headroom: Arc<Headroom>,
+        disconnects_at_gap: bool,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            tables: Mutex::default(),
+            queued: QueuedBytes::default(),
+            meters,
+            headroom,
+            disconnects_at_gap,
+        })
     }
 
     pub(super) fn new_mailbox(&self) -> Arc<Mailbox> {
@@ -261,15 +273,18 @@ impl Registry {
     }
 
     /// Disconnects the subscribers with the largest backlogs until the total size of all mailboxes is within the node's
-    /// limit.
+    /// limit. If the node is out of memory, the total is halved.
     fn enforce_total(&self, tables: &Tables) {
-        if self.queued.get() <= limits::PUBSUB_QUEUED_BYTES {
+        let queued = self.queued.get();
+        let is_memory_short = !self.headroom.fits(1, queued);
+        let limit = if is_memory_short { queued / 2 } else { limits::PUBSUB_QUEUED_BYTES };
+        if queued <= limit {
             return;
         }
         let mailboxes = tables.members.values().map(|member| (member.mailbox.backlog(), &member.mailbox));
         let mut mailboxes: Vec<_> = mailboxes.filter(|(backlog, _)| *backlog > 0).collect();
         mailboxes.sort_by_key(|(backlog, _)| *backlog);
-        while self.queued.get() > limits::PUBSUB_QUEUED_BYTES
+        while self.queued.get() > limit
             && let Some((_, mailbox)) = mailboxes.pop()
         {
             mailbox.evict();
@@ -377,7 +392,7 @@ mod tests {
 
     #[test]
     fn shared_message_is_charged_once_and_released() {
-        let registry = Registry::new(Arc::default(), true);
+        let registry = Registry::new(Arc::default(), Arc::default(), true);
         let mailboxes: Vec<_> = (0..100).map(|id| subscribed(&registry, id, Topic::Pattern, "c*")).collect();
         assert_eq!(deliver(&registry, "c", limits::VALUE_MAX), 100);
         assert!(registry.queued.get() < 2 * limits::VALUE_MAX);
@@ -390,7 +405,7 @@ mod tests {
 
     #[test]
     fn node_limit_evicts_largest_backlog() {
-        let registry = Registry::new(Arc::default(), true);
+        let registry = Registry::new(Arc::default(), Arc::default(), true);
         let size = limits::PUBSUB_SUBSCRIBER_BYTES / 2;
         let count = (limits::PUBSUB_QUEUED_BYTES / size) as u64;
         let mailboxes: Vec<_> =
@@ -416,7 +431,7 @@ mod tests {
 
     #[test]
     fn pattern_limit_counts_distinct_wildcard_bytes() {
-        let registry = Registry::new(Arc::default(), true);
+        let registry = Registry::new(Arc::default(), Arc::default(), true);
         let costly = |prefix: &str| format!("{prefix}{}", "?".repeat(limits::PUBSUB_PATTERN_BYTES / 2));
         let mailbox = subscribed(&registry, 1, Topic::Pattern, &costly("a"));
         subscribed(&registry, 2, Topic::Pattern, &costly("a"));

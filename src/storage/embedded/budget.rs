@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use crate::storage::embedded::index::Index;
 use crate::storage::embedded::log::SharedIndex;
-use crate::storage::memory_limit::{MemoryPressure, MemoryProbe, MemoryReport, MemoryUsage};
+use crate::storage::memory_limit::{MemoryPressure, MemoryProbe, MemoryReport, MemoryState, MemoryUsage};
 
 /// The estimated extra memory that a node needs to serve requests, beyond the memory that it uses during recovery.
 const SERVING_BYTES: u64 = 32 << 20;
@@ -24,7 +24,9 @@ pub(super) struct MemoryLimiter {
 struct State {
     /// The last measurement.
     usage: Option<MemoryUsage>,
-    pressure: MemoryPressure,
+    memory: MemoryState,
+    /// The index size above which caches evict keys.
+    index_target: Option<u64>,
     peak_index_bytes: u64,
     /// The index size at which the next measurement is due.
     next_sample: u64,
@@ -35,12 +37,17 @@ impl MemoryLimiter {
         Self { probe, cache_bytes, state: Mutex::default() }
     }
 
-    pub(super) fn pressure(&self) -> MemoryPressure {
-        self.state.lock().pressure
+    pub(super) fn state(&self) -> MemoryState {
+        self.state.lock().memory
+    }
+
+    /// Returns the number of bytes by which caches should shrink an index of this size.
+    pub(super) fn index_excess(&self, index_bytes: u64) -> u64 {
+        self.state.lock().index_target.map_or(0, |target| index_bytes.saturating_sub(target))
     }
 
     pub(super) fn report(&self, shared: &SharedIndex) -> MemoryReport {
-        let State { usage, pressure, .. } = *self.state.lock();
+        let State { usage, memory: MemoryState { pressure, .. }, .. } = *self.state.lock();
         let index = shared.read();
         MemoryReport { usage, pressure, index_bytes: index.memory_bytes(), cache_bytes: index.cache.bytes() as u64 }
     }
@@ -64,11 +71,15 @@ impl MemoryLimiter {
         drop(index);
 
         let mut state = self.state.lock();
-        let previous = state.pressure;
+        let previous = state.memory.pressure;
         let peak_index_bytes = state.peak_index_bytes.max(index_bytes);
         let pressure = usage.pressure(previous, cache_bytes, peak_index_bytes - index_bytes);
         let next_sample = index_bytes + usage.sample_interval();
-        *state = State { usage: Some(usage), pressure, peak_index_bytes, next_sample };
+        let is_tight = usage.is_tight(state.memory.is_tight, cache_bytes);
+        let is_exhausted = pressure == MemoryPressure::Critical && usage.headroom() == 0;
+        let memory = MemoryState { pressure, is_tight, is_exhausted };
+        let index_target = Some(usage.index_target(cache_bytes, peak_index_bytes));
+        *state = State { usage: Some(usage), memory, index_target, peak_index_bytes, next_sample };
         drop(state);
 
         if pressure != previous {
@@ -103,6 +114,7 @@ fn log_pressure(pressure: MemoryPressure, usage: MemoryUsage, index_bytes: u64) 
 /// needs. The estimate is good because keys are spread evenly over the buckets.
 pub(super) struct RecoveryBudget {
     probe: Option<MemoryProbe>,
+    wall_ms: u64,
     next_sample: u64,
     overflow: Option<Overflow>,
 }
@@ -126,8 +138,8 @@ impl Overflow {
 }
 
 impl RecoveryBudget {
-    pub(super) fn new(probe: Option<MemoryProbe>) -> Self {
-        Self { probe, next_sample: 0, overflow: None }
+    pub(super) fn new(probe: Option<MemoryProbe>, wall_ms: u64) -> Self {
+        Self { probe, wall_ms, next_sample: 0, overflow: None }
     }
 
     /// Checks the memory usage after a frame has been applied to the index. If memory has run out, keeps the index
@@ -137,6 +149,10 @@ impl RecoveryBudget {
         if self.overflow.is_none() && bytes > self.next_sample {
             let usage = self.probe.as_ref().and_then(MemoryProbe::measure);
             self.next_sample = usage.map_or(u64::MAX, |usage| bytes + usage.sample_interval());
+            // The previous process may have fitted within the limit only without the headers of dead records.
+            if usage.is_some_and(|usage| usage.is_tight(false, 0)) && index.compact_at.replace(self.wall_ms).is_none() {
+                while !index.compact_step() {}
+            }
             let exhausted = usage.filter(|usage| usage.is_exhausted());
             self.overflow = exhausted.map(|usage| Overflow { usage, fitting_bytes: bytes, index_bytes: bytes });
         }

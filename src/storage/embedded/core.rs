@@ -25,11 +25,12 @@ use crate::storage::embedded::index::{Index, Lookup};
 use crate::storage::embedded::log::{Log, Purpose, SharedIndex};
 use crate::storage::embedded::space::{BatchEffect, ReclaimStep};
 use crate::storage::embedded::{format, key_file, loss};
-use crate::storage::epoch::{BatchTrailer, SavedPosition, StoragePosition};
+use crate::storage::epoch::{BatchTrailer, EpochLineage, SavedPosition, StoragePosition};
+use crate::storage::files::is_full;
 use crate::storage::health::{Fault, HealthMonitor};
 use crate::storage::{
-    BeforeSync, Durability, Mutation, ScanPage, ScanRange, StorageKey, StoreError, StoreSize, StoredValue, UNREADABLE,
-    WriteOptions, epoch, limits, position_file,
+    BeforeSync, Durability, Mutation, ScanFilter, ScanPage, ScanRange, Shortage, StorageKey, StoreError, StoreSize,
+    StoredValue, UNREADABLE, WriteOptions, epoch, limits, position_file,
 };
 
 pub(crate) struct EngineCore {
@@ -45,8 +46,7 @@ pub(crate) struct EngineCore {
     pub(super) gaps: Option<u64>,
     /// Whether the store was not closed cleanly the last time that it was open.
     pub(super) had_unclean_shutdown: bool,
-    /// The previous epoch, if it was renewed only because the machine crashed.
-    pub(super) epoch_before_machine_crash: Option<Epoch>,
+    pub(super) lineage: Mutex<EpochLineage>,
     /// Whether the store has lost records, and the loss has been neither repaired nor accepted by an operator. See
     /// [`super::loss`].
     pub(super) has_lost_records: AtomicBool,
@@ -60,8 +60,12 @@ pub(crate) struct EngineCore {
     pub(super) epoch: AtomicU64,
     /// The number of the last batch. Only the writer changes it.
     pub(super) commits: AtomicU64,
+    /// The epoch of the last frame that this process has written, or 0 before the first.
+    pub(super) logged_epoch: AtomicU64,
     /// The number of calls to [`Self::write`], which tells background cleaning whether the store is idle.
     pub(super) writes_started: AtomicU64,
+    /// The live bytes above which caches evict keys to keep the disk from filling up.
+    pub(super) live_target: AtomicU64,
     pub(super) closed: AtomicBool,
     /// The maintenance ticks to skip before the next attempt to recover from a fault.
     pub(super) backoff_ticks: AtomicU32,
@@ -247,7 +251,7 @@ impl EngineCore {
 
         let prefix = Bytes::new();
         let limit = limits::STORE_DELETE_STEP;
-        let range = ScanRange { bucket, prefix, after: None, limit, bytes: usize::MAX, live_at: None };
+        let range = ScanRange { bucket, prefix, after: None, limit, bytes: usize::MAX, filter: ScanFilter::All };
         let (keys, _) = self.shared.read().page(&range);
         let to_delete = |(key, _)| Mutation::Delete { slot: StorageKey { bucket, key } };
         let deletions: Vec<_> = keys.into_iter().map(to_delete).collect();
@@ -260,7 +264,7 @@ impl EngineCore {
     }
 
     /// Durably replaces the epoch `from` with a new one.
-    pub(super) fn renew_epoch(&self, from: Epoch) -> Result<Epoch, StoreError> {
+    pub(super) fn renew_epoch(&self, from: Epoch, is_intact: bool) -> Result<Epoch, StoreError> {
         let _call = self.monitor.begin();
         // Hold the writer lock, so that no batch of the old epoch can follow the change.
         let mut log = self.writer();
@@ -269,6 +273,10 @@ impl EngineCore {
         }
 
         let epoch = epoch::generate(&self.env, &[Some(from)]);
+        // The lineage changes first, so that the position file never has the new epoch with the old lineage.
+        if !is_intact {
+            *self.lineage.lock() = EpochLineage::starting_at(epoch);
+        }
         self.epoch.store(epoch.0, Ordering::Release);
         self.commit(&mut log, Batch::default(), WriteOptions::SYNCED, None)?;
 
@@ -288,6 +296,21 @@ impl EngineCore {
     pub(super) fn size(&self) -> Result<StoreSize, StoreError> {
         self.check_open()?;
         Ok(self.shared.read().size())
+    }
+
+    pub(super) fn shortage(&self) -> Shortage {
+        let (index_bytes, live_bytes) = {
+            let index = self.shared.read();
+            (index.memory_bytes(), index.live_bytes())
+        };
+        let record_bytes = live_bytes.saturating_sub(self.live_target.load(Ordering::Relaxed));
+        Shortage { index_bytes: self.budget.index_excess(index_bytes), record_bytes }
+    }
+
+    /// Measures the free disk space, and updates [`Self::live_target`].
+    pub(super) fn check_disk_space(&self) {
+        let target = self.disk.free_bytes().and_then(|free| self.writer().live_target(&self.shared.read(), free));
+        self.live_target.store(target.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     /// Writes a batch. If the log needs cleaning, the same frame also carries some live records of the oldest file.
@@ -315,8 +338,8 @@ impl EngineCore {
             }
         };
 
-        // The disk is full. Only deletes, and the empty batch that renews the epoch, may use the space that is reserved
-        // for this situation.
+        // The disk is full. Only deletes, bookkeeping and the empty batch that renews the epoch may use the space that
+        // is reserved for this situation.
         let index = self.shared.read();
         let is_admitted = batch.mutations.is_empty()
             || log.admits_when_full(&index, batch.effect(&index), format::length(batch.entries()));
@@ -350,7 +373,7 @@ impl EngineCore {
         }
         let is_applied = log.last_frame == trailer.position.commits;
         if is_applied {
-            self.commits.store(trailer.position.commits, Ordering::Release);
+            self.record_frame(&trailer);
         }
         written.map_err(|error| {
             let reported = self.report_write_error(&error);
@@ -425,7 +448,7 @@ impl EngineCore {
             // If a write has failed, there is no current file, and this starts a new one.
             let trailer = self.next_trailer(false);
             log.append(&self.shared, &trailer, std::iter::empty(), (WriteOptions::SYNCED, Purpose::Maintenance), None)?;
-            self.commits.store(trailer.position.commits, Ordering::Release);
+            self.record_frame(&trailer);
             Ok(())
         });
 
@@ -490,14 +513,26 @@ impl EngineCore {
         Ok(())
     }
 
-    /// Writes the current position to the position file.
+    /// Records that the log has a frame with this trailer.
+    pub(super) fn record_frame(&self, trailer: &BatchTrailer) {
+        self.commits.store(trailer.position.commits, Ordering::Release);
+        self.logged_epoch.store(trailer.position.epoch.0, Ordering::Release);
+    }
+
+    /// Writes the current position to the position file, once the log has reached it. A position that is ahead of the log
+    /// would look like a rollback.
     pub(super) fn save_position(&self, clean: bool) -> io::Result<()> {
         let _guard = self.position_lock.lock();
+        let position = self.position();
+        if position.epoch.0 != self.logged_epoch.load(Ordering::Acquire) {
+            return Ok(());
+        }
         let saved = SavedPosition {
-            position: self.position(),
+            position,
             clean,
             synced: self.syncs_every_batch(),
             run_id: self.run_id.clone(),
+            lineage: Some(*self.lineage.lock()),
         };
         self.disk.write_position_file(&position_file::encode(&saved, &self.hash)?)
     }
@@ -513,7 +548,7 @@ impl EngineCore {
         let written =
             log.append(&self.shared, &trailer, std::iter::empty(), (WriteOptions::SYNCED, Purpose::Maintenance), None);
         let closed = written.and_then(|()| {
-            self.commits.store(trailer.position.commits, Ordering::Release);
+            self.record_frame(&trailer);
             self.save_position(clean)
         });
 
@@ -591,11 +626,12 @@ impl<'a> Batch<'a> {
     /// Classifies the batch by its effect on live data. A client's delete reaches the engine as a put of a tombstone (a
     /// record that consists only of a header), possibly together with bookkeeping records in the system bucket.
     fn effect(self, index: &Index) -> BatchEffect {
-        let (mut added, mut removed, mut deletes) = (0, 0, false);
+        let (mut added, mut removed, mut deletes, mut is_bookkeeping) = (0, 0, false, true);
         for (position, mutation) in self.mutations.iter().enumerate() {
             let StorageKey { bucket, key } = mutation.storage_key();
             let old = index.location(*bucket, key);
             removed += old.map_or(0, |location| location.size(key));
+            is_bookkeeping &= *bucket == Bucket::SYSTEM && old.is_some();
             let Mutation::Put { value, .. } = mutation else {
                 deletes = true;
                 continue;
@@ -611,6 +647,7 @@ impl<'a> Batch<'a> {
         }
 
         match (deletes, added > removed) {
+            (false, _) if is_bookkeeping => BatchEffect::Bookkeeping,
             (false, _) => BatchEffect::Stores,
             (true, true) => BatchEffect::DeletesAndGrows,
             (true, false) => BatchEffect::DeletesAndShrinks,
@@ -646,9 +683,4 @@ fn read_failed(error: &io::Error) -> StoreError {
 
 fn unavailable(error: &io::Error) -> StoreError {
     StoreError::Unavailable(error.to_string())
-}
-
-/// Checks whether an error means that the disk is out of space.
-pub(super) fn is_full(error: &io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge)
 }

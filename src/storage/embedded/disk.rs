@@ -11,7 +11,7 @@ use std::{fs, io};
 
 use crate::storage::embedded::format::BLOCK;
 use crate::storage::error::EIO;
-use crate::storage::files::{create_directory, remove_file, replace_file};
+use crate::storage::files::{create_directory, remove_file};
 use crate::storage::limits;
 use crate::storage::position_file::PositionFile;
 
@@ -27,8 +27,10 @@ pub(crate) trait Disk: Send + Sync + 'static {
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Reads the position file. A missing file reads as empty.
     fn read_position_file(&self) -> io::Result<Vec<u8>>;
-    /// Atomically and durably replaces the position file.
+    /// Durably replaces the position file.
     fn write_position_file(&self, bytes: &[u8]) -> io::Result<()>;
+    /// Returns the free space of the disk, if it is known.
+    fn free_bytes(&self) -> Option<u64>;
     /// Returns the simulated latency of the next call.
     fn delay(&self) -> Duration {
         Duration::ZERO
@@ -148,7 +150,11 @@ impl Disk for Directory {
     }
 
     fn write_position_file(&self, bytes: &[u8]) -> io::Result<()> {
-        replace_file(self.position_file.path(), bytes)
+        self.position_file.write(bytes)
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        rustix::fs::statvfs(&self.path).ok().map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 }
 

@@ -19,7 +19,7 @@ use crate::storage::embedded::format::{
     DecodedEntry, ENTRY_LEN, EntryCursor, EntryKind, FRAME_HEAD_LEN, FileHead, FrameHead, Framing,
 };
 use crate::storage::embedded::table::{EncodedLocation, Key, Row, Table};
-use crate::storage::{ScanRange, StoreSize, StoredValue};
+use crate::storage::{ScanFilter, ScanRange, StoreSize, StoredValue};
 
 /// The position and checksum of a record's value in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,6 +43,11 @@ pub(super) enum Payload<'a> {
 /// A special value of `Location::length`. It marks a value as lost, which means that the value was unreadable when the
 /// cleaner tried to relocate it.
 const LOST: u32 = u32::MAX;
+
+/// Replaces the header of a dead record while memory is tight. The record is then read from disk when it is needed.
+const DEAD: &[u8] = &[0xff];
+/// The number of rows that one step of compaction visits, and that a scan skips at most between two results.
+const STEP_ROWS: usize = 4096;
 
 /// The result of an index lookup.
 pub(super) enum Lookup {
@@ -91,6 +96,9 @@ pub(crate) struct Index {
     memory_bytes: u64,
     /// Only every `stride`th bucket is indexed. This is 1 unless recovery has run out of memory.
     stride: usize,
+    /// If set, the records that are deleted or have expired by this time need not keep their headers.
+    pub(super) compact_at: Option<u64>,
+    compaction: IndexCursor,
 }
 
 /// A position in a pass over all keys of the index.
@@ -133,6 +141,8 @@ impl Index {
             live_bytes: 0,
             memory_bytes: 0,
             stride: 1,
+            compact_at: None,
+            compaction: IndexCursor::default(),
         }
     }
 
@@ -183,7 +193,8 @@ impl Index {
         let length = if entry.kind == EntryKind::Lost { LOST } else { entry.length };
         let location = Location { file, offset, length, checksum: entry.checksum };
         let Some(bucket) = table_index(&self.buckets, entry.bucket) else { return };
-        let row = Row { key: entry.key, location: &location.encode(), header };
+        let kept = if self.compact_at.is_some_and(|wall_ms| is_dead(header, wall_ms)) { DEAD } else { header };
+        let row = Row { key: entry.key, location: &location.encode(), header: kept };
         if self.stride > 1 && (!bucket.is_multiple_of(self.stride) || entry.bucket == Bucket::SYSTEM) {
             return;
         }
@@ -269,7 +280,26 @@ impl Index {
     }
 
     fn row(&self, bucket: Bucket, key: &[u8]) -> Option<Row<'_>> {
-        self.buckets[table_index(&self.buckets, bucket)?].get(key)
+        let row = self.buckets[table_index(&self.buckets, bucket)?].get(key)?;
+        Some(if row.header == DEAD { Row { header: &[], ..row } } else { row })
+    }
+
+    /// Drops the headers of some dead records, if [`Self::compact_at`] is set. Returns whether a pass over the index has
+    /// ended.
+    pub(super) fn compact_step(&mut self) -> bool {
+        let Some(wall_ms) = self.compact_at else { return true };
+        let mut cursor = std::mem::take(&mut self.compaction);
+        for (bucket, key) in
+            self.keys_where(&mut cursor, STEP_ROWS, |row| row.header != DEAD && is_dead(row.header, wall_ms))
+        {
+            if let Some((table, location)) = table_index(&self.buckets, bucket).zip(self.location(bucket, &key)) {
+                self.update_table(table, |table| {
+                    table.insert(Row { key: &key, location: &location.encode(), header: DEAD })
+                });
+            }
+        }
+        self.compaction = cursor;
+        self.compaction.table == 0 && self.compaction.key.is_empty()
     }
 
     /// Looks up a record, using the cache if possible.
@@ -358,14 +388,25 @@ impl Index {
         let mut found = Vec::new();
         let mut bytes = 0;
         let rows = self.buckets[bucket].rows_from(lower).take_while(|row| row.key.starts_with(&range.prefix));
+        let mut skipped = 0;
         for Row { key, location, header } in rows {
-            let location = Location::decode(location);
+            // Return some dead records too, so that the page ends and the caller's cursor advances.
+            if matches!(range.filter, ScanFilter::LiveHeaders(wall_ms) if is_dead(header, wall_ms))
+                && skipped < STEP_ROWS
+            {
+                skipped += 1;
+                continue;
+            }
+            let (location, header) = (Location::decode(location), if header == DEAD { &[] } else { header });
             if found.len() == range.limit || bytes >= range.bytes.max(1) {
                 return (found, true);
             }
             let header = range.accepts_header(header, location.bytes()).then(|| Bytes::copy_from_slice(header));
             bytes += key.len() + header.as_ref().map_or(location.bytes(), Bytes::len);
             found.push((Bytes::copy_from_slice(key), header));
+            if skipped == STEP_ROWS {
+                return (found, true);
+            }
         }
         (found, false)
     }
@@ -373,6 +414,15 @@ impl Index {
     /// Visits at most `max_rows` rows, starting at `cursor`, and returns the keys of the records that are stored in
     /// `file`. After the last row, the cursor returns to the start.
     pub(super) fn keys_in(&self, file: u32, cursor: &mut IndexCursor, max_rows: usize) -> Vec<(Bucket, Key)> {
+        self.keys_where(cursor, max_rows, |row| Location::decode(row.location).file == file)
+    }
+
+    fn keys_where(
+        &self,
+        cursor: &mut IndexCursor,
+        max_rows: usize,
+        is_wanted: impl Fn(Row<'_>) -> bool,
+    ) -> Vec<(Bucket, Key)> {
         let IndexCursor { table: first_table, key: first_key } = std::mem::take(cursor);
         let system = self.buckets.len() - 1;
         let rows = self.buckets.iter().enumerate().skip(first_table).flat_map(|(position, table)| {
@@ -386,7 +436,7 @@ impl Index {
                 *cursor = IndexCursor { table, key: Key::from_slice(row.key) };
                 break;
             }
-            if Location::decode(row.location).file == file {
+            if is_wanted(row) {
                 let bucket = u32::try_from(table).ok().filter(|_| table != system).map_or(Bucket::SYSTEM, Bucket);
                 keys.push((bucket, Key::from_slice(row.key)));
             }
@@ -463,6 +513,11 @@ impl Location {
 /// and stripped records, which are therefore neither cached nor read from disk.
 fn is_valueless(header: &[u8], location: &Location) -> bool {
     header.len() == location.bytes() && record::lifetime(header).is_some_and(|lifetime| lifetime.value_bytes == 0)
+}
+
+/// Checks whether a header belongs to a record that is deleted or has expired by `wall_ms`.
+fn is_dead(header: &[u8], wall_ms: u64) -> bool {
+    header == DEAD || record::lifetime(header).is_some_and(|lifetime| !lifetime.is_live(wall_ms))
 }
 
 fn subtract_live(files: &mut BTreeMap<u32, LogFile>, live: &mut u64, old: &Location, key: &[u8]) {

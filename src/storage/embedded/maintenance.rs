@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use parking_lot::MutexGuard;
 
-use crate::storage::embedded::core::{EngineCore, is_full};
+use crate::storage::embedded::core::EngineCore;
 use crate::storage::embedded::disk::{Disk, DiskFile};
 use crate::storage::embedded::index::Index;
 use crate::storage::embedded::key_file;
 use crate::storage::embedded::log::{Log, SpareFile};
 use crate::storage::embedded::walk::{Evidence, ExpectedFrames};
+use crate::storage::files::is_full;
 use crate::storage::limits;
 
 /// The size of each write when a file is filled with zeros. Linux caches a file in groups of pages called folios. Each

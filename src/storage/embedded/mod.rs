@@ -51,15 +51,16 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::common::env::{Env, StopOnDrop};
 use crate::model::types::{Bucket, Epoch, Partitions};
-use crate::storage::embedded::core::{Batch, EngineCore, is_full};
+use crate::storage::embedded::core::{Batch, EngineCore};
 use crate::storage::embedded::disk::Directory;
 use crate::storage::embedded::open::OpenParams;
-use crate::storage::files::create_directory;
-use crate::storage::memory_limit::{MemoryPressure, MemoryProbe, MemoryReport};
+use crate::storage::epoch::EpochLineage;
+use crate::storage::files::{create_directory, is_full};
+use crate::storage::memory_limit::{MemoryProbe, MemoryReport, MemoryState};
 use crate::storage::position_file::PositionFile;
 use crate::storage::{
-    BeforeSync, Durability, Health, Mutation, OpenError, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity,
-    StoreSize, StoredValue, Warning, WriteOptions, limits,
+    BeforeSync, Durability, Health, Mutation, OpenError, ScanPage, ScanRange, Shortage, StorageKey, StoreError,
+    StoreIdentity, StoreSize, StoredValue, Warning, WriteOptions, limits,
 };
 
 /// The time that closing waits for background tasks to finish.
@@ -138,8 +139,12 @@ impl Embedded {
         self.core.gaps
     }
 
-    pub(super) fn memory_pressure(&self) -> MemoryPressure {
-        self.core.budget.pressure()
+    pub(super) fn memory_state(&self) -> MemoryState {
+        self.core.budget.state()
+    }
+
+    pub(super) fn shortage(&self) -> Shortage {
+        self.core.shortage()
     }
 
     pub(super) fn memory_report(&self) -> MemoryReport {
@@ -154,8 +159,8 @@ impl Embedded {
         self.run(EngineCore::mark_repaired).await
     }
 
-    pub(super) fn epoch_before_machine_crash(&self) -> Option<Epoch> {
-        self.core.epoch_before_machine_crash
+    pub(super) fn epoch_lineage(&self) -> EpochLineage {
+        *self.core.lineage.lock()
     }
 
     pub(super) fn is_loss_accepted(&self) -> bool {
@@ -170,8 +175,8 @@ impl Embedded {
         self.core.had_unclean_shutdown
     }
 
-    pub(super) async fn renew_epoch(&self, from: Epoch, _reason: &str) -> Result<Epoch, StoreError> {
-        self.run(move |core| core.renew_epoch(from)).await
+    pub(super) async fn renew_epoch(&self, from: Epoch, is_intact: bool) -> Result<Epoch, StoreError> {
+        self.run(move |core| core.renew_epoch(from, is_intact)).await
     }
 
     pub(super) fn get_cached(&self, storage_keys: &[StorageKey]) -> Option<Vec<StoredValue>> {
@@ -417,7 +422,8 @@ fn sync_now(core: &EngineCore) {
 fn needs_maintenance(core: &EngineCore) -> bool {
     core.is_reclaiming.load(Ordering::Acquire)
         || core.monitor.fault().is_some()
-        || core.budget.pressure() != MemoryPressure::Normal
+        || core.budget.state().is_tight
+        || core.live_target.load(Ordering::Relaxed) != u64::MAX
         || core.has_marked_loss()
         || !core.shared.read_errors.due(1).is_empty()
 }
@@ -426,6 +432,13 @@ fn run_maintenance(core: &EngineCore) {
     core.budget.check(&core.shared);
     // The index is locked for one small step at a time.
     while core.shared.write().cache.shrink_step() {}
+    core.shared.write().compact_at = core.budget.state().is_tight.then(|| core.env.wall_ms());
+    for _ in 0..limits::STORE_COMPACTION_STEPS {
+        if core.shared.write().compact_step() {
+            break;
+        }
+    }
+    core.check_disk_space();
 
     if let Err(error) = core.poll_loss_markers() {
         tracing::warn!(%error, "failed to check the loss marker; will retry");
@@ -457,6 +470,7 @@ fn prepare(core: &EngineCore) {
     // Save the position first. If the log file that was just started goes missing, the next startup can then detect the
     // loss.
     save_position(core);
+    core.check_disk_space();
     if let Err(error) = core.trim() {
         tracing::warn!(%error, "failed to truncate a log file; will retry");
     }

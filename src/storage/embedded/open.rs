@@ -12,14 +12,15 @@ use parking_lot::Mutex;
 use crate::common::env::Env;
 use crate::model::hash::ClusterHash;
 use crate::storage::embedded::budget::MemoryLimiter;
-use crate::storage::embedded::core::{EngineCore, is_full};
+use crate::storage::embedded::core::EngineCore;
 use crate::storage::embedded::disk::{Disk, is_media_error};
 use crate::storage::embedded::format::{Gap, VERSION, checksum};
 use crate::storage::embedded::log::Purpose;
 use crate::storage::embedded::loss;
 use crate::storage::embedded::recovery::{Recovered, RecoveryError, RecoveryOptions, recover};
-use crate::storage::epoch::{BatchTrailer, EpochDecision, StoragePosition};
+use crate::storage::epoch::{BatchTrailer, EpochDecision, EpochLineage, StoragePosition};
 use crate::storage::error::EIO;
+use crate::storage::files::is_full;
 use crate::storage::health::HealthMonitor;
 use crate::storage::memory_limit::MemoryProbe;
 use crate::storage::position_file::PositionFileState;
@@ -88,6 +89,7 @@ impl OpenParams {
             saved: if let PositionFileState::Valid(saved) = &saved { Some(saved.clone()) } else { None },
             rng: self.env.rng(SALT_STREAM),
             memory_probe: self.memory_probe.clone(),
+            wall_ms: self.env.wall_ms(),
         };
 
         let recovered = recover(self.disk.clone(), options).map_err(|error| self.open_error(error))?;
@@ -105,12 +107,8 @@ impl OpenParams {
         let Recovered { log, shared, trailer: last, .. } = recovered;
         let saved = if let PositionFileState::Valid(saved) = &saved { Some(saved) } else { None };
         let synced = last.filter(|last| last.synced && !may_have_lost_frames).map(|last| last.position);
-        let epoch_before_machine_crash = match epoch::decide(synced.as_ref(), saved, true) {
-            EpochDecision::Keep(before) if before != trailer.position.epoch => Some(before),
-            EpochDecision::Keep(_) | EpochDecision::Renew(_) => None,
-        };
         let core = EngineCore {
-            epoch_before_machine_crash,
+            lineage: Mutex::new(EpochLineage::after_open(trailer.position.epoch, synced.as_ref(), saved)),
             had_unclean_shutdown: last.is_some_and(|last| !last.clean),
             has_lost_records: AtomicBool::new(has_lost_records),
             has_corrupt_records: AtomicBool::new(has_corrupt_records),
@@ -131,6 +129,8 @@ impl OpenParams {
             backoff_ticks: AtomicU32::new(0),
             recovery_attempts: AtomicU32::new(0),
             writes_started: AtomicU64::new(0),
+            logged_epoch: AtomicU64::new(0),
+            live_target: AtomicU64::new(u64::MAX),
             is_reclaiming: AtomicBool::new(false),
             files_changed: Arc::default(),
             shared,
@@ -205,7 +205,7 @@ fn start_session(core: &EngineCore, trailer: &BatchTrailer) -> io::Result<()> {
     });
     drop(log);
 
-    match written.and_then(|()| core.save_position(false)) {
+    match written.map(|()| core.record_frame(trailer)).and_then(|()| core.save_position(false)) {
         Err(error) if is_full(&error) => drop(core.report_write_error(&error)),
         done => done?,
     }

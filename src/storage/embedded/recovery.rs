@@ -117,6 +117,7 @@ pub(crate) struct RecoveryOptions {
     /// The source of salts for new files.
     pub(crate) rng: StdRng,
     pub(crate) memory_probe: Option<MemoryProbe>,
+    pub(crate) wall_ms: u64,
 }
 
 /// A log file with a valid head.
@@ -133,7 +134,7 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
         move |error| RecoveryError::Io(name, error)
     };
 
-    let RecoveryOptions { owner, buckets, cache_bytes, file_min, saved, mut rng, memory_probe } = options;
+    let RecoveryOptions { owner, buckets, cache_bytes, file_min, saved, mut rng, memory_probe, wall_ms } = options;
     let Inventory { live, spares, name_counter, gaps, skipped } = read_file_heads(&*disk, &owner)?;
     let newest = live.values().next_back().map(|live| live.head.clone());
     let evidence = Evidence {
@@ -144,7 +145,7 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
     };
 
     let mut index = Index::new(buckets, cache_bytes);
-    let budget = RecoveryBudget::new(memory_probe);
+    let budget = RecoveryBudget::new(memory_probe, wall_ms);
     let mut replay = Replay {
         index: &mut index,
         budget,

@@ -9,7 +9,7 @@
 //! |---|---|
 //! | new records | rejected |
 //! | deletes whose tombstones are larger than the deleted records | what the cleaner needs, and half of the headroom |
-//! | other deletes | what the cleaner needs, and a quarter of the headroom; nothing if cleaning cannot help |
+//! | other deletes, and updates of system records | what the cleaner needs, and a quarter of the headroom; nothing if cleaning cannot help |
 //! | the cleaner | nothing |
 
 use crate::storage::embedded::format::{ALIGNMENT, FIRST_FRAME_OFFSET, FRAME_HEAD_LEN};
@@ -32,6 +32,8 @@ pub(super) enum BatchEffect {
     DeletesAndGrows,
     /// The batch only deletes, and does not add to the live data.
     DeletesAndShrinks,
+    /// The batch only updates system records, such as the checkpoint, without which a node cannot serve deletes.
+    Bookkeeping,
 }
 
 /// One step of background space reclamation.
@@ -72,8 +74,21 @@ impl Log {
         match effect {
             BatchEffect::Stores => false,
             BatchEffect::DeletesAndGrows => leaves(headroom / 2),
-            BatchEffect::DeletesAndShrinks => leaves(headroom / 4) || !self.cleaning_can_help(index),
+            BatchEffect::DeletesAndShrinks | BatchEffect::Bookkeeping => {
+                leaves(headroom / 4) || !self.cleaning_can_help(index)
+            }
         }
+    }
+
+    /// Returns the amount of live data that the disk can hold in the long run, or `None` while more than a third of the
+    /// space that is available to the log is `free`.
+    ///
+    /// Garbage takes half as much as the live data, plus the slack and the spare files. Those are about eight files, whose
+    /// length grows with the log up to a maximum.
+    pub(super) fn live_target(&self, index: &Index, free: u64) -> Option<u64> {
+        let available = free.saturating_add(index.used_bytes() + self.free_bytes());
+        let with_longest_files = (available / 10 * 9).saturating_sub(8 * limits::STORE_FILE_MAX) / 3 * 2;
+        (free < available / 3).then_some(with_longest_files.max(available / 5))
     }
 
     /// Returns the length of new files. It grows with the store, so that there are a few dozen files.

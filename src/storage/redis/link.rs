@@ -265,7 +265,8 @@ impl Link {
             commits: state.highest_commits.load(Ordering::Acquire),
         };
         let run_id = state.server.run_id().to_owned();
-        let position_record = SavedPosition { position, clean, synced: state.server.syncs_every_write(), run_id };
+        let position_record =
+            SavedPosition { position, clean, synced: state.server.syncs_every_write(), run_id, lineage: None };
 
         let file = self.position_file.clone();
         let hash = self.hash;

@@ -44,8 +44,8 @@ use crate::storage::redis::link::{Link, Session};
 use crate::storage::redis::scripts::Reply;
 use crate::storage::redis::server::ServerInfo;
 use crate::storage::{
-    Health, Mutation, OpenError, RedisConfig, ScanPage, ScanRange, StorageKey, StoreError, StoreIdentity, StoreSize,
-    StoredValue, Warning, WriteOptions, limits,
+    Health, Mutation, OpenError, RedisConfig, ScanPage, ScanRange, Shortage, StorageKey, StoreError, StoreIdentity,
+    StoreSize, StoredValue, Warning, WriteOptions, limits,
 };
 
 /// The maximum time that `close` waits for the monitoring task to finish.
@@ -178,6 +178,13 @@ impl Redis {
     pub(super) async fn flush(&self) -> Result<(), StoreError> {
         // The server syncs on its own schedule, so this can only verify that no write has been lost.
         self.link.get_many(&[]).await.map(drop)
+    }
+
+    pub(super) async fn shortage(&self) -> Result<Shortage, StoreError> {
+        let session = self.link.session().await?;
+        let server = ServerInfo::query(&mut session.connection.clone()).await;
+        let server = server.map_err(|error| self.link.handle_failure(&session, Failure::of(&error)))?;
+        Ok(Shortage { index_bytes: 0, record_bytes: server.excess_memory() })
     }
 
     pub(super) async fn size(&self) -> Result<StoreSize, StoreError> {

@@ -61,6 +61,12 @@ impl ServerInfo {
         self.info("used_memory").parse().unwrap_or(0)
     }
 
+    /// Returns the memory in use beyond three quarters of `maxmemory`, which is 0 if the server has no limit.
+    pub(super) fn excess_memory(&self) -> u64 {
+        let limit = self.info("maxmemory").parse::<u64>().ok().filter(|limit| *limit > 0);
+        limit.map_or(0, |limit| self.used_memory().saturating_sub(limit / 4 * 3))
+    }
+
     /// Returns the reason why the server may be losing data, if any. `evicted` is the eviction count at the last check.
     pub(super) fn losing_data(&self, evicted: u64) -> Option<String> {
         let policy = self.policy();

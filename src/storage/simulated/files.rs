@@ -182,13 +182,21 @@ impl disk::Disk for DiskHandle {
 
     fn write_position_file(&self, bytes: &[u8]) -> io::Result<()> {
         self.with(|state| {
-            state.check_space()?;
+            // On a full disk, the file is overwritten in place.
+            if state.thin {
+                state.check_space()?;
+            }
             state.position_file = bytes.to_vec();
             if !state.faults.lying_syncs {
                 state.durable_position_file = bytes.to_vec();
             }
             Ok(())
         })
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        let state = self.disk.lock();
+        Some(if state.faults.full { 0 } else { state.capacity.saturating_sub(state.files.total_bytes()) as u64 })
     }
 
     fn delay(&self) -> Duration {

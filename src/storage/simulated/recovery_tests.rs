@@ -72,7 +72,7 @@ fn format_2_store(clean: bool, saved: u64, gaps: Vec<Gap>, stale: &[u8]) -> Disk
     file.extend(stale);
 
     let position = trailer(EPOCH, saved, clean).position;
-    let saved = SavedPosition { position, clean, synced: true, run_id: "run 0".to_owned() };
+    let saved = SavedPosition { position, clean, synced: true, run_id: "run 0".to_owned(), lineage: None };
     let disk = Disk::new([1; 32]);
     disk.lock().files.insert("000001.log", file);
     disk.lock().position_file = position_file::encode(&saved, &ClusterHash::new(&owner.cluster)).unwrap();

@@ -12,7 +12,6 @@ use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
 use futures_util::future::join_all;
 
 use crate::cluster::{Cluster, NODES_MAX, address};
-use crate::listeners::COMMAND_TIMEOUT;
 use crate::ownership::node;
 use crate::replicas::records;
 use crate::resp_client::Reply;
@@ -254,13 +253,9 @@ impl<'a> Inspection<'a> {
             }
         }
 
-        let began = self.cluster.simulation.elapsed();
         let size = self.cluster.listeners.connection(1).call("DBSIZE").await;
         if size != Reply::Integer(live_keys.try_into().unwrap()) {
-            let is_late = self.cluster.simulation.elapsed() - began >= COMMAND_TIMEOUT / 2;
-            let is_estimate = is_late && self.plan.has(Feature::LossyNetwork);
-            let symptom = if is_estimate { Symptom::KeyCountIsEstimated } else { Symptom::WrongKeyCount };
-            violations.push(symptom.with(format!("{live_keys} keys exist, but DBSIZE returns {size}")));
+            violations.push(Symptom::WrongKeyCount.with(format!("{live_keys} keys exist, but DBSIZE returns {size}")));
         }
         violations
     }

@@ -1,6 +1,7 @@
 //! Paces a round: begins the bursts, injects and heals the faults, and inspects the cluster in between.
 
 use std::cell::{Cell, RefCell};
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -236,7 +237,20 @@ impl Director {
             self.read_everything().await;
         }
         let started = Instant::now();
-        while let Some(difference) = difference_for_view(&self.cluster, self.injector.timeline.view()).await {
+        // The timeline's views lack the namespaces that were created during the run.
+        let view = |cluster: &Cluster| {
+            cluster
+                .node(
+                    cluster
+                        .running()
+                        .into_iter()
+                        .min_by_key(|node| Reverse(cluster.layout_of(*node).layout.version))
+                        .unwrap(),
+                )
+                .local()
+                .view()
+        };
+        while let Some(difference) = difference_for_view(&self.cluster, &view(&self.cluster)).await {
             if started.elapsed() > CONVERGENCE_TIMEOUT {
                 return Err(Symptom::NoRecovery.with(difference));
             }

@@ -24,7 +24,7 @@ const STALL: Duration = Duration::from_millis(COMMAND_TIMEOUT.as_secs() * 900);
 #[derive(Default)]
 pub(super) struct Judgement {
     pub(super) violations: Vec<Violation>,
-    /// The number of requests whose failure would have failed the run.
+    /// The number of requests that had a healthy quorum.
     pub(super) judged: usize,
 }
 
@@ -33,25 +33,30 @@ pub(super) fn check(plan: &Plan, timeline: &Timeline, history: &History) -> Judg
         history.keys().enumerate().flat_map(|(key, all)| all.iter().map(move |operation| (key, operation))).collect();
     let mut judgement = Judgement::default();
     for (key, operation) in &operations {
+        let is_concurrent =
+            |other: &Operation| other.invoked < operation.completed && operation.invoked < other.completed;
         // A request also depends on the other keys of its command and of its pipeline.
-        let is_companion = |other: &Operation| {
-            other.invoked < operation.completed
-                && operation.invoked < other.completed
-                && other.client == operation.client
-        };
+        let is_companion = |other: &Operation| other.client == operation.client && is_concurrent(other);
         let mut keys: Vec<usize> =
             operations.iter().filter(|(_, other)| is_companion(other)).map(|(key, _)| *key).collect();
         keys.dedup();
         let request = Request::new(plan, timeline, operation, &keys);
 
         let symptom = if request.has_healthy_quorum(&request.impairments) {
-            let symptom = request.symptom_of_failure();
-            judgement.judged += usize::from(!symptom.is_known());
-            request.has_failed().then_some(symptom)
+            judgement.judged += 1;
+            request.has_failed().then_some(Symptom::RequestFails)
         } else {
             request.judge_without_quorum()
         };
-        let details = || format!("{}: {operation}\n  {:?}", key_name(*key), operation.outcome);
+        let details = || {
+            let faults: String = request.impairments.iter().map(|one| format!("\n  {one:?}")).collect();
+            format!(
+                "{}: {operation}\n  {:?}\n  owners: {:?}{faults}",
+                key_name(*key),
+                operation.outcome,
+                request.owner_sets
+            )
+        };
         judgement.violations.extend(symptom.map(|symptom| symptom.with(details())));
     }
     judgement
@@ -60,7 +65,6 @@ pub(super) fn check(plan: &Plan, timeline: &Timeline, history: &History) -> Judg
 /// A request, with the state of the cluster while it ran.
 struct Request<'a> {
     plan: &'a Plan,
-    timeline: &'a Timeline,
     operation: &'a Operation,
     window: Window,
     /// The node that the client is connected to. An unpinned native client may use any node.
@@ -101,18 +105,7 @@ impl<'a> Request<'a> {
         // No request depends on the clocks.
         let mut impairments = timeline.overlapping(window);
         impairments.retain(|impairment| impairment.fault.layer() != Layer::Clock);
-        Self {
-            plan,
-            timeline,
-            operation,
-            window,
-            node,
-            client_host,
-            owner_sets,
-            members,
-            is_layout_changing,
-            impairments,
-        }
+        Self { plan, operation, window, node, client_host, owner_sets, members, is_layout_changing, impairments }
     }
 
     fn latency(&self) -> Duration {
@@ -139,26 +132,6 @@ impl<'a> Request<'a> {
         self.node.is_none_or(|node| self.members.contains(&node)) && self.owner_sets.iter().all(has_quorum)
     }
 
-    /// Returns the symptom that a failure of this request would be, given that its quorum is healthy.
-    fn symptom_of_failure(&self) -> Symptom {
-        let hosts: Vec<usize> = self.owner_sets.concat().into_iter().chain(self.node).chain(self.client_host).collect();
-        let nearby: Vec<&Impairment> = self.impairments.iter().copied().filter(|one| one.affects(&hosts)).collect();
-        // Unlike a node that is down or isolated, such an owner still responds to some gossip probes.
-        let is_degraded = |one: &&Impairment| {
-            one.scope == Scope::Recovery || one.fault.layer() != Layer::Process && one.fault != Fault::Isolate
-        };
-
-        if nearby.iter().any(|one| !one.spans(self.window)) {
-            Symptom::RequestFailsDuringFailover
-        } else if self.is_layout_changing {
-            Symptom::RequestFailsDuringOwnershipChange
-        } else if nearby.iter().any(is_degraded) {
-            Symptom::RequestFailsBesideDegradedOwner
-        } else {
-            Symptom::RequestFails
-        }
-    }
-
     fn judge_without_quorum(&self) -> Option<Symptom> {
         if !self.has_failed() {
             return None;
@@ -172,8 +145,7 @@ impl<'a> Request<'a> {
         let without_restarts: Vec<&Impairment> =
             self.impairments.iter().copied().filter(|one| !is_restart(one)).collect();
         if self.has_healthy_quorum(&without_restarts) {
-            let has_other_fault = !without_restarts.is_empty();
-            return Some(if has_other_fault { Symptom::RequestFailsAfterRestart } else { Symptom::RequestFails });
+            return Some(Symptom::RequestFails);
         }
 
         // Only a running node can reject a request. A native client retries until its deadline by design.
@@ -186,32 +158,12 @@ impl<'a> Request<'a> {
 
         let lacks_quorum = |votes: &[usize]| self.owner_sets.iter().all(|owners| !self.is_quorum(owners, votes));
         if lacks_quorum(&component(&lasting, node, &self.members)) {
-            let is_new_owner = |one: &&Impairment| {
-                let is_owner = self.owner_sets.iter().any(|owners| owners.contains(&one.node));
-                is_owner && one.fault == Fault::LoseDisk && !one.spans(self.window)
-            };
-            return Some(match self.impairments.iter().any(is_new_owner) {
-                true => Symptom::UnreachableQuorumIsAwaitedAfterDiskLoss,
-                false => Symptom::UnreachableQuorumIsAwaited,
-            });
+            return Some(Symptom::UnreachableQuorumIsAwaited);
         }
         let is_full = |member: &usize| {
             lasting.iter().any(|one| one.node == *member && matches!(one.fault, Fault::FullDisk | Fault::LowMemory))
         };
         let with_space: Vec<usize> = self.members.iter().copied().filter(|member| !is_full(member)).collect();
-        let has_restart_since = |full: &&Impairment| {
-            self.timeline.impairments.iter().any(|one| {
-                let is_restart = matches!(one.fault, Fault::Stop | Fault::Kill | Fault::PowerCut | Fault::LoseDisk);
-                let is_owner = self.owner_sets.iter().any(|owners| owners.contains(&one.node));
-                is_restart && is_owner && (full.start..self.operation.invoked.elapsed).contains(&one.end)
-            })
-        };
-        let has_restart = lasting.iter().filter(|one| one.fault == Fault::FullDisk).any(has_restart_since);
-        let has_other_fault = lasting.iter().any(|one| !matches!(one.fault, Fault::FullDisk | Fault::LowMemory));
-        let symptom = match has_restart || has_other_fault {
-            true => Symptom::FullQuorumIsAwaitedBesideFault,
-            false => Symptom::FullQuorumIsAwaited,
-        };
-        lacks_quorum(&with_space).then_some(symptom)
+        lacks_quorum(&with_space).then_some(Symptom::FullQuorumIsAwaited)
     }
 }

@@ -55,6 +55,8 @@ pub(super) enum Feature {
     Namespaces,
     Renames,
     LargeValues,
+    /// A namespace has a quota, with or without eviction.
+    Quotas,
     OwnershipChange,
     /// A second round of faults begins while the nodes remove the tombstones of the first.
     GarbageCollection,
@@ -65,7 +67,7 @@ pub(super) enum Feature {
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 29] = [
+const FEATURES: [(Feature, u32); 30] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
@@ -91,6 +93,7 @@ const FEATURES: [(Feature, u32); 29] = [
     (Feature::Namespaces, 15),
     (Feature::Renames, 15),
     (Feature::LargeValues, 15),
+    (Feature::Quotas, 20),
     (Feature::OwnershipChange, 25),
     (Feature::GarbageCollection, 8),
     (Feature::Outage, 45),

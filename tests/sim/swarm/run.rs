@@ -54,7 +54,7 @@ pub(super) struct Report {
     /// The outcomes of the transactions and scripts, which are also counted in `reads` or `writes`.
     pub(super) atomic: Tally,
     pub(super) situations: BTreeSet<Situation>,
-    /// The number of requests whose failure would have failed the run.
+    /// The number of requests that had a healthy quorum.
     pub(super) judged: usize,
     pub(super) faults: Vec<Fault>,
     pub(super) branches: Vec<(Branch, u64)>,

@@ -15,7 +15,7 @@ use crate::swarm::violation::{KNOWN_FAILURES, Symptom};
 const THOROUGH_SEEDS: usize = 100;
 /// The minimum percentage of reads, of writes, and of transactions and scripts that have a definite outcome.
 const DEFINITE_PERCENT_MIN: usize = 70;
-/// The minimum percentage of requests whose failure would fail their run.
+/// The minimum percentage of requests that have a healthy quorum.
 const JUDGED_PERCENT_MIN: usize = 20;
 
 /// A situation without which a check would pass trivially.
@@ -80,7 +80,7 @@ impl Summary {
             for tally in [self.reads, self.writes, self.atomic] {
                 assert!(tally.definite_percent() >= DEFINITE_PERCENT_MIN, "too few requests succeeded: {tally}");
             }
-            for branch in [Branch::GcPurged, Branch::CaughtUp, Branch::FallbackWrite] {
+            for branch in [Branch::GcPurged, Branch::CaughtUp, Branch::FallbackWrite, Branch::KeyEvicted] {
                 assert!(self.branches.contains_key(&branch), "no seed reached {branch:?}");
             }
             for situation in [Situation::ReadAfterMessage, Situation::SubscriberDisconnected] {
@@ -98,7 +98,7 @@ impl fmt::Display for Summary {
         writeln!(f, "transactions and scripts among them: {}", self.atomic)?;
         writeln!(f, "required to succeed: {}%\nseeds by situation: {:?}", self.judged_percent(), self.situations)?;
 
-        writeln!(f, "\nknown failures:")?;
+        writeln!(f, "\n{} known failures", KNOWN_FAILURES.len())?;
         for (symptom, cause) in KNOWN_FAILURES {
             match self.symptoms.get(symptom).and_then(|seeds| Some((seeds.len(), seeds.first()?))) {
                 Some((count, first)) => writeln!(f, "{count:6} seeds, first {first}: {symptom:?}. {cause}")?,

@@ -14,24 +14,12 @@ pub(super) enum Symptom {
     WrongResult,
 
     // Liveness
-    /// A request failed or stalled although its quorum was healthy, and nothing had changed for a while.
+    /// A request failed or stalled although its quorum was healthy.
     RequestFails,
-    /// Like `RequestFails`, but shortly after a fault of another owner began or ended.
-    RequestFailsDuringFailover,
-    /// Like `RequestFails`, but while an owner that is not needed for the quorum was slow or only partly reachable.
-    RequestFailsBesideDegradedOwner,
-    /// Like `RequestFails`, but while the owners were changing.
-    RequestFailsDuringOwnershipChange,
-    /// Like `RequestFails`, but the quorum included a node that had restarted with an intact disk.
-    RequestFailsAfterRestart,
     /// A request waited for its deadline although most owners had long been unreachable.
     UnreachableQuorumIsAwaited,
-    /// Like `UnreachableQuorumIsAwaited`, but shortly after an owner had started with an empty disk.
-    UnreachableQuorumIsAwaitedAfterDiskLoss,
     /// A request waited for its deadline although most owners had long been out of memory or disk space.
     FullQuorumIsAwaited,
-    /// Like `FullQuorumIsAwaited`, but beside another lasting fault, or after an owner had restarted beside a full disk.
-    FullQuorumIsAwaitedBesideFault,
     /// The cluster did not return to full health after the faults had ended.
     NoRecovery,
 
@@ -49,8 +37,6 @@ pub(super) enum Symptom {
     /// `doctor` reports nothing although running nodes cannot reach each other.
     MissingFindingAboutCut,
     WrongKeyCount,
-    /// Like `WrongKeyCount`, for a `DBSIZE` that ran out of time on a lossy network.
-    KeyCountIsEstimated,
     WrongLag,
 
     // Resources
@@ -63,28 +49,7 @@ pub(super) enum Symptom {
 }
 
 /// The symptoms that do not fail a run, each with its cause. Remove an entry together with its fix.
-pub(super) const KNOWN_FAILURES: &[(Symptom, &str)] = &[
-    (
-        Symptom::RequestFailsDuringFailover,
-        "A request fails if its coordinator fails, and a put without consensus waits for an owner that has failed.",
-    ),
-    (Symptom::RequestFailsBesideDegradedOwner, "The same, for an owner that gossip still considers alive."),
-    (Symptom::RequestFailsDuringOwnershipChange, "Commands in flight are rejected when the layout changes."),
-    (
-        Symptom::RequestFailsAfterRestart,
-        "After a power cut or a start on a full disk, a node waits for owners that are down before it votes.",
-    ),
-    (
-        Symptom::FullQuorumIsAwaitedBesideFault,
-        "Requests wait for an owner that cannot finish starting or catching up because a store is full. Gossip does not \
-         report low memory.",
-    ),
-    (
-        Symptom::UnreachableQuorumIsAwaitedAfterDiskLoss,
-        "A forwarded write waits for an owner that has just started, although the other owners are down.",
-    ),
-    (Symptom::KeyCountIsEstimated, "DBSIZE stops after half of its timeout, and extrapolates from however few keys."),
-];
+pub(super) const KNOWN_FAILURES: &[(Symptom, &str)] = &[];
 
 impl Symptom {
     pub(super) fn is_known(self) -> bool {

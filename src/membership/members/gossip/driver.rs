@@ -609,7 +609,12 @@ impl Driver {
 }
 
 fn health(member: &MemberSnapshot) -> MemberHealth {
-    MemberHealth { liveness: member.liveness, storage: member.record.storage, process_id: member.record.process_id }
+    MemberHealth {
+        liveness: member.liveness,
+        storage: member.record.storage,
+        process_id: member.record.process_id,
+        since: Instant::now(),
+    }
 }
 
 async fn receive(socket: &dyn Datagrams, buffer: &mut [u8]) -> std::io::Result<(usize, SocketAddr)> {

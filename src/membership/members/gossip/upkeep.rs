@@ -19,7 +19,7 @@ use crate::placement::view::ClusterView;
 
 /// Interval between storage checks, and between checks for an empty keyring.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// An improvement in storage health is published only after it has lasted this long.
+/// A recovery of the storage engine is published only after it has lasted this long.
 const RECOVERY_DELAY: Duration = Duration::from_secs(3);
 /// A new clock offset is published only if it differs from the published offset by at least this much.
 const CLOCK_STEP_MS: i32 = 100;
@@ -132,7 +132,12 @@ pub(crate) async fn run(local_state: Arc<dyn LocalState>, gossip: Arc<Gossip>) {
         }
 
         let worse = published.is_none_or(|published| health.rank() > published.rank());
-        if worse || (better && *better_since.get_or_insert_with(Instant::now) + RECOVERY_DELAY <= Instant::now()) {
+        // Peers avoid this node until they learn that it has caught up, and that state does not flap.
+        let has_caught_up = better && published == Some(StorageHealth::CatchingUp);
+        if worse
+            || has_caught_up
+            || (better && *better_since.get_or_insert_with(Instant::now) + RECOVERY_DELAY <= Instant::now())
+        {
             published = Some(health);
             better_since = None;
             gossip.send_command(DriverCommand::UpdateRecord(Box::new(move |record| record.storage = health))).await;

@@ -265,7 +265,16 @@ const NAMESPACE_COLUMNS = [
   { label: "Conflicts", show: (namespace) => namespace.conflict },
   { label: "Default TTL", show: (namespace) => (namespace.ttl_ms ? duration(namespace.ttl_ms, true) : "none") },
   { label: "Rate limit per node", show: rateLimit },
+  { label: "Usage and quota", show: quota },
+  { label: "Eviction", show: (namespace) => namespace.eviction },
 ];
+
+function quota(namespace) {
+  const part = (used, max, format, unit) =>
+    (used !== null || max !== null) && `${used === null ? "–" : format(used)}${max === null ? "" : ` of ${format(max)}`}${unit}`;
+  const keys = part(namespace.keys, namespace.max_keys, (count) => number.format(count), " keys");
+  return [keys, part(namespace.bytes, namespace.max_bytes, bytes, "")].filter(Boolean).join(", ") || "none";
+}
 
 function rateLimit({ requests_per_s: requests, bytes_per_s: size }) {
   return [requests && `${number.format(requests)} requests/s`, size && `${bytes(size)}/s`].filter(Boolean).join(", ") || "none";

@@ -7,6 +7,7 @@ use crate::common::env::millis;
 use crate::model::types::{Condition, ConflictPolicy, NamespacePolicy};
 use crate::model::version::{Ballot, Context, NewValue, RequestId, Siblings, request_ids};
 use crate::replication::limits;
+use crate::replication::replica::quota::QuotaCheck;
 use crate::wire::blob::Blob;
 use crate::wire::command::{Effect, Expiry, Inputs, Interpreter, KeyChange, LiveValue, Watch};
 use crate::wire::consensus::{KeyCommand, Operation, Submission, Write};
@@ -21,6 +22,8 @@ const REPLIES_BYTES_MAX: usize = 1024 * 1024;
 pub(super) struct Environment<'a> {
     pub(super) policy: &'a NamespacePolicy,
     pub(super) interpreter: Option<&'a dyn Interpreter>,
+    /// The limits on the key's namespace, unless every write fits.
+    pub(super) quota: Option<&'a QuotaCheck>,
     pub(super) now_ms: u64,
     /// A new ID for the proposal. It is also the random seed for commands that make random choices.
     pub(super) id: RequestId,
@@ -198,8 +201,8 @@ impl Evaluator<'_> {
         }
     }
 
-    /// Returns the outcome of a write that must be skipped, because it was or may have been applied already, or because
-    /// its condition fails. Returns `None` if the write should be applied.
+    /// Returns the outcome of a write that must be skipped, because it was or may have been applied already, because
+    /// its condition fails or because it does not fit. Returns `None` if the write should be applied.
     fn skip_outcome(&mut self, write: &Write, history: &History) -> Option<Outcome> {
         if *history == History::Applied || self.requests.contains(&write.request) {
             return Some(Outcome::Written(write.request));
@@ -209,13 +212,23 @@ impl Evaluator<'_> {
             return Some(Outcome::Failed(ServeError::Uncertain(text.to_owned())));
         }
 
-        let (holds, text) = match write.condition? {
-            Condition::IfAbsent => (!self.exists(write), "the key already exists"),
-            Condition::IfCurrent => {
-                (self.is_current(&write.context), "the key has changed since it was read; read it again")
+        let failure = match write.condition {
+            Some(Condition::IfAbsent) => self.exists(write).then_some("the key already exists"),
+            Some(Condition::IfCurrent) => {
+                (!self.is_current(&write.context)).then_some("the key has changed since it was read; read it again")
             }
+            None => None,
         };
-        (!holds).then(|| Outcome::Failed(ServeError::Condition(text.to_owned())))
+        match failure {
+            Some(text) => Some(Outcome::Failed(ServeError::Condition(text.to_owned()))),
+            None => self.check_quota(write.value.as_ref()?.len()).err().map(Outcome::Failed),
+        }
+    }
+
+    /// Checks that the namespace has room if the key's value is replaced with one of `new_len` bytes.
+    fn check_quota(&mut self, new_len: usize) -> Result<(), ServeError> {
+        let Some(quota) = self.environment.quota else { return Ok(()) };
+        quota.admit(self.current().map(|current| current.value.len()), new_len)
     }
 
     fn exists(&mut self, write: &Write) -> bool {
@@ -304,6 +317,7 @@ impl Evaluator<'_> {
             KeyChange::Delete => None,
             KeyChange::Put { value, expiry } => {
                 rpc::check_value(value.len())?;
+                self.check_quota(value.len())?;
                 let expires_at = match expiry {
                     Expiry::NamespaceDefault => default_expiry,
                     Expiry::At(at) => Some(at),
@@ -407,7 +421,7 @@ mod tests {
 
     fn run_all(base: &Siblings, submissions: &[Submission], history: &History, has_time: bool) -> Evaluation {
         let (policy, has_time) = (&NamespacePolicy::default(), &|_| has_time);
-        let environment = Environment { policy, interpreter: Some(&Append), now_ms: 1, id: ID, has_time };
+        let environment = Environment { policy, interpreter: Some(&Append), quota: None, now_ms: 1, id: ID, has_time };
         evaluate(base, submissions.iter().map(|submission| (submission, history.clone())), environment)
     }
 

@@ -1,4 +1,4 @@
-//! Forwards operations to the first healthy owner of their key, so that one proposer batches the key's operations.
+//! Forwards operations to the preferred owner of their key, so that one proposer batches the key's operations.
 //!
 //! Every forwarded operation has an ID, and each repetition at another owner is a numbered [`Attempt`] with that ID. A
 //! proposal has space for only a few IDs, so the commands that wait for one key are forwarded together and share one.
@@ -13,16 +13,17 @@ use crate::model::types::NodeId;
 use crate::model::version::RequestId;
 use crate::placement::quorum::Quorum;
 use crate::replication::coordinate::call::{PeerCall, Response};
-use crate::replication::coordinate::consensus::owners::{can_vote, is_healthy};
+use crate::replication::coordinate::consensus::owners::{can_vote, fitness};
 use crate::replication::coordinate::forward::{Failover, Forward, Forwarding};
 use crate::replication::coordinate::key_queue::{Key, Pending};
 use crate::replication::coordinate::machine::{Event, StateMachine, Status, Step};
-use crate::replication::coordinate::{policy, recreated};
+use crate::replication::coordinate::{policy, quorum_error, recreated};
+use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::locator::Owners;
 use crate::replication::stats::Stage;
 use crate::wire::consensus::{Applied, Attempt, Forwarded, Operation, Submission};
 use crate::wire::fields;
-use crate::wire::rpc::{Reply, Request, ServeError};
+use crate::wire::rpc::{Reply, Request, ServeError, Verb};
 
 /// The size above which no further command joins a forwarded batch.
 const BATCH_BYTES_MAX: usize = limits::LANE_FRAME_MAX / 2;
@@ -88,6 +89,23 @@ impl Forwarder {
         let owners = Owners::at(&view, &key.namespace, key.location.position);
 
         let Pending { trace, deadline, .. } = self.operations[0];
+
+        // An owner that has just started would only find out after its startup check that the others are down.
+        let is_up = |owner: &NodeId| !shared.peer(*owner).is_declared_down();
+        if !needed.is_met(owners.read, is_up) {
+            let verb = if *self.operations[0].operation() == Operation::Read { Verb::Read } else { Verb::Write };
+            let (up, down): (Vec<NodeId>, Vec<NodeId>) = owners.read.iter().copied().partition(is_up);
+            let failure = |node| ReplicaFailure { node, reason: "is down".to_owned(), maybe_applied: false };
+            return Err(quorum_error(
+                shared,
+                verb,
+                needed,
+                up,
+                &down.into_iter().map(failure).collect::<Vec<_>>(),
+                false,
+            ));
+        }
+
         let knows_attempts = |owner: &NodeId| shared.peer(*owner).may_support(fields::PROTOCOL);
         let failover = match self.operations[0].operation() {
             Operation::Read => Failover::Repeat,
@@ -127,7 +145,7 @@ impl Forwarder {
         let is_owner = owners.read.contains(&shared.id);
         let mut order: SmallVec<[NodeId; 3]> = owners.read.into();
         order.retain(|node| *node != shared.id || can_vote(shared, *node));
-        order.sort_by_key(|node| (!is_healthy(shared, *node), !is_owner && view.is_remote(*node)));
+        order.sort_by_key(|node| (fitness(shared, *node), !is_owner && view.is_remote(*node)));
         let id = (failover == Failover::Supersede).then(|| shared.next_id());
         let mut forwarding = Forwarding::new(order, failover, needed, trace, deadline);
         forwarding.may_run_long = self.operations.iter().any(|pending| shared.has_script(&pending.submission));

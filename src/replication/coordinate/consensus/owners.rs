@@ -1,9 +1,11 @@
 //! Decides which owners of a key can vote, and which of them should propose.
 
+use crate::membership::swim::StorageHealth;
 use crate::model::types::{Namespace, NamespacePolicy, NodeId};
 use crate::placement::quorum::Quorum;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
+use crate::replication::coordinate::shared::Shared;
 use crate::replication::coordinate::{has_quorums, joint_quorums};
 use crate::replication::replica::locator::Owners;
 use crate::storage::Health;
@@ -38,23 +40,49 @@ pub(super) fn can_vote(base: &NodeHandles, node: NodeId) -> bool {
     if node == base.id {
         // A node that has just started counts as a voter during its startup check. The check takes only seconds, and
         // requests wait for it to finish.
-        return base.replica.is_caught_up() || base.replica.gate().is_startup_check_pending();
+        let gate = base.replica.gate();
+        return base.replica.is_caught_up() || gate.is_startup_check_pending() && !gate.is_check_overdue();
     }
     base.peer(node).accepts_reads()
 }
 
-/// Checks whether a node is a good choice as proposer: it votes, stores writes and responds promptly.
-pub(super) fn is_healthy(base: &NodeHandles, node: NodeId) -> bool {
-    if node == base.id {
-        let is_writable = matches!(base.replica.health(), Health::Ok | Health::Slow { .. } | Health::LosingData { .. });
-        return is_writable && can_vote(base, node);
-    }
-    let peer = base.peer(node);
-    peer.accepts_reads() && peer.accepts_writes() && peer.is_responsive()
+/// The suitability of a node as proposer, best first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Fitness {
+    /// The node votes, stores writes and responds promptly.
+    Healthy,
+    /// The node works, but its disk or its link would use up much of a request's time.
+    Slow,
+    Unhealthy,
 }
 
-/// Checks whether the first healthy owner is a node other than this one. When a key is contended, operations are
-/// forwarded to that owner, so that only one node proposes.
-pub(super) fn prefers_another(base: &NodeHandles, owners: &[NodeId]) -> bool {
-    owners.iter().find(|node| is_healthy(base, **node)).is_some_and(|first| *first != base.id)
+pub(super) fn fitness(shared: &Shared, node: NodeId) -> Fitness {
+    if node == shared.id {
+        return match shared.replica.health() {
+            _ if !can_vote(shared, node) => Fitness::Unhealthy,
+            Health::Ok | Health::LosingData { .. } => Fitness::Healthy,
+            Health::Slow { .. } => Fitness::Slow,
+            Health::ReadOnly { .. } | Health::Down { .. } => Fitness::Unhealthy,
+        };
+    }
+    let peer = shared.peer(node);
+    if !(peer.accepts_reads() && peer.accepts_writes() && peer.is_responsive()) {
+        Fitness::Unhealthy
+    } else if peer.storage() == StorageHealth::Slow || peer.is_distant(shared.timeouts.replica) {
+        Fitness::Slow
+    } else {
+        Fitness::Healthy
+    }
+}
+
+/// Returns the preferred owner, which is the first of the fittest owners, unless all owners are unhealthy.
+pub(super) fn preferred_owner(shared: &Shared, owners: &[NodeId]) -> Option<(Fitness, NodeId)> {
+    let candidates = owners.iter().map(|node| (fitness(shared, *node), *node));
+    candidates.min_by_key(|(fitness, _)| *fitness).filter(|(fitness, _)| *fitness != Fitness::Unhealthy)
+}
+
+/// Checks whether the preferred owner is a node other than this one. When a key is contended, operations are forwarded
+/// to that owner, so that only one node proposes.
+pub(super) fn prefers_another(shared: &Shared, owners: &[NodeId]) -> bool {
+    preferred_owner(shared, owners).is_some_and(|(_, node)| node != shared.id)
 }

@@ -10,12 +10,14 @@ use crate::common::env::millis;
 use crate::model::record;
 use crate::model::types::NodeId;
 use crate::model::version::{Ballot, RequestId, Siblings};
+use crate::placement::layout::Stage;
+use crate::placement::quorum::Quorum;
 use crate::replication::coordinate::call::{LocalCall, PeerCall, Response};
 use crate::replication::coordinate::consensus::round::{Failure, Round};
 use crate::replication::coordinate::machine::{Event, Step};
 use crate::replication::quorum::{Tally, Verdict};
 use crate::replication::replica::locator::key_ref;
-use crate::replication::stats::Stage;
+use crate::replication::stats;
 use crate::wire::blob::Blob;
 use crate::wire::consensus::{Attempt, AttemptInfo, Prepare, Prepared, Promise, ProposedReplies};
 
@@ -83,16 +85,20 @@ impl Promises {
         // record is already chosen, which saves a round. It may also prove that a request was not applied, which avoids
         // reporting an unknown outcome.
         let verdict = round.verdict(&self.tally, round.owners_needed());
-        let is_ideal = || self.is_base_chosen(round) && self.history_covers(round, self.age + step.since(self.started));
-        if verdict == Verdict::Met && self.tally.is_waiting() && !is_timeout && !is_ideal() {
-            round.start_grace_period(step);
-            return Ok(false);
+        if verdict == Verdict::Met && self.tally.is_waiting() && !is_timeout {
+            if !self.history_covers(round, self.age + step.since(self.started)) {
+                round.start_grace_period(step);
+                return Ok(false);
+            }
+            if !self.is_base_chosen(round) {
+                round.await_responsive(&self.tally, step);
+                return Ok(false);
+            }
         }
-
         let passed =
             round.has_passed(&self.tally, round.owners_needed(), is_timeout || verdict == Verdict::Unreachable, step);
         if !matches!(passed, Ok(false)) {
-            step.shared.record_stage(&round.scope.stages, Stage::PutReserve, step.since(self.started));
+            step.shared.record_stage(&round.scope.stages, stats::Stage::PutReserve, step.since(self.started));
         }
         passed
     }
@@ -126,8 +132,7 @@ impl Promises {
         })
     }
 
-    /// Checks whether the merged record (`base`) is known to be chosen: a majority of the owners hold its ballot and
-    /// had not promised a higher ballot before this round.
+    /// Checks whether the merged record (`base`) is known to be chosen: a majority of the owners have voted for it.
     pub(super) fn is_base_chosen(&self, round: &Round) -> bool {
         self.majority_has(round, |ballot, promise| ballot == self.base.ballot() && promise.confirmed)
     }
@@ -144,7 +149,13 @@ impl Promises {
     }
 
     fn majority_remembers(&self, round: &Round, age: Duration) -> bool {
-        self.majority_has(round, |_, promise| promise.history_ms >= millis(age))
+        // Before the `reading` stage, a majority of the old owners has accepted every chosen proposal. The new owners, whose
+        // history starts with their copy, are therefore not needed.
+        let is_early = matches!(round.view.layout().stage(), Some(Stage::Spreading | Stage::Copying));
+        let quorum = if is_early { [round.majority[0], Quorum::any(0)] } else { round.majority };
+        round.has_quorum(quorum, |node| {
+            self.promises.iter().any(|(promiser, _, promise)| *promiser == node && promise.history_ms >= millis(age))
+        })
     }
 
     fn attempt_infos(&self) -> impl Iterator<Item = &AttemptInfo> {

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use crate::common::coverage;
 use crate::common::coverage::Branch;
-use crate::common::env::millis;
+use crate::common::env::{millis, pause};
 use crate::model::record;
 use crate::model::types::{Consistency, NamespacePolicy};
 use crate::model::version::{Ballot, NewValue, Siblings};
@@ -27,7 +27,7 @@ use crate::replication::coordinate::call::{LocalCall, Response};
 use crate::replication::coordinate::consensus::batch::{Base, Batch, Undecided};
 use crate::replication::coordinate::consensus::completion::{Completion, Decision};
 use crate::replication::coordinate::consensus::evaluate::{Environment, Evaluation, Outcome, evaluate};
-use crate::replication::coordinate::consensus::owners::{is_healthy, prefers_another};
+use crate::replication::coordinate::consensus::owners::{Fitness, fitness, preferred_owner, prefers_another};
 use crate::replication::coordinate::consensus::promises::Promises;
 use crate::replication::coordinate::consensus::round::{Failure, Proposed, Round};
 use crate::replication::coordinate::is_hopeless;
@@ -39,9 +39,10 @@ use crate::replication::quorum::Tally;
 use crate::replication::replica::acceptor::Unconfirmed;
 use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::replica::locator::Owners;
+use crate::replication::replica::quota::QuotaCheck;
 use crate::replication::replica::read_gate::RecoveryPhase;
 use crate::replication::replica::voting::LocalRecord;
-use crate::wire::consensus::Unprepared;
+use crate::wire::consensus::{Operation, Unprepared};
 use crate::wire::rpc::{Fetched, ServeError, Verb};
 
 /// The maximum number of times that a fast round is retried after finding another write to the key in progress. Such a
@@ -67,6 +68,10 @@ const PROMISE_ROUND_TRIPS: RangeInclusive<u32> = 2..=6;
 /// The number of rounds of other proposers for which a full round waits at most.
 const DEFERRAL_ROUNDS: u32 = 3;
 
+/// The longest time for which a write waits for its cache to evict keys, and the time between two checks.
+const EVICTION_WAIT_MAX: Duration = Duration::from_secs(1);
+const EVICTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
 /// The state of one batch.
 pub(super) struct Proposer {
     batch: Batch,
@@ -90,7 +95,7 @@ pub(super) struct Proposer {
 
 /// The response for which a round waits. Every event moves the phase and its round, so their large parts are boxed.
 enum Phase {
-    /// The store's startup check, or a higher ballot ceiling. A new round starts afterwards.
+    /// The store's startup check, a higher ballot ceiling, or evictions. A new round starts afterwards.
     AwaitingStore(Deferred<()>),
     /// The end of another proposer's round. The timer starts a new round, which checks again.
     Deferring,
@@ -185,6 +190,7 @@ impl Proposer {
             batch,
             has_queue,
             is_fast: true,
+
             fast_retries,
             failures,
             ballot: Ballot::NONE,
@@ -253,7 +259,8 @@ impl Proposer {
             return Err(ServeError::Overloaded("timed out waiting for consensus on the key".to_owned()));
         }
         let readable = shared.replica.check_readable();
-        if readable.is_err() && shared.replica.gate().phase() == RecoveryPhase::Checking {
+        let gate = shared.replica.gate();
+        if readable.is_err() && gate.phase() == RecoveryPhase::Checking && !gate.is_check_overdue() {
             let checked = step.defer(async move |shared| match shared.replica.wait_until_readable(deadline).await {
                 Err(error) if Instant::now() >= deadline => Err(error),
                 _ => Ok(()),
@@ -262,7 +269,11 @@ impl Proposer {
         }
 
         let is_owner = owners.contains(&shared.id);
-        if self.batch.in_doubt == 0 && !(is_owner && is_healthy(shared, shared.id)) && prefers_another(shared, owners) {
+        let own = if is_owner { fitness(shared, shared.id) } else { Fitness::Unhealthy };
+        let has_fitter_owner = || preferred_owner(shared, owners).is_some_and(|(best, _)| best < own);
+        // The key may have become contended while this batch was waiting in the queue or for another proposer.
+        let should_yield = || shared.is_contended(&self.batch.key.location) && prefers_another(shared, owners);
+        if self.batch.in_doubt == 0 && (own != Fitness::Healthy && has_fitter_owner() || should_yield()) {
             self.batch.forward(step);
             if self.batch.operations.is_empty() {
                 return Ok(Some(Progress::Finished));
@@ -272,7 +283,24 @@ impl Proposer {
         if !is_owner && !is_resolving {
             return Err(ServeError::Unavailable("this node does not own the key".to_owned()));
         }
-        readable.map(|_| None)
+        readable?;
+
+        // Writes must not outpace eviction. An eviction is a delete, and never waits.
+        let may_add = |pending: &Pending| match pending.operation() {
+            Operation::Write(write) => write.value.is_some(),
+            operation => *operation != Operation::Read,
+        };
+        let first = &self.batch.operations[0];
+        let may_wait =
+            || step.since(first.sent) < EVICTION_WAIT_MAX.min(first.deadline.saturating_duration_since(step.now) / 2);
+        if shared.replica.usage().is_behind(&round.key.key) && self.batch.operations.iter().all(may_add) && may_wait() {
+            let paused = step.defer(async |_| {
+                pause(EVICTION_POLL_INTERVAL).await;
+                Ok(())
+            });
+            return Ok(Some(Progress::Waiting(Phase::AwaitingStore(paused))));
+        }
+        Ok(None)
     }
 
     /// Handles a round that has failed. Returns the backoff before the next round, which is needed unless the batch is
@@ -302,7 +330,7 @@ impl Proposer {
         // that are down may return in time, but a full store does not recover before the deadline.
         let stays_full = || {
             let key = (&batch.key.namespace, &*batch.operations[0].submission.key);
-            error.is_full() && is_hopeless(shared, key, (Verb::Write, Some(Consistency::Quorum)), true, &error)
+            error.has_full_owner() && is_hopeless(shared, key, (Verb::Write, Some(Consistency::Quorum)), true, &error)
         };
         let has_command = batch.operations.iter().any(Pending::is_command);
         let must_resolve = batch.in_doubt > 0 && has_command && error.is_retryable() && !stays_full();
@@ -312,6 +340,9 @@ impl Proposer {
             let max = (duration * (1 << self.failures.min(10))).min(BACKOFF_MAX);
             // Near the deadline, spend the remaining time on rounds. Newer batches keep winning while this one waits.
             let max = max.min(duration.max(round.deadline().saturating_duration_since(step.now) / 4));
+            // The operations of all nodes are queued at the preferred owner, so it pauses only briefly.
+            let is_preferred = is_conflict && !prefers_another(shared, round.owners().read);
+            let max = if is_preferred { max.min(round.longest_rtt(step).max(BACKOFF_MIN)) } else { max };
             let backoff = max.mul_f64(shared.env.rng("backoff").random_range(0.0..1.0));
             if step.now + backoff < round.deadline() {
                 return backoff;
@@ -402,7 +433,7 @@ impl Proposer {
         let is_new = |request| !local.state.applies(request) && replica.was_replaced(&round.key, request) == Ok(false);
         if !self.batch.writes().all(|write| is_new(write.request))
             || self.batch.attempts().any(|attempt| replica.acceptor().is_superseded(attempt))
-            || self.batch.age(step.now) > replica.dedup_window()
+            || self.batch.age(step.now) > replica.dedup_window(round.key.bucket)
         {
             return NEEDS_FULL_ROUND;
         }
@@ -417,8 +448,9 @@ impl Proposer {
         Evaluation { outcomes, new, id }: Evaluation,
         step: &mut Step<'_>,
     ) -> Result<Progress, Failure> {
-        if self.batch.is_overwrite() && !matches!(outcomes[0], Outcome::Written(_)) {
-            // The overwrite was overdue, so the other operations have run on a base whose values were not read.
+        let has_values = || local.state.versions().iter().any(|version| version.value.is_some());
+        if self.batch.is_overwrite() && !matches!(outcomes[0], Outcome::Written(_)) && has_values() {
+            // The overwrite was overdue or exceeded a quota, so the outcomes depend on values that were not read.
             return NEEDS_FULL_ROUND;
         }
         let Some(new) = new else {
@@ -471,16 +503,16 @@ impl Proposer {
         let shared = step.shared;
         // A recent promise on this node belongs to a round in progress. A prepare would abort that round, which would
         // then abort this one. As in Ethernet's carrier sense, wait for a gap and check at random intervals.
-        if let Some(promise) = shared.replica.acceptor().open_promise(&round.key) {
-            let rtt = round.longest_rtt(step).max(BACKOFF_MIN);
-            let round_time = rtt * (PROMISE_ROUND_TRIPS.start() + self.failures).min(*PROMISE_ROUND_TRIPS.end());
-            let is_in_progress = promise.ballot > self.ballot && step.since(promise.made) < round_time;
-            if is_in_progress && step.now < *self.defer_until.get_or_insert(step.now + DEFERRAL_ROUNDS * round_time) {
-                coverage::reached(Branch::RoundDeferred);
-                let pause = (rtt / 2).mul_f64(shared.env.rng("backoff").random_range(0.0..1.0)).max(BACKOFF_MIN);
-                step.set_timer(round.deadline().min(step.now + pause));
-                return Progress::Waiting(Phase::Deferring);
-            }
+        let rtt = round.longest_rtt(step).max(BACKOFF_MIN);
+        let round_time = rtt * (PROMISE_ROUND_TRIPS.start() + self.failures).min(*PROMISE_ROUND_TRIPS.end());
+        let promise = shared.replica.acceptor().open_promise(&round.key);
+        let is_open =
+            promise.is_some_and(|promise| promise.ballot > self.ballot && step.since(promise.made) < round_time);
+        if is_open && step.now < *self.defer_until.get_or_insert(step.now + DEFERRAL_ROUNDS * round_time) {
+            coverage::reached(Branch::RoundDeferred);
+            let pause = (rtt / 2).mul_f64(shared.env.rng("backoff").random_range(0.0..1.0)).max(BACKOFF_MIN);
+            step.set_timer(round.deadline().min(step.now + pause));
+            return Progress::Waiting(Phase::Deferring);
         }
         self.defer_until = None;
 
@@ -596,10 +628,11 @@ impl Proposer {
             Base::Promised(promises) => &promises.base,
             Base::Lost(..) => &empty,
         };
+        let quota = shared.replica.quota_check(&round.key.key);
         let submissions = batch.operations.iter().map(|pending| &pending.submission);
         let operations = submissions.zip((0..).map(|index| batch.history(index, round, &base, now)));
         if !batch.operations.iter().any(|pending| shared.has_script(&pending.submission)) {
-            let evaluation = evaluate(state, operations, environment(shared, &round.policy, &|_| true));
+            let evaluation = evaluate(state, operations, environment(shared, &round.policy, quota.as_ref(), &|_| true));
             return self.on_evaluated(round, base, evaluation, step);
         }
 
@@ -616,7 +649,7 @@ impl Proposer {
                 let slice_end = Instant::now() + limits::SCRIPT_BATCH_TIME;
                 let has_time = |index| Instant::now() < if index < required { deadline } else { slice_end };
                 let operations = operations.iter().map(|(submission, history)| (submission, history.clone()));
-                evaluate(&state, operations, environment(&worker, &policy, &has_time))
+                evaluate(&state, operations, environment(&worker, &policy, quota.as_ref(), &has_time))
             };
             shared.run_scripts(deadline, job).await
         });
@@ -748,8 +781,9 @@ fn apply(base: &Siblings, ballot: Ballot, new: NewValue, step: &Step<'_>) -> Res
 fn environment<'a>(
     shared: &'a Shared,
     policy: &'a NamespacePolicy,
+    quota: Option<&'a QuotaCheck>,
     has_time: &'a dyn Fn(usize) -> bool,
 ) -> Environment<'a> {
     let interpreter = shared.interpreter.get().map(|interpreter| &**interpreter);
-    Environment { policy, interpreter, now_ms: shared.env.wall_ms(), id: shared.next_id(), has_time }
+    Environment { policy, interpreter, quota, now_ms: shared.env.wall_ms(), id: shared.next_id(), has_time }
 }

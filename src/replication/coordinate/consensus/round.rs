@@ -202,9 +202,21 @@ impl Round {
         step.shorten_timer(step.now + step.shared.read_hedge.max_delay(self.longest_rtt(step)));
     }
 
-    /// Returns the round-trip time to the farthest owner.
+    /// Like [`Self::start_grace_period`], but does not wait for owners that have recently failed to respond.
+    pub(super) fn await_responsive(&self, tally: &Tally, step: &mut Step<'_>) {
+        if tally.waiting().any(|node| step.shared.peer(node).is_responsive()) {
+            self.start_grace_period(step);
+        } else {
+            step.shorten_timer(step.now);
+        }
+    }
+
+    /// Returns the round-trip time to the farthest owner. Distant owners count only if all others are distant too,
+    /// because waiting for them would cost more than another round.
     pub(super) fn longest_rtt(&self, step: &Step<'_>) -> Duration {
-        self.owners().read.iter().filter_map(|node| step.shared.peer(*node).rtt()).max().unwrap_or_default()
+        let peers = self.owners().read.iter().map(|node| step.shared.peer(*node));
+        let rtts = peers.filter_map(|peer| Some((!peer.is_distant(step.shared.timeouts.replica), peer.rtt()?)));
+        rtts.max().map_or(Duration::ZERO, |(_, rtt)| rtt)
     }
 
     /// Checks whether a phase has its quorum. Fails if no response is left to wait for or if the phase has timed out.
@@ -220,7 +232,7 @@ impl Round {
         }
         if tally.is_waiting() && !is_timeout {
             if tally.has_disagreement() {
-                self.start_grace_period(step);
+                self.await_responsive(tally, step);
             }
             return Ok(false);
         }
@@ -239,6 +251,7 @@ impl Round {
             let call = PeerCall::Fetch(key_ref(&self.key), FetchOptions { digest_only: true, confirmed: true });
             self.ask(&mut tally, node, call, step);
         }
+        shared.replica.record_read(&self.key.key);
         tally.ask(shared.id);
         match shared.replica.acceptor().confirm(&self.key, local.ticket, local.state.ballot()) {
             Ok(()) => tally.agree(shared.id),

@@ -14,7 +14,7 @@ use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{NodeId, NodeName};
 use crate::replication::repair::Repairer;
-use crate::replication::repair::recovery::pairs::pairs;
+use crate::replication::repair::recovery::pairs::layout_sources;
 use crate::replication::replica::read_gate::{ReadGate, RecoveryPhase};
 use crate::storage;
 use crate::wire::status::STARTUP_CHECK_PENDING;
@@ -36,9 +36,8 @@ fn awaited(repairer: &Repairer) -> BTreeSet<NodeName> {
     let members = match repairer.replica.gate().phase() {
         RecoveryPhase::Checking | RecoveryPhase::AwaitingMembers => unreported(repairer),
         RecoveryPhase::CatchingUp(_) => {
-            let owners: BTreeSet<NodeId> = pairs(repairer).into_iter().map(|(_, owner)| owner).collect();
             let is_missing = |owner: &NodeId| !repairer.peer(*owner).is_connected() && !is_given_up(repairer, *owner);
-            owners.into_iter().filter(is_missing).collect()
+            layout_sources(repairer).into_iter().filter(is_missing).collect()
         }
         RecoveryPhase::StartNotRecorded | RecoveryPhase::Serving => Vec::new(),
     };

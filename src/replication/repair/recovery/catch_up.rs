@@ -22,13 +22,14 @@ use crate::common::coverage::{self, Branch};
 use crate::common::env::{pause, run_concurrently, track, wait_idle};
 use crate::common::limits;
 use crate::membership::members::peers::{CallOptions, Peers, unexpected};
+use crate::membership::swim::StorageHealth;
 use crate::model::record;
 use crate::model::types::NodeId;
 use crate::model::version::Stamp;
 use crate::replication::base::NodeHandles;
 use crate::replication::merkle::Leaves;
 use crate::replication::repair::Repairer;
-use crate::replication::repair::recovery::pairs::{co_owners, covers_owned_trees, pairs};
+use crate::replication::repair::recovery::pairs::{co_owners, covers_owned_trees, layout_sources, pairs};
 use crate::replication::repair::recovery::{
     MACHINE_CRASHED, RETRY_INTERVAL, accepted_loss, awaited, checkpoints, lost_hints, promises,
 };
@@ -42,7 +43,7 @@ use crate::wire::sync::TreeId;
 
 /// How long to wait for an owner to build its hash trees.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
-/// How long to wait for owners that are down, if catching up is only a precaution.
+/// How long to wait for owners that are down or degraded, if catching up is only a precaution.
 const PRECAUTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for asking an owner for its layout, or which versions it has garbage collected.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -91,9 +92,21 @@ async fn catch_up(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Re
 
 /// Checks whether catching up needs an owner. An owner that is down may hold the only other copy of a write that this
 /// node has lost, so it is needed until it is given up.
+///
+/// A precaution soon stops waiting for an owner that is down, is distant or cannot read, because that owner's requests may
+/// need this node for their quorum.
 fn is_needed(repairer: &Repairer, owner: NodeId, began: Instant) -> bool {
-    repairer.peer(owner).is_connected()
-        || !(awaited::is_given_up(repairer, owner) || began.elapsed() >= PRECAUTION_TIMEOUT && is_precaution(repairer))
+    let peer = repairer.peer(owner);
+    if is_overdue_precaution(repairer, began) {
+        return peer.is_connected()
+            && peer.storage() != StorageHealth::Down
+            && !peer.is_distant(repairer.replica_timeout);
+    }
+    peer.is_connected() || !awaited::is_given_up(repairer, owner)
+}
+
+fn is_overdue_precaution(repairer: &Repairer, began: Instant) -> bool {
+    began.elapsed() >= PRECAUTION_TIMEOUT && is_precaution(repairer)
 }
 
 /// Checks whether the only reason for catching up is a machine crash. The completed syncs are then evidence that nothing
@@ -117,11 +130,15 @@ async fn pause_after_pass(repairer: &Repairer, pending: &BTreeSet<NodeId>, began
 async fn fence(base: &Repairer, began: Instant, start_id: u64) -> Result<(), String> {
     loop {
         check_same_start(&base.replica, start_id)?;
-        let is_awaited = |owner: &NodeId| is_needed(base, *owner, began);
+        // An owner that cannot write cannot store the fence either.
+        let is_excused = |owner: NodeId| is_overdue_precaution(base, began) && !base.peer(owner).accepts_writes();
+        let is_awaited = |owner: &NodeId| is_needed(base, *owner, began) && !is_excused(*owner);
+        let version = base.view().version();
+        let sources = layout_sources(base).into_iter().filter(is_awaited).collect();
         let owners = pairs(base).into_iter().map(|(_, owner)| owner).collect::<BTreeSet<NodeId>>();
         let owners = owners.into_iter().filter(is_awaited).collect();
         let fence_votes = |()| promises::fence_lost_votes(base, &owners, is_precaution(base));
-        let fenced = check_layout(base, &owners).and_then(fence_votes).await;
+        let fenced = check_layout(base, version, &sources).and_then(fence_votes).await;
         track("invalidate the consensus votes that were lost", "", &fenced);
         if fenced.is_ok() {
             return Ok(());
@@ -130,19 +147,19 @@ async fn fence(base: &Repairer, began: Instant, start_id: u64) -> Result<(), Str
     }
 }
 
-/// Fails unless this node's layout is as new as that of every owner. A node that has lost its data directory would
+/// Fails if any of `members` has a newer layout than `version`. A node that has lost its data directory would
 /// otherwise skip the partitions and namespaces that it does not know of yet.
-async fn check_layout(base: &NodeHandles, owners: &BTreeSet<NodeId>) -> Result<(), String> {
-    let check = |owner: NodeId| async move {
+async fn check_layout(base: &NodeHandles, version: u64, members: &BTreeSet<NodeId>) -> Result<(), String> {
+    let check = |member: NodeId| async move {
         let request = Request::Layout(LayoutRequest::Show);
-        let reply = base.peers.request(owner, request, CallOptions::internal(REQUEST_TIMEOUT)).await;
+        let reply = base.peers.request(member, request, CallOptions::internal(REQUEST_TIMEOUT)).await;
         match reply.map_err(|error| error.reason)? {
-            Reply::Layout(LayoutReply::Show(shown)) if shown.layout.version <= base.view().version() => Ok(()),
-            Reply::Layout(LayoutReply::Show(_)) => Err("another owner has a newer layout".to_owned()),
+            Reply::Layout(LayoutReply::Show(shown)) if shown.layout.version <= version => Ok(()),
+            Reply::Layout(LayoutReply::Show(_)) => Err("another member has a newer layout".to_owned()),
             other => Err(unexpected(other).reason),
         }
     };
-    try_join_all(owners.iter().copied().map(check)).await.map(drop)
+    try_join_all(members.iter().copied().map(check)).await.map(drop)
 }
 
 /// Fails if the store has lost writes again since catching up began.
@@ -231,8 +248,18 @@ async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> 
             return Ok(());
         }
 
-        let pending = pairs.iter().copied().filter(|pair| !filled.contains(pair) && is_needed(repairer, pair.1, began));
-        let mut pending: Vec<Pair> = pending.collect();
+        // A full store cannot take the writes that it has missed, and must still serve reads and deletes. It has copied
+        // what fits.
+        if !attempted.is_empty() && is_overdue_precaution(repairer, began) && repairer.replica.is_full() {
+            return Ok(());
+        }
+        // A tree needs one exchange, even if its only connected owners are not needed.
+        let exchanged: BTreeSet<TreeId> = filled.iter().map(|(tree, _)| *tree).collect();
+        let is_wanted = |(tree, owner): Pair| {
+            is_needed(repairer, owner, began) || !exchanged.contains(&tree) && repairer.peer(owner).is_connected()
+        };
+        let mut pending: Vec<Pair> =
+            pairs.iter().copied().filter(|pair| !filled.contains(pair) && is_wanted(*pair)).collect();
         if pending.is_empty() && repairer.replica.has_lost_records() && !covers_owned_trees(repairer, &filled) {
             if !std::mem::replace(&mut has_warned, true) {
                 tracing::error!(

@@ -25,7 +25,7 @@ use crate::replication::repair::recovery::{MACHINE_CRASHED, RETRY_INTERVAL, awai
 use crate::replication::replica::read_gate::{GateSnapshot, RecoveryPhase};
 use crate::replication::replica::storage_error;
 use crate::replication::replica::system::OwnCheckpoint;
-use crate::storage::StoreError;
+use crate::storage::{EpochLineage, StoreError};
 use crate::wire::recovery::{Checkpoint, LastSeen, SeenWrite};
 use crate::wire::rpc::{Reply, Request, ServeError};
 
@@ -148,8 +148,7 @@ fn update_unverified(repairer: &Repairer) {
 /// the store is missing a write that another member has seen in it.
 fn catch_up_reason(
     stored: Option<&OwnCheckpoint>,
-    epoch: Epoch,
-    epoch_before_machine_crash: Option<Epoch>,
+    lineage: EpochLineage,
     known: &[Checkpoint],
     lacks_writes: bool,
 ) -> Option<&'static str> {
@@ -160,12 +159,17 @@ fn catch_up_reason(
         Some(stored) if lacks_writes || known.iter().any(|known| known.is_ahead_of(&stored.checkpoint)) => {
             Some(ROLLED_BACK)
         }
-        Some(stored) if stored.serving_reads && Some(stored.epoch) == epoch_before_machine_crash => {
-            Some(MACHINE_CRASHED)
-        }
-        Some(stored) if stored.epoch != epoch => Some("the store may have lost writes"),
-        Some(stored) => (!stored.serving_reads).then_some("the node had not caught up when it stopped"),
+        Some(stored) if stored.epoch < lineage.synced_since => Some("the store may have lost writes"),
+        Some(stored) if stored.is_precaution => Some(MACHINE_CRASHED),
+        Some(stored) if !stored.serving_reads => Some("the node had not caught up when it stopped"),
+        Some(stored) => (stored.epoch < lineage.complete_since).then_some(MACHINE_CRASHED),
     }
+}
+
+/// Returns the stored form of a checkpoint in the gate's current phase.
+fn own_checkpoint(repairer: &Repairer, checkpoint: Checkpoint, gate: GateSnapshot) -> OwnCheckpoint {
+    let is_precaution = repairer.replica.gate().catching_up() == Some(MACHINE_CRASHED) && !gate.serves;
+    OwnCheckpoint { checkpoint, epoch: gate.epoch, serving_reads: gate.serves, is_precaution }
 }
 
 /// The result of one attempt to assess the store.
@@ -218,8 +222,11 @@ async fn try_assess_store(base: &Repairer, seen: &Observations, may_be_new: bool
     let mut epoch = base.replica.epoch();
     let stored = base.replica.own_checkpoint().await?;
     let lacks_writes = last_seen_writes::lacks_any(base, &seen.writes).await?;
-    let before_crash = base.replica.epoch_before_machine_crash();
-    let reason = catch_up_reason(stored.as_ref(), epoch, before_crash, &seen.checkpoints, lacks_writes);
+    // A checkpoint from a later epoch cannot belong to this lineage.
+    let is_known_epoch = stored.is_none_or(|stored| stored.epoch <= epoch);
+    let lineage =
+        if is_known_epoch { base.replica.epoch_lineage() } else { EpochLineage::starting_at(Epoch(u64::MAX)) };
+    let reason = catch_up_reason(stored.as_ref(), lineage, &seen.checkpoints, lacks_writes);
     // The lost records may include the store's own checkpoint, in which case the store looks new.
     let has_lost_records = base.replica.has_lost_records();
     let reason = if has_lost_records { Some(LOST_RECORDS) } else { reason };
@@ -247,7 +254,9 @@ async fn try_assess_store(base: &Repairer, seen: &Observations, may_be_new: bool
     // version to the other owners before its own copy is synced. A node without peers has sent nothing.
     let has_crashed = base.replica.had_unclean_shutdown() && base.view().others().next().is_some();
     let may_be_rolled_back = reason.is_some() || !seen.is_complete(base) || has_crashed;
-    if let Some(stored) = stored.filter(|stored| may_be_rolled_back && stored.epoch == epoch && stored.serving_reads) {
+    let is_precaution = reason == Some(MACHINE_CRASHED);
+    let was_in_use = |stored: &OwnCheckpoint| stored.epoch == epoch && (stored.serving_reads || stored.is_precaution);
+    if let Some(stored) = stored.filter(|stored| may_be_rolled_back && was_in_use(stored)) {
         // Write the checkpoint first to find out whether the disk is full. Starting the new epoch on a full disk could
         // fail, and would then leave the node unable even to serve reads.
         store_startup_checkpoint(base, stored, reason.is_none()).await?;
@@ -255,7 +264,7 @@ async fn try_assess_store(base: &Repairer, seen: &Observations, may_be_new: bool
             true => "the node was not shut down cleanly",
             false => "not every member could confirm that the store is current",
         });
-        epoch = base.replica.renew(epoch, renewal_reason).await?;
+        epoch = base.replica.renew(epoch, renewal_reason, reason.is_none() || is_precaution).await?;
     }
 
     let starts = stored
@@ -272,7 +281,7 @@ async fn try_assess_store(base: &Repairer, seen: &Observations, may_be_new: bool
 
     store_startup_checkpoint(
         base,
-        OwnCheckpoint { checkpoint: own, epoch, serving_reads: reason.is_none() },
+        OwnCheckpoint { checkpoint: own, epoch, serving_reads: reason.is_none(), is_precaution },
         reason.is_none(),
     )
     .await?;
@@ -330,7 +339,7 @@ async fn recover_from_rollback(repairer: &Repairer, starts: u64) -> Result<(), S
     coverage::reached(Branch::RollbackFoundLate);
     let from = repairer.replica.epoch();
     repairer.replica.gate().stop_serving(ROLLED_BACK);
-    repairer.replica.renew(from, ROLLED_BACK).await?;
+    repairer.replica.renew(from, ROLLED_BACK, false).await?;
     start_catching_up(repairer, ROLLED_BACK, starts).await;
     Ok(())
 }
@@ -340,11 +349,13 @@ async fn recover_from_rollback(repairer: &Repairer, starts: u64) -> Result<(), S
 async fn store_startup_checkpoint(base: &NodeHandles, own: OwnCheckpoint, is_trusted: bool) -> Result<(), StoreError> {
     base.replica.write_own_checkpoint(own).await.inspect_err(|error| {
         let is_full = matches!(error, StoreError::Full(_) | StoreError::ReadOnly(_));
-        if is_trusted && is_full && !base.replica.gate().is_blocked_by_full_disk() {
-            tracing::warn!(
-                %error,
-                "failed to write the startup checkpoint; this node is read-only until the store accepts writes"
-            );
+        if is_trusted && is_full {
+            if !base.replica.gate().is_blocked_by_full_disk() {
+                tracing::warn!(
+                    %error,
+                    "failed to write the startup checkpoint; this node is read-only until the store accepts writes"
+                );
+            }
             coverage::reached(Branch::StartedOnFullDisk);
             base.replica.gate().enter(RecoveryPhase::StartNotRecorded, own.epoch, Checkpoint::default());
         }
@@ -367,7 +378,7 @@ async fn start_catching_up(repairer: &Repairer, reason: &'static str, starts: u6
     let own =
         Checkpoint { starts: starts.saturating_add(1), start_id: repairer.env.rng("life").next_u64(), sequence: 0 };
 
-    let state = OwnCheckpoint { checkpoint: own, epoch, serving_reads: false };
+    let state = OwnCheckpoint { checkpoint: own, epoch, serving_reads: false, is_precaution: false };
     let written = repairer.replica.write_own_checkpoint(state).await;
     track("store the catching-up state", "", &written);
     if written.is_ok() {
@@ -385,7 +396,10 @@ pub(super) async fn caught_up(repairer: &Repairer, start_id: u64) -> Result<bool
         return Ok(false);
     }
 
-    repairer.replica.write_own_checkpoint(OwnCheckpoint { checkpoint: own, epoch, serving_reads: true }).await?;
+    repairer
+        .replica
+        .write_own_checkpoint(OwnCheckpoint { checkpoint: own, epoch, serving_reads: true, is_precaution: false })
+        .await?;
     repairer.replica.gate().enter(RecoveryPhase::Serving, epoch, own);
     Ok(true)
 }
@@ -426,27 +440,27 @@ async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkp
 /// of this node's checkpoint.
 async fn supersede_checkpoint(repairer: &Repairer, own: &Checkpoint, known: &Checkpoint) {
     let _guard = repairer.recovery.checkpoint_lock.lock().await;
-    let GateSnapshot { epoch, serves: serving_reads, batches_at_checkpoint, .. } = repairer.replica.gate().snapshot();
+    let gate = repairer.replica.gate().snapshot();
     let checkpoint = Checkpoint { starts: known.starts.max(own.starts).saturating_add(1), ..*own };
-    let written = repairer.replica.write_own_checkpoint(OwnCheckpoint { checkpoint, epoch, serving_reads }).await;
+    let written = repairer.replica.write_own_checkpoint(own_checkpoint(repairer, checkpoint, gate)).await;
     track("supersede the checkpoint of another process with this node's name", "", &written);
     if written.is_ok() {
-        repairer.replica.gate().advance(checkpoint, batches_at_checkpoint);
+        repairer.replica.gate().advance(checkpoint, gate.batches_at_checkpoint);
     }
 }
 
 /// Writes a durable checkpoint if anything was written since the last one, and returns the current checkpoint.
 pub(crate) async fn write_checkpoint(repairer: &Repairer) -> Result<Checkpoint, StoreError> {
     let _guard = repairer.recovery.checkpoint_lock.lock().await;
-    let GateSnapshot { checkpoint: mut own, epoch, serves: serving_reads, batches_at_checkpoint, .. } =
-        repairer.replica.gate().snapshot();
+    let gate = repairer.replica.gate().snapshot();
+    let GateSnapshot { checkpoint: mut own, batches_at_checkpoint, .. } = gate;
     let batches = repairer.meters.store_batches.get();
     if batches == batches_at_checkpoint && own.sequence > 0 {
         return Ok(own);
     }
 
     own.sequence += 1;
-    repairer.replica.write_own_checkpoint(OwnCheckpoint { checkpoint: own, epoch, serving_reads }).await?;
+    repairer.replica.write_own_checkpoint(own_checkpoint(repairer, own, gate)).await?;
     repairer.replica.gate().advance(own, batches);
     Ok(own)
 }
@@ -523,9 +537,19 @@ mod tests {
     #[test]
     fn only_a_current_store_is_trusted() {
         let checkpoint = |starts, start_id, sequence| Checkpoint { starts, start_id, sequence };
-        let own = |serving_reads| OwnCheckpoint { checkpoint: checkpoint(3, 7, 5), epoch: Epoch(1), serving_reads };
+        let own = |serving_reads| OwnCheckpoint {
+            checkpoint: checkpoint(3, 7, 5),
+            epoch: Epoch(1),
+            serving_reads,
+            is_precaution: false,
+        };
         let reason = |stored: Option<&OwnCheckpoint>, epoch_kept: bool, known: &[Checkpoint], lacks_writes| {
-            catch_up_reason(stored, Epoch(if epoch_kept { 1 } else { 2 }), None, known, lacks_writes)
+            catch_up_reason(
+                stored,
+                EpochLineage::starting_at(Epoch(if epoch_kept { 1 } else { 2 })),
+                known,
+                lacks_writes,
+            )
         };
         let trusted = [
             reason(None, false, &[], false),
@@ -551,8 +575,9 @@ mod tests {
         ];
         assert!(untrusted.iter().all(Option::is_some), "{untrusted:?}");
 
-        let after_crash =
-            |stored, known: &[Checkpoint]| catch_up_reason(Some(&stored), Epoch(2), Some(Epoch(1)), known, false);
+        let crashed = EpochLineage { complete_since: Epoch(2), synced_since: Epoch(1) };
+        let after_crash = |stored, known: &[Checkpoint]| catch_up_reason(Some(&stored), crashed, known, false);
+        assert_eq!(after_crash(OwnCheckpoint { is_precaution: true, ..own(false) }, &[]), Some(MACHINE_CRASHED));
         assert_eq!(after_crash(own(true), &[]), Some(MACHINE_CRASHED));
         assert_eq!(after_crash(own(true), &[checkpoint(3, 7, 6)]), Some(ROLLED_BACK));
         assert_ne!(after_crash(own(false), &[]), Some(MACHINE_CRASHED));

@@ -26,6 +26,15 @@ pub(super) fn co_owners(base: &NodeHandles, tree: TreeId) -> Vec<NodeId> {
     Owners::of(&view, tree).read.iter().copied().filter(|node| *node != base.id).collect()
 }
 
+/// Returns the members whose layouts this node must know before it can finish catching up. These are the other owners of its
+/// trees. A node that owns nothing needs all members, because it may have lost the layout in which it joined.
+pub(super) fn layout_sources(base: &NodeHandles) -> BTreeSet<NodeId> {
+    match owned_trees(base).is_empty() {
+        true => base.view().others().collect(),
+        false => pairs(base).into_iter().map(|(_, owner)| owner).collect(),
+    }
+}
+
 /// Checks whether every tree that this node owns occurs in `pairs`.
 pub(super) fn covers_owned_trees(base: &NodeHandles, pairs: &BTreeSet<Pair>) -> bool {
     let covered: BTreeSet<TreeId> = pairs.iter().map(|(tree, _)| *tree).collect();

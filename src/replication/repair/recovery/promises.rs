@@ -97,7 +97,10 @@ pub(super) async fn fence_lost_votes(
     fence(base, owners, highest).await?;
     let stored = match is_precaution {
         true => base.replica.forget_promises(highest).await,
-        false => base.replica.inherit(Fenced { highest, open: None }).await,
+        false => {
+            base.replica.forget_requests();
+            base.replica.inherit(Fenced { highest, open: None }).await
+        }
     };
     stored.map_err(|error| error.to_string())
 }

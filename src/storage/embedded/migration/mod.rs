@@ -215,6 +215,7 @@ impl Migration<'_> {
             file_min: limits::STORE_FILE_MIN,
             saved: None,
             memory_probe: None,
+            wall_ms: self.env.wall_ms(),
             rng: self.env.rng(SALT_STREAM),
         };
 

@@ -21,8 +21,13 @@ fn create_fjall_store(directory: &Path, clean: bool) -> Epoch {
     }
     old.put(Bucket::SYSTEM.0, b"hint", b"");
     old.put_trailer(&BatchTrailer { position, clean, synced: true });
-    let position_file =
-        SavedPosition { position, clean, synced: true, run_id: crate::storage::embedded::open::boot_id() };
+    let position_file = SavedPosition {
+        position,
+        clean,
+        synced: true,
+        run_id: crate::storage::embedded::open::boot_id(),
+        lineage: None,
+    };
     PositionFile::new(directory.join("store.memo"))
         .save(&position_file, &ClusterHash::new(&identity("n1").cluster))
         .unwrap();

@@ -9,6 +9,7 @@ mod locks;
 pub(super) mod logins;
 mod namespaces;
 mod pubsub;
+mod quotas;
 pub(super) mod registers;
 mod renames;
 
@@ -16,7 +17,7 @@ use std::cell::Cell;
 use std::fmt::Debug;
 use std::time::Duration;
 
-use dynamomini::client::Client;
+use dynamomini::client::{Client, ClientError};
 use futures_util::future::LocalBoxFuture;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -58,7 +59,7 @@ pub(super) struct RoundResult {
 
 /// Returns the selected applications that only check their own results.
 pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client) -> Vec<Box<dyn Application>> {
-    let applications: [(Feature, Box<dyn Application>); 7] = [
+    let applications: [(Feature, Box<dyn Application>); 8] = [
         (Feature::Carts, Box::new(carts::Carts::new(plan, cluster, client))),
         (Feature::Locks, Box::new(locks::Locks::new(client))),
         (Feature::PubSub, Box::new(pubsub::PubSub::new(plan, cluster))),
@@ -66,6 +67,7 @@ pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client) -> Vec<Box
         (Feature::Namespaces, Box::new(namespaces::Namespaces::new(client))),
         (Feature::Renames, Box::new(renames::Renames::new(plan, cluster))),
         (Feature::LargeValues, Box::new(large_values::LargeValues::new(client))),
+        (Feature::Quotas, Box::new(quotas::Quotas::new(plan, client))),
     ];
     applications.into_iter().filter(|(feature, _)| plan.has(*feature)).map(|(_, application)| application).collect()
 }
@@ -157,4 +159,12 @@ async fn call(listeners: &Listeners, node: usize, command: &str) -> Option<Reply
 /// Fails with the text of `details` unless the condition holds.
 fn ensure(condition: bool, details: impl FnOnce() -> String) -> Result<(), Violation> {
     if condition { Ok(()) } else { Err(Symptom::WrongResult.with(details())) }
+}
+
+/// Accepts the error that a repeated change gets if its first attempt was applied.
+fn tolerate<T>(result: Result<T, ClientError>, text: &str) -> Result<(), ClientError> {
+    match result {
+        Err(error) if !error.to_string().contains(text) => Err(error),
+        _ => Ok(()),
+    }
 }

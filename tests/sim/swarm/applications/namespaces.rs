@@ -9,7 +9,7 @@ use dynamomini::client::{Client, ClientError, ScanOptions};
 use dynamomini::cluster::NamespaceSettings;
 use rand::RngExt;
 
-use crate::swarm::applications::{Application, Round, Verdict, ensure};
+use crate::swarm::applications::{Application, Round, Verdict, ensure, tolerate};
 use crate::swarm::plan::namespace;
 
 const NAME: &str = "orders";
@@ -31,14 +31,6 @@ fn settings(ttl_days: u64) -> NamespaceSettings {
     let mut settings = NamespaceSettings::default();
     (settings.ttl, settings.sloppy) = (Some(Duration::from_secs(ttl_days * 86_400)), Some(false));
     settings
-}
-
-/// Accepts the error that a repeated change gets if its first attempt was applied.
-fn tolerate<T>(result: Result<T, ClientError>, text: &str) -> Result<(), ClientError> {
-    match result {
-        Err(error) if !error.to_string().contains(text) => Err(error),
-        _ => Ok(()),
-    }
 }
 
 async fn contents(client: &Client) -> Result<BTreeSet<(Bytes, Bytes)>, ClientError> {

@@ -1,0 +1,195 @@
+//! Chooses the keys that a cache evicts next.
+//!
+//! Like Redis, a node samples keys instead of keeping them sorted. It sweeps through its partitions, and evicts the
+//! eighth of each sample that the policy values least. Any owner may have served a key's reads, so the other owners are
+//! asked when they last saw the keys that look idle here.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use crate::membership::members::peers::CallOptions;
+use crate::model::keyspace::Keyspace;
+use crate::model::record;
+use crate::model::types::{EvictionPolicy, NodeId, PartitionId};
+use crate::placement::ring::Ring;
+use crate::replication::base::NodeHandles;
+use crate::replication::limits;
+use crate::replication::replica::garbage::NEVER;
+use crate::replication::replica::{access_times, usage};
+use crate::storage::StoreError;
+use crate::wire::rpc::{Reply, Request};
+
+/// The number of keys that are sampled for each key that is evicted.
+const SAMPLE_FACTOR: usize = 8;
+/// The minimum size of a sample.
+const SAMPLE_MIN: usize = 256;
+/// The time after which the unused candidates of a sample are outdated.
+const SAMPLE_LIFETIME: Duration = Duration::from_secs(2);
+/// The timeout for another owner's report. Without the report, the choice is only less accurate.
+const IDLE_TIMES_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A key that may be evicted.
+pub(super) struct Candidate {
+    pub(super) partition: PartitionId,
+    pub(super) key: Bytes,
+    /// The record, or only its header.
+    pub(super) header: Bytes,
+    /// The size that counts towards the quota.
+    pub(super) bytes: u64,
+    /// The time of the last use or of the expiry. The earliest is evicted first.
+    rank: u64,
+}
+
+/// The part of a cache in which a node looks for candidates.
+#[derive(Clone, Copy)]
+pub(super) struct Source<'a> {
+    pub(super) keyspace: &'a Keyspace,
+    pub(super) policy: EvictionPolicy,
+    pub(super) ring: &'a Ring,
+    /// The partitions, in ascending order.
+    pub(super) partitions: &'a [PartitionId],
+}
+
+/// The sweep through one cache.
+#[derive(Default)]
+pub(super) struct Sweep {
+    /// The partition that is read next, and the last key that was read in it.
+    partition: Option<PartitionId>,
+    after: Option<Bytes>,
+    /// The unused candidates of the latest sample, best last.
+    pool: Vec<Candidate>,
+    sampled: Option<(Instant, EvictionPolicy)>,
+    /// Whether the latest sample covered all partitions, and still had fewer candidates than were wanted.
+    is_exhausted: bool,
+}
+
+impl Sweep {
+    /// Takes a new sample that yields about `wanted` candidates, unless some are left. No candidate is found if the
+    /// partitions have no key that the policy may evict.
+    pub(super) async fn refill(
+        &mut self,
+        base: &NodeHandles,
+        source: Source<'_>,
+        wanted: usize,
+    ) -> Result<(), StoreError> {
+        if self.sampled.is_none_or(|(at, policy)| at.elapsed() > SAMPLE_LIFETIME || policy != source.policy) {
+            self.pool.clear();
+        }
+        self.pool.retain(|candidate| source.partitions.binary_search(&candidate.partition).is_ok());
+        if !self.pool.is_empty() {
+            return Ok(());
+        }
+
+        let mut sample = self.sample(base, source, (wanted * SAMPLE_FACTOR).max(SAMPLE_MIN)).await?;
+        self.is_exhausted = sample.len() < wanted;
+        let kept = sample.len().div_ceil(SAMPLE_FACTOR).max(wanted);
+        sample.sort_by_key(|candidate| candidate.rank);
+        if source.policy.is_lru() {
+            sample.truncate(sample.len().div_ceil(2).max(kept).min(limits::EVICTION_SAMPLE_MAX));
+            add_remote_reads(base, source.ring, &mut sample).await;
+            sample.sort_by_key(|candidate| candidate.rank);
+        }
+        sample.truncate(kept);
+        sample.reverse();
+        (self.pool, self.sampled) = (sample, Some((Instant::now(), source.policy)));
+        Ok(())
+    }
+
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.is_exhausted
+    }
+
+    /// Takes the best candidate.
+    pub(super) fn pop(&mut self) -> Option<Candidate> {
+        self.pool.pop()
+    }
+
+    /// Reads on until it has found `size` keys that the policy may evict, or has visited every partition.
+    async fn sample(
+        &mut self,
+        base: &NodeHandles,
+        source: Source<'_>,
+        size: usize,
+    ) -> Result<Vec<Candidate>, StoreError> {
+        let Source { keyspace, policy, partitions, .. } = source;
+        let (prefix, wall_ms) = (keyspace.key(b""), base.env.wall_ms());
+        // Each node starts at a different partition, so that the owners rarely choose the same keys.
+        let first = match self.partition {
+            Some(next) => partitions.partition_point(|partition| *partition < next),
+            None => usize::try_from(base.id.0 % partitions.len().max(1) as u64).unwrap_or_default(),
+        };
+        // A partition that was left in the middle is visited again at the end.
+        let visits = partitions.len() + usize::from(self.after.is_some());
+
+        let mut sample = BTreeMap::new();
+        for &partition in partitions.iter().cycle().skip(first).take(visits) {
+            if self.partition.replace(partition) != Some(partition) {
+                self.after = None;
+            }
+            loop {
+                if sample.len() >= size {
+                    return Ok(sample.into_values().collect());
+                }
+                let page = base.replica.scan_live_headers(partition, &prefix, self.after.as_deref(), wall_ms).await?;
+                self.after = page.items.last().filter(|_| page.more).map(|(key, _)| key.clone());
+                let found = page.items.into_iter().filter_map(|item| candidate(base, policy, partition, item, wall_ms));
+                sample.extend(found.map(|candidate| (candidate.key.clone(), candidate)));
+                if self.after.is_none() {
+                    break;
+                }
+            }
+        }
+        Ok(sample.into_values().collect())
+    }
+}
+
+/// Ranks a record by what this node knows. Returns `None` if the policy may not evict it.
+fn candidate(
+    base: &NodeHandles,
+    policy: EvictionPolicy,
+    partition: PartitionId,
+    (key, header): (Bytes, Bytes),
+    wall_ms: u64,
+) -> Option<Candidate> {
+    let lifetime = record::lifetime(&header).filter(|lifetime| lifetime.is_live(wall_ms))?;
+    let rank = match policy {
+        EvictionPolicy::NoEviction => return None,
+        EvictionPolicy::VolatileLru | EvictionPolicy::VolatileTtl if lifetime.live_until == NEVER => return None,
+        EvictionPolicy::VolatileTtl => lifetime.live_until,
+        EvictionPolicy::AllKeysLru | EvictionPolicy::VolatileLru => {
+            let idle_ms = base.replica.usage().idle_ms(access_times::hash(&key), wall_ms);
+            lifetime.written_at.max(idle_ms.map_or(0, |idle_ms| wall_ms.saturating_sub(idle_ms)))
+        }
+    };
+    Some(Candidate { partition, bytes: usage::usage_of(&key, Some(lifetime), wall_ms).bytes, key, header, rank })
+}
+
+/// Raises the rank of each candidate to the time of its last read at any other owner.
+async fn add_remote_reads(base: &NodeHandles, ring: &Ring, candidates: &mut [Candidate]) {
+    let mut by_owner: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+    for (index, candidate) in candidates.iter().enumerate() {
+        let others = ring.preference_list(candidate.partition).iter().filter(|owner| **owner != base.id);
+        others.for_each(|owner| by_owner.entry(*owner).or_default().push(index));
+    }
+    by_owner.retain(|owner, _| base.peer(*owner).is_responsive());
+
+    let request = |(owner, indexes): (&NodeId, &Vec<usize>)| {
+        let hashes = indexes.iter().map(|index| access_times::hash(&candidates[*index].key)).collect();
+        base.peers.request(*owner, Request::IdleTimes(hashes), CallOptions::internal(IDLE_TIMES_TIMEOUT))
+    };
+    let requests: Vec<_> = by_owner.iter().map(request).collect();
+    let replies = join_all(requests).await;
+
+    let wall_ms = base.env.wall_ms();
+    for (indexes, reply) in by_owner.values().zip(replies) {
+        let Ok(Reply::IdleTimes(idle_times)) = reply else { continue };
+        for (index, idle_ms) in indexes.iter().zip(idle_times) {
+            let candidate = &mut candidates[*index];
+            candidate.rank = candidate.rank.max(idle_ms.map_or(0, |idle_ms| wall_ms.saturating_sub(idle_ms)));
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! The background work behind quotas and eviction (see `docs/design/quotas.md`).
+//!
+//! - `count` scans the namespaces that have a quota or an eviction policy, to establish their usage.
+//! - `evict` decides how many keys a cache must lose, and deletes them.
+//! - `candidates` chooses those keys.
+//!
+//! The replica keeps the counts current, and rejects the writes that do not fit.
+
+mod candidates;
+mod count;
+mod evict;
+
+use std::sync::Arc;
+
+use crate::model::types::PartitionId;
+use crate::placement::view::ClusterView;
+use crate::replication::base::NodeHandles;
+use crate::replication::coordinate::Coordinator;
+use crate::replication::replica::usage::Tracked;
+
+/// Starts the jobs.
+pub(crate) fn start(coordinator: &Arc<Coordinator>) {
+    coordinator.env.job("usage", count::run(NodeHandles::clone(coordinator)));
+    coordinator.env.job("eviction", evict::run(coordinator.clone()));
+}
+
+/// Returns the namespaces with a quota or an eviction policy of which this node owns a part.
+fn tracked(base: &NodeHandles, view: &ClusterView) -> Vec<Tracked> {
+    let tracked = view.catalog().quotas.iter().filter_map(|(namespace, quota)| {
+        let owned: Vec<PartitionId> = view.ring_of(namespace)?.owned(base.id).collect();
+        let keyspace = view.keyspace(namespace).filter(|_| !owned.is_empty())?.clone();
+        Some(Tracked { keyspace, quota: *quota, partitions: view.partitions(), owned })
+    });
+    tracked.collect()
+}
+
+/// Identifies the result of [`tracked`]. A node with a full disk adopts a catalog without its layout.
+fn revision(view: &ClusterView) -> (u64, u64) {
+    (view.digest(), view.catalog().version)
+}

@@ -1,0 +1,132 @@
+//! Decides whether a client's write fits into its namespace.
+//!
+//! Only the node that coordinates a write checks it. Replication and repair ignore quotas, so replicas never differ
+//! because of one.
+
+use crate::common::meter::quantity;
+use crate::model::record;
+use crate::model::types::{NamespaceUsage, Quota};
+use crate::replication::limits;
+use crate::replication::replica::usage::{self, QuotaState, UsageTable};
+use crate::replication::replica::{Replica, storage_error};
+use crate::storage::{MemoryPressure, MemoryState, Shortage, StoreError};
+use crate::wire::error::{OVER_QUOTA, ServeError};
+
+/// The limits that apply to a write of one key.
+#[derive(Debug, Clone)]
+pub(crate) struct QuotaCheck {
+    namespace: String,
+    key_len: usize,
+    quota: Quota,
+    usage: Option<NamespaceUsage>,
+    /// Whether the namespace is a cache that must leave the remaining memory to the other namespaces.
+    yields_memory: bool,
+}
+
+impl QuotaCheck {
+    /// Returns the check for a namespaced key, or `None` if every write of the key fits.
+    pub(crate) fn new(table: &UsageTable, memory: impl FnOnce() -> MemoryState, key: &[u8]) -> Option<Self> {
+        let QuotaState { quota, enforced } = table.quota_state(key)?;
+        let yields_memory = quota.is_cache() && memory().pressure >= MemoryPressure::High;
+        (enforced.is_some() || yields_memory).then(|| Self {
+            namespace: record::namespace_of(key).unwrap_or_default().to_owned(),
+            key_len: usage::user_key_len(key),
+            quota,
+            usage: enforced,
+            yields_memory,
+        })
+    }
+
+    /// Checks a write that replaces a value of `old_len` bytes, or no value, with `new_len` bytes. A write that adds
+    /// nothing always fits.
+    pub(crate) fn admit(&self, old_len: Option<usize>, new_len: usize) -> Result<(), ServeError> {
+        let Self { namespace, quota, .. } = self;
+        if old_len.is_none() && self.yields_memory {
+            let text = format!("this node is close to its memory limit, and the cache {namespace} takes no new keys");
+            return Err(storage_error(&StoreError::Full(text)));
+        }
+        let Some(usage) = self.usage else { return Ok(()) };
+        let added_bytes = old_len.map_or(self.key_len + new_len, |old_len| new_len.saturating_sub(old_len)) as u64;
+        let exceeded = match (quota.max_keys, quota.max_bytes) {
+            (Some(max), _) if old_len.is_none() && usage.keys >= max => format!("{max} keys (--max-keys)"),
+            (_, Some(max)) if added_bytes > 0 && usage.bytes.saturating_add(added_bytes) > max => {
+                format!("{} (--max-bytes)", quantity::bytes(max))
+            }
+            _ => return Ok(()),
+        };
+        let eviction =
+            if quota.is_cache() { format!(", and {} finds no key to evict", quota.eviction) } else { String::new() };
+        Err(ServeError::Limit(format!(
+            "{OVER_QUOTA}: namespace {namespace} is limited to {exceeded}{eviction}; delete keys, or raise the limit with \
+             `dynamomini namespace set`"
+        )))
+    }
+}
+
+impl Replica {
+    pub(crate) fn usage(&self) -> &UsageTable {
+        &self.usage
+    }
+
+    /// See [`QuotaCheck::new`].
+    pub(crate) fn quota_check(&self, key: &[u8]) -> Option<QuotaCheck> {
+        QuotaCheck::new(&self.usage, || self.engine.memory_state(), key)
+    }
+
+    /// Records that a client has read a key.
+    pub(crate) fn record_read(&self, key: &[u8]) {
+        self.usage.record_read(key, || self.env.wall_ms());
+    }
+
+    /// Enlarges the table of reads if the caches have outgrown it, and the node has the memory.
+    pub(crate) fn grow_access_times(&self) {
+        if self.engine.memory_state().pressure == MemoryPressure::Normal {
+            self.usage.grow_access_times();
+        }
+    }
+
+    /// Returns the time since each of the keys with these hashes was last read on this node.
+    pub(crate) fn idle_times(&self, hashes: &[u64]) -> Result<Vec<Option<u64>>, ServeError> {
+        if hashes.len() > limits::EVICTION_SAMPLE_MAX {
+            let text = format!("{} keys in one request, the limit is {}", hashes.len(), limits::EVICTION_SAMPLE_MAX);
+            return Err(ServeError::Limit(text));
+        }
+        let wall_ms = self.env.wall_ms();
+        Ok(hashes.iter().map(|hash| self.usage.idle_ms(*hash, wall_ms)).collect())
+    }
+
+    /// Returns the amounts that caches should free to keep the store away from its limits.
+    pub(crate) async fn shortage(&self) -> Result<Shortage, StoreError> {
+        self.engine.shortage().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(max_keys: Option<u64>, max_bytes: Option<u64>) -> QuotaCheck {
+        let (quota, usage) =
+            (Quota { max_keys, max_bytes, ..Quota::default() }, NamespaceUsage { keys: 10, bytes: 100 });
+        QuotaCheck { namespace: "n".to_owned(), key_len: 3, quota, usage: Some(usage), yields_memory: false }
+    }
+
+    #[test]
+    fn only_growth_beyond_the_quota_is_rejected() {
+        assert!(check(Some(11), None).admit(None, 5).is_ok());
+        assert!(check(Some(10), None).admit(None, 0).unwrap_err().is_over_quota());
+        assert!(check(Some(5), None).admit(Some(1), 1_000).is_ok());
+
+        assert!(check(None, Some(108)).admit(None, 5).is_ok());
+        assert!(check(None, Some(107)).admit(None, 5).unwrap_err().is_over_quota());
+        assert!(check(None, Some(50)).admit(Some(20), 20).is_ok());
+        assert!(check(None, Some(100)).admit(Some(20), 21).is_err());
+    }
+
+    #[test]
+    fn cache_leaves_scarce_memory_to_other_namespaces() {
+        let check = QuotaCheck { yields_memory: true, ..check(None, None) };
+        assert!(check.admit(None, 1).unwrap_err().is_full());
+        assert!(check.admit(Some(1), 100).is_ok());
+    }
+}

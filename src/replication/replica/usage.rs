@@ -1,0 +1,371 @@
+//! The live keys and bytes of the namespaces that have a quota or an eviction policy.
+//!
+//! Each owned partition is counted by a scan (see `replication::quota`), and the write loops keep the count current. A
+//! count includes the records that were live at the time of its scan, so an expired key counts until the next scan. Keys
+//! are spread evenly, so the owned partitions are a fair sample of the whole namespace.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
+
+use crate::model::hash::ClusterHash;
+use crate::model::keyspace::Keyspace;
+use crate::model::record::{self, Lifetime};
+use crate::model::types::{NamespaceUsage, PartitionId, Partitions, Quota};
+use crate::replication::replica::access_times::{self, AccessTimes};
+
+/// The longest time for which expired keys count towards a namespace that is far from its quota.
+const RECOUNT_AFTER_MS: u64 = 30_000;
+
+/// A keyspace whose usage is counted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Tracked {
+    pub(crate) keyspace: Keyspace,
+    pub(crate) quota: Quota,
+    /// The partitioning of the whole keyspace.
+    pub(crate) partitions: Partitions,
+    pub(crate) owned: Vec<PartitionId>,
+}
+
+/// The change that a write batch makes to one record.
+#[derive(Debug)]
+pub(super) struct UsageChange {
+    pub(super) key: Bytes,
+    pub(super) before: Option<Lifetime>,
+    pub(super) after: Option<Lifetime>,
+}
+
+/// The usage of all tracked keyspaces.
+#[derive(Debug)]
+pub(crate) struct UsageTable {
+    hash: ClusterHash,
+    /// Whether any keyspace is tracked. It lets requests skip the locks.
+    is_active: AtomicBool,
+    keyspaces: Mutex<BTreeMap<Keyspace, KeyspaceUsage>>,
+    recency: RwLock<Recency>,
+    /// Notified when a cache has been written.
+    pub(crate) cache_written: Notify,
+}
+
+/// The reads of the caches that evict their least recently used keys.
+#[derive(Debug, Default)]
+struct Recency {
+    keyspaces: Vec<Keyspace>,
+    times: AccessTimes,
+}
+
+#[derive(Debug)]
+struct KeyspaceUsage {
+    quota: Quota,
+    partitions: Partitions,
+    owned: BTreeMap<PartitionId, PartitionUsage>,
+    /// The sum of the partitions that have been counted, and their number.
+    total: NamespaceUsage,
+    counted: u64,
+    /// Whether all owned partitions have been counted at some time. Until then, the sample is too small.
+    is_known: bool,
+    /// Whether a cache is unable to evict keys, and must therefore reject writes at its quota.
+    is_stuck: bool,
+    /// Whether a cache is being written faster than it evicts, so that its writes must wait.
+    is_behind: bool,
+}
+
+#[derive(Debug, Default, Clone, Copy)]
+struct PartitionUsage {
+    usage: NamespaceUsage,
+    /// The time at which the counted records were live, or `None` before the first scan.
+    counted_at: Option<u64>,
+    /// The earliest time at which a counted record expires.
+    next_expiry: u64,
+    /// The number of changes that have begun, and of those that have ended.
+    begun: u64,
+    ended: u64,
+    /// If the count may be off because a change raced with the scan or had an unknown outcome, the value of `begun` at
+    /// the last look. The partition is counted again once it is quiet.
+    inexact_since: Option<u64>,
+}
+
+/// A scan of one partition in progress.
+#[derive(Debug)]
+pub(crate) struct Count {
+    before: PartitionUsage,
+    wall_ms: u64,
+    usage: NamespaceUsage,
+    next_expiry: u64,
+}
+
+/// The state from which a write to a keyspace is admitted or rejected.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct QuotaState {
+    pub(super) quota: Quota,
+    /// The usage, if a write that would exceed the quota must fail.
+    pub(super) enforced: Option<NamespaceUsage>,
+}
+
+/// Returns the amount that a record counts for, if it was live at `wall_ms`.
+pub(crate) fn usage_of(key: &[u8], lifetime: Option<Lifetime>, wall_ms: u64) -> NamespaceUsage {
+    let Some(lifetime) = lifetime.filter(|lifetime| lifetime.is_live(wall_ms)) else {
+        return NamespaceUsage::default();
+    };
+    NamespaceUsage { keys: 1, bytes: (user_key_len(key) + lifetime.value_bytes) as u64 }
+}
+
+/// Returns the length of a namespaced key without its keyspace.
+pub(super) fn user_key_len(key: &[u8]) -> usize {
+    key.len() - record::keyspace_of(key).map_or(0, |keyspace| keyspace.len() + 1)
+}
+
+/// Returns `usage` with `old` replaced by `new`.
+fn replaced(usage: NamespaceUsage, old: NamespaceUsage, new: NamespaceUsage) -> NamespaceUsage {
+    NamespaceUsage {
+        keys: (usage.keys + new.keys).saturating_sub(old.keys),
+        bytes: (usage.bytes + new.bytes).saturating_sub(old.bytes),
+    }
+}
+
+impl Count {
+    pub(crate) fn wall_ms(&self) -> u64 {
+        self.wall_ms
+    }
+
+    pub(crate) fn add(&mut self, key: &[u8], header: &[u8]) {
+        let lifetime = record::lifetime(header).filter(|lifetime| lifetime.is_live(self.wall_ms));
+        self.usage = replaced(self.usage, NamespaceUsage::default(), usage_of(key, lifetime, self.wall_ms));
+        self.next_expiry = lifetime.map_or(self.next_expiry, |lifetime| lifetime.live_until.min(self.next_expiry));
+    }
+}
+
+impl KeyspaceUsage {
+    fn estimate(&self) -> Option<NamespaceUsage> {
+        let scale = |amount: u64| amount.saturating_mul(self.partitions.count().into()).checked_div(self.counted);
+        Some(NamespaceUsage { keys: scale(self.total.keys)?, bytes: scale(self.total.bytes)? })
+            .filter(|_| self.is_known)
+    }
+
+    fn is_near_quota(&self) -> bool {
+        let usage = self.estimate().unwrap_or_default();
+        let is_near = |amount: u64, max: Option<u64>| max.is_some_and(|max| amount >= max - max / 10);
+        is_near(usage.keys, self.quota.max_keys) || is_near(usage.bytes, self.quota.max_bytes)
+    }
+
+    fn add_up(&mut self) {
+        let counted = || self.owned.values().filter(|partition| partition.counted_at.is_some());
+        let none = NamespaceUsage::default();
+        self.total = counted().fold(none, |total, partition| replaced(total, none, partition.usage));
+        self.counted = counted().count() as u64;
+    }
+}
+
+impl UsageTable {
+    pub(super) fn new(hash: ClusterHash) -> Self {
+        let (is_active, keyspaces, recency, cache_written) = Default::default();
+        Self { hash, is_active, keyspaces, recency, cache_written }
+    }
+
+    /// Checks whether any of these namespaced keys belongs to a tracked keyspace.
+    pub(super) fn tracks_any<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) -> bool {
+        self.is_active() && {
+            let keyspaces = self.keyspaces.lock();
+            keys.filter_map(record::keyspace_of).any(|name| keyspaces.contains_key(name))
+        }
+    }
+
+    fn is_active(&self) -> bool {
+        self.is_active.load(Ordering::Acquire)
+    }
+
+    /// Sets the keyspaces to track. The counts of partitions that were tracked before are kept.
+    pub(crate) fn track(&self, tracked: Vec<Tracked>) {
+        let lru = tracked.iter().filter(|tracked| tracked.quota.eviction.is_lru());
+        let lru: Vec<Keyspace> = lru.map(|tracked| tracked.keyspace.clone()).collect();
+        let mut keyspaces = self.keyspaces.lock();
+        let mut previous = std::mem::take(&mut *keyspaces);
+        for Tracked { keyspace, quota, partitions, owned } in tracked {
+            let old = previous.remove(&keyspace).filter(|old| old.partitions == partitions);
+            let kept = |partition| old.as_ref().and_then(|old| old.owned.get(&partition).copied()).unwrap_or_default();
+            let mut usage = KeyspaceUsage {
+                quota,
+                partitions,
+                owned: owned.into_iter().map(|partition| (partition, kept(partition))).collect(),
+                total: NamespaceUsage::default(),
+                counted: 0,
+                is_known: old.as_ref().is_some_and(|old| old.is_known),
+                is_stuck: false,
+                is_behind: false,
+            };
+            usage.add_up();
+            keyspaces.insert(keyspace, usage);
+        }
+        self.is_active.store(!keyspaces.is_empty(), Ordering::Release);
+        drop(keyspaces);
+
+        let mut recency = self.recency.write();
+        if lru.is_empty() {
+            recency.times = AccessTimes::default();
+        }
+        recency.keyspaces = lru;
+    }
+
+    /// Returns the estimated usage of a keyspace in the whole cluster, or `None` if it has not been counted.
+    pub(crate) fn estimate(&self, keyspace: &Keyspace) -> Option<NamespaceUsage> {
+        self.keyspaces.lock().get(keyspace)?.estimate()
+    }
+
+    /// Returns the usage of some owned partitions.
+    pub(crate) fn sum(&self, keyspace: &Keyspace, partitions: &[PartitionId]) -> NamespaceUsage {
+        let (keyspaces, none) = (self.keyspaces.lock(), NamespaceUsage::default());
+        let counted = partitions.iter().filter_map(|partition| keyspaces.get(keyspace)?.owned.get(partition));
+        counted.fold(none, |total, partition| replaced(total, none, partition.usage))
+    }
+
+    /// Returns the state of a key's keyspace, or `None` if the keyspace is not tracked.
+    pub(super) fn quota_state(&self, key: &[u8]) -> Option<QuotaState> {
+        if !self.is_active() {
+            return None;
+        }
+        let keyspaces = self.keyspaces.lock();
+        let usage = keyspaces.get(record::keyspace_of(key)?)?;
+        Some(QuotaState {
+            quota: usage.quota,
+            enforced: usage.estimate().filter(|_| !usage.quota.is_cache() || usage.is_stuck),
+        })
+    }
+
+    /// Records whether a cache is unable to evict keys.
+    pub(crate) fn set_stuck(&self, keyspace: &Keyspace, is_stuck: bool) {
+        if let Some(usage) = self.keyspaces.lock().get_mut(keyspace) {
+            usage.is_stuck = is_stuck;
+        }
+    }
+
+    /// Records whether a cache has fallen behind with evicting.
+    pub(crate) fn set_behind(&self, keyspace: &Keyspace, is_behind: bool) {
+        if let Some(usage) = self.keyspaces.lock().get_mut(keyspace) {
+            usage.is_behind = is_behind;
+        }
+    }
+
+    /// Checks whether the cache of a namespaced key has fallen behind with evicting.
+    pub(crate) fn is_behind(&self, key: &[u8]) -> bool {
+        let is_behind = |name: &str| self.keyspaces.lock().get(name).is_some_and(|usage| usage.is_behind);
+        self.is_active() && record::keyspace_of(key).is_some_and(is_behind)
+    }
+
+    /// Announces the changes of a batch before it is stored, and keeps those that concern a tracked partition.
+    pub(super) fn begin(&self, changes: &mut Vec<UsageChange>) {
+        let mut keyspaces = self.keyspaces.lock();
+        changes.retain(|change| {
+            let Some((usage, id)) = self.locate(&mut keyspaces, &change.key) else { return false };
+            usage.owned.get_mut(&id).map(|partition| partition.begun += 1).is_some()
+        });
+    }
+
+    /// Ends the changes that [`Self::begin`] has kept. A batch that has failed may have been stored anyway.
+    pub(super) fn end(&self, changes: &[UsageChange], is_stored: bool) {
+        let (mut keyspaces, mut has_cache) = (self.keyspaces.lock(), false);
+        for UsageChange { key, before, after } in changes {
+            let Some((usage, id)) = self.locate(&mut keyspaces, key) else { continue };
+            let Some(partition) = usage.owned.get_mut(&id) else { continue };
+            partition.ended = (partition.ended + 1).min(partition.begun);
+            if !is_stored {
+                partition.inexact_since = Some(partition.begun);
+            } else if let Some(counted_at) = partition.counted_at {
+                let old = partition.usage;
+                partition.usage = replaced(old, usage_of(key, *before, counted_at), usage_of(key, *after, counted_at));
+                let live = after.filter(|after| after.is_live(counted_at));
+                partition.next_expiry =
+                    live.map_or(partition.next_expiry, |after| after.live_until.min(partition.next_expiry));
+                usage.total = replaced(usage.total, old, partition.usage);
+                has_cache |= usage.quota.is_cache();
+            }
+        }
+        if has_cache {
+            self.cache_written.notify_one();
+        }
+    }
+
+    fn locate<'a>(
+        &self,
+        keyspaces: &'a mut BTreeMap<Keyspace, KeyspaceUsage>,
+        key: &[u8],
+    ) -> Option<(&'a mut KeyspaceUsage, PartitionId)> {
+        let usage = keyspaces.get_mut(record::keyspace_of(key)?)?;
+        let partition = usage.partitions.of(record::position(&self.hash, key)?);
+        Some((usage, partition))
+    }
+
+    /// Returns the partitions that need a scan.
+    pub(crate) fn due(&self, wall_ms: u64) -> Vec<(Keyspace, PartitionId)> {
+        let mut due = Vec::new();
+        for (keyspace, usage) in self.keyspaces.lock().iter_mut() {
+            let is_urgent = usage.is_near_quota();
+            for (id, partition) in &mut usage.owned {
+                let is_quiet = partition
+                    .inexact_since
+                    .as_mut()
+                    .is_some_and(|seen| std::mem::replace(seen, partition.begun) == partition.begun);
+                let is_outdated = |counted_at: u64| {
+                    let has_expired_keys = partition.next_expiry <= wall_ms;
+                    // A clock that was set back brings expired keys back to life.
+                    wall_ms < counted_at || has_expired_keys && (is_urgent || wall_ms - counted_at >= RECOUNT_AFTER_MS)
+                };
+                if is_quiet || partition.counted_at.is_none_or(is_outdated) {
+                    due.push((keyspace.clone(), *id));
+                }
+            }
+        }
+        due
+    }
+
+    /// Starts the count of a partition. Returns `None` if the partition is no longer tracked.
+    pub(crate) fn begin_count(&self, keyspace: &Keyspace, id: PartitionId, wall_ms: u64) -> Option<Count> {
+        let mut keyspaces = self.keyspaces.lock();
+        let partition = keyspaces.get_mut(keyspace)?.owned.get_mut(&id)?;
+        Some(Count { before: *partition, wall_ms, usage: NamespaceUsage::default(), next_expiry: u64::MAX })
+    }
+
+    /// Replaces the count of a partition with the result of a scan.
+    pub(crate) fn end_count(&self, keyspace: &Keyspace, id: PartitionId, count: Count) {
+        let mut keyspaces = self.keyspaces.lock();
+        let Some(usage) = keyspaces.get_mut(keyspace) else { return };
+        let Some(partition) = usage.owned.get_mut(&id) else { return };
+        // The scan may or may not have seen the concurrent changes, so the next quiet moment corrects the count.
+        let is_exact = count.before.ended == partition.begun;
+        let old = std::mem::replace(&mut partition.usage, count.usage);
+        usage.counted += u64::from(partition.counted_at.replace(count.wall_ms).is_none());
+        partition.next_expiry =
+            if is_exact { count.next_expiry } else { count.next_expiry.min(count.wall_ms + RECOUNT_AFTER_MS) };
+        partition.inexact_since = (!is_exact).then_some(partition.begun);
+        usage.total = replaced(usage.total, old, count.usage);
+        usage.is_known |= usage.counted == usage.owned.len() as u64;
+    }
+
+    /// Records the read of a key, if its keyspace evicts the least recently used keys.
+    pub(super) fn record_read(&self, key: &[u8], wall_ms: impl FnOnce() -> u64) {
+        if !self.is_active() {
+            return;
+        }
+        let (recency, name) = (self.recency.read(), record::keyspace_of(key));
+        if recency.keyspaces.iter().any(|keyspace| Some(keyspace.as_str()) == name) {
+            recency.times.record(access_times::hash(key), wall_ms());
+        }
+    }
+
+    /// Returns the time since the key with this hash was last read here, or `None` if no read was recorded.
+    pub(crate) fn idle_ms(&self, hash: u64, wall_ms: u64) -> Option<u64> {
+        self.recency.read().times.idle_ms(hash, wall_ms)
+    }
+
+    /// Enlarges the table of reads if the caches have outgrown it.
+    pub(super) fn grow_access_times(&self) {
+        let lru = |usage: &KeyspaceUsage| usage.quota.eviction.is_lru().then_some(usage.total.keys);
+        let keys = self.keyspaces.lock().values().filter_map(lru).reduce(u64::saturating_add);
+        let grown = keys.and_then(|keys| self.recency.read().times.grown_for(keys));
+        if let Some(grown) = grown {
+            self.recency.write().times = grown;
+        }
+    }
+}

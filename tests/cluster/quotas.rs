@@ -1,0 +1,95 @@
+//! Quotas and eviction on both storage engines, through the command line and the Redis listener.
+
+use serde_json::{Value, json};
+use tokio::net::TcpStream;
+
+use crate::ownership::cli;
+use crate::processes::{Cluster, eventually, has_redis};
+use crate::resp_client::{Connection, Reply};
+use crate::restart::redis_command;
+
+async fn start(storage: &str, nodes: &str, settings: &[&str]) -> (Cluster, Connection) {
+    let arguments = ["--nodes", nodes, "--storage", storage, "--", "--set=redis.databases=default,limited"];
+    let cluster = Cluster::start(&[&arguments, settings].concat()).await;
+    let mut redis = Connection::new(TcpStream::connect(cluster.field(0, "redis")).await.unwrap());
+    assert_eq!(redis.pipeline(&["SET durable v", "SELECT 1"]).await, [Reply::ok(), Reply::ok()]);
+    (cluster, redis)
+}
+
+async fn listed(cluster: &Cluster) -> Value {
+    let list = cli(cluster, "namespace list").await;
+    list["namespaces"].as_array().unwrap().iter().find(|namespace| namespace["name"] == "limited").unwrap().clone()
+}
+
+/// Writes keys with `value_len` bytes, in pipelines of 50. All writes must succeed.
+async fn fill(redis: &mut Connection, keys: usize, key_len: usize, value_len: usize) {
+    let value = "v".repeat(value_len);
+    for first in (0..keys).step_by(50) {
+        let commands: Vec<String> = (first..first + 50).map(|key| format!("SET {key:0key_len$} {value}")).collect();
+        redis.send(&commands).await.unwrap();
+        for key in first..first + 50 {
+            assert_eq!(redis.receive().await.unwrap(), Reply::ok(), "key {key}");
+        }
+    }
+}
+
+async fn assert_evicted_only_from_the_cache(redis: &mut Connection) {
+    let stats = redis.call("INFO stats").await.to_string();
+    assert!(stats.contains("evicted_keys:") && !stats.contains("evicted_keys:0"), "{stats}");
+    assert_eq!(
+        redis.pipeline(&["SELECT 0", "GET durable", "SET new v"]).await,
+        [Reply::ok(), Reply::bulk("v"), Reply::ok()]
+    );
+}
+
+#[tokio::test]
+async fn full_namespace_rejects_writes_until_it_becomes_a_cache() {
+    for storage in ["embedded"].into_iter().chain(has_redis().then_some("redis")) {
+        let (cluster, mut redis) = start(storage, "3", &[]).await;
+        cli(&cluster, "namespace create limited --max-keys 100").await;
+        fill(&mut redis, 100, 3, 7).await;
+        eventually("the keys are counted", async || {
+            redis.call("INFO memory").await.to_string().contains("max_keys=100,max_bytes=0,keys=100,bytes=1000")
+        })
+        .await;
+        eventually("the usage is listed", async || listed(&cluster).await["keys"] == 100).await;
+        let reply = redis.call("SET 000 longer-value").await;
+        assert_eq!(reply, Reply::ok());
+        let reply = redis.call("SET new v").await;
+        assert!(reply.is_error_with("OOM") && reply.to_string().contains("100 keys"), "{reply}");
+
+        let changed = cli(&cluster, "namespace set limited --eviction allkeys-lru").await;
+        assert_eq!((&changed["max_keys"], &changed["eviction"]), (&json!(100), &json!("allkeys-lru")));
+        eventually("the cache takes a new key", async || redis.call("SET new v").await == Reply::ok()).await;
+        assert!(redis.call("CONFIG GET maxmemory-policy").await.to_string().contains("allkeys-lru"));
+        fill(&mut redis, 1_000, 4, 7).await;
+        let fits = async || matches!(redis.call("DBSIZE").await, Reply::Integer(50..=100));
+        eventually("the cache is within its quota", fits).await;
+        assert_evicted_only_from_the_cache(&mut redis).await;
+        assert!(redis.call("CONFIG GET maxmemory-policy").await.to_string().contains("noeviction"));
+    }
+}
+
+#[tokio::test]
+async fn cache_without_quota_stays_below_the_maxmemory_of_a_redis_engine() {
+    if !has_redis() {
+        return;
+    }
+    let (cluster, mut redis) = start("redis", "1", &[]).await;
+    assert!(redis_command(&cluster, 0, "CONFIG SET maxmemory 48mb").unwrap().starts_with("+OK"));
+    cli(&cluster, "namespace create limited --eviction allkeys-lru").await;
+    fill(&mut redis, 15_000, 5, 8_000).await;
+    assert_evicted_only_from_the_cache(&mut redis).await;
+}
+
+#[tokio::test]
+async fn backup_keeps_the_quota() {
+    let (cluster, _) = start("embedded", "1", &[]).await;
+    cli(&cluster, "namespace create limited --max-bytes 1MiB --eviction volatile-ttl").await;
+    let backups = cluster.dir().join("backups").display().to_string();
+    cli(&cluster, &format!("backup create {backups}")).await;
+    cli(&cluster, "namespace drop limited --yes").await;
+    cli(&cluster, &format!("backup restore {backups} --create-namespaces")).await;
+    let restored = listed(&cluster).await;
+    assert_eq!((&restored["max_bytes"], &restored["eviction"]), (&json!(1 << 20), &json!("volatile-ttl")));
+}

@@ -1,0 +1,220 @@
+//! Quotas and eviction. The swarm checks them under faults.
+
+use std::time::Duration;
+
+use dynamomini::client::{Client, ErrorKind};
+use dynamomini::cluster::NamespaceSettings;
+use dynamomini::resp::Settings;
+use dynamomini::storage::Durability;
+use dynamomini::types::{EvictionPolicy, Namespace};
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::{Cluster, Setup};
+use crate::listeners;
+use crate::network::Conditions;
+use crate::resp_client::{Connection, Reply};
+use crate::world::{Simulation, simulate};
+
+/// The time that nodes need to apply a quota, to recount, or to evict.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// The latency of a request that waits for no timeout.
+const PROMPT: Duration = Duration::from_millis(200);
+
+fn limited() -> Namespace {
+    "limited".parse().unwrap()
+}
+
+fn settings(max_keys: Option<u64>, max_bytes: Option<u64>, policy: &str) -> NamespaceSettings {
+    let mut settings = NamespaceSettings::default();
+    (settings.max_keys, settings.max_bytes) = (max_keys, max_bytes);
+    settings.eviction = Some(policy.parse().unwrap());
+    settings
+}
+
+async fn start(simulation: Simulation, nodes: usize, settings: NamespaceSettings) -> (Cluster, Client, Connection) {
+    let durability = Some(Durability::EveryBatch);
+    let setup = Setup { nodes, strict: true, durability, survives_crash: true, ..Setup::default() };
+    let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+    sleep(SETTLE_TIME).await;
+    let client = cluster.client(1).await;
+    client.create_namespace(limited(), None, settings).await.unwrap();
+    sleep(SETTLE_TIME).await;
+    let redis = connect(&cluster, 1);
+    (cluster, client.in_namespace(limited()), redis)
+}
+
+/// Connects to a listener that maps the keys `limited:*` to the namespace with the quota.
+fn connect(cluster: &Cluster, number: usize) -> Connection {
+    let prefixes = vec![("limited:".to_owned(), limited())];
+    cluster.configure_listener(number, Settings { prefixes, ..listeners::settings() });
+    cluster.listeners.connection(number)
+}
+
+async fn set_all(redis: &mut Connection, prefix: &str, count: usize, options: &str) {
+    for index in 0..count {
+        assert_eq!(redis.call(&format!("SET {prefix}{index} v{options}")).await, Reply::ok(), "{prefix}{index}");
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+async fn count_live(redis: &mut Connection, prefix: &str, count: usize) -> usize {
+    let mut live = 0;
+    for index in 0..count {
+        live += usize::from(redis.call(&format!("GET {prefix}{index}")).await == Reply::bulk("v"));
+    }
+    live
+}
+
+async fn assert_over_quota(redis: &mut Connection, command: &str, limit: &str) {
+    let reply = timeout(PROMPT, redis.call(command)).await.expect(command);
+    assert!(reply.is_error_with("OOM") && reply.to_string().contains(limit), "{command:.60}: {reply}");
+}
+
+#[test]
+fn key_quota_rejects_only_new_keys_of_its_namespace() {
+    simulate(1, 0.0, |simulation| async move {
+        let (mut cluster, client, mut redis) = start(simulation, 3, settings(Some(10), None, "noeviction")).await;
+        set_all(&mut redis, "limited:", 10, "").await;
+        for is_restarted in [false, true] {
+            if is_restarted {
+                for number in 1..=3 {
+                    cluster.stop(number).await;
+                    cluster.restart_node(number).await;
+                    sleep(SETTLE_TIME).await;
+                }
+                redis = connect(&cluster, 1);
+            }
+            for command in ["SET limited:new v", "SET limited:new v NX EX 1", "INCR limited:new", "SADD limited:new v"]
+            {
+                assert_over_quota(&mut redis, command, "10 keys").await;
+            }
+            let error = client.set("new", "v").await.unwrap_err();
+            assert!(error.kind() == ErrorKind::Limit && !error.may_have_applied(), "{error}");
+            assert_eq!(redis.call("MSET other v limited:0 longer").await, Reply::ok());
+        }
+
+        assert_eq!(redis.call("DEL limited:0").await, Reply::Integer(1));
+        sleep(PROMPT).await;
+        assert_eq!(redis.call("SET limited:brief v EX 2").await, Reply::ok());
+        sleep(PROMPT).await;
+        assert_over_quota(&mut redis, "SET limited:new v", "10 keys").await;
+        sleep(SETTLE_TIME).await;
+        assert_eq!(redis.call("SET limited:new v").await, Reply::ok());
+
+        client.alter_namespace(limited(), settings(Some(u64::MAX), None, "noeviction")).await.unwrap();
+        sleep(SETTLE_TIME).await;
+        set_all(&mut redis, "limited:more", 10, "").await;
+    });
+}
+
+#[test]
+fn byte_quota_rejects_growth_and_reports_usage() {
+    simulate(1, 0.0, |simulation| async move {
+        let (cluster, client, mut redis) = start(simulation, 3, settings(None, Some(1_000), "noeviction")).await;
+        assert_eq!(redis.call(&format!("SET limited:a {}", "x".repeat(891))).await, Reply::ok());
+        sleep(PROMPT).await;
+        for command in ["SET limited:b", "APPEND limited:a"] {
+            assert_over_quota(&mut redis, &format!("{command} {}", "x".repeat(101)), "--max-bytes").await;
+        }
+
+        let report = client.namespaces().await.unwrap();
+        let usage = report.namespaces.iter().find(|info| info.name == limited()).unwrap().usage.unwrap();
+        assert_eq!((usage.keys, usage.bytes), (1, 900));
+        assert_eq!(cluster.metric_sum(2, "dynamomini_namespace_bytes").await, 900.0);
+
+        assert_eq!(redis.call("SET limited:a v").await, Reply::ok());
+        sleep(PROMPT).await;
+        assert_eq!(redis.call(&format!("SET limited:b {}", "x".repeat(101))).await, Reply::ok());
+    });
+}
+
+#[test]
+fn cache_keeps_the_keys_that_are_read() {
+    for (nodes, is_one_down) in [(3, false), (3, true), (5, false)] {
+        simulate(1, 0.0, move |simulation| async move {
+            let (mut cluster, _, mut redis) = start(simulation, nodes, settings(Some(100), None, "allkeys-lru")).await;
+            if is_one_down {
+                cluster.crash(3);
+                sleep(3 * SETTLE_TIME).await;
+            }
+            set_all(&mut redis, "durable", 10, "").await;
+            set_all(&mut redis, "limited:hot", 10, "").await;
+            for round in 0..20 {
+                set_all(&mut redis, &format!("limited:cold{round}/"), 20, "").await;
+                // The reads go to one node, and the other nodes evict too.
+                count_live(&mut redis, "limited:hot", 10).await;
+            }
+            sleep(SETTLE_TIME).await;
+
+            let hot = count_live(&mut redis, "limited:hot", 10).await;
+            let mut live = hot;
+            for round in 0..20 {
+                live += count_live(&mut redis, &format!("limited:cold{round}/"), 20).await;
+            }
+            let mut evicted = 0.0;
+            for number in cluster.running() {
+                evicted += cluster.metric_sum(number, "dynamomini_evicted_keys_total").await;
+            }
+            // With more than N nodes, each node estimates the usage from about 60 keys.
+            let max = if nodes > 3 { 110 } else { 100 };
+            assert!(hot == 10 && (70..=max).contains(&live), "{nodes} nodes keep {live} keys, and {hot} hot ones");
+            assert_eq!(evicted, (410 - live) as f64);
+            assert_eq!(count_live(&mut redis, "durable", 10).await, 10);
+        });
+    }
+}
+
+#[test]
+fn volatile_ttl_evicts_the_keys_that_expire_first() {
+    simulate(1, 0.0, |simulation| async move {
+        let (_cluster, client, mut redis) = start(simulation, 3, settings(Some(90), None, "volatile-ttl")).await;
+        set_all(&mut redis, "limited:kept", 15, "").await;
+        set_all(&mut redis, "limited:long", 15, " EX 10000").await;
+        set_all(&mut redis, "limited:short", 200, " EX 1000").await;
+        sleep(SETTLE_TIME).await;
+        assert_eq!(count_live(&mut redis, "limited:long", 15).await, 15);
+        assert!(count_live(&mut redis, "limited:short", 200).await <= 60);
+
+        // Keys without a TTL are never evicted, so they can fill the cache.
+        client.alter_namespace(limited(), settings(Some(3), None, "volatile-ttl")).await.unwrap();
+        sleep(2 * SETTLE_TIME).await;
+        assert_eq!(count_live(&mut redis, "limited:kept", 15).await, 15);
+        assert_over_quota(&mut redis, "SET limited:new v", "finds no key to evict").await;
+        let info = client.namespaces().await.unwrap().namespaces.into_iter().find(|info| info.name == limited());
+        assert_eq!(info.unwrap().quota.eviction, EvictionPolicy::VolatileTtl);
+    });
+}
+
+#[test]
+fn volatile_cache_is_limited_if_few_keys_have_a_ttl() {
+    simulate(1, 0.0, |simulation| async move {
+        let (_cluster, _, mut redis) = start(simulation, 3, settings(Some(50), None, "volatile-lru")).await;
+        for index in 0..1_000 {
+            redis.call(&format!("SET limited:{index} v{}", if index % 4 == 0 { " EX 1000" } else { "" })).await;
+            sleep(Duration::from_millis(5)).await;
+        }
+        let live = count_live(&mut redis, "limited:", 1_000).await;
+        assert!((50..100).contains(&live), "{live} keys");
+    });
+}
+
+#[test]
+fn evicted_key_does_not_return_with_a_node_that_missed_the_eviction() {
+    simulate(1, 0.0, |simulation| async move {
+        let (mut cluster, _, mut redis) = start(simulation, 3, settings(Some(30), None, "allkeys-lru")).await;
+        set_all(&mut redis, "limited:old", 10, "").await;
+        cluster.crash(3);
+        sleep(3 * SETTLE_TIME).await;
+        set_all(&mut redis, "limited:new", 200, "").await;
+        sleep(SETTLE_TIME).await;
+        assert_eq!(count_live(&mut redis, "limited:old", 10).await, 0);
+
+        cluster.crash(2);
+        cluster.restart_node(3).await;
+        sleep(3 * SETTLE_TIME).await;
+        for index in 0..10 {
+            let reply = connect(&cluster, 3).call(&format!("EXISTS limited:old{index}")).await;
+            assert_eq!(reply, Reply::Integer(0));
+        }
+    });
+}
