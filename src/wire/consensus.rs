@@ -48,8 +48,7 @@ pub enum Prepared {
 pub struct Promise {
     /// The encoded record, if the owner has one.
     pub record: Option<Blob>,
-    /// Whether the owner confirms that its record is current. This is true if, before this request, the owner had not
-    /// promised any ballot higher than the record's ballot.
+    /// Whether the record counts as the owner's vote: it was stored while no higher ballot had been promised.
     pub confirmed: bool,
     /// The IDs of the requests that the owner remembers having applied. Only the IDs in the [`Prepare`] and
     /// the proposals in `forwarded` are reported.

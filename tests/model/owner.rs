@@ -74,6 +74,11 @@ impl Owner {
         ballot == 0 || (self.promised <= ballot && !self.may_have_broken_promise(ballot))
     }
 
+    /// Checks whether `accepted` counts as a vote. A later promise does not take a vote back.
+    pub(crate) fn has_voted(&self) -> bool {
+        !self.is_unvoted || self.confirms(self.accepted.ballot)
+    }
+
     fn may_have_broken_promise(&self, ballot: Ballot) -> bool {
         let has_voted = ballot == self.accepted.ballot && !self.is_unvoted;
         ballot <= self.unconfirmable_up_to && !has_voted

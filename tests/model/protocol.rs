@@ -267,7 +267,7 @@ impl State {
                 if before.accepted.ballot > promises.base.ballot {
                     (promises.base, promises.confirmations) = (before.accepted, 0);
                 }
-                if before.accepted.ballot == promises.base.ballot && before.confirms(before.accepted.ballot) {
+                if before.accepted.ballot == promises.base.ballot && before.has_voted() {
                     promises.confirmations += 1;
                 }
                 if let Some(id) = config.operation.id() {

@@ -105,6 +105,65 @@ fn competing_proposers_take_turns() {
     });
 }
 
+/// Clients at all nodes use one key over a lossy network, and one of its owners is paused in the middle of their commands.
+#[test]
+fn contended_key_survives_a_paused_owner() {
+    for (nodes, copies) in [(3, 3), (5, 3), (5, 5)] {
+        simulate(1, 0.0, move |simulation| async move {
+            let rng = RefCell::new(simulation.rng("arrivals"));
+            let conditions =
+                Conditions { latency: ROUND_TRIP / 2, jitter: ROUND_TRIP / 5, loss: 0.03, ..Conditions::default() };
+            let setup = Setup { nodes, copies: Some(copies), ..Setup::default() };
+            let cluster = Cluster::start_with(simulation, conditions, setup).await;
+            sleep(Duration::from_secs(10)).await;
+
+            let random_pause = |max: Duration| sleep(rng.borrow_mut().random_range(Duration::ZERO..max));
+            let increment = async |key: usize, node: usize| {
+                let (mut connection, mut results) = (cluster.listeners.connection(node), Vec::new());
+                for _ in 0..8 {
+                    random_pause(ROUND_TRIP).await;
+                    let start = Instant::now();
+                    let reply = connection.call(&format!("INCR k{key}")).await;
+                    results.push((start.elapsed(), reply.is_error().then_some(reply)));
+                }
+                results
+            };
+            let mut results = Vec::new();
+            for key in 0..20 {
+                let paused = key % nodes + 1;
+                let clients = (1..=nodes)
+                    .filter(|node| *node != paused)
+                    .flat_map(|node| [node; 2])
+                    .map(|node| increment(key, node));
+                let fault = async {
+                    random_pause(8 * ROUND_TRIP).await;
+                    cluster.pause(paused);
+                    // A longer pause would end in a death claim, and repeated ones in a probation for flapping.
+                    sleep(Duration::from_millis(1_500)).await;
+                    cluster.resume(paused);
+                };
+                results.extend(tokio::join!(join_all(clients), fault).0.into_iter().flatten());
+                sleep(Duration::from_secs(2)).await;
+            }
+            results.sort_by_key(|(latency, _)| *latency);
+            let percentile = |rank: usize| results[(results.len() - 1) * rank / 100].0.div_duration_f64(ROUND_TRIP);
+            println!(
+                "{nodes} nodes, N = {copies}: p50 is {:.1} round trips, p99 {:.1}",
+                percentile(50),
+                percentile(99)
+            );
+            let errors: Vec<&Reply> = results.iter().filter_map(|(_, error)| error.as_ref()).collect();
+            assert!(
+                errors.is_empty(),
+                "{} of {} commands failed, first with {:?}",
+                errors.len(),
+                results.len(),
+                errors[0]
+            );
+        });
+    }
+}
+
 #[test]
 fn hot_counter_is_fast() {
     const CONNECTIONS: usize = 20;

@@ -268,8 +268,8 @@ impl Acceptor {
         }
     }
 
-    /// Votes on a prepare. `accepted` is the ballot of the stored record. On success, returns whether that record could
-    /// be confirmed just before this promise was made. On rejection, returns the ballot that a retry must exceed.
+    /// Votes on a prepare. `accepted` is the ballot of the stored record. On success, returns whether that record
+    /// counts as this node's vote. On rejection, returns the ballot that a retry must exceed.
     pub(super) fn prepare(&self, key: &StorageKey, accepted: Ballot, ballot: Ballot) -> Result<bool, Ballot> {
         let mut state = self.state();
         state.highest = state.highest.max(ballot);
@@ -277,7 +277,10 @@ impl Acceptor {
         if ballot <= to_exceed {
             return Err(to_exceed);
         }
-        let confirmed = accepted == Ballot::NONE || state.check_confirmable(key, accepted, accepted).is_ok();
+        // A promise that follows a vote does not take the vote back. Otherwise every aborted round would force the next
+        // proposer to propose the base again, and competing proposers would rarely finish.
+        let is_vote = state.is_loaded && !state.corrupt.contains(key) && state.has_voted(key);
+        let confirmed = accepted == Ballot::NONE || is_vote || state.check_confirmable(key, accepted, accepted).is_ok();
         state.promise(key, ballot);
         debug_assert!(state.ballot_to_exceed(key, accepted) >= ballot, "a ballot is promised at most once");
         Ok(confirmed)
@@ -475,6 +478,11 @@ impl State {
         if has_changed { Err(Unconfirmed::Contended) } else { Ok(()) }
     }
 
+    /// Checks whether the key's proposal is known to have been stored without breaking a promise.
+    fn has_voted(&self, key: &StorageKey) -> bool {
+        !self.unvoted.is_incomplete && !self.unvoted.keys.contains(key)
+    }
+
     /// Checks that this node has voted for the proposal with `ballot`, or could do so now. `accepted` is the ballot of
     /// the stored record.
     fn check_confirmable(&self, key: &StorageKey, accepted: Ballot, ballot: Ballot) -> Result<(), Unconfirmed> {
@@ -482,7 +490,7 @@ impl State {
             return Err(Unconfirmed::Contended);
         }
         let may_have_forgotten = ballot > Ballot::NONE && ballot <= self.forgotten;
-        let has_voted = || ballot == accepted && !self.unvoted.is_incomplete && !self.unvoted.keys.contains(key);
+        let has_voted = || ballot == accepted && self.has_voted(key);
         if !self.is_loaded || may_have_forgotten && !has_voted() || self.corrupt.contains(key) {
             return Err(Unconfirmed::NeedsRecovery);
         }
@@ -566,12 +574,21 @@ mod tests {
         let acceptor = loaded(0);
         assert_eq!(acceptor.prepare(&KEY, Ballot(1), Ballot(5)), Ok(true));
         assert_eq!(acceptor.prepare(&KEY, Ballot(1), Ballot(5)), Err(Ballot(5)));
-        assert_eq!(acceptor.prepare(&KEY, Ballot(1), Ballot(6)), Ok(false));
+        assert_eq!(acceptor.prepare(&KEY, Ballot(1), Ballot(6)), Ok(true), "a promise does not take a vote back");
         assert_eq!(acceptor.accept(&KEY, Ballot(1), Ballot(1), Ballot(5)), Err(Ballot(6)));
         assert_eq!(acceptor.accept_unprepared(&KEY, Ballot(1), Ballot(1), Ballot(9)), Err(Ballot(6)));
         assert_eq!(acceptor.accept(&KEY, Ballot(1), Ballot(1), Ballot(6)), Ok(()));
         acceptor.end_batch(0, BatchResult::Stored);
         assert_eq!((confirm(&acceptor, 6), acceptor.open_promises()), (Ok(()), Some(Vec::new())));
+    }
+
+    #[test]
+    fn proposal_merged_under_higher_promise_is_no_vote() {
+        let acceptor = loaded(0);
+        assert_eq!(acceptor.prepare(&KEY, Ballot(1), Ballot(6)), Ok(true));
+        acceptor.merging(&KEY, Ballot(2));
+        acceptor.end_batch(0, BatchResult::Stored);
+        assert_eq!(acceptor.prepare(&KEY, Ballot(2), Ballot(7)), Ok(false), "2 has arrived after the promise");
     }
 
     #[test]
