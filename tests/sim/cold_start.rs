@@ -123,6 +123,45 @@ fn empty_store_waits_for_every_other_owner() {
     });
 }
 
+/// n4 has lost the layout in which it joined, and owns nothing in the initial one. The only member that it reaches has missed
+/// the writes.
+#[test]
+fn empty_store_of_a_later_member_waits_for_the_other_owners() {
+    simulate(1, 0.1, |simulation| async move {
+        let mut cluster = start(simulation, true).await;
+        cluster.start_joining(4).await;
+        let deadline = Instant::now() + LONG_OUTAGE;
+        let has_joined = |number| {
+            let layout = cluster.layout_of(number).layout;
+            layout.current.has(&node(4)) && layout.next.is_none()
+        };
+        while !(1..=4).all(has_joined) {
+            assert!(Instant::now() < deadline, "n4 has not joined");
+            sleep(Duration::from_millis(100)).await;
+        }
+        wait_until_ready(&cluster).await;
+        cluster.stop(1).await;
+        fill_counters(&cluster, 2).await;
+        for number in 2..=4 {
+            cluster.stop(number).await;
+        }
+        wipe(&mut cluster, 4);
+        cluster.restart_node(4).await;
+        sleep(Duration::from_secs(6)).await;
+        cluster.restart_node(1).await;
+
+        let increments: Vec<String> = (0..COUNTERS).map(|counter| format!("INCR counter{counter}")).collect();
+        let increments: Vec<&str> = increments.iter().map(String::as_str).collect();
+        assert_unavailable(&cluster, &[1, 4], &increments, Duration::from_secs(20)).await;
+        assert_waits_for(&cluster, 4, "n2, n3");
+
+        cluster.restart_node(2).await;
+        cluster.restart_node(3).await;
+        wait_until_ready(&cluster).await;
+        assert_counters_are_intact(&cluster, 4).await;
+    });
+}
+
 #[test]
 fn accepting_the_loss_ends_one_wait() {
     simulate(9, 0.1, |simulation| async move {
