@@ -151,10 +151,10 @@ fn join(left: Found, right: Found, last_wins: bool) -> Found {
     // A consensus round that proposes a value again gives it a new dot, which replaces the old one.
     let is_current = |one: &Found, other: &Found| one.siblings.iter().all(|sibling| survives(sibling.dot, other));
     let (keep_left, keep_right) = match (has_all_request_ids(&left, &right), has_all_request_ids(&right, &left)) {
-        (true, true) if is_current(&left, &right) != is_current(&right, &left) => {
-            (is_current(&left, &right), is_current(&right, &left))
+        (true, true) => {
+            let is_left = (!is_current(&left, &right), dots(&left)) <= (!is_current(&right, &left), dots(&right));
+            (is_left, !is_left)
         }
-        (true, true) => (dots(&left) <= dots(&right), dots(&left) > dots(&right)),
         (left_knows, right_knows) => (!right_knows, !left_knows),
     };
 
