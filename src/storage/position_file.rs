@@ -5,7 +5,7 @@
 use std::fs::OpenOptions;
 use std::io;
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use crate::model::hash::ClusterHash;
 use crate::storage::epoch::SavedPosition;
@@ -30,7 +30,8 @@ impl PositionFile {
         Self(path.into())
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    #[cfg(any(test, feature = "redis"))]
+    pub(crate) fn path(&self) -> &std::path::Path {
         &self.0
     }
 
