@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions, PutOptions, SetOptions};
 use dynamomini::placement::layout::Change;
-use dynamomini::storage::Durability;
+use dynamomini::storage::{DiskFaults, Durability};
 use dynamomini::types::{Consistency, Namespace};
 use dynamomini::wire::backup::{BackupReply, BackupRequest, RecordsPageRequest};
 use dynamomini::wire::rpc::{self, Request};
@@ -578,5 +578,27 @@ fn distant_nodes_catch_up_with_each_other() {
         sleep(Duration::from_secs(20)).await;
         assert!(sites.cluster.is_ready(1) && sites.cluster.is_ready(2));
         assert_eq!(values(&sites.client(0).await, "key", Consistency::One).await, ["1", "2"]);
+    });
+}
+
+/// A round takes two round trips between the sites. It would take a third if its relay failed to store the proposal.
+#[test]
+fn owner_that_rejects_writes_is_not_the_relay() {
+    simulate(1, 0.0, |simulation| async move {
+        let setup =
+            Setup { nodes: 6, site_size: Some(3), durability: Some(Durability::EveryBatch), ..Setup::default() };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let sites = Sites { cluster, site_size: 3, count: 2 };
+        sites.set_wan(|link| link.latency = WAN_ROUND_TRIP / 2);
+        sleep(Duration::from_secs(10)).await;
+        sites.cluster.host(4).disk.set_faults(DiskFaults { failing_writes: 1.0, ..DiskFaults::default() });
+
+        // The first commands make the node notice the fault.
+        let mut connection = sites.cluster.listeners.connection(1);
+        for index in 0..2 * KEYS {
+            let start = Instant::now();
+            assert_eq!(connection.call(&format!("INCR k{index}")).await, Reply::Integer(1));
+            assert!(index < KEYS || start.elapsed() < WAN_ROUND_TRIP * 5 / 2, "k{index} took {:?}", start.elapsed());
+        }
     });
 }

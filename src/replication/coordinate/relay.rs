@@ -86,7 +86,11 @@ impl SiteDelivery {
         step: &Step<'_>,
     ) -> Self {
         let (shared, bytes) = (step.shared, item.payload.size());
-        reachable.sort_by_key(|owner| !shared.peer(*owner).is_responsive());
+        // A relay that fails to store the record returns no receipts, so its site would need a second round trip.
+        reachable.sort_by_key(|owner| {
+            let peer = shared.peer(*owner);
+            (!peer.accepts_writes(), !peer.is_responsive())
+        });
         let mut receipts = Tally::default();
         reachable.iter().for_each(|owner| receipts.ask(*owner));
 
