@@ -63,7 +63,7 @@ pub(crate) async fn examine_statuses(
     let mut reports = partial_reports(responses, &members);
     probe_processes(&members, &mut reports, QUICK_PROBE_TIMEOUT).await;
     let mut examination = Examination::new(view, reports);
-    // The operator may have accepted this standing risk, which a status does not show.
+    // This finding may be listed in `doctor.accepted`, and a node's status does not include that setting.
     examination.diagnosis.findings.retain(|finding| finding.kind != Kind::SiteHoldsMajority);
     examination
 }
