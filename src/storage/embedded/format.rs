@@ -203,7 +203,14 @@ impl FileStart {
         }
 
         let version = bytes.strip_prefix(FILE_MAGIC).and_then(|rest| rest.first().copied());
-        version.filter(|version| *version > VERSION).map_or(Self::Corrupt, Self::NewerFormat)
+        if let Some(version) = version.filter(|version| *version > VERSION) {
+            return Self::NewerFormat(version);
+        }
+
+        // A file joins the log only after both copies of its head were written. If the place of the second copy is still
+        // empty in both formats, a failed write has left part of the first copy in a spare file.
+        let is_torn = bytes.get(BLOCK / 2..2 * BLOCK).is_some_and(|rest| rest.iter().all(|byte| *byte == 0));
+        if is_torn { Self::Unused } else { Self::Corrupt }
     }
 }
 
@@ -552,6 +559,22 @@ mod tests {
             let decoded = EntryCursor::new(&FrameHead::decode(&frame).unwrap()).next(&frame).unwrap();
             assert_eq!((frame[FRAME_HEAD_LEN + 19], decoded.header_bytes()), (byte, kept));
         }
+    }
+
+    #[test]
+    fn torn_head_leaves_spare_file_unused() {
+        let head =
+            FileHead { number: 2, oldest: 1, follows: 7, gaps: Vec::new(), owner: "n1".to_owned(), framing: SALTED };
+        let encoded = head.encode();
+        for written in 0..encoded.len() {
+            let mut torn = encoded.clone();
+            torn[written..].fill(0);
+            assert!(matches!(FileStart::decode(&torn), FileStart::Unused | FileStart::Head(_)), "{written} bytes");
+        }
+
+        let mut corrupt = encoded;
+        [20, BLOCK + 20].into_iter().for_each(|offset| corrupt[offset] ^= 1);
+        assert!(matches!(FileStart::decode(&corrupt), FileStart::Corrupt));
     }
 
     #[test]
