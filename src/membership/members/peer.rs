@@ -101,17 +101,24 @@ impl PeerState {
     /// connect to it for some time. The second case covers a link that fails in only one direction, through which
     /// gossip still learns that the member is alive.
     pub(crate) fn is_known_down(&self) -> bool {
-        let down_for = self.peer.as_ref().and_then(|peer| match peer.link.state() {
-            LinkState::Down { since, .. } => Some(since.elapsed()),
-            LinkState::Idle | LinkState::Connecting | LinkState::Up => None,
-        });
         let grace = if self.health.is_some() { RECONNECT_GRACE } else { Duration::ZERO };
-        self.is_declared_down() || down_for.is_some_and(|down_for| down_for >= grace)
+        self.is_declared_down() || self.is_link_down_for(grace)
     }
 
-    /// Returns whether gossip considers the member down, and the member has had time to refute that.
+    /// Returns whether gossip considers the member down, and the member has had time to refute that. Gossip never
+    /// mentions a member that went down before this node started, so in that case the link decides.
     pub(crate) fn is_declared_down(&self) -> bool {
-        self.health.is_some_and(|health| !health.is_reachable() && health.since.elapsed() >= REFUTATION_GRACE)
+        match self.health {
+            Some(health) => !health.is_reachable() && health.since.elapsed() >= REFUTATION_GRACE,
+            None => self.is_link_down_for(RECONNECT_GRACE),
+        }
+    }
+
+    fn is_link_down_for(&self, duration: Duration) -> bool {
+        self.peer.as_ref().is_some_and(|peer| match peer.link.state() {
+            LinkState::Down { since, .. } => since.elapsed() >= duration,
+            LinkState::Idle | LinkState::Connecting | LinkState::Up => false,
+        })
     }
 
     /// Returns whether the member has been catching up for longer than a restart takes.
