@@ -5,10 +5,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::backup::paged::LargeCollection;
 use crate::client::{BatchPut, BatchSet, CausalContext, Client, ClientError, PutOptions, SetOptions, Written};
 use crate::common::env::Env;
 use crate::common::limits;
 use crate::model::types::{Invalid, parse_duration};
+
+/// Returns the reason why a value cannot be written in one request.
+pub(super) fn too_large() -> String {
+    let (bytes, members) = (limits::VALUE_MAX, limits::COLLECTION_MEMBERS_MAX);
+    format!(
+        "exceeds the limit of {bytes} bytes or {members} members; import large collections into an atomic namespace"
+    )
+}
 
 /// Parses a non-zero TTL.
 pub(crate) fn parse_ttl(text: &str) -> Result<Duration, Invalid> {
@@ -28,6 +37,8 @@ pub(crate) struct BatchEntry {
     pub(super) writes: Result<KeyWrites, String>,
     /// A description of how the writes differ from the input, such as dropped expiry times of hash fields.
     pub(super) warning: Option<String>,
+    /// The value if `writes` is an error only because it is too large. An import into an atomic namespace can write it.
+    pub(super) large: Option<LargeCollection>,
 }
 
 /// A source of entries.
@@ -142,6 +153,8 @@ pub(crate) fn next_chunk(env: &Env, source: &mut dyn EntrySource) -> anyhow::Res
             bytes += writes.values.iter().map(|sibling| writes.key.len() + sibling.value.len()).sum::<usize>();
         }
         bytes += entry.name.len() + entry.writes.as_ref().err().map_or(0, String::len);
+        // A large collection ends the chunk, because it is written after the other entries.
+        bytes += entry.large.as_ref().map_or(0, |_| limits::BATCH_BYTES_MAX);
         chunk.push(entry);
     }
     Ok(chunk)

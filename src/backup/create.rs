@@ -94,6 +94,7 @@ pub(crate) async fn create(
     let omitted = if scope == Scope::All { configured_elsewhere } else { BTreeSet::new() };
     let begun_ms = env.wall_ms();
     let metadata = BackupMetadata {
+        atomic: namespaces.iter().filter(|name| view.is_atomic(name)).cloned().collect(),
         cluster,
         lineages: lineages.ids,
         partitions,
@@ -138,6 +139,13 @@ fn lock(dir: &Path) -> anyhow::Result<Lock> {
     }
     storage::create_directory(dir).with_context(|| format!("failed to create {name}"))?;
     Lock::acquire(&dir.join("lock")).with_context(|| format!("failed to lock {name}"))
+}
+
+async fn start_snapshot(client: &Client, namespace: &Namespace) -> anyhow::Result<u64> {
+    match waiting::explain(client, client.backup(0, &BackupRequest::StartSnapshot(namespace.clone()))).await? {
+        BackupReply::Snapshot(number) => Ok(number),
+        _ => bail!("a node sent an unexpected response type; upgrade the node or this program"),
+    }
 }
 
 fn interrupted() -> anyhow::Error {
@@ -188,14 +196,22 @@ impl BackupJob {
                 Some(resume) if resume.namespace == *namespace => resume.clone(),
                 _ => ResumePoint::new(namespace, None),
             };
+            let snapshot = match self.metadata.atomic.contains(namespace) {
+                true => Some(start_snapshot(client, namespace).await?),
+                false => None,
+            };
             loop {
                 node_index += 1;
-                let request = BackupRequest::Page(RecordsPageRequest {
+                let page = RecordsPageRequest {
                     namespace: namespace.clone(),
                     cursor: Some(position.cursor()),
                     r,
                     digest_only: self.diff.is_some(),
-                });
+                };
+                let request = match snapshot {
+                    Some(snapshot) => BackupRequest::SnapshotPage(snapshot, page),
+                    None => BackupRequest::Page(page),
+                };
                 let reply = tokio::select! {
                     biased;
                     _ = &mut interrupt => Err(interrupted()),
@@ -215,7 +231,7 @@ impl BackupJob {
 
                 let page_end = next.map(|cursor| ResumePoint::new(namespace, Some(&cursor)));
                 if let Some(diff) = &mut self.diff {
-                    let fetcher = RecordFetcher { client, namespace, r, node_index };
+                    let fetcher = RecordFetcher { client, namespace, r, node_index, snapshot };
                     // The entries for part of this page may already have been written, so `position` is no longer a
                     // valid resume point. An interruption here therefore does not save one.
                     tokio::select! {
@@ -237,6 +253,12 @@ impl BackupJob {
                 let BackupSize { keys, bytes, .. } = self.writer.size();
                 let fraction = fraction_before(&self.metadata, namespace.as_str(), position.bucket);
                 on_progress(Progress { fraction, keys, bytes })?;
+            }
+            if let Some(snapshot) = snapshot
+                && let Err(error) =
+                    client.backup(node_index, &BackupRequest::EndSnapshot(namespace.clone(), snapshot)).await
+            {
+                tracing::info!(%namespace, %error, "failed to end the snapshot; it will expire");
             }
         }
         self.diff.map_or(Ok(()), Diff::finish)?;

@@ -7,8 +7,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 
-use crate::backup::batch::{BatchEntry, EntrySource, KeyWrites, TimedValue};
+use crate::backup::batch::{BatchEntry, EntrySource, KeyWrites, TimedValue, too_large};
 use crate::backup::limits;
+use crate::backup::paged::LargeCollection;
 use crate::backup::rdb::{DumpKey, DumpValue, ExpiringField, Item, Parser, RdbError};
 use crate::client::CausalContext;
 use crate::model::collection::Value;
@@ -48,6 +49,11 @@ impl DumpEntries {
         Ok(Self { parser, name, database, count: 0, omissions: DumpOmissions::default() })
     }
 
+    /// Reads collections that exceed the limits of one value too, instead of skipping them.
+    pub(super) fn allow_large_collections(&mut self) {
+        self.parser.set_entry_limit(limits::LARGE_ENTRY_MAX);
+    }
+
     fn entry(&mut self, DumpKey { key, value, mut expires_at, .. }: DumpKey, now_ms: u64) -> BatchEntry {
         let mut warning = None;
         let value = match value {
@@ -62,23 +68,24 @@ impl DumpEntries {
                 Ok(Some(Value::Hash(fields.into_iter().map(|field| (field.name, field.value)).collect())))
             }
             DumpValue::Unsupported(kind) => Err(format!("the value is {kind}, which is not supported")),
-            DumpValue::TooLarge => Err(format!(
-                "the value exceeds the limit of {} bytes or {} members",
-                limits::VALUE_MAX,
-                limits::COLLECTION_MEMBERS_MAX
-            )),
+            DumpValue::TooLarge => Err(format!("the value {}", too_large())),
         };
 
         let ttl = expires_at.map(|time| Duration::from_millis(time.saturating_sub(now_ms)));
         let name = String::from_utf8_lossy(&key).into_owned();
+        let mut large = None;
         let writes = value.and_then(|value| {
             // Like Redis, treat a collection without members as a missing key.
-            let encoded = value.filter(|value| !value.is_empty()).map(|value| value.encode()).transpose();
-            let values = encoded.map_err(|error| error.to_string())?.map(|value| TimedValue { value, ttl });
+            let value = value.filter(|value| !value.is_empty());
+            let encoded = value.as_ref().map(Value::encode).transpose().map_err(|error| {
+                large = value.map(|value| LargeCollection { key: key.clone(), value, ttl });
+                error.to_string()
+            });
+            let values = encoded?.map(|value| TimedValue { value, ttl });
             Ok(KeyWrites { key, context: CausalContext::default(), values: values.into_iter().collect() })
         });
         self.count += 1;
-        BatchEntry { number: self.count, name, writes, warning }
+        BatchEntry { number: self.count, name, writes, warning, large }
     }
 }
 

@@ -1,16 +1,19 @@
 //! Exports the values of one namespace, from a cluster or from a backup, as JSON lines or as a Redis dump.
 
 use std::io::{ErrorKind, Write};
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use bytes::Bytes;
 
+use crate::backup::paged::PageMap;
 use crate::backup::reader::BackupReader;
-use crate::backup::{jsonl, rdb, waiting};
-use crate::client::{CausalContext, Client, Found, ScanOptions, Sibling};
+use crate::backup::{jsonl, paged, rdb, waiting};
+use crate::client::{self, CausalContext, Client, Found, ScanOptions, Sibling};
 use crate::common::escape::escape;
-use crate::model::collection::Value;
-use crate::model::types::Consistency;
+use crate::model::collection::{Header, Value};
+use crate::model::internal_key;
+use crate::model::types::{Consistency, Namespace};
 use crate::model::version::{Siblings, Version};
 
 /// The number of buffered bytes that triggers a write.
@@ -50,27 +53,79 @@ impl<W: Write> Exporter<W> {
         Self { output, dump, buffer: Vec::new(), report: ExportReport::default() }
     }
 
-    /// Scans the client's namespace with the read quorum `r`, and exports the keys that start with `prefix`.
+    /// Scans a namespace with the read quorum `r`, and exports the keys that start with `prefix`.
     pub(crate) async fn add_cluster(
         &mut self,
         client: &Client,
+        namespace: &Namespace,
         prefix: Bytes,
         r: Option<Consistency>,
     ) -> anyhow::Result<()> {
+        let (client, is_atomic) = (&client.in_namespace(namespace.clone()), client.view().is_atomic(namespace));
         let mut scan = client.scan(prefix, ScanOptions { r, ..ScanOptions::default() });
         while let Some((key, found)) = waiting::explain(client, scan.next()).await? {
-            if !self.add(&key, &found)? {
+            let is_open = match header(&found).filter(|_| is_atomic) {
+                None => self.add(&key, &found)?,
+                Some(_) => {
+                    let added = self.add_paged(client, namespace, &key, found).await;
+                    added.with_context(|| format!("failed to export the large collection {}", escape(&key)))?
+                }
+            };
+            if !is_open {
                 break;
             }
         }
         Ok(())
     }
 
+    /// Adds a key of which a scan has returned only the header.
+    async fn add_paged(
+        &mut self,
+        client: &Client,
+        namespace: &Namespace,
+        key: &Bytes,
+        mut found: Found,
+    ) -> anyhow::Result<bool> {
+        match client.get(key.clone()).await {
+            Ok(found) if found.exists() => self.add(key, &found),
+            Ok(_) => Ok(true),
+            Err(error) if error.kind() == client::ErrorKind::Limit => {
+                let Some((value, expires_at)) = paged::read(client, namespace, key).await? else { return Ok(true) };
+                found.siblings.iter_mut().for_each(|sibling| sibling.expires_at = expires_at);
+                self.add_value(key, found, &value)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
     /// Reads a backup and exports the keys that start with `prefix`. Omits values that have expired by `now_ms`.
-    pub(crate) fn add_backup(&mut self, reader: &mut BackupReader, prefix: &[u8], now_ms: u64) -> anyhow::Result<()> {
-        while let Some(saved) = reader.next_record(prefix)? {
-            let found = live_values(&saved.state, now_ms);
-            if found.exists() && !self.add(&saved.position.key, &found)? {
+    pub(crate) fn add_backup(
+        &mut self,
+        reader: &mut BackupReader,
+        namespace: &Namespace,
+        prefix: &[u8],
+        now_ms: u64,
+    ) -> anyhow::Result<()> {
+        // A collection's pages are scattered over the backup, so paged collections are exported last.
+        let (pages, mut paged) = (Arc::new(PageMap::default()), Vec::new());
+        let is_atomic = reader.chosen.iter().any(|chosen| chosen.backup.manifest.metadata.atomic.contains(namespace));
+        while let Some(saved) = reader.next_record(if is_atomic { &[] } else { prefix })? {
+            let (key, mut found) = (saved.position.key, live_values(&saved.state, now_ms));
+            match header(&found).filter(|_| is_atomic) {
+                _ if is_atomic && internal_key::is_internal(&key) => {
+                    pages.insert(key, found.siblings.pop().map(|page| page.value).unwrap_or_default());
+                }
+                _ if !key.starts_with(prefix) || !found.exists() => {}
+                Some(header) => paged.push((key, header, found)),
+                None if self.add(&key, &found)? => {}
+                None => return Ok(()),
+            }
+        }
+        for (key, header, found) in paged {
+            let value = pages.assemble(&key, header).ok();
+            let value =
+                value.with_context(|| format!("a page of the collection {} is missing or corrupt", escape(&key)))?;
+            if !self.add_value(&key, found, &value)? {
                 break;
             }
         }
@@ -98,6 +153,34 @@ impl<W: Write> Exporter<W> {
             }
             _ => writeln!(self.buffer, "{}", jsonl::scan_object(true, key, found))?,
         }
+        self.flush_if_full()
+    }
+
+    /// Like [`Self::add`], with a value of any size in place of the header in `found`.
+    fn add_value(&mut self, key: &[u8], mut found: Found, value: &Value) -> anyhow::Result<bool> {
+        let Some(sibling) = found.siblings.last_mut() else { return Ok(true) };
+        if let Ok(encoded) = value.encode() {
+            sibling.value = encoded;
+            return self.add(key, &found);
+        }
+        self.report.keys += 1;
+        if let Some(dump) = &mut self.dump {
+            dump.key(key, value, sibling.expires_at);
+            self.buffer.extend(dump.take());
+            return self.flush();
+        }
+        let mut parts = value.encode_parts().with_context(|| format!("key {}", escape(key)))?.into_iter();
+        sibling.value = parts.next().unwrap_or_default();
+        for object in jsonl::part_objects(key, &found, parts.collect()) {
+            writeln!(self.buffer, "{object}")?;
+            if !self.flush_if_full()? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn flush_if_full(&mut self) -> anyhow::Result<bool> {
         if self.buffer.len() >= FLUSH_BYTES { self.flush() } else { Ok(true) }
     }
 
@@ -112,6 +195,10 @@ impl<W: Write> Exporter<W> {
             other => other.map(|()| true).context("failed to write the export"),
         }
     }
+}
+
+fn header(found: &Found) -> Option<Header> {
+    Header::decode(&found.siblings.last()?.value)
 }
 
 /// Returns the values that a read of the record would return, oldest first. With this order, the latest value wins when

@@ -133,6 +133,8 @@ pub(super) struct RecordFetcher<'a> {
     pub(super) r: Option<Consistency>,
     /// Selects the node that is tried first.
     pub(super) node_index: usize,
+    /// The number of the snapshot to read, if the namespace is atomic.
+    pub(super) snapshot: Option<u64>,
 }
 
 impl RecordFetcher<'_> {
@@ -142,7 +144,11 @@ impl RecordFetcher<'_> {
         while !keys.is_empty() {
             let namespace = self.namespace.clone();
             let r = self.r;
-            let request = BackupRequest::Read(ReadRequest { namespace, keys: keys.clone(), r });
+            let read = ReadRequest { namespace, keys: keys.clone(), r };
+            let request = match self.snapshot {
+                Some(snapshot) => BackupRequest::SnapshotRead(snapshot, read),
+                None => BackupRequest::Read(read),
+            };
             let fetched = match waiting::explain(self.client, self.client.backup(self.node_index, &request)).await? {
                 BackupReply::Read(fetched) if !fetched.is_empty() && fetched.len() <= keys.len() => fetched,
                 _ => anyhow::bail!("a node returned keys other than those requested; upgrade the node or this program"),

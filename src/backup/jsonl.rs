@@ -4,7 +4,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use base64::{Engine, alphabet};
 use bytes::Bytes;
@@ -12,11 +12,14 @@ use serde::de::{IgnoredAny, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::json;
 
-use crate::backup::batch::{BatchEntry, EntrySource, KeyWrites, TimedValue, parse_ttl};
-use crate::backup::json_objects::{JsonObjects, RawObject};
+use crate::backup::batch::{BatchEntry, EntrySource, KeyWrites, TimedValue, parse_ttl, too_large};
+use crate::backup::json_objects::{JsonObjects, Location, RawObject};
 use crate::backup::limits;
+use crate::backup::paged::LargeCollection;
+use crate::backup::rdb::MEMBER_COST;
 use crate::backup::source::{Content, Source};
 use crate::client::{Found, Sibling};
+use crate::model::collection::Value;
 
 /// Base64 with the standard alphabet and optional padding.
 const BASE64_LENIENT: GeneralPurpose = GeneralPurpose::new(
@@ -69,6 +72,18 @@ pub(crate) fn scan_object(values: bool, key: &[u8], found: &Found) -> serde_json
     object
 }
 
+/// Returns the lines of a collection that exceeds the limits of one value. The first line has the first part as its
+/// value and the total number of parts, and each further line has one more part.
+pub(super) fn part_objects(
+    key: &[u8],
+    first: &Found,
+    others: Vec<Bytes>,
+) -> impl Iterator<Item = serde_json::Value> + use<> {
+    let mut object = scan_object(true, key, first);
+    object["parts"] = (1 + others.len()).into();
+    std::iter::once(object).chain(others.into_iter().map(|part| json!({"part_base64": to_base64(&part)})))
+}
+
 /// One input object. It is either a key with a single value to write, or a key with its siblings in the format that
 /// `scan --values --json` prints.
 #[derive(Debug, Default, Deserialize)]
@@ -84,6 +99,9 @@ struct Line {
     ttl: Option<String>,
     context: Option<String>,
     siblings: Option<Vec<ExportedSibling>>,
+    /// See [`part_objects`].
+    parts: Option<u32>,
+    part_base64: Option<String>,
     #[serde(rename = "found")]
     _found: Option<IgnoredAny>,
 }
@@ -151,17 +169,51 @@ impl JsonEntries {
     }
 }
 
-impl EntrySource for JsonEntries {
-    fn next(&mut self, now_ms: u64) -> anyhow::Result<Option<BatchEntry>> {
+impl JsonEntries {
+    fn next_line(&mut self) -> anyhow::Result<Option<(Location, Result<Line, String>)>> {
         let object = self.objects.next().with_context(|| format!("failed to read {}", self.name))?;
         let Some(RawObject { location, text }) = object else { return Ok(None) };
         let line = text.ok_or_else(|| format!("is longer than {} bytes", limits::BATCH_LINE_MAX));
-        let (name, writes) = match line.and_then(|text| Line::parse(&text)) {
-            Ok(line) => (line.name(), line.writes(self.ttl, now_ms)),
-            Err(reason) => (String::new(), Err(reason)),
+        Ok(Some((location, line.and_then(|text| Line::parse(&text)))))
+    }
+
+    /// Reads the remaining parts of a collection. Returns `None` if `first` has no value because the key has expired.
+    fn read_parts(&mut self, first: &KeyWrites, parts: u32) -> anyhow::Result<Option<LargeCollection>> {
+        let first_value = first.values.first();
+        let mut value = first_value.map(|first| Value::decode(&first.value)).transpose()?;
+        let mut bytes = 0;
+        for number in 2..=parts {
+            let part = self.next_line()?.and_then(|(_, line)| from_base64(&line.ok()?.part_base64?));
+            let part = Bytes::from(part.with_context(|| format!("part {number} of {parts} is missing"))?);
+            let part_value = Value::decode(&part)?;
+            bytes += part.len() as u64 + part_value.len() as u64 * MEMBER_COST;
+            ensure!(bytes <= limits::LARGE_ENTRY_MAX, "its parts need more than {} bytes", limits::LARGE_ENTRY_MAX);
+            if let Some(value) = &mut value {
+                value.append_part(part_value).with_context(|| format!("part {number} does not continue the others"))?;
+            }
+        }
+        let ttl = first_value.and_then(|first| first.ttl);
+        Ok(value.map(|value| LargeCollection { key: first.key.clone(), value, ttl }))
+    }
+}
+
+impl EntrySource for JsonEntries {
+    fn next(&mut self, now_ms: u64) -> anyhow::Result<Option<BatchEntry>> {
+        let Some((location, line)) = self.next_line()? else { return Ok(None) };
+        let (name, parts, mut writes) = match line {
+            Ok(line) => (line.name(), line.parts, line.writes(self.ttl, now_ms)),
+            Err(reason) => (String::new(), None, Err(reason)),
         };
+        let mut large = None;
+        if let (Ok(first), Some(parts @ 2..)) = (&writes, parts) {
+            let read = self.read_parts(first, parts);
+            large = read.with_context(|| format!("failed to read the collection at {location} of {}", self.name))?;
+        }
+        if large.is_some() {
+            writes = Err(too_large());
+        }
         let writes = writes.map_err(|reason| format!("{location} {reason}"));
-        Ok(Some(BatchEntry { number: location.line, name, writes, warning: None }))
+        Ok(Some(BatchEntry { number: location.line, name, writes, warning: None, large }))
     }
 }
 

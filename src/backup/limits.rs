@@ -23,6 +23,8 @@ pub const BACKUP_CHAIN_MAX: usize = 1_000;
 /// Maximum memory for decoding one key of a Redis dump. This is enough for a value of the maximum size with the maximum
 /// number of members. A key that needs more memory could not be stored anyway, and is skipped.
 pub const RDB_ENTRY_MAX: usize = 4 * VALUE_MAX;
+/// Like [`RDB_ENTRY_MAX`], for an import into an atomic namespace. It also limits the parts of a key in JSON.
+pub const LARGE_ENTRY_MAX: u64 = 2 << 30;
 /// Maximum number of databases in a Redis dump.
 pub const RDB_DATABASES_MAX: usize = 1024 * 1024;
 

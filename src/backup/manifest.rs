@@ -1,6 +1,6 @@
 //! The backup manifest, stored as JSON so that operators can read it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -65,6 +65,9 @@ pub struct BackupMetadata {
     /// and created again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub keyspaces: BTreeMap<Namespace, Keyspace>,
+    /// The atomic namespaces. The backup holds one consistent state of each, including the pages of its collections.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub atomic: BTreeSet<Namespace>,
 }
 
 impl BackupMetadata {

@@ -11,7 +11,7 @@
 //! | `create`, `plan`, `incremental`, `restore`, `recreate`, `verify`, `lineage` | The backup jobs. |
 //! | `source`, `format`, `json_objects` | Opening an input file and detecting its format. |
 //! | `jsonl`, `dump`, [`rdb`] | The export formats: JSON and Redis dumps. |
-//! | `export`, `import`, `batch`, `chunk_timeout` | The export and import jobs. |
+//! | `export`, `import`, `batch`, `paged`, `chunk_timeout` | The export and import jobs. |
 //! | `progress`, `waiting`, `namespaces` | Progress reports, explanations of long waits, and checks of namespaces. |
 
 pub(crate) mod batch;
@@ -33,6 +33,7 @@ mod lineage;
 mod manifest;
 pub(crate) mod namespaces;
 mod order;
+mod paged;
 mod plan;
 pub(crate) mod progress;
 pub mod rdb;

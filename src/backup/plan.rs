@@ -74,6 +74,9 @@ fn can_resume(directory: &BackupDirectory, backup: &Backup, requested: &Manifest
         && requested.can_build_on(&backup.manifest)
         && requested.metadata.namespaces == backup.manifest.metadata.namespaces
         && requested.metadata.keyspaces == backup.manifest.metadata.keyspaces
+        && requested.metadata.atomic == backup.manifest.metadata.atomic
+        // The snapshot of an atomic namespace may have ended, and the two parts must not be of different states.
+        && backup.manifest.next.as_ref().is_none_or(|next| !requested.metadata.atomic.contains(&next.namespace))
         && (backup.manifest.parent.is_none() || !full)
         && is_intact()
 }

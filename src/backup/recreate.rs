@@ -84,6 +84,8 @@ impl NewNamespace {
         new.settings = NamespaceSettings {
             max_keys: quota.max_keys,
             max_bytes: quota.max_bytes,
+            atomic: Some(metadata.atomic.contains(name))
+                .filter(|atomic| *atomic || view.is_atomic(&Namespace::default())),
             eviction: quota.is_cache().then_some(quota.eviction),
             ..settings(&policy, metadata.rate_limits.get(name).copied())
         };
@@ -144,6 +146,7 @@ fn flags(settings: &NamespaceSettings) -> Vec<String> {
         settings.bytes_per_second.map(|bytes| format!(" --bytes-per-second {}", rate(bytes))),
         settings.max_keys.map(|keys| format!(" --max-keys {keys}")),
         settings.max_bytes.map(|bytes| format!(" --max-bytes {bytes}")),
+        settings.atomic.map(|atomic| format!(" --atomic {atomic}")),
         settings.eviction.map(|policy| format!(" --eviction {policy}")),
     ];
     flags.into_iter().flatten().collect()

@@ -17,10 +17,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::backup::lineage::Lineages;
+use crate::backup::manifest::BackupMetadata;
 use crate::backup::progress::{Progress, fraction_before};
 use crate::backup::reader::{BackupReader, SavedRecord};
 use crate::backup::{KeyPosition, ResumePoint, limits, lineage, namespaces, recreate, waiting};
-use crate::client::Client;
+use crate::client::{Client, ScanOptions};
 use crate::common::env::Env;
 use crate::model::hash::ClusterHash;
 use crate::model::keyspace::Keyspace;
@@ -92,7 +93,17 @@ pub(crate) async fn restore(
     let path = reader.directory.as_ref().map(|dir| dir.join(name));
     let mut checkpoint = Checkpoint { path, selection, keyspaces: keyspaces.clone(), last_restored: None };
     let mut report = RestoreReport::default();
-    if let Some(resume) = checkpoint.load()? {
+    // An atomic namespace starts over, because the pages whose key was not reached may have been freed since.
+    let resume = checkpoint.load()?.map(|resume| match metadata.atomic.contains(&resume.namespace) {
+        true => ResumePoint { bucket: 0, after: None, ..resume },
+        false => resume,
+    });
+    for name in &metadata.namespaces {
+        let is_past = |resume: &ResumePoint| (&resume.namespace, resume.after.is_some()) > (name, false);
+        let has_started = resume.as_ref().is_some_and(is_past);
+        check_atomic(client, &metadata, name, &selection.prefix, has_started).await?;
+    }
+    if let Some(resume) = resume {
         report.resumed = true;
         while reader.peek()?.is_some_and(|position| resume.includes(position)) {
             reader.next()?;
@@ -282,4 +293,34 @@ impl Batcher<'_> {
         };
         Ok(Some((position, record)))
     }
+}
+
+/// Checks that a namespace can be restored, if it is or was atomic. A restore into an atomic namespace replaces values
+/// instead of merging them, and a mixture of two states would break its invariants and its paged collections.
+async fn check_atomic(
+    client: &Client,
+    metadata: &BackupMetadata,
+    name: &Namespace,
+    prefix: &[u8],
+    has_started: bool,
+) -> anyhow::Result<()> {
+    let (was_atomic, is_atomic) = (metadata.atomic.contains(name), client.view().is_atomic(name));
+    if was_atomic && !is_atomic {
+        bail!(
+            "namespace {name} was atomic; run `dynamomini namespace set {name} --atomic true`, or export the backup and import it"
+        );
+    }
+    if was_atomic && !prefix.is_empty() {
+        bail!(
+            "namespace {name} is atomic and can only be restored as a whole; export the keys with the prefix and import them"
+        );
+    }
+    let client = client.in_namespace(name.clone());
+    if is_atomic
+        && !has_started
+        && client.scan(Bytes::copy_from_slice(prefix), ScanOptions::default()).next().await?.is_some()
+    {
+        bail!("the atomic namespace {name} is not empty; empty it with FLUSHDB first");
+    }
+    Ok(())
 }

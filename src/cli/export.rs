@@ -78,7 +78,7 @@ impl Args {
             warn_if_partial(&path);
             let mut reader =
                 BackupReader::open(&path, ReadOptions { number: run, namespace: Some(&namespace), force })?;
-            exporter.add_backup(&mut reader, &prefix, context.env.wall_ms())?;
+            exporter.add_backup(&mut reader, &namespace, &prefix, context.env.wall_ms())?;
             if !context.output.is_json() || !reader.corruptions.is_empty() {
                 output::note(describe_sources(&reader).trim_end());
             }
@@ -87,7 +87,7 @@ impl Args {
         } else {
             connect.run(context, async |client, config| {
                 namespaces::require_source(client, &config.namespace)?;
-                exporter.add_cluster(client, prefix, config.r).await?;
+                exporter.add_cluster(client, &config.namespace, prefix, config.r).await?;
                 Ok((config.namespace.clone(), namespaces::existing(client)))
             })?
         };

@@ -42,6 +42,7 @@ Examples:
   dynamomini namespace create orders -n 3 -w all
   dynamomini namespace create sessions --ttl 1d --conflict last-write-wins
   dynamomini namespace create pages --max-bytes 2GiB --eviction allkeys-lru
+  dynamomini namespace create jobs --atomic
   dynamomini namespace set sessions --ttl never
   dynamomini namespace set orders -n 5 --wait
   dynamomini namespace drop sessions"
@@ -163,6 +164,10 @@ struct SettingFlags {
     /// noeviction (none), allkeys-lru, volatile-lru or volatile-ttl. The volatile policies delete only keys with a TTL.
     #[arg(long, value_name = "POLICY")]
     eviction: Option<EvictionPolicy>,
+    /// Whether commands, transactions and scripts are atomic across keys. Such a namespace lives on one set of N nodes
+    /// and needs a majority of them. It keeps no siblings, and cannot become ordinary again.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    atomic: Option<bool>,
     #[command(flatten)]
     connect: Connect,
 }
@@ -194,6 +199,7 @@ impl SettingFlags {
             max_keys: self.max_keys,
             max_bytes: self.max_bytes,
             eviction: self.eviction,
+            atomic: self.atomic,
         })
     }
 }
@@ -209,6 +215,15 @@ impl Args {
     }
 }
 
+fn note_ignored_settings(info: &NamespaceInfo, settings: &NamespaceSettings) {
+    let NamespaceSettings { r, w, conflict, sloppy, .. } = settings;
+    if info.is_atomic && (r.is_some() || w.is_some() || conflict.is_some() || sloppy.is_some()) {
+        output::note(
+            "an atomic namespace ignores -r, -w, --conflict and --sloppy; they apply only to ordinary copies of it",
+        );
+    }
+}
+
 async fn list(context: &Context, client: &Client) -> anyhow::Result<()> {
     let report = client.namespaces().await?;
     let namespaces: Vec<Value> = report.namespaces.iter().map(object).collect();
@@ -219,8 +234,9 @@ async fn list(context: &Context, client: &Client) -> anyhow::Result<()> {
 impl CreateArgs {
     fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { name, like, if_not_exists, flags } = self;
+        let settings = flags.settings()?;
         let change =
-            CatalogChange::CreateNamespace { namespace: name.clone(), like, n: flags.n, settings: flags.settings()? };
+            CatalogChange::CreateNamespace { namespace: name.clone(), like, n: flags.n, settings: settings.clone() };
         run_with_consensus_timeout(context, flags.connect, async |client| {
             let admin = Admin::new(client).await?;
             let outcome = match admin.change(change).await {
@@ -230,6 +246,7 @@ impl CreateArgs {
             };
             let state = if outcome.is_some() { "created" } else { "already exists" };
             let info = admin.require(&name).await?;
+            note_ignored_settings(&info, &settings);
             context
                 .output
                 .print(&outcome_object(&info, outcome.as_ref()), |_| outcome_text(&info, state, outcome.as_ref()))
@@ -258,7 +275,7 @@ impl SetArgs {
             // R and W must not exceed N at any time, which determines the order of the two changes. If the new N is
             // smaller than the current R or W, change R and W first. In all other cases change N first, because the new
             // R or W may be larger than the old N.
-            let alter = CatalogChange::AlterNamespace { namespace: name.clone(), settings };
+            let alter = CatalogChange::AlterNamespace { namespace: name.clone(), settings: settings.clone() };
             let must_lower_first = (target.r, target.w) != (current.r, current.w);
             let lowered = if must_lower_first { Some(admin.change(alter.clone()).await?) } else { None };
             let copies_change = match n {
@@ -274,7 +291,12 @@ impl SetArgs {
                 None => admin.change(alter).await?,
             };
 
-            let info = admin.require(&name).await?;
+            let info = if flags.atomic == Some(true) {
+                admin.wait_until_atomic(&name).await?
+            } else {
+                admin.require(&name).await?
+            };
+            note_ignored_settings(&info, &settings);
             let changed = copies_change.is_some() || outcome.changed;
             let mut object = outcome_object(&info, Some(&outcome));
             object["changed"] = changed.into();
@@ -408,6 +430,27 @@ impl<'a> Admin<'a> {
         Ok(())
     }
 
+    /// Waits until the ownership change that makes a namespace atomic is complete.
+    async fn wait_until_atomic(&self, name: &Namespace) -> anyhow::Result<NamespaceInfo> {
+        let (started, mut has_reported) = (Instant::now(), false);
+        loop {
+            let info = self.require(name).await?;
+            if info.is_atomic {
+                return Ok(info);
+            }
+            if !self.client.layout(&self.node).await?.layout.last_placement().is_atomic(name) {
+                bail!("the ownership change that makes namespace {name} atomic was cancelled");
+            }
+            if started.elapsed() >= REPORT_TIMEOUT && !std::mem::replace(&mut has_reported, true) {
+                output::note(
+                    "waiting for the namespace to move to its owners, which needs every member to be up; `dynamomini cluster show` \
+                     has the progress, and `dynamomini cluster cancel` stops the change",
+                );
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
     async fn require(&self, name: &Namespace) -> anyhow::Result<NamespaceInfo> {
         self.find(name).await?.with_context(|| CatalogError::Unknown(name.clone()))
     }
@@ -425,7 +468,7 @@ fn object(info: &NamespaceInfo) -> Value {
         "bytes_per_second": info.rate_limit.bytes, "previous_n": info.copies.is_changing().then_some(info.copies.now),
         "source": source(info), "site_copies": info.site_copies, "max_keys": info.quota.max_keys,
         "max_bytes": info.quota.max_bytes, "eviction": info.quota.eviction, "keys": info.usage.map(|usage| usage.keys),
-        "bytes": info.usage.map(|usage| usage.bytes),
+        "bytes": info.usage.map(|usage| usage.bytes), "atomic": info.is_atomic,
     })
 }
 
@@ -444,7 +487,7 @@ fn text(namespaces: &[NamespaceInfo]) -> String {
             &info.site_copies.iter().fold(info.copies.to_string(), |text, (site, n)| format!("{text}, {n} in {site}")),
             &r.to_string(),
             &w.to_string(),
-            &conflict.to_string(),
+            &if info.is_atomic { "none (atomic)".to_owned() } else { conflict.to_string() },
             if *sloppy { "yes" } else { "no" },
             &ttl,
             rates.as_deref().unwrap_or("none"),

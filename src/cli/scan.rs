@@ -7,7 +7,7 @@ use crate::cli::Context;
 use crate::cli::connect::{Connect, KeyEncoding};
 use crate::client::{Found, ScanOptions};
 use crate::common::escape::escape;
-use crate::model::collection::Value;
+use crate::model::collection::{Header, Value};
 
 /// The number of buffered output bytes that triggers a flush.
 pub(crate) const FLUSH_BYTES: usize = 64 * 1024;
@@ -80,7 +80,9 @@ impl Args {
 /// Lists the members of an encoded Redis collection on one line. Returns `None` for any other value.
 pub(crate) fn collection_text(value: &Bytes) -> Option<String> {
     match Value::decode(value) {
-        Ok(Value::String(_)) | Err(_) => None,
+        Ok(Value::String(_)) | Err(_) => {
+            Header::decode(value).map(|header| format!("{} of {} (stored in pages)", header.kind.name(), header.count))
+        }
         Ok(collection) => Some(collection.to_string()),
     }
 }

@@ -101,6 +101,10 @@ branches! {
     ExpiredKeyRead,
     /// An expired key changed before the read could delete it.
     ExpiredKeyChanged,
+    /// A batch in an atomic namespace ran again, because another sequencer had changed the register.
+    AtomicBatchRepeated,
+    /// A bundle that may have had an effect was sent again.
+    AtomicBundleRepeated,
 
     // Anti-entropy, recovery and garbage collection
     /// An exchange found its partition reserved by another exchange.

@@ -2,7 +2,7 @@
 //!
 //! These types are independent of serialization, so a test or `dev` can build a [`NodeConfig`] directly.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -47,6 +47,8 @@ pub struct NodeConfig {
     pub storage: StorageConfig,
     /// The policy of each namespace. Always contains `default`.
     pub namespaces: BTreeMap<Namespace, NamespacePolicy>,
+    /// The namespaces that are declared atomic.
+    pub atomic_namespaces: BTreeSet<Namespace>,
     /// The Redis protocol listener, or `None` if it is disabled.
     pub redis: Option<RedisListener>,
     /// The rate limits for clients and namespaces.
@@ -278,6 +280,7 @@ pub(crate) fn build(merged: &mut MergedSettings) -> Option<NodeConfig> {
         listen: listen?,
         advertise,
         storage: storage?,
+        atomic_namespaces: namespaces.keys().filter(|name| is_atomic(merged, name)).cloned().collect(),
         namespaces,
         redis,
         rate_limits: rate_limits::build(merged),
@@ -566,6 +569,10 @@ fn storage(merged: &mut MergedSettings) -> Option<StorageConfig> {
     let cache_bytes = usize::try_from(merged.number("storage.cache_mib")).ok()?.checked_mul(1 << 20);
     let memory_limit = Some(merged.number("storage.memory_limit_mib") << 20).filter(|bytes| *bytes > 0);
     Some(StorageConfig { engine, durability, cache_bytes: cache_bytes?, memory_limit })
+}
+
+fn is_atomic(merged: &MergedSettings, namespace: &Namespace) -> bool {
+    merged.get(&format!("namespaces.{namespace}.atomic")).is_some_and(|sourced| sourced.value == Value::Bool(true))
 }
 
 fn namespaces(merged: &mut MergedSettings) -> BTreeMap<Namespace, NamespacePolicy> {

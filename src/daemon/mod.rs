@@ -188,6 +188,7 @@ async fn start(
     };
     let node = Node::start(assemble(config, endpoint, cluster, gossip, engine, process), env).await?;
     node.limit_memory(MemoryProbe::system(config.storage.memory_limit));
+    node.make_atomic(config.atomic_namespaces.clone());
     admin_state.set_node(node.observer());
     warn_about_ignored_namespaces(config, &node.local().view());
     let redis_tasks = env.child();

@@ -50,6 +50,22 @@ impl ClusterHash {
         NodeId(hasher.finish())
     }
 
+    /// Returns the hash that orders the members of the large collection with this ID. It is the cursor of `HSCAN`, so
+    /// it is never zero, and fits into the 53 bits that a JavaScript client can represent.
+    pub fn member_order(collection: u64, name: &[u8]) -> u64 {
+        let mut hasher = SipHasher13::new_with_keys(ROOT_KEY.0, collection);
+        hasher.write(name);
+        (hasher.finish() >> 11).max(1)
+    }
+
+    /// Returns an identifier of a key that differs for every `salt`. Two identifiers collide with probability 2^-128.
+    pub fn key_fingerprint(salt: u64, key: &[u8]) -> [u64; 2] {
+        let mut hasher = SipHasher13x128::new_with_keys(ROOT_KEY.0, salt);
+        hasher.write(key);
+        let hash = hasher.finish128();
+        [hash.h1, hash.h2]
+    }
+
     /// Returns the position of a key in the hash space.
     pub fn position(&self, namespace: &Namespace, key: &[u8]) -> u64 {
         self.position_in(namespace.as_str(), key)

@@ -7,6 +7,7 @@ pub mod collection;
 #[cfg(feature = "server")]
 pub mod finding_kind;
 pub mod hash;
+pub mod internal_key;
 pub mod keyspace;
 pub mod limits;
 #[cfg(feature = "server")]

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use crate::model::hash::ClusterHash;
+use crate::model::internal_key::InternalKey;
 use crate::model::keyspace;
 use crate::model::types::Namespace;
 use crate::model::version::{Actor, Ballot, Context, Dot, Entries, RequestId, Siblings, Stamp, Version, Versions};
@@ -75,6 +76,11 @@ pub fn keyspace_of(stored: &[u8]) -> Option<&str> {
 /// Returns the namespace of a namespaced key, or `None` if it is malformed.
 pub fn namespace_of(stored: &[u8]) -> Option<&str> {
     keyspace_of(stored).map(keyspace::namespace_name)
+}
+
+/// Returns the kind of a stored key, if it is an internal key of an atomic namespace.
+pub fn internal_kind(stored: &[u8]) -> Option<InternalKey> {
+    InternalKey::of(stored.get(stored.iter().position(|byte| *byte == 0)? + 1..)?)
 }
 
 /// Returns the position of a namespaced key in the hash space, or `None` if it is malformed.

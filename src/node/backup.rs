@@ -10,7 +10,8 @@ use crate::node::core::Core;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{records, restore};
 use crate::replication::replica::storage_error;
-use crate::wire::backup::{BackupReply, BackupRequest};
+use crate::wire::atomic::Transaction;
+use crate::wire::backup::{BackupReply, BackupRequest, ReadRequest, RecordsPageRequest};
 use crate::wire::rpc::ServeError;
 
 /// Serves a request as throttled background work.
@@ -25,9 +26,29 @@ pub(crate) async fn serve(
                 let lineage = core.replica.lineage(offered).await;
                 lineage.map(BackupReply::Lineage).map_err(|error| storage_error(&error))
             }
+            BackupRequest::Page(RecordsPageRequest { namespace, .. })
+            | BackupRequest::Read(ReadRequest { namespace, .. })
+                if core.view().is_atomic(&namespace) =>
+            {
+                Err(ServeError::Invalid(format!(
+                    "namespace {namespace} is atomic; repeat the backup with a program of this release"
+                )))
+            }
             BackupRequest::Page(page) => records::page(&core.coordinator, page, scope).await,
             BackupRequest::Read(read) => records::read(&core.coordinator, read, scope).await,
+            BackupRequest::Merge(merge) if core.atomic.serves(&core.view(), &merge.namespace) => {
+                core.atomic.restore(merge, scope).await
+            }
             BackupRequest::Merge(merge) => restore::merge(&core.coordinator, merge, scope).await,
+            BackupRequest::StartSnapshot(namespace) => {
+                core.atomic.start_snapshot(&namespace, scope).await.map(BackupReply::Snapshot)
+            }
+            BackupRequest::SnapshotPage(snapshot, page) => core.atomic.snapshot_page(snapshot, page, scope).await,
+            BackupRequest::SnapshotRead(snapshot, read) => core.atomic.snapshot_read(snapshot, read, scope).await,
+            BackupRequest::EndSnapshot(namespace, snapshot) => {
+                let ended = core.atomic.submit(&namespace, Transaction::EndSnapshot(snapshot), scope.deadline).await;
+                ended.map(|_| BackupReply::Snapshot(snapshot))
+            }
         }
     };
     core.pace.run_throttled(&core.meters, Box::pin(work)).await

@@ -53,9 +53,11 @@ fn namespaces(core: &Core) -> NamespacesReport {
     let catalog = view.catalog();
     let describe = |(name, policy): &(Namespace, NamespacePolicy)| {
         let copies = view.layout().copies(name, policy.n);
+        let (policy, is_atomic) = (policy.with_copies(copies.next), view.is_atomic(name));
         NamespaceInfo {
             name: name.clone(),
-            policy: policy.with_copies(copies.next),
+            is_atomic,
+            policy: if is_atomic { policy.as_atomic() } else { policy.clone() },
             copies,
             site_copies: view.layout().last_placement().site_copies(name, policy.n).overrides,
             rate_limit: catalog.rate_limit(name),

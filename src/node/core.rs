@@ -22,6 +22,7 @@ use crate::node::timeouts::Timeouts;
 use crate::node::watch::Watchers;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::Coordinator;
+use crate::replication::coordinate::atomic::AtomicNamespaces;
 use crate::replication::repair::Repairer;
 use crate::replication::transfer::Rebalancer;
 
@@ -30,6 +31,7 @@ pub(crate) struct Core {
     pub(super) base: NodeHandles,
     /// Coordinates client requests.
     pub(crate) coordinator: Arc<Coordinator>,
+    pub(crate) atomic: Arc<AtomicNamespaces>,
     /// Runs hinted handoff, anti-entropy and recovery.
     pub(crate) repairer: Arc<Repairer>,
     /// Runs ownership changes.

@@ -37,10 +37,12 @@ use crate::placement::catalog::{CatalogChange, CatalogError, NamespaceSettings};
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::{self, consensus};
 use crate::replication::replica::{stopped_midway, storage_error};
+use crate::wire::atomic::{Output, Transaction};
+use crate::wire::blob::Blob;
 use crate::wire::command::{CommandRequest, Inputs, Interpreter};
 use crate::wire::consensus::Applied;
 use crate::wire::examine::{ExamineReply, ExamineRequest};
-use crate::wire::properties::PAGE_COST;
+use crate::wire::properties::{PAGE_COST, RequestKind};
 use crate::wire::rpc::{
     GetRequest, KeyRead, PutAck, PutRequest, Reply, Request, ScanReply, ScanRequest, ServeError, Traced, Verb,
     WriteMode,
@@ -275,6 +277,64 @@ impl LocalClient {
         }
     }
 
+    /// Checks whether the commands of a namespace must be sent with [`LocalClient::transact`], because it is atomic.
+    pub fn is_atomic(&self, view: &ClusterView, namespace: &Namespace) -> bool {
+        self.core().atomic.serves(view, namespace)
+    }
+
+    /// Checks whether [`LocalClient::wait_until_current`] would return at once.
+    pub fn is_current(&self) -> bool {
+        self.core().client_gate.is_open(Instant::now())
+    }
+
+    /// Runs encoded commands in an atomic namespace, and returns their reply. The commands are queued when the future
+    /// is first polled, and run in the order of the queue. The interpreter checks the client's grants.
+    ///
+    /// # Errors
+    /// Fails if the commands failed as a whole, or if their outcome is unknown.
+    pub async fn transact(
+        &self,
+        principal: &Principal,
+        namespace: &Namespace,
+        (encoded, may_write): (Bytes, bool),
+        deadline: Instant,
+    ) -> Result<Bytes, ServeError> {
+        self.begin_transaction(principal, may_write)?;
+        let transaction = Transaction::Commands { encoded: Blob(encoded), may_write };
+        into_reply(self.core().atomic.submit(namespace, transaction, deadline).await?)
+    }
+
+    /// Like [`LocalClient::transact`], for a command that may wait for one of `keys` to be written. `on_blocked` is
+    /// called when it starts to wait. Returns `None` if `until` has completed first.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`LocalClient::transact`].
+    pub async fn block(
+        &self,
+        principal: &Principal,
+        namespace: &Namespace,
+        (encoded, keys): (Bytes, Vec<Blob>),
+        timeout: Duration,
+        on_blocked: impl FnOnce(),
+        until: impl Future<Output = ()>,
+    ) -> Result<Option<Bytes>, ServeError> {
+        self.begin_transaction(principal, true)?;
+        let outcome = self.core().atomic.block(namespace, (Blob(encoded), keys), timeout, on_blocked, until).await;
+        outcome.map(|outcome| into_reply(outcome?)).transpose()
+    }
+
+    /// Counts a transaction, and checks that the node serves its client.
+    fn begin_transaction(&self, principal: &Principal, may_write: bool) -> Result<(), ServeError> {
+        let core = self.core();
+        core.env.record_activity();
+        if may_write { &core.meters.puts } else { &core.meters.gets }.increment();
+        core.exclusion.check(RequestKind::Put)?;
+        principal
+            .verdict
+            .distrust()
+            .map_or(Ok(()), |reason| Err(ServeError::Forbidden(reason.message(&principal.identity))))
+    }
+
     /// Reads one page of a namespace. The page is charged to the rate limits here, because [`LocalClient::admit`]
     /// cannot know in advance how many pages a command will read.
     ///
@@ -480,6 +540,11 @@ impl LocalClient {
     pub fn is_up(&self, node: NodeId) -> bool {
         self.core().peer(node).is_responsive()
     }
+}
+
+fn into_reply(output: Output) -> Result<Bytes, ServeError> {
+    let Output::Reply(reply) = output else { return Err(ServeError::Internal("unexpected response".to_owned())) };
+    Ok(reply.0)
 }
 
 fn into_error(reply: Reply) -> ServeError {

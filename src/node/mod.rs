@@ -38,6 +38,7 @@ mod tasks;
 mod timeouts;
 mod watch;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -69,7 +70,7 @@ use crate::membership::members::peers::Peers;
 use crate::membership::members::views::{Views, override_warnings};
 use crate::model::hash::ClusterHash;
 use crate::model::rate_limits::RateLimits;
-use crate::model::types::{ClusterName, NodeName};
+use crate::model::types::{ClusterName, Namespace, NodeName};
 use crate::net::link::LinkSettings;
 use crate::net::tls::TlsError;
 use crate::net::{Endpoint, Identity, TlsMaterial};
@@ -87,7 +88,7 @@ use crate::placement::catalog::Catalog;
 use crate::placement::layout::Layout;
 use crate::placement::view::{ClusterView, ViewError};
 use crate::replication::base::NodeHandles;
-use crate::replication::coordinate::{Coordinator, ReplicaTimeouts};
+use crate::replication::coordinate::{Coordinator, ReplicaTimeouts, atomic};
 use crate::replication::quota;
 use crate::replication::repair::{self, Repairer, recovery};
 use crate::replication::replica::in_flight::InFlight;
@@ -300,6 +301,7 @@ impl Node {
         let coordinator = Coordinator::new(base.clone(), replica_timeouts);
         let headroom: Arc<Headroom> = Arc::default();
         let core = Arc::new(Core {
+            atomic: atomic::start(&coordinator),
             coordinator,
             rebalancer: Arc::new(Rebalancer { repairer: repairer.clone(), ownership }),
             repairer,
@@ -334,7 +336,7 @@ impl Node {
         core.exclusion.refresh(&core.rebalancer);
         core.env.job("exclusion", core.exclusion.clone().run(core.rebalancer.clone()));
         repair::start(&core.repairer);
-        quota::start(&core.coordinator);
+        quota::start(&core.atomic);
         core.env.job("activity", examine::record_activity(core.clone()));
         transfer::start(&core.rebalancer, joining);
         endpoint.serve(Serve(core.clone()));
@@ -345,6 +347,15 @@ impl Node {
     /// Keeps requests, replies and scripts within the memory limit that `probe` reports. Only the first call has an effect.
     pub fn limit_memory(&self, probe: MemoryProbe) {
         self.core.headroom.measure_with(move || probe.measure().map(MemoryUsage::headroom));
+    }
+
+    /// Makes the namespaces atomic that the configuration declares so. Their requests wait until the cluster has agreed
+    /// on that. Call this at most once.
+    pub fn make_atomic(&self, namespaces: BTreeSet<Namespace>) {
+        if !namespaces.is_empty() {
+            self.core.atomic.set_configured(namespaces.clone());
+            self.core.env.job("convert", transfer::convert::run(self.core.rebalancer.clone(), namespaces));
+        }
     }
 
     /// Returns a read-only handle to the node, which stays usable during shutdown.

@@ -11,6 +11,7 @@ use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::replication::repair::recovery;
 use crate::storage::Health;
+use crate::wire::status::CONVERSION_PENDING;
 
 /// The maximum number of reasons that are reported.
 const REASONS_MAX: usize = 8;
@@ -48,6 +49,9 @@ fn reasons(core: &Core, needs_space: impl Fn() -> bool, quorum_problems: Vec<Str
     }
 
     reasons.extend(base.peers.endpoint().chain().iter().find_map(|link| certificate_problem(link, base.env.wall_ms())));
+    reasons.extend(
+        core.atomic.unconverted(&core.view()).next().map(|name| format!("namespace {name} {CONVERSION_PENDING}")),
+    );
     reasons.extend(quorum_problems);
     // A quorum problem comes first because it names the connection error, but it must not crowd out the last reason.
     reasons.truncate(REASONS_MAX - 1);

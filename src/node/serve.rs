@@ -12,6 +12,7 @@ use crate::common::{coverage, limits};
 use crate::membership::members::gossip;
 use crate::model::hash::ClusterHash;
 use crate::model::keyspace::Keyspace;
+use crate::model::types::Namespace;
 use crate::net::{Handler, Identity, Incoming, Peer, Responder};
 use crate::node::admission::{Admission, Admitted};
 use crate::node::audit::Action;
@@ -25,12 +26,14 @@ use crate::replication::coordinate::scope::{OwnedScope, RequestScope, Respond, S
 use crate::replication::coordinate::{ClientPut, consensus};
 use crate::replication::repair::{gc, recovery, sync};
 use crate::replication::replica::fetch::FetchOptions;
+use crate::wire::atomic::Bundle;
 use crate::wire::blob::Blob;
 use crate::wire::changes::ChangesRequest;
 use crate::wire::layout::LayoutRequest;
 use crate::wire::normalize::{ClientWrite, Normalized};
 use crate::wire::properties::Callers;
 use crate::wire::rpc::{Fetched, PageRequest, Reply, Request, ScanRequest, ServeError, StorageKeyRef, Traced};
+use crate::wire::script::ScriptRequest;
 use crate::wire::{blob, fields};
 
 /// The request handler for all connections of a node.
@@ -133,6 +136,8 @@ impl Serve {
     fn start(&self, caller: Caller<'_>, request: Normalized, scope: OwnedScope, respond: impl Respond<Reply>) {
         let coordinator = &self.0.coordinator;
         let sender = if let Identity::Node(name) = caller.identity { Some(ClusterHash::node_id(name)) } else { None };
+        let atomic =
+            |namespace: &Namespace| Some(&self.0.atomic).filter(|atomic| atomic.serves(&self.0.view(), namespace));
         match request {
             Normalized::Write(ClientWrite { put, mode, age }) => {
                 let (resolves_duplicates, client_kind) = (caller.resolves_duplicates(), caller.client_kind());
@@ -144,13 +149,21 @@ impl Serve {
                     resolves_duplicates,
                     client_kind,
                 };
-                coordinate::put(coordinator, put, scope, reply_with(Reply::Put, respond));
+                match atomic(&put.request.namespace) {
+                    Some(atomic) => atomic.put(put, scope, reply_with(Reply::Put, respond)),
+                    None => coordinate::put(coordinator, put, scope, reply_with(Reply::Put, respond)),
+                }
             }
-            Normalized::Other(Request::Get(get)) => {
-                coordinate::get(coordinator, get, caller.client_kind(), scope, reply_with(Reply::Get, respond));
-            }
+            Normalized::Other(Request::Get(get)) => match atomic(&get.namespace) {
+                Some(atomic) => atomic.get(get, scope, reply_with(Reply::Get, respond)),
+                None => coordinate::get(coordinator, get, caller.client_kind(), scope, reply_with(Reply::Get, respond)),
+            },
+            // Another node forwards an operation on the register, or one that began before the namespace was converted.
             Normalized::Other(Request::Submit(submission)) => {
-                consensus::run(coordinator, submission, sender, scope, reply_with(Reply::Applied, respond));
+                match atomic(&submission.namespace).filter(|_| sender.is_none()) {
+                    Some(atomic) => atomic.command(submission, scope, reply_with(Reply::Applied, respond)),
+                    None => consensus::run(coordinator, submission, sender, scope, reply_with(Reply::Applied, respond)),
+                }
             }
             _ => {
                 respond(Err(ServeError::Internal("the coordinator has no handler for the request".to_owned())), &scope)
@@ -403,10 +416,9 @@ impl Serve {
             Request::Pubsub(request) => {
                 Box::pin(core.pubsub.serve(from, request, scope.deadline)).await.map(Reply::Pubsub)
             }
-            Request::Script(request) => {
-                let interpreter = core.coordinator.interpreter.get();
-                Ok(Reply::Script(interpreter.and_then(|interpreter| interpreter.serve_script(request)).map(Blob)))
-            }
+            Request::Script(request) => Ok(Reply::Script(self.script(request))),
+            Request::Bundle(bundle) => Box::pin(self.bundle(from, bundle, scope.deadline)).await,
+            Request::IsFull => Ok(Reply::IsFull(core.replica.is_full())),
             Request::Clock => Ok(Reply::Clock(core.env.wall_ms())),
             Request::Drain => Box::pin(core.in_flight.drained()).map(|()| Ok(Reply::Done)).await,
             Request::IdleTimes(hashes) => core.replica.idle_times(&hashes).map(Reply::IdleTimes),
@@ -430,7 +442,20 @@ impl Serve {
         }
     }
 
-    async fn scan(&self, scan: ScanRequest, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
+    fn script(&self, request: ScriptRequest) -> Option<Blob> {
+        self.0.coordinator.interpreter.get()?.serve_script(request).map(Blob)
+    }
+
+    async fn bundle(&self, from: &Identity, bundle: Bundle, deadline: Instant) -> Result<Reply, ServeError> {
+        let Identity::Node(name) = from else { return Err(ServeError::Forbidden(format!("{from} is not a node"))) };
+        self.0.atomic.serve(bundle, ClusterHash::node_id(name), deadline).await.map(Reply::Bundle)
+    }
+
+    async fn scan(&self, mut scan: ScanRequest, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
+        if self.0.view().is_atomic(&scan.namespace) {
+            scan.r = None;
+            self.0.atomic.flush(&scan.namespace, scope.deadline).await?;
+        }
         let span = tracing::debug_span!("coordinate_scan", limit = scan.limit);
         Box::pin(coordinate::scan(&self.0.coordinator, scan, scope).instrument(span)).await.map(Reply::Scan)
     }

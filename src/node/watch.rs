@@ -11,12 +11,16 @@ use crate::net::{ConnectionNumber, Peer};
 use crate::node::limits;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
-use crate::wire::relay;
 use crate::wire::rpc::{Reply, ServeError};
+use crate::wire::{fields, relay};
 
 /// Returns the form of a view that the caller's release can decode.
 pub(crate) fn view_for(caller: Option<&Peer>, view: Arc<ClusterView>) -> Arc<ClusterView> {
-    if caller.is_some_and(|peer| peer.protocol() < relay::PROTOCOL) { view.without_sites() } else { view }
+    match caller.map(Peer::protocol) {
+        Some(..relay::PROTOCOL) => view.without_sites(),
+        Some(..fields::PROTOCOL) => view.without_anchors(),
+        _ => view,
+    }
 }
 
 /// Waits until the caller's form of the view has a digest other than `known`.

@@ -8,6 +8,8 @@ pub use crate::common::limits::*;
 pub const SITES_MAX: usize = 8;
 /// Maximum number of replica counts that apply to a single site, summed over all namespaces.
 pub const SITE_COPIES_MAX: usize = 64;
+/// Maximum number of different sets of owners over which the atomic namespaces with one replica count are spread.
+pub const ATOMIC_ANCHORS_MAX: u8 = 16;
 /// Number of dropped namespaces that the catalog remembers, so that a node that was down during a drop still deletes
 /// the namespace's data when it returns.
 pub const DROPPED_NAMESPACES_MAX: usize = 1024;

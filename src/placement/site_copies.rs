@@ -9,7 +9,7 @@ use crate::placement::limits;
 /// The first ring ID that is not a replica count.
 const FIRST_COMBINATION_ID: u8 = 128;
 
-// Both placements of a layout may use a different combination for every per-site count.
+// Both placements of a layout may use a different combination for every per-site count, or for as many anchors.
 const _: () = assert!(2 * limits::SITE_COPIES_MAX <= 256 - FIRST_COMBINATION_ID as usize);
 
 /// The replica counts of a namespace in all sites.
@@ -25,6 +25,17 @@ impl SiteCopies {
     /// Returns the value for `n` copies in every site.
     pub fn uniform(n: u8) -> Self {
         Self { default: n, overrides: BTreeMap::new() }
+    }
+
+    /// Returns the anchor of an atomic namespace, which selects the one set of owners that all of its partitions have.
+    pub(crate) fn anchor(&self) -> Option<u8> {
+        self.overrides.iter().find(|(site, _)| site.is_anchor()).map(|(_, anchor)| *anchor)
+    }
+
+    /// Returns the counts of an ordinary namespace with the same number of copies.
+    pub(crate) fn without_anchor(mut self) -> Self {
+        self.overrides.retain(|site, _| !site.is_anchor());
+        self
     }
 
     /// Returns the requested count in a site.

@@ -52,6 +52,21 @@ pub enum ViewError {
     TooManyNamespaces(usize),
 }
 
+/// The way in which requests to a namespace are served.
+///
+/// A namespace becomes atomic in an ownership change. The last stage of that change ends only when all coordinators have
+/// finished their earlier requests, so ordinary and atomic requests never overlap.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Atomicity {
+    /// Each key is replicated on its own.
+    Ordinary,
+    /// Requests wait, because the namespace is about to become atomic.
+    Converting,
+    /// All requests are ordered by one register.
+    Atomic,
+}
+
 /// A snapshot of the cluster with its rings computed, ready for routing.
 #[derive(Debug, Clone)]
 pub struct ClusterView {
@@ -65,6 +80,8 @@ pub struct ClusterView {
     copies: BTreeMap<Namespace, Copies>,
     /// The distinct values of `copies`.
     all_copies: BTreeSet<Copies>,
+    /// The namespaces that are not [`Atomicity::Ordinary`].
+    atomic: BTreeMap<Namespace, Atomicity>,
     /// The rings that serve reads, by replication factor.
     rings: BTreeMap<u8, Ring>,
     /// The rings of the *other* placement. During an ownership change, both the old and the new placement receive
@@ -76,6 +93,8 @@ pub struct ClusterView {
     remote: BTreeMap<NodeId, Site>,
     /// The cached result of [`ClusterView::without_sites`], or `None` inside if that is this view itself.
     without_sites: OnceLock<Option<Arc<Self>>>,
+    /// The same for [`ClusterView::without_anchors`].
+    without_anchors: OnceLock<Option<Arc<Self>>>,
     digest: u64,
 }
 
@@ -170,8 +189,12 @@ impl ClusterView {
         let other = other.transpose()?.unwrap_or_default();
         let rings: BTreeMap<u8, Ring> = rings(info.layout.read_placement(), read_factor)?;
 
+        let converting = info.layout.read_placement().anchors().map(|(name, _)| (name, Atomicity::Converting));
+        let converted = info.layout.current.anchors().map(|(name, _)| (name, Atomicity::Atomic));
+        let atomic: BTreeMap<Namespace, Atomicity> = converting.chain(converted).collect();
         let with_total = |(name, policy): &(Namespace, NamespacePolicy)| {
-            (name.clone(), policy.with_copies(rings[&read_factor(&info.layout, copies[name])].replicas()))
+            let policy = policy.with_copies(rings[&read_factor(&info.layout, copies[name])].replicas());
+            (name.clone(), if atomic.get(name) == Some(&Atomicity::Atomic) { policy.as_atomic() } else { policy })
         };
         let namespaces: BTreeMap<Namespace, NamespacePolicy> = info.namespaces.iter().map(with_total).collect();
         let local_site = members.get(&ClusterHash::node_id(&info.node)).map(|member| member.zone.site());
@@ -181,6 +204,7 @@ impl ClusterView {
             keyspaces: namespaces.keys().map(|name| (name.clone(), catalog.keyspace(name))).collect(),
             remote: sites.filter(|(_, site)| local_site.as_ref().is_some_and(|local| local != site)).collect(),
             without_sites: OnceLock::new(),
+            without_anchors: OnceLock::new(),
             local_site,
             info,
             catalog,
@@ -189,6 +213,7 @@ impl ClusterView {
             namespaces,
             copies,
             all_copies,
+            atomic,
             rings,
             other,
         })
@@ -225,6 +250,29 @@ impl ClusterView {
             (info != self.info).then(|| Arc::new(Self::new(info).expect("removing sites keeps a description valid")))
         };
         self.without_sites.get_or_init(translate).as_ref().unwrap_or(self).clone()
+    }
+
+    /// Returns the view to send to a client whose release has no atomic namespaces. As with [`Self::without_sites`],
+    /// some of its requests are forwarded.
+    #[doc(hidden)]
+    pub fn without_anchors(self: &Arc<Self>) -> Arc<Self> {
+        let translate = || {
+            let mut info = self.info.clone();
+            info.layout.placements_mut().for_each(Placement::remove_anchors);
+            (info != self.info).then(|| Arc::new(Self::new(info).expect("removing anchors keeps a description valid")))
+        };
+        self.without_anchors.get_or_init(translate).as_ref().unwrap_or(self).clone()
+    }
+
+    /// Returns the way in which requests to a namespace are served.
+    #[doc(hidden)]
+    pub fn atomicity(&self, namespace: &Namespace) -> Atomicity {
+        self.atomic.get(namespace).copied().unwrap_or(Atomicity::Ordinary)
+    }
+
+    /// Returns whether a namespace is atomic.
+    pub fn is_atomic(&self, namespace: &Namespace) -> bool {
+        self.atomicity(namespace) == Atomicity::Atomic
     }
 
     /// Returns the catalog. It is empty in a client's view.
@@ -419,7 +467,7 @@ fn ring_ids_by_namespace(hash: &ClusterHash, info: &ClusterInfo) -> Result<RingI
     for (name, policy) in &info.namespaces {
         policy.check().map_err(|invalid| ViewError::Namespace(name.clone(), invalid))?;
         let placements = [&info.layout.current, info.layout.last_placement()];
-        counts.insert(name.clone(), placements.map(|placement| placement.site_copies(name, policy.n)));
+        counts.insert(name.clone(), placements.map(|placement| placement.ring_copies(name, policy.n)));
     }
 
     let ids = ring_ids(hash, counts.values().flatten().cloned().collect());

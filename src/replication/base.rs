@@ -4,11 +4,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use crate::common::env::Env;
 use crate::membership::members::gossip::Gossip;
 use crate::membership::members::peer::PeerState;
 use crate::membership::members::peers::Peers;
 use crate::membership::members::views::Views;
+use crate::model::internal_key::InternalKey;
+use crate::model::keyspace::Keyspace;
 use crate::model::types::{NodeId, NodeName};
 use crate::placement::view::ClusterView;
 use crate::replication::replica::Replica;
@@ -16,6 +20,8 @@ use crate::replication::replica::in_flight::InFlight;
 use crate::replication::replica::locator::KeyLocator;
 use crate::replication::replica::pace::Pace;
 use crate::replication::stats::Meters;
+use crate::wire::atomic::RegisterHeader;
+use crate::wire::error::ServeError;
 
 /// A cheaply cloneable bundle of a node's shared handles.
 #[derive(Clone)]
@@ -53,5 +59,21 @@ impl NodeHandles {
 
     pub(crate) fn own_name(&self) -> NodeName {
         self.view().info().node.clone()
+    }
+
+    /// Returns the live value of a key in the local replica.
+    pub(crate) async fn local_value(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<Bytes>, ServeError> {
+        let storage_key = self.locator.locate(keyspace, key).storage_key;
+        let Some(record) = self.replica.fetch(vec![storage_key.clone()]).await?.pop().flatten() else {
+            return Ok(None);
+        };
+        let state = self.replica.decode(&storage_key.key, &record)?;
+        Ok(state.latest(self.env.wall_ms()).and_then(|version| version.value.clone()))
+    }
+
+    /// Returns the header of an atomic namespace's register in the local replica, which may be outdated.
+    pub(crate) async fn register_header(&self, keyspace: &Keyspace) -> Result<RegisterHeader, ServeError> {
+        let register = self.local_value(keyspace, &InternalKey::Register.key(&[])).await?;
+        register.as_ref().map_or_else(|| Ok(RegisterHeader::default()), RegisterHeader::decode)
     }
 }

@@ -171,3 +171,22 @@ const _: () =
     assert!(STARTS_MAX << COUNTS_PER_START_BITS < REAP_COUNT_MAX, "the records of every start must be removable");
 const _: () = assert!(GC_TREES_MAX * 16 <= FRAME_MAX, "the trees of a round must fit in a frame");
 const _: () = assert!(SURVEY_INTERVAL.as_secs() < EXPIRY_HORIZON.as_secs(), "a value is queued before it expires");
+
+// Atomic namespaces.
+
+/// Maximum size of the keys and values that one transaction in an atomic namespace changes. Each key counts with
+/// [`ATOMIC_KEY_OVERHEAD`] extra bytes.
+pub const ATOMIC_CHANGED_BYTES_MAX: usize = 20 * 1024 * 1024;
+/// Maximum size of the keys and values that one transaction in an atomic namespace loads, counted in the same way.
+pub const ATOMIC_LOADED_BYTES_MAX: usize = 128 * 1024 * 1024;
+/// The bytes that count for each key in addition to its name and value.
+pub const ATOMIC_KEY_OVERHEAD: usize = 64;
+/// Maximum number of transactions that wait on one node for one atomic namespace.
+pub const ATOMIC_QUEUED_MAX: usize = 64 * 1024;
+/// Maximum number of blocking commands that wait in one atomic namespace.
+pub const ATOMIC_WAITERS_MAX: usize = 32 * 1024;
+/// The time for which a snapshot outlives the last request of its backup.
+pub const ATOMIC_SNAPSHOT_LEASE: Duration = Duration::from_secs(600);
+
+const _: () = assert!(2 * VALUE_MAX < ATOMIC_CHANGED_BYTES_MAX, "a value must fit together with its before-image");
+const _: () = assert!(2 * ATOMIC_CHANGED_BYTES_MAX < RECORD_MAX, "a batch must fit into the register");

@@ -1,5 +1,7 @@
 //! Measures one call of a command for `INFO commandstats` and `SLOWLOG`.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use tokio::time::Instant;
 
@@ -27,7 +29,8 @@ impl Call {
     }
 
     pub(super) fn end(self, server: &Server, client: &ConnectionState, reply: &Reply) {
-        let duration = self.started.elapsed();
+        // As in Redis, the time for which a command is blocked does not count.
+        let duration = if self.command.is_blocking() { Duration::ZERO } else { self.started.elapsed() };
         server.stats.record_call(self.command.index(), self.command.name, duration, matches!(reply, Reply::Error(_)));
         server.slowlog.record(&self.excerpt, duration, client, || server.env.wall_ms());
     }

@@ -20,8 +20,11 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::task::{unconstrained, yield_now};
 use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
 
+use crate::model::types::Namespace;
 use crate::node::{DisconnectReason, Receipt};
+use crate::resp::atomic::{self, route};
 use crate::resp::budget::MemoryBudget;
 use crate::resp::call::Call;
 use crate::resp::input::{Input, ReadMode};
@@ -53,6 +56,15 @@ struct CompletedReply {
     bytes: usize,
     resp3: bool,
     wants_reply: bool,
+}
+
+/// A command that has been validated, and starts as soon as its claim allows.
+struct NextCommand {
+    command: &'static Command,
+    args: Args,
+    claim: Claim,
+    /// The atomic namespace that the command is sent to, if any.
+    atomic: Option<Namespace>,
 }
 
 /// The reason why no further command can start.
@@ -110,11 +122,14 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
         blocked: None,
         completed: 0,
         pipeline_len: 0,
+        hangup: CancellationToken::new(),
+        blocking_until: 0,
     };
 
     connection.session.server.local.wait_until_current().await;
     let result = connection.run().await;
     connection.session.subscriber = None;
+    connection.hangup.cancel();
     // Commands that have started run to completion even if the client has disconnected.
     loop {
         connection.output = Output::default();
@@ -134,7 +149,7 @@ struct Connection<S> {
     /// For each in-flight command, in the same order, the keys and memory that the command uses.
     claims: VecDeque<Claim>,
     /// The next command, while it waits for a conflicting command or for memory.
-    blocked: Option<(&'static Command, Args, Claim)>,
+    blocked: Option<NextCommand>,
     /// The number of commands that have completed and left `in_flight` since the connection was opened.
     completed: u64,
     /// The number of commands received since the connection was last idle.
@@ -142,6 +157,10 @@ struct Connection<S> {
     budget: Arc<MemoryBudget>,
     /// The running timeout and its deadline.
     timer: Option<(Timeout, Instant)>,
+    /// Cancelled when the client is gone or the connection is closing, which ends the wait of a blocking command.
+    hangup: CancellationToken,
+    /// A blocking command is in flight until `completed` reaches this number.
+    blocking_until: u64,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
@@ -152,6 +171,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         loop {
             let stall = self.start_commands();
             self.session.closing |= stall == Stall::NeedsInput && self.input.has_ended();
+            if self.is_blocking() && (self.session.closing || self.input.has_ended()) {
+                self.hangup.cancel();
+            }
             self.serve_subscriber()?;
             self.charge_buffers(stall);
             if self.in_flight.is_empty() && self.output.is_flushed() {
@@ -215,12 +237,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 }
             }
 
-            if let Some((command, args, claim)) = self.blocked.take() {
-                if let Some(stall) = self.obstacle(command, &claim) {
-                    self.blocked = Some((command, args, claim));
+            if let Some(next) = self.blocked.take() {
+                if let Some(stall) = self.obstacle(next.command, &next.claim) {
+                    self.blocked = Some(next);
                     return stall;
                 }
-                self.start(command, args, claim);
+                self.start(next);
             }
         }
         Stall::TurnUsedUp
@@ -294,6 +316,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
+    fn is_blocking(&self) -> bool {
+        self.completed < self.blocking_until
+    }
+
     fn is_authenticated(&self) -> bool {
         self.session.state.principal.is_some()
     }
@@ -325,6 +351,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             _ if self.session.closing => (ReadMode::Discard, (!self.output.is_flushed()).then_some(Timeout::Close)),
             (_, Stall::NeedsInput) => (ReadMode::Parse, None),
             (_, Stall::AwaitingForwarding) => (ReadMode::Paused, Some(Timeout::Subscribe)),
+            // Only a read reveals that the client of a blocking command has disconnected.
+            _ if self.is_blocking() && !self.input.has_ended() && may_read_ahead() => (ReadMode::Ahead, None),
             _ if !is_output_full || self.input.has_ended() => (ReadMode::Paused, None),
             _ if may_read_ahead() => (ReadMode::Ahead, None),
             _ => (ReadMode::Paused, Some(Timeout::UnreadReplies)),
@@ -403,8 +431,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             return self.queue_reply(Reply::Error(error));
         }
 
-        let claim = Claim::for_command(command, &args);
-        self.blocked = Some((command, args, claim));
+        let (server, claim) = (&self.session.server, Claim::for_command(command, &args));
+        let atomic = route::namespace_of(server, self.session.state.database, command, &args);
+        let atomic = atomic.filter(|_| command.name != "watch" && !route::covers_database(command));
+        let claim = match atomic {
+            None => claim,
+            Some(namespace) if atomic::listener::is_ready(server, namespace, command, &args) => {
+                Claim::queued(namespace.clone(), claim.bytes)
+            }
+            Some(_) => Claim::barrier(claim.bytes),
+        };
+        self.blocked = Some(NextCommand { command, args, claim, atomic: atomic.cloned() });
     }
 
     /// Reports a command to the operator if it is not implemented. Only authenticated clients can cause a report.
@@ -415,7 +452,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    fn start(&mut self, command: &'static Command, args: Args, claim: Claim) {
+    fn start(&mut self, NextCommand { command, args, claim, atomic }: NextCommand) {
         let call = Call::begin(&self.session.server, command, &args);
         if self.input.arrival.is_late(&self.session.server, call.started) && command.has_effects() {
             return self.reject_late(command);
@@ -434,6 +471,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         // Do not redirect a read that is part of a pipeline, because the client's retry on another node could overtake
         // the rest of the pipeline.
         if matches!(command.run, Run::Read(_))
+            && atomic.is_none()
             && self.pipeline_len == 1
             && !self.session.state.is_watching
             && self.is_drained()
@@ -454,10 +492,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 self.end_call(call, run(&args, dispatch::keyless_time(&self.session.server, command)).into())
             }
             _ => {
-                match rate_limit::admit(&self.session.server, &self.session.state, command.keys_of(&args), claim.bytes)
-                {
-                    Ok(receipt) => self.submit(claim, receipt, call, |scope| dispatch::run(command, scope, args)),
-                    Err(error) => self.end_call(call, Reply::Error(error)),
+                let admitted =
+                    rate_limit::admit(&self.session.server, &self.session.state, command.keys_of(&args), claim.bytes);
+                match (admitted, atomic) {
+                    (Err(error), _) => self.end_call(call, Reply::Error(error)),
+                    (Ok(receipt), None) => {
+                        self.submit(claim, receipt, call, |scope| dispatch::run(command, scope, args))
+                    }
+                    (Ok(receipt), Some(namespace)) => {
+                        let hangup = self.hangup.clone();
+                        self.submit(claim, receipt, call, |scope| {
+                            atomic::listener::run(scope, namespace, command, args, hangup)
+                        });
+                        if command.is_blocking() {
+                            self.blocking_until = self.completed + self.claims.len() as u64;
+                        }
+                    }
                 }
             }
         }

@@ -9,6 +9,7 @@ use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::server::Server;
+use crate::resp::state::ConnectionState;
 use crate::resp::table::{Command, Run};
 use crate::resp::update::{KeyState, Put};
 use crate::resp::{eval, limits, unsupported};
@@ -52,10 +53,22 @@ pub(super) fn run(command: &'static Command, scope: CommandScope, args: Args) ->
             parse(&args).map(drop).inspect_err(|error| report_several_keys(&scope, command, error))?;
             scope.update(&args[1], &args).await
         }),
+        Run::Atomic => Box::pin(async move { Err(reject_in_ordinary_namespace(&scope.server, &scope.state, command)) }),
         Run::Immediate(_) | Run::Transaction(_) => Box::pin(async move {
             Err(CommandError::err(format!("'{}' can only run directly on a client connection", command.name)))
         }),
     }
+}
+
+/// Reports to the operator that a command needs an atomic namespace, and returns the error for the client.
+pub(super) fn reject_in_ordinary_namespace(
+    server: &Server,
+    client: &ConnectionState,
+    command: &Command,
+) -> CommandError {
+    let name = command.name.as_bytes();
+    server.report_limitation(client, &command.name.to_uppercase(), unsupported::reason_for(name).unwrap_or_default());
+    unsupported::error(name)
 }
 
 /// Reports to the operator that a command such as `LMOVE` was rejected, if the cause is that it has several keys.

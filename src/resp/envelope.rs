@@ -9,6 +9,7 @@
 //! [`ScriptedReply`].
 
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::resp::limits;
@@ -44,6 +45,10 @@ enum Header {
     V1(Caller),
     Transaction(Caller),
     Scripted(Caller),
+    /// A message for the sequencer of an atomic namespace follows.
+    Atomic {
+        is_expensive: bool,
+    },
 }
 
 /// The decoded contents of an envelope.
@@ -195,10 +200,22 @@ pub(super) fn encode_scripted(caller: Caller, transaction: &ScriptedTransaction)
     Ok(postcard::to_extend(&(Header::Scripted(caller), transaction), buffer)?.into())
 }
 
+/// Encodes a message for the sequencer of an atomic namespace.
+pub(super) fn encode_atomic(message: &impl Serialize, is_expensive: bool) -> Bytes {
+    blob::encode(&(Header::Atomic { is_expensive }, message)).0
+}
+
+/// Decodes the result of [`encode_atomic`].
+pub(super) fn decode_atomic<T: DeserializeOwned>(encoded: &Bytes) -> Option<T> {
+    let (Header::Atomic { .. }, message) = blob::decode(encoded).ok()? else { return None };
+    Some(message)
+}
+
 /// Returns whether an envelope contains a script or a long transaction.
 pub(super) fn is_expensive(encoded: &[u8]) -> bool {
     match postcard::take_from_bytes(encoded) {
         Ok((Header::Scripted(_), _)) => true,
+        Ok((Header::Atomic { is_expensive }, _)) => is_expensive,
         // The list of commands starts with its length.
         Ok((Header::Transaction(_), commands)) => postcard::take_from_bytes::<usize>(commands)
             .is_ok_and(|(count, _)| count > limits::REDIS_TRANSACTION_INLINE_MAX),
@@ -210,6 +227,7 @@ pub(super) fn is_expensive(encoded: &[u8]) -> bool {
 pub(super) fn decode(encoded: &Bytes) -> Option<(Caller, Payload)> {
     match blob::decode_prefix(encoded).ok()? {
         (Header::V1(caller), rest) => Some((caller, Payload::Command(decode_args(rest)?))),
+        (Header::Atomic { .. }, _) => None,
         (Header::Scripted(caller), rest) => Some((caller, Payload::Scripted(blob::decode(&rest).ok()?))),
         (Header::Transaction(caller), rest) => {
             let commands: Vec<Vec<Blob>> = blob::decode(&rest).ok()?;

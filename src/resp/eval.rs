@@ -16,6 +16,7 @@ use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::script::{EvalKind, Origin};
+use crate::resp::server::Server;
 use crate::resp::{envelope, limitation, lua, pubsub, script};
 use crate::wire::blob;
 use crate::wire::blob::Blob;
@@ -156,7 +157,7 @@ fn has_script_grant(scope: &CommandScope) -> Result<bool, CommandError> {
 }
 
 /// Caches the script of an `EVAL`, and rewrites an `EVALSHA` as an `EVAL`. Returns false if the script is unknown.
-async fn resolve(scope: &CommandScope, args: &mut Args) -> bool {
+pub(super) async fn resolve(scope: &CommandScope, args: &mut Args) -> bool {
     let Some(kind) = EvalKind::of(args) else { return true };
     let (cache, meters) = (&scope.server.scripts.cache, scope.server.local.redis_meters());
     meters.scripts.increment();
@@ -180,6 +181,12 @@ async fn resolve(scope: &CommandScope, args: &mut Args) -> bool {
     args[0] = Bytes::from_static(if kind.is_read_only { b"eval_ro" } else { b"eval" });
     args[1] = source;
     true
+}
+
+/// Checks whether [`resolve`] would find a command's script, if it has one, without asking other nodes.
+pub(super) fn is_cached(server: &Server, args: &[Bytes]) -> bool {
+    let is_by_id = EvalKind::of(args).is_some_and(|kind| kind.is_by_id);
+    !is_by_id || parse_id(&args[1]).is_none_or(|id| server.scripts.cache.get(&id).is_some())
 }
 
 fn parse_id(text: &[u8]) -> Option<ScriptId> {
@@ -219,7 +226,7 @@ async fn submit(
 
 /// Returns rules that describe the channels to which the client may publish. The owner that runs the script uses these
 /// rules, because it knows neither the client's grants nor this listener's mapping of prefixes to namespaces.
-fn channel_rules(scope: &CommandScope) -> Result<Vec<ChannelRule>, CommandError> {
+pub(super) fn channel_rules(scope: &CommandScope) -> Result<Vec<ChannelRule>, CommandError> {
     let rule = |prefix: &[u8], is_allowed| ChannelRule { prefix: Blob::copy(prefix), is_allowed };
     let Identity::Client { grants, .. } = &scope.principal()?.identity else { return Ok(vec![rule(b"", true)]) };
 
@@ -242,7 +249,7 @@ fn channel_rules(scope: &CommandScope) -> Result<Vec<ChannelRule>, CommandError>
 }
 
 /// Updates the metrics and the script cache from an owner's reply, and returns the output of each command.
-fn complete(
+pub(super) fn complete(
     scope: &CommandScope,
     key: Option<&[u8]>,
     commands: &[Args],

@@ -82,7 +82,7 @@ fn clients(server: &Server) -> Fields {
     Fields::default()
         .with("connected_clients", server.connections.get())
         .with("maxclients", limits::REDIS_CONNECTIONS_MAX)
-        .with("blocked_clients", 0)
+        .with("blocked_clients", server.blocked_clients.get())
         .with("pubsub_clients", server.subscriptions.counts().subscribers)
 }
 

@@ -1,4 +1,5 @@
-//! Runs a read-modify-write command or a transaction against the current value of its key.
+//! Runs a read-modify-write command or a transaction against the current value of its key, or against the keys of an
+//! atomic namespace.
 
 use std::sync::Arc;
 
@@ -7,18 +8,21 @@ use serde::Serialize;
 
 use crate::common::env::Env;
 use crate::node::LocalClient;
-use crate::resp::args::is;
-use crate::resp::envelope::{Caller, Payload, ScriptedReply, ScriptedTransaction, TransactionReply};
+use crate::resp::atomic::database::Database;
+use crate::resp::atomic_request::message::{Body, Message, to_args};
+use crate::resp::envelope::{Caller, ChannelRule, Payload, ScriptedReply, ScriptedTransaction, TransactionReply};
 use crate::resp::lua::ScriptLimits;
 use crate::resp::parse::Args;
-use crate::resp::reply::{CommandError, Reply};
+use crate::resp::reply::{CommandError, ErrorKind, Reply};
 use crate::resp::script::{EvalKind, Origin, ScriptState};
-use crate::resp::script_host::ScriptRunner;
+use crate::resp::script_host::{ScriptKeys, ScriptRunner};
 use crate::resp::table::Command;
+use crate::resp::update::is_overwrite;
 use crate::resp::workspace::Workspace;
 use crate::resp::{envelope, limits, table};
+use crate::wire::blob;
 use crate::wire::blob::Blob;
-use crate::wire::command::{Effect, Inputs, Interpreter, KeyChange};
+use crate::wire::command::{Effect, Inputs, Interpreter, KeyChange, TransactionInputs};
 use crate::wire::script::ScriptRequest;
 
 const UNSUPPORTED: CommandError = CommandError::from_static(
@@ -53,9 +57,77 @@ impl CommandInterpreter {
         }
         transaction_effect(result, |outcome| ScriptedReply::new(outcome, runner.report, &runner.publishers))
     }
+
+    /// Runs the commands of a transaction in an atomic namespace. As in Redis, the other commands run even if one fails.
+    /// A missing grant or an exceeded limit fails the whole transaction.
+    fn run_atomic(
+        &self,
+        database: &mut Database,
+        resp3: bool,
+        commands: Vec<Vec<Blob>>,
+        channels: Vec<ChannelRule>,
+    ) -> ScriptedReply {
+        let (savepoint, mut size) = (database.store().savepoint(), 0);
+        let mut runner = ScriptRunner::new(self.scripts.clone(), resp3, channels);
+        let run = |(index, args): (usize, Args)| {
+            let command = find(&args)?;
+            let reply = Reply::from(match EvalKind::of(&args) {
+                Some(kind) => runner.run(ScriptKeys::All(database), index, kind, &args)?,
+                None => match database.run(command, &args) {
+                    Err(denial) if denial.kind == ErrorKind::Denied => return Err(denial),
+                    result => result,
+                },
+            });
+            size += reply.size();
+            if size > limits::REDIS_TRANSACTION_REPLY_MAX || database.store().has_failed() {
+                // If the store has failed, the sequencer replaces this error with the reason.
+                return Err(envelope::replies_too_large());
+            }
+            Ok(Blob(reply.encode(resp3)))
+        };
+        let replies: Result<Vec<Blob>, CommandError> = commands.into_iter().map(to_args).enumerate().map(run).collect();
+        let outcome = replies.map(TransactionReply::Committed).unwrap_or_else(|error| {
+            database.store().roll_back(savepoint);
+            runner.report.messages.clear();
+            TransactionReply::Aborted(error.text.into_owned())
+        });
+        ScriptedReply::new(outcome, runner.report, &runner.publishers)
+    }
 }
 
 impl Interpreter for CommandInterpreter {
+    fn transact(&self, inputs: TransactionInputs<'_>) -> Option<Bytes> {
+        let Some(Message { resp3, access, body }) = envelope::decode_atomic(inputs.commands) else {
+            return Some(Reply::Error(UNSUPPORTED).encode(false));
+        };
+        let (mut database, may_block) = (Database::new(inputs, access), matches!(body, Body::Blocking(_)));
+        Some(match body {
+            Body::Command(args) | Body::Blocking(args) => {
+                let (args, savepoint) = (to_args(args), database.store().savepoint());
+                let reply = Reply::from(find(&args).and_then(|command| database.run(command, &args)));
+                if may_block && matches!(reply, Reply::Null | Reply::NullArray) {
+                    return None;
+                }
+                if reply.size() > limits::REDIS_TRANSACTION_REPLY_MAX {
+                    database.store().roll_back(savepoint);
+                    return Some(Reply::Error(envelope::replies_too_large()).encode(resp3));
+                }
+                reply.encode(resp3)
+            }
+            Body::Transaction { commands, watched, channels } => {
+                // Every key is looked up, and the commands also run after a miss, so that all keys are loaded together.
+                let (store, misses) = (database.store(), database.store().misses());
+                let changed = watched.iter().filter(|(key, version)| store.version(key) != *version).count();
+                let runs = changed == 0 || store.misses() > misses;
+                blob::encode(&runs.then(|| self.run_atomic(&mut database, resp3, commands, channels))).0
+            }
+            Body::Watch(keys) => {
+                let versions: Result<Vec<u64>, _> = keys.iter().map(|key| database.version(key)).collect();
+                blob::encode(&versions.map_err(|error| error.text)).0
+            }
+        })
+    }
+
     fn interpret(&self, inputs: Inputs<'_>) -> Effect {
         match envelope::decode(inputs.command) {
             Some((caller, Payload::Command(args))) => {
@@ -104,18 +176,6 @@ fn transaction_effect<R: Serialize>(result: TransactionResult, reply: impl FnOnc
     Effect { change, reply, is_overwrite: false }
 }
 
-/// Checks whether a command replaces or deletes its key without using the old value.
-fn is_overwrite(args: &[Bytes]) -> bool {
-    let is_any = |arg: &Bytes, names: &[&str]| names.iter().any(|name| is(arg, name));
-    match args {
-        [name, _, _, options @ ..] if is(name, "set") => {
-            !options.iter().any(|option| is_any(option, &["nx", "xx", "get", "keepttl"]))
-        }
-        [name, ..] => is_any(name, &["del", "unlink", "setex", "psetex", "mset"]),
-        [] => false,
-    }
-}
-
 fn find(args: &[Bytes]) -> Result<&'static Command, CommandError> {
     let command = args.first().and_then(|name| table::find(name));
     command.filter(|command| command.accepts_arity(args.len())).ok_or(UNSUPPORTED)
@@ -146,7 +206,7 @@ fn run_transaction(
         }
 
         let reply = match scripts.as_deref_mut().and_then(|runner| Some((runner, EvalKind::of(args)?))) {
-            Some((runner, kind)) => Reply::from(runner.run(&mut workspace, index, kind, args)?),
+            Some((runner, kind)) => Reply::from(runner.run(ScriptKeys::One(&mut workspace), index, kind, args)?),
             None => match workspace.run(command, args) {
                 Err(denial) if denial == envelope::PUT_DENIED || denial == envelope::DELETE_DENIED => {
                     return Err(denial);

@@ -16,11 +16,11 @@ pub(super) const CLUSTER_DETECTED: &str = "set redis.mode = \"standalone\", beca
      \"cluster\" instead, in which SCAN and KEYS cover only one node's share of the keys, for every client";
 pub(super) const SENTINEL_DISABLED: &str = "set redis.sentinel_name to the master name that the application uses";
 pub(super) const TRANSACTION_KEYS: &str = "set redis.transactions = \"per-key\" to run the commands of each key as a \
-     separate transaction, or use a pipeline without MULTI";
-pub(super) const TRANSACTION_COMMAND: &str = "send the command outside MULTI";
-pub(super) const WATCH_KEYS: &str = "watch one key and use only that key, or keep this application on Redis";
+     separate transaction, use a pipeline without MULTI, or make the namespace atomic";
+pub(super) const TRANSACTION_COMMAND: &str = "send the command outside MULTI, or make the namespace atomic";
+pub(super) const WATCH_KEYS: &str = "watch one key and use only that key, or make the namespace atomic";
 pub(super) const SCRIPT_KEYS: &str = "a script can use only one key, even with hash tags; choose a mode of the library \
-     that uses one key, or keep that library on Redis";
+     that uses one key, or make the namespace atomic";
 pub(super) const SCRIPT_COMMAND: &str =
     "a script can run only the supported commands on one key; change the script, or keep its library on Redis";
 pub(super) const SCRIPT_GRANT: &str = "give the user the script grant, which * does not include: write *+script";

@@ -7,12 +7,14 @@
 //! Most commands are pure functions with the signatures in `update`, and `dispatch` runs them against the store. A
 //! read-modify-write command or a transaction (see `transaction`) is encoded by `envelope` and sent to an owner of its
 //! key. There, `interpreter` runs it on an in-memory copy of the key (see `workspace`). Scripts take the same path;
-//! start reading at `script`.
+//! start reading at `script`. The commands of an atomic namespace all take a third path, which `atomic` describes.
 //!
 //! This module knows nothing about replicas: it is a client of [`crate::node::LocalClient`].
 
 mod access;
 mod args;
+mod atomic;
+mod atomic_request;
 mod budget;
 mod call;
 mod cluster;

@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 
+use crate::model::types::Namespace;
 use crate::resp::parse::Args;
 use crate::resp::table::{Command, KeyAccess};
 
@@ -16,6 +17,8 @@ enum Footprint {
     Key(Bytes),
     /// Several keys, or a whole namespace.
     ManyKeys,
+    /// Any keys of an atomic namespace. Such commands are queued in order, so they need not wait for each other.
+    Queued(Namespace),
     /// A `PUBLISH` or `SPUBLISH`. It acts as a barrier, except that several publishes may run concurrently. That is
     /// safe because a message's position in the delivery order is fixed as soon as its command starts.
     Publish,
@@ -51,6 +54,11 @@ impl Claim {
         Self { footprint, writes: command.access == KeyAccess::Write, bytes }
     }
 
+    /// Returns the claim of a command that joins the queue of an atomic namespace as soon as it starts.
+    pub(super) fn queued(namespace: Namespace, bytes: usize) -> Self {
+        Self { footprint: Footprint::Queued(namespace), writes: true, bytes }
+    }
+
     /// Returns the claim of a command that runs alone.
     pub(super) const fn barrier(bytes: usize) -> Self {
         Self { footprint: Footprint::Barrier, writes: true, bytes }
@@ -58,11 +66,12 @@ impl Claim {
 
     /// Returns whether `later` must wait for this claim. In an `ordered` pipeline, all commands on keys conflict.
     pub(super) fn conflicts_with(&self, later: &Self, ordered: bool) -> bool {
-        use Footprint::{Barrier, Key, Nothing, Publish};
+        use Footprint::{Barrier, Key, Nothing, Publish, Queued};
         match (&self.footprint, &later.footprint) {
             (Publish, Publish) | (Nothing, Publish) => false,
             (Barrier | Publish, _) | (_, Barrier | Publish) => true,
             (Nothing, _) | (_, Nothing) => false,
+            (Queued(one), Queued(other)) => one != other,
             _ if ordered => true,
             (Key(one), Key(other)) if one != other => false,
             _ => self.writes || later.writes,

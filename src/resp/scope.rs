@@ -153,7 +153,12 @@ impl CommandScope {
     ///
     /// This is done for reads too. Another node may already have created the namespace and written to it. This node can
     /// find that out only by contacting a majority. Trying to create the namespace makes that contact.
-    async fn open(&self, principal: &Principal, namespace: &Namespace, needed: Permission) -> Result<(), ServeError> {
+    pub(super) async fn open(
+        &self,
+        principal: &Principal,
+        namespace: &Namespace,
+        needed: Permission,
+    ) -> Result<(), ServeError> {
         if !self.server.is_unused(namespace) {
             return Ok(());
         }

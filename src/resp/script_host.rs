@@ -1,4 +1,5 @@
-//! Runs scripts at an owner of their key, and connects `redis.call` to the [`Workspace`] of that key.
+//! Runs scripts, and connects `redis.call` to their keys: the [`Workspace`] of one key, or the [`Database`] of an atomic
+//! namespace.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -7,6 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::resp::atomic::database::Database;
+use crate::resp::atomic::route;
 use crate::resp::envelope::{ChannelRule, DELETE_DENIED, PUT_DENIED, ScriptReport};
 use crate::resp::lua::{Abort, Host, Invocation, ScriptLimits};
 use crate::resp::member_index::IndexingRunner;
@@ -26,6 +29,58 @@ const MESSAGE_OVERHEAD: usize = 1024;
 const NODE_OUT_OF_MEMORY: CommandError = CommandError::from_static(
     "OOM the script wrote nothing because the node is too close to its memory limit (storage.memory_limit_mib)",
 );
+
+/// The number of commands for which a script continues after it has last missed a key. Its results are discarded then,
+/// and it may be in a loop that only the missing key would end.
+const CALLS_AFTER_MISS_MAX: usize = 256;
+
+/// The keys that a script may use.
+pub(super) enum ScriptKeys<'a> {
+    One(&'a mut Workspace),
+    All(&'a mut Database),
+}
+
+/// The keys of a running script, whose changes can still be discarded.
+enum HostKeys {
+    One(Workspace, IndexingRunner),
+    All {
+        database: Database,
+        savepoint: usize,
+        /// The store's number of misses after the latest command.
+        misses: usize,
+        /// The number of commands since the script's last miss, if it has had one.
+        calls_after_miss: Option<usize>,
+    },
+}
+
+impl ScriptKeys<'_> {
+    fn begin(&self) -> HostKeys {
+        match self {
+            Self::One(workspace) => HostKeys::One((*workspace).clone(), IndexingRunner::default()),
+            Self::All(database) => {
+                let (mut database, store) = ((*database).clone(), database.store());
+                database.is_scripted = true;
+                HostKeys::All { database, savepoint: store.savepoint(), misses: store.misses(), calls_after_miss: None }
+            }
+        }
+    }
+
+    /// Keeps the changes of a script that has completed.
+    fn commit(&mut self, changed: &mut HostKeys) -> Result<(), CommandError> {
+        match (self, changed) {
+            (Self::One(workspace), HostKeys::One(changed, runner)) => {
+                std::mem::swap(*workspace, changed);
+                return runner.flush(workspace);
+            }
+            (Self::All(database), HostKeys::All { database: changed, .. }) => {
+                std::mem::swap(*database, changed);
+                database.is_scripted = false;
+            }
+            _ => debug_assert!(false, "a script keeps its kind of keys"),
+        }
+        Ok(())
+    }
+}
 
 /// Runs the scripts of one transaction, which share the limits on time and output.
 pub(super) struct ScriptRunner {
@@ -55,7 +110,7 @@ impl ScriptRunner {
     /// aborted, and that the workspace must be discarded.
     pub(super) fn run(
         &mut self,
-        workspace: &mut Workspace,
+        mut keys: ScriptKeys<'_>,
         index: usize,
         kind: EvalKind,
         args: &[Bytes],
@@ -64,12 +119,16 @@ impl ScriptRunner {
             Ok(parsed) => parsed,
             Err(error) => return Ok(Err(error)),
         };
-        let (state, seed) = (self.state.clone(), workspace.next_seed());
+        let state = self.state.clone();
+        let seed = match &mut keys {
+            ScriptKeys::One(workspace) => workspace.next_seed(),
+            ScriptKeys::All(database) => database.next_seed(),
+        };
         let (headroom, full) = (&state.headroom, state.limits.memory);
         // The buffers of library functions may take as much memory again as the script's values.
         let reservation = Some(headroom.reserve(2 * full)).filter(|reservation| reservation.bytes == 2 * full);
         let mut memory = if reservation.is_some() { full } else { full.min(limits::SCRIPT_MEMORY_MIN) };
-        let mut result = self.attempt(workspace, index, &parsed, seed, memory);
+        let mut result = self.attempt(&mut keys, index, &parsed, seed, memory);
 
         // Most scripts need little memory. The others run again, one at a time, with as much as the node can spare. An
         // aborted attempt has had no effect.
@@ -80,7 +139,7 @@ impl ScriptRunner {
             headroom.invalidate();
             let reservation = headroom.reserve(2 * full);
             (memory, self.report.abort, self.started) = (reservation.bytes / 2, None, Instant::now());
-            result = self.attempt(workspace, index, &parsed, seed, memory);
+            result = self.attempt(&mut keys, index, &parsed, seed, memory);
         }
         if self.report.abort == Some(Abort::Memory) {
             // The allocator may keep the script's memory for a while.
@@ -95,7 +154,7 @@ impl ScriptRunner {
     /// Runs a script once, with a limit of `memory` bytes.
     fn attempt(
         &mut self,
-        workspace: &mut Workspace,
+        script_keys: &mut ScriptKeys<'_>,
         index: usize,
         &Parsed { source, keys, argv, is_read_only }: &Parsed<'_>,
         seed: u64,
@@ -103,8 +162,7 @@ impl ScriptRunner {
     ) -> Result<CommandResult, CommandError> {
         let host = Rc::new(RefCell::new(CommandHost {
             state: self.state.clone(),
-            workspace: workspace.clone(),
-            runner: IndexingRunner::default(),
+            keys: script_keys.begin(),
             is_read_only,
             has_used_key: false,
             time_us: None,
@@ -129,13 +187,15 @@ impl ScriptRunner {
         let mut host = host.borrow_mut();
         match outcome {
             Ok(reply) => {
-                std::mem::swap(workspace, &mut host.workspace);
-                host.runner.flush(workspace)?;
+                script_keys.commit(&mut host.keys)?;
                 self.report.messages.append(&mut host.messages);
                 self.publishers.resize(self.report.messages.len(), index);
                 Ok(reply)
             }
             Err(reason) => {
+                if let HostKeys::All { database, savepoint, .. } = &host.keys {
+                    database.store().roll_back(*savepoint);
+                }
                 self.report.abort = Some(reason);
                 self.report.first_key = host.other_key.clone().filter(|_| !host.has_used_key).map(Blob);
                 Err(script::abort_error(reason, self.state.limits, host.other_key.as_deref()))
@@ -178,8 +238,7 @@ fn message_size(message: &Message) -> usize {
 /// Runs the commands that one script issues with `redis.call`.
 struct CommandHost {
     state: Arc<ScriptState>,
-    workspace: Workspace,
-    runner: IndexingRunner,
+    keys: HostKeys,
     is_read_only: bool,
     has_used_key: bool,
     /// The script's `TIME`, which is read at its first use.
@@ -211,7 +270,7 @@ impl CommandHost {
             Err(CommandError::err(UNKNOWN))
         } else if mistake.is_some() || !command.accepts_arity(args.len()) {
             Err(CommandError::err("Wrong number of args calling Redis command from script"))
-        } else if !command.run.is_pure() && !publishes {
+        } else if !self.can_run(command, args) && !publishes {
             self.report_command(&args[0]);
             Err(CommandError::err(NOT_ALLOWED))
         } else if self.is_read_only && (command.access == KeyAccess::Write || publishes) {
@@ -219,6 +278,17 @@ impl CommandHost {
         } else {
             Ok(command)
         }
+    }
+
+    fn can_run(&self, command: &Command, args: &[Bytes]) -> bool {
+        let uses_keys = command.access != KeyAccess::Nothing && !matches!(command.run, Run::Script);
+        // Of the blocking commands, Redis 7.0 allows only the two newest in a script.
+        let is_forbidden = command.is_blocking() && !command.name.ends_with("mpop");
+        command.run.is_pure()
+            || matches!(self.keys, HostKeys::All { .. })
+                && uses_keys
+                && !is_forbidden
+                && route::is_supported(command, args)
     }
 
     /// Reports to the operator that the script needs a command that it cannot run. The listener cannot do that, because
@@ -267,14 +337,25 @@ impl Host for CommandHost {
             return Ok(run(args, *self.time_us.get_or_insert_with(|| self.state.clock.next_us())));
         }
 
+        let (workspace, runner) = match &mut self.keys {
+            HostKeys::One(workspace, runner) => (workspace, runner),
+            HostKeys::All { database, misses, calls_after_miss, .. } => {
+                let (result, store) = (database.run(command, args), database.store());
+                let has_missed = std::mem::replace(misses, store.misses()) < *misses;
+                *calls_after_miss = if has_missed { Some(0) } else { calls_after_miss.map(|calls| calls + 1) };
+                // In both cases the sequencer discards the outcome, so the reason does not matter.
+                let must_stop = store.has_failed() || *calls_after_miss > Some(CALLS_AFTER_MISS_MAX);
+                return if must_stop { Err(Abort::OtherKey) } else { Ok(result) };
+            }
+        };
         for key in command.keys_of(args) {
-            if Some(key) != self.workspace.key() {
+            if Some(key) != workspace.key() {
                 self.other_key = Some(key.clone());
                 return Err(Abort::OtherKey);
             }
             self.has_used_key = true;
         }
-        Ok(self.runner.run(&mut self.workspace, command, args).map_err(|error| match () {
+        Ok(runner.run(workspace, command, args).map_err(|error| match () {
             () if error == PUT_DENIED => {
                 CommandError::from_static("NOPERM the client needs the put grant for this key")
             }

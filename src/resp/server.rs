@@ -110,6 +110,8 @@ pub(super) struct Server {
     pub(super) started: Instant,
     /// The number of open connections.
     pub(super) connections: Gauge,
+    /// The clients whose blocking command is waiting.
+    pub(super) blocked_clients: Gauge,
     /// The total number of accepted connections.
     pub(super) accepted: AtomicU64,
     /// The total number of completed commands.
@@ -152,6 +154,7 @@ impl Server {
             port,
             started: Instant::now(),
             connections: Gauge::default(),
+            blocked_clients: Gauge::default(),
             accepted: AtomicU64::new(0),
             commands: AtomicU64::new(0),
             buffered_bytes: AtomicUsize::new(0),

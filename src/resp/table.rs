@@ -25,7 +25,7 @@ pub(super) struct Command {
     /// The number of arguments, including the name. A negative value `-n` means at least `n`.
     pub(super) arity: i32,
     pub(super) access: KeyAccess,
-    /// The key positions as `(first, last, step)`, where a negative `last` means the final argument.
+    /// The key positions as `(first, last, step)`, where a negative `last` counts from the end.
     ///
     /// Commands that take a key count, such as `ZUNIONSTORE dest numkeys key...`, have a `step` of 0. `last` is then
     /// the position of the count, and the keys follow the count. `first` is the position of the destination key, or 0
@@ -73,6 +73,8 @@ pub(super) enum Run {
     /// Runs the handler on the node that received the command. The handler may send the command to the owners of its
     /// keys, one key at a time. An owner then runs the update function, as for `Update`.
     Composite(Handler, ParseUpdate),
+    /// Runs only in an atomic namespace.
+    Atomic,
 }
 
 /// The commands that control transactions.
@@ -117,6 +119,11 @@ impl Command {
         self.access == KeyAccess::Write || matches!(self.name, "exec" | "publish" | "spublish")
     }
 
+    /// Returns whether the command may wait for an element.
+    pub(super) fn is_blocking(&self) -> bool {
+        matches!(self.run, Run::Atomic) && self.name.starts_with('b')
+    }
+
     /// Returns whether the command adds or removes subscriptions.
     pub(super) fn changes_subscriptions(&self) -> bool {
         self.name.ends_with("subscribe")
@@ -132,7 +139,7 @@ impl Command {
         let (first, last, step) = self.keys;
         let mut destination = 0..0;
         let mut begin = first;
-        let mut end = args.len();
+        let mut end = args.len().saturating_sub(usize::from(last == -2));
 
         if let Ok(last) = usize::try_from(last) {
             end = (last + 1).min(end);
@@ -266,6 +273,10 @@ const fn put(name: &'static str, arity: i32, parse: ParsePut) -> Command {
     Command { name, arity, access: KeyAccess::Write, keys: (1, 1, 1), run: Run::Put(parse) }
 }
 
+const fn atomic(name: &'static str, arity: i32, keys: (usize, i32, usize)) -> Command {
+    Command { name, arity, access: KeyAccess::Write, keys, run: Run::Atomic }
+}
+
 /// Builds the row of a command that runs a script.
 const fn script(name: &'static str, access: KeyAccess) -> Command {
     Command { name, arity: -3, access, keys: (0, 2, 0), run: Run::Script }
@@ -307,6 +318,14 @@ static COMMANDS: &[Command] = &[
     update("bitfield", -2, bitfield::bitfield),
     read("bitfield_ro", -2, bitfield::bitfield_ro),
     read("bitpos", -3, bits::bitpos),
+    atomic("blmove", 6, (1, 2, 1)),
+    atomic("blmpop", -5, (0, 2, 0)),
+    atomic("blpop", -3, (1, -2, 1)),
+    atomic("brpop", -3, (1, -2, 1)),
+    atomic("brpoplpush", 4, (1, 2, 1)),
+    atomic("bzmpop", -5, (0, 2, 0)),
+    atomic("bzpopmax", -3, (1, -2, 1)),
+    atomic("bzpopmin", -3, (1, -2, 1)),
     immediate("client", -2, session::client),
     row!("cluster", -2, Nothing, (0, 0, 0), cluster::cluster),
     immediate("command", -1, command),
@@ -365,8 +384,8 @@ static COMMANDS: &[Command] = &[
     read("lindex", 3, lists::lindex),
     update("linsert", 5, lists::linsert),
     read("llen", 2, lists::llen),
-    Command { keys: (1, 2, 1), ..update("lmove", 5, lists::lmove) },
-    row!("lmpop", -4, Write, (0, 1, 0), joins::lmpop, joins::lmpop_update),
+    Command { keys: (1, 2, 1), ..update("lmove", 5, lists::rotate) },
+    row!("lmpop", -4, Write, (0, 1, 0), joins::pop_first, joins::lmpop_update),
     update("lpop", -2, lists::lpop),
     read("lpos", -3, lists::lpos),
     update("lpush", -3, lists::lpush),
@@ -402,7 +421,7 @@ static COMMANDS: &[Command] = &[
     put("restore", -4, dump::restore),
     immediate("role", 1, info::role),
     update("rpop", -2, lists::rpop),
-    Command { keys: (1, 2, 1), ..update("rpoplpush", 3, lists::rpoplpush) },
+    Command { keys: (1, 2, 1), ..update("rpoplpush", 3, lists::rotate) },
     update("rpush", -3, lists::rpush),
     update("rpushx", -3, lists::rpushx),
     update("sadd", -3, sets::sadd),
@@ -425,6 +444,7 @@ static COMMANDS: &[Command] = &[
     immediate("slowlog", -2, info::slowlog),
     read("smembers", 2, sets::smembers),
     read("smismember", -3, sets::smismember),
+    atomic("smove", 4, (1, 2, 1)),
     update("spop", -2, sets::spop),
     row!("spublish", 3, Nothing, (0, 0, 0), pubsub::publish_command),
     read("srandmember", -2, sets::srandmember),
@@ -456,7 +476,7 @@ static COMMANDS: &[Command] = &[
     read_all("zintercard", -3, (0, 1, 0), joins::zintercard),
     store("zinterstore", -4, (1, 2, 0), joins::zinterstore),
     read("zlexcount", 4, ranges::zlexcount),
-    row!("zmpop", -4, Write, (0, 1, 0), joins::zmpop, joins::zmpop_update),
+    row!("zmpop", -4, Write, (0, 1, 0), joins::pop_first, joins::zmpop_update),
     read("zmscore", -3, scores::zmscore),
     update("zpopmax", -2, scores::zpopmax),
     update("zpopmin", -2, scores::zpopmin),

@@ -1,4 +1,4 @@
-//! Redis commands that are deliberately unsupported, each with the reason and an alternative.
+//! Redis commands that are deliberately unsupported, at least in ordinary namespaces, each with the reason and an alternative.
 
 use crate::resp::args::is;
 use crate::resp::reply::CommandError;
@@ -9,7 +9,7 @@ pub(super) const UNSUPPORTED: &[(&[&str], &str)] = &[
     (&["monitor"], "a node sees only the commands of its own clients; use `dynamomini top` or the metrics"),
     (
         &["blpop", "brpop", "blmove", "blmpop", "brpoplpush", "bzpopmin", "bzpopmax", "bzmpop"],
-        "job queues are out of scope, because blocking commands need a leader; use Redis or a message broker for queues, or poll with LPOP or ZPOPMIN",
+        "blocking commands need an atomic namespace; see `dynamomini namespace set --help`, or poll with LPOP or ZPOPMIN",
     ),
     (
         &[
@@ -29,20 +29,20 @@ pub(super) const UNSUPPORTED: &[(&[&str], &str)] = &[
             "xautoclaim",
             "xsetid",
         ],
-        "job queues are out of scope, because streams need a leader; use Redis or a message broker",
+        "streams are out of scope; use a list in an atomic namespace, or a message broker",
     ),
     (&["move"], "the old and new key have different owners, so the change cannot be atomic; use COPY and then DEL"),
     (
         &["rpoplpush", "lmove"],
-        "atomic changes of several keys are not supported, because the keys have different owners; remove from one key \
-         and add to the other (moves within one list work)",
+        "changing two keys atomically needs an atomic namespace; elsewhere, remove from one key and add to the other \
+         (moves within one list work)",
     ),
+    (&["smove"], "changing two keys atomically needs an atomic namespace; elsewhere, use SREM and then SADD"),
     (
-        &["smove"],
-        "it normally changes two keys, which have different owners, and is not implemented for one key either; use \
-         SREM and then SADD",
+        &["msetnx"],
+        "changing several keys atomically needs an atomic namespace; elsewhere, use SET with NX for each key (MSETNX \
+         with one key works)",
     ),
-    (&["msetnx"], "different keys have different owners; use SET with NX for each key (MSETNX with one key works)"),
     (&["sync", "psync"], "a node has no Redis replicas; `dynamomini export dump.rdb` writes a dump"),
     (&["swapdb"], "databases map to fixed namespaces; change redis.databases in the configuration"),
     (
@@ -89,7 +89,8 @@ mod tests {
     #[test]
     fn unsupported_commands_are_not_in_table() {
         let names = UNSUPPORTED.iter().flat_map(|(names, _)| *names);
-        let overlap: Vec<_> = names.filter(|name| table::find(name.as_bytes()).is_some()).collect();
+        let is_ordinary = |command: &table::Command| !matches!(command.run, table::Run::Atomic);
+        let overlap: Vec<_> = names.filter(|name| table::find(name.as_bytes()).is_some_and(is_ordinary)).collect();
         assert_eq!(overlap, [&"rpoplpush", &"lmove", &"msetnx"], "these are supported on one key");
     }
 }

@@ -10,6 +10,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use crate::model::collection::{Edit, EncodedValue, Value, ValueKind};
+use crate::resp::args::is;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::wire::command::{Expiry, Inputs, LiveValue};
 
@@ -55,6 +56,18 @@ pub(super) fn update<'a>(apply: impl FnOnce(UpdateContext, KeyState) -> UpdateRe
     Ok(Box::new(apply))
 }
 
+/// Checks whether a command replaces or deletes its key without using the old value.
+pub(super) fn is_overwrite(args: &[Bytes]) -> bool {
+    let is_any = |arg: &Bytes, names: &[&str]| names.iter().any(|name| is(arg, name));
+    match args {
+        [name, _, _, options @ ..] if is(name, "set") => {
+            !options.iter().any(|option| is_any(option, &["nx", "xx", "get", "keepttl"]))
+        }
+        [name, ..] => is_any(name, &["del", "unlink", "setex", "psetex", "mset"]),
+        [] => false,
+    }
+}
+
 /// The inputs of a command other than its arguments and its key.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct UpdateContext {
@@ -72,6 +85,14 @@ impl From<Inputs<'_>> for UpdateContext {
 }
 
 impl UpdateContext {
+    /// Returns the seed of the current command, and advances to that of the next command.
+    pub(super) fn next_seed(&mut self) -> u64 {
+        /// The step is odd, so the seed cycles through all 64-bit values before it repeats.
+        const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
+        let next = self.seed.wrapping_add(STEP);
+        std::mem::replace(&mut self.seed, next)
+    }
+
     /// Returns a random number generator that depends only on the seed.
     pub(super) fn rng(self) -> StdRng {
         StdRng::seed_from_u64(self.seed)

@@ -14,10 +14,6 @@ use crate::wire::rpc::check_value;
 const OTHER_KEY: CommandError =
     CommandError::from_static("ERR the command uses a key other than the one key of its transaction or script");
 
-/// The amount by which the random seed increases from one command to the next. It is odd, so the seed cycles through
-/// all 64-bit values before it repeats.
-const SEED_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
-
 /// A key, with the changes that a sequence of commands has made to it. All of these commands see the same current time.
 ///
 /// Cloning is cheap because the clone shares the value. To be able to roll back, run commands on a clone.
@@ -76,8 +72,7 @@ impl Workspace {
 
     /// Returns the seed of the current command, and advances to that of the next command.
     pub(super) fn next_seed(&mut self) -> u64 {
-        let next = self.context.seed.wrapping_add(SEED_STEP);
-        std::mem::replace(&mut self.context.seed, next)
+        self.context.next_seed()
     }
 
     /// Returns an upper bound on the number of bytes that a command would scan or copy.
@@ -157,11 +152,7 @@ impl Workspace {
             Some(value) => check_value(value.stored().len()).map_err(CommandError::err)?,
         }
 
-        let expires_at = match expiry {
-            Expiry::NamespaceDefault => self.context.default_expiry,
-            Expiry::At(expires_ms) => Some(expires_ms),
-            Expiry::Never => None,
-        };
+        let expires_at = expiry.resolve(self.context.default_expiry);
         self.is_changed = true;
         (self.state, self.expiry) = match value.filter(|_| expires_at.is_none_or(|at| self.context.now_ms < at)) {
             None => (KeyState::default(), Expiry::NamespaceDefault),

@@ -21,6 +21,14 @@ pub enum BackupRequest {
     Read(ReadRequest),
     /// Merge records into the cluster.
     Merge(MergeRequest),
+    /// Protocol 4: start a snapshot of an atomic namespace, which ends any earlier one.
+    StartSnapshot(Namespace),
+    /// Protocol 4: like `Page`, in the snapshot with this number. Deleted keys are left out.
+    SnapshotPage(u64, RecordsPageRequest),
+    /// Protocol 4: like `Read`, in the snapshot with this number.
+    SnapshotRead(u64, ReadRequest),
+    /// Protocol 4: end the snapshot with this number.
+    EndSnapshot(Namespace, u64),
 }
 
 /// A request for a page of whole records.
@@ -83,6 +91,8 @@ pub enum BackupReply {
         #[serde(rename = "left_out")]
         skipped: u32,
     },
+    /// The number of the snapshot that has started or ended.
+    Snapshot(u64),
 }
 
 #[cfg(test)]

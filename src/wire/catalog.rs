@@ -90,6 +90,9 @@ pub struct NamespaceInfo {
     /// The node's estimate of the namespace's data. Only a namespace with a quota or an eviction policy is counted.
     #[serde(skip)]
     pub usage: Option<NamespaceUsage>,
+    /// Whether the namespace is atomic.
+    #[serde(skip)]
+    pub is_atomic: bool,
 }
 
 /// Returns the error message for a catalog request that is rejected because `members` still run a release that does not

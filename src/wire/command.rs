@@ -2,9 +2,12 @@
 //!
 //! A command and its reply are opaque to the node. An [`Interpreter`] gives them their meaning.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::model::internal_key::PageSource;
 use crate::model::types::{Consistency, Namespace};
 use crate::wire::blob::Blob;
 use crate::wire::data::KeyContext;
@@ -28,6 +31,17 @@ pub enum Expiry {
     At(u64),
     /// The value does not expire.
     Never,
+}
+
+impl Expiry {
+    /// Returns the time at which the value expires, given that time for [`Self::NamespaceDefault`].
+    pub fn resolve(self, default_expiry: Option<u64>) -> Option<u64> {
+        match self {
+            Self::NamespaceDefault => default_expiry,
+            Self::At(at) => Some(at),
+            Self::Never => None,
+        }
+    }
 }
 
 /// The change that a command makes to its key.
@@ -73,11 +87,63 @@ pub struct Inputs<'a> {
     pub default_expiry: Option<u64>,
 }
 
+/// The keys of an atomic namespace, as a transaction sees them.
+///
+/// Only some keys are in memory. A key that is not appears to be absent, which counts as a *miss*. A transaction with a
+/// miss is undone, and runs again when the key has been loaded. It should therefore continue for a while, in order to
+/// find the other keys that it needs.
+pub trait Store: PageSource {
+    /// Returns the live value of a key.
+    fn get(&self, key: &[u8]) -> Option<LiveValue>;
+
+    /// Returns a number that changes whenever the key is written or expires. It is zero if the key has no record.
+    fn version(&self, key: &[u8]) -> u64;
+
+    /// Writes a key, or deletes it if the value is `None`.
+    fn put(&self, key: Bytes, value: Option<LiveValue>);
+
+    /// Returns the live keys that start with a prefix, or `None` if there are too many of them.
+    fn keys(&self, prefix: &[u8]) -> Option<Vec<Bytes>>;
+
+    /// Returns the number of misses so far.
+    fn misses(&self) -> usize;
+
+    /// Checks whether the transaction has failed, because it has changed too much or has found a corrupt page.
+    fn has_failed(&self) -> bool;
+
+    /// Returns the point to which [`Self::roll_back`] can return.
+    fn savepoint(&self) -> usize;
+
+    /// Undoes the writes since a savepoint.
+    fn roll_back(&self, savepoint: usize);
+}
+
+/// Everything that a transaction in an atomic namespace may depend on.
+#[derive(Debug, Clone)]
+pub struct TransactionInputs<'a> {
+    /// The encoded commands.
+    pub commands: &'a Bytes,
+    /// The keys of the namespace.
+    pub store: Arc<dyn Store>,
+    /// The current time in milliseconds since the Unix epoch.
+    pub now_ms: u64,
+    /// A random number, from which the IDs of new collections are derived too.
+    pub seed: u64,
+    /// The time at which a value with [`Expiry::NamespaceDefault`] expires, if the namespace has a TTL.
+    pub default_expiry: Option<u64>,
+    /// Whether the transaction is a blocking command that has waited before.
+    pub has_blocked: bool,
+}
+
 /// Runs commands for a node.
 pub trait Interpreter: Send + Sync {
     /// Computes the effect of a command. This must have no side effects, because a command may be interpreted several
     /// times and at several nodes before one effect is committed.
     fn interpret(&self, inputs: Inputs<'_>) -> Effect;
+
+    /// Runs commands in an atomic namespace and returns their reply. Returns `None`, and changes nothing, if a blocking
+    /// command must wait. This must have no side effects other than those on the store.
+    fn transact(&self, inputs: TransactionInputs<'_>) -> Option<Bytes>;
 
     /// Returns whether a command may run for a long time, as a Lua script can. Such a command must not be interpreted
     /// on a thread that serves the network.

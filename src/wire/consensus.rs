@@ -239,6 +239,23 @@ pub struct Write {
     pub sees_newest_only: bool,
 }
 
+impl Write {
+    /// Returns a node's own write, which applies only if the key is unchanged since the read that returned `context`.
+    pub fn if_current(request: RequestId, value: Option<Blob>, context: KeyContext) -> Self {
+        let condition = Some(Condition::IfCurrent);
+        Self {
+            request,
+            retry: false,
+            resolves_duplicates: false,
+            value,
+            expires_at: None,
+            condition,
+            context,
+            sees_newest_only: false,
+        }
+    }
+}
+
 /// The result of an [`Operation`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Applied {

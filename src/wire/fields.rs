@@ -37,6 +37,8 @@ const SETTINGS_MAX_BYTES: u16 = 8;
 const SETTINGS_EVICTION: u16 = 9;
 const NAMESPACE_QUOTA: u16 = 10;
 const NAMESPACE_USAGE: u16 = 11;
+const SETTINGS_ATOMIC: u16 = 12;
+const NAMESPACE_ATOMIC: u16 = 13;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -112,6 +114,7 @@ impl Message for Traced {
             )) => {
                 fields.field(SETTINGS_MAX_KEYS, 0, &mut settings.max_keys)?;
                 fields.field(SETTINGS_MAX_BYTES, 0, &mut settings.max_bytes)?;
+                fields.field(SETTINGS_ATOMIC, 0, &mut settings.atomic)?;
                 fields.field(SETTINGS_EVICTION, 0, &mut settings.eviction)
             }
             request => request.as_write_mut().map_or(Ok(()), |put| fields.field(PUT_ATTEMPT, 0, &mut put.attempt)),
@@ -135,6 +138,7 @@ impl Message for Reply {
             Self::Catalog(CatalogReply::Namespaces(report)) => {
                 report.namespaces.iter_mut().enumerate().try_for_each(|(item, info)| {
                     fields.field(NAMESPACE_QUOTA, item, &mut info.quota)?;
+                    fields.field(NAMESPACE_ATOMIC, item, &mut info.is_atomic)?;
                     fields.field(NAMESPACE_USAGE, item, &mut info.usage)
                 })
             }

@@ -3,6 +3,7 @@
 //! Start with [`rpc`], which lists every request and reply. The other modules define the payloads of one subsystem each
 //! and do not import `rpc`. [`normalize`] maps the request variants of all protocol versions to one form.
 
+pub mod atomic;
 pub mod backup;
 pub mod blob;
 pub mod catalog;

@@ -113,7 +113,10 @@ impl Request {
         self.as_write().is_some()
             || matches!(
                 self,
-                Self::Submit(_) | Self::Catalog(CatalogRequest::Change(_)) | Self::Layout(LayoutRequest::Change(_))
+                Self::Submit(_)
+                    | Self::Bundle(_)
+                    | Self::Catalog(CatalogRequest::Change(_))
+                    | Self::Layout(LayoutRequest::Change(_))
             )
     }
 

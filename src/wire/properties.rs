@@ -3,6 +3,8 @@
 
 use crate::common::meter::labels;
 use crate::model::types::{Namespace, TraceId};
+use crate::wire::atomic::Bundle;
+use crate::wire::backup::BackupRequest;
 use crate::wire::catalog::CatalogRequest;
 use crate::wire::consensus::{Operation, Submission};
 use crate::wire::examine::ExamineRequest;
@@ -122,6 +124,12 @@ impl Request {
             Self::Log(_) => (1, RequestKind::Log, GarbageCollection, Admins, 0),
             Self::Keys(_) => (1, RequestKind::Keys, GarbageCollection, Admins, 0),
             Self::Repair(_) => (1, RequestKind::Repair, GarbageCollection, Admins, 0),
+            Self::Backup(BackupRequest::StartSnapshot(_) | BackupRequest::EndSnapshot(..)) => {
+                (4, RequestKind::Backup, OwnershipChanges, Admins, 1)
+            }
+            Self::Backup(BackupRequest::SnapshotPage(..) | BackupRequest::SnapshotRead(..)) => {
+                (4, RequestKind::Backup, OwnershipChanges, Admins, PAGE_COST)
+            }
             Self::Backup(_) => (2, RequestKind::Backup, OwnershipChanges, Admins, PAGE_COST),
             Self::Tasks(tasks) if tasks.order == TaskOrder::List => (1, RequestKind::Tasks, Nothing, All, 0),
             Self::Tasks(_) => (1, RequestKind::Tasks, Nothing, Admins, 0),
@@ -135,7 +143,7 @@ impl Request {
                 (3, RequestKind::Layout, Nothing, Members, 0)
             }
             Self::Catalog(CatalogRequest::Namespaces) => (3, RequestKind::Catalog, Nothing, All, 0),
-            Self::Catalog(CatalogRequest::Change(change)) if change.has_quota() => {
+            Self::Catalog(CatalogRequest::Change(change)) if change.needs_protocol_4() => {
                 (4, RequestKind::Catalog, Nothing, Admins, 0)
             }
             Self::Catalog(_) => (3, RequestKind::Catalog, Nothing, Admins, 0),
@@ -174,7 +182,10 @@ impl Request {
             Self::SyncRecords(_) => (1, RequestKind::SyncRecords, GarbageCollection, Members, PAGE_COST),
             Self::Reap(_) => (1, RequestKind::Reap, GarbageCollection, Members, 0),
             Self::Gc(_) => (3, RequestKind::Reap, Nothing, Members, 0),
-            Self::IdleTimes(_) => (4, RequestKind::Upkeep, Nothing, Members, 0),
+            // The sequencer registers its own work, and a blocking command waits there without holding any record.
+            Self::Bundle(Bundle { wait: Some(_), .. }) => (4, RequestKind::Watch, Nothing, Members, 0),
+            Self::Bundle(_) => (4, RequestKind::Put, Nothing, Members, 0),
+            Self::IdleTimes(_) | Self::IsFull => (4, RequestKind::Upkeep, Nothing, Members, 0),
             Self::Clock => (3, RequestKind::Reap, Nothing, Members, 0),
             Self::FetchLivePage(_) => (3, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),
             Self::Pubsub(_) => (3, RequestKind::Watch, Nothing, Members, 0),
@@ -201,6 +212,7 @@ impl Request {
     pub fn namespace(&self) -> Option<&Namespace> {
         match self {
             Self::Submit(submission) => Some(&submission.namespace),
+            Self::Bundle(bundle) => Some(&bundle.namespace),
             Self::Get(get) => Some(&get.namespace),
             Self::DirectGet(get) => Some(&get.namespace),
             Self::Duplicates(request) => Some(&request.namespace),
@@ -272,6 +284,8 @@ impl Reply {
             | Self::DirectRead(_)
             | Self::Duplicates(_)
             | Self::IdleTimes(_)
+            | Self::Bundle(_)
+            | Self::IsFull(_)
             | Self::Pubsub(_)
             | Self::Done
             | Self::Unchanged => None,

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::types::TraceId;
 use crate::model::version::{Ballot, Context, RequestId};
 pub use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
+use crate::wire::atomic::{Bundle, BundleReply};
 use crate::wire::backup::{BackupReply, BackupRequest};
 use crate::wire::blob::Blob;
 use crate::wire::catalog::{CatalogReply, CatalogRequest};
@@ -209,6 +210,10 @@ pub enum Request {
     Duplicates(DuplicatesRequest),
     /// Protocol 4, peers only: report how long ago the keys of a cache with these hashes were last read.
     IdleTimes(Vec<u64>),
+    /// Protocol 4: runs transactions at the sequencer of an atomic namespace.
+    Bundle(Bundle),
+    /// Protocol 4, peers only: report whether the node rejects new keys.
+    IsFull,
 }
 
 /// A node's reply to a request.
@@ -308,6 +313,10 @@ pub enum Reply {
     Duplicates(DuplicatesReply),
     /// The milliseconds since each key was last read, or `None` if no read is known.
     IdleTimes(Vec<Option<u64>>),
+    /// The response to [`Request::Bundle`].
+    Bundle(BundleReply),
+    /// The response to [`Request::IsFull`].
+    IsFull(bool),
 }
 
 impl From<ExplainableRequest> for Request {

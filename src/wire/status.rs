@@ -15,6 +15,8 @@ use crate::wire::sync::SyncStatus;
 /// The beginning of the entry in [`NodeStatus::not_ready`] of a node that is comparing its store with what the other
 /// members remember.
 pub const STARTUP_CHECK_PENDING: &str = "the startup check has not finished";
+/// The end of the reason why a node is not ready while a namespace of its configuration is becoming atomic.
+pub const CONVERSION_PENDING: &str = "is not atomic yet";
 
 /// The status of a node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -75,6 +77,11 @@ impl NodeStatus {
     /// Checks whether the node is still comparing its store with what the other members remember.
     pub fn is_startup_check_pending(&self) -> bool {
         self.not_ready.iter().any(|reason| reason.starts_with(STARTUP_CHECK_PENDING))
+    }
+
+    /// Returns whether the node is waiting for a namespace to become atomic, as its configuration demands.
+    pub fn is_conversion_pending(&self) -> bool {
+        self.not_ready.iter().any(|reason| reason.ends_with(CONVERSION_PENDING))
     }
 }
 

@@ -25,6 +25,7 @@ mod processes;
 
 mod admin;
 mod anti_entropy;
+mod atomic;
 mod backup;
 mod bench;
 mod catalog;

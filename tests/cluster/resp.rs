@@ -19,6 +19,8 @@ use crate::{inprocess, resp_client};
 
 /// Commands whose replies must match those of Redis.
 const SAME: &str = include_str!("../resp/same.txt");
+/// Like [`SAME`], for an atomic namespace.
+const ATOMIC: &str = include_str!("../resp/atomic.txt");
 /// Lua scripts whose replies must match those of Redis.
 const SCRIPTS: &str = include_str!("../resp/scripts.txt");
 /// Templates for random commands.
@@ -205,7 +207,7 @@ async fn replies_match_redis_except_documented_differences() {
     }
     // The replies to these commands describe the node or the connection, so they cannot be compared with Redis's.
     let mut covered = BTreeSet::from(["asking", "consistency", "info", "readonly", "readwrite", "sentinel"]);
-    let compared = lines(SAME).chain(lines(DIFFERENT).map(|line| row(line)[1]));
+    let compared = lines(SAME).chain(lines(ATOMIC)).chain(lines(DIFFERENT).map(|line| row(line)[1]));
     covered.extend(compared.filter_map(|line| line.split(' ').next()));
     for command in comparison.ours.call("command list").unwrap().parts.iter().map(RawReply::value) {
         if !covered.contains(&*command) && !covered.contains(&*format!("~{command}")) {
@@ -213,6 +215,30 @@ async fn replies_match_redis_except_documented_differences() {
         }
     }
     comparison.assert_no_mismatches("differences");
+}
+
+#[tokio::test]
+async fn replies_in_an_atomic_namespace_match_redis() {
+    if !has_redis() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::start(dir.path().to_owned());
+    let settings = ["--set=namespaces.default.atomic=true", "--set=cluster.partitions=64"];
+    let cluster = Cluster::start(&[&["--nodes", "1", "--storage", "memory", "--"], &settings[..]].concat()).await;
+    for hello in ["hello 2", "hello 3"] {
+        let (mut comparison, mut rng) = (Comparison::new(&cluster, &server, hello), Lcg(12));
+        lines(ATOMIC).for_each(|line| comparison.compare(line));
+        comparison.call("flushall");
+        let templates = Templates::read();
+        for _ in 0..1_000 {
+            comparison.compare(&templates.command(&mut rng));
+            comparison.compare_in_transaction(&templates.command(&mut rng));
+        }
+        comparison.call("flushall");
+        lines(SAME).for_each(|line| comparison.compare(line));
+        comparison.assert_no_mismatches(hello);
+    }
 }
 
 /// A seeded linear congruential generator, which makes failures reproducible.

@@ -44,4 +44,4 @@ try:
     client.brpop("jobs", timeout=1)
     raise AssertionError("BRPOP succeeded")
 except redis.ResponseError as error:
-    assert "job queues are out of scope" in str(error), error
+    assert "need an atomic namespace" in str(error), error

@@ -2,7 +2,7 @@
 //! operations that inject faults into it.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -91,6 +91,8 @@ pub(crate) struct Setup {
     pub(crate) gossip: Option<Config>,
     /// Additional namespaces. The Redis listener routes keys with the prefix `NAME:` to the namespace `NAME`.
     pub(crate) namespaces: Vec<(Namespace, NamespacePolicy)>,
+    /// The namespaces that the configuration declares atomic.
+    pub(crate) atomic: BTreeSet<Namespace>,
     /// Gives nodes on simulated disks a memory limit, which [`Host::set_low_memory`] makes them reach.
     pub(crate) limits_memory: bool,
     /// Makes a start fail if the disk has read errors, as the first attempts of a real node do. Otherwise the node gives
@@ -269,6 +271,21 @@ impl Cluster {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         }
+        if !self.setup.atomic.is_empty() {
+            self.wait_until_atomic(&Vec::from_iter(self.setup.atomic.clone())).await;
+        }
+    }
+
+    /// Waits until every running node has completed the conversion of the namespaces.
+    pub(crate) async fn wait_until_atomic(&self, namespaces: &[Namespace]) {
+        let deadline = self.simulation.elapsed() + 10 * FOUNDING_TIMEOUT;
+        for (number, running) in &self.running {
+            let view = || running.node.local().view();
+            while view().layout().next.is_some() || !namespaces.iter().all(|name| view().is_atomic(name)) {
+                assert!(self.simulation.elapsed() < deadline, "n{number} has not converted {namespaces:?}");
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        }
     }
 
     /// Starts a node. A node with a simulated disk keeps its data. A node with memory storage starts empty, as if it
@@ -418,6 +435,7 @@ impl Cluster {
             trees: None,
         };
         let node = Node::start(parts, &world.env()).await.map_err(|error| self.exit(number, &world, error))?;
+        node.make_atomic(self.setup.atomic.clone());
         let prefixes = self.setup.namespaces.iter().map(|(name, _)| (format!("{name}:"), name.clone())).collect();
         let settings = dynamomini::resp::Settings {
             // Like the daemon, set the address: a node that has yet to join is not in the layout.

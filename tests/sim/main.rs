@@ -16,6 +16,7 @@ mod provider;
 mod replicas;
 #[path = "../support/resp.rs"]
 mod resp_client;
+mod serializability;
 #[path = "../support/steady.rs"]
 mod steady;
 mod world;
@@ -24,6 +25,7 @@ mod client;
 mod cluster;
 
 mod anti_entropy;
+mod atomic;
 mod availability;
 mod batching;
 mod checker_tests;

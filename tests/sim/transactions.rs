@@ -143,7 +143,7 @@ fn several_keys_need_the_setting() {
             assert_aborts(&mut client, &format!("MULTI; SET a 1; {command}; EXEC"), reason).await;
         }
         assert_aborts(&mut client, "MULTI; SET a 1; FLUSHDB; EXEC", "it covers a whole database").await;
-        assert_aborts(&mut client, "MULTI; SET a 1; BLPOP a 0; EXEC", "job queues are out of scope").await;
+        assert_aborts(&mut client, "MULTI; SET a 1; BLPOP a 0; EXEC", "need an atomic namespace").await;
         for watch in ["WATCH b", "WATCH a b", "WATCH a; WATCH b"] {
             assert_aborts(&mut client, &format!("{watch}; MULTI; SET a 1; EXEC"), "WATCH supports one key").await;
         }

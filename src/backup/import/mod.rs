@@ -10,7 +10,7 @@ use crate::backup::chunk_timeout::ChunkTimeout;
 use crate::backup::dump::{DumpEntries, DumpOmissions};
 use crate::backup::jsonl::JsonEntries;
 use crate::backup::source::{Content, Source};
-use crate::backup::waiting;
+use crate::backup::{paged, waiting};
 use crate::client::{Client, SetOptions};
 use crate::common::env::Env;
 use crate::model::types::{Consistency, Namespace};
@@ -106,7 +106,10 @@ pub(crate) async fn import(
     mut on_event: impl FnMut(ImportEvent<'_>) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let has_default_ttl = client.view().policy(&namespace).is_some_and(|policy| policy.ttl.is_some());
-    let client = &client.in_namespace(namespace);
+    let (client, is_atomic) = (&client.in_namespace(namespace.clone()), client.view().is_atomic(&namespace));
+    if let (Format::Dump(dump), true) = (&mut entries.0, is_atomic) {
+        dump.allow_large_collections();
+    }
     let chunk_timeout = ChunkTimeout::default();
     loop {
         let chunk = batch::next_chunk(env, entries.source()).with_context(|| match report.written {
@@ -124,8 +127,15 @@ pub(crate) async fn import(
         chunk_timeout.record(started.elapsed(), timeout);
 
         for (entry, outcome) in chunk.iter().zip(outcomes) {
-            match outcome {
-                Ok(Some(_)) => {
+            let is_written = match entry.large.as_ref().filter(|_| is_atomic) {
+                Some(large) => {
+                    let written = paged::write(env, client, &namespace, large).await;
+                    written.map(|()| true).map_err(|error| format!("{error:#}"))
+                }
+                None => outcome.map(|written| written.is_some()),
+            };
+            match is_written {
+                Ok(true) => {
                     report.written += 1;
                     let mut values = entry.writes.iter().flat_map(|writes| &writes.values);
                     report.given_default_ttl += u64::from(has_default_ttl && values.any(|value| value.ttl.is_none()));
@@ -134,7 +144,7 @@ pub(crate) async fn import(
                         on_event(ImportEvent::KeyChanged { key: &entry.name, warning })?;
                     }
                 }
-                Ok(None) => report.expired += 1,
+                Ok(false) => report.expired += 1,
                 Err(error) => {
                     report.failed += 1;
                     on_event(ImportEvent::KeyFailed { key: &entry.name, error: &error })?;

@@ -3,7 +3,7 @@
 use bytes::{Buf, Bytes};
 
 use crate::backup::limits;
-use crate::backup::rdb::packed::decompress_lzf;
+use crate::backup::rdb::packed::{MEMBERS_MAX, decompress_lzf};
 use crate::backup::rdb::{Crc, MEMBER_COST, RdbError};
 
 /// An iterator over the chunks of a dump. It yields an error if the input cannot be read.
@@ -27,15 +27,23 @@ pub(super) struct Input {
     pub(super) crc: Crc,
     /// The remaining budget in bytes, or `None` once it was exceeded.
     budget: Option<u64>,
+    /// The budget with which each key starts.
+    pub(super) entry_limit: u64,
 }
 
 impl Input {
     pub(super) fn new(chunks: Chunks) -> Self {
-        Self { chunks, current: Bytes::new(), crc: Crc::default(), budget: None }
+        Self {
+            chunks,
+            current: Bytes::new(),
+            crc: Crc::default(),
+            budget: None,
+            entry_limit: limits::RDB_ENTRY_MAX as u64,
+        }
     }
 
     pub(super) fn reset_budget(&mut self) {
-        self.budget = Some(limits::RDB_ENTRY_MAX as u64);
+        self.budget = Some(self.entry_limit);
     }
 
     pub(super) fn is_over_budget(&self) -> bool {
@@ -178,6 +186,8 @@ impl Input {
             return Ok(Vec::new());
         }
         let members = decode(&packed).ok_or(RdbError::Corrupt)?;
-        Ok(if self.charge(members.len() as u64 * MEMBER_COST) { members } else { Vec::new() })
+        // The decoder may have stopped before the end.
+        let cost = if members.len() as u64 >= MEMBERS_MAX { u64::MAX } else { members.len() as u64 * MEMBER_COST };
+        Ok(if self.charge(cost) { members } else { Vec::new() })
     }
 }

@@ -46,7 +46,7 @@ pub enum RdbError {
 }
 
 /// The assumed memory overhead, in bytes, of each string and of each member of a collection.
-const MEMBER_COST: u64 = 32;
+pub(super) const MEMBER_COST: u64 = 32;
 /// The magic bytes that precede the version digits.
 const MAGIC: &[u8; 5] = b"REDIS";
 /// The magic bytes used since Valkey 9.

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use crate::backup::limits;
 use crate::backup::rdb::MEMBER_COST;
 
-/// The smallest number of members that is certain to exceed a key's memory budget. A value with this many members is
+/// The smallest number of members that is certain to exceed the default memory budget. A value with this many members is
 /// skipped, so the decoders need not read further.
-const MEMBERS_MAX: u64 = limits::RDB_ENTRY_MAX as u64 / MEMBER_COST + 1;
+pub(super) const MEMBERS_MAX: u64 = limits::RDB_ENTRY_MAX as u64 / MEMBER_COST + 1;
 
 /// A forward cursor over a byte buffer.
 struct Cursor<'a> {

@@ -105,6 +105,11 @@ impl Parser {
         Ok(Self { input, version, database: 0, expires_at: None, is_finished: false })
     }
 
+    /// Sets the memory for decoding one key, above which the key is [too large](DumpValue::TooLarge).
+    pub fn set_entry_limit(&mut self, bytes: u64) {
+        self.input.entry_limit = bytes;
+    }
+
     /// Returns the next item, or `None` once the end of the dump and its checksum have been validated.
     ///
     /// # Errors

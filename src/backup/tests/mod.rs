@@ -8,6 +8,7 @@ use crate::model::types::{ClusterName, Namespace, Partitions};
 
 pub(super) fn metadata() -> BackupMetadata {
     BackupMetadata {
+        atomic: Default::default(),
         cluster: ClusterName::new("demo").unwrap(),
         lineages: vec!["ff".to_owned()],
         partitions: Partitions::new(16).unwrap(),

@@ -57,5 +57,7 @@ fn is_member(client: &Client, name: &NodeName) -> bool {
 }
 
 fn has_started(status: &NodeStatus) -> bool {
-    status.peers.iter().all(|peer| peer.state == "up") && !status.is_startup_check_pending()
+    status.peers.iter().all(|peer| peer.state == "up")
+        && !status.is_startup_check_pending()
+        && !status.is_conversion_pending()
 }

@@ -5,7 +5,8 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes};
 
-use crate::model::collection::{CollectionError, EncodedValue, Member, Reader, ValueKind, start_encoding};
+use crate::model::collection::tree::Changes;
+use crate::model::collection::{CollectionError, EncodedValue, Member, Members, Reader, ValueKind, start_encoding};
 
 /// When it is given at most this many names, [`EncodedValue::find_all`] scans the collection once per name. With more
 /// names, it looks for all of them in a single scan.
@@ -16,8 +17,14 @@ const SEPARATE_SCANS_MAX: usize = 4;
 pub struct Position {
     /// The number of members before the boundary.
     pub index: usize,
-    /// The number of encoded bytes before the boundary.
+    /// The number of encoded bytes before the boundary. It is zero in a paged collection.
     offset: usize,
+}
+
+impl Position {
+    fn paged(index: usize) -> Self {
+        Self { index, offset: 0 }
+    }
 }
 
 /// A member with its location in the collection.
@@ -32,24 +39,41 @@ pub struct Entry<'a> {
 impl EncodedValue {
     /// Returns a collection without members. It is a starting point for edits, and is never stored.
     pub fn empty(kind: ValueKind) -> Self {
-        Self { kind, count: 0, bytes: Bytes::new(), stored: Bytes::new() }
+        Self { kind, count: 0, bytes: Bytes::new(), stored: Bytes::new(), paged: None }
     }
 
     /// Like [`Self::members`], with the location of each member.
     pub fn entries(&self) -> impl Iterator<Item = Entry<'_>> {
-        let mut reader = self.reader();
+        let mut members = self.members();
         let mut next = Position::default();
         std::iter::from_fn(move || {
-            let member = reader.member()?;
-            let end = Position { index: next.index + 1, offset: self.bytes.len() - reader.rest.len() };
+            let member = members.next()?;
+            let offset = self.bytes.len().saturating_sub(members.reader.rest.len());
+            let end = Position { index: next.index + 1, offset };
             Some(Entry { member, span: std::mem::replace(&mut next, end)..end })
         })
     }
 
+    /// Returns the entry with this index.
+    pub fn entry(&self, index: usize) -> Option<Entry<'_>> {
+        match &self.paged {
+            Some(paged) => Some(paged_entry((index, paged.members_at(index..index + 1).next()?))),
+            None => self.entries().nth(index),
+        }
+    }
+
+    /// Finds the entry of a hash, a set or a sorted set by name.
+    pub fn find(&self, name: &[u8]) -> Option<Entry<'_>> {
+        match &self.paged {
+            Some(paged) => paged.find(name).map(paged_entry),
+            None => self.entries().find(|entry| entry.member.name == name),
+        }
+    }
+
     /// Finds the entries with the given names, and returns them in a map keyed by name.
     pub fn find_all<'n>(&self, names: impl ExactSizeIterator<Item = &'n Bytes>) -> BTreeMap<&[u8], Entry<'_>> {
-        if names.len() <= SEPARATE_SCANS_MAX {
-            let found = names.filter_map(|name| self.entries().find(|entry| entry.member.name == name));
+        if names.len() <= SEPARATE_SCANS_MAX || self.is_paged() {
+            let found = names.filter_map(|name| self.find(name));
             return found.map(|entry| (entry.member.name, entry)).collect();
         }
         let names: BTreeSet<&[u8]> = names.map(|name| &name[..]).collect();
@@ -59,6 +83,9 @@ impl EncodedValue {
 
     /// Returns the boundary before the member with this index, or the end if there is no such member.
     pub fn position(&self, index: usize) -> Position {
+        if self.is_paged() {
+            return Position::paged(index.min(self.count));
+        }
         let entry = if index < self.count { self.entries().nth(index) } else { None };
         entry.map_or(self.end(), |entry| entry.span.start)
     }
@@ -73,17 +100,35 @@ impl EncodedValue {
         self.position(indices.start)..self.position(indices.end)
     }
 
+    /// Returns the boundaries of each of the members with these indices, in ascending order.
+    pub fn spans_of(&self, mut indices: Vec<usize>) -> Vec<Range<Position>> {
+        indices.sort_unstable();
+        if self.is_paged() {
+            return indices.into_iter().map(|index| self.span(index..index + 1)).collect();
+        }
+        let mut entries = self.entries();
+        indices
+            .into_iter()
+            .filter_map(|index| Some(entries.find(|entry| entry.span.start.index == index)?.span))
+            .collect()
+    }
+
     /// Iterates over the members between two boundaries of this collection.
-    pub fn members_in(&self, span: &Range<Position>) -> impl Iterator<Item = Member<'_>> + use<'_> {
-        let rest = self.bytes.get(span.start.offset..span.end.offset).unwrap_or_default();
-        let mut reader = Reader { kind: self.kind, rest };
-        std::iter::from_fn(move || reader.member())
+    pub fn members_in(&self, span: &Range<Position>) -> Members<'_> {
+        if self.is_paged() {
+            return self.members_at(span.start.index..span.end.index);
+        }
+        Reader { kind: self.kind, rest: self.bytes.get(span.start.offset..span.end.offset).unwrap_or_default() }.into()
     }
 
     /// Starts a set of changes to this collection.
     pub fn edit(&self) -> Edit<'_> {
         Edit { base: self, splices: Vec::new() }
     }
+}
+
+fn paged_entry((index, member): (usize, Member<'_>)) -> Entry<'_> {
+    Entry { member, span: Position::paged(index)..Position::paged(index + 1) }
 }
 
 /// A set of changes to a collection. All positions refer to the unchanged collection, and spans must not overlap.
@@ -124,6 +169,12 @@ impl<'a> Edit<'a> {
     pub fn insert_sorted(&mut self, mut members: Vec<Member<'a>>) {
         members.sort_by(Member::order);
         let base = self.base;
+        if let Some(paged) = &base.paged {
+            for member in members {
+                self.insert(Position::paged(paged.partition_point(|old| old.order(&member).is_lt())), member);
+            }
+            return;
+        }
         let mut entries = base.entries().peekable();
         for member in members {
             while entries.next_if(|entry| entry.member.order(&member).is_lt()).is_some() {}
@@ -139,11 +190,18 @@ impl<'a> Edit<'a> {
     /// Returns the changed collection, which may be empty.
     ///
     /// # Errors
-    /// Fails if the collection would exceed the member or size limit.
+    /// Fails if a collection without pages would exceed the member or size limit.
     pub fn apply(self) -> Result<EncodedValue, CollectionError> {
         let Self { base, mut splices } = self;
         // The sort is stable, and puts an insertion before a removal that starts at the same position.
         splices.sort_by_key(|splice| (splice.removed.start, splice.removed.end));
+
+        if base.is_paged() {
+            let removed = splices.iter().map(|splice| splice.removed.start.index..splice.removed.end.index);
+            let inserted = splices.iter().filter_map(|splice| Some((splice.removed.start.index, splice.inserted?)));
+            let removed = removed.filter(|removed| !removed.is_empty()).collect();
+            return Ok(base.with_pages(|paged| paged.apply(Changes { removed, inserted: inserted.collect() })));
+        }
 
         let (mut count, mut size) = (base.count, base.bytes.len());
         for Splice { removed, inserted } in &splices {
@@ -165,7 +223,7 @@ impl<'a> Edit<'a> {
         buffer.put_slice(&base.bytes[copied..]);
 
         let stored = buffer.freeze();
-        Ok(EncodedValue { kind: base.kind, count, bytes: stored.slice(header_len..), stored })
+        Ok(EncodedValue { kind: base.kind, count, bytes: stored.slice(header_len..), stored, paged: None })
     }
 }
 

@@ -3,17 +3,33 @@
 //! A string is stored verbatim, so that every client reads the same bytes. A collection starts with [`MAGIC`], the
 //! format version and its kind, followed by the member count and the length-prefixed members. If a string's own bytes
 //! look like an encoded collection, the string is stored in the collection format too, with the kind `String`. This
-//! module knows nothing about keys, expiry or commands.
+//! module knows nothing about expiry or commands.
+//!
+//! In an atomic namespace, a large collection is stored in pages instead (see `paged`). [`EncodedValue`] gives commands
+//! the same interface to both forms.
 
 mod edit;
+mod paged;
+#[cfg(test)]
+mod paged_tests;
+mod tree;
 
 use std::cmp::Ordering;
 use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 pub use edit::{Edit, Entry, Position};
+pub use paged::{Header, Pages, Root};
 
+use crate::model::collection::paged::Paged;
+use crate::model::collection::tree::Changes;
+use crate::model::internal_key::PageSource;
 use crate::model::limits;
+
+/// The size at which [`Value::encode_parts`] starts the next part.
+const PART_BYTES: usize = 1024 * 1024;
 
 /// The prefix of every stored collection. Its first byte cannot start a UTF-8 character, so no text begins with it.
 pub const MAGIC: [u8; 4] = [0x89, b'D', b'M', b'c'];
@@ -76,6 +92,47 @@ impl Value {
         Ok(buffer.freeze())
     }
 
+    /// Encodes a collection of any size as consecutive parts, each of which is within the limits of one value.
+    ///
+    /// # Errors
+    /// Fails if a single member exceeds the size limit.
+    pub fn encode_parts(&self) -> Result<Vec<Bytes>, CollectionError> {
+        let (kind, mut groups) = (self.kind(), Vec::<(usize, Vec<Member<'_>>)>::new());
+        self.for_each_member(|member| {
+            let len = member.encoded_len(kind);
+            match groups.last_mut() {
+                Some((size, members))
+                    if *size + len <= PART_BYTES && members.len() < limits::COLLECTION_MEMBERS_MAX =>
+                {
+                    *size += len;
+                    members.push(member);
+                }
+                _ => groups.push((len, vec![member])),
+            }
+        });
+        let encode = |(size, members): (usize, Vec<Member<'_>>)| {
+            let mut buffer = start_encoding(kind, members.len(), size)?;
+            members.iter().for_each(|member| member.encode(kind, &mut buffer));
+            Ok(buffer.freeze())
+        };
+        groups.into_iter().map(encode).collect()
+    }
+
+    /// Adds the members of the next part. Returns `None` if that part has another type or is out of order.
+    pub fn append_part(&mut self, part: Self) -> Option<()> {
+        match (self, part) {
+            (Self::Hash(fields), Self::Hash(more)) => fields.extend(more),
+            (Self::Set(members), Self::Set(more)) | (Self::List(members), Self::List(more)) => members.extend(more),
+            (Self::SortedSet(members), Self::SortedSet(more))
+                if members.last().zip(more.first()).is_none_or(|(last, next)| by_score(last, next).is_lt()) =>
+            {
+                members.extend(more);
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+
     /// Returns the Redis type name.
     pub fn name(&self) -> &'static str {
         self.kind().name()
@@ -107,7 +164,7 @@ impl Value {
     }
 
     /// Visits the members in stored order. A string counts as one member.
-    fn for_each_member(&self, mut visit: impl FnMut(Member<'_>)) {
+    fn for_each_member<'a>(&'a self, mut visit: impl FnMut(Member<'a>)) {
         match self {
             Self::String(bytes) => visit(Member::named(bytes)),
             Self::Hash(fields) => fields.iter().for_each(|(name, value)| visit(Member::field(name, value))),
@@ -224,8 +281,9 @@ pub struct EncodedValue {
     count: usize,
     /// The encoded members without the header, or the contents of a string.
     bytes: Bytes,
-    /// The whole value as it is stored.
+    /// The whole value as it is stored. For a paged collection, that is its header.
     stored: Bytes,
+    paged: Option<Arc<Paged>>,
 }
 
 /// A member of a stored collection.
@@ -296,8 +354,58 @@ impl EncodedValue {
         }
     }
 
+    /// Opens the paged collection whose header is stored under `key`.
+    pub fn open(header: Header, key: Bytes, source: Arc<dyn PageSource>) -> Self {
+        Self::of_paged(Paged::open(header, key, source))
+    }
+
+    /// Divides a collection into pages. `id` must be unique in the namespace. The result has [unsaved
+    /// pages](Self::unsaved_pages), and its members can be read only after it has been stored and opened again.
+    pub fn paged(value: &Value, id: u64, key: Bytes, source: Arc<dyn PageSource>) -> Self {
+        let mut inserted = Vec::with_capacity(value.len());
+        value.for_each_member(|member| inserted.push((0, member)));
+        let empty = Self::of_paged(Paged::empty(value.kind(), id, key, source));
+        empty.with_pages(|paged| paged.apply(Changes { removed: Vec::new(), inserted }))
+    }
+
+    fn of_paged(paged: Paged) -> Self {
+        let Header { kind, count, .. } = paged.header;
+        Self { kind, count, bytes: Bytes::new(), stored: paged.header.encode(), paged: Some(Arc::new(paged)) }
+    }
+
+    /// Applies a change to a paged collection. Returns any other value, or one that lacks a page, unchanged.
+    fn with_pages(&self, change: impl FnOnce(&Paged) -> Option<Paged>) -> Self {
+        let Some(paged) = &self.paged else { return self.clone() };
+        change(paged).map(Self::of_paged).unwrap_or_else(|| {
+            paged.report_unusable();
+            self.clone()
+        })
+    }
+
+    /// Returns the value to store under another key, if it is deleted from its current key.
+    #[must_use]
+    pub fn moved_to(&self, key: Bytes) -> Self {
+        self.with_pages(|paged| paged.moved_to(key))
+    }
+
+    /// Returns whether the value is a collection that is stored in pages.
+    pub fn is_paged(&self) -> bool {
+        self.paged.is_some()
+    }
+
+    /// Returns the pages that must be written or freed when this value is stored.
+    pub fn unsaved_pages(&self) -> &[(Bytes, Option<Bytes>)] {
+        self.paged.as_ref().map_or(&[], |paged| &paged.unsaved)
+    }
+
     fn string(stored: &Bytes, contents: &[u8]) -> Self {
-        Self { kind: ValueKind::String, count: 1, bytes: stored.slice_ref(contents), stored: stored.clone() }
+        Self {
+            kind: ValueKind::String,
+            count: 1,
+            bytes: stored.slice_ref(contents),
+            stored: stored.clone(),
+            paged: None,
+        }
     }
 
     /// Validates `body`, the bytes that follow the kind. Returns `None` if they are malformed.
@@ -318,7 +426,7 @@ impl EncodedValue {
         }
         match kind {
             ValueKind::String => last.filter(|_| count == 1).map(|only| Self::string(stored, only.name)),
-            _ => Some(Self { kind, count, bytes: members, stored: stored.clone() }),
+            _ => Some(Self { kind, count, bytes: members, stored: stored.clone(), paged: None }),
         }
     }
 
@@ -342,26 +450,64 @@ impl EncodedValue {
     }
 
     /// Iterates over the members in stored order. Yields nothing for a string.
-    pub fn members(&self) -> impl Iterator<Item = Member<'_>> {
-        let mut reader = self.reader();
-        std::iter::from_fn(move || reader.member())
+    pub fn members(&self) -> Members<'_> {
+        match &self.paged {
+            Some(paged) => paged.members_at(0..self.count),
+            None => self.reader().into(),
+        }
+    }
+
+    /// Iterates over the members with these indices.
+    pub fn members_at(&self, indices: Range<usize>) -> Members<'_> {
+        match &self.paged {
+            Some(paged) => paged.members_at(indices),
+            None => Reader { kind: self.kind, rest: self.reader().slice(indices) }.into(),
+        }
     }
 
     fn reader(&self) -> Reader<'_> {
         Reader { kind: self.kind, rest: if self.kind == ValueKind::String { &[] } else { &self.bytes } }
     }
 
-    /// Finds a member by name, using a linear scan.
+    /// Finds a member of a hash, a set or a sorted set by name.
     pub fn member(&self, name: &[u8]) -> Option<Member<'_>> {
-        self.members().find(|member| member.name == name)
+        match &self.paged {
+            Some(paged) => paged.look_up(name).map(|(_, member)| member),
+            None => self.reader().find(|member| member.name == name),
+        }
     }
 
-    /// Converts a slice borrowed from one of the members into `Bytes`, without copying.
+    /// Returns the indices of the members of a sorted set that lie between two bounds. It skips members while
+    /// `is_below_min` holds, and then counts members while `is_within_max` holds.
+    pub fn indices_between(
+        &self,
+        is_below_min: impl Fn(&Member<'_>) -> bool,
+        is_within_max: impl Fn(&Member<'_>) -> bool,
+    ) -> Range<usize> {
+        if let Some(paged) = &self.paged {
+            let first = paged.partition_point(is_below_min);
+            return first..first.max(paged.partition_point(is_within_max));
+        }
+        let mut members = self.reader().peekable();
+        let first = std::iter::from_fn(|| members.next_if(&is_below_min)).count();
+        first..first + members.take_while(is_within_max).count()
+    }
+
+    /// Returns about `count` members from a cursor on, and the next cursor. A scan starts and ends with the cursor
+    /// zero, and returns every member that exists throughout. A collection without pages is returned in one step.
+    pub fn scan(&self, cursor: u64, count: usize) -> (Vec<Member<'_>>, u64) {
+        match &self.paged {
+            Some(paged) => paged.scan(cursor, count).unwrap_or_default(),
+            None => (self.reader().collect(), 0),
+        }
+    }
+
+    /// Converts a slice borrowed from one of the members into `Bytes`. Only a paged collection copies it.
     ///
     /// # Panics
     /// Panics if `part` does not point into this value.
     pub fn part(&self, part: &[u8]) -> Bytes {
-        self.bytes.slice_ref(part)
+        if self.is_paged() { Bytes::copy_from_slice(part) } else { self.bytes.slice_ref(part) }
     }
 
     /// Returns the contents of a string, or `None` for a collection.
@@ -371,9 +517,8 @@ impl EncodedValue {
 
     /// Decodes the whole value.
     pub fn read(&self) -> Value {
-        // Preallocating is safe because `count` was validated on construction.
         fn collect_with_capacity<T>(count: usize, members: impl Iterator<Item = T>) -> Vec<T> {
-            let mut items = Vec::with_capacity(count);
+            let mut items = Vec::with_capacity(count.min(limits::COLLECTION_MEMBERS_MAX));
             items.extend(members);
             items
         }
@@ -399,12 +544,62 @@ impl EncodedValue {
 }
 
 /// A cursor over encoded members. Its methods return `None` at the end of the input or on malformed input.
+#[derive(Debug)]
 struct Reader<'a> {
     kind: ValueKind,
     rest: &'a [u8],
 }
 
+impl<'a> Iterator for Reader<'a> {
+    type Item = Member<'a>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Member<'a>> {
+        self.member()
+    }
+}
+
+/// An iterator over the members of a collection.
+#[derive(Debug)]
+pub struct Members<'a> {
+    reader: Reader<'a>,
+    /// The encoded members of the remaining pages.
+    slices: std::vec::IntoIter<&'a [u8]>,
+}
+
+impl<'a> Members<'a> {
+    fn of_slices(kind: ValueKind, slices: Vec<&'a [u8]>) -> Self {
+        Self { reader: Reader { kind, rest: &[] }, slices: slices.into_iter() }
+    }
+}
+
+impl<'a> From<Reader<'a>> for Members<'a> {
+    fn from(reader: Reader<'a>) -> Self {
+        Self { reader, slices: Default::default() }
+    }
+}
+
+impl<'a> Iterator for Members<'a> {
+    type Item = Member<'a>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Member<'a>> {
+        while self.reader.rest.is_empty() {
+            self.reader.rest = self.slices.next()?;
+        }
+        self.reader.member()
+    }
+}
+
 impl<'a> Reader<'a> {
+    /// Returns the encoding of the members with these indices.
+    fn slice(mut self, indices: Range<usize>) -> &'a [u8] {
+        self.by_ref().take(indices.start).for_each(drop);
+        let from_first = self.rest;
+        self.by_ref().take(indices.len()).for_each(drop);
+        &from_first[..from_first.len() - self.rest.len()]
+    }
+
     #[inline]
     fn member(&mut self) -> Option<Member<'a>> {
         let score = if self.kind == ValueKind::SortedSet { self.score()? } else { 0.0 };

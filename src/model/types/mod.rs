@@ -459,6 +459,12 @@ pub struct NamespacePolicy {
 }
 
 impl NamespacePolicy {
+    /// Returns the policy that is in effect in an atomic namespace. Only the replica count and the TTL still apply.
+    pub(crate) fn as_atomic(&self) -> Self {
+        let (r, w) = (Consistency::Quorum, Consistency::Quorum);
+        Self { r, w, conflict: ConflictPolicy::LastWriteWins, sloppy: false, ..self.clone() }
+    }
+
     /// Returns this policy with the replication factor `n`. Explicit counts for R and W are capped at `n`.
     #[must_use]
     pub fn with_copies(&self, n: u8) -> Self {

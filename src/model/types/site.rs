@@ -3,14 +3,27 @@
 //! Layouts and gossip records have released encodings without a field for the site. A node's site is therefore a prefix
 //! of its zone (`SITE/ZONE`), and a replica count for one site is listed under `NAMESPACE@SITE`. A cluster that uses
 //! only the default site is encoded exactly as in the releases without sites.
+//!
+//! In the same way, a layout marks an atomic namespace with an entry under `NAMESPACE@*`.
 
 use std::sync::Arc;
 
 use crate::model::types::{Invalid, Namespace, Site, Zone};
 
+const ANCHOR: &str = "*";
+
 impl Site {
     /// The name of the site of all nodes that do not name one.
     pub const DEFAULT: &'static str = "default";
+
+    /// Returns the pseudo-site under which a layout lists the anchor of an atomic namespace. No real site has this name.
+    pub(crate) fn anchor() -> Self {
+        Self(Arc::from(ANCHOR))
+    }
+
+    pub(crate) fn is_anchor(&self) -> bool {
+        self.as_str() == ANCHOR
+    }
 }
 
 impl Default for Site {
@@ -77,10 +90,12 @@ pub(crate) mod site_qualified {
     use serde::de::Error;
     use serde::{Deserialize, Deserializer};
 
-    use crate::model::types::{Invalid, Namespace};
+    use super::ANCHOR;
+    use crate::model::types::{Invalid, Namespace, Site};
 
     fn parse(text: &str) -> Result<Namespace, Invalid> {
         match text.split_once('@') {
+            Some((namespace, ANCHOR)) => Ok(Namespace::new(namespace)?.in_site(&Site::anchor())),
             Some((namespace, site)) => Ok(Namespace::new(namespace)?.in_site(&site.parse()?)),
             None => Namespace::new(text),
         }

@@ -7,6 +7,7 @@
 //!
 //! This module reads no clock: timestamps, actors and the current time are arguments.
 
+mod atomic;
 mod context;
 mod dot;
 mod hlc;

@@ -57,7 +57,7 @@ impl Siblings {
     pub fn moved(self, from: &Keyspace, to: &Keyspace) -> Self {
         let mask = actor_mask(from) ^ actor_mask(to);
         let rename = |actor: Actor| match actor {
-            Actor::REGISTER | RESTORED | LOST => actor,
+            Actor::REGISTER | Actor::ATOMIC | RESTORED | LOST => actor,
             Actor { node, epoch } => Actor { node: NodeId(node.0 ^ mask), epoch },
         };
 

@@ -1,5 +1,6 @@
 //! The state of one key: its surviving versions under one causal context.
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
@@ -47,6 +48,12 @@ impl Version {
     /// such a version.
     pub fn is_proposal(&self) -> bool {
         self.dot.actor == Actor::REGISTER
+    }
+
+    /// Checks whether a single node has assigned the version's dot, so that a retry of its request may have produced a
+    /// duplicate. That is not so for the versions that consensus has ordered.
+    pub fn is_minted(&self) -> bool {
+        !self.is_proposal() && !self.is_atomic()
     }
 
     /// Returns the IDs of the requests that this version applies, if it is a consensus proposal. For any other version,
@@ -382,6 +389,9 @@ impl Siblings {
 
     /// Returns whether merging `other` into this state would change nothing.
     pub fn includes(&self, other: &Self) -> bool {
+        if self.change_number() != other.change_number() {
+            return self.change_number() > other.change_number();
+        }
         let is_in = |versions: &[Version], dot| versions.binary_search_by_key(&dot, |version| version.dot).is_ok();
         let survives =
             |candidate: &Version| !other.context.covers(candidate.dot) || is_in(&other.versions, candidate.dot);
@@ -398,9 +408,16 @@ impl Siblings {
     /// survives if both sides have it. A version that only one side has survives unless the other side's context covers
     /// it, which means that the other side has superseded it.
     ///
-    /// There is one exception. A side that holds a consensus proposal with a lower ballot than the other side's ballot
-    /// cannot supersede any versions, because consensus may never have chosen that proposal.
+    /// There are two exceptions. A side that holds a consensus proposal with a lower ballot than the other side's
+    /// ballot cannot supersede any versions, because consensus may never have chosen that proposal. In an atomic
+    /// namespace, the side with the later change replaces the other side entirely.
     pub fn merge(&mut self, other: &Self) {
+        match self.change_number().cmp(&other.change_number()) {
+            Ordering::Less => return self.clone_from(other),
+            Ordering::Greater => return,
+            Ordering::Equal => {}
+        }
+
         let (mine, theirs) = (&self.versions, &other.versions);
         let has = |versions: &[Version], dot| versions.binary_search_by_key(&dot, |version| version.dot).is_ok();
         let (keeps_mine, keeps_theirs) = (other.has_lower_ballot_than(self), self.has_lower_ballot_than(other));
@@ -485,7 +502,7 @@ impl Siblings {
         let removed = old.iter().filter(|version| !is_in(&self.versions, version.dot) && !self.holds(version.request));
         // If a consensus proposal has disappeared, it was not necessarily applied and then superseded: it may have lost
         // to a competing proposal. Its requests count as applied only when a later proposal lists them.
-        let removed = removed.filter(|version| !version.is_proposal());
+        let removed = removed.filter(|version| version.is_minted());
         let mut replaced: Vec<RequestId> = removed.map(|version| version.request).collect();
         // If an ordinary `put` has replaced the proposal, no later proposal will list the proposal's requests, so add
         // them here.
@@ -519,7 +536,7 @@ impl Siblings {
     /// covers the removed versions, so the removal spreads to all replicas. Returns whether any version was removed.
     pub fn forget_replaced(&mut self, replaced: impl Fn(&Version) -> bool) -> bool {
         let is_replaced = |version: &&Version| {
-            self.is_replaced(version) || !version.is_proposal() && !self.is_restored(version) && replaced(version)
+            self.is_replaced(version) || version.is_minted() && !self.is_restored(version) && replaced(version)
         };
         let removed: Vec<Dot> = self.versions.iter().filter(is_replaced).map(|version| version.dot).collect();
         !removed.is_empty() && self.forget(&removed)

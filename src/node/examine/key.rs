@@ -35,6 +35,10 @@ pub(super) async fn state(base: &NodeHandles, namespace: &Namespace, key: &[u8])
         None => Vec::new(),
     };
 
+    if let Some(record) = &record {
+        // This starts the repair of an unreadable record. The reply describes the error.
+        drop(base.replica.verify(&storage_key.key, record));
+    }
     Ok(KeyState { content: content(&base.locator, &storage_key, record), hints, wall_ms: base.env.wall_ms() })
 }
 

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::model::keyspace::Keyspace;
-use crate::model::types::{Namespace, NamespacePolicy, Quota};
+use crate::model::types::{Namespace, NamespacePolicy, Quota, Site};
 use crate::placement::catalog::error::CatalogError;
 use crate::placement::catalog::revocations::RevocationChange;
 use crate::placement::catalog::settings::NamespaceSettings;
 use crate::placement::catalog::{Catalog, NamespaceEntry, Proposal};
 use crate::placement::cluster_info::ClusterInfo;
-use crate::placement::layout::Layout;
+use crate::placement::layout::{Change, Layout};
 use crate::placement::limits;
 
 /// A requested change of the catalog.
@@ -52,7 +52,8 @@ impl CatalogChange {
     /// Returns the proposal for the next layout version, with this change applied to `catalog`. `cluster.namespaces`
     /// must be the result of [`Catalog::resolve`], so that the namespaces already reflect `catalog`.
     ///
-    /// If an ownership change is in progress, the proposal leaves its stage unchanged.
+    /// If an ownership change is in progress, the proposal leaves its stage unchanged. The exception is a namespace
+    /// that becomes atomic, which starts or extends an ownership change.
     ///
     /// # Errors
     /// Returns a [`CatalogError`] if the change is not possible.
@@ -81,9 +82,13 @@ impl CatalogChange {
         Ok(Proposal { layout, catalog: Some(Arc::new(catalog)) })
     }
 
-    /// Checks whether the change sets a quota or an eviction policy, which release 0.2.0 does not support.
-    pub(crate) fn has_quota(&self) -> bool {
-        matches!(self, Self::CreateNamespace { settings, .. } | Self::AlterNamespace { settings, .. } if settings.has_quota())
+    /// Checks whether the change has a setting that release 0.2.0 does not support: a quota, an eviction policy or
+    /// atomicity.
+    pub(crate) fn needs_protocol_4(&self) -> bool {
+        let (Self::CreateNamespace { settings, .. } | Self::AlterNamespace { settings, .. }) = self else {
+            return false;
+        };
+        settings.has_quota() || settings.atomic.is_some()
     }
 
     /// Returns a short description for logs.
@@ -147,16 +152,21 @@ impl Draft<'_> {
         let rate_limit = settings.applied_to_limit(self.catalog.rate_limit(like))?;
         // A namespace must ask for eviction itself, so nothing is copied from `like`.
         let quota = settings.applied_to_quota(Quota::default())?;
+        let is_atomic = settings.atomic.unwrap_or_else(|| self.layout.last_placement().is_atomic(like));
         if let Ok(existing) = self.policy(namespace) {
             let limits = (self.catalog.rate_limit(namespace), self.catalog.quota(namespace));
-            let is_identical = existing == policy && limits == (rate_limit, quota);
+            let is_identical = existing == policy
+                && limits == (rate_limit, quota)
+                && self.layout.last_placement().is_atomic(namespace) == is_atomic;
             return Err(CatalogError::Exists { namespace: namespace.clone(), is_identical });
         }
 
         // The namespace is empty, so its replication factor can be set in both the current and the next placement
         // without moving any data.
         self.remove_copies(namespace);
+        let anchor = is_atomic.then(|| self.layout.last_placement().least_used_anchor());
         for placement in self.layout.placements_mut() {
+            placement.copies.extend(anchor.map(|anchor| (namespace.in_site(&Site::anchor()), anchor)));
             let overrides = placement.site_copies(like, policy.n).overrides.into_iter().filter(|_| n.is_none());
             placement.copies.extend(overrides.map(|(site, n)| (namespace.in_site(&site), n)));
             placement.copies.insert(namespace.clone(), policy.n);
@@ -183,7 +193,8 @@ impl Draft<'_> {
         };
         let quota = settings.applied_to_quota(self.catalog.quota(namespace))?;
         let limits = (self.catalog.rate_limit(namespace), self.catalog.quota(namespace));
-        let is_unchanged = entry.policy == before && limits == (rate_limit, quota);
+        let converts = self.set_atomic(namespace, settings.atomic)?;
+        let is_unchanged = entry.policy == before && limits == (rate_limit, quota) && !converts;
         if is_unchanged && self.catalog.namespaces.contains_key(namespace) {
             return Err(CatalogError::NoChange(format!("namespace {namespace} already has these settings")));
         }
@@ -199,6 +210,22 @@ impl Draft<'_> {
         self.catalog.namespaces.insert(namespace.clone(), entry);
         self.set_quota(namespace, quota);
         Ok(())
+    }
+
+    /// Starts the ownership change that makes a namespace atomic, if that is requested. Returns whether it has started.
+    fn set_atomic(&mut self, namespace: &Namespace, atomic: Option<bool>) -> Result<bool, CatalogError> {
+        let layout = &self.cluster.layout;
+        match atomic.filter(|atomic| *atomic != layout.last_placement().is_atomic(namespace)) {
+            None => Ok(false),
+            Some(false) => Err(CatalogError::Invalid(format!(
+                "namespace {namespace} cannot stop being atomic; export it, and import it into an ordinary namespace"
+            ))),
+            Some(true) => {
+                let converting = Change::make_atomic(namespace, layout).apply(layout);
+                self.layout = converting.map_err(|error| CatalogError::Invalid(error.to_string()))?;
+                Ok(true)
+            }
+        }
     }
 
     fn set_quota(&mut self, namespace: &Namespace, quota: Quota) {

@@ -40,6 +40,10 @@ pub struct NamespaceSettings {
     /// The keys that may be deleted to make room. It is never copied from a template.
     #[serde(skip)]
     pub eviction: Option<EvictionPolicy>,
+    /// Whether commands, transactions and scripts are atomic across keys. An existing namespace becomes atomic through
+    /// an ownership change, and cannot become ordinary again.
+    #[serde(skip)]
+    pub atomic: Option<bool>,
 }
 
 impl NamespaceSettings {
@@ -120,6 +124,7 @@ impl fmt::Display for NamespaceSettings {
             ("max_keys", self.max_keys.map(rate)),
             ("max_bytes", self.max_bytes.map(rate)),
             ("eviction", self.eviction.map(|eviction| eviction.to_string())),
+            ("atomic", self.atomic.map(|atomic| atomic.to_string())),
         ];
         values.iter().try_for_each(|(name, value)| value.iter().try_for_each(|value| write!(f, " {name}={value}")))
     }

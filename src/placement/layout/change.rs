@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::common::limits;
-use crate::model::types::{Consistency, Namespace, NodeName, Partitions, Zone, site_qualified};
+use crate::model::types::{Consistency, Namespace, NodeName, Partitions, Site, Zone, site_qualified};
 use crate::placement::layout::{Layout, Next, Placement, Role, Stage};
+use crate::placement::limits;
 
 /// A requested ownership change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -151,6 +151,10 @@ fn check_seat(roles: &BTreeMap<NodeName, Role>, name: &NodeName) -> Result<(), C
 
 fn set_copies(placement: &mut Placement, name: &Namespace, n: u8) -> Result<(), ChangeError> {
     let (namespace, site) = name.split_site();
+    if site.as_ref().is_some_and(Site::is_anchor) {
+        placement.copies.entry(name.clone()).or_insert(n % limits::ATOMIC_ANCHORS_MAX);
+        return Ok(());
+    }
     let min = usize::from(site.is_none());
     if !(min..=limits::REPLICAS_MAX).contains(&usize::from(n)) {
         let max = limits::REPLICAS_MAX;
@@ -192,6 +196,11 @@ fn split(placement: &mut Placement, partitions: Partitions) -> Result<(), Change
 }
 
 impl Change {
+    /// Returns the change that makes a namespace atomic.
+    pub(crate) fn make_atomic(namespace: &Namespace, layout: &Layout) -> Self {
+        Self::Copies { namespace: namespace.in_site(&Site::anchor()), n: layout.last_placement().least_used_anchor() }
+    }
+
     /// Returns the next layout version, with this change applied.
     ///
     /// If another change is in progress, the two are merged, and the merged change restarts from the first stage.
@@ -319,6 +328,9 @@ impl Change {
             Self::Zone { name, zone } => format!("{name} is in zone {zone}"),
             Self::Copies { namespace, n } => {
                 let (namespace, site) = namespace.split_site();
+                if site.as_ref().is_some_and(Site::is_anchor) {
+                    return format!("namespace {namespace} becomes atomic");
+                }
                 let noun = if *n == 1 { "copy" } else { "copies" };
                 let site = site.map(|site| format!(" in site {site}")).unwrap_or_default();
                 format!("namespace {namespace} gets {n} {noun} of each key{site}")

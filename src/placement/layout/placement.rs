@@ -34,7 +34,8 @@ pub struct Placement {
     /// The replica count of each namespace. A namespace that was added to the configuration files after the cluster was
     /// created may be absent, and then uses the count from those files.
     ///
-    /// A count applies to each site. An entry under [`Namespace::in_site`] overrides it for one site.
+    /// A count applies to each site. An entry under [`Namespace::in_site`] overrides it for one site. An entry
+    /// under `NAMESPACE@*` is not a count. It makes the namespace atomic, and selects its owners.
     #[serde(deserialize_with = "site_qualified::keys")]
     pub copies: BTreeMap<Namespace, u8>,
     /// The number of partitions. Each partition has its own list of owners.
@@ -55,6 +56,46 @@ impl Placement {
 
     /// Returns the replica counts of a namespace in all sites. `configured` applies if the namespace is not listed.
     pub fn site_copies(&self, namespace: &Namespace, configured: u8) -> SiteCopies {
+        self.listed_copies(namespace, configured).without_anchor()
+    }
+
+    /// Returns the counts from which a namespace's ring is built. They include the anchor of an atomic namespace,
+    /// unless every node owns all of its partitions anyway. A small cluster thus needs no additional hash trees.
+    pub(crate) fn ring_copies(&self, namespace: &Namespace, configured: u8) -> SiteCopies {
+        let copies = self.listed_copies(namespace, configured);
+        let is_everywhere = || {
+            let sites = self.sites();
+            copies.placed(&sites).iter().all(|(site, count)| sites[site] == *count)
+        };
+        if copies.anchor().is_some() && is_everywhere() { copies.without_anchor() } else { copies }
+    }
+
+    /// Returns whether a namespace is atomic.
+    pub fn is_atomic(&self, namespace: &Namespace) -> bool {
+        self.copies.contains_key(&namespace.in_site(&Site::anchor()))
+    }
+
+    /// Iterates over the atomic namespaces, with their anchors.
+    pub(crate) fn anchors(&self) -> impl Iterator<Item = (Namespace, u8)> {
+        self.copies.iter().filter_map(|(name, anchor)| match name.split_site() {
+            (namespace, Some(site)) if site.is_anchor() => Some((namespace, *anchor)),
+            _ => None,
+        })
+    }
+
+    /// Returns the anchor that the fewest atomic namespaces have.
+    pub(crate) fn least_used_anchor(&self) -> u8 {
+        let used: Vec<u8> = self.anchors().map(|(_, anchor)| anchor).collect();
+        let users = |anchor: &u8| used.iter().filter(|used| *used == anchor).count();
+        (0..limits::ATOMIC_ANCHORS_MAX).min_by_key(users).unwrap_or_default()
+    }
+
+    /// Removes the entries that make namespaces atomic.
+    pub(crate) fn remove_anchors(&mut self) {
+        self.copies.retain(|name, _| !name.split_site().1.is_some_and(|site| site.is_anchor()));
+    }
+
+    fn listed_copies(&self, namespace: &Namespace, configured: u8) -> SiteCopies {
         let later = self.copies.range::<Namespace, _>(namespace..);
         let similar = later.take_while(|(name, _)| name.as_str().starts_with(namespace.as_str()));
         let overrides = similar.filter_map(|(name, n)| match name.split_site() {
@@ -84,7 +125,15 @@ impl Placement {
 
     /// Returns the number of replica counts that apply to a single site.
     fn site_counts(&self) -> usize {
-        self.copies.keys().filter(|name| name.split_site().1.is_some()).count()
+        self.copies.keys().filter(|name| name.split_site().1.is_some_and(|site| !site.is_anchor())).count()
+    }
+
+    /// Returns an upper bound for the number of rings that are not identified by their replica count.
+    fn special_rings(&self) -> usize {
+        let anchored = self.anchors().map(|(namespace, _)| self.listed_copies(&namespace, 0));
+        // A namespace that only the configuration files list may have any count.
+        let (unlisted, listed): (Vec<_>, Vec<_>) = anchored.partition(|copies| copies.default == 0);
+        self.site_counts() + unlisted.len() + BTreeSet::from_iter(listed).len()
     }
 
     /// Checks the limits on sites, and that every namespace has a copy in some site. The error describes the violation.
@@ -95,6 +144,12 @@ impl Placement {
         }
         if self.site_counts() > limits::SITE_COPIES_MAX {
             return Err(format!("at most {} replica counts can be set for single sites", limits::SITE_COPIES_MAX));
+        }
+        if self.special_rings() > limits::SITE_COPIES_MAX {
+            return Err(format!(
+                "the replica counts for single sites and the placements of atomic namespaces exceed their limit of {}",
+                limits::SITE_COPIES_MAX
+            ));
         }
 
         for (namespace, _) in self.copies.keys().map(Namespace::split_site) {
@@ -132,8 +187,8 @@ impl Placement {
             && seats.len() == roles.len()
             && roles.values().all(is_valid_role)
             && self.sites().len() <= limits::SITES_MAX
-            && self.site_counts() <= limits::SITE_COPIES_MAX
-            && self.copies.len() - self.site_counts() <= limits::NAMESPACES_MAX
+            && self.special_rings() <= limits::SITE_COPIES_MAX
+            && self.copies.len() - self.site_counts() - self.anchors().count() <= limits::NAMESPACES_MAX
             && self.copies.iter().all(is_valid_factor)
     }
 }

@@ -31,7 +31,8 @@ pub(super) fn assess(
     if let Change::Copies { namespace, .. } = change {
         let (namespace, site) = namespace.split_site();
         dangers.extend(check_new_factor(view, &namespace));
-        let unknown = site.filter(|site| !view.layout().last_placement().sites().contains_key(site));
+        let unknown =
+            site.filter(|site| !site.is_anchor() && !view.layout().last_placement().sites().contains_key(site));
         plan.notes
             .extend(unknown.map(|site| format!("site {site} has no members; the count applies once a node joins it")));
     }

@@ -202,6 +202,11 @@ impl Ring {
             width += site_width;
         }
 
+        if let Some(anchor) = copies.anchor() {
+            let owners = lists[usize::from(anchor) % lists.len()].clone();
+            lists.fill(owners);
+        }
+
         // With several sites, only the copies that exist are counted. Otherwise the first node of a new site would
         // raise every majority by the copies that the site cannot hold yet.
         let replicas = match &sites[..] {

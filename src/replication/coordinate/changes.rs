@@ -30,9 +30,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::common::env::millis;
 use crate::model::keyspace::Keyspace;
-use crate::model::record;
 use crate::model::types::{Bucket, NodeId};
 use crate::model::version::{Actor, Siblings, Version};
+use crate::model::{internal_key, record};
 use crate::net::Peer;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::read_level::{ReadLevel, ReadMode};
@@ -233,7 +233,7 @@ impl WatchPoll<'_> {
         match state.versions() {
             // A record whose versions were all removed has no stamp to compare.
             [] => state.is_empty(),
-            [version] if version.is_proposal() => {
+            [version] if !version.is_minted() => {
                 // A consensus proposal has no coordinating node, so no single watermark covers it. Every owner that
                 // accepts the proposal reports it, so the client has seen it once the watermarks of all nodes are well
                 // past its stamp.
@@ -374,7 +374,8 @@ impl WatchPoll<'_> {
         let states = try_join_all(storage_keys.iter().zip(stored).map(state)).await?;
 
         let found = storage_keys.iter().zip(states).filter_map(|((storage_key, _), state)| {
-            let (_, key) = record::split_namespaced_key(&storage_key.key)?;
+            let (_, key) =
+                record::split_namespaced_key(&storage_key.key).filter(|(_, key)| !internal_key::is_internal(key))?;
             let mut found = get::to_get_result(
                 policy.conflict,
                 &coordinator.locator.locate(&self.keyspace, &key),

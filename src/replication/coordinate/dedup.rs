@@ -32,7 +32,7 @@ pub(super) async fn drop_duplicates(
     scope: RequestScope<'_>,
 ) -> Siblings {
     let mut unseen: Vec<(NodeId, Dot, RequestId)> = Vec::new();
-    for version in merged.versions().iter().filter(|version| !version.is_proposal() && !merged.is_restored(version)) {
+    for version in merged.versions().iter().filter(|version| version.is_minted() && !merged.is_restored(version)) {
         let owners = records.iter().filter(|(_, record)| !record.context().covers(version.dot));
         unseen.extend(owners.map(|(owner, _)| (*owner, version.dot, version.request)));
     }

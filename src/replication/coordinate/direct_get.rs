@@ -30,6 +30,9 @@ pub(crate) async fn direct_get(
     if layout != view.version() || view.layout().next.is_some() || !is_owner {
         return Err(ServeError::Unavailable("the owners of the key are changing".to_owned()));
     }
+    if view.is_atomic(&namespace) {
+        return Err(ServeError::Unavailable("an atomic namespace is read through its sequencer".to_owned()));
+    }
     coordinator.meters.direct_gets.increment();
     coordinator.meters.gets.count(usize::from(is_primary));
 
@@ -85,7 +88,7 @@ pub(crate) async fn find_duplicates(
     };
 
     let (conflict, wall_ms) = (policy(&view, &namespace)?.conflict, coordinator.env.wall_ms());
-    let versions = state.versions().iter().filter(|version| !version.is_proposal() && !state.is_restored(version));
+    let versions = state.versions().iter().filter(|version| version.is_minted() && !state.is_restored(version));
     Ok(DuplicatesReply {
         versions: versions.map(|version| (version.dot, version.request)).collect(),
         read: (!replaced.is_empty()).then(|| get::to_get_result(conflict, &location, &state, wall_ms)),

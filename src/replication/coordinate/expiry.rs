@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::common::coverage;
 use crate::common::coverage::Branch;
-use crate::model::types::{Condition, ConflictPolicy};
+use crate::model::types::ConflictPolicy;
 use crate::model::version::Siblings;
 use crate::placement::quorum::Quorum;
 use crate::replication::coordinate::consensus;
@@ -102,16 +102,7 @@ pub(crate) async fn delete_unchanged(
     scope: RequestScope<'_>,
 ) -> Result<KeyContext, ServeError> {
     let request = coordinator.next_id();
-    let delete = Operation::Write(Write {
-        request,
-        retry: false,
-        resolves_duplicates: false,
-        value: None,
-        expires_at: None,
-        condition: Some(Condition::IfCurrent),
-        context: context.clone(),
-        sees_newest_only: false,
-    });
+    let delete = Operation::Write(Write::if_current(request, None, context.clone()));
     let applied = submit(coordinator, key, needed, delete, scope).await?;
     let Applied::Written { ballot, is_current, .. } = applied else {
         return Err(ServeError::Internal("a write returned an unexpected result type".to_owned()));

@@ -15,12 +15,13 @@ use crate::membership::members::peers::{CallOptions, PeerError};
 use crate::model::hash::ClusterHash;
 use crate::model::types::{NodeId, TraceId};
 use crate::placement::quorum::Quorum;
+use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::call::{PeerCall, Response};
 use crate::replication::coordinate::machine::{Event, Step};
 use crate::replication::coordinate::quorum_error;
 use crate::replication::quorum::ReplicaFailure;
 use crate::wire::consensus::Applied;
-use crate::wire::rpc::{QuorumError, Reply, ServeError, Verb};
+use crate::wire::rpc::{QuorumError, Reply, Request, ServeError, Verb};
 
 /// The time between probes, in addition to two round trips. An owner that stops is left within two intervals.
 const PROBE_INTERVAL: Duration = Duration::from_millis(60);
@@ -181,7 +182,7 @@ impl Forwarding {
                 PeerCall::Probe,
                 CallOptions { trace: self.trace, deadline: step.replica_deadline(), layout: None },
             );
-            step.set_timer(step.now + probe_interval(node, step));
+            step.set_timer(step.now + probe_interval(step.shared, node));
             return Forward::Wait;
         }
 
@@ -215,7 +216,11 @@ impl Forwarding {
             Failover::LeaveToClient => step.now + remaining / 2,
             Failover::Never => self.deadline,
             Failover::Repeat | Failover::Supersede | Failover::LeaveToSender => {
-                step.set_timer(if node == step.shared.id { slow_at } else { step.now + probe_interval(node, step) });
+                step.set_timer(if node == step.shared.id {
+                    slow_at
+                } else {
+                    step.now + probe_interval(step.shared, node)
+                });
                 self.deadline
             }
         };
@@ -234,8 +239,14 @@ impl Forwarding {
     }
 }
 
-fn probe_interval(node: NodeId, step: &Step<'_>) -> Duration {
-    PROBE_INTERVAL + 2 * step.shared.peer(node).rtt().unwrap_or_default()
+pub(super) fn probe_interval(base: &NodeHandles, node: NodeId) -> Duration {
+    PROBE_INTERVAL + 2 * base.peer(node).rtt().unwrap_or_default()
+}
+
+/// Checks whether a node responds within one probe interval.
+pub(super) async fn probe(base: &NodeHandles, node: NodeId) -> bool {
+    let options = CallOptions::internal(probe_interval(base, node));
+    base.peers.send(node, Request::Clock, options).await.is_ok()
 }
 
 /// Checks whether the reply to an abandoned attempt is still valid. That is so if a later attempt finds the request's ID

@@ -208,7 +208,7 @@ pub(super) async fn read(
 
 /// Collects the outcomes until their values exceed the size limit of a response. The remaining keys are not read, and
 /// get an error.
-async fn collect_within_limit(
+pub(super) async fn collect_within_limit(
     reads: impl Stream<Item = Result<KeyRead, ServeError>>,
     key_count: usize,
 ) -> Vec<Result<KeyRead, ServeError>> {

@@ -8,12 +8,14 @@
 //! |---|---|---|
 //! | get | `get` | `read`; `expiry` deletes an expired key |
 //! | overwrite, conditional write, command | `put`, `consensus` | `consensus::proposer`, `consensus::forward` |
+//! | any request to an atomic namespace | `atomic` | those of the requests that its sequencer makes |
 //! | any other put | `put` | `write`, `fanout` |
 //! | a write from another site | `pass_on` | `fanout`; the sender runs `relay` |
 //!
 //! Rare requests are asynchronous functions: `scan`, `changes` for watches, `records` and `restore` for backups, and
 //! `direct_get` for clients that coordinate a read themselves.
 
+pub(crate) mod atomic;
 mod call;
 mod changes;
 pub(crate) mod consensus;

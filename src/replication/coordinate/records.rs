@@ -51,7 +51,13 @@ pub(super) fn watch_quorum(view: &ClusterView, namespace: &Namespace) -> Result<
 }
 
 /// Converts a merged state to a record or digest for the response.
-fn to_fetched(locator: &KeyLocator, namespace: &Namespace, key: &[u8], state: &Siblings, digest_only: bool) -> Fetched {
+pub(super) fn to_fetched(
+    locator: &KeyLocator,
+    namespace: &Namespace,
+    key: &[u8],
+    state: &Siblings,
+    digest_only: bool,
+) -> Fetched {
     if state.is_empty() {
         return Fetched::Missing;
     }
@@ -85,6 +91,7 @@ pub(crate) async fn page(
         limit: limits::SCAN_PAGE_MAX,
         wall_ms,
         with_deletes: true,
+        with_dead: false,
         scope,
     };
 

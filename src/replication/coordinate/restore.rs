@@ -103,7 +103,13 @@ pub(crate) async fn merge(
         let record = rekey(base, &record::namespaced_key(&namespace, &key), &storage_key.key, record.0)
             .map_err(|error| ServeError::Invalid(format!("invalid record in the backup: {error}")))?;
         let tree = TreeId { partition: view.partitions().of(position), copies };
-        records.push(RestoredRecord { storage_key, tree, record });
+        let record = RestoredRecord { storage_key, tree, record };
+        if record.decode(base)?.change_number() > 0 {
+            return Err(ServeError::Invalid(format!(
+                "the backup is of an atomic namespace, but {namespace} is not atomic"
+            )));
+        }
+        records.push(record);
     }
 
     let requested = records.len();

@@ -18,6 +18,7 @@ use crate::model::keyspace::Keyspace;
 use crate::model::record::{self, RecordError};
 use crate::model::types::{Bucket, NodeId, PartitionId};
 use crate::model::version::Siblings;
+use crate::model::{internal_key, keyspace};
 use crate::placement::quorum::Quorum;
 use crate::placement::ring::Ring;
 use crate::replication::base::NodeHandles;
@@ -57,7 +58,18 @@ pub(crate) async fn scan(
     let keyspace = keyspace(&view, &namespace)?;
     let prefix = keyspace.key(&prefix);
     let wall_ms = coordinator.env.wall_ms();
-    let scan = Scan { coordinator, ring, needed, keyspace, prefix, limit, wall_ms, with_deletes: false, scope };
+    let scan = Scan {
+        coordinator,
+        ring,
+        needed,
+        keyspace,
+        prefix,
+        limit,
+        wall_ms,
+        with_deletes: false,
+        with_dead: false,
+        scope,
+    };
 
     let to_item = |_: &Bytes, key: &Bytes, state: &Siblings| {
         let mut found = get::to_get_result(policy.conflict, &coordinator.locator.locate(keyspace, key), state, wall_ms);
@@ -91,6 +103,8 @@ pub(super) struct Scan<'a> {
     /// Whether the results include the tombstones of keys that a client deleted. Expired records are omitted either
     /// way.
     pub(super) with_deletes: bool,
+    /// Whether the results include every dead record, which overrides `with_deletes`.
+    pub(super) with_dead: bool,
     pub(super) scope: RequestScope<'a>,
 }
 
@@ -312,6 +326,9 @@ impl Scan<'_> {
         let coordinator = self.coordinator;
         let limit = u32::try_from(self.limit).unwrap_or(u32::MAX);
         let page = PageRequest { partition, prefix: Blob(self.prefix.clone()), after: after.map(Blob), limit };
+        if self.with_dead {
+            return self.request_whole_page(node, page).await;
+        }
         let request = LivePageRequest { page, wall_ms: self.wall_ms, with_deletes: self.with_deletes };
 
         let page = if node == coordinator.id {
@@ -325,6 +342,22 @@ impl Scan<'_> {
 
         let records = self.decode(page.items.into_iter().map(|(key, record)| (key.0, record.0)))?;
         Ok(Page { records, resume: page.resume.map(|key| key.0), skipped: page.skipped as usize })
+    }
+
+    async fn request_whole_page(&self, node: NodeId, request: PageRequest) -> Result<Page, PeerError> {
+        let coordinator = self.coordinator;
+        let (items, more) = if node == coordinator.id {
+            page(coordinator, &request, self.scope.deadline).await?
+        } else {
+            match coordinator.peers.request(node, Request::FetchPage(request), self.options()).await? {
+                Reply::FetchPage { items, more } => {
+                    (items.into_iter().map(|(key, record)| (key.0, record.0)).collect(), more)
+                }
+                other => return Err(unexpected(other)),
+            }
+        };
+        let resume = items.last().filter(|_| more).map(|(key, _)| key.clone());
+        Ok(Page { records: self.decode(items)?, resume, skipped: 0 })
     }
 
     fn options(&self) -> CallOptions {
@@ -346,7 +379,8 @@ impl Scan<'_> {
     }
 }
 
-/// Returns a page of this node's replica, including dead records. Coordinators on an older release request such pages.
+/// Returns a page of this node's replica, including dead records. Snapshots and coordinators on an older release
+/// request such pages.
 /// Fails if any record cannot be read.
 pub(crate) async fn page(
     base: &NodeHandles,
@@ -377,6 +411,9 @@ pub(crate) async fn live_page(
     check_keyspace(&base.views.catalog(), &range.prefix)?;
     let epoch = base.replica.wait_until_readable(deadline).await?;
     let limit = page_limit(range);
+    // Only backups read the internal records of an atomic namespace.
+    let keyspace = record::keyspace_of(&range.prefix).unwrap_or_default();
+    let is_hidden = |key: &[u8]| !with_deletes && record::internal_kind(key).is_some();
     let is_dead = |record: &[u8]| {
         record::lifetime(record).is_some_and(|lifetime| {
             if *with_deletes { lifetime.is_expired(*wall_ms) } else { !lifetime.is_live(*wall_ms) }
@@ -399,10 +436,15 @@ pub(crate) async fn live_page(
         );
         let page = read_page(base, range.partition, read).await?;
 
-        let mut records = page.items.into_iter();
+        let (mut records, mut has_skipped_range) = (page.items.into_iter(), false);
         while live.items.len() < limit
             && let Some((key, record)) = records.next()
         {
+            if is_hidden(&key) {
+                after = Some(Blob(keyspace::prefixed_key(keyspace, &internal_key::upper_bound())));
+                has_skipped_range = true;
+                break;
+            }
             let is_dead = is_dead(&record);
             // A header without values comes from the engine's index in memory, and has no checksum of its own.
             if !(is_dead && record::is_header_only(&record)) {
@@ -418,7 +460,7 @@ pub(crate) async fn live_page(
             }
         }
 
-        let has_more = page.more || records.next().is_some();
+        let has_more = has_skipped_range || page.more || records.next().is_some();
         let is_full = live.items.len() == limit
             || bytes >= limits::SCAN_PAGE_BYTES
             || live.skipped as usize >= limits::SCAN_REPLICA_SKIPPED_MAX;

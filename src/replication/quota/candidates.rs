@@ -155,7 +155,8 @@ fn candidate(
     (key, header): (Bytes, Bytes),
     wall_ms: u64,
 ) -> Option<Candidate> {
-    let lifetime = record::lifetime(&header).filter(|lifetime| lifetime.is_live(wall_ms))?;
+    let lifetime = record::lifetime(&header)
+        .filter(|lifetime| lifetime.is_live(wall_ms) && record::internal_kind(&key).is_none())?;
     let rank = match policy {
         EvictionPolicy::NoEviction => return None,
         EvictionPolicy::VolatileLru | EvictionPolicy::VolatileTtl if lifetime.live_until == NEVER => return None,

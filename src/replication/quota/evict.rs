@@ -12,20 +12,23 @@ use tokio::time::{Instant, timeout};
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::{pause, track, wait_idle};
+use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::Keyspace;
-use crate::model::record;
-use crate::model::types::{EvictionPolicy, NamespaceUsage, NodeId, PartitionId, Quota, TraceId};
+use crate::model::types::{EvictionPolicy, Namespace, NamespaceUsage, NodeId, PartitionId, Quota, TraceId};
 use crate::model::version::request_ids;
+use crate::model::{collection, record};
 use crate::placement::quorum::Quorum;
 use crate::placement::view::ClusterView;
+use crate::replication::coordinate::atomic::AtomicNamespaces;
+use crate::replication::coordinate::delete_unchanged;
 use crate::replication::coordinate::scope::{RequestScope, StageTimings};
-use crate::replication::coordinate::{Coordinator, delete_unchanged};
 use crate::replication::limits;
 use crate::replication::quota::candidates::{Candidate, Source, Sweep};
 use crate::replication::quota::{revision, tracked};
 use crate::replication::replica::storage_error;
 use crate::replication::replica::usage::Tracked;
 use crate::storage::Shortage;
+use crate::wire::blob::Blob;
 use crate::wire::error::ServeError;
 use crate::wire::rpc::KeyContext;
 
@@ -55,7 +58,8 @@ struct Evictor {
 }
 
 /// Runs the eviction loop.
-pub(super) async fn run(coordinator: Arc<Coordinator>) {
+pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
+    let coordinator = atomic.coordinator();
     let usage = coordinator.replica.usage();
     let mut evictors: BTreeMap<Keyspace, Evictor> = BTreeMap::new();
     let (mut shortage, mut measured) = (Shortage::default(), Instant::now());
@@ -65,7 +69,7 @@ pub(super) async fn run(coordinator: Arc<Coordinator>) {
             (view, caches) = (coordinator.view(), None);
         }
         let caches = caches.get_or_insert_with(|| {
-            Vec::from_iter(tracked(&coordinator, &view).into_iter().filter(|tracked| tracked.quota.is_cache()))
+            Vec::from_iter(tracked(coordinator, &view).into_iter().filter(|tracked| tracked.quota.is_cache()))
         });
         evictors.retain(|keyspace, _| caches.iter().any(|cache| cache.keyspace == *keyspace));
         if caches.is_empty() {
@@ -82,7 +86,7 @@ pub(super) async fn run(coordinator: Arc<Coordinator>) {
         let mut evicted = 0;
         for (cache, share) in caches.iter().zip(divide(shortage, &local)) {
             let evictor = evictors.entry(cache.keyspace.clone()).or_default();
-            evicted += evictor.pass(&coordinator, &view, cache, share).await;
+            evicted += evictor.pass(&atomic, &view, cache, share).await;
         }
 
         if evicted == 0 {
@@ -135,27 +139,31 @@ impl Evictor {
     /// Evicts one batch from a cache if it exceeds its quota, or must free `shortage`. Returns the number of keys.
     async fn pass(
         &mut self,
-        coordinator: &Coordinator,
+        atomic: &Arc<AtomicNamespaces>,
         view: &ClusterView,
         cache: &Tracked,
         shortage: NamespaceUsage,
     ) -> usize {
+        let coordinator = atomic.coordinator();
         let (usage, keyspace) = (coordinator.replica.usage(), &cache.keyspace);
         let ring = view.keyspaces().find(|(known, _)| *known == keyspace).and_then(|(_, copies)| view.ring(copies));
         let Some((ring, total)) = ring.zip(usage.estimate(keyspace)) else { return 0 };
+        let register =
+            atomic_namespace(view, keyspace).map(|namespace| view.place(&namespace, &InternalKey::Register.key(&[])).1);
         if !coordinator.replica.is_caught_up() || self.resume_at.is_some_and(|at| Instant::now() < at) {
             usage.set_behind(keyspace, false);
             return 0;
         }
 
         // The first owner that serves reads and writes evicts for the quota, which avoids conflicts. A shortage concerns
-        // only this node.
+        // only this node. The pages of a key are in any partitions, so one owner leads all those of an atomic namespace.
         let is_up = |owner: &&NodeId| {
             let peer = coordinator.peer(**owner);
             peer.accepts_reads() && peer.accepts_writes()
         };
-        let leads =
-            |partition: &PartitionId| ring.preference_list(*partition).iter().find(is_up) == Some(&coordinator.id);
+        let leads = |partition: &PartitionId| {
+            ring.preference_list(register.unwrap_or(*partition)).iter().find(is_up) == Some(&coordinator.id)
+        };
         let led: Vec<PartitionId> = cache.owned.iter().copied().filter(leads).collect();
         let over_quota =
             excess(cache.quota, total, usage.sum(keyspace, &led), led.len() as u64, cache.partitions.count().into());
@@ -165,6 +173,10 @@ impl Evictor {
             self.failing_since = None;
             usage.set_stuck(keyspace, false);
             usage.set_behind(keyspace, false);
+            return 0;
+        }
+
+        if register.is_some() && atomic.has_unfreed_pages(keyspace).await == Ok(true) {
             return 0;
         }
 
@@ -178,7 +190,7 @@ impl Evictor {
         };
         usage.set_behind(keyspace, backlog > backlog_max);
         let began = Instant::now();
-        let result = self.evict(coordinator, source, wanted, average_bytes).await;
+        let result = self.evict(atomic, source, wanted, average_bytes).await;
         track("evict keys", keyspace.namespace(), &result);
         self.failing_since = result.is_err().then(|| self.failing_since.unwrap_or_else(Instant::now));
         let is_exhausted = result.is_ok() && self.sweep.is_exhausted();
@@ -200,16 +212,17 @@ impl Evictor {
     /// those that a client has changed meanwhile. Fails if every eviction fails.
     async fn evict(
         &mut self,
-        coordinator: &Coordinator,
+        atomic: &Arc<AtomicNamespaces>,
         source: Source<'_>,
         mut wanted: NamespaceUsage,
         average_bytes: u64,
     ) -> Result<usize, ServeError> {
+        let coordinator = atomic.coordinator();
         let count = usize::try_from(wanted.keys.max(wanted.bytes.div_ceil(average_bytes))).unwrap_or(usize::MAX);
         let refilled = self.sweep.refill(coordinator, source, count.min(limits::EVICTION_BATCH_MAX)).await;
         refilled.map_err(|error| storage_error(&error))?;
 
-        let mut evictions = Vec::new();
+        let (namespace, mut evictions) = (atomic_namespace(&coordinator.view(), source.keyspace), Vec::new());
         while wanted != NamespaceUsage::default()
             && evictions.len() < limits::EVICTION_BATCH_MAX
             && let Some(candidate) = self.sweep.pop()
@@ -218,9 +231,19 @@ impl Evictor {
                 keys: wanted.keys.saturating_sub(1),
                 bytes: wanted.bytes.saturating_sub(candidate.bytes),
             };
-            evictions.push(evict_key(coordinator, source.policy, candidate));
+            // The size of a paged collection shows only once its pages are freed.
+            if let Some((_, key)) = namespace.as_ref().and_then(|_| record::split_namespaced_key(&candidate.key))
+                && let Ok(Some(value)) = coordinator.local_value(source.keyspace, &key).await
+                && collection::Header::decode(&value).is_some()
+            {
+                wanted.bytes = 0;
+            }
+            evictions.push(evict_key(atomic, source.policy, candidate));
         }
         let results = join_all(evictions).await;
+        if let Some(namespace) = namespace.as_ref().filter(|_| !results.is_empty()) {
+            atomic.flush(namespace, Instant::now() + EVICTION_TIMEOUT).await?;
+        }
         // This node's own copies of the deletes may still be queued, and the next pass must see them.
         coordinator.replica.barrier().await?;
         match results.first() {
@@ -230,12 +253,18 @@ impl Evictor {
     }
 }
 
+/// Returns the namespace of a keyspace if it is atomic.
+fn atomic_namespace(view: &ClusterView, keyspace: &Keyspace) -> Option<Namespace> {
+    Namespace::new(keyspace.namespace()).ok().filter(|namespace| view.is_atomic(namespace))
+}
+
 /// Deletes a key unless it has changed since it was sampled.
 async fn evict_key(
-    coordinator: &Coordinator,
+    atomic: &Arc<AtomicNamespaces>,
     policy: EvictionPolicy,
     Candidate { partition, key, header, .. }: Candidate,
 ) -> Result<(), ServeError> {
+    let coordinator = atomic.coordinator();
     let locator = &coordinator.locator;
     let located = record::position(locator.hash(), &key).zip(locator.storage_key_in(partition, key));
     let Some(((position, storage_key), state)) = located.zip(record::decode_header(&header).ok()) else {
@@ -263,8 +292,14 @@ async fn evict_key(
         stages: &stages,
         work: &work,
     };
-    match delete_unchanged(coordinator, &storage_key, Quorum::any(1), context, scope).await {
-        Ok(_) => {
+    let deleted = match record::split_namespaced_key(&storage_key.key) {
+        Some((namespace, key)) if atomic.serves(&view, &namespace) => {
+            atomic.delete_unchanged(&namespace, Blob(key), context, scope.deadline).await
+        }
+        _ => delete_unchanged(coordinator, &storage_key, Quorum::any(1), context, scope).await.map(drop),
+    };
+    match deleted {
+        Ok(()) => {
             coverage::reached(Branch::KeyEvicted);
             coordinator.meters.evicted_keys.increment();
             Ok(())

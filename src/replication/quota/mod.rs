@@ -15,13 +15,14 @@ use std::sync::Arc;
 use crate::model::types::PartitionId;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
-use crate::replication::coordinate::Coordinator;
+use crate::replication::coordinate::atomic::AtomicNamespaces;
 use crate::replication::replica::usage::Tracked;
 
 /// Starts the jobs.
-pub(crate) fn start(coordinator: &Arc<Coordinator>) {
+pub(crate) fn start(atomic: &Arc<AtomicNamespaces>) {
+    let coordinator = atomic.coordinator();
     coordinator.env.job("usage", count::run(NodeHandles::clone(coordinator)));
-    coordinator.env.job("eviction", evict::run(coordinator.clone()));
+    coordinator.env.job("eviction", evict::run(atomic.clone()));
 }
 
 /// Returns the namespaces with a quota or an eviction policy of which this node owns a part.

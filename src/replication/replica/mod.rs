@@ -51,6 +51,7 @@ mod write_queues;
 mod writes;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -119,6 +120,7 @@ pub(crate) struct Replica {
     hint_budget: Arc<HintBudget>,
     last_seen_writes: Arc<LastSeenWrites>,
     usage: Arc<UsageTable>,
+    fence_count: Arc<AtomicU64>,
 }
 
 /// The settings of a [`Replica`].
@@ -198,6 +200,7 @@ impl Replica {
             hint_budget,
             last_seen_writes: Arc::default(),
             usage,
+            fence_count: Arc::default(),
         }
     }
 

@@ -40,15 +40,22 @@ impl QuotaCheck {
     /// Checks a write that replaces a value of `old_len` bytes, or no value, with `new_len` bytes. A write that adds
     /// nothing always fits.
     pub(crate) fn admit(&self, old_len: Option<usize>, new_len: usize) -> Result<(), ServeError> {
+        let added_bytes = old_len.map_or(self.key_len + new_len, |old_len| new_len.saturating_sub(old_len));
+        self.admit_growth(u64::from(old_len.is_none()), added_bytes as u64)
+    }
+
+    /// Checks that the namespace has room for more keys and bytes.
+    pub(crate) fn admit_growth(&self, added_keys: u64, added_bytes: u64) -> Result<(), ServeError> {
         let Self { namespace, quota, .. } = self;
-        if old_len.is_none() && self.yields_memory {
+        if added_keys > 0 && self.yields_memory {
             let text = format!("this node is close to its memory limit, and the cache {namespace} takes no new keys");
             return Err(storage_error(&StoreError::Full(text)));
         }
         let Some(usage) = self.usage else { return Ok(()) };
-        let added_bytes = old_len.map_or(self.key_len + new_len, |old_len| new_len.saturating_sub(old_len)) as u64;
         let exceeded = match (quota.max_keys, quota.max_bytes) {
-            (Some(max), _) if old_len.is_none() && usage.keys >= max => format!("{max} keys (--max-keys)"),
+            (Some(max), _) if added_keys > 0 && usage.keys.saturating_add(added_keys) > max => {
+                format!("{max} keys (--max-keys)")
+            }
             (_, Some(max)) if added_bytes > 0 && usage.bytes.saturating_add(added_bytes) > max => {
                 format!("{} (--max-bytes)", quantity::bytes(max))
             }

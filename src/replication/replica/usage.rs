@@ -110,7 +110,11 @@ pub(crate) fn usage_of(key: &[u8], lifetime: Option<Lifetime>, wall_ms: u64) -> 
     let Some(lifetime) = lifetime.filter(|lifetime| lifetime.is_live(wall_ms)) else {
         return NamespaceUsage::default();
     };
-    NamespaceUsage { keys: 1, bytes: (user_key_len(key) + lifetime.value_bytes) as u64 }
+    let bytes = (user_key_len(key) + lifetime.value_bytes) as u64;
+    match record::internal_kind(key) {
+        None => NamespaceUsage { keys: 1, bytes },
+        Some(kind) => NamespaceUsage { keys: 0, bytes: if kind.is_user_data() { bytes } else { 0 } },
+    }
 }
 
 /// Returns the length of a namespaced key without its keyspace.

@@ -2,6 +2,7 @@
 //! because it is only a check: this replica must not have promised a ballot higher than the ballot of the stored
 //! record.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -175,12 +176,18 @@ impl Replica {
 
     /// Rejects all ballots up to `ballot` from now on. Returns once all previously accepted proposals are stored.
     pub(crate) async fn fence(&self, ballot: Ballot) -> Result<Fenced, ServeError> {
+        self.fence_count.fetch_add(1, Ordering::SeqCst);
         self.acceptor.fence(ballot);
         // The fence must survive a restart, or this node could promise one of these ballots afterwards.
         self.barrier_with_ceiling(ballot).await?;
         let open = self.acceptor.open_promises();
         let open = open.map(|open| open.iter().map(|(key, ballot)| (key_ref(key), *ballot)).collect());
         Ok(Fenced { highest: self.acceptor.highest(), open })
+    }
+
+    /// Returns the number of fences since the start. An owner that has lost data sets one before it catches up.
+    pub(crate) fn fence_count(&self) -> u64 {
+        self.fence_count.load(Ordering::SeqCst)
     }
 
     /// Takes over the promises that another owner reported, as if this node had made them.

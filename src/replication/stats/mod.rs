@@ -144,6 +144,12 @@ pub(crate) struct Meters {
     pub(crate) discarded: Counter,
     /// Keys that this node has evicted from caches.
     pub(crate) evicted_keys: Counter,
+    /// Transactions that this node has run as the sequencer of an atomic namespace.
+    pub(crate) atomic_transactions: Counter,
+    /// The batches in which those transactions ran.
+    pub(crate) atomic_batches: Counter,
+    /// Batches that had to run again, because another sequencer had changed the namespace.
+    pub(crate) atomic_conflicts: Counter,
     /// Reads by Redis clients that found siblings and returned only one.
     pub(crate) siblings_left_out: Counter,
     /// The highest recent sibling count.
@@ -205,7 +211,7 @@ impl Meters {
     }
 
     /// Returns the plain counters, each with its name in the status report and its help text.
-    pub(crate) fn counters(&self) -> [(&'static str, &'static str, &Counter); 45] {
+    pub(crate) fn counters(&self) -> [(&'static str, &'static str, &Counter); 48] {
         [
             ("puts", "Keys written or deleted through this node, or forwarded by it.", &self.puts),
             ("gets", "Keys read through this node.", &self.gets),
@@ -287,6 +293,21 @@ impl Meters {
                 &self.siblings_left_out,
             ),
             ("evicted_keys", "Keys that this node has evicted from caches.", &self.evicted_keys),
+            (
+                "atomic_transactions",
+                "Transactions that this node has run as the sequencer of an atomic namespace.",
+                &self.atomic_transactions,
+            ),
+            (
+                "atomic_batches",
+                "Batches of transactions that this node has completed as a sequencer.",
+                &self.atomic_batches,
+            ),
+            (
+                "atomic_conflicts",
+                "Batches that ran again because another sequencer had changed the namespace.",
+                &self.atomic_conflicts,
+            ),
             ("slow_requests", "Requests that took longer than log.slow_ms.", &self.slow_requests),
         ]
     }

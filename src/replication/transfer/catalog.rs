@@ -38,6 +38,15 @@ impl Rejection for CatalogError {
 }
 
 impl Rebalancer {
+    /// Checks that no member is known to run a release without quotas and atomic namespaces.
+    pub(super) async fn check_upgraded(&self) -> Result<Result<(), CatalogError>, ServeError> {
+        let is_old = |member: &&MemberStatus| (1..u16::from(fields::PROTOCOL)).contains(&member.protocol);
+        let (view, gossiped) = (self.view(), self.gossip.report().await?.members);
+        let old = gossiped.iter().filter(is_old).map(|member| member.name.clone());
+        let old: Vec<NodeName> = old.filter(|name| view.layout().members().contains_key(name)).collect();
+        Ok(if old.is_empty() { Ok(()) } else { Err(CatalogError::Invalid(upgrade_incomplete(&old))) })
+    }
+
     /// Changes the catalog. On success, the change is in effect on a majority of the voters, and also on every other
     /// member that responded. The inner error is the reason why the change is not possible.
     pub(crate) async fn change_catalog(
@@ -51,14 +60,10 @@ impl Rebalancer {
             return Err(self.no_majority());
         }
         self.await_intact_majority(deadline).await?;
-        if change.has_quota() {
-            let is_old = |member: &&MemberStatus| (1..u16::from(fields::PROTOCOL)).contains(&member.protocol);
-            let (view, gossiped) = (self.view(), self.gossip.report().await?.members);
-            let old = gossiped.iter().filter(is_old).map(|member| member.name.clone());
-            let old: Vec<NodeName> = old.filter(|name| view.layout().members().contains_key(name)).collect();
-            if !old.is_empty() {
-                return Ok(Err(CatalogError::Invalid(upgrade_incomplete(&old))));
-            }
+        if change.needs_protocol_4()
+            && let Err(error) = self.check_upgraded().await?
+        {
+            return Ok(Err(error));
         }
 
         let mut change = change.clone();

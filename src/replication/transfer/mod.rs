@@ -16,6 +16,7 @@
 mod adopt;
 mod catalog;
 mod cleanup;
+pub(crate) mod convert;
 mod copy;
 pub(crate) mod discard;
 mod exchange;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::model::collection::{EncodedValue, Member, ValueKind};
-use crate::resp::args::{ScanOptions, float, integer};
-use crate::resp::commands::members::{look_up, name_reply, parse_sample_args, remove, sample};
+use crate::resp::args::{float, integer};
+use crate::resp::commands::members::{look_up, name_reply, parse_sample_args, remove, sample, scan};
 use crate::resp::commands::strings;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::update::{KeyState, Parsed, UpdateContext, UpdateResult, Write, update};
@@ -63,7 +63,7 @@ fn update_field(
     compute: impl FnOnce(Option<&[u8]>) -> Result<(Option<Bytes>, Reply), CommandError>,
 ) -> UpdateResult {
     let hash = current.collection(ValueKind::Hash)?;
-    let old = hash.entries().find(|entry| entry.member.name == name);
+    let old = hash.find(name);
     let (value, reply) = compute(old.as_ref().map(|entry| entry.member.value))?;
 
     let mut edit = hash.edit();
@@ -160,22 +160,7 @@ pub(in crate::resp) fn hrandfield(args: &[Bytes], context: UpdateContext, curren
     })
 }
 
-/// Runs `HSCAN`. A collection is stored as one value, so the first page contains all of it.
 pub(in crate::resp) fn hscan(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
     let hash = current.collection(ValueKind::Hash)?;
-    let options = scan_options(args, !hash.is_empty())?;
-    let fields = hash.members().filter(|field| options.matches(field.name));
-    Ok(single_page(fields.flat_map(|field| [hash.part(field.name), hash.part(field.value)])))
-}
-
-/// Parses the options of a collection scan. Like Redis, this ignores the options if the key does not exist.
-pub(super) fn scan_options(args: &[Bytes], exists: bool) -> Result<ScanOptions, CommandError> {
-    let cursor = std::str::from_utf8(&args[2]).ok().and_then(|cursor| cursor.parse::<u64>().ok());
-    cursor.ok_or(CommandError::from_static("ERR invalid cursor"))?;
-    if exists { ScanOptions::parse(&args[3..], false) } else { Ok(ScanOptions::default()) }
-}
-
-/// Builds the reply to a collection scan: a single page with cursor 0.
-pub(super) fn single_page(items: impl Iterator<Item = Bytes>) -> Reply {
-    Reply::Array(vec![Reply::bulk_str("0"), Reply::bulk_array(items)])
+    scan(&hash, args, |field| Some(hash.part(field.value)))
 }

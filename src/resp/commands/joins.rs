@@ -1,5 +1,5 @@
-//! Union, intersection and difference of sorted sets, and the multi-key pops `LMPOP` and `ZMPOP`. Each key is read or
-//! changed separately, so these commands are not atomic across keys.
+//! Union, intersection and difference of sorted sets, and the multi-key pops `LMPOP` and `ZMPOP`. In an ordinary
+//! namespace, each key is read or changed separately, so these commands are not atomic across keys.
 
 use std::collections::BTreeMap;
 
@@ -231,13 +231,12 @@ fn parse_pop<'a>(args: &'a [Bytes], ends: [&str; 2]) -> Result<MultiPop<'a>, Com
 
 /// Runs the command on each key in turn, until a key yields an element. If the command fails on a key, that key's error
 /// is the result of the whole command. This is correct because the keys that were tried earlier have not been changed.
-async fn pop_first(scope: &CommandScope, args: &[Bytes], ends: [&str; 2]) -> CommandResult {
-    let MultiPop { keys, options, .. } = parse_pop(args, ends)?;
-    keys.iter().try_for_each(|key| scope.validate(key, &[Permission::Get]))?;
+pub(in crate::resp) async fn pop_first(scope: CommandScope, args: Args) -> CommandResult {
+    let pops = single_key_pops(&args)?;
+    pops.iter().try_for_each(|(key, _)| scope.validate(key, &[Permission::Get]))?;
 
-    for key in keys {
-        let key_args = [&[args[0].clone(), Bytes::from_static(b"1"), key.clone()], options].concat();
-        let reply = scope.update(key, &key_args).await?;
+    for (key, args) in pops {
+        let reply = scope.update(&key, &args).await?;
         if !reply.encodes(&Reply::NullArray) {
             return Ok(reply);
         }
@@ -245,8 +244,11 @@ async fn pop_first(scope: &CommandScope, args: &[Bytes], ends: [&str; 2]) -> Com
     Ok(Reply::NullArray)
 }
 
-pub(in crate::resp) async fn lmpop(scope: CommandScope, args: Args) -> CommandResult {
-    pop_first(&scope, &args, LIST_ENDS).await
+/// Splits `LMPOP` or `ZMPOP` into one such command for each of its keys.
+pub(in crate::resp) fn single_key_pops(args: &[Bytes]) -> Result<Vec<(Bytes, Args)>, CommandError> {
+    let MultiPop { keys, options, .. } = parse_pop(args, if is(&args[0], "lmpop") { LIST_ENDS } else { SCORE_ENDS })?;
+    let pop = |key: &Bytes| [&[args[0].clone(), Bytes::from_static(b"1"), key.clone()], options].concat();
+    Ok(keys.iter().map(|key| (key.clone(), pop(key))).collect())
 }
 
 /// The part of `LMPOP` that runs for each key.
@@ -258,10 +260,6 @@ pub(in crate::resp) fn lmpop_update(args: &[Bytes]) -> Parsed<'_> {
         let popped = popped.into_iter().map(|element| name_reply(&list, element));
         Ok((Write::edit(edit)?, pop_reply(&keys[0], popped.collect())))
     })
-}
-
-pub(in crate::resp) async fn zmpop(scope: CommandScope, args: Args) -> CommandResult {
-    pop_first(&scope, &args, SCORE_ENDS).await
 }
 
 /// The part of `ZMPOP` that runs for each key.

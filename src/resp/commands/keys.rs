@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use rand::RngExt;
 
-use crate::model::collection::EncodedValue;
+use crate::model::collection::{EncodedValue, ValueKind};
 use crate::model::types::Namespace;
 use crate::net::Permission;
 use crate::placement::quorum::Quorum;
@@ -16,7 +16,7 @@ use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::{CommandScope, KeyWrite};
 use crate::resp::update::{KeyState, Parsed, UpdateContext, Write, update};
-use crate::resp::{databases, limits, topology};
+use crate::resp::{atomic_request, databases, limits, topology};
 
 /// The maximum number of keys that one command deletes concurrently.
 const CONCURRENT_DELETES: usize = 32;
@@ -137,6 +137,14 @@ async fn key_filter(scope: &CommandScope) -> impl Fn(&Bytes) -> bool + use<> {
     move |key| slots.as_ref().is_none_or(|slots| slots.contains(&topology::slot(key)))
 }
 
+/// Runs `KEYS` or `DBSIZE` as one transaction, if the namespace is atomic and this node lists all slots.
+async fn list_atomically(scope: &CommandScope, prefix: &[u8], args: &[Bytes]) -> Option<CommandResult> {
+    if scope.server.settings.mode == topology::Mode::Cluster {
+        return None;
+    }
+    atomic_request::run_on_all_keys(scope, scope.namespace(prefix), args).await
+}
+
 pub(in crate::resp) async fn keys(scope: CommandScope, args: Args) -> CommandResult {
     let pattern = &args[1];
     let is_listed = key_filter(&scope).await;
@@ -146,6 +154,9 @@ pub(in crate::resp) async fn keys(scope: CommandScope, args: Args) -> CommandRes
         return Ok(Reply::bulk_array(state.value.map(|_| pattern.clone()).filter(&is_listed)));
     }
 
+    if let Some(result) = list_atomically(&scope, literal_prefix(pattern), &args).await {
+        return result;
+    }
     let mut pages = Pages::with_prefix(&scope, literal_prefix(pattern), None);
     let mut found = Vec::new();
     while let Some(page) = pages.next(limits::SCAN_PAGE_MAX).await? {
@@ -189,7 +200,10 @@ pub(in crate::resp) fn page_reply(next: u32, found: Vec<Bytes>) -> Reply {
 
 /// Counts the keys. Beyond [`DBSIZE_SAMPLE`] keys, the total is extrapolated from the share of the hash space scanned
 /// so far.
-pub(in crate::resp) async fn dbsize(scope: CommandScope, _: Args) -> CommandResult {
+pub(in crate::resp) async fn dbsize(scope: CommandScope, args: Args) -> CommandResult {
+    if let Some(result) = list_atomically(&scope, &[], &args).await {
+        return result;
+    }
     let (keys, next) = Pages::with_prefix(&scope, &[], None).read_to_bucket_boundary(DBSIZE_SAMPLE).await?;
     let buckets = scope.server.local.buckets();
     let scanned_buckets = next.unwrap_or(0);
@@ -249,7 +263,8 @@ async fn flush(scope: &CommandScope, args: &Args, namespaces: BTreeSet<&Namespac
     result
 }
 
-/// Deletes all keys of the namespaces, page by page. Keys that are written concurrently may survive.
+/// Deletes all keys of the namespaces, page by page. Keys that are written concurrently may survive. A small atomic
+/// namespace is emptied in one transaction instead.
 async fn delete_all(scope: &CommandScope, namespaces: BTreeSet<&Namespace>) -> CommandResult {
     for namespace in &namespaces {
         scope.authorize(Permission::Scan, namespace, &[])?;
@@ -258,6 +273,11 @@ async fn delete_all(scope: &CommandScope, namespaces: BTreeSet<&Namespace>) -> C
 
     let mut any_deleted = false;
     for namespace in namespaces {
+        if let Some(result) = atomic_request::run_on_all_keys(scope, namespace, &["flushdb".into()]).await {
+            result.map_err(|error| error.uncertain_if(any_deleted))?;
+            any_deleted = true;
+            continue;
+        }
         let mut pages = Pages::all(scope, namespace);
         while let Some(page) =
             pages.next(limits::SCAN_PAGE_MAX).await.map_err(|error| error.uncertain_if(any_deleted))?
@@ -306,8 +326,15 @@ pub(in crate::resp) fn memory(args: &[Bytes], states: Vec<KeyState>) -> CommandR
     }
 }
 
-/// Returns the name of the encoding that Redis would use for a small value of this type.
+/// Returns the name of the closest encoding of Redis. A collection without pages counts as small.
 fn encoding(value: EncodedValue) -> &'static str {
+    if value.is_paged() {
+        return match value.kind() {
+            ValueKind::List => "quicklist",
+            ValueKind::SortedSet => "skiplist",
+            _ => "hashtable",
+        };
+    }
     match value.into_string() {
         Some(bytes) if integer(&bytes).is_ok() => "int",
         Some(bytes) if bytes.len() <= 44 => "embstr",

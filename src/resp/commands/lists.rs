@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::model::collection::{Member, Position, ValueKind};
+use crate::model::collection::{EncodedValue, Member, Position, ValueKind};
 use crate::resp::args::{index_range, integer, is, parse_count};
 use crate::resp::commands::members::{End, name_reply, pop_from_end};
 use crate::resp::reply::{CommandError, CommandResult, Reply};
@@ -77,21 +77,25 @@ fn pop<'a>(args: &'a [Bytes], end: End, name: &str) -> Parsed<'a> {
     })
 }
 
-pub(in crate::resp) fn rpoplpush(args: &[Bytes]) -> Parsed<'_> {
-    rotate(args, End::Right, End::Left)
-}
-
-pub(in crate::resp) fn lmove(args: &[Bytes]) -> Parsed<'_> {
+/// Returns the ends from which and to which `LMOVE` or `RPOPLPUSH` moves an element.
+fn move_ends(args: &[Bytes]) -> Result<(End, End), CommandError> {
     let end = |arg: &Bytes| match () {
         () if is(arg, "left") => Ok(End::Left),
         () if is(arg, "right") => Ok(End::Right),
         () => Err(CommandError::SYNTAX),
     };
-    rotate(args, end(&args[3])?, end(&args[4])?)
+    if let [_, _, _, from, to] = args { Ok((end(from)?, end(to)?)) } else { Ok((End::Right, End::Left)) }
 }
 
-/// Moves an element between the ends of one list. Two different keys are rejected, because that would need two writes.
-fn rotate(args: &[Bytes], from: End, to: End) -> Parsed<'_> {
+/// Returns the names of the pop and the push that `LMOVE` or `RPOPLPUSH` consists of.
+pub(in crate::resp) fn move_commands(args: &[Bytes]) -> Result<(&'static str, &'static str), CommandError> {
+    let (from, to) = move_ends(args)?;
+    Ok((if from == End::Left { "lpop" } else { "rpop" }, if to == End::Left { "lpush" } else { "rpush" }))
+}
+
+/// Runs `LMOVE` or `RPOPLPUSH` on one list. Two different keys are rejected, because that would need two writes.
+pub(in crate::resp) fn rotate(args: &[Bytes]) -> Parsed<'_> {
+    let (from, to) = move_ends(args)?;
     if args[1] != args[2] {
         return Err(unsupported::error(&args[0]));
     }
@@ -113,9 +117,7 @@ pub(in crate::resp) fn lrange(args: &[Bytes], _: UpdateContext, current: KeyStat
     let (first, last) = (integer(&args[2])?, integer(&args[3])?);
     let list = current.collection(ValueKind::List)?;
     let range = index_range(first, last, list.len());
-    Ok(Reply::Array(
-        list.members().take(range.end).skip(range.start).map(|element| name_reply(&list, element)).collect(),
-    ))
+    Ok(Reply::Array(list.members_at(range).map(|element| name_reply(&list, element)).collect()))
 }
 
 pub(in crate::resp) fn lindex(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
@@ -123,8 +125,8 @@ pub(in crate::resp) fn lindex(args: &[Bytes], _: UpdateContext, current: KeyStat
     if list.is_empty() {
         return Ok(Reply::Null);
     }
-    let element = resolve_index(integer(&args[2])?, list.len()).and_then(|index| list.members().nth(index));
-    Ok(element.map_or(Reply::Null, |element| name_reply(&list, element)))
+    let element = resolve_index(integer(&args[2])?, list.len()).and_then(|index| list.entry(index));
+    Ok(element.map_or(Reply::Null, |element| name_reply(&list, element.member)))
 }
 
 pub(in crate::resp) fn lset(args: &[Bytes]) -> Parsed<'_> {
@@ -134,7 +136,7 @@ pub(in crate::resp) fn lset(args: &[Bytes]) -> Parsed<'_> {
             return Err(CommandError::NO_SUCH_KEY);
         }
 
-        let entry = resolve_index(integer(&args[2])?, list.len()).and_then(|index| list.entries().nth(index));
+        let entry = resolve_index(integer(&args[2])?, list.len()).and_then(|index| list.entry(index));
         let mut edit = list.edit();
         edit.replace(entry.ok_or(CommandError::OUT_OF_RANGE)?.span, Member::named(&args[3]));
         Ok((Write::edit(edit)?, Reply::OK))
@@ -146,12 +148,9 @@ pub(in crate::resp) fn lrem(args: &[Bytes]) -> Parsed<'_> {
     update(move |_, current| {
         let list = current.collection(ValueKind::List)?;
         let limit = if count == 0 { usize::MAX } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
-        let matches = list.entries().filter(|entry| entry.member.name == args[3]);
-        let mut spans: Vec<_> = matches.map(|entry| entry.span).collect();
-        if count < 0 {
-            spans.reverse();
-        }
-        spans.truncate(limit);
+        let indices =
+            matching_indices(&list, &args[3], if count < 0 { End::Right } else { End::Left }, usize::MAX, limit);
+        let spans = list.spans_of(indices);
 
         let (removed, mut edit) = (Reply::count(spans.len()), list.edit());
         spans.into_iter().for_each(|span| edit.remove(span));
@@ -182,13 +181,33 @@ pub(in crate::resp) fn linsert(args: &[Bytes]) -> Parsed<'_> {
 
     update(move |_, current| {
         let list = current.collection(ValueKind::List)?;
-        let Some(pivot) = list.entries().find(|entry| entry.member.name == args[3]) else {
+        let [pivot] = matching_indices(&list, &args[3], End::Left, usize::MAX, 1)[..] else {
             return Ok((Write::Nothing, Reply::Integer(if list.is_empty() { 0 } else { -1 })));
         };
         let mut edit = list.edit();
-        edit.insert(if is_before { pivot.span.start } else { pivot.span.end }, Member::named(&args[4]));
+        edit.insert(list.position(pivot + usize::from(!is_before)), Member::named(&args[4]));
         Ok((Write::edit(edit)?, Reply::count(list.len() + 1)))
     })
+}
+
+/// Returns the indices of the first `limit` elements that equal `wanted`, among the `max_len` elements at one end.
+fn matching_indices(list: &EncodedValue, wanted: &[u8], from: End, max_len: usize, limit: usize) -> Vec<usize> {
+    /// The number of elements of a paged list that are searched first. Each further step searches eight times as many.
+    const FIRST_STEP: usize = 256;
+    let (len, mut searched, mut found) = (list.len(), 0, Vec::new());
+    while searched < len.min(max_len) && found.len() < limit {
+        let until = if list.is_paged() { FIRST_STEP.max(8 * searched) } else { len }.min(len).min(max_len);
+        let (indices, before) =
+            (if from == End::Left { searched..until } else { len - until..len - searched }, found.len());
+        let elements = indices.clone().zip(list.members_at(indices));
+        found.extend(elements.filter(|(_, element)| element.name == wanted).map(|(index, _)| index));
+        if from == End::Right {
+            found[before..].reverse();
+        }
+        searched = until;
+    }
+    found.truncate(limit);
+    found
 }
 
 /// The options of `LPOS`.
@@ -232,7 +251,6 @@ impl LposOptions {
 pub(in crate::resp) fn lpos(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
     let LposOptions { rank, count, max_len } = LposOptions::parse(&args[3..])?;
     let list = current.collection(ValueKind::List)?;
-    let list: Vec<&[u8]> = list.members().map(|element| element.name).collect();
 
     // `i64::MIN` has no absolute value, and Redis skips no matches for it.
     let skipped = rank.checked_abs().and_then(|rank| usize::try_from(rank - 1).ok()).unwrap_or(0);
@@ -242,12 +260,9 @@ pub(in crate::resp) fn lpos(args: &[Bytes], _: UpdateContext, current: KeyState)
         Some(count) => count,
     };
 
-    let is_match = |index: &usize| list[*index] == args[2];
-    let indices: Vec<usize> = if rank > 0 {
-        (0..list.len()).take(max_len).filter(is_match).skip(skipped).take(limit).collect()
-    } else {
-        (0..list.len()).rev().take(max_len).filter(is_match).skip(skipped).take(limit).collect()
-    };
+    let from = if rank > 0 { End::Left } else { End::Right };
+    let mut indices = matching_indices(&list, &args[2], from, max_len, skipped.saturating_add(limit));
+    indices.drain(..skipped.min(indices.len()));
 
     Ok(match count {
         None => indices.first().map_or(Reply::Null, |index| Reply::count(*index)),

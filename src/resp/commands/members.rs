@@ -1,4 +1,4 @@
-//! Helpers shared by the collection commands: member lookup, removal and random sampling.
+//! Helpers shared by the collection commands: member lookup, removal, scans and random sampling.
 
 use bytes::Bytes;
 use rand::RngExt;
@@ -6,9 +6,9 @@ use rand::rngs::StdRng;
 use rand::seq::index;
 
 use crate::model::collection::{Edit, EncodedValue, Entry, Member, Position, ValueKind};
-use crate::resp::args::{integer, is};
+use crate::resp::args::{ScanOptions, integer, is};
 use crate::resp::limits;
-use crate::resp::reply::{CommandError, Reply};
+use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::update::{Parsed, Write, update};
 
 /// Returns an update that removes the named members and replies with the number of members removed.
@@ -33,6 +33,25 @@ pub(super) fn look_up(
     let found = collection.find_all(names.iter());
     let reply = |name: &Bytes| found.get(&name[..]).map_or_else(|| absent.clone(), |entry| present(entry.member));
     Reply::Array(names.iter().map(reply).collect())
+}
+
+/// Runs `HSCAN`, `SSCAN` or `ZSCAN`. `value` returns the item that follows a member's name in the reply, if any.
+pub(super) fn scan(
+    collection: &EncodedValue,
+    args: &[Bytes],
+    value: impl Fn(Member<'_>) -> Option<Bytes>,
+) -> CommandResult {
+    const DEFAULT_COUNT: usize = 10;
+    let cursor = std::str::from_utf8(&args[2]).ok().and_then(|cursor| cursor.parse::<u64>().ok());
+    let cursor = cursor.ok_or(CommandError::from_static("ERR invalid cursor"))?;
+    // Like Redis, ignore the options if the key does not exist.
+    let options = if collection.is_empty() { ScanOptions::default() } else { ScanOptions::parse(&args[3..], false)? };
+
+    // A step of two members advances even if two names have the same hash.
+    let (members, next) = collection.scan(cursor, options.count.unwrap_or(DEFAULT_COUNT).max(2));
+    let members = members.into_iter().filter(|member| options.matches(member.name));
+    let items = members.flat_map(|member| std::iter::once(collection.part(member.name)).chain(value(member)));
+    Ok(Reply::Array(vec![Reply::bulk_str(&next.to_string()), Reply::bulk_array(items)]))
 }
 
 /// An end of a list or a sorted set.
@@ -101,8 +120,8 @@ pub(super) fn parse_sample_args(args: &[Bytes], keyword: &str) -> Result<(Option
 /// Returns up to `count` distinct random members. If `count` is negative, returns `-count` members, which may repeat.
 pub(super) fn sample(collection: &EncodedValue, rng: StdRng, count: i64) -> Result<Vec<Entry<'_>>, CommandError> {
     let indices = sample_indices(rng, collection.len(), count)?;
-    if let [index] = indices[..] {
-        return Ok(collection.entries().nth(index).into_iter().collect());
+    if indices.len() == 1 || collection.is_paged() {
+        return Ok(indices.into_iter().filter_map(|index| collection.entry(index)).collect());
     }
     let entries: Vec<Entry<'_>> = collection.entries().collect();
     Ok(indices.into_iter().map(|index| entries[index].clone()).collect())

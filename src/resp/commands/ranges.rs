@@ -49,13 +49,11 @@ impl Bounds {
     fn indices(&self, sorted: &EncodedValue) -> Range<usize> {
         match self {
             Self::Rank(first, last) => index_range(*first, *last, sorted.len()),
-            Self::Score([(min, min_exclusive), (max, max_exclusive)]) => scan(
-                sorted,
+            Self::Score([(min, min_exclusive), (max, max_exclusive)]) => sorted.indices_between(
                 |Member { score, .. }| score < min || *min_exclusive && score == min,
                 |Member { score, .. }| score < max || !max_exclusive && score == max,
             ),
-            Self::Member([min, max]) => scan(
-                sorted,
+            Self::Member([min, max]) => sorted.indices_between(
                 |member| match min {
                     LexBound::First => false,
                     LexBound::Last => true,
@@ -71,18 +69,6 @@ impl Bounds {
             ),
         }
     }
-}
-
-/// Returns the indices of the members between a lower and an upper bound. It skips members while `is_below_min` holds,
-/// and then counts members while `is_within_max` holds.
-fn scan(
-    sorted: &EncodedValue,
-    is_below_min: impl Fn(&Member<'_>) -> bool,
-    is_within_max: impl Fn(&Member<'_>) -> bool,
-) -> Range<usize> {
-    let mut members = sorted.members().peekable();
-    let first = std::iter::from_fn(|| members.next_if(&is_below_min)).count();
-    first..first + members.take_while(is_within_max).count()
 }
 
 fn parse_score_bound(arg: &Bytes) -> Result<(f64, bool), CommandError> {
@@ -180,7 +166,7 @@ fn select(current: KeyState, ends: &[Bytes], options: RangeOptions) -> Result<Ve
     let count = usize::try_from(count).unwrap_or(usize::MAX).min(indices.len() - offset);
     let start = if reversed { indices.end - offset - count } else { indices.start + offset };
     let mut selected: Vec<Scored> =
-        sorted.members().skip(start).take(count).map(|member| scored(&sorted, member)).collect();
+        sorted.members_at(start..start + count).map(|member| scored(&sorted, member)).collect();
     if reversed {
         selected.reverse();
     }

@@ -6,8 +6,7 @@ use bytes::Bytes;
 
 use crate::model::collection::{EncodedValue, Member, ValueKind};
 use crate::resp::args::{float, is, parse_count};
-use crate::resp::commands::hashes::{scan_options, single_page};
-use crate::resp::commands::members::{End, look_up, name_reply, parse_sample_args, pop_from_end, remove, sample};
+use crate::resp::commands::members::{End, look_up, name_reply, parse_sample_args, pop_from_end, remove, sample, scan};
 use crate::resp::reply::{CommandError, CommandResult, Reply, format_score};
 use crate::resp::update::{KeyState, Parsed, UpdateContext, Write, update};
 
@@ -143,13 +142,13 @@ pub(in crate::resp) fn zrank(args: &[Bytes], _: UpdateContext, current: KeyState
 
 pub(in crate::resp) fn zrevrank(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
     let rank = rank(current, &args[2])?;
-    Ok(rank.map_or(Reply::Null, |(rank, members)| Reply::count(members - 1 - rank)))
+    Ok(rank.map_or(Reply::Null, |(rank, members)| Reply::count(members.saturating_sub(1 + rank))))
 }
 
 /// Returns a member's rank and the size of the set.
 fn rank(current: KeyState, name: &[u8]) -> Result<Option<(usize, usize)>, CommandError> {
     let sorted = current.collection(ValueKind::SortedSet)?;
-    let rank = sorted.members().position(|member| member.name == name);
+    let rank = sorted.find(name).map(|entry| entry.span.start.index);
     Ok(rank.map(|rank| (rank, sorted.len())))
 }
 
@@ -200,8 +199,5 @@ pub(super) fn members_reply(members: impl Iterator<Item = Scored>, with_scores: 
 }
 
 pub(in crate::resp) fn zscan(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
-    let sorted = current.collection(ValueKind::SortedSet)?;
-    let options = scan_options(args, !sorted.is_empty())?;
-    let members = sorted.members().filter(|member| options.matches(member.name));
-    Ok(single_page(members.flat_map(|member| [sorted.part(member.name), format_score(member.score).into()])))
+    scan(&current.collection(ValueKind::SortedSet)?, args, |member| Some(format_score(member.score).into()))
 }

@@ -6,8 +6,7 @@ use bytes::Bytes;
 
 use crate::model::collection::{Member, Value, ValueKind};
 use crate::resp::args::{integer, limit, parse_count};
-use crate::resp::commands::hashes::{scan_options, single_page};
-use crate::resp::commands::members::{look_up, name_reply, parse_sample_args, remove, sample};
+use crate::resp::commands::members::{look_up, name_reply, parse_sample_args, remove, sample, scan};
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::update::{KeyState, Parsed, UpdateContext, Write, update};
 
@@ -83,9 +82,7 @@ pub(in crate::resp) fn srandmember(args: &[Bytes], context: UpdateContext, curre
 }
 
 pub(in crate::resp) fn sscan(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
-    let members = members(current)?;
-    let options = scan_options(args, !members.is_empty())?;
-    Ok(single_page(members.into_iter().filter(|member| options.matches(member))))
+    scan(&current.collection(ValueKind::Set)?, args, |_| None)
 }
 
 /// A set operation on plain sets.

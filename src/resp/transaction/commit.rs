@@ -18,9 +18,9 @@ use crate::resp::scope::CommandScope;
 use crate::resp::state::ConnectionState;
 use crate::resp::table::Run;
 use crate::resp::transaction::aborted;
-use crate::resp::transaction::plan::{Combine, Plan, Step, Unit};
+use crate::resp::transaction::plan::{AtomicUnit, Combine, Plan, Step, Unit};
 use crate::resp::transaction::watch::Watched;
-use crate::resp::{dispatch, envelope, eval, limits, pubsub};
+use crate::resp::{atomic, dispatch, envelope, eval, limits, pubsub};
 
 /// The number of keys of one transaction that are committed concurrently.
 const CONCURRENT_UNITS: usize = 32;
@@ -40,14 +40,20 @@ pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<R
             *step = Step::from_early_result(result).map_err(|error| aborted(&error))?;
         }
     }
-    let mut unit_outputs = match &plan.units[..] {
-        [unit] => {
+    let mut unit_outputs = match (plan.atomic, &plan.units[..]) {
+        (Some(unit), _) => {
+            let Some(outputs) = Box::pin(commit_atomic(scope, unit)).await.map_err(exec_error)? else {
+                return Ok(None);
+            };
+            vec![outputs.into_iter()]
+        }
+        (None, [unit]) => {
             let on_other_key = if unit.is_key_guessed { OnOtherKey::Restart } else { OnOtherKey::Fail };
             let outputs = commit_unit(scope, unit, plan.watched, on_other_key).await.map_err(exec_error)?;
             let Some(outputs) = outputs else { return Ok(None) };
             vec![outputs.into_iter()]
         }
-        units => match Box::pin(commit_together(scope, units, &mut plan.steps, plan.common_key)).await? {
+        (None, units) => match Box::pin(commit_together(scope, units, &mut plan.steps, plan.common_key)).await? {
             Some(outputs) => vec![outputs.into_iter()],
             None => Box::pin(commit_separately(scope, units)).await?,
         },
@@ -142,11 +148,8 @@ async fn commit_unit(
     on_other_key: OnOtherKey,
 ) -> Result<Option<Vec<CommandOutput>>, CommandError> {
     let mut scope = scope_for(scope, &unit.state);
-    if let Some(valid_until) = watched.as_ref().and_then(|watched| watched.valid_until) {
-        if valid_until <= Instant::now() {
-            return Ok(None);
-        }
-        scope.deadline = scope.deadline.min(valid_until + limits::REDIS_WATCH_COMMIT_MAX);
+    if !limit_to_watch(&mut scope, watched.as_ref().and_then(|watched| watched.valid_until)) {
+        return Ok(None);
     }
     let watch = watched.map(|watched| watched.watch);
     let outcome = match unit.has_script {
@@ -156,6 +159,23 @@ async fn commit_unit(
     // A unit that only reads has changed nothing, so its error need not be `UNCERTAIN`.
     outcome
         .map_err(|error| if error.is_uncertain() && !unit.may_write { CommandError::READ_UNAVAILABLE } else { error })
+}
+
+/// Commits the unit in an atomic namespace. Returns `None` if a watched key has changed.
+async fn commit_atomic(scope: &CommandScope, unit: AtomicUnit) -> Result<Option<Vec<CommandOutput>>, CommandError> {
+    let mut scope = scope_for(scope, &unit.state);
+    if !limit_to_watch(&mut scope, unit.watched.valid_until) {
+        return Ok(None);
+    }
+    atomic::listener::transact(&scope, &unit.namespace, unit.commands, unit.watched.versions.into_iter().collect())
+        .await
+}
+
+/// Makes sure that a commit ends soon after its watch does. Returns false if the watch has ended already.
+fn limit_to_watch(scope: &mut CommandScope, valid_until: Option<Instant>) -> bool {
+    let Some(valid_until) = valid_until else { return true };
+    scope.deadline = scope.deadline.min(valid_until + limits::REDIS_WATCH_COMMIT_MAX);
+    Instant::now() < valid_until
 }
 
 /// Tries to commit all units as one unit on their common key, and on success points the steps to that unit. Returns

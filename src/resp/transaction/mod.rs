@@ -2,7 +2,8 @@
 //!
 //! [`Transaction`] queues the commands of a connection. `EXEC` turns the queue into a [`plan`], which groups the
 //! commands by key. The commands for one key are called a unit. [`commit`] sends each unit to an owner of its key, and
-//! the owner runs the unit as one atomic update. [`watch`] makes that update conditional on the key being unchanged.
+//! the owner runs the unit as one atomic update. [`watch`] makes that update conditional on the key being unchanged. In an atomic
+//! namespace, all commands form one unit, whatever their keys.
 
 mod commit;
 mod plan;
@@ -15,16 +16,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
+use crate::model::types::Namespace;
 use crate::node::Receipt;
 use crate::resp::args::is;
+use crate::resp::atomic::route;
+use crate::resp::atomic_request::access;
 use crate::resp::budget::MemoryBudget;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
-use crate::resp::table::{Command, Control, Run};
-use crate::resp::transaction::plan::Plan;
+use crate::resp::table::{Command, Control, KeyAccess, Run};
+use crate::resp::transaction::plan::{AtomicUnit, Plan};
 use crate::resp::transaction::single_key::SingleKey;
 use crate::resp::transaction::watch::WatchState;
 use crate::resp::{limits, unsupported};
@@ -96,7 +100,11 @@ impl Transaction {
     ) -> Action {
         let result = match (command.run, &mut self.queue) {
             (Run::Transaction(Control::Multi), None) => {
-                self.queue = Some(Queue::new(budget, SingleKey::new(session, self.watch.watched())));
+                self.queue = Some(Queue::new(
+                    budget,
+                    SingleKey::new(session, self.watch.watched()),
+                    self.watch.atomic_namespace().cloned(),
+                ));
                 Ok(Reply::OK)
             }
             (Run::Transaction(Control::Multi), Some(_)) => Err(CommandError::err("MULTI calls can not be nested")),
@@ -109,7 +117,10 @@ impl Transaction {
                 *self = Self::default();
                 Ok(Reply::OK)
             }
-            (Run::Transaction(Control::Watch), None) => return self.watch.add(session, &args[1..]),
+            (Run::Transaction(Control::Watch), None) => {
+                let atomic = route::namespace_of(&session.server, session.state.database, command, &args);
+                return self.watch.add(session, &args[1..], atomic);
+            }
             (Run::Transaction(Control::Watch), Some(_)) => Err(CommandError::err("WATCH inside MULTI is not allowed")),
             _ if command.name == "reset" => {
                 *self = Self::default();
@@ -148,7 +159,10 @@ impl Transaction {
         let commands = std::mem::replace(&mut queue.commands, Ok(Vec::new()))?;
 
         let before = session.state.clone();
-        let plan = watch.into_watched().and_then(|watched| Plan::new(session, commands, watched, &queue.single_key));
+        let atomic =
+            queue.atomic.take().map(|namespace| AtomicUnit::new(namespace, watch.take_versions(), before.clone()));
+        let plan =
+            watch.into_watched().and_then(|watched| Plan::new(session, commands, watched, &queue.single_key, atomic));
         let admitted = plan.and_then(|plan| Ok((plan.admit(session, queue.bytes)?, plan)));
         let (receipt, plan) =
             admitted.map_err(|error| aborted(&error)).inspect_err(|_| session.state = before.clone())?;
@@ -184,14 +198,16 @@ struct Queue {
     /// The queued commands. After a command is rejected, this field instead holds the error that `EXEC` will return.
     commands: Result<Vec<(&'static Command, Args)>, CommandError>,
     single_key: SingleKey,
+    /// The atomic namespace of the transaction's first key, if that is in one.
+    atomic: Option<Namespace>,
     /// The memory that the commands take, which is charged to `budget`.
     bytes: usize,
     budget: Arc<MemoryBudget>,
 }
 
 impl Queue {
-    fn new(budget: &Arc<MemoryBudget>, single_key: SingleKey) -> Self {
-        Self { commands: Ok(Vec::new()), single_key, bytes: 0, budget: budget.clone() }
+    fn new(budget: &Arc<MemoryBudget>, single_key: SingleKey, atomic: Option<Namespace>) -> Self {
+        Self { commands: Ok(Vec::new()), single_key, atomic, bytes: 0, budget: budget.clone() }
     }
 
     fn push(&mut self, session: &Session, command: &'static Command, args: Args) -> CommandResult {
@@ -203,10 +219,15 @@ impl Queue {
     }
 
     fn try_push(&mut self, session: &Session, command: &'static Command, args: Args) -> Result<(), CommandError> {
-        plan::check_allowed(session, command, &args)?;
+        let is_atomic = self.admit_atomic(session, command, &args)?;
+        if !is_atomic {
+            plan::check_allowed(session, command, &args)?;
+        }
         // As in Redis, commands are still answered with `QUEUED` after the transaction has failed.
         let Ok(commands) = &mut self.commands else { return Ok(()) };
-        self.single_key.admit(session, command, &args)?;
+        if !is_atomic {
+            self.single_key.admit(session, command, &args)?;
+        }
 
         let added: usize = args.iter().map(|arg| size_of::<Bytes>() + arg.len()).sum();
         let (commands_max, bytes_max) = (limits::REDIS_TRANSACTION_COMMANDS_MAX, limits::REDIS_TRANSACTION_BYTES_MAX);
@@ -220,6 +241,17 @@ impl Queue {
         commands.push((command, args));
         self.charge(self.bytes + added);
         Ok(())
+    }
+
+    /// Returns whether a command belongs to the transaction's unit in an atomic namespace. Fails if there is such a
+    /// unit, but the command has keys elsewhere.
+    fn admit_atomic(&mut self, session: &Session, command: &Command, args: &[Bytes]) -> Result<bool, CommandError> {
+        if command.access == KeyAccess::Nothing || self.single_key.has_keys() {
+            return Ok(false);
+        }
+        let namespace = route::namespace_of(&session.server, self.single_key.selected, command, args);
+        self.atomic = self.atomic.take().or_else(|| namespace.cloned());
+        if self.atomic.as_ref() == namespace { Ok(namespace.is_some()) } else { Err(access::other_namespace()) }
     }
 
     /// Marks the transaction as failed and drops its commands. If it has already failed, the earlier error is kept for

@@ -14,8 +14,8 @@ use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
 use crate::resp::table::{Command, Control, KeyAccess, Run};
 use crate::resp::transaction::single_key::SingleKey;
-use crate::resp::transaction::watch::Watched;
-use crate::resp::{envelope, limitation, limits, rate_limit};
+use crate::resp::transaction::watch::{Watched, WatchedVersions};
+use crate::resp::{dispatch, envelope, limitation, limits, rate_limit};
 
 pub(super) const NOT_ALLOWED: CommandError = CommandError::from_static("ERR Command not allowed inside a transaction");
 
@@ -36,6 +36,22 @@ pub(super) struct Unit {
 impl Unit {
     fn new(state: Arc<ConnectionState>, key: Bytes) -> Self {
         Self { state, key, commands: Vec::new(), may_write: false, has_script: false, is_key_guessed: true }
+    }
+}
+
+/// All commands with keys of a transaction in an atomic namespace. It takes the place of the first [`Unit`].
+#[derive(Debug)]
+pub(super) struct AtomicUnit {
+    pub(super) namespace: Namespace,
+    /// The state of the connection when the last command was planned.
+    pub(super) state: Arc<ConnectionState>,
+    pub(super) commands: Vec<Args>,
+    pub(super) watched: WatchedVersions,
+}
+
+impl AtomicUnit {
+    pub(super) fn new(namespace: Namespace, watched: WatchedVersions, state: Arc<ConnectionState>) -> Self {
+        Self { namespace, state, commands: Vec::new(), watched }
     }
 }
 
@@ -79,6 +95,7 @@ pub(super) enum Combine {
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub(super) units: Vec<Unit>,
+    pub(super) atomic: Option<AtomicUnit>,
     /// One step for each queued command.
     pub(super) steps: Vec<Step>,
     /// The watched key, if any. A transaction with a watched key has exactly one unit, which is for that key.
@@ -112,6 +129,9 @@ pub(super) fn check_allowed(session: &Session, command: &Command, args: &[Bytes]
     if command.access == KeyAccess::Nothing || matches!(command.run, Run::Script) {
         return Ok(());
     }
+    if matches!(command.run, Run::Atomic) {
+        return Err(dispatch::reject_in_ordinary_namespace(&session.server, &session.state, command));
+    }
 
     let mut keys = command.keys_of(args);
     let first = keys.next();
@@ -139,8 +159,9 @@ impl Plan {
         commands: Vec<(&'static Command, Args)>,
         watched: Option<Watched>,
         single_key: &SingleKey,
+        atomic: Option<AtomicUnit>,
     ) -> Result<Self, CommandError> {
-        let mut plan = Self { steps: Vec::with_capacity(commands.len()), ..Self::default() };
+        let mut plan = Self { steps: Vec::with_capacity(commands.len()), atomic, ..Self::default() };
         if let Some(Watched { state, key, .. }) = &watched {
             plan.units.push(Unit { is_key_guessed: false, ..Unit::new(state.clone(), key.clone()) });
         }
@@ -177,11 +198,17 @@ impl Plan {
             Step::Deferred(_, _, state) => Some(server.namespace(state.database, b"")),
             Step::Done(_) | Step::Unit(_) | Step::Split(..) => None,
         });
-        rate_limit::admit_requests(server, &session.state, keyed.chain(keyless), bytes)
+        let atomic = self.atomic.iter().flat_map(|unit| std::iter::repeat_n(&unit.namespace, unit.commands.len()));
+        rate_limit::admit_requests(server, &session.state, keyed.chain(atomic).chain(keyless), bytes)
     }
 
     /// Adds a command to the units of its keys.
     fn assign(&mut self, session: &Session, command: &'static Command, args: Args, single_key: &SingleKey) -> Step {
+        if let Some(unit) = self.atomic.as_mut().filter(|_| command.access != KeyAccess::Nothing) {
+            unit.state = session.state.clone();
+            unit.commands.push(args);
+            return Step::Unit(0);
+        }
         let key = match command.run {
             Run::Script => single_key.key_for_script(session, command, &args),
             _ => command.keys_of(&args).next().filter(|_| command.access != KeyAccess::Nothing).cloned(),

@@ -26,7 +26,7 @@ pub(super) struct SingleKey {
     /// The database of the candidates.
     database: usize,
     /// The database that the queued `SELECT` commands will have selected.
-    selected: usize,
+    pub(super) selected: usize,
     is_watched: bool,
     /// Whether a second key is rejected.
     pub(super) is_required: bool,
@@ -93,6 +93,11 @@ impl SingleKey {
                 limitation::TRANSACTION_KEYS
             )))
         }
+    }
+
+    /// Checks whether a key has been watched or used.
+    pub(super) fn has_keys(&self) -> bool {
+        self.is_split || !self.candidates.is_empty()
     }
 
     /// Returns the key that suits all commands, if there is one.

@@ -1,18 +1,28 @@
 //! The `WATCH` command. It reads the key linearizably and remembers the causal context. The next `EXEC` uses that
-//! context to check that the key is unchanged.
+//! context to check that the key is unchanged. In an atomic namespace, it remembers the versions of any number of keys.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::common::limits;
+use crate::model::types::Namespace;
+use crate::resp::atomic::listener;
+use crate::resp::atomic_request::access;
 use crate::resp::reply::{CommandError, Reply};
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
 use crate::resp::transaction::{Action, Task};
 use crate::resp::{limitation, rate_limit};
+use crate::wire::blob::Blob;
 use crate::wire::command::Watch;
+
+/// The size of the keys that a connection may watch in an atomic namespace.
+const WATCHED_BYTES_MAX: usize = 1024 * 1024;
 
 /// Reports to the operator that a client needs a key besides the watched one, and returns the error for the client.
 pub(super) fn reject_second_key(session: &Session) -> CommandError {
@@ -39,6 +49,18 @@ pub(super) struct Watched {
     pub(super) valid_until: Option<Instant>,
 }
 
+/// The watched keys in an atomic namespace.
+#[derive(Debug, Default)]
+pub(super) struct WatchedVersions {
+    pub(super) versions: BTreeMap<Blob, u64>,
+    /// See [`Watched::valid_until`].
+    pub(super) valid_until: Option<Instant>,
+    /// The size of the keys.
+    bytes: usize,
+    /// The number of `WATCH` commands that have started and not succeeded.
+    failures: usize,
+}
+
 /// The effect of a connection's `WATCH` commands on its next `EXEC`.
 #[derive(Debug, Default)]
 pub(super) enum WatchState {
@@ -49,11 +71,26 @@ pub(super) enum WatchState {
     Started(Arc<OnceLock<Watched>>),
     /// `WATCH` was given a second key.
     SeveralKeys,
+    /// Keys of an atomic namespace are being watched.
+    Atomic(Namespace, Arc<Mutex<WatchedVersions>>),
 }
 
 impl WatchState {
     /// Runs `WATCH`.
-    pub(super) fn add(&mut self, session: &Session, keys: &[Bytes]) -> Action {
+    pub(super) fn add(&mut self, session: &Session, keys: &[Bytes], atomic: Option<&Namespace>) -> Action {
+        if let (Self::Nothing, Some(namespace)) = (&*self, atomic) {
+            *self = Self::Atomic(namespace.clone(), Arc::default());
+        }
+        if let Self::Atomic(namespace, watched) = self {
+            watched.lock().failures += 1;
+            let added = if atomic == Some(namespace) {
+                add_versions(session, namespace, watched, keys)
+            } else {
+                Err(access::other_namespace())
+            };
+            return added.unwrap_or_else(|error| Action::Reply(Reply::Error(error)));
+        }
+
         let key = keys[0].clone();
         let namespace = |state: &ConnectionState| session.server.namespace(state.database, &key);
         let watched = self.watched();
@@ -97,6 +134,18 @@ impl WatchState {
         if let Self::Started(cell) = self { cell.get() } else { None }
     }
 
+    /// Returns the atomic namespace whose keys are watched.
+    pub(super) fn atomic_namespace(&self) -> Option<&Namespace> {
+        if let Self::Atomic(namespace, _) = self { Some(namespace) } else { None }
+    }
+
+    /// Takes the watched keys of an atomic namespace. Their `WATCH` commands are checked by [`Self::into_watched`].
+    pub(super) fn take_versions(&self) -> WatchedVersions {
+        let Self::Atomic(_, watched) = self else { return WatchedVersions::default() };
+        let watched = &mut *watched.lock();
+        WatchedVersions { versions: std::mem::take(&mut watched.versions), ..*watched }
+    }
+
     /// Returns the watched key, if any. Fails if `WATCH` has failed, because the transaction must not run unguarded. A
     /// pipelining client sends `EXEC` before it sees the error from `WATCH`.
     pub(super) fn into_watched(self) -> Result<Option<Watched>, CommandError> {
@@ -105,6 +154,49 @@ impl WatchState {
             Self::Nothing => Ok(None),
             Self::Started(cell) => cell.get().cloned().map(Some).ok_or(failed),
             Self::SeveralKeys => Err(second_key()),
+            Self::Atomic(_, watched) => {
+                if watched.lock().failures == 0 {
+                    Ok(None)
+                } else {
+                    Err(failed)
+                }
+            }
         }
     }
+}
+
+/// Runs `WATCH` in an atomic namespace.
+fn add_versions(
+    session: &Session,
+    namespace: &Namespace,
+    watched: &Arc<Mutex<WatchedVersions>>,
+    keys: &[Bytes],
+) -> Result<Action, CommandError> {
+    let keys: Vec<Bytes> = keys.iter().map(|key| Bytes::copy_from_slice(key)).collect();
+    let bytes: usize = keys.iter().map(|key| size_of::<Bytes>() + key.len()).sum();
+    if watched.lock().bytes + bytes > WATCHED_BYTES_MAX {
+        return Err(CommandError::err(format!("the watched keys are limited to {WATCHED_BYTES_MAX} bytes")));
+    }
+    let receipt = rate_limit::admit(&session.server, &session.state, keys.iter(), bytes)?;
+
+    let (namespace, watched) = (namespace.clone(), watched.clone());
+    let task: Task = Box::new(move |scope| {
+        Box::pin(async move {
+            let started = Instant::now();
+            let versions = listener::versions(&scope, &namespace, &keys).await?;
+            let watched = &mut *watched.lock();
+            for (key, version) in keys.into_iter().zip(versions) {
+                // As in Redis, watching the same key again has no effect.
+                if let Entry::Vacant(entry) = watched.versions.entry(Blob(key)) {
+                    watched.bytes += size_of::<Bytes>() + entry.key().len();
+                    watched.valid_until =
+                        watched.valid_until.or((version == 0).then(|| started + limits::REDIS_WATCH_ABSENT_MAX));
+                    entry.insert(version);
+                }
+            }
+            watched.failures -= 1;
+            Ok(Reply::OK)
+        })
+    });
+    Ok(Action::Submit(task, receipt))
 }

@@ -288,6 +288,7 @@ macro_rules! pages {
 
 pages! {
     readme: "README.md",
+    atomic: "docs/atomic.md",
     backup: "docs/backup.md",
     data_model: "docs/data-model.md",
     getting_started: "docs/getting-started.md",

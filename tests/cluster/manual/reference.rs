@@ -134,13 +134,14 @@ fn size(bytes: usize) -> String {
     format!("{} {name}", bytes / unit)
 }
 
+fn check_limits(section: &str, rows: &[(&str, String)]) {
+    let rows = rows.iter().map(|(name, value)| [(*name).to_owned(), value.clone()]);
+    check_section("docs/limits.md", section, &table(["Limit", "Maximum"], rows));
+}
+
 #[test]
 fn limit_tables() {
-    let check = |section: &str, rows: &[(&str, String)]| {
-        let rows = rows.iter().map(|(name, value)| [(*name).to_owned(), value.clone()]);
-        check_section("docs/limits.md", section, &table(["Limit", "Maximum"], rows));
-    };
-    check(
+    check_limits(
         "data-limits",
         &[
             ("Key", size(limits::KEY_MAX)),
@@ -162,7 +163,7 @@ fn limit_tables() {
             ("Backups in one series", count(limits::BACKUP_CHAIN_MAX)),
         ],
     );
-    check(
+    check_limits(
         "cluster-limits",
         &[
             ("Nodes", count(limits::MEMBERS_MAX)),
@@ -178,7 +179,7 @@ fn limit_tables() {
             ("File of CRLs", size(limits::CRL_BYTES_MAX)),
         ],
     );
-    check(
+    check_limits(
         "pubsub-limits",
         &[
             ("Channel name or pattern", size(limits::KEY_MAX)),
@@ -202,7 +203,7 @@ fn limit_tables() {
             ),
         ],
     );
-    check(
+    check_limits(
         "script-limits",
         &[
             ("Source code of a script", size(limits::SCRIPT_SOURCE_MAX)),
@@ -214,7 +215,7 @@ fn limit_tables() {
             ("Total size of the scripts in that cache", size(limits::SCRIPT_CACHE_BYTES_MAX)),
         ],
     );
-    check(
+    check_limits(
         "load-limits",
         &[
             ("Keys that a node coordinates at once", count(limits::CLIENT_WORK_MAX)),
@@ -228,6 +229,20 @@ fn limit_tables() {
             ("Commands that wait for a Redis client to read its replies", size(limits::REDIS_BACKLOG_MAX)),
             ("Buffers of all Redis connections of a node", size(limits::REDIS_BUFFERS_MAX)),
             ("Watches per node", count(limits::KEY_WATCHERS_MAX)),
+        ],
+    );
+    check_atomic_limits();
+}
+
+fn check_atomic_limits() {
+    check_limits(
+        "atomic-limits",
+        &[
+            ("Keys, values and pages that one transaction changes", size(limits::ATOMIC_CHANGED_BYTES_MAX)),
+            ("Keys, values and pages that one transaction reads", size(limits::ATOMIC_LOADED_BYTES_MAX)),
+            ("Keys that one transaction lists", count(limits::ATOMIC_LISTED_MAX)),
+            ("Transactions that wait on one node", count(limits::ATOMIC_QUEUED_MAX)),
+            ("Blocked clients", count(limits::ATOMIC_WAITERS_MAX)),
         ],
     );
 }

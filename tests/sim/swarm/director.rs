@@ -9,6 +9,8 @@ use dynamomini::client::{Client, GetOptions};
 use dynamomini::model::record;
 use dynamomini::placement::view::ClusterView;
 use dynamomini::types::Consistency;
+use dynamomini::wire::blob::Blob;
+use dynamomini::wire::examine::ExamineRequest;
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::time::{Instant, sleep};
@@ -78,6 +80,7 @@ impl Director {
         let now = self.cluster.simulation.elapsed();
         self.injector.end_due_faults(&mut self.cluster, now).await;
 
+        self.injector.timeline.samples.push(now);
         let layouts = self.cluster.running().into_iter().map(|node| self.cluster.layout_of(node).layout);
         let newest = layouts.max_by_key(|layout| layout.version);
         if let Some(layout) = newest.filter(|layout| layout.version > self.injector.timeline.view().version()) {
@@ -272,7 +275,13 @@ impl Director {
             let records = records(engine, self.cluster.info.partitions.buckets()).await;
             keys.extend(records.keys().filter_map(|(_, key)| record::split_namespaced_key(key)));
         }
+        let view = self.admin.refresh().await.unwrap_or_else(|_| self.admin.view());
         for (namespace, key) in keys {
+            // A read of an atomic namespace ignores R, and cannot reach its internal records.
+            for number in self.cluster.running().into_iter().filter(|_| view.is_atomic(&namespace)) {
+                let request = ExamineRequest::Key { namespace: namespace.clone(), key: Blob(key.clone()) };
+                drop(self.admin.examine(&crate::ownership::node(number), request).await);
+            }
             // The read of a corrupt record fails, and triggers its repair.
             let all = GetOptions { r: Some(Consistency::All), ..GetOptions::default() };
             drop(self.admin.in_namespace(namespace).get_with(key, all).await);

@@ -57,6 +57,18 @@ pub(super) enum Feature {
     LargeValues,
     /// A namespace has a quota, with or without eviction.
     Quotas,
+    /// The default namespace is atomic.
+    Atomic,
+    /// The namespace with the quota is atomic.
+    AtomicQuota,
+    /// Clients run transactions on several keys of an atomic namespace.
+    Ledger,
+    /// The lists of the ledger are large enough to be stored in pages.
+    Pages,
+    /// The namespace of the ledger becomes atomic during the first round.
+    Conversion,
+    /// Clients use blocking pops.
+    Queue,
     OwnershipChange,
     /// A second round of faults begins while the nodes remove the tombstones of the first.
     GarbageCollection,
@@ -67,7 +79,7 @@ pub(super) enum Feature {
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 30] = [
+const FEATURES: [(Feature, u32); 36] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
@@ -94,6 +106,12 @@ const FEATURES: [(Feature, u32); 30] = [
     (Feature::Renames, 15),
     (Feature::LargeValues, 15),
     (Feature::Quotas, 20),
+    (Feature::Atomic, 20),
+    (Feature::AtomicQuota, 30),
+    (Feature::Ledger, 30),
+    (Feature::Pages, 50),
+    (Feature::Conversion, 25),
+    (Feature::Queue, 20),
     (Feature::OwnershipChange, 25),
     (Feature::GarbageCollection, 8),
     (Feature::Outage, 45),
@@ -108,6 +126,8 @@ pub(super) const ARCHIVE: &str = "archive";
 pub(super) const COPY: &str = "copy";
 /// A namespace with siblings and strict quorums, for locks, publishers, renames and large values.
 pub(super) const SHARED: &str = "shared";
+pub(super) const LEDGER: &str = "ledger";
+pub(super) const QUEUE: &str = "queue";
 
 pub(super) fn namespace(name: &str) -> Namespace {
     Namespace::new(name).unwrap()
@@ -128,9 +148,13 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Returns the plan with everything that the seed selects.
+    /// Returns the plan with everything that the seed selects, and with the features that `SIM_WITH` lists.
     pub(super) fn new(seed: u64) -> Self {
-        let selects = |feature: &Feature, percent| rng(seed, &format!("{feature:?}")).random_ratio(percent, 100);
+        let forced = std::env::var("SIM_WITH").unwrap_or_default();
+        let selects = |feature: &Feature, percent| {
+            let name = format!("{feature:?}");
+            forced.split(',').any(|other| other == name) || rng(seed, &name).random_ratio(percent, 100)
+        };
         let features = FEATURES.into_iter().filter(|(feature, percent)| selects(feature, *percent));
         let mut plan = Self {
             seed,
@@ -196,11 +220,17 @@ impl Plan {
 
     /// Returns R and W of the default namespace.
     pub(super) fn level(&self) -> Consistency {
-        match (self.has(Feature::StrongerLevel), self.has(Feature::Sites)) {
+        match (self.has(Feature::StrongerLevel) && !self.has(Feature::Atomic), self.has(Feature::Sites)) {
             (false, _) => Consistency::Quorum,
             (true, false) => Consistency::All,
             (true, true) => Consistency::EACH_QUORUM,
         }
+    }
+
+    /// Checks whether the ledger starts in an ordinary namespace. The conversion is an ownership change, of which the
+    /// timeline can follow only one.
+    pub(super) fn converts_ledger(&self) -> bool {
+        self.has(Feature::Conversion) && !self.has(Feature::OwnershipChange)
     }
 
     /// Returns the conditions of a healthy link within a site.
@@ -225,7 +255,13 @@ impl Plan {
         let weak = [Durability::Off, Durability::Interval(Duration::from_millis(100))];
         let weak = *weak.choose(&mut self.rng("durability")).unwrap();
         let cache_bytes = *[2_000, 1 << 20].choose(&mut self.rng("cache")).unwrap();
+        let atomic = [
+            self.has(Feature::Atomic).then(Namespace::default),
+            (self.has(Feature::Ledger) && !self.converts_ledger()).then(|| namespace(LEDGER)),
+            self.has(Feature::Queue).then(|| namespace(QUEUE)),
+        ];
         Setup {
+            atomic: atomic.into_iter().flatten().collect(),
             nodes: self.nodes(),
             site_size: self.site_size(),
             strict: !self.has(Feature::Sloppy),
@@ -270,6 +306,8 @@ impl Plan {
             (Some(Feature::Logins), LOGINS, strict(local_if(is_first_site_redundant))),
             (Some(Feature::Backups), ARCHIVE, strict(Consistency::Quorum)),
             (Some(Feature::Backups), COPY, strict(Consistency::Quorum)),
+            (Some(Feature::Ledger), LEDGER, strict(Consistency::Quorum)),
+            (Some(Feature::Queue), QUEUE, strict(Consistency::Quorum)),
             (None, SHARED, strict(Consistency::Quorum)),
         ];
         let used = namespaces.into_iter().filter(|(user, ..)| user.is_none_or(|feature| self.has(feature)));
@@ -280,6 +318,7 @@ impl Plan {
 /// Displays the command that replays the plan.
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        std::env::var("SIM_WITH").map_or(Ok(()), |forced| write!(f, "SIM_WITH={forced} "))?;
         write!(
             f,
             "SIM_SEED={} SIM_ONLY={} cargo test --test sim swarm::seeds -- --nocapture",

@@ -24,6 +24,9 @@ pub(super) enum Situation {
     ReadAfterMessage,
     SubscriberDisconnected,
     SiteLacksWrite,
+    TransactionOnSeveralKeys,
+    Snapshot,
+    BlockingPop,
 }
 
 thread_local! {
@@ -80,10 +83,23 @@ impl Summary {
             for tally in [self.reads, self.writes, self.atomic] {
                 assert!(tally.definite_percent() >= DEFINITE_PERCENT_MIN, "too few requests succeeded: {tally}");
             }
-            for branch in [Branch::GcPurged, Branch::CaughtUp, Branch::FallbackWrite, Branch::KeyEvicted] {
+            for branch in [
+                Branch::GcPurged,
+                Branch::CaughtUp,
+                Branch::FallbackWrite,
+                Branch::KeyEvicted,
+                Branch::AtomicBatchRepeated,
+                Branch::AtomicBundleRepeated,
+            ] {
                 assert!(self.branches.contains_key(&branch), "no seed reached {branch:?}");
             }
-            for situation in [Situation::ReadAfterMessage, Situation::SubscriberDisconnected] {
+            for situation in [
+                Situation::ReadAfterMessage,
+                Situation::SubscriberDisconnected,
+                Situation::TransactionOnSeveralKeys,
+                Situation::Snapshot,
+                Situation::BlockingPop,
+            ] {
                 assert!(self.situations.contains_key(&situation), "no seed encountered {situation:?}");
             }
             assert!(self.judged_percent() >= JUDGED_PERCENT_MIN, "too few requests were required to succeed");

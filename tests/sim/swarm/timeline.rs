@@ -76,6 +76,8 @@ pub(super) struct Timeline {
     pub(super) impairments: Vec<Impairment>,
     /// Each layout, with the time at which a node was first seen to use it.
     pub(super) views: Vec<(Duration, ClusterView)>,
+    /// The times at which the layouts were sampled.
+    pub(super) samples: Vec<Duration>,
 }
 
 impl Timeline {
@@ -101,8 +103,9 @@ impl Timeline {
     /// Returns the layouts that were in use during a window.
     pub(super) fn views(&self, window: Window) -> Vec<&ClusterView> {
         let first = self.views.iter().rposition(|(since, _)| *since <= window.from).unwrap_or(0);
-        // Layouts are sampled once per burst, so a layout may have been in use before it was seen.
-        let until = window.to + Duration::from_secs(2);
+        // A layout may have been in use before it was seen. Samples are seconds apart while a fault is being healed.
+        let next_sample = self.samples.iter().copied().find(|sample| *sample >= window.to);
+        let until = next_sample.unwrap_or_default().max(window.to + Duration::from_secs(2));
         self.views[first..].iter().take_while(|(since, _)| *since <= until).map(|(_, view)| view).collect()
     }
 }

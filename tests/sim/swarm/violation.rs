@@ -10,6 +10,7 @@ pub(super) enum Symptom {
 
     // Safety
     NotLinearizable,
+    NotSerializable,
     /// An application saw a result that the manual rules out.
     WrongResult,
 

@@ -9,7 +9,7 @@ use crate::model::version::{Ballot, Context, NewValue, RequestId, Siblings, requ
 use crate::replication::limits;
 use crate::replication::replica::quota::QuotaCheck;
 use crate::wire::blob::Blob;
-use crate::wire::command::{Effect, Expiry, Inputs, Interpreter, KeyChange, LiveValue, Watch};
+use crate::wire::command::{Effect, Inputs, Interpreter, KeyChange, LiveValue, Watch};
 use crate::wire::consensus::{KeyCommand, Operation, Submission, Write};
 use crate::wire::rpc;
 use crate::wire::rpc::{KeyContext, ServeError};
@@ -318,11 +318,7 @@ impl Evaluator<'_> {
             KeyChange::Put { value, expiry } => {
                 rpc::check_value(value.len())?;
                 self.check_quota(value.len())?;
-                let expires_at = match expiry {
-                    Expiry::NamespaceDefault => default_expiry,
-                    Expiry::At(at) => Some(at),
-                    Expiry::Never => None,
-                };
+                let expires_at = expiry.resolve(default_expiry);
                 Some(LiveValue { value, expires_at })
             }
         };
@@ -356,6 +352,7 @@ impl Evaluator<'_> {
 mod tests {
     use super::*;
     use crate::placement::quorum::SiteMajorities;
+    use crate::wire::command::Expiry;
     use crate::wire::consensus::{Attempt, Forwarded};
     use crate::wire::script::ScriptRequest;
 
@@ -392,6 +389,10 @@ mod tests {
             let value = Bytes::from([inputs.current.map_or(&[][..], |entry| &entry.value), inputs.command].concat());
             let change = KeyChange::Put { value: value.clone(), expiry: Expiry::Never };
             Effect { change, reply: value, is_overwrite: false }
+        }
+
+        fn transact(&self, _: crate::wire::command::TransactionInputs<'_>) -> Option<Bytes> {
+            None
         }
 
         fn is_expensive(&self, _: &[u8]) -> bool {

@@ -48,7 +48,7 @@ pub(super) fn can_vote(base: &NodeHandles, node: NodeId) -> bool {
 
 /// The suitability of a node as proposer, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Fitness {
+pub(in crate::replication::coordinate) enum Fitness {
     /// The node votes, stores writes and responds promptly.
     Healthy,
     /// The node works, but its disk or its link would use up much of a request's time.
@@ -56,7 +56,7 @@ pub(super) enum Fitness {
     Unhealthy,
 }
 
-pub(super) fn fitness(shared: &Shared, node: NodeId) -> Fitness {
+pub(in crate::replication::coordinate) fn fitness(shared: &Shared, node: NodeId) -> Fitness {
     if node == shared.id {
         return match shared.replica.health() {
             _ if !can_vote(shared, node) => Fitness::Unhealthy,
@@ -76,7 +76,10 @@ pub(super) fn fitness(shared: &Shared, node: NodeId) -> Fitness {
 }
 
 /// Returns the preferred owner, which is the first of the fittest owners, unless all owners are unhealthy.
-pub(super) fn preferred_owner(shared: &Shared, owners: &[NodeId]) -> Option<(Fitness, NodeId)> {
+pub(in crate::replication::coordinate) fn preferred_owner(
+    shared: &Shared,
+    owners: &[NodeId],
+) -> Option<(Fitness, NodeId)> {
     let candidates = owners.iter().map(|node| (fitness(shared, *node), *node));
     candidates.min_by_key(|(fitness, _)| *fitness).filter(|(fitness, _)| *fitness != Fitness::Unhealthy)
 }

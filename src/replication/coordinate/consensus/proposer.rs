@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use crate::common::coverage;
 use crate::common::coverage::Branch;
 use crate::common::env::{millis, pause};
+use crate::model::internal_key::InternalKey;
 use crate::model::record;
 use crate::model::types::{Consistency, NamespacePolicy};
 use crate::model::version::{Ballot, NewValue, Siblings};
@@ -258,6 +259,11 @@ impl Proposer {
         if deadline <= step.now {
             return Err(ServeError::Overloaded("timed out waiting for consensus on the key".to_owned()));
         }
+        // In an atomic namespace, consensus runs only on the register.
+        let is_register = record::internal_kind(&round.key.key) == Some(InternalKey::Register);
+        if !is_register && round.view.is_atomic(&self.batch.key.namespace) {
+            return Err(ServeError::Unavailable(format!("namespace {} has become atomic", self.batch.key.namespace)));
+        }
         let readable = shared.replica.check_readable();
         let gate = shared.replica.gate();
         if readable.is_err() && gate.phase() == RecoveryPhase::Checking && !gate.is_check_overdue() {
@@ -293,7 +299,11 @@ impl Proposer {
         let first = &self.batch.operations[0];
         let may_wait =
             || step.since(first.sent) < EVICTION_WAIT_MAX.min(first.deadline.saturating_duration_since(step.now) / 2);
-        if shared.replica.usage().is_behind(&round.key.key) && self.batch.operations.iter().all(may_add) && may_wait() {
+        if !is_register
+            && shared.replica.usage().is_behind(&round.key.key)
+            && self.batch.operations.iter().all(may_add)
+            && may_wait()
+        {
             let paused = step.defer(async |_| {
                 pause(EVICTION_POLL_INTERVAL).await;
                 Ok(())
@@ -628,7 +638,9 @@ impl Proposer {
             Base::Promised(promises) => &promises.base,
             Base::Lost(..) => &empty,
         };
-        let quota = shared.replica.quota_check(&round.key.key);
+        // The sequencer of an atomic namespace has checked the changes in its register.
+        let quota =
+            shared.replica.quota_check(&round.key.key).filter(|_| record::internal_kind(&round.key.key).is_none());
         let submissions = batch.operations.iter().map(|pending| &pending.submission);
         let operations = submissions.zip((0..).map(|index| batch.history(index, round, &base, now)));
         if !batch.operations.iter().any(|pending| shared.has_script(&pending.submission)) {

@@ -259,6 +259,7 @@ impl Member<'_> {
         // is known only for versions that are older than this round's sync step.
         let by_age = self.repairer.env.wall_ms().saturating_sub(millis(self.reap_after));
         let by_clock = by_age.min(self.session.wall_ms.saturating_sub(millis(grace_period(self.reap_after))));
+        let by_clock = oldest_snapshot_ms(self.repairer).await?.map_or(by_clock, |started| by_clock.min(started));
         let horizons = trees.iter().map(|tree| self.horizon(*tree).min(by_clock)).collect();
         Ok(GcReply::Proposed { horizons, checkpoint })
     }
@@ -339,4 +340,17 @@ impl Member<'_> {
         self.repairer.meters.gc_removed.count(removed);
         Ok(removed as u64)
     }
+}
+
+/// Returns the time at which the oldest snapshot of an atomic namespace has started, as far as this node knows. A backup
+/// finds the keys that were deleted since by their tombstones, so those must be kept.
+async fn oldest_snapshot_ms(repairer: &Repairer) -> Result<Option<u64>, ServeError> {
+    let (view, mut started) = (repairer.view(), Vec::new());
+    let atomic = view.namespaces().filter(|(namespace, _)| view.is_atomic(namespace));
+    for keyspace in atomic.filter_map(|(namespace, _)| view.keyspace(namespace)).collect::<Vec<_>>() {
+        let snapshot = repairer.register_header(keyspace).await?.snapshot;
+        started.extend(snapshot.filter(|one| repairer.env.wall_ms() < one.until_ms).map(|one| one.started_ms));
+    }
+    // The clock of a later sequencer may be behind.
+    Ok(started.into_iter().min().map(|started| started.saturating_sub(millis(limits::ATOMIC_SNAPSHOT_LEASE))))
 }

@@ -5,10 +5,12 @@
 mod backups;
 mod carts;
 mod large_values;
+mod ledger;
 mod locks;
 pub(super) mod logins;
 mod namespaces;
 mod pubsub;
+mod queue;
 mod quotas;
 pub(super) mod registers;
 mod renames;
@@ -59,7 +61,7 @@ pub(super) struct RoundResult {
 
 /// Returns the selected applications that only check their own results.
 pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client) -> Vec<Box<dyn Application>> {
-    let applications: [(Feature, Box<dyn Application>); 8] = [
+    let applications: [(Feature, Box<dyn Application>); 10] = [
         (Feature::Carts, Box::new(carts::Carts::new(plan, cluster, client))),
         (Feature::Locks, Box::new(locks::Locks::new(client))),
         (Feature::PubSub, Box::new(pubsub::PubSub::new(plan, cluster))),
@@ -68,6 +70,8 @@ pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client) -> Vec<Box
         (Feature::Renames, Box::new(renames::Renames::new(plan, cluster))),
         (Feature::LargeValues, Box::new(large_values::LargeValues::new(client))),
         (Feature::Quotas, Box::new(quotas::Quotas::new(plan, client))),
+        (Feature::Ledger, Box::new(ledger::Ledger::new(plan, cluster, client))),
+        (Feature::Queue, Box::new(queue::Queue::new(plan, cluster))),
     ];
     applications.into_iter().filter(|(feature, _)| plan.has(*feature)).map(|(_, application)| application).collect()
 }

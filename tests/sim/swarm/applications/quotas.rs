@@ -36,6 +36,7 @@ struct Candidates {
 pub(super) struct Quotas {
     client: Client,
     policy: EvictionPolicy,
+    is_atomic: bool,
     keys: BTreeMap<usize, Candidates>,
     writes: u64,
     /// The number of keys that a cache may keep.
@@ -50,7 +51,16 @@ impl Quotas {
         let is_estimated =
             [Feature::MoreNodes, Feature::Sites, Feature::OwnershipChange].into_iter().any(|feature| plan.has(feature));
         let live_max = if is_estimated { 2 * MAX_KEYS } else { MAX_KEYS };
-        Self { client: client.in_namespace(namespace(NAME)), policy, keys: BTreeMap::new(), writes: 0, live_max }
+        // Creating an atomic namespace is an ownership change, of which the timeline can follow only one.
+        let is_atomic = plan.has(Feature::AtomicQuota) && !plan.has(Feature::OwnershipChange);
+        Self {
+            client: client.in_namespace(namespace(NAME)),
+            policy,
+            is_atomic,
+            keys: BTreeMap::new(),
+            writes: 0,
+            live_max,
+        }
     }
 
     async fn read(&self, key: usize) -> Result<Vec<Bytes>, ClientError> {
@@ -105,7 +115,7 @@ impl Application for Quotas {
         Box::pin(async move {
             let mut settings = NamespaceSettings::default();
             (settings.max_keys, settings.eviction) = (Some(MAX_KEYS as u64), Some(self.policy));
-            settings.sloppy = Some(false);
+            (settings.sloppy, settings.atomic) = (Some(false), self.is_atomic.then_some(true));
             let create = async || self.client.create_namespace(namespace(NAME), None, settings.clone()).await;
             round.retry("create a namespace", async || tolerate(create().await, "already exists")).await?;
 

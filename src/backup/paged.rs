@@ -1,0 +1,177 @@
+//! Exports and imports of the collections that an atomic namespace stores in pages.
+//!
+//! A collection that exceeds the limits of one value is transferred page by page with backup requests, so it takes an
+//! administrator certificate. The program holds one such collection in memory at a time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rand::Rng;
+
+use crate::backup::{limits, waiting};
+use crate::client::Client;
+use crate::common::env::{Env, millis};
+use crate::model::collection::{EncodedValue, Header, Value};
+use crate::model::internal_key::PageSource;
+use crate::model::record;
+use crate::model::types::Namespace;
+use crate::model::version::{RequestId, Siblings, Stamp};
+use crate::wire::backup::{BackupReply, BackupRequest, MergeRequest, ReadRequest};
+use crate::wire::blob::Blob;
+use crate::wire::rpc::Fetched;
+
+const UNEXPECTED_REPLY: &str = "a node sent an unexpected response type; upgrade the node or this program";
+
+/// A collection that exceeds the limits of one value.
+#[derive(Debug)]
+pub(super) struct LargeCollection {
+    pub(super) key: Bytes,
+    pub(super) value: Value,
+    pub(super) ttl: Option<Duration>,
+}
+
+/// Pages in memory.
+#[derive(Debug, Default)]
+pub(super) struct PageMap(Mutex<PageMapState>);
+
+#[derive(Debug, Default)]
+struct PageMapState {
+    pages: BTreeMap<Bytes, Bytes>,
+    /// The keys of the absent pages that a collection has asked for.
+    missing: BTreeSet<Bytes>,
+    is_unusable: bool,
+}
+
+impl PageSource for PageMap {
+    fn page(&self, key: &[u8]) -> Option<Bytes> {
+        let state = &mut *self.0.lock();
+        let page = state.pages.get(key).cloned();
+        if page.is_none() {
+            state.missing.insert(Bytes::copy_from_slice(key));
+        }
+        page
+    }
+
+    fn report_unusable_page(&self) {
+        self.0.lock().is_unusable = true;
+    }
+}
+
+impl PageMap {
+    pub(super) fn insert(&self, key: Bytes, page: Bytes) {
+        self.0.lock().pages.insert(key, page);
+    }
+
+    /// Assembles a collection. The error has the keys of absent pages, and is empty if a page is malformed.
+    pub(super) fn assemble(self: &Arc<Self>, key: &Bytes, header: Header) -> Result<Value, BTreeSet<Bytes>> {
+        let value = EncodedValue::open(header, key.clone(), self.clone()).read();
+        let state = &mut *self.0.lock();
+        let (missing, is_unusable) = (std::mem::take(&mut state.missing), std::mem::take(&mut state.is_unusable));
+        if missing.is_empty() && !is_unusable { Ok(value) } else { Err(missing) }
+    }
+}
+
+/// Reads a key of any size from a snapshot of its own. Returns the value with its expiry, unless the key is gone.
+pub(super) async fn read(
+    client: &Client,
+    namespace: &Namespace,
+    key: &Bytes,
+) -> anyhow::Result<Option<(Value, Option<u64>)>> {
+    let BackupReply::Snapshot(snapshot) = send(client, BackupRequest::StartSnapshot(namespace.clone())).await? else {
+        bail!(UNEXPECTED_REPLY);
+    };
+    let result = async {
+        let mut values = read_values(client, namespace, snapshot, [key.clone()].into()).await?;
+        let Some((stored, expires_at)) = values.remove(key) else { return Ok(None) };
+        let Some(header) = Header::decode(&stored) else { return Ok(Some((Value::decode(&stored)?, expires_at))) };
+
+        // Each round reads one more level of the collection's tree.
+        let pages = Arc::new(PageMap::default());
+        loop {
+            let missing = match pages.assemble(key, header) {
+                Ok(value) => return Ok(Some((value, expires_at))),
+                Err(missing) => missing,
+            };
+            let count = missing.len();
+            let found = read_values(client, namespace, snapshot, missing).await?;
+            ensure!(count > 0 && found.len() == count, "a page of the collection is missing or corrupt");
+            found.into_iter().for_each(|(key, (page, _))| pages.insert(key, page));
+        }
+    }
+    .await;
+    if let Err(error) = send(client, BackupRequest::EndSnapshot(namespace.clone(), snapshot)).await {
+        tracing::info!(%namespace, %error, "failed to end the snapshot; it will expire");
+    }
+    result
+}
+
+/// Returns the values that the keys have in a snapshot, with their expiry times.
+async fn read_values(
+    client: &Client,
+    namespace: &Namespace,
+    snapshot: u64,
+    keys: BTreeSet<Bytes>,
+) -> anyhow::Result<BTreeMap<Bytes, (Bytes, Option<u64>)>> {
+    let (keys, mut values) = (Vec::from_iter(keys.into_iter().map(Blob)), BTreeMap::new());
+    let mut unread = &keys[..];
+    while !unread.is_empty() {
+        let keys = unread[..unread.len().min(limits::BATCH_KEYS_MAX)].to_vec();
+        let request =
+            BackupRequest::SnapshotRead(snapshot, ReadRequest { namespace: namespace.clone(), keys, r: None });
+        let BackupReply::Read(records) = send(client, request).await? else { bail!(UNEXPECTED_REPLY) };
+        let (read, rest) = unread.split_at_checked(records.len().max(1)).context(UNEXPECTED_REPLY)?;
+        for (key, fetched) in read.iter().zip(records) {
+            let Fetched::Record(encoded) = fetched else { continue };
+            let state = record::decode(client.view().hash(), &record::namespaced_key(namespace, key), &encoded.0)?;
+            values
+                .extend(state.latest(0).and_then(|live| Some((key.0.clone(), (live.value.clone()?, live.expires_at)))));
+        }
+        unread = rest;
+    }
+    Ok(values)
+}
+
+/// Overwrites a key with a collection of any size. The key changes in one step, after all pages are stored.
+pub(super) async fn write(
+    env: &Env,
+    client: &Client,
+    namespace: &Namespace,
+    LargeCollection { key, value, ttl }: &LargeCollection,
+) -> anyhow::Result<()> {
+    let view = client.view();
+    let ttl = ttl.or_else(|| view.policy(namespace)?.ttl);
+    let expires_at = ttl.map(|ttl| env.wall_ms().saturating_add(millis(ttl)));
+    let item = |key: &Bytes, value: &Bytes, expires_at| {
+        // The sequencer uses only the value and the expiry of a restored record.
+        let request = RequestId { client: 0, sequence: 0 };
+        let state = Siblings::atomic(1, Stamp::default(), request, Some(value.clone()), expires_at);
+        (Blob(key.clone()), Blob(record::encode(view.hash(), &record::namespaced_key(namespace, key), &state)))
+    };
+    let store = async |items| {
+        let request = MergeRequest { namespace: namespace.clone(), items, w: None, is_same_cluster: false };
+        send(client, BackupRequest::Merge(request)).await.map(drop)
+    };
+
+    let paged = EncodedValue::paged(value, env.rng("import").next_u64(), key.clone(), Arc::new(PageMap::default()));
+    // The root page comes first, so that the pages of an interrupted import are found and freed.
+    let pages = paged.unsaved_pages().iter().rev().filter_map(|(key, page)| Some((key, page.as_ref()?)));
+    let (mut items, mut bytes) = (Vec::new(), 0);
+    for (page_key, page) in pages {
+        items.push(item(page_key, page, None));
+        bytes += page.len();
+        if bytes >= limits::RESTORED_BYTES || items.len() == limits::RESTORED_RECORDS_MAX {
+            store(std::mem::take(&mut items)).await?;
+            bytes = 0;
+        }
+    }
+    store(items).await?;
+    store(vec![item(key, paged.stored(), expires_at)]).await
+}
+
+async fn send(client: &Client, request: BackupRequest) -> anyhow::Result<BackupReply> {
+    waiting::explain(client, client.backup(0, &request)).await
+}

@@ -1,0 +1,337 @@
+//! A counted B+ tree of collection members, whose pages are records.
+//!
+//! An inner page lists, for each child, its number of members and its first member. A member can therefore be found by
+//! its index or by its sort key, with one page per level. A leaf holds members in the encoding of a small collection.
+//! Pages are read on demand, and a method returns `None` if it needs a page that is not available.
+//!
+//! A page that grows too large is split, and an empty page is freed. Pages are never merged.
+
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+
+use bytes::{Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
+
+use crate::model::collection::{Member, Reader, ValueKind};
+use crate::model::hash::ClusterHash;
+use crate::model::internal_key::{InternalKey, PageSource};
+
+/// The size above which a leaf is split.
+const LEAF_BYTES: usize = 4096;
+/// The size above which an inner page is split. Every change rewrites one inner page per level.
+const INNER_BYTES: usize = 1536;
+/// The number of children that an inner page may have regardless of their size.
+const FANOUT_MIN: usize = 4;
+/// The approximate encoded size of a [`Child`] without its name.
+const CHILD_BYTES: usize = 16;
+/// A height that no valid tree reaches.
+const HEIGHT_MAX: u8 = 32;
+
+/// The order of a tree's members.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sort {
+    /// The order of a list.
+    Index,
+    /// By the hash of the name.
+    Name,
+    /// By score, and then by name.
+    Score,
+}
+
+/// The properties of a tree that its pages do not store.
+#[derive(Clone, Copy)]
+pub(super) struct Shape<'a> {
+    pub(super) source: &'a dyn PageSource,
+    /// The ID of the collection.
+    pub(super) id: u64,
+    pub(super) kind: ValueKind,
+    pub(super) sort: Sort,
+}
+
+impl Shape<'_> {
+    /// Returns the number by which a member is sorted: the hash of its name, or the bits of its score.
+    pub(super) fn order(&self, member: &Member<'_>) -> u64 {
+        match self.sort {
+            Sort::Index => 0,
+            Sort::Name => ClusterHash::member_order(self.id, member.name),
+            Sort::Score => member.score.to_bits(),
+        }
+    }
+
+    fn page_key(&self, page: u64) -> Bytes {
+        InternalKey::Page.key(&[self.id, page])
+    }
+}
+
+/// The top level of a tree, which is stored in the root page of its collection.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Tree {
+    /// The number of levels between `children` and the leaves.
+    height: u8,
+    children: Vec<Child>,
+}
+
+/// A reference to a page.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Child {
+    page: u64,
+    count: usize,
+    /// The sort key of the first member. The name is stored only in a tree that is sorted by score.
+    order: u64,
+    name: Bytes,
+    #[serde(skip)]
+    node: OnceLock<Option<Arc<Node>>>,
+}
+
+#[derive(Debug)]
+enum Node {
+    Leaf(Bytes),
+    Inner(Vec<Child>),
+}
+
+impl Child {
+    /// Returns the contents of the page, which is a leaf if `height` is zero.
+    fn load(&self, shape: Shape<'_>, height: u8) -> Option<&Node> {
+        let read = || {
+            let bytes = shape.source.page(&shape.page_key(self.page))?;
+            if height > 0 {
+                let children: Vec<Child> = postcard::from_bytes(&bytes).ok()?;
+                return (total(&children) == Some(self.count)).then_some(Node::Inner(children));
+            }
+            let mut reader = Reader { kind: shape.kind, rest: &bytes };
+            let is_valid = reader.by_ref().count() == self.count && reader.rest.is_empty();
+            is_valid.then_some(Node::Leaf(bytes))
+        };
+        let node = self.node.get_or_init(|| read().map(Arc::new)).as_deref();
+        if node.is_none() {
+            shape.source.report_unusable_page();
+        }
+        node
+    }
+
+    fn size(&self) -> usize {
+        CHILD_BYTES + self.name.len()
+    }
+}
+
+fn total(children: &[Child]) -> Option<usize> {
+    children.iter().try_fold(0_usize, |sum, child| sum.checked_add(child.count).filter(|_| child.count > 0))
+}
+
+/// The changes to one tree. Indices refer to the unchanged tree.
+#[derive(Debug, Default)]
+pub(super) struct Changes<'a> {
+    /// Disjoint ranges in ascending order.
+    pub(super) removed: Vec<Range<usize>>,
+    /// The new members in their final order, each with the index before which it is inserted.
+    pub(super) inserted: Vec<(usize, Member<'a>)>,
+}
+
+/// The pages that a change writes or frees.
+#[derive(Debug, Default)]
+pub(super) struct PageWrites {
+    /// The lowest page number that the collection has never used.
+    pub(super) next_page: u64,
+    /// Internal keys with their new values. `None` frees a page.
+    pub(super) pages: Vec<(Bytes, Option<Bytes>)>,
+}
+
+impl Tree {
+    /// Returns the number of members, or `None` if the tree is malformed.
+    pub(super) fn len(&self) -> Option<usize> {
+        total(&self.children).filter(|_| self.height < HEIGHT_MAX)
+    }
+
+    /// Returns the number of leading members whose sort key satisfies `is_before`.
+    pub(super) fn partition_point(&self, shape: Shape<'_>, is_before: impl Fn(u64, &[u8]) -> bool) -> Option<usize> {
+        let (mut children, mut height, mut index) = (&self.children[..], self.height, 0);
+        loop {
+            let before = children.partition_point(|child| is_before(child.order, &child.name));
+            let Some((last, skipped)) = children[..before].split_last() else { return Some(index) };
+            index += total(skipped)?;
+            match last.load(shape, height)? {
+                Node::Inner(next) => (children, height) = (next, height - 1),
+                Node::Leaf(bytes) => {
+                    let members: Vec<Member<'_>> = Reader { kind: shape.kind, rest: bytes }.collect();
+                    return Some(index + members.partition_point(|member| is_before(shape.order(member), member.name)));
+                }
+            }
+        }
+    }
+
+    /// Returns the encoded members with these indices, as one slice per leaf. Unavailable pages are left out. They are
+    /// all requested from the source, so that it can load them together.
+    pub(super) fn slices(&self, shape: Shape<'_>, indices: Range<usize>) -> Vec<&[u8]> {
+        let mut slices = Vec::new();
+        if !indices.is_empty() {
+            collect_slices(&self.children, self.height, shape, indices, &mut slices);
+        }
+        slices
+    }
+
+    /// Returns the number of members in the leaves of the last page above the leaves.
+    pub(super) fn tail_len(&self, shape: Shape<'_>) -> Option<usize> {
+        let mut children = &self.children[..];
+        for height in (1..=self.height).rev() {
+            match children.last().map(|last| last.load(shape, height)) {
+                Some(Some(Node::Inner(next))) => children = next,
+                Some(_) => return None,
+                None => break,
+            }
+        }
+        total(children)
+    }
+
+    /// Returns the tree with the changes applied, and adds its changed pages to `writes`.
+    pub(super) fn apply(&self, shape: Shape<'_>, changes: &Changes<'_>, writes: &mut PageWrites) -> Option<Self> {
+        let mut editor = Editor { shape, removed: &changes.removed, inserted: &changes.inserted, writes };
+        let (mut children, mut height) = match self.children.is_empty() {
+            true => {
+                (editor.write_leaves(None, &changes.inserted.iter().map(|(_, member)| *member).collect::<Vec<_>>()), 0)
+            }
+            false => (editor.edit_level(&self.children, self.height, 0)?, self.height),
+        };
+        while children.len() > FANOUT_MIN && children.iter().map(Child::size).sum::<usize>() > INNER_BYTES {
+            (children, height) = (editor.write_inner(None, &children), height + 1);
+        }
+        Some(Self { height, children })
+    }
+}
+
+/// Appends the slices of `indices`, which count from the first of `children`.
+fn collect_slices<'a>(
+    children: &'a [Child],
+    height: u8,
+    shape: Shape<'_>,
+    indices: Range<usize>,
+    slices: &mut Vec<&'a [u8]>,
+) {
+    let mut start = 0;
+    for child in children {
+        let within = indices.start.saturating_sub(start)..indices.end.saturating_sub(start).min(child.count);
+        start += child.count;
+        if within.is_empty() {
+            continue;
+        }
+        match child.load(shape, height) {
+            Some(Node::Inner(next)) => collect_slices(next, height - 1, shape, within, slices),
+            Some(Node::Leaf(bytes)) => slices.push(Reader { kind: shape.kind, rest: bytes }.slice(within)),
+            None => {}
+        }
+    }
+}
+
+/// Applies changes from left to right, consuming them on the way.
+struct Editor<'a> {
+    shape: Shape<'a>,
+    removed: &'a [Range<usize>],
+    inserted: &'a [(usize, Member<'a>)],
+    writes: &'a mut PageWrites,
+}
+
+impl<'a> Editor<'a> {
+    /// Returns the replacements for `children`, whose first member has the index `start`.
+    fn edit_level(&mut self, children: &'a [Child], height: u8, mut start: usize) -> Option<Vec<Child>> {
+        let (mut edited, mut is_complete) = (Vec::with_capacity(children.len() + 1), true);
+        for child in children {
+            let span = start..start + child.count;
+            start = span.end;
+            // Continue after an unavailable page, so that all such pages of this level are requested together.
+            is_complete &= self.edit_child(child, height, span.clone(), &mut edited).is_some();
+            self.inserted = &self.inserted[self.inserted.partition_point(|(index, _)| *index <= span.end)..];
+            self.removed = &self.removed[self.removed.partition_point(|removed| removed.end <= span.end)..];
+        }
+        is_complete.then_some(edited)
+    }
+
+    /// Appends the replacements for one child. A member that is inserted between two children joins the left one.
+    fn edit_child(&mut self, child: &'a Child, height: u8, span: Range<usize>, edited: &mut Vec<Child>) -> Option<()> {
+        let has_insertion = self.inserted.first().is_some_and(|(index, _)| *index <= span.end);
+        let removal = self.removed.first().filter(|removed| removed.start < span.end);
+        if !has_insertion && removal.is_none() {
+            edited.push(child.clone());
+            return Some(());
+        }
+        let is_emptied = removal.is_some_and(|removed| removed.start <= span.start && span.end <= removed.end);
+        if height == 0 && is_emptied && !has_insertion {
+            // A leaf that loses all of its members is freed without being read.
+            self.writes.pages.push((self.shape.page_key(child.page), None));
+            return Some(());
+        }
+
+        let replacements = match child.load(self.shape, height)? {
+            Node::Inner(children) => {
+                let children = self.edit_level(children, height - 1, span.start)?;
+                self.write_inner(Some(child.page), &children)
+            }
+            Node::Leaf(bytes) => {
+                let (mut inserted, mut removed) = (self.inserted.iter().peekable(), self.removed.iter().peekable());
+                let mut old = Reader { kind: self.shape.kind, rest: bytes };
+                let mut members = Vec::with_capacity(child.count + 1);
+                for index in span.start..=span.end {
+                    members
+                        .extend(std::iter::from_fn(|| inserted.next_if(|(at, _)| *at <= index).map(|(_, new)| *new)));
+                    while removed.next_if(|removed| removed.end <= index).is_some() {}
+                    members.extend(old.next().filter(|_| removed.peek().is_none_or(|removed| index < removed.start)));
+                }
+                self.write_leaves(Some(child.page), &members)
+            }
+        };
+        edited.extend(replacements);
+        Some(())
+    }
+
+    fn write_leaves(&mut self, page: Option<u64>, members: &[Member<'_>]) -> Vec<Child> {
+        let shape = self.shape;
+        let size = |member: &Member<'_>| member.encoded_len(shape.kind);
+        let pages = split(members, size, LEAF_BYTES, 1).into_iter().map(|members| {
+            let mut bytes = BytesMut::with_capacity(members.iter().map(size).sum());
+            members.iter().for_each(|member| member.encode(shape.kind, &mut bytes));
+            let name = if shape.sort == Sort::Score { Bytes::copy_from_slice(members[0].name) } else { Bytes::new() };
+            let (count, order) = (members.len(), shape.order(&members[0]));
+            (Child { page: 0, count, order, name, node: OnceLock::new() }, bytes.freeze())
+        });
+        self.write_pages(page, pages)
+    }
+
+    fn write_inner(&mut self, page: Option<u64>, children: &[Child]) -> Vec<Child> {
+        let pages = split(children, Child::size, INNER_BYTES, FANOUT_MIN).into_iter().map(|children| {
+            let count = children.iter().map(|child| child.count).sum();
+            // Encoding into a `Vec` cannot fail.
+            let bytes = postcard::to_extend(children, Vec::with_capacity(INNER_BYTES)).unwrap_or_default();
+            (Child { count, node: OnceLock::new(), ..children[0].clone() }, bytes.into())
+        });
+        self.write_pages(page, pages)
+    }
+
+    /// Numbers and writes the pages that replace the page `old`. The first of them keeps that number.
+    fn write_pages(&mut self, mut old: Option<u64>, pages: impl Iterator<Item = (Child, Bytes)>) -> Vec<Child> {
+        let mut children = Vec::new();
+        for (child, bytes) in pages {
+            let page = old.take().unwrap_or_else(|| {
+                self.writes.next_page += 1;
+                self.writes.next_page - 1
+            });
+            self.writes.pages.push((self.shape.page_key(page), Some(bytes)));
+            children.push(Child { page, ..child });
+        }
+        self.writes.pages.extend(old.map(|page| (self.shape.page_key(page), None)));
+        children
+    }
+}
+
+/// Divides items into pages of similar size, which is about `bytes_max` at most. Every page but the last has at least
+/// `items_min` items.
+fn split<T>(items: &[T], size: impl Fn(&T) -> usize, bytes_max: usize, items_min: usize) -> Vec<&[T]> {
+    let total: usize = items.iter().map(&size).sum();
+    let target = total.div_ceil(total.div_ceil(bytes_max).max(1));
+    let (mut pages, mut start, mut bytes) = (Vec::new(), 0, 0);
+    for (end, item) in (1..).zip(items) {
+        bytes += size(item);
+        if bytes >= target && end - start >= items_min || end == items.len() {
+            pages.push(&items[start..end]);
+            (start, bytes) = (end, 0);
+        }
+    }
+    pages
+}

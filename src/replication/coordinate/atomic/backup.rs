@@ -1,0 +1,186 @@
+//! Backups and restores of atomic namespaces.
+//!
+//! A backup reads the records as they were when its *snapshot* started. While the snapshot lasts, the first change of
+//! each key also writes a before-image of it. A record that is newer than the snapshot is replaced with that image.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::{join_all, try_join_all};
+use tokio::time::Instant;
+
+use crate::model::internal_key::InternalKey;
+use crate::model::record;
+use crate::model::types::Namespace;
+use crate::model::version::Siblings;
+use crate::replication::coordinate::atomic::native::unexpected_output;
+use crate::replication::coordinate::atomic::sessions::AtomicNamespaces;
+use crate::replication::coordinate::atomic::storage::state_of;
+use crate::replication::coordinate::read_level::{ReadLevel, ReadMode};
+use crate::replication::coordinate::records::to_fetched;
+use crate::replication::coordinate::scan::Scan;
+use crate::replication::coordinate::scope::RequestScope;
+use crate::replication::coordinate::{get, keyspace, policy, quorum, ring};
+use crate::replication::limits;
+use crate::wire::atomic::{Output, Transaction};
+use crate::wire::backup::{BackupReply, MergeRequest, ReadRequest, RecordsPageRequest};
+use crate::wire::blob::Blob;
+use crate::wire::rpc::{self, Fetched, ScanCursor, ServeError, Verb};
+
+/// The number of before-images that are read concurrently.
+const CONCURRENCY: usize = 4;
+
+impl AtomicNamespaces {
+    /// Starts a snapshot, and returns its number.
+    pub(crate) async fn start_snapshot(
+        self: &Arc<Self>,
+        namespace: &Namespace,
+        scope: RequestScope<'_>,
+    ) -> Result<u64, ServeError> {
+        let Output::Number(number) = self.submit(namespace, Transaction::KeepSnapshot(None), scope.deadline).await?
+        else {
+            return Err(unexpected_output());
+        };
+        self.flush(namespace, scope.deadline).await.map(|()| number)
+    }
+
+    /// Reads one page of a snapshot.
+    pub(crate) async fn snapshot_page(
+        self: &Arc<Self>,
+        snapshot: u64,
+        RecordsPageRequest { namespace, cursor, digest_only, .. }: RecordsPageRequest,
+        scope: RequestScope<'_>,
+    ) -> Result<BackupReply, ServeError> {
+        let (coordinator, view) = (self.coordinator(), self.coordinator().view());
+        let (ring, keyspace) = (ring(&view, &namespace)?, keyspace(&view, &namespace)?);
+        let (needed, prefix, limit) =
+            (quorum(&view, &namespace, Verb::Read, None)?, keyspace.key(b""), limits::SCAN_PAGE_MAX);
+        // A dead record may stand for a key that was live in the snapshot.
+        let scan = Scan {
+            coordinator,
+            ring,
+            needed,
+            keyspace,
+            prefix,
+            limit,
+            wall_ms: 0,
+            with_deletes: true,
+            with_dead: true,
+            scope,
+        };
+        let to_item =
+            |_: &Bytes, key: &Bytes, state: &Siblings| is_user_data(key).then(|| (state.clone(), state.value_bytes()));
+        let (records, mut next) = scan.read(cursor, to_item).await?;
+
+        let states = self.in_snapshot(&namespace, snapshot, &records, scope).await?;
+        if let Some((last, _)) = records[..states.len()].last().filter(|_| states.len() < records.len()) {
+            next = Some(ScanCursor {
+                bucket: coordinator.locator.locate(keyspace, last).storage_key.bucket,
+                after: Some(last.clone()),
+            });
+        }
+        let item = |((key, _), state): ((Blob, _), Siblings)| {
+            let fetched = to_fetched(&coordinator.locator, &namespace, &key, &state, digest_only);
+            (fetched != Fetched::Missing).then_some((key, fetched))
+        };
+        Ok(BackupReply::Page { items: records.into_iter().zip(states).filter_map(item).collect(), next })
+    }
+
+    /// Reads keys of a snapshot. Returns as many as fit into a response, and at least one.
+    pub(crate) async fn snapshot_read(
+        self: &Arc<Self>,
+        snapshot: u64,
+        ReadRequest { namespace, keys, .. }: ReadRequest,
+        scope: RequestScope<'_>,
+    ) -> Result<BackupReply, ServeError> {
+        let (coordinator, view) = (self.coordinator(), self.coordinator().view());
+        let (ring, policy, keyspace) =
+            (ring(&view, &namespace)?, policy(&view, &namespace)?, keyspace(&view, &namespace)?);
+        let level = ReadLevel { needed: quorum(&view, &namespace, Verb::Read, None)?, mode: ReadMode::Plain };
+        let read = async |key: &Blob| {
+            rpc::check_key(key)?;
+            let storage_key = coordinator.locator.locate(keyspace, key).storage_key;
+            let state =
+                Box::pin(get::read(coordinator, ring, policy, &storage_key, level, scope.in_background())).await?;
+            Ok::<_, ServeError>((key.clone(), state))
+        };
+
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        for keys in keys.chunks(CONCURRENCY).take(limits::BATCH_KEYS_MAX / CONCURRENCY) {
+            let read = try_join_all(keys.iter().map(read)).await?;
+            bytes += read.iter().map(|(_, state)| state.value_bytes()).sum::<usize>();
+            records.extend(read);
+            if bytes > limits::SCAN_PAGE_BYTES {
+                break;
+            }
+        }
+        let states = self.in_snapshot(&namespace, snapshot, &records, scope).await?;
+        let fetched =
+            |((key, _), state): (&(Blob, _), _)| to_fetched(&coordinator.locator, &namespace, key, &state, false);
+        Ok(BackupReply::Read(records.iter().zip(states).map(fetched).collect()))
+    }
+
+    /// Returns the states that the first of these records had in a snapshot, as many as fit into a response. The state
+    /// of a key without a value is empty.
+    async fn in_snapshot(
+        self: &Arc<Self>,
+        namespace: &Namespace,
+        snapshot: u64,
+        records: &[(Blob, Siblings)],
+        scope: RequestScope<'_>,
+    ) -> Result<Vec<Siblings>, ServeError> {
+        let state_then = async |(key, state): &(Blob, Siblings)| {
+            if state.change_number() <= snapshot {
+                return Ok(if state.latest(0).is_some() { state.clone() } else { Siblings::new() });
+            }
+            match self.submit(namespace, Transaction::GetBefore(key.clone(), snapshot), scope.deadline).await? {
+                Output::Entry(entry) if entry.value.is_some() => Ok(state_of(&entry)),
+                Output::Entry(_) => Ok(Siblings::new()),
+                _ => Err(unexpected_output()),
+            }
+        };
+        let (mut states, mut bytes) = (Vec::with_capacity(records.len()), 0);
+        let soft_deadline = scope.arrived + (scope.deadline - scope.arrived) * 3 / 4;
+        for chunk in records.chunks(CONCURRENCY) {
+            let found = try_join_all(chunk.iter().map(state_then)).await?;
+            bytes += found.iter().map(Siblings::value_bytes).sum::<usize>();
+            states.extend(found);
+            if bytes > limits::BATCH_BYTES_MAX || Instant::now() >= soft_deadline {
+                break;
+            }
+        }
+        // If the snapshot still exists now, it has existed while the records were read.
+        self.submit(namespace, Transaction::KeepSnapshot(Some(snapshot)), scope.deadline).await?;
+        Ok(states)
+    }
+
+    /// Writes the live values of records from a backup, which replace the current values.
+    pub(crate) async fn restore(
+        self: &Arc<Self>,
+        request: MergeRequest,
+        scope: RequestScope<'_>,
+    ) -> Result<BackupReply, ServeError> {
+        let (coordinator, MergeRequest { namespace, items, .. }) = (self.coordinator(), request);
+        if items.len() > limits::RESTORED_RECORDS_MAX {
+            let text = format!("{} records in one request, the limit is {}", items.len(), limits::RESTORED_RECORDS_MAX);
+            return Err(ServeError::Limit(text));
+        }
+        let mut writes = Vec::with_capacity(items.len());
+        for (key, record) in items.into_iter().filter(|(key, _)| is_user_data(key)) {
+            rpc::check_key(&key)?;
+            let state =
+                record::decode(coordinator.locator.hash(), &record::namespaced_key(&namespace, &key), &record.0);
+            let state = state.map_err(|error| ServeError::Invalid(format!("invalid record in the backup: {error}")))?;
+            let live =
+                state.latest(coordinator.env.wall_ms()).and_then(|live| Some((live.value.clone()?, live.expires_at)));
+            writes.extend(live.map(|(value, expires_at)| Transaction::Restore(key, Blob(value), expires_at)));
+        }
+        let outcomes = join_all(writes.into_iter().map(|write| self.submit(&namespace, write, scope.deadline))).await;
+        outcomes.into_iter().try_for_each(|outcome| outcome.map(drop)).map(|()| BackupReply::Merged { skipped: 0 })
+    }
+}
+
+/// Checks whether a record belongs into a backup.
+fn is_user_data(key: &[u8]) -> bool {
+    InternalKey::of(key).is_none_or(InternalKey::is_user_data)
+}

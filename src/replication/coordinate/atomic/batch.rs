@@ -1,0 +1,413 @@
+//! Runs the waiting transactions of a namespace one after another, as far as their keys are in memory.
+//!
+//! This performs no I/O. The [sequencer](super::sequencer) calls [`Batch::run`], loads what was missing, and calls it
+//! again. No result may leave the node before the batch's register has been chosen or confirmed.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use rand::Rng;
+use rand::rngs::StdRng;
+use tokio::time::Instant;
+
+use crate::common::meter::quantity;
+use crate::model::internal_key::InternalKey;
+use crate::model::types::NodeId;
+use crate::replication::coordinate::atomic::draft::{Draft, Failure};
+use crate::replication::coordinate::atomic::execute::Environment;
+use crate::replication::coordinate::atomic::request::{Request, SessionRecord};
+use crate::replication::coordinate::atomic::space::Space;
+use crate::replication::coordinate::atomic::waiters::{Ticket, Waiters};
+use crate::replication::limits;
+use crate::wire::atomic::{Bundle, BundleReply, Outcome, Output, RegisterHeader, TRANSACTION_LIMIT, Transaction, Wait};
+use crate::wire::blob;
+use crate::wire::command::LiveValue;
+use crate::wire::rpc::ServeError;
+
+/// A batch takes no further transaction once its changes have this size.
+const BATCH_BYTES: usize = 1024 * 1024;
+/// A bundle ends once its outputs have this size. Its sender sends the remaining transactions again.
+const OUTPUT_BYTES: usize = 256 * 1024;
+/// The size of the largest output that a session's record keeps for a repeated bundle.
+const RECORDED_OUTPUT_MAX: usize = 1024 * 1024;
+/// The number of loads after which a batch that has completed a transaction ends.
+const LOADS_MAX: usize = 8;
+
+/// The reason why [`Batch::run`] has returned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pause {
+    /// The batch is complete.
+    Done,
+    /// The draft has needs. The first `required` of its keys are those of the next transaction.
+    Load { required: usize },
+    /// A waiter is about to be served. The sequencer must first check that the waiter's node still responds.
+    Probe(NodeId),
+}
+
+/// The result of trying a transaction.
+enum Attempt {
+    /// The outcome, and whether the transaction has changed a key.
+    Ran(Outcome, bool),
+    /// The blocking command must wait.
+    Blocks,
+    Paused(Pause),
+}
+
+/// A bundle with the outcomes of the transactions that have run so far.
+struct Running {
+    request: Request,
+    outcomes: Vec<Outcome>,
+    output_bytes: usize,
+    /// The number of outcomes up to the last transaction that has changed a key.
+    changing: usize,
+}
+
+/// The requests of a sequencer, and the progress of its current batch.
+pub(super) struct Batch {
+    pub(super) queue: VecDeque<Request>,
+    pub(super) waiters: Waiters,
+    rng: StdRng,
+    current: Option<Running>,
+    /// The requests that this batch has handled, with their responses.
+    finished: Vec<(Request, Result<BundleReply, ServeError>)>,
+    /// The sessions of the new waiters, whose senders have yet to learn that they are waiting.
+    blocked: Vec<u64>,
+    /// Whether the nodes that were probed during this batch have responded.
+    pub(super) responsive: BTreeMap<NodeId, bool>,
+    pub(super) space: Space,
+    /// Whether the batch takes no further transactions.
+    pub(super) is_closed: bool,
+    completed: usize,
+    loads: usize,
+}
+
+impl Batch {
+    pub(super) fn new(rng: StdRng) -> Self {
+        let (queue, waiters, current, finished, blocked, responsive, space, is_closed, completed, loads) =
+            Default::default();
+        Self { queue, waiters, rng, current, finished, blocked, responsive, space, is_closed, completed, loads }
+    }
+
+    pub(super) fn has_work(&self) -> bool {
+        !self.queue.is_empty() || self.waiters.has_work()
+    }
+
+    /// Adds a request. This must not be called during a batch.
+    pub(super) fn push(&mut self, request: Request, now: Instant) {
+        let Bundle { session, sequence, .. } = request.bundle;
+        if request.bundle.wait.is_some() && request.bundle.transactions.len() == 1 {
+            return self.waiters.insert(request, now);
+        }
+        if self.waiters.get(session).is_some_and(|waiter| waiter.bundle.sequence <= sequence) {
+            self.waiters.remove(session);
+        }
+        self.queue.push_back(request);
+    }
+
+    /// Runs transactions until the batch is complete or needs something.
+    pub(super) fn run(&mut self, environment: &Environment) -> Pause {
+        let (draft, slice_end) = (&environment.draft, Instant::now() + limits::SCRIPT_BATCH_TIME);
+        loop {
+            let now = Instant::now();
+            let is_full =
+                now >= slice_end || self.loads > LOADS_MAX || draft.lock().batch.changes.bytes() >= BATCH_BYTES;
+            let may_exist = |key: &[u8]| draft.lock().peek(key).is_none_or(|entry| entry.value.is_some());
+            let pause = if self.is_closed || is_full && self.completed > 0 {
+                Some(Pause::Done)
+            } else if let Some(ticket) = self.waiters.next(may_exist) {
+                self.try_waiter(ticket, environment, now)
+            } else {
+                self.advance_bundle(environment, now)
+            };
+            match pause {
+                None => {}
+                Some(Pause::Done) => {
+                    self.end_bundle(draft);
+                    return Pause::Done;
+                }
+                Some(pause @ Pause::Probe(_)) => return pause,
+                Some(pause @ Pause::Load { .. }) => {
+                    self.loads += 1;
+                    self.look_ahead(environment, slice_end);
+                    return pause;
+                }
+            }
+        }
+    }
+
+    /// Starts the next bundle, or runs the next transaction of the current one.
+    fn advance_bundle(&mut self, environment: &Environment, now: Instant) -> Option<Pause> {
+        let Some(mut running) = self.current.take() else {
+            let Some(request) = self.queue.front() else { return Some(Pause::Done) };
+            let earlier = match earlier_response(&environment.draft, &request.bundle) {
+                Ok(earlier) => earlier,
+                Err(pause) => return Some(pause),
+            };
+            let request = self.queue.pop_front()?;
+            match earlier {
+                Some(response) => self.finished.push((request, response)),
+                None => self.current = Some(Running { request, outcomes: Vec::new(), output_bytes: 0, changing: 0 }),
+            }
+            return None;
+        };
+
+        let index = running.outcomes.len();
+        let attempt = match running.request.bundle.transactions.get(index) {
+            Some(_) if running.output_bytes >= OUTPUT_BYTES => None,
+            Some(_) if running.request.is_overdue(index, now) => {
+                let text = "timed out waiting for earlier transactions in the atomic namespace".to_owned();
+                Some(Attempt::Ran(Err(ServeError::Overloaded(text)), false))
+            }
+            Some((transaction, _)) => Some(self.attempt(environment, transaction, false, None)),
+            None => None,
+        };
+        match attempt {
+            Some(Attempt::Ran(outcome, is_change)) => {
+                running.output_bytes += outcome.as_ref().map_or(0, Output::size);
+                running.outcomes.push(outcome);
+                running.changing = if is_change { index + 1 } else { running.changing };
+            }
+            Some(Attempt::Blocks) => {
+                running.outcomes.push(Err(ServeError::Invalid("the command cannot block here".to_owned())));
+            }
+            Some(Attempt::Paused(pause)) => {
+                self.current = Some(running);
+                return Some(pause);
+            }
+            None => {
+                self.finish(running, &environment.draft);
+                return None;
+            }
+        }
+        self.current = Some(running);
+        None
+    }
+
+    /// Ends the current bundle where it is. A bundle without any outcome waits for the next batch.
+    fn end_bundle(&mut self, draft: &Draft) {
+        match self.current.take() {
+            Some(running) if running.outcomes.is_empty() => self.queue.push_front(running.request),
+            Some(running) => self.finish(running, draft),
+            None => {}
+        }
+    }
+
+    /// Records a bundle's outcomes in its session if another attempt of the bundle must not run.
+    fn finish(&mut self, Running { request, outcomes, changing, .. }: Running, draft: &Draft) {
+        let Bundle { session, sequence, is_repeated, .. } = request.bundle;
+        // A repeated bundle is recorded even if it changes nothing. Otherwise a delayed earlier attempt could still
+        // change a key after the client has received its reply.
+        if is_repeated && self.space == Space::Full {
+            return self.finished.push((request, Err(Space::error())));
+        }
+        if is_repeated || changing > 0 && request.bundle.may_write() {
+            let recorded = |outcome: &Outcome| match outcome {
+                Ok(output) if output.size() > RECORDED_OUTPUT_MAX => Err(ServeError::Uncertain(
+                    "the node that ran the command has failed, and its reply is lost".to_owned(),
+                )),
+                outcome => outcome.clone(),
+            };
+            let record = SessionRecord { sequence, outcomes: outcomes[..changing].iter().map(recorded).collect() };
+            let value = LiveValue { value: blob::encode(&record).0, expires_at: None };
+            let draft = &mut *draft.lock();
+            draft.put(InternalKey::Session.key(&[session]), Some(value), None);
+            // The register has room for this record beyond the limit of a transaction.
+            draft.batch.failure = None;
+        }
+        self.finished.push((request, Ok(BundleReply::Done(outcomes))));
+    }
+
+    /// Tries a blocking command, which either completes or keeps waiting.
+    fn try_waiter(&mut self, ticket: Ticket, environment: &Environment, now: Instant) -> Option<Pause> {
+        let (session, draft) = (ticket.1, &environment.draft);
+        let request = self.waiters.get(session)?;
+        let Wait { node: sender, has_blocked, .. } = *request.bundle.wait.as_ref()?;
+        let transaction = request.bundle.transactions[0].0.clone();
+        if request.deadline <= now || has_blocked && self.responsive.get(&sender) == Some(&false) {
+            self.waiters.remove(session)?.respond(Ok(BundleReply::Waiting));
+            return None;
+        }
+        let earlier = match earlier_response(draft, &request.bundle) {
+            Ok(earlier) => earlier,
+            Err(pause) => return Some(pause),
+        };
+        if let Some(response) = earlier {
+            self.finished.push((self.waiters.remove(session)?, response));
+            return None;
+        }
+
+        // An element that is handed to a node that has stopped would be lost.
+        let unverified = (has_blocked && !self.responsive.contains_key(&sender)).then_some(sender);
+        match self.attempt(environment, &transaction, has_blocked, unverified) {
+            Attempt::Paused(pause) => return Some(pause),
+            Attempt::Blocks => {
+                self.waiters.mark_tried(ticket);
+                self.blocked.extend((!has_blocked).then_some(session));
+            }
+            Attempt::Ran(outcome, _) => {
+                // The outcome is always recorded, because the command may also be waiting at another sequencer.
+                let mut request = self.waiters.remove(session)?;
+                request.bundle.is_repeated |= self.space != Space::Full;
+                let changing = usize::from(self.space != Space::Full);
+                self.finish(Running { request, outcomes: vec![outcome], output_bytes: 0, changing }, draft);
+            }
+        }
+        None
+    }
+
+    /// Runs a transaction, and undoes it unless it has completed. If `unverified` is given, the transaction must not
+    /// complete before that node has been probed.
+    fn attempt(
+        &mut self,
+        environment: &Environment,
+        transaction: &Transaction,
+        has_blocked: bool,
+        unverified: Option<NodeId>,
+    ) -> Attempt {
+        let (savepoint, misses, header, is_first) = {
+            let draft = environment.draft.lock();
+            (draft.savepoint(), draft.misses(), draft.batch.header, draft.batch.changes.is_empty())
+        };
+        let outcome = environment.execute(transaction, self.rng.next_u64(), has_blocked);
+
+        let draft = &mut *environment.draft.lock();
+        let is_change = draft.savepoint() > savepoint || draft.batch.header.snapshot != header.snapshot;
+        let (has_miss, is_over_limit) =
+            (draft.misses() > misses, draft.batch.loaded_bytes > limits::ATOMIC_LOADED_BYTES_MAX);
+        let undone = match (draft.batch.failure.take(), outcome) {
+            _ if has_miss && !is_over_limit => Attempt::Paused(Pause::Load { required: draft.batch.needs.keys.len() }),
+            // A transaction that reaches a limit gets the next batch to itself.
+            _ if has_miss && self.completed > 0 => Attempt::Paused(Pause::Done),
+            (Some(Failure::TooLarge), _) if !is_first => Attempt::Paused(Pause::Done),
+            _ if has_miss => {
+                self.is_closed = true;
+                let limit = quantity::bytes(limits::ATOMIC_LOADED_BYTES_MAX as u64);
+                let text =
+                    format!("{TRANSACTION_LIMIT} read more than {limit} in an atomic namespace; read it in parts");
+                Attempt::Ran(Err(ServeError::Limit(text)), false)
+            }
+            (Some(failure), _) => Attempt::Ran(Err(failure.into()), false),
+            (None, None) => Attempt::Blocks,
+            (None, Some(_)) if let Some(node) = unverified => Attempt::Paused(Pause::Probe(node)),
+            // A failed condition may have been recorded.
+            (None, Some(Err(error))) if !matches!(error, ServeError::Condition(_)) => Attempt::Ran(Err(error), false),
+            (None, Some(outcome)) => {
+                let is_rejected = match self.space {
+                    Space::Available => false,
+                    Space::OutOfMemory => draft.grows_since(savepoint),
+                    Space::Full => is_change,
+                };
+                match if is_rejected { Err(Space::error()) } else { draft.check_quota(savepoint) } {
+                    Err(error) => Attempt::Ran(Err(error), false),
+                    Ok(()) => {
+                        if !self.waiters.is_empty() {
+                            draft.written_since(savepoint).for_each(|key| self.waiters.wake(key));
+                        }
+                        self.completed += 1;
+                        return Attempt::Ran(outcome, is_change);
+                    }
+                }
+            }
+        };
+        draft.roll_back(savepoint);
+        draft.batch.header = RegisterHeader { number: draft.batch.header.number, ..header };
+        self.completed += usize::from(matches!(undone, Attempt::Ran(..)));
+        undone
+    }
+
+    /// Runs the later transactions too, only to find the keys that they need, so that one load serves them all.
+    fn look_ahead(&mut self, environment: &Environment, until: Instant) {
+        let draft = &environment.draft;
+        let (savepoint, header) = {
+            let draft = draft.lock();
+            (draft.savepoint(), draft.batch.header)
+        };
+        let current = self.current.iter().map(|running| (&running.request.bundle, running.outcomes.len() + 1));
+        let later = self.waiters.due().chain(&self.queue).map(|request| (&request.bundle, 0));
+        'bundles: for (bundle, skipped) in current.chain(later) {
+            drop(earlier_response(draft, bundle));
+            for (transaction, _) in bundle.transactions.iter().skip(skipped) {
+                if Instant::now() >= until || draft.lock().batch.changes.bytes() >= BATCH_BYTES {
+                    break 'bundles;
+                }
+                environment.execute(transaction, 0, false);
+            }
+        }
+        let draft = &mut *draft.lock();
+        draft.roll_back(savepoint);
+        draft.batch.header = RegisterHeader { number: draft.batch.header.number, ..header };
+        draft.batch.failure = None;
+    }
+
+    /// Checks whether running the batch may take long enough to hold up the network threads.
+    pub(super) fn is_expensive(&self, environment: &Environment) -> bool {
+        let requests = self.current.iter().map(|running| &running.request).chain(&self.queue);
+        let mut transactions = requests.flat_map(|request| &request.bundle.transactions);
+        let is_expensive = |encoded: &[u8]| environment.interpreter.as_ref().is_some_and(|it| it.is_expensive(encoded));
+        environment.draft.lock().batch.loaded_bytes > BATCH_BYTES
+            || transactions.any(|(transaction, _)| match transaction {
+                Transaction::Commands { encoded, .. } => is_expensive(encoded),
+                Transaction::KeyCommand(_, command) => is_expensive(&command.encoded),
+                _ => false,
+            })
+    }
+
+    /// Sends the responses of a batch whose register was chosen or confirmed. Returns the number of its transactions.
+    pub(super) fn commit(&mut self) -> usize {
+        self.finished.drain(..).for_each(|(mut request, response)| request.respond(response));
+        for session in self.blocked.drain(..) {
+            let Some(request) = self.waiters.get_mut(session) else { continue };
+            request.bundle.wait.iter_mut().for_each(|wait| wait.has_blocked = true);
+            request.respond(Ok(BundleReply::Waiting));
+        }
+        self.reset()
+    }
+
+    /// Discards the results of a batch that was based on an outdated register. Its requests run again.
+    pub(super) fn retry(&mut self, now: Instant) {
+        let current = self.current.take().map(|running| running.request);
+        let started: Vec<Request> = self.finished.drain(..).map(|(request, _)| request).chain(current).collect();
+        let queued = std::mem::take(&mut self.queue);
+        started.into_iter().chain(queued).for_each(|request| self.push(request, now));
+        self.waiters.wake_all();
+        self.reset();
+    }
+
+    /// Fails all requests. `error` says whether the batch may have been applied, which does not concern the requests
+    /// that it has not reached.
+    pub(super) fn fail(&mut self, error: &ServeError) {
+        let unapplied =
+            if error.may_have_applied() { ServeError::Unavailable(error.to_string()) } else { error.clone() };
+        self.finished.drain(..).for_each(|(mut request, _)| request.respond(Err(error.clone())));
+        let current = self.current.take().map(|running| running.request);
+        current.into_iter().chain(self.queue.drain(..)).for_each(|mut request| request.respond(Err(unapplied.clone())));
+        self.waiters.fail_all(&unapplied);
+        self.reset();
+    }
+
+    /// Prepares for the next batch, and returns the number of transactions that this one has completed.
+    fn reset(&mut self) -> usize {
+        self.blocked.clear();
+        self.responsive.clear();
+        (self.is_closed, self.loads) = (false, 0);
+        std::mem::take(&mut self.completed)
+    }
+}
+
+/// Returns the response to a bundle if another attempt of it has been recorded, or if its sender has moved on.
+fn earlier_response(draft: &Draft, bundle: &Bundle) -> Result<Option<Result<BundleReply, ServeError>>, Pause> {
+    if !bundle.may_write() {
+        return Ok(None);
+    }
+    let draft = &mut *draft.lock();
+    let misses = draft.misses();
+    let record = draft.entry(&InternalKey::Session.key(&[bundle.session])).value;
+    if draft.misses() > misses {
+        return Err(Pause::Load { required: draft.batch.needs.keys.len() });
+    }
+    Ok(record.and_then(|record| match blob::decode::<SessionRecord>(&record.0) {
+        Ok(record) if record.sequence < bundle.sequence => None,
+        Ok(record) if record.sequence == bundle.sequence => Some(Ok(BundleReply::Done(record.outcomes))),
+        Ok(_) => Some(Err(ServeError::Uncertain("a later bundle of the session has run".to_owned()))),
+        Err(error) => Some(Err(ServeError::Uncertain(format!("the record of the session is unreadable: {error}")))),
+    }))
+}

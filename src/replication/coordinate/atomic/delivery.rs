@@ -1,0 +1,221 @@
+//! Delivers a bundle to a sequencer, and repeats it at another owner if that one fails.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use crate::common::coverage::{self, Branch};
+use crate::common::env::Backoff;
+use crate::membership::members::peers::{CallOptions, unexpected};
+use crate::model::internal_key::InternalKey;
+use crate::model::keyspace::Keyspace;
+use crate::model::types::{Consistency, NodeId, TraceId};
+use crate::placement::view::ClusterView;
+use crate::replication::coordinate::atomic::request::Request;
+use crate::replication::coordinate::atomic::sequencer::Sequencer;
+use crate::replication::coordinate::atomic::storage::Place;
+use crate::replication::coordinate::consensus::{fitness, preferred_owner};
+use crate::replication::coordinate::{Coordinator, forward, is_hopeless};
+use crate::replication::limits;
+use crate::wire::atomic::{Bundle, BundleReply, Transaction};
+use crate::wire::rpc::{self, Reply, ServeError, Verb};
+
+/// The bounds of the delay after every owner has failed.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
+/// The time for which a sequencer holds the request of a command that keeps waiting.
+pub(super) const POLL_TIME: Duration = Duration::from_secs(1);
+/// The time between the probes of such a request. There may be thousands of these requests.
+const POLL_PROBE_INTERVAL: Duration = Duration::from_millis(600);
+
+/// The sequencers of this node, and the way to those of the other nodes.
+pub(super) struct Delivery {
+    pub(super) coordinator: Arc<Coordinator>,
+    sequencers: Mutex<BTreeMap<Keyspace, mpsc::Sender<Request>>>,
+    pub(super) orphans: mpsc::Sender<(Arc<Place>, Bytes)>,
+}
+
+impl Delivery {
+    pub(super) fn new(coordinator: Arc<Coordinator>, orphans: mpsc::Sender<(Arc<Place>, Bytes)>) -> Self {
+        Self { coordinator, sequencers: Mutex::default(), orphans }
+    }
+
+    /// Sends a bundle to one owner after another until a sequencer responds. After a failure, `bundle.is_repeated`
+    /// tells whether the bundle may have had an effect.
+    pub(super) async fn deliver(
+        &self,
+        place: &Arc<Place>,
+        bundle: &mut Bundle,
+        deadline: Instant,
+    ) -> Result<BundleReply, ServeError> {
+        let coordinator = &self.coordinator;
+        let (mut backoff, mut tried) = (Backoff::new(BACKOFF.0, BACKOFF.1), Vec::new());
+        let verb = if bundle.may_write() { Verb::Write } else { Verb::Read };
+        loop {
+            let view = coordinator.view();
+            place.check(&view)?;
+            let untried = place.owners(&view).read.iter().filter(|node| !tried.contains(*node));
+            let result = match untried.min_by_key(|node| fitness(coordinator, **node)) {
+                Some(node) if view.is_atomic(&place.namespace) => {
+                    tried.push(*node);
+                    self.attempt(place, &view, *node, bundle, deadline).await
+                }
+                _ => Err(ServeError::Unavailable(format!("namespace {} is becoming atomic", place.namespace))),
+            };
+            let error = match result {
+                Ok(reply) => return Ok(reply),
+                Err(error) => error,
+            };
+
+            bundle.is_repeated |= verb == Verb::Write && error.may_have_applied();
+            coverage::reached_if(bundle.is_repeated, Branch::AtomicBundleRepeated);
+            let register = (&place.namespace, &InternalKey::Register.key(&[])[..]);
+            if !error.is_retryable()
+                || is_hopeless(coordinator, register, (verb, Some(Consistency::Quorum)), true, &error)
+            {
+                return Err(error);
+            }
+            let is_candidate = |node: &NodeId| !tried.contains(node) && !coordinator.peer(*node).is_known_down();
+            let has_candidate = !tried.is_empty() && place.owners(&view).read.iter().any(is_candidate);
+            let delay = if has_candidate { Duration::ZERO } else { backoff.next(&mut coordinator.env.rng("backoff")) };
+            if Instant::now() + delay + BACKOFF.0 >= deadline || coordinator.env.is_stopping() {
+                return Err(error);
+            }
+            if !has_candidate {
+                tried.clear();
+                sleep(delay).await;
+            }
+        }
+    }
+
+    /// Sends a bundle to one owner. An owner that responds to probes but not to the bundle gets half of the remaining
+    /// time, unless a script may be the reason.
+    async fn attempt(
+        &self,
+        place: &Arc<Place>,
+        view: &ClusterView,
+        node: NodeId,
+        bundle: &Bundle,
+        deadline: Instant,
+    ) -> Result<BundleReply, ServeError> {
+        let (coordinator, now) = (&self.coordinator, Instant::now());
+        let is_script = |(transaction, _): &(Transaction, u64)| match (transaction, coordinator.interpreter.get()) {
+            (Transaction::Commands { encoded, .. }, Some(interpreter)) => interpreter.is_expensive(encoded),
+            _ => false,
+        };
+        let remaining = deadline.saturating_duration_since(now);
+        let is_last = remaining < 2 * coordinator.timeouts.replica || place.owners(view).read.len() == 1;
+        let is_patient = is_last || bundle.wait.is_some() || bundle.transactions.iter().any(is_script);
+        let response = async {
+            match node == coordinator.id {
+                true => self.serve(place, bundle.clone(), node, deadline).await,
+                false => self.call(view, node, bundle.clone(), deadline).await,
+            }
+        };
+        let response = timeout_at(if is_patient { deadline } else { now + remaining / 2 }, response).await;
+        response.unwrap_or_else(|_| Err(no_response(view, node)))
+    }
+
+    /// Sends a bundle to another node, and gives up as soon as that node ignores a probe.
+    async fn call(
+        &self,
+        view: &ClusterView,
+        node: NodeId,
+        bundle: Bundle,
+        deadline: Instant,
+    ) -> Result<BundleReply, ServeError> {
+        let coordinator = &self.coordinator;
+        let is_poll = bundle.wait.as_ref().is_some_and(|wait| wait.has_blocked);
+        let watch = async {
+            loop {
+                let interval = forward::probe_interval(coordinator, node);
+                sleep(if is_poll { interval.max(POLL_PROBE_INTERVAL) } else { interval }).await;
+                if !forward::probe(coordinator, node).await {
+                    return;
+                }
+            }
+        };
+        let trace = TraceId(bundle.session.wrapping_add(bundle.sequence));
+        let options = CallOptions { trace, deadline, layout: Some(view.version()) };
+        let response = tokio::select! {
+            biased;
+            response = coordinator.peers.request(node, rpc::Request::Bundle(bundle), options) => response,
+            () = watch => return Err(no_response(view, node)),
+        };
+        let error = match response {
+            Ok(Reply::Bundle(reply)) => return Ok(reply),
+            Ok(Reply::Error(error)) => return Err(error),
+            Ok(other) => unexpected(other),
+            Err(error) => error,
+        };
+        let text = format!("the sequencer {} {}", view.name_of(node), error.reason);
+        Err(if error.maybe_executed { ServeError::Uncertain(text) } else { ServeError::Unavailable(text) })
+    }
+
+    /// Serves a bundle on this node. If sequencers have recently competed, it is passed on to the preferred owner.
+    pub(super) async fn serve(
+        &self,
+        place: &Arc<Place>,
+        mut bundle: Bundle,
+        sender: NodeId,
+        deadline: Instant,
+    ) -> Result<BundleReply, ServeError> {
+        let (coordinator, view) = (&self.coordinator, self.coordinator.view());
+        if !view.is_atomic(&place.namespace) {
+            return Err(ServeError::Unavailable(format!("namespace {} is not atomic yet", place.namespace)));
+        }
+        if coordinator.is_contended(&place.register) && !bundle.is_relayed && !bundle.is_repeated {
+            let preferred = preferred_owner(coordinator, place.owners(&view).read).map(|(_, node)| node);
+            if let Some(node) = preferred.filter(|node| ![coordinator.id, sender].contains(node)) {
+                bundle.is_relayed = true;
+                return self.call(&view, node, bundle, deadline).await;
+            }
+        }
+
+        let is_poll = bundle.wait.as_ref().is_some_and(|wait| wait.has_blocked);
+        // The lease of a waiter ends soon after its sender fails to repeat it.
+        let deadline = if bundle.wait.is_some() { deadline.min(Instant::now() + 3 * POLL_TIME) } else { deadline };
+        let (respond, response) = oneshot::channel();
+        self.enqueue(place, Request { bundle, deadline, respond: Some(respond) })?;
+        tokio::select! {
+            biased;
+            response = response => response.unwrap_or_else(|_| Err(no_response(&view, coordinator.id))),
+            () = sleep(POLL_TIME), if is_poll => Ok(BundleReply::Waiting),
+            () = sleep_until(deadline) => Err(no_response(&view, coordinator.id)),
+        }
+    }
+
+    /// Hands a request to the namespace's sequencer, which is started if necessary.
+    fn enqueue(&self, place: &Arc<Place>, mut request: Request) -> Result<(), ServeError> {
+        let mut sequencers = self.sequencers.lock();
+        if let Some(inbox) = sequencers.get(&place.keyspace) {
+            match inbox.try_send(request) {
+                Ok(()) => return Ok(()),
+                Err(TrySendError::Full(_)) => {
+                    return Err(ServeError::Overloaded("the sequencer's queue is full".to_owned()));
+                }
+                Err(TrySendError::Closed(returned)) => request = returned,
+            }
+        }
+        if self.coordinator.env.is_stopping() {
+            return Err(ServeError::Unavailable("the node is shutting down".to_owned()));
+        }
+
+        let (inbox, requests) = mpsc::channel(limits::ATOMIC_QUEUED_MAX);
+        inbox.try_send(request).map_err(|_| ServeError::Internal("a new queue is full".to_owned()))?;
+        sequencers.retain(|_, inbox| !inbox.is_closed());
+        sequencers.insert(place.keyspace.clone(), inbox);
+        let sequencer = Sequencer::new(self.coordinator.clone(), place.clone(), self.orphans.clone());
+        self.coordinator.env.spawn("sequencer", sequencer.run(requests));
+        Ok(())
+    }
+}
+
+fn no_response(view: &ClusterView, node: NodeId) -> ServeError {
+    ServeError::Uncertain(format!("the sequencer {} did not respond in time", view.name_of(node)))
+}

@@ -1,0 +1,415 @@
+//! The keys of an atomic namespace as its sequencer knows them, with the changes of the current batch on top.
+//!
+//! A key is looked up in the changes of the batch, then in the register, and then among the cached records. The cache
+//! is valid for as long as no other sequencer changes the register, which the end of every batch verifies. This module
+//! performs no I/O. It records the keys that it lacks, and the sequencer loads them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::common::meter::quantity;
+use crate::model::collection;
+use crate::model::hash::ClusterHash;
+use crate::model::internal_key::{self, InternalKey, PageSource};
+use crate::model::version::{RequestId, Stamp};
+use crate::replication::coordinate::atomic::register::{self, Entries, Register};
+use crate::replication::limits;
+use crate::replication::replica::quota::QuotaCheck;
+use crate::wire::atomic::{Entry, RegisterHeader, TRANSACTION_LIMIT};
+use crate::wire::blob::Blob;
+use crate::wire::command::{LiveValue, Store};
+use crate::wire::rpc::ServeError;
+
+/// The size of each of the cache's two generations between batches.
+const CACHE_GENERATION_BYTES: usize = 4 * 1024 * 1024;
+/// The amount by which a change's timestamp may follow its number ahead of the wall clock.
+const STAMP_LEAD_MAX_MS: u64 = 60_000;
+
+/// The shared handle through which commands use the state.
+#[derive(Debug, Default)]
+pub(super) struct Draft(Mutex<DraftState>);
+
+#[derive(Debug, Default)]
+pub(super) struct DraftState {
+    /// The latest chosen register that the sequencer knows.
+    pub(super) register: Register,
+    /// The cached records. A key in `older` moves to `recent` when it is used.
+    recent: Entries,
+    older: Entries,
+    pub(super) batch: BatchState,
+}
+
+/// The part of the state that is discarded if the batch fails.
+#[derive(Debug, Default)]
+pub(super) struct BatchState {
+    pub(super) now_ms: u64,
+    pub(super) quota: Option<QuotaCheck>,
+    pub(super) header: RegisterHeader,
+    pub(super) changes: Entries,
+    undo: Vec<Undo>,
+    /// The live keys of each listed prefix before this batch, or `None` if there are too many.
+    listings: BTreeMap<Bytes, Option<Vec<Bytes>>>,
+    pub(super) needs: Needs,
+    misses: usize,
+    /// The reason why the current transaction has failed.
+    pub(super) failure: Option<Failure>,
+    /// The size of the records that were loaded for this batch.
+    pub(super) loaded_bytes: usize,
+    /// The root keys of the collections that this batch may have deleted.
+    pub(super) orphans: BTreeSet<Bytes>,
+    /// The user's keys that this batch has read, if their access times matter.
+    pub(super) reads: Option<Vec<Bytes>>,
+}
+
+/// The data without which a batch cannot continue.
+#[derive(Debug, Default)]
+pub(super) struct Needs {
+    /// The keys to load, in the order of their first use.
+    pub(super) keys: Vec<Bytes>,
+    listed: BTreeSet<Bytes>,
+    /// The prefixes whose keys to list.
+    pub(super) prefixes: BTreeSet<Bytes>,
+    /// Whether the register's changes must be stored as records.
+    pub(super) flush: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Failure {
+    TooLarge,
+    CorruptPage,
+}
+
+impl From<Failure> for ServeError {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::TooLarge => Self::Limit(format!(
+                "{TRANSACTION_LIMIT} change more than {} in an atomic namespace; split it",
+                quantity::bytes(limits::ATOMIC_CHANGED_BYTES_MAX as u64)
+            )),
+            Failure::CorruptPage => Self::Invalid(
+                "a page of the collection is missing or corrupt; if no restore is in progress, delete the key"
+                    .to_owned(),
+            ),
+        }
+    }
+}
+
+/// The information that undoes one write.
+#[derive(Debug)]
+struct Undo {
+    key: Bytes,
+    /// The batch's earlier change of the key, if any.
+    previous: Option<Entry>,
+    /// The keys and bytes by which the write has grown the namespace. It is computed only under a quota.
+    growth: (i64, i64),
+}
+
+impl Draft {
+    pub(super) fn lock(&self) -> MutexGuard<'_, DraftState> {
+        self.0.lock()
+    }
+}
+
+impl DraftState {
+    /// Creates the state of a sequencer that knows nothing but the register.
+    pub(super) fn new(register: Register) -> Self {
+        Self { register, ..Self::default() }
+    }
+
+    /// Starts a batch.
+    pub(super) fn begin(&mut self, now_ms: u64, quota: Option<QuotaCheck>, records_reads: bool) {
+        let (header, reads) = (self.register.header, records_reads.then(Vec::new));
+        self.batch = BatchState { now_ms, quota, header, reads, ..BatchState::default() };
+    }
+
+    /// Checks whether the batch has changed the namespace.
+    pub(super) fn is_changed(&self) -> bool {
+        // A change that was undone has used up a number, which need not be stored.
+        !self.batch.changes.is_empty()
+            || RegisterHeader { number: self.register.header.number, ..self.batch.header } != self.register.header
+    }
+
+    /// Ends a batch whose register was chosen, and returns what is left of its state.
+    pub(super) fn commit(&mut self) -> BatchState {
+        let (is_changed, mut batch) = (self.is_changed(), std::mem::take(&mut self.batch));
+        if is_changed {
+            self.register.header = batch.header;
+        }
+        self.register.unapplied.append(std::mem::take(&mut batch.changes));
+        self.trim_cache();
+        batch
+    }
+
+    fn trim_cache(&mut self) {
+        if self.recent.bytes() > CACHE_GENERATION_BYTES {
+            let recent = std::mem::take(&mut self.recent);
+            self.older = if recent.bytes() > 2 * CACHE_GENERATION_BYTES { Entries::default() } else { recent };
+        }
+    }
+
+    /// Moves changes from the register to the cache, once a majority has stored them as records.
+    pub(super) fn mark_applied(&mut self, applied: &[(Bytes, Entry)]) {
+        for (key, entry) in applied {
+            if self.register.unapplied.get(key).is_some_and(|latest| latest.version == entry.version) {
+                self.register.unapplied.remove(key);
+                self.cache(key, entry);
+            }
+        }
+    }
+
+    /// Caches a copy of a record, because its bytes may be slices of much larger messages.
+    fn cache(&mut self, key: &[u8], entry: &Entry) {
+        let value = entry.value.as_ref().map(|value| Blob::copy(value));
+        self.older.remove(key);
+        self.recent.insert(Bytes::copy_from_slice(key), Entry { value, ..*entry });
+    }
+
+    /// Adds a record that was read from a majority. A record from before the namespace became atomic is written again,
+    /// because another majority could return another state of it. Returns false if the batch has no room for that.
+    pub(super) fn load(&mut self, key: Bytes, entry: Entry, is_inherited: bool) -> bool {
+        let size = register::size(&key, &entry);
+        // The snapshot may need a second copy.
+        if is_inherited && !self.batch.changes.is_empty() && self.batch.changes.bytes() + 2 * size > limits::VALUE_MAX {
+            return false;
+        }
+        self.batch.loaded_bytes += size;
+        self.cache(&key, &entry);
+        if is_inherited {
+            self.save_before_image(&key);
+            self.write(key, entry);
+            self.batch.undo.clear();
+        }
+        true
+    }
+
+    /// Adds the result of a scan.
+    pub(super) fn load_listing(&mut self, prefix: Bytes, keys: Option<Vec<Bytes>>) {
+        self.batch.listings.insert(prefix, keys);
+    }
+
+    /// Returns the state of a key without regard to its expiry, if it is in memory.
+    pub(super) fn peek(&mut self, key: &[u8]) -> Option<&Entry> {
+        if self.batch.changes.get(key).is_some() || self.register.unapplied.get(key).is_some() {
+            return self.batch.changes.get(key).or_else(|| self.register.unapplied.get(key));
+        }
+        if let Some((key, entry)) = self.older.remove(key) {
+            self.recent.insert(key, entry);
+        }
+        self.recent.get(key)
+    }
+
+    /// Returns the state of a key. A key that is not in memory appears to be absent, and counts as a miss.
+    pub(super) fn entry(&mut self, key: &[u8]) -> Entry {
+        let now_ms = self.batch.now_ms;
+        match self.peek(key).cloned() {
+            // As in an ordinary namespace, expiry is a write, so that a sequencer whose clock is behind cannot see the
+            // value again. It is not undone, because even a failed transaction may reveal it.
+            Some(entry) if entry.expires_at.is_some_and(|at| at <= now_ms || entry.value.is_none()) => {
+                self.note_orphan(&entry, None);
+                let tombstone = self.stamped(Entry::default());
+                self.batch.changes.insert(Bytes::copy_from_slice(key), tombstone.clone());
+                tombstone
+            }
+            Some(entry) => entry,
+            None => {
+                let key = Bytes::copy_from_slice(key);
+                if self.batch.needs.listed.insert(key.clone()) {
+                    self.batch.needs.keys.push(key);
+                }
+                self.batch.misses += 1;
+                Entry::default()
+            }
+        }
+    }
+
+    /// Counts a miss unless all earlier changes are stored as records.
+    pub(super) fn require_flush(&mut self) {
+        if !self.register.unapplied.is_empty() {
+            self.batch.needs.flush = true;
+            self.batch.misses += 1;
+        }
+    }
+
+    /// Writes a key and returns its new version.
+    pub(super) fn put(&mut self, key: Bytes, value: Option<LiveValue>, request: Option<RequestId>) -> u64 {
+        let (value, expires_at) = value.map_or((None, None), |live| (Some(Blob(live.value)), live.expires_at));
+        let kind = InternalKey::of(&key);
+        let mut growth = (0, 0);
+        if kind.is_none_or(InternalKey::is_user_data) {
+            self.save_before_image(&key);
+            // A page is new unless the command has read it.
+            let old = if kind.is_none() && self.batch.quota.is_some() {
+                Some(self.entry(&key))
+            } else {
+                self.peek(&key).cloned()
+            };
+            let old = old.unwrap_or_default();
+            let size =
+                |value: &Option<Blob>| value.as_ref().map_or(0, |value| (key.len() + value.len()).cast_signed() as i64);
+            let keys = i64::from(value.is_some()) - i64::from(old.value.is_some());
+            growth = (if kind.is_none() { keys } else { 0 }, size(&value) - size(&old.value));
+            if kind.is_none() {
+                self.note_orphan(&old, value.as_ref());
+            }
+        }
+
+        let version = self.write(key, Entry { value, expires_at, request, ..Entry::default() });
+        self.batch.undo.last_mut().into_iter().for_each(|undo| undo.growth = growth);
+        if self.batch.changes.bytes() > limits::ATOMIC_CHANGED_BYTES_MAX {
+            self.batch.failure.get_or_insert(Failure::TooLarge);
+        }
+        version
+    }
+
+    fn write(&mut self, key: Bytes, entry: Entry) -> u64 {
+        let entry = self.stamped(entry);
+        let version = entry.version;
+        let previous = self.batch.changes.insert(key.clone(), entry);
+        self.batch.undo.push(Undo { key, previous, growth: (0, 0) });
+        version
+    }
+
+    /// Assigns the next number to a change.
+    fn stamped(&mut self, entry: Entry) -> Entry {
+        let (now, number) = (Stamp::at(self.batch.now_ms), self.next_number());
+        // One clock that was far ahead must not keep all later tombstones from being collected.
+        let is_plausible = Stamp(number).wall_ms() <= now.wall_ms().saturating_add(STAMP_LEAD_MAX_MS);
+        Entry { version: number, stamp: if is_plausible { Stamp(number) } else { now }, ..entry }
+    }
+
+    pub(super) fn next_number(&mut self) -> u64 {
+        self.batch.header.number = Stamp::at(self.batch.now_ms).0.max(self.batch.header.number + 1);
+        self.batch.header.number
+    }
+
+    /// Keeps the value that a key has in the current snapshot, if this is the key's first change since.
+    fn save_before_image(&mut self, key: &[u8]) {
+        let Some(snapshot) = self.batch.header.snapshot else { return };
+        if snapshot.until_ms <= self.batch.now_ms {
+            self.batch.header.snapshot = None;
+            return;
+        }
+        let old = self.entry(key);
+        if old.version <= snapshot.number && old.value.is_some() {
+            self.write(before_image_key(key, snapshot.number), old);
+        }
+    }
+
+    /// Remembers the collection that `old` refers to, unless the key's new value still does.
+    fn note_orphan(&mut self, old: &Entry, new: Option<&Blob>) {
+        let root_key = |value: &Blob| collection::Header::decode(value).map(collection::Header::root_key);
+        let old = old.value.as_ref().and_then(root_key).filter(|old| new.and_then(root_key).as_ref() != Some(old));
+        self.batch.orphans.extend(old);
+    }
+
+    pub(super) fn misses(&self) -> usize {
+        self.batch.misses
+    }
+
+    pub(super) fn savepoint(&self) -> usize {
+        self.batch.undo.len()
+    }
+
+    pub(super) fn roll_back(&mut self, savepoint: usize) {
+        for Undo { key, previous, .. } in self.batch.undo.split_off(savepoint).into_iter().rev() {
+            match previous {
+                Some(previous) => drop(self.batch.changes.insert(key, previous)),
+                None => drop(self.batch.changes.remove(&key)),
+            }
+        }
+    }
+
+    /// Iterates over the keys that were written since a savepoint.
+    pub(super) fn written_since(&self, savepoint: usize) -> impl Iterator<Item = &Bytes> {
+        self.batch.undo[savepoint..].iter().map(|undo| &undo.key)
+    }
+
+    /// Checks whether the writes since a savepoint may add keys or bytes.
+    pub(super) fn grows_since(&self, savepoint: usize) -> bool {
+        let (keys, bytes) = growth(&self.batch.undo[savepoint..]);
+        keys > 0 || bytes > 0
+    }
+
+    /// Checks that the namespace has room for the writes since a savepoint.
+    pub(super) fn check_quota(&self, savepoint: usize) -> Result<(), ServeError> {
+        let Some(quota) = &self.batch.quota else { return Ok(()) };
+        let ((keys, bytes), earlier) = (growth(&self.batch.undo[savepoint..]), growth(&self.batch.undo[..savepoint]));
+        // The node's counts do not include the earlier transactions of this batch.
+        let total = |own: i64, earlier: i64| if own > 0 { u64::try_from(own + earlier).unwrap_or(0) } else { 0 };
+        quota.admit_growth(total(keys, earlier.0), total(bytes, earlier.1))
+    }
+}
+
+/// Returns the keys and the bytes that writes add.
+fn growth(writes: &[Undo]) -> (i64, i64) {
+    writes.iter().fold((0, 0), |(keys, bytes), undo| (keys + undo.growth.0, bytes + undo.growth.1))
+}
+
+/// Returns the internal key under which a snapshot keeps the value of a key.
+pub(super) fn before_image_key(key: &[u8], snapshot: u64) -> Bytes {
+    let [high, low] = ClusterHash::key_fingerprint(snapshot, key);
+    InternalKey::BeforeImage.key(&[snapshot, high, low])
+}
+
+impl PageSource for Draft {
+    fn page(&self, key: &[u8]) -> Option<Bytes> {
+        self.lock().entry(key).value.map(|page| page.0)
+    }
+
+    fn report_unusable_page(&self) {
+        // After a miss, the transaction runs again anyway.
+        let batch = &mut self.lock().batch;
+        if batch.needs.keys.is_empty() {
+            batch.failure.get_or_insert(Failure::CorruptPage);
+        }
+    }
+}
+
+impl Store for Draft {
+    fn get(&self, key: &[u8]) -> Option<LiveValue> {
+        let mut state = self.lock();
+        state.batch.reads.iter_mut().for_each(|reads| reads.push(Bytes::copy_from_slice(key)));
+        let Entry { value, expires_at, .. } = state.entry(key);
+        Some(LiveValue { value: value?.0, expires_at })
+    }
+
+    fn version(&self, key: &[u8]) -> u64 {
+        self.lock().entry(key).version
+    }
+
+    fn put(&self, key: Bytes, value: Option<LiveValue>) {
+        self.lock().put(key, value, None);
+    }
+
+    fn keys(&self, prefix: &[u8]) -> Option<Vec<Bytes>> {
+        let batch = &mut self.lock().batch;
+        let Some(listing) = batch.listings.get(prefix) else {
+            batch.needs.prefixes.insert(Bytes::copy_from_slice(prefix));
+            batch.misses += 1;
+            return Some(Vec::new());
+        };
+        let is_live = |entry: &Entry| entry.value.is_some() && entry.expires_at.is_none_or(|at| batch.now_ms < at);
+        let unchanged = listing.as_ref()?.iter().filter(|key| batch.changes.get(key).is_none());
+        let written = batch.changes.iter().filter(|(key, entry)| key.starts_with(prefix) && is_live(entry));
+        let written = written.map(|(key, _)| key).filter(|key| !internal_key::is_internal(key));
+        Some(unchanged.chain(written).cloned().collect())
+    }
+
+    fn misses(&self) -> usize {
+        self.lock().misses()
+    }
+
+    fn has_failed(&self) -> bool {
+        self.lock().batch.failure.is_some()
+    }
+
+    fn savepoint(&self) -> usize {
+        self.lock().savepoint()
+    }
+
+    fn roll_back(&self, savepoint: usize) {
+        self.lock().roll_back(savepoint);
+    }
+}

@@ -1,0 +1,223 @@
+//! Runs one transaction on a [`Draft`]. This performs no I/O, and a sequencer may run a transaction several times.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use crate::common::env::millis;
+use crate::model::collection::{self, EncodedValue, Root};
+use crate::model::internal_key::{self, InternalKey};
+use crate::model::types::Condition;
+use crate::model::version::Actor;
+use crate::replication::coordinate::atomic::draft::{Draft, before_image_key};
+use crate::replication::limits;
+use crate::wire::atomic::{Entry, Outcome, Output, Snapshot, Transaction, check_key};
+use crate::wire::blob::Blob;
+use crate::wire::command::{Inputs, Interpreter, KeyChange, LiveValue, Store, TransactionInputs};
+use crate::wire::consensus::{KeyCommand, Write};
+use crate::wire::rpc::ServeError;
+
+/// The number of a client's consecutive request IDs that one record covers.
+const WRITES_PER_RECORD: u64 = 1024;
+
+/// The inputs of a transaction other than the keys.
+#[derive(Clone)]
+pub(super) struct Environment {
+    pub(super) draft: Arc<Draft>,
+    pub(super) interpreter: Option<Arc<dyn Interpreter>>,
+    pub(super) now_ms: u64,
+    pub(super) default_expiry: Option<u64>,
+}
+
+/// The state of a native client's write. Each write has two bits in a record of the kind `ClientWrites`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Decision {
+    Applied = 1,
+    /// The condition has failed in a retry. The client has that result, so no other attempt may apply the write.
+    Rejected = 2,
+}
+
+impl Environment {
+    /// Runs a transaction. Returns `None` if it is a blocking command that must wait. The result is meaningless if the
+    /// draft has had a miss.
+    pub(super) fn execute(&self, transaction: &Transaction, seed: u64, has_blocked: bool) -> Option<Outcome> {
+        let outcome = match transaction {
+            Transaction::Commands { encoded, .. } => {
+                let Self { now_ms, default_expiry, .. } = *self;
+                let (commands, store) = (&encoded.0, self.draft.clone());
+                let inputs = TransactionInputs { commands, store, now_ms, seed, default_expiry, has_blocked };
+                self.interpret(|interpreter| interpreter.transact(inputs)).transpose()?.map(Blob).map(Output::Reply)
+            }
+            Transaction::KeyCommand(key, command) => self.key_command(key, command, seed),
+            Transaction::Get(key) => self.get(key),
+            Transaction::Put(key, write) => self.put(key, write),
+            Transaction::Flush => {
+                self.draft.lock().require_flush();
+                Ok(Output::Done)
+            }
+            Transaction::FreePages(root_key) => self.free_pages(root_key),
+            Transaction::Forget(key, version) => {
+                let draft = &mut *self.draft.lock();
+                let entry = draft.entry(key);
+                if entry.version == *version && entry.value.is_some() {
+                    draft.put(key.0.clone(), None, None);
+                }
+                Ok(Output::Done)
+            }
+            Transaction::KeepSnapshot(number) => self.keep_snapshot(*number),
+            Transaction::EndSnapshot(number) => {
+                self.draft.lock().batch.header.snapshot.take_if(|snapshot| snapshot.number == *number);
+                Ok(Output::Done)
+            }
+            Transaction::GetBefore(key, number) => self
+                .keep_snapshot(Some(*number))
+                .map(|_| Output::Entry(self.draft.lock().entry(&before_image_key(key, *number)))),
+            Transaction::Restore(key, value, expires_at) => {
+                let draft = &mut *self.draft.lock();
+                draft.batch.header.restoring_until_ms = self.now_ms + millis(limits::ATOMIC_SNAPSHOT_LEASE);
+                // If the request is repeated, the collection may have changed since its header was first written.
+                let id = |value: &[u8]| collection::Header::decode(value).map(|header| header.id);
+                if id(value).is_none() || id(value) != draft.entry(key).value.and_then(|current| id(&current)) {
+                    draft.put(key.0.clone(), Some(LiveValue { value: value.0.clone(), expires_at: *expires_at }), None);
+                }
+                Ok(Output::Done)
+            }
+        };
+        Some(outcome)
+    }
+
+    fn interpret<T>(&self, run: impl FnOnce(&dyn Interpreter) -> T) -> Result<T, ServeError> {
+        let interpreter = self.interpreter.as_deref();
+        let interpreter =
+            interpreter.ok_or_else(|| ServeError::Unavailable("this node cannot run commands yet".to_owned()))?;
+        // The caller undoes the writes of a failed transaction, so a bug in one command need not fail the others.
+        catch_unwind(AssertUnwindSafe(|| run(interpreter)))
+            .map_err(|_| ServeError::Internal("the command has panicked".to_owned()))
+    }
+
+    /// Runs a command that started before its node knew that the namespace is atomic, or that has keys in several
+    /// namespaces.
+    fn key_command(&self, key: &Blob, command: &KeyCommand, seed: u64) -> Outcome {
+        let Output::Entry(entry) = self.get(key)? else { return Ok(Output::Done) };
+        if command.watch.as_ref().is_some_and(|watch| watch.context.context.count(Actor::ATOMIC) != entry.version) {
+            return Err(ServeError::Condition("the watched key has changed".to_owned()));
+        }
+
+        let Self { now_ms, default_expiry, .. } = *self;
+        let current = entry.value.map(|value| LiveValue { value: value.0, expires_at: entry.expires_at });
+        let inputs = Inputs { command: &command.encoded.0, current: current.as_ref(), now_ms, seed, default_expiry };
+        let effect = self.interpret(|interpreter| interpreter.interpret(inputs))?;
+        match effect.change {
+            KeyChange::Keep => {}
+            KeyChange::Delete => self.draft.put(key.0.clone(), None),
+            KeyChange::Put { value, expiry } => {
+                let expires_at = expiry.resolve(default_expiry);
+                self.draft.put(key.0.clone(), Some(LiveValue { value, expires_at }));
+            }
+        }
+        Ok(Output::Reply(Blob(effect.reply)))
+    }
+
+    /// Reads a key. A paged collection is returned as one value.
+    fn get(&self, key: &Blob) -> Outcome {
+        check_key(key)?;
+        let header = self.draft.get(key).and_then(|live| collection::Header::decode(&live.value));
+        let entry = self.draft.lock().entry(key);
+        let Some(header) = header else { return Ok(Output::Entry(entry)) };
+
+        let too_large =
+            |error| ServeError::Limit(format!("{error}; read it in parts, with commands such as LRANGE or HSCAN"));
+        if header.count > limits::COLLECTION_MEMBERS_MAX {
+            return Err(too_large(collection::CollectionError::Members(header.count)));
+        }
+        let value = EncodedValue::open(header, key.0.clone(), self.draft.clone()).read().encode().map_err(too_large)?;
+        Ok(Output::Entry(Entry { value: Some(Blob(value)), ..entry }))
+    }
+
+    /// Applies a native client's write, unless another attempt of it has been decided.
+    fn put(&self, key: &Blob, write: &Write) -> Outcome {
+        check_key(key)?;
+        if write.value.as_ref().is_some_and(|value| collection::Header::decode(value).is_some()) {
+            return Err(ServeError::Invalid("the value is the header of a paged collection".to_owned()));
+        }
+
+        // The client may have sent the write to several nodes, so the session of the bundle does not identify it.
+        let draft = &mut *self.draft.lock();
+        let (record, index) = (write.request.sequence / WRITES_PER_RECORD, write.request.sequence % WRITES_PER_RECORD);
+        let record = InternalKey::ClientWrites.key(&[write.request.client, record]);
+        let (byte, shift) = (usize::try_from(index / 4).unwrap_or_default(), index % 4 * 2);
+        let mut decisions = draft.entry(&record).value.map_or_else(Vec::new, |bits| bits.to_vec());
+        decisions.resize(decisions.len().max(byte + 1), 0);
+
+        let failure = match write.condition {
+            _ if decisions[byte] >> shift & Decision::Applied as u8 != 0 => {
+                // The version is reported only if no later write has replaced it.
+                let current = draft.entry(key);
+                return Ok(Output::Number(if current.request == Some(write.request) { current.version } else { 0 }));
+            }
+            _ if decisions[byte] >> shift & Decision::Rejected as u8 != 0 => Some("the condition has failed"),
+            Some(Condition::IfAbsent) => draft.entry(key).value.map(|_| "the key already exists"),
+            Some(Condition::IfCurrent) => (draft.entry(key).version != write.context.context.count(Actor::ATOMIC))
+                .then_some("the key has changed since it was read; read it again"),
+            None => None,
+        };
+        if failure.is_none() || write.retry {
+            decisions[byte] |= (if failure.is_none() { Decision::Applied } else { Decision::Rejected } as u8) << shift;
+            draft.put(record, Some(LiveValue { value: decisions.into(), expires_at: None }), None);
+        }
+        if let Some(text) = failure {
+            return Err(ServeError::Condition(text.to_owned()));
+        }
+        let value =
+            write.value.as_ref().map(|value| LiveValue { value: value.0.clone(), expires_at: write.expires_at });
+        Ok(Output::Number(draft.put(key.0.clone(), value, Some(write.request))))
+    }
+
+    /// Frees some pages of a deleted collection. The output is the number of changed pages, which is zero at the end.
+    fn free_pages(&self, root_key: &Blob) -> Outcome {
+        let id = internal_key::first_number(root_key).filter(|_| InternalKey::of(root_key) == Some(InternalKey::Root));
+        let root = self.draft.lock().entry(root_key).value.and_then(|page| Root::decode(&page));
+        let Some((id, root)) = id.zip(root) else { return Ok(Output::Number(0)) };
+
+        let owner = Some(&root.owner).filter(|owner| !owner.is_empty());
+        let header = owner.and_then(|owner| collection::Header::decode(&self.draft.lock().entry(owner).value?));
+        if header.is_some_and(|header| header.id == id)
+            || self.now_ms < self.draft.lock().batch.header.restoring_until_ms
+        {
+            return Ok(Output::Number(0));
+        }
+        let misses = self.draft.lock().misses();
+        let pages = root.clone().free_some(id, &*self.draft).unwrap_or_else(|| {
+            let draft = &mut *self.draft.lock();
+            if draft.misses() > misses {
+                return Vec::new();
+            }
+            // The collection is incomplete, for example after an interrupted import.
+            draft.batch.failure = None;
+            root.free_by_number(id)
+        });
+        let count = pages.len() as u64;
+        for (key, page) in pages {
+            self.draft.put(key, page.map(|value| LiveValue { value, expires_at: None }));
+        }
+        Ok(Output::Number(count))
+    }
+
+    fn keep_snapshot(&self, number: Option<u64>) -> Outcome {
+        let (draft, lease) = (&mut *self.draft.lock(), millis(limits::ATOMIC_SNAPSHOT_LEASE));
+        let until_ms = self.now_ms + lease;
+        let snapshot = match (number, draft.batch.header.snapshot) {
+            (None, _) => Snapshot { number: draft.next_number(), started_ms: self.now_ms, until_ms },
+            // An extension is a write, so it is made only when a tenth of the lease has passed.
+            (Some(number), Some(current)) if current.number == number && self.now_ms < current.until_ms => {
+                if current.until_ms + lease / 10 < until_ms { Snapshot { until_ms, ..current } } else { current }
+            }
+            (Some(_), _) => {
+                let text =
+                    "the snapshot has ended, because another backup has started or this one has paused for too long";
+                return Err(ServeError::Condition(text.to_owned()));
+            }
+        };
+        draft.batch.header.snapshot = Some(snapshot);
+        Ok(Output::Number(snapshot.number))
+    }
+}

@@ -1,0 +1,136 @@
+//! Serves the requests that ordinary namespaces have too, by turning them into transactions.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+use tokio::time::Instant;
+
+use crate::model::types::{ConflictPolicy, Namespace};
+use crate::model::version::{Actor, Context, Dot};
+use crate::replication::coordinate::atomic::sessions::AtomicNamespaces;
+use crate::replication::coordinate::atomic::storage::state_of;
+use crate::replication::coordinate::get::{collect_within_limit, to_get_result};
+use crate::replication::coordinate::key_write::KeyWrite;
+use crate::replication::coordinate::put_context::{ClientPut, PutContext, PutSettings};
+use crate::replication::coordinate::scope::{OwnedScope, Respond};
+use crate::replication::coordinate::{check_not_recreated, keyspace};
+use crate::replication::limits;
+use crate::wire::atomic::{Output, Transaction};
+use crate::wire::blob::Blob;
+use crate::wire::consensus::{Applied, Operation, Submission, Write};
+use crate::wire::rpc::{GetRequest, KeyContext, KeyRead, PutAck, ServeError};
+
+/// The number of a request's keys that are read concurrently.
+const CONCURRENT_READS: usize = 64;
+
+impl AtomicNamespaces {
+    /// Reads each key linearizably. `respond` receives one outcome for each key, in order.
+    pub(crate) fn get(
+        self: &Arc<Self>,
+        request: GetRequest,
+        scope: OwnedScope,
+        respond: impl Respond<Vec<Result<KeyRead, ServeError>>>,
+    ) {
+        let (atomic, GetRequest { namespace, keys, .. }) = (self.clone(), request);
+        let read_all = async move |deadline: Instant| {
+            let coordinator = atomic.coordinator();
+            if keys.len() > limits::BATCH_KEYS_MAX {
+                let text = format!("{} keys in one request, the limit is {}", keys.len(), limits::BATCH_KEYS_MAX);
+                return Err(ServeError::Limit(text));
+            }
+            let keyspace = keyspace(&coordinator.view(), &namespace)?.clone();
+            coordinator.meters.gets.count(keys.len());
+            let read = |key: &Blob| {
+                let location = coordinator.locator.locate(&keyspace, key);
+                let outcome = atomic.submit(&namespace, Transaction::Get(key.clone()), deadline);
+                async move {
+                    let Output::Entry(entry) = outcome.await? else { return Err(unexpected_output()) };
+                    // The sequencer has decided that the value has not expired.
+                    Ok(to_get_result(ConflictPolicy::LastWriteWins, &location, &state_of(&entry), 0))
+                }
+            };
+            let reads = stream::iter(keys.clone()).map(|key| read(&key));
+            Ok(collect_within_limit(reads.buffered(CONCURRENT_READS), keys.len()).await)
+        };
+        self.coordinator().env.spawn("get", async move { respond(read_all(scope.deadline).await, &scope) });
+    }
+
+    /// Writes the items of a request in order. Each of them replaces the value of its key.
+    pub(crate) fn put(
+        self: &Arc<Self>,
+        put: ClientPut,
+        scope: OwnedScope,
+        respond: impl Respond<Vec<Result<PutAck, ServeError>>>,
+    ) {
+        let coordinator = self.coordinator();
+        let settings = match PutSettings::new(coordinator, &put, scope.borrow()) {
+            Ok(_) if put.request.items.is_empty() => return respond(Ok(Vec::new()), &scope),
+            Ok(settings) => settings,
+            Err(error) => return respond(Err(error), &scope),
+        };
+        let (acks, deadline) = (settings.policy.n / 2 + 1, scope.deadline);
+        let (request, items) = PutContext::new(&coordinator.shared, settings, put, scope, Box::new(respond));
+
+        let mut writes = Vec::with_capacity(items.len());
+        for (index, item) in items.into_iter().enumerate() {
+            let submitted = KeyWrite::new(&request, index, &item).and_then(|write| {
+                let context = KeyContext { context: Context::new(), ..write.context_after(&item) };
+                let Submission { namespace, key, operation: Operation::Write(write), .. } = write.submission(item)
+                else {
+                    return Err(unexpected_output());
+                };
+                Ok((context, self.submit(&namespace, Transaction::Put(key, Box::new(write)), deadline)))
+            });
+            writes.push(async move {
+                let (mut context, outcome) = submitted?;
+                let Output::Number(counter) = outcome.await? else { return Err(unexpected_output()) };
+                let dot = Dot { actor: Actor::ATOMIC, counter };
+                if counter > 0 {
+                    context.context.add(dot);
+                }
+                Ok(PutAck { context, dot, acks })
+            });
+        }
+        coordinator.env.spawn("put", async move {
+            join_all(writes).await.into_iter().enumerate().for_each(|(index, ack)| request.finish(index, ack));
+        });
+    }
+
+    /// Runs a command that was encoded for an ordinary namespace.
+    pub(crate) fn command(self: &Arc<Self>, submission: Submission, scope: OwnedScope, respond: impl Respond<Applied>) {
+        let (coordinator, Submission { namespace, key, operation, forwarded, .. }) = (self.coordinator(), submission);
+        let (Operation::Command(command), None) = (operation, forwarded) else {
+            return respond(Err(ServeError::Unavailable(format!("namespace {namespace} has become atomic"))), &scope);
+        };
+        if let Err(error) = check_not_recreated(coordinator, &coordinator.view(), &namespace, scope.borrow()) {
+            return respond(Err(error), &scope);
+        }
+        let outcome = self.submit(&namespace, Transaction::KeyCommand(key, command), scope.deadline);
+        let reply = |output| {
+            if let Output::Reply(reply) = output { Ok(Applied::Replied(reply)) } else { Err(unexpected_output()) }
+        };
+        coordinator.env.spawn("command", async move { respond(outcome.await.and_then(reply), &scope) });
+    }
+
+    /// Deletes a key if it is unchanged since the read that returned `context`.
+    pub(crate) async fn delete_unchanged(
+        self: &Arc<Self>,
+        namespace: &Namespace,
+        key: Blob,
+        context: KeyContext,
+        deadline: Instant,
+    ) -> Result<(), ServeError> {
+        let write = Write::if_current(self.coordinator().next_id(), None, context);
+        self.submit(namespace, Transaction::Put(key, Box::new(write)), deadline).await.map(drop)
+    }
+
+    /// Waits until every acknowledged write of a namespace is stored as a record, so that a scan finds it.
+    pub(crate) async fn flush(self: &Arc<Self>, namespace: &Namespace, deadline: Instant) -> Result<(), ServeError> {
+        self.submit(namespace, Transaction::Flush, deadline).await.map(drop)
+    }
+}
+
+pub(super) fn unexpected_output() -> ServeError {
+    ServeError::Internal("a transaction returned an unexpected result type".to_owned())
+}

@@ -1,0 +1,88 @@
+//! The value of an atomic namespace's consensus register.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::replication::limits;
+use crate::wire::atomic::{Entry, RegisterHeader};
+use crate::wire::blob::{self, Blob};
+use crate::wire::rpc::ServeError;
+
+/// The state of a namespace is that of its records, with the register's changes on top.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Register {
+    pub(super) header: RegisterHeader,
+    /// The chosen changes that a majority of the owners may not have stored as records yet.
+    pub(super) unapplied: Entries,
+}
+
+impl Register {
+    pub(super) fn decode(value: &Bytes) -> Result<Self, ServeError> {
+        let Ok((RegisterHeader::FORMAT, header, changes)) =
+            blob::decode::<(u8, RegisterHeader, Vec<(Blob, Entry)>)>(value)
+        else {
+            return Err(RegisterHeader::unknown_format());
+        };
+        let mut unapplied = Entries::default();
+        changes.into_iter().for_each(|(key, entry)| drop(unapplied.insert(key.0, entry)));
+        Ok(Self { header, unapplied })
+    }
+
+    /// Encodes the register that results from adding `changes` and replacing the header.
+    pub(super) fn encode_with(&self, header: RegisterHeader, changes: &Entries) -> Blob {
+        let carried = self.unapplied.iter().filter(|(key, _)| changes.get(key).is_none());
+        blob::encode(&(RegisterHeader::FORMAT, header, carried.chain(changes.iter()).collect::<Vec<_>>()))
+    }
+}
+
+/// Keys with their states and their total size.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Entries {
+    entries: BTreeMap<Bytes, Entry>,
+    bytes: usize,
+}
+
+/// Returns the size with which a key counts towards the limits.
+pub(super) fn size(key: &[u8], entry: &Entry) -> usize {
+    limits::ATOMIC_KEY_OVERHEAD + key.len() + entry.value.as_ref().map_or(0, |value| value.len())
+}
+
+impl Entries {
+    pub(super) fn get(&self, key: &[u8]) -> Option<&Entry> {
+        self.entries.get(key)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&Bytes, &Entry)> {
+        self.entries.iter()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Sets the state of a key, and returns its previous state.
+    pub(super) fn insert(&mut self, key: Bytes, entry: Entry) -> Option<Entry> {
+        self.bytes += size(&key, &entry);
+        let old = self.entries.insert(key.clone(), entry)?;
+        self.bytes -= size(&key, &old);
+        Some(old)
+    }
+
+    pub(super) fn remove(&mut self, key: &[u8]) -> Option<(Bytes, Entry)> {
+        self.entries.remove_entry(key).inspect(|(key, old)| self.bytes -= size(key, old))
+    }
+
+    /// Moves all keys of `later` into this set.
+    pub(super) fn append(&mut self, later: Self) {
+        if self.is_empty() {
+            *self = later;
+        } else {
+            later.entries.into_iter().for_each(|(key, entry)| drop(self.insert(key, entry)));
+        }
+    }
+}

@@ -1,0 +1,364 @@
+//! The task that runs the transactions of one atomic namespace on one of its owners.
+//!
+//! [`Sequencer::run_batch`] is the protocol step. Any owner may run a sequencer at any time: if two of them compete, the
+//! register lets one batch succeed, and the other one runs again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
+use rand::RngExt;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::common::coverage::{self, Branch};
+use crate::common::env::millis;
+use crate::model::types::NodeId;
+use crate::replication::coordinate::atomic::batch::{Batch, Pause};
+use crate::replication::coordinate::atomic::draft::{Draft, DraftState};
+use crate::replication::coordinate::atomic::execute::Environment;
+use crate::replication::coordinate::atomic::register::Register;
+use crate::replication::coordinate::atomic::request::Request;
+use crate::replication::coordinate::atomic::space::{Space, SpaceMonitor};
+use crate::replication::coordinate::atomic::storage::{Place, Storage};
+use crate::replication::coordinate::{Coordinator, forward, policy};
+use crate::replication::limits;
+use crate::replication::replica::in_flight::WorkGuard;
+use crate::replication::replica::stopped_midway;
+use crate::wire::atomic::{Entry, RegisterHeader};
+use crate::wire::rpc::{KeyContext, ServeError};
+
+/// The register's changes are stored as records once they have this size, or after [`APPLY_DELAY`]. Until then, every
+/// batch carries them along, which is cheaper than a second round of messages for each small batch.
+const APPLY_BYTES: usize = 4 * 1024;
+const APPLY_DELAY: Duration = Duration::from_millis(50);
+/// A batch waits for earlier changes to be stored as records if it would have to carry more than this.
+const CARRIED_BYTES_MAX: usize = 64 * 1024;
+/// A register above this size is rewritten once its changes are stored, because every read-only batch reads it.
+const IDLE_REGISTER_BYTES_MAX: usize = 16 * 1024;
+/// The number of keys that are read concurrently.
+const CONCURRENT_READS: usize = 128;
+/// The size up to which a batch loads keys that only its later transactions need.
+const READ_AHEAD_BYTES: usize = 8 * 1024 * 1024;
+/// The time that a batch gets at least, in replica timeouts.
+const BATCH_TIMEOUTS_MIN: u32 = 4;
+/// The time between two searches for waiters whose lease has ended.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The time without requests after which a sequencer frees its memory.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+
+type Changes = Vec<(Bytes, Entry)>;
+
+pub(super) struct Sequencer {
+    coordinator: Arc<Coordinator>,
+    place: Arc<Place>,
+    /// Receives the root keys of collections that may have been deleted.
+    orphans: mpsc::Sender<(Arc<Place>, Bytes)>,
+    draft: Arc<Draft>,
+    batch: Arc<Mutex<Batch>>,
+    /// The context of the register in `draft`, or `None` if the register must be read.
+    context: Option<KeyContext>,
+    /// A guard from before the register was last known to be current, and the time at which its changes are due to be
+    /// stored as records. The guard keeps the tombstone of any later change from being collected, so that storing an
+    /// outdated change cannot bring a key back.
+    unapplied: Option<(WorkGuard, Instant)>,
+    applying: Option<oneshot::Receiver<Result<Changes, ServeError>>>,
+    /// Whether the register should be rewritten once it has no changes.
+    is_bloated: bool,
+    conflicts: u32,
+    space: SpaceMonitor,
+}
+
+impl Sequencer {
+    pub(super) fn new(
+        coordinator: Arc<Coordinator>,
+        place: Arc<Place>,
+        orphans: mpsc::Sender<(Arc<Place>, Bytes)>,
+    ) -> Self {
+        let batch = Arc::new(Mutex::new(Batch::new(coordinator.env.rng("sequencer"))));
+        let (draft, context, unapplied, applying, is_bloated, conflicts, space) = Default::default();
+        Self { coordinator, place, orphans, draft, batch, context, unapplied, applying, is_bloated, conflicts, space }
+    }
+
+    /// Serves requests until the node stops or the sequencer has been idle for a while.
+    pub(super) async fn run(mut self, mut inbox: mpsc::Receiver<Request>) {
+        let env = self.coordinator.env.clone();
+        let (mut idle_at, mut expiry_due) = (Instant::now() + IDLE_TIMEOUT, Instant::now());
+        loop {
+            let now = Instant::now();
+            let has_work = {
+                let batch = &mut *self.batch.lock();
+                std::iter::from_fn(|| inbox.try_recv().ok()).for_each(|request| batch.push(request, now));
+                if expiry_due <= now {
+                    batch.waiters.remove_expired(now);
+                    expiry_due = now + EXPIRY_INTERVAL;
+                }
+                batch.has_work()
+            };
+            if self.applying.as_ref().is_some_and(|applying| !applying.is_empty()) {
+                self.finish_applying_or_log().await;
+            }
+            self.apply_if_due(now);
+            if has_work || self.should_shrink() {
+                self.complete_batch().await;
+                idle_at = Instant::now() + IDLE_TIMEOUT;
+                continue;
+            }
+
+            let apply_at = self.unapplied.as_ref().filter(|_| self.applying.is_none()).map(|(_, due)| *due);
+            tokio::select! {
+                biased;
+                request = inbox.recv() => match request {
+                    Some(request) => self.batch.lock().push(request, Instant::now()),
+                    None => return,
+                },
+                () = self.finish_applying_or_log(), if self.applying.is_some() => {}
+                // A request that is already in the inbox is still served. The next one starts a new sequencer.
+                () = env.stopped(), if !inbox.is_closed() => inbox.close(),
+                () = sleep_until(apply_at.unwrap_or(idle_at)) => if apply_at.is_none() { inbox.close() },
+            }
+        }
+    }
+
+    fn should_shrink(&self) -> bool {
+        self.is_bloated && self.draft.lock().register.unapplied.is_empty()
+    }
+
+    /// Runs one batch, and responds to its requests or queues them again.
+    async fn complete_batch(&mut self) {
+        let (started, meters) = (Instant::now(), self.coordinator.meters.clone());
+        let result = self.run_batch().await;
+        if result.is_err() {
+            // Without the register, nothing is known about the other keys.
+            (self.context, self.unapplied, self.applying, self.is_bloated) = (None, None, None, false);
+        }
+        match result {
+            Ok(()) => {
+                self.conflicts = 0;
+                meters.atomic_batches.increment();
+                meters.atomic_transactions.count(self.batch.lock().commit());
+            }
+            Err(ServeError::Condition(_)) => {
+                coverage::reached(Branch::AtomicBatchRepeated);
+                meters.atomic_conflicts.increment();
+                self.batch.lock().retry(Instant::now());
+                // The first conflict may only mean that another owner has been the sequencer for a while.
+                self.conflicts += 1;
+                if self.conflicts > 1 {
+                    self.coordinator.mark_contended(&self.place.register);
+                    let factor =
+                        self.coordinator.env.rng("backoff").random_range(0.0..f64::from(self.conflicts.min(4)));
+                    sleep(started.elapsed().min(self.coordinator.timeouts.replica / 4).mul_f64(factor)).await;
+                }
+            }
+            Err(error) => {
+                tracing::debug!(namespace = %self.place.namespace, %error, "failed to complete a batch");
+                self.batch.lock().fail(&error);
+            }
+        }
+    }
+
+    /// Runs the waiting transactions on the latest known state, and then makes sure that this state was current: by
+    /// replacing the register on the condition that it is unchanged, or by reading it again if nothing has changed.
+    /// Fails with [`ServeError::Condition`] if another sequencer has changed the register.
+    async fn run_batch(&mut self) -> Result<(), ServeError> {
+        let coordinator = self.coordinator.clone();
+        let earliest = Instant::now() + BATCH_TIMEOUTS_MIN * coordinator.timeouts.replica;
+        let deadline = self.batch.lock().queue.iter().map(|request| request.deadline).fold(earliest, Instant::max);
+        let storage = Storage::open(&coordinator, &self.place, coordinator.in_flight.begin(), deadline)?;
+
+        let context = match self.context.take() {
+            Some(context) => context,
+            None => {
+                let (value, context) = storage.read_register().await?;
+                let register = value.as_ref().map_or_else(|| Ok(Register::default()), Register::decode)?;
+                *self.draft.lock() = DraftState::new(register);
+                self.batch.lock().waiters.wake_all();
+                context
+            }
+        };
+
+        let space = self.space.check(&coordinator, &self.place, &storage.view).await;
+        self.batch.lock().space = space;
+        let environment = self.begin(&storage)?;
+        loop {
+            match self.run_transactions(&environment, deadline).await? {
+                Pause::Done => break,
+                Pause::Load { required } => self.load(&storage, required).await?,
+                Pause::Probe(node) => self.probe(node).await,
+            }
+        }
+
+        // Without space, the only changes are those that reads have caused, such as an expiry. They are made again later.
+        if space == Space::Full {
+            self.is_bloated = false;
+            if self.draft.lock().is_changed() {
+                (self.unapplied, self.applying) = (None, None);
+                return self.confirm(&storage).await.map(drop);
+            }
+        }
+
+        let is_changed = self.draft.lock().is_changed();
+        let context = if is_changed || self.should_shrink() {
+            if self.draft.lock().register.unapplied.bytes() > CARRIED_BYTES_MAX {
+                self.flush(&storage, CARRIED_BYTES_MAX).await?;
+            }
+            let value = {
+                let draft = self.draft.lock();
+                // A header must identify one state, so the numbers of undone changes are not stored on their own.
+                let header = if is_changed { draft.batch.header } else { draft.register.header };
+                draft.register.encode_with(header, &draft.batch.changes)
+            };
+            self.is_bloated = value.len() > IDLE_REGISTER_BYTES_MAX;
+            storage.write_register(value, context).await?
+        } else {
+            self.confirm(&storage).await?
+        };
+
+        self.context = Some(context);
+        let (batch, has_unapplied) = {
+            let mut draft = self.draft.lock();
+            (draft.commit(), !draft.register.unapplied.is_empty())
+        };
+        // A quota is enforced with the counts of the records, so they should not lag.
+        let due = Instant::now() + if batch.quota.is_some() { Duration::ZERO } else { APPLY_DELAY };
+        let due = self.unapplied.take().map_or(due, |(_, earlier)| earlier.min(due));
+        self.unapplied = has_unapplied.then(|| (storage.scope.work.clone(), due));
+        for key in batch.reads.into_iter().flatten() {
+            coordinator.replica.record_read(&self.place.keyspace.key(&key));
+        }
+        // If the queue is full, the periodic sweep finds the collection.
+        batch.orphans.into_iter().for_each(|root_key| drop(self.orphans.try_send((self.place.clone(), root_key))));
+        Ok(())
+    }
+
+    /// Checks that the register is unchanged, and returns its current context.
+    async fn confirm(&self, storage: &Storage) -> Result<KeyContext, ServeError> {
+        let (value, context) = storage.read_register().await?;
+        let header = value.as_ref().map_or_else(|| Ok(RegisterHeader::default()), RegisterHeader::decode)?;
+        match header == self.draft.lock().register.header {
+            true => Ok(context),
+            false => Err(ServeError::Condition("another sequencer has changed the register".to_owned())),
+        }
+    }
+
+    /// Starts a batch in the draft.
+    fn begin(&self, storage: &Storage) -> Result<Environment, ServeError> {
+        let Self { coordinator, place, .. } = self;
+        let (view, now_ms) = (&storage.view, coordinator.env.wall_ms());
+        let policy = policy(view, &place.namespace)?;
+        let quota = coordinator.replica.quota_check(&place.register.storage_key.key);
+        self.draft.lock().begin(now_ms, quota, view.catalog().quota(&place.namespace).eviction.is_lru());
+
+        self.batch.lock().responsive.insert(coordinator.id, true);
+
+        let default_expiry = policy.ttl.map(|ttl| now_ms.saturating_add(millis(ttl)));
+        Ok(Environment {
+            draft: self.draft.clone(),
+            interpreter: coordinator.interpreter.get().cloned(),
+            now_ms,
+            default_expiry,
+        })
+    }
+
+    async fn run_transactions(&self, environment: &Environment, deadline: Instant) -> Result<Pause, ServeError> {
+        if !self.batch.lock().is_expensive(environment) {
+            return Ok(self.batch.lock().run(environment));
+        }
+        let (batch, environment) = (self.batch.clone(), environment.clone());
+        self.coordinator.run_scripts(deadline, move || batch.lock().run(&environment)).await
+    }
+
+    /// Provides what the draft needs. Only the first `required` keys are certain to be used.
+    async fn load(&mut self, storage: &Storage, required: usize) -> Result<(), ServeError> {
+        let needs = std::mem::take(&mut self.draft.lock().batch.needs);
+        if needs.flush || !needs.prefixes.is_empty() {
+            self.flush(storage, 0).await?;
+        }
+        for prefix in needs.prefixes {
+            let keys = storage.list(&prefix).await?;
+            self.draft.lock().load_listing(prefix, keys);
+        }
+
+        let read = |key: Bytes| async move { storage.read_record(&key).await.map(|found| (key, found)) };
+        let mut reads = stream::iter(needs.keys).map(read).buffered(CONCURRENT_READS).enumerate();
+        while let Some((index, read)) = reads.next().await {
+            let (key, (entry, is_inherited)) = match read {
+                Err(_) if index >= required => break,
+                read => read?,
+            };
+            let mut draft = self.draft.lock();
+            let has_room = draft.load(key, entry, is_inherited);
+            let limit = if index + 1 < required { limits::ATOMIC_LOADED_BYTES_MAX } else { READ_AHEAD_BYTES };
+            if !has_room || draft.batch.loaded_bytes > limit {
+                drop(draft);
+                self.batch.lock().is_closed |= !has_room && index < required;
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds out whether a node still responds.
+    async fn probe(&self, node: NodeId) {
+        let is_responsive = forward::probe(&self.coordinator, node).await;
+        self.batch.lock().responsive.insert(node, is_responsive);
+    }
+
+    /// Starts storing the register's changes as records in the background, if they are due.
+    fn apply_if_due(&mut self, now: Instant) {
+        let is_large = || self.draft.lock().register.unapplied.bytes() >= APPLY_BYTES;
+        if self.applying.is_none() && self.unapplied.as_ref().is_some_and(|(_, due)| *due <= now || is_large()) {
+            self.unapplied.take().into_iter().for_each(|(work, _)| self.start_applying(work));
+        }
+    }
+
+    fn start_applying(&mut self, work: WorkGuard) {
+        let changes: Changes =
+            self.draft.lock().register.unapplied.iter().map(|(key, entry)| (key.clone(), entry.clone())).collect();
+        if changes.is_empty() {
+            return;
+        }
+        let (sender, applying) = oneshot::channel();
+        let storage = Storage::open(&self.coordinator, &self.place, work, Instant::now());
+        self.coordinator.env.spawn("atomic-apply", async move {
+            let applied = async { storage?.apply(&changes).await }.await;
+            drop(sender.send(applied.map(|()| changes)));
+        });
+        self.applying = Some(applying);
+    }
+
+    /// Waits until the changes that are being stored have reached a majority. This is cancel safe.
+    async fn finish_applying(&mut self) -> Result<(), ServeError> {
+        let Some(applying) = &mut self.applying else { return Ok(()) };
+        let applied = applying.await;
+        self.applying = None;
+        let applied = applied.map_err(|_| ServeError::Unavailable(stopped_midway().to_string()))??;
+        self.draft.lock().mark_applied(&applied);
+        Ok(())
+    }
+
+    async fn finish_applying_or_log(&mut self) {
+        if let Err(error) = self.finish_applying().await {
+            // The changes stay in the register, so the next batch tries again.
+            tracing::debug!(namespace = %self.place.namespace, %error, "failed to store changes as records; will retry");
+        }
+    }
+
+    /// Stores the register's changes as records, until at most `bytes` of them are left.
+    async fn flush(&mut self, storage: &Storage, bytes: usize) -> Result<(), ServeError> {
+        self.finish_applying_or_log().await;
+        if self.draft.lock().register.unapplied.bytes() <= bytes {
+            return Ok(());
+        }
+        let work = match self.unapplied.take() {
+            Some((work, _)) => work,
+            // The changes may be stored only under a guard from before the register was last known to be current.
+            None => self.confirm(storage).await.map(|_| storage.scope.work.clone())?,
+        };
+        self.start_applying(work);
+        self.finish_applying().await
+    }
+}

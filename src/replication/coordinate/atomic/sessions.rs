@@ -1,0 +1,278 @@
+//! The sending side of atomic namespaces.
+//!
+//! A node keeps one queue of transactions for each namespace, and has one bundle from that queue in flight. Transactions
+//! therefore run in the order of their submission. A blocking command has a session of its own.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::pin::pin;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rand::Rng;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout_at};
+
+use crate::common::env::millis;
+use crate::model::keyspace::Keyspace;
+use crate::model::types::{Namespace, NodeId};
+use crate::placement::view::{Atomicity, ClusterView};
+use crate::replication::coordinate::Coordinator;
+use crate::replication::coordinate::atomic::delivery::{Delivery, POLL_TIME};
+use crate::replication::coordinate::atomic::storage::Place;
+use crate::replication::limits;
+use crate::wire::atomic::{Bundle, BundleReply, Outcome, Transaction, Wait};
+use crate::wire::blob::Blob;
+use crate::wire::rpc::ServeError;
+
+/// A bundle takes no further transaction once it has this many, or this many bytes.
+const BUNDLE_TRANSACTIONS: usize = 1024;
+const BUNDLE_BYTES: usize = 1024 * 1024;
+/// The number of deleted collections whose pages can wait to be freed at once.
+const ORPHANS_QUEUED_MAX: usize = 4096;
+
+/// The root keys of collections that may have been deleted.
+pub(super) type Orphans = mpsc::Receiver<(Arc<Place>, Bytes)>;
+
+/// A node's handle to the atomic namespaces.
+pub(crate) struct AtomicNamespaces {
+    pub(super) delivery: Delivery,
+    outboxes: Mutex<BTreeMap<Keyspace, Outbox>>,
+    /// The namespaces that this node's configuration declares atomic.
+    configured: OnceLock<BTreeSet<Namespace>>,
+    /// Whether the pages of a deleted collection are being freed.
+    pub(super) is_freeing: AtomicBool,
+}
+
+/// A session with the number of its last bundle.
+#[derive(Debug, Clone, Copy)]
+struct Session {
+    id: u64,
+    sequence: u64,
+}
+
+struct Outbox {
+    place: Arc<Place>,
+    queue: VecDeque<Queued>,
+    /// The queue's session, or `None` while a task is sending its bundles.
+    session: Option<Session>,
+    /// The sessions that blocking commands have finished with. Each session has a record, so they are reused.
+    spare_sessions: Vec<Session>,
+}
+
+struct Queued {
+    transaction: Transaction,
+    deadline: Instant,
+    respond: oneshot::Sender<Outcome>,
+}
+
+impl AtomicNamespaces {
+    pub(super) fn new(coordinator: Arc<Coordinator>) -> (Arc<Self>, Orphans) {
+        let (sender, orphans) = mpsc::channel(ORPHANS_QUEUED_MAX);
+        let delivery = Delivery::new(coordinator, sender);
+        let (outboxes, configured, is_freeing) = Default::default();
+        (Arc::new(Self { delivery, outboxes, configured, is_freeing }), orphans)
+    }
+
+    pub(crate) fn coordinator(&self) -> &Arc<Coordinator> {
+        &self.delivery.coordinator
+    }
+
+    /// Makes the requests to these namespaces wait until they are atomic. Only the first call has an effect.
+    pub(crate) fn set_configured(&self, namespaces: BTreeSet<Namespace>) {
+        self.configured.get_or_init(|| namespaces);
+    }
+
+    /// Iterates over the namespaces that the configuration declares atomic, but that are not atomic yet.
+    pub(crate) fn unconverted<'a>(&'a self, view: &'a ClusterView) -> impl Iterator<Item = &'a Namespace> {
+        let configured = self.configured.get().into_iter().flatten();
+        configured.filter(|namespace| !view.is_atomic(namespace) && !view.catalog().overrides(namespace))
+    }
+
+    /// Checks whether the requests to a namespace must be submitted here. They wait if it is not atomic yet.
+    pub(crate) fn serves(&self, view: &ClusterView, namespace: &Namespace) -> bool {
+        view.atomicity(namespace) != Atomicity::Ordinary || self.unconverted(view).any(|other| other == namespace)
+    }
+
+    /// Serves a bundle from another node.
+    pub(crate) async fn serve(
+        &self,
+        bundle: Bundle,
+        sender: NodeId,
+        deadline: Instant,
+    ) -> Result<BundleReply, ServeError> {
+        let place = self.with_outbox(&bundle.namespace, |outbox| outbox.place.clone())?;
+        self.delivery.serve(&place, bundle, sender, deadline).await
+    }
+
+    fn with_outbox<T>(&self, namespace: &Namespace, f: impl FnOnce(&mut Outbox) -> T) -> Result<T, ServeError> {
+        let (coordinator, view) = (self.coordinator(), self.coordinator().view());
+        let mut outboxes = self.outboxes.lock();
+        if let Some(outbox) = view.keyspace(namespace).and_then(|keyspace| outboxes.get_mut(keyspace)) {
+            return Ok(f(outbox));
+        }
+        let place = Arc::new(Place::new(coordinator, &view, namespace)?);
+        outboxes.retain(|_, outbox| outbox.session.is_none() || outbox.place.check(&view).is_ok());
+        let outbox =
+            Outbox { place, queue: VecDeque::new(), session: Some(self.new_session()), spare_sessions: Vec::new() };
+        Ok(f(outboxes.entry(outbox.place.keyspace.clone()).or_insert(outbox)))
+    }
+
+    fn new_session(&self) -> Session {
+        Session { id: self.coordinator().env.rng("session").next_u64(), sequence: 0 }
+    }
+
+    /// Queues a transaction at once, and returns a future for its outcome.
+    pub(crate) fn submit(
+        self: &Arc<Self>,
+        namespace: &Namespace,
+        transaction: Transaction,
+        deadline: Instant,
+    ) -> impl Future<Output = Outcome> + Send + use<> {
+        let (may_write, (respond, outcome)) = (transaction.may_write(), oneshot::channel());
+        let queued = self.with_outbox(namespace, |outbox| {
+            if outbox.queue.len() >= limits::ATOMIC_QUEUED_MAX {
+                let text = format!("{} transactions are waiting for namespace {namespace}", limits::ATOMIC_QUEUED_MAX);
+                return Err(ServeError::Overloaded(text));
+            }
+            outbox.queue.push_back(Queued { transaction, deadline, respond });
+            if let Some(session) = outbox.session.take() {
+                self.coordinator().env.spawn("atomic-send", self.clone().send_bundles(outbox.place.clone(), session));
+            }
+            Ok(())
+        });
+        async move {
+            queued??;
+            let Ok(Ok(outcome)) = timeout_at(deadline, outcome).await else {
+                let text = "timed out waiting for the sequencer of the atomic namespace".to_owned();
+                return Err(if may_write { ServeError::Uncertain(text) } else { ServeError::Unavailable(text) });
+            };
+            outcome
+        }
+    }
+
+    /// Sends the queued transactions of a namespace, one bundle at a time, until the queue is empty.
+    async fn send_bundles(self: Arc<Self>, place: Arc<Place>, mut session: Session) {
+        // The transactions that were taken from the queue and have not run yet.
+        let mut taken: VecDeque<Queued> = VecDeque::new();
+        loop {
+            // The replies that have just been sent often lead to more transactions, which can share this bundle.
+            tokio::task::yield_now().await;
+            let now = Instant::now();
+            {
+                let mut outboxes = self.outboxes.lock();
+                let Some(outbox) = outboxes.get_mut(&place.keyspace) else { return };
+                taken.retain(|queued| now < queued.deadline);
+                let mut bytes: usize = taken.iter().map(|queued| queued.transaction.size()).sum();
+                while taken.len() < BUNDLE_TRANSACTIONS && bytes < BUNDLE_BYTES {
+                    let Some(queued) = outbox.queue.pop_front() else { break };
+                    bytes += queued.transaction.size();
+                    taken.extend((now < queued.deadline).then_some(queued));
+                }
+                if taken.is_empty() && outbox.queue.is_empty() {
+                    outbox.session = Some(session);
+                    return;
+                }
+            }
+            let Some(deadline) = taken.iter().map(|queued| queued.deadline).max() else { continue };
+
+            let transactions =
+                taken.iter().map(|queued| (queued.transaction.clone(), millis(deadline - queued.deadline)));
+            let mut bundle = next_bundle(&place, &mut session, transactions.collect());
+            match self.delivery.deliver(&place, &mut bundle, deadline).await {
+                Ok(BundleReply::Done(outcomes)) => {
+                    let done = taken.drain(..outcomes.len().min(taken.len()));
+                    done.zip(outcomes).for_each(|(queued, outcome)| drop(queued.respond.send(outcome)));
+                }
+                result => {
+                    let error = result.err().unwrap_or_else(|| ServeError::Internal("a bundle is waiting".to_owned()));
+                    for Queued { transaction, respond, .. } in taken.drain(..) {
+                        drop(respond.send(Err(final_error(&error, bundle.is_repeated && transaction.may_write()))));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Runs a blocking command, which waits for changes of `keys`. `on_blocked` is called when it starts to wait.
+    /// Returns `None` if `until` has completed first, in which case the command has had no effect.
+    pub(crate) async fn block(
+        &self,
+        namespace: &Namespace,
+        (encoded, keys): (Blob, Vec<Blob>),
+        timeout: Duration,
+        on_blocked: impl FnOnce(),
+        until: impl Future<Output = ()>,
+    ) -> Option<Outcome> {
+        let (place, spare) =
+            match self.with_outbox(namespace, |outbox| (outbox.place.clone(), outbox.spare_sessions.pop())) {
+                Ok(found) => found,
+                Err(error) => return Some(Err(error)),
+            };
+        let (mut session, arrived) = (spare.unwrap_or_else(|| self.new_session()), Instant::now());
+        let mut bundle =
+            next_bundle(&place, &mut session, vec![(Transaction::Commands { encoded, may_write: true }, 0)]);
+        bundle.wait = Some(Wait { node: self.coordinator().id, keys, age_ms: 0, has_blocked: false });
+
+        let mut response = self.delivery.deliver(&place, &mut bundle, arrived + timeout).await;
+        if response == Ok(BundleReply::Waiting) {
+            on_blocked();
+            let mut until = pin!(until);
+            while response == Ok(BundleReply::Waiting) {
+                bundle
+                    .wait
+                    .iter_mut()
+                    .for_each(|wait| (wait.age_ms, wait.has_blocked) = (millis(arrived.elapsed()), true));
+                bundle.is_repeated = false;
+                let deadline = Instant::now() + timeout + POLL_TIME;
+                tokio::select! {
+                    biased;
+                    () = &mut until => break,
+                    polled = self.delivery.deliver(&place, &mut bundle, deadline) => response = polled,
+                }
+            }
+            bundle.is_repeated = true;
+        }
+
+        // The command may still be waiting at some sequencer. Recording an empty bundle stops it, unless it has been
+        // served in the meantime, in which case the response has its outcome.
+        let mut failure = None;
+        if bundle.is_repeated && !matches!(response, Ok(BundleReply::Done(_))) {
+            (failure, bundle.wait, bundle.transactions) = (response.err(), None, Vec::new());
+            response = self.delivery.deliver(&place, &mut bundle, Instant::now() + timeout).await;
+        }
+        match response {
+            Ok(reply) => {
+                self.outboxes
+                    .lock()
+                    .get_mut(&place.keyspace)
+                    .into_iter()
+                    .for_each(|outbox| outbox.spare_sessions.push(session));
+                let outcome = if let BundleReply::Done(mut outcomes) = reply { outcomes.pop() } else { None };
+                outcome.or_else(|| failure.map(|error| Err(final_error(&error, false))))
+            }
+            // If the namespace was dropped, no effect of the command can remain.
+            Err(error) => {
+                Some(Err(final_error(&error, bundle.is_repeated && place.check(&self.coordinator().view()).is_ok())))
+            }
+        }
+    }
+}
+
+fn next_bundle(place: &Place, session: &mut Session, transactions: Vec<(Transaction, u64)>) -> Bundle {
+    session.sequence += 1;
+    let (namespace, Session { id, sequence }) = (place.namespace.clone(), *session);
+    Bundle { namespace, session: id, sequence, is_repeated: false, is_relayed: false, wait: None, transactions }
+}
+
+/// Returns the error for a transaction whose last attempt has failed with `error`.
+fn final_error(error: &ServeError, may_have_applied: bool) -> ServeError {
+    match error {
+        _ if error.may_have_applied() == may_have_applied => error.clone(),
+        ServeError::Uncertain(text) => ServeError::Unavailable(text.clone()),
+        _ if may_have_applied => ServeError::Uncertain(error.to_string()),
+        _ => ServeError::Unavailable(error.to_string()),
+    }
+}

@@ -1,0 +1,131 @@
+//! The blocking commands that wait at a sequencer.
+//!
+//! Waiters exist only in memory. Their senders repeat them every second, which renews their lease and carries them to a
+//! new sequencer. A waiter is tried right after each transaction that writes one of its keys, in order of arrival.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::replication::coordinate::atomic::request::Request;
+use crate::replication::limits;
+use crate::wire::atomic::BundleReply;
+use crate::wire::rpc::ServeError;
+
+/// The place of a waiter: the time at which its command arrived, and its session.
+pub(super) type Ticket = (Instant, u64);
+
+#[derive(Default)]
+pub(super) struct Waiters {
+    waiters: BTreeMap<u64, (Ticket, Request)>,
+    by_key: BTreeMap<Bytes, BTreeSet<Ticket>>,
+    /// The written keys whose waiters have yet to be tried, each with the last waiter that has been tried.
+    ready: VecDeque<(Bytes, Option<Ticket>)>,
+    /// The waiters whose senders have just sent or repeated them.
+    due: BTreeSet<Ticket>,
+}
+
+impl Waiters {
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiters.is_empty()
+    }
+
+    /// Checks whether some waiter has yet to be tried.
+    pub(super) fn has_work(&self) -> bool {
+        !self.ready.is_empty() || !self.due.is_empty()
+    }
+
+    /// Adds a waiter, or renews one that keeps its place.
+    pub(super) fn insert(&mut self, mut request: Request, now: Instant) {
+        let (session, sequence) = (request.bundle.session, request.bundle.sequence);
+        if self.get(session).is_some_and(|known| known.bundle.sequence > sequence) {
+            return request.respond(Ok(BundleReply::Done(Vec::new())));
+        }
+        let renewed = self.waiters.get(&session).filter(|(_, known)| known.bundle.sequence == sequence);
+        let Some(wait) = &request.bundle.wait else { return };
+        let arrived = now.checked_sub(Duration::from_millis(wait.age_ms)).unwrap_or(now);
+        let ticket = renewed.map_or((arrived, session), |(ticket, _)| *ticket);
+
+        self.remove(session);
+        if self.waiters.len() >= limits::ATOMIC_WAITERS_MAX {
+            let text = format!("the namespace is at its limit of {} blocked clients", limits::ATOMIC_WAITERS_MAX);
+            return request.respond(Err(ServeError::Limit(text)));
+        }
+        for key in &wait.keys {
+            self.by_key.entry(key.0.clone()).or_default().insert(ticket);
+        }
+        self.due.insert(ticket);
+        self.waiters.insert(session, (ticket, request));
+    }
+
+    pub(super) fn get(&self, session: u64) -> Option<&Request> {
+        self.waiters.get(&session).map(|(_, request)| request)
+    }
+
+    /// Iterates over the waiters that have yet to be tried after their arrival or repetition.
+    pub(super) fn due(&self) -> impl Iterator<Item = &Request> {
+        self.due.iter().filter_map(|(_, session)| self.get(*session))
+    }
+
+    pub(super) fn get_mut(&mut self, session: u64) -> Option<&mut Request> {
+        self.waiters.get_mut(&session).map(|(_, request)| request)
+    }
+
+    pub(super) fn remove(&mut self, session: u64) -> Option<Request> {
+        let (ticket, request) = self.waiters.remove(&session)?;
+        self.due.remove(&ticket);
+        for key in request.bundle.wait.iter().flat_map(|wait| &wait.keys) {
+            if self.by_key.get_mut(&key.0).is_some_and(|tickets| tickets.remove(&ticket) && tickets.is_empty()) {
+                self.by_key.remove(&key.0);
+            }
+        }
+        Some(request)
+    }
+
+    /// Removes the waiters that their senders have not renewed in time.
+    pub(super) fn remove_expired(&mut self, now: Instant) {
+        let expired = self.waiters.iter().filter(|(_, (_, request))| request.deadline <= now);
+        for session in expired.map(|(session, _)| *session).collect::<Vec<_>>() {
+            self.remove(session);
+        }
+    }
+
+    /// Removes all waiters. Their senders receive the error.
+    pub(super) fn fail_all(&mut self, error: &ServeError) {
+        std::mem::take(self).waiters.into_values().for_each(|(_, mut request)| request.respond(Err(error.clone())));
+    }
+
+    /// Notes that a key was written.
+    pub(super) fn wake(&mut self, key: &Bytes) {
+        if self.by_key.contains_key(key) && self.ready.back().is_none_or(|last| *last != (key.clone(), None)) {
+            self.ready.push_back((key.clone(), None));
+        }
+    }
+
+    /// Notes that any key may have been written, by another sequencer.
+    pub(super) fn wake_all(&mut self) {
+        self.ready.clear();
+        self.due = self.waiters.values().map(|(ticket, _)| *ticket).collect();
+    }
+
+    /// Returns the waiter to try next. It stays the next one until [`Self::mark_tried`] is called. The waiters of a key
+    /// are skipped once `may_exist` is false for that key.
+    pub(super) fn next(&mut self, mut may_exist: impl FnMut(&[u8]) -> bool) -> Option<Ticket> {
+        while let Some((key, tried)) = self.ready.front() {
+            let untried = (tried.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+            match self.by_key.get(key).and_then(|tickets| tickets.range(untried).next()) {
+                Some(ticket) if may_exist(key) => return Some(*ticket),
+                _ => drop(self.ready.pop_front()),
+            }
+        }
+        self.due.first().copied()
+    }
+
+    pub(super) fn mark_tried(&mut self, ticket: Ticket) {
+        self.due.remove(&ticket);
+        self.ready.front_mut().into_iter().for_each(|(_, tried)| *tried = Some(ticket));
+    }
+}

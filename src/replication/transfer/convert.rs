@@ -1,0 +1,51 @@
+//! Makes the namespaces atomic that a configuration file declares so.
+//!
+//! The initial layout is computed from each node's own file, so it cannot list them: after an edit of the files, nodes
+//! would disagree on whether a namespace is atomic. The members agree on an ownership change instead.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::common::env::{Backoff, pause, track};
+use crate::model::types::Namespace;
+use crate::placement::layout::{Change, Layout};
+use crate::replication::transfer::{Rebalancer, propose};
+
+/// The bounds of the delay between two attempts.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+/// The timeout of one attempt, which needs the approval of a majority of the voters.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Proposes the change until the namespaces are atomic, or until the catalog has replaced their configuration.
+pub(crate) async fn run(rebalancer: Arc<Rebalancer>, namespaces: BTreeSet<Namespace>) {
+    let (mut backoff, mut rng) = (Backoff::new(BACKOFF.0, BACKOFF.1), rebalancer.env.rng("ownership/convert"));
+    loop {
+        pause(backoff.next(&mut rng)).await;
+        let view = rebalancer.view();
+        let is_ordinary = |namespace: &&Namespace| !view.is_atomic(namespace) && !view.catalog().overrides(namespace);
+        let mut ordinary = namespaces.iter().filter(is_ordinary).peekable();
+        if ordinary.peek().is_none() {
+            return;
+        }
+        let Some(namespace) = ordinary.find(|namespace| !view.layout().last_placement().is_atomic(namespace)) else {
+            continue;
+        };
+
+        let result = async {
+            rebalancer.check_upgraded().await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+            let convert = |layout: &Layout| Change::make_atomic(namespace, layout).apply(layout);
+            let change = Change::make_atomic(namespace, view.layout());
+            propose::change(&rebalancer, &change, convert, Instant::now() + TIMEOUT)
+                .await
+                .map_err(|error| error.to_string())
+        };
+        // Another node may have made the same change first.
+        match result.await {
+            Err(_) if rebalancer.view().layout().last_placement().is_atomic(namespace) => {}
+            result => track("make a namespace atomic", namespace.as_str(), &result),
+        }
+    }
+}

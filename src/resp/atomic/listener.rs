@@ -1,0 +1,139 @@
+//! The listener's part of the commands in an atomic namespace.
+//!
+//! The commands of a connection must reach the namespace's queue in order. A function here therefore waits for nothing
+//! before it queues its command, provided that [`is_ready`] was true. Any other command runs alone.
+
+use std::future::pending;
+
+use bytes::Bytes;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::model::types::Namespace;
+use crate::resp::atomic::blocking;
+use crate::resp::atomic_request::message::{Body, to_blobs};
+use crate::resp::atomic_request::{prepare, send};
+use crate::resp::envelope::{CommandOutput, ScriptedReply};
+use crate::resp::parse::Args;
+use crate::resp::reply::{CommandError, CommandResult, Reply};
+use crate::resp::scope::CommandScope;
+use crate::resp::script::EvalKind;
+use crate::resp::server::Server;
+use crate::resp::table::{self, Command, KeyAccess, Run};
+use crate::resp::{eval, limits, script};
+use crate::wire::blob::{self, Blob};
+
+/// Checks whether a command can be queued without waiting for anything.
+pub(in crate::resp) fn is_ready(server: &Server, namespace: &Namespace, command: &Command, args: &[Bytes]) -> bool {
+    !command.is_blocking() && !server.is_unused(namespace) && server.local.is_current() && eval::is_cached(server, args)
+}
+
+/// Runs a command that is not part of a transaction. `hangup` is cancelled when the client is gone.
+pub(in crate::resp) async fn run(
+    scope: CommandScope,
+    namespace: Namespace,
+    command: &'static Command,
+    args: Args,
+    hangup: CancellationToken,
+) -> CommandResult {
+    if matches!(command.run, Run::Script) {
+        return Box::pin(run_script(&scope, &namespace, args)).await;
+    }
+    if command.is_blocking() {
+        return Box::pin(block(&scope, &namespace, command, &args, &hangup)).await;
+    }
+
+    let may_write = command.access == KeyAccess::Write;
+    let encoded = send(&scope, &namespace, Body::Command(to_blobs(&args)), may_write, false).await?;
+    if !may_write {
+        scope.budget.check_server_limit(encoded.len())?;
+    }
+    if command.name == "get" {
+        scope.server.stats.record_lookup(encoded.starts_with(b"$") && !encoded.starts_with(b"$-"));
+    }
+    Reply::from_encoded(encoded)
+}
+
+async fn run_script(scope: &CommandScope, namespace: &Namespace, mut args: Args) -> CommandResult {
+    script::keys_and_args(&args)?;
+    eval::authorize(scope, None)?;
+    if !eval::resolve(scope, &mut args).await {
+        return Err(script::NO_SCRIPT);
+    }
+    let output = submit(scope, namespace, &[args], Vec::new()).await?.and_then(|mut outputs| outputs.pop());
+    let CommandOutput { reply, messages } = output.ok_or(CommandError::MALFORMED_REPLY)?;
+    eval::publish(scope, &messages).await?;
+    if let Reply::Error(error) = reply { Err(error) } else { Ok(reply) }
+}
+
+/// Runs commands and scripts atomically, unless a watched key no longer has its version. The caller must publish the
+/// messages in the outputs.
+pub(in crate::resp) async fn transact(
+    scope: &CommandScope,
+    namespace: &Namespace,
+    mut commands: Vec<Args>,
+    watched: Vec<(Blob, u64)>,
+) -> Result<Option<Vec<CommandOutput>>, CommandError> {
+    for args in commands.iter_mut().filter(|args| EvalKind::of(args).is_some()) {
+        eval::authorize(scope, None)?;
+        // An unknown script fails when the transaction reaches it.
+        eval::resolve(scope, args).await;
+    }
+    submit(scope, namespace, &commands, watched).await
+}
+
+async fn submit(
+    scope: &CommandScope,
+    namespace: &Namespace,
+    commands: &[Args],
+    watched: Vec<(Blob, u64)>,
+) -> Result<Option<Vec<CommandOutput>>, CommandError> {
+    let has_script = commands.iter().any(|args| EvalKind::of(args).is_some());
+    let may_write = commands.iter().any(|args| table::find(&args[0]).is_some_and(Command::has_effects));
+    let channels = if has_script { eval::channel_rules(scope)? } else { Vec::new() };
+    let body = Body::Transaction { commands: commands.iter().map(|args| to_blobs(args)).collect(), watched, channels };
+
+    let is_expensive = has_script || commands.len() > limits::REDIS_TRANSACTION_INLINE_MAX;
+    let encoded = send(scope, namespace, body, may_write, is_expensive).await?;
+    let reply: Option<ScriptedReply> = blob::decode(&encoded).map_err(|_| CommandError::MALFORMED_REPLY)?;
+    reply.map(|reply| eval::complete(scope, None, commands, reply)).transpose()
+}
+
+/// Returns the versions of keys for `WATCH`.
+pub(in crate::resp) async fn versions(
+    scope: &CommandScope,
+    namespace: &Namespace,
+    keys: &[Bytes],
+) -> Result<Vec<u64>, CommandError> {
+    let encoded = send(scope, namespace, Body::Watch(to_blobs(keys)), false, false).await?;
+    let versions: Result<Vec<u64>, String> = blob::decode(&encoded).map_err(|_| CommandError::MALFORMED_REPLY)?;
+    versions.map_err(CommandError::verbatim)
+}
+
+/// Runs a blocking command until it finds an element, its timeout passes or its client is gone.
+async fn block(
+    scope: &CommandScope,
+    namespace: &Namespace,
+    command: &Command,
+    args: &[Bytes],
+    hangup: &CancellationToken,
+) -> CommandResult {
+    let timeout = blocking::timeout(command, args)?;
+    let encoded = prepare(scope, namespace, Body::Blocking(to_blobs(args)), false).await?;
+    let keys = blocking::awaited_keys(command, args).cloned().map(Blob).collect();
+    let until = async {
+        let timer = async {
+            match timeout {
+                Some(timeout) => sleep(timeout.saturating_sub(scope.started.elapsed())).await,
+                None => pending().await,
+            }
+        };
+        hangup.run_until_cancelled(timer).await;
+    };
+
+    let (server, mut blocked) = (&scope.server, None);
+    let on_blocked = || blocked = Some(server.blocked_clients.hold());
+    let reply =
+        server.local.block(scope.principal()?, namespace, (encoded, keys), server.settings.timeout, on_blocked, until);
+    reply.await.map_err(|error| CommandError::from_write(&error))?.map_or(Ok(Reply::NullArray), Reply::from_encoded)
+}

@@ -1,0 +1,148 @@
+//! Atomic namespaces on real processes: restarts, grants, backups, exports and imports.
+
+use std::cell::Cell;
+
+use serde_json::json;
+use tokio::net::TcpStream;
+
+use crate::ownership::{cli, try_cli};
+use crate::processes::{Cluster, eventually, has_redis};
+use crate::resp_client::{Connection, Reply};
+
+/// A size above the member limit of one value.
+const LARGE: usize = 140_000;
+
+async fn start(storage: &str, nodes: &str, settings: &[&str]) -> Cluster {
+    let atomic = ["--set=namespaces.default.atomic=true", "--set=redis.databases=default,copy"];
+    Cluster::start(&[&["--nodes", nodes, "--storage", storage, "--"], &atomic[..], settings].concat()).await
+}
+
+async fn connect(cluster: &Cluster, node: usize) -> Connection {
+    Connection::new(TcpStream::connect(cluster.field(node, "redis")).await.unwrap())
+}
+
+/// Sends commands that are separated by semicolons as one pipeline, and returns the last reply.
+async fn run(client: &mut Connection, commands: &str) -> String {
+    client.pipeline(&commands.split("; ").collect::<Vec<_>>()).await.pop().unwrap().to_string()
+}
+
+/// Adds members with a command. In `member`, `{}` stands for the number of the member.
+async fn fill(client: &mut Connection, command: &str, member: &str, count: usize) {
+    for start in (0..count).step_by(1_000) {
+        let members: Vec<String> = (start..start + 1_000).map(|n| member.replace("{}", &n.to_string())).collect();
+        let reply = client.call(&format!("{command} {}", members.join(" "))).await;
+        assert!(!reply.is_error(), "{reply}");
+    }
+}
+
+#[tokio::test]
+async fn acknowledged_transactions_survive_a_crash_of_all_nodes() {
+    for storage in ["embedded"].into_iter().chain(has_redis().then_some("redis")) {
+        let mut cluster = start(storage, "3", &[]).await;
+        let client = &mut connect(&cluster, 0).await;
+        fill(client, "ZADD z", "{} m{}", 2_000).await;
+        // Databases that are created on first use are atomic too.
+        assert_eq!(run(client, "SELECT 5; MULTI; SET a 1; SET b 2; EXEC").await, "[OK OK]");
+        assert_eq!(run(client, "SELECT 0; MULTI; ZPOPMIN z; SET a 3; EXEC").await, r#"[["m0" "0"] OK]"#);
+        for node in 0..3 {
+            cluster.kill(node).await;
+        }
+
+        (0..3).for_each(|node| cluster.launch(node));
+        cluster.wait_until_connected().await;
+        let client = &mut connect(&cluster, 2).await;
+        eventually("the namespace is available", async || !client.call("GET a").await.is_error()).await;
+        assert_eq!(run(client, "MULTI; GET a; ZCARD z; ZRANK z m1500; EXEC").await, r#"["3" 1999 1499]"#);
+        assert_eq!(run(client, "SELECT 5; MGET a b").await, r#"["1" "2"]"#);
+    }
+}
+
+#[tokio::test]
+async fn grants_apply_to_undeclared_keys() {
+    let users = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&users, "default nopass default:*+script:app.\nroot nopass *:*\n").unwrap();
+    let cluster = start("memory", "1", &[&format!("--set=redis.users={}", users.path().display())]).await;
+    let client = &mut connect(&cluster, 0).await;
+    assert_eq!(run(client, "AUTH root x; RPUSH secret s; RESET; RPUSH app.list a").await, "1");
+    for command in [
+        "EVAL return\tredis.call('lpop','secret') 0",
+        "LMOVE secret app.list LEFT LEFT",
+        "BLMOVE app.list secret LEFT LEFT 1",
+        "BLPOP secret 1",
+        "RENAME secret app.stolen",
+        "COPY secret app.stolen",
+        "WATCH secret",
+        "FLUSHDB",
+    ] {
+        let reply = client.call(command).await;
+        assert!(reply.is_error() && reply.to_string().contains("NOPERM"), "{command}: {reply}");
+    }
+    assert_eq!(run(client, "RESET; AUTH root x; MULTI; LLEN secret; LLEN app.list; DBSIZE; EXEC").await, "[1 1 2]");
+}
+
+#[tokio::test]
+async fn backup_holds_one_state() {
+    const ACCOUNTS: usize = 3_000;
+    let cluster = start("embedded", "3", &[]).await;
+    let (client, backups) = (&mut connect(&cluster, 1).await, cluster.dir().join("backups").display().to_string());
+    fill(client, "MSET", "account{} 0", ACCOUNTS).await;
+    fill(client, "RPUSH log", "entry{}", 2_000).await;
+
+    // The second backup is incremental.
+    let (is_done, mut transfers) = (Cell::new(false), 0);
+    let back_up = async {
+        cli(&cluster, &format!("backup create {backups}")).await;
+        cli(&cluster, &format!("backup create {backups}")).await;
+        is_done.set(true);
+    };
+    let transfer = async {
+        while !is_done.get() {
+            transfers += 1;
+            let (from, to) = (transfers % ACCOUNTS, transfers * 7 % ACCOUNTS);
+            let commands = format!("MULTI; DECR account{from}; INCR account{to}; RPUSH log x; INCR count; EXEC");
+            assert!(run(client, &commands).await.starts_with('['));
+        }
+    };
+    tokio::join!(back_up, transfer);
+
+    let restore = format!("backup restore {backups} --namespace default");
+    let (status, error) = try_cli(&cluster, &restore).await;
+    assert!(status != Some(0) && error.to_string().contains("empty"), "{error}");
+    for number in [1, 2] {
+        assert_eq!(client.call("FLUSHDB").await, Reply::ok());
+        cli(&cluster, &format!("{restore} --run {number}")).await;
+        let script = format!(
+            "local sum=0 for n=0,{ACCOUNTS}-1 do sum=sum+redis.call('get','account'..n) end \
+             return {{sum,#redis.call('lrange','log',0,-1)-(redis.call('get','count') or 0)}}"
+        );
+        assert_eq!(run(client, &format!("EVAL {} 0", script.replace(' ', "\t"))).await, "[0 2000]", "backup {number}");
+    }
+}
+
+#[tokio::test]
+async fn export_and_import_keep_paged_collections() {
+    let cluster = start("memory", "1", &[]).await;
+    let (client, dir) = (&mut connect(&cluster, 0).await, cluster.dir().display().to_string());
+    fill(client, "RPUSH large", "e{}", LARGE).await;
+    fill(client, "ZADD paged", "{} m{}", 2_000).await;
+    assert_eq!(run(client, "SET plain v; EXPIRE large 1000").await, "1");
+    cli(&cluster, &format!("backup create {dir}/backups")).await;
+    assert_eq!(cli(&cluster, "namespace create copy --atomic").await["atomic"], json!(true));
+
+    let from_backup = format!(" --backup {dir}/backups");
+    for (file, source) in [("a.jsonl", ""), ("b.rdb", ""), ("c.jsonl", &from_backup[..])] {
+        assert_eq!(cli(&cluster, &format!("export {dir}/{file}{source}")).await["keys"], 3, "{file}");
+        assert_eq!(run(client, "SELECT 1; FLUSHDB").await, "OK");
+        cli(&cluster, &format!("import {dir}/{file} --namespace copy")).await;
+        let reply = run(client, "MULTI; RPUSH large x; LINDEX large 139999; ZRANK paged m77; GET plain; EXEC").await;
+        assert_eq!(reply, r#"[140001 "e139999" 77 "v"]"#, "{file}");
+        assert!(matches!(client.call("TTL large").await, Reply::Integer(1..=1000)), "{file}");
+    }
+
+    // An ordinary namespace takes everything that fits into one value.
+    cli(&cluster, "namespace create ordinary --atomic false").await;
+    let (status, report) = try_cli(&cluster, &format!("import {dir}/a.jsonl --namespace ordinary")).await;
+    assert!(status == Some(1), "{report}");
+    let ordinary = cluster.client().await.in_namespace("ordinary".parse().unwrap());
+    assert!(ordinary.get("paged").await.unwrap().exists() && !ordinary.get("large").await.unwrap().exists());
+}

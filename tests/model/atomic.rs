@@ -1,0 +1,327 @@
+//! A model of an atomic namespace (`docs/design/atomic.md`) with one key, three owners and two sequencers.
+//!
+//! The other modules check that a register is linearizable, so this model treats it as a variable. It checks the rest:
+//! that every batch sees the latest chosen change of the key, although changes leave the register, owners fall behind or
+//! lose their disk, and tombstones are collected.
+
+use stateright::{Checker, HasDiscoveries, Model, Property};
+
+const OWNERS: usize = 3;
+const MAJORITY: u32 = 2;
+/// The number of batches that are chosen. Three are enough to write the key, delete it, and drop it from the register.
+const BATCHES: u8 = 3;
+
+const SERIALIZABLE: &str = "every batch sees the latest chosen change";
+const CONFLICT: &str = "a batch is repeated";
+const READ_AFTER_LOSS: &str = "a value is read from an owner that has lost its disk";
+const PURGE: &str = "a tombstone is collected";
+
+/// A deliberate mistake, which the checker must find.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Bug {
+    /// A change leaves the register once a single owner has stored it.
+    ApplyToOne,
+    /// A key is read from a single owner.
+    ReadFromOne,
+    /// A read-only batch does not check the register.
+    NoConfirmation,
+    /// Cached keys outlive a conflict.
+    KeepCache,
+    /// An acknowledgement counts although its owner may have lost its disk since.
+    IgnoreFence,
+    /// Garbage collection does not wait for changes that are being stored.
+    NoGuard,
+}
+
+/// A change of the key. The default stands for a key without a record.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct Change {
+    number: u8,
+    is_live: bool,
+}
+
+impl Change {
+    fn value(self) -> Option<u8> {
+        self.is_live.then_some(self.number)
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+struct Register {
+    number: u8,
+    unapplied: Option<Change>,
+}
+
+/// A change on its way to the owners. Sets of owners are bit masks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct Applying {
+    change: Change,
+    stored: u8,
+    /// Whether the acknowledgements are still awaited. The messages may arrive in any case.
+    is_awaited: bool,
+    blocks_purge: bool,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+struct Sequencer {
+    /// The register as last seen, without a change that has been stored since.
+    register: Option<Register>,
+    cached: Option<Change>,
+    /// The owners that have responded to a read, and the newest of their records.
+    reading: (u8, Change),
+    /// The guard from before the register was last confirmed, and whether garbage collection is waiting for it.
+    guard: Option<bool>,
+    applying: Option<Applying>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+enum Recovery {
+    #[default]
+    NoLoss,
+    Lost(usize),
+    /// The owner has fenced the others, and has copied the record from this set of them.
+    Fenced(usize, u8),
+    Done(usize),
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+struct State {
+    register: Register,
+    records: [Change; OWNERS],
+    /// Sequencer `n` runs on owner `n`.
+    sequencers: [Sequencer; 2],
+    recovery: Recovery,
+    /// A tombstone that garbage collection has seen on all owners.
+    collectable: Option<Change>,
+    latest: Change,
+    is_violated: bool,
+}
+
+impl State {
+    fn is_readable(&self, owner: usize) -> bool {
+        !matches!(self.recovery, Recovery::Lost(lost) | Recovery::Fenced(lost, _) if lost == owner)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Step {
+    ReadRegister,
+    ReadRecord(usize),
+    EvictFromCache,
+    /// Commits a batch that reads the key, and then sets or deletes it.
+    Write {
+        is_live: bool,
+    },
+    /// Commits a batch that changes only other keys.
+    WriteOther,
+    /// Confirms a batch that only reads the key.
+    Read,
+    StartApplying,
+    Store(usize),
+    /// The remaining messages of a change are lost.
+    StopApplying,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Action {
+    Sequencer(usize, Step),
+    LoseDisk(usize),
+    Fence,
+    CopyFrom(usize),
+    FindTombstone,
+    Purge(usize),
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Namespace {
+    bug: Option<Bug>,
+    loses_disk: bool,
+    collects_garbage: bool,
+}
+
+impl Namespace {
+    fn has(self, bug: Bug) -> bool {
+        self.bug == Some(bug)
+    }
+
+    /// Takes one step of a sequencer. Returns `None` if the step is not possible.
+    fn step(self, state: &mut State, index: usize, step: Step) -> Option<()> {
+        let mut sequencer = state.sequencers[index];
+        match step {
+            Step::ReadRegister => {
+                (state.is_readable(index) && sequencer.register.is_none()).then_some(())?;
+                sequencer.register = Some(state.register);
+            }
+            Step::ReadRecord(owner) => {
+                let is_unknown = sequencer.register?.unapplied.or(sequencer.cached).is_none();
+                (is_unknown && state.is_readable(owner) && sequencer.reading.0 & 1 << owner == 0).then_some(())?;
+                sequencer.reading = (sequencer.reading.0 | 1 << owner, sequencer.reading.1.max(state.records[owner]));
+                if sequencer.reading.0.count_ones() >= MAJORITY || self.has(Bug::ReadFromOne) {
+                    sequencer.cached = Some(std::mem::take(&mut sequencer.reading).1);
+                }
+            }
+            Step::EvictFromCache => drop(sequencer.cached.take()?),
+            Step::Write { .. } | Step::WriteOther | Step::Read => self.commit(state, &mut sequencer, step)?,
+            Step::StartApplying => {
+                let change = sequencer.register?.unapplied.filter(|_| sequencer.applying.is_none())?;
+                let blocks_purge = sequencer.guard.take()?;
+                sequencer.applying = Some(Applying { change, stored: 0, is_awaited: true, blocks_purge });
+            }
+            Step::Store(owner) => {
+                let applying = sequencer.applying.as_mut().filter(|applying| applying.stored & 1 << owner == 0)?;
+                state.records[owner] = state.records[owner].max(applying.change);
+                applying.stored |= 1 << owner;
+                let is_stored = applying.stored.count_ones() >= MAJORITY || self.has(Bug::ApplyToOne);
+                if is_stored && std::mem::take(&mut applying.is_awaited) {
+                    let unapplied = sequencer.register.as_mut().map(|register| &mut register.unapplied);
+                    let stored = unapplied.and_then(|change| change.take_if(|change| *change == applying.change));
+                    sequencer.cached = stored.or(sequencer.cached);
+                }
+            }
+            Step::StopApplying => drop(sequencer.applying.take()?),
+        }
+        state.sequencers[index] = sequencer;
+        Some(())
+    }
+
+    /// Ends a batch with a conditional write of the register, or with a read of it.
+    fn commit(self, state: &mut State, sequencer: &mut Sequencer, step: Step) -> Option<()> {
+        let mut register = sequencer.register.filter(|_| sequencer.reading.0 == 0)?;
+        let seen = if step == Step::WriteOther { None } else { Some(register.unapplied.or(sequencer.cached)?) };
+        if register.number != state.register.number && !(step == Step::Read && self.has(Bug::NoConfirmation)) {
+            *sequencer = Sequencer {
+                cached: sequencer.cached.filter(|_| self.has(Bug::KeepCache)),
+                applying: sequencer.applying.map(|applying| Applying { is_awaited: false, ..applying }),
+                ..Sequencer::default()
+            };
+            return Some(());
+        }
+
+        state.is_violated |= seen.is_some_and(|seen| seen.value() != state.latest.value());
+        if step != Step::Read {
+            register.number = Some(register.number + 1).filter(|number| *number <= BATCHES)?;
+            if let Step::Write { is_live } = step {
+                state.latest = Change { number: register.number, is_live };
+                (register.unapplied, sequencer.cached) = (Some(state.latest), None);
+            }
+            state.register = register;
+        }
+        (sequencer.register, sequencer.guard) = (Some(register), register.unapplied.map(|_| false));
+        Some(())
+    }
+
+    fn apply(self, state: &mut State, action: Action) -> Option<()> {
+        match (action, state.recovery) {
+            (Action::Sequencer(index, step), _) => self.step(state, index, step)?,
+            (Action::LoseDisk(owner), Recovery::NoLoss) if self.loses_disk => {
+                (state.records[owner], state.recovery) = (Change::default(), Recovery::Lost(owner));
+                state.sequencers.get_mut(owner).into_iter().for_each(|sequencer| *sequencer = Sequencer::default());
+            }
+            (Action::Fence, Recovery::Lost(owner)) => {
+                state.recovery = Recovery::Fenced(owner, 1 << owner);
+                let applying = state.sequencers.iter_mut().filter_map(|sequencer| sequencer.applying.as_mut());
+                applying.for_each(|applying| applying.is_awaited &= self.has(Bug::IgnoreFence));
+            }
+            (Action::CopyFrom(source), Recovery::Fenced(owner, copied)) if copied & 1 << source == 0 => {
+                state.records[owner] = state.records[owner].max(state.records[source]);
+                let copied = copied | 1 << source;
+                state.recovery = if copied == 0b111 { Recovery::Done(owner) } else { Recovery::Fenced(owner, copied) };
+            }
+            (Action::FindTombstone, _) if self.collects_garbage && state.collectable.is_none() => {
+                let is_everywhere = |change: &Change| state.records.iter().all(|record| record == change);
+                let is_tombstone = |change: &Change| change.number > 0 && !change.is_live;
+                state.collectable = Some(Some(state.records[0]).filter(is_tombstone).filter(is_everywhere)?);
+                for sequencer in &mut state.sequencers {
+                    sequencer.guard = sequencer.guard.map(|_| true);
+                    sequencer.applying.iter_mut().for_each(|applying| applying.blocks_purge = true);
+                }
+            }
+            (Action::Purge(owner), _) if state.collectable == Some(state.records[owner]) => {
+                let blocks = |sequencer: &Sequencer| {
+                    sequencer.guard == Some(true) || sequencer.applying.is_some_and(|applying| applying.blocks_purge)
+                };
+                (self.has(Bug::NoGuard) || !state.sequencers.iter().any(blocks)).then_some(())?;
+                state.records[owner] = Change::default();
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+}
+
+impl Model for Namespace {
+    type State = State;
+    type Action = Action;
+
+    fn init_states(&self) -> Vec<State> {
+        vec![State::default()]
+    }
+
+    fn actions(&self, _: &State, actions: &mut Vec<Action>) {
+        use Step::{EvictFromCache, Read, ReadRegister, StartApplying, StopApplying, Write, WriteOther};
+        for index in 0..2 {
+            let batches = [Write { is_live: true }, Write { is_live: false }, WriteOther, Read];
+            let messages = (0..OWNERS).flat_map(|owner| [Step::ReadRecord(owner), Step::Store(owner)]);
+            let steps = [ReadRegister, EvictFromCache, StartApplying, StopApplying].into_iter();
+            actions.extend(steps.chain(batches).chain(messages).map(|step| Action::Sequencer(index, step)));
+        }
+        actions.extend([Action::Fence, Action::FindTombstone]);
+        actions.extend(
+            (0..OWNERS).flat_map(|owner| [Action::LoseDisk, Action::CopyFrom, Action::Purge].map(|at| at(owner))),
+        );
+    }
+
+    fn next_state(&self, state: &State, action: Action) -> Option<State> {
+        let mut next = state.clone();
+        self.apply(&mut next, action).map(|()| next)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        vec![
+            Property::always(SERIALIZABLE, |_, state: &State| !state.is_violated),
+            Property::sometimes(CONFLICT, |_, state: &State| {
+                state.sequencers.iter().any(|sequencer| sequencer.register.is_none() && sequencer.applying.is_some())
+            }),
+            Property::sometimes(READ_AFTER_LOSS, |_, state: &State| {
+                let Recovery::Done(owner) = state.recovery else { return false };
+                state
+                    .sequencers
+                    .iter()
+                    .any(|sequencer| sequencer.reading.0 == 1 << owner && sequencer.reading.1.is_live)
+            }),
+            Property::sometimes(PURGE, |_, state: &State| {
+                state.collectable.is_some() && state.records == [Change::default(); OWNERS]
+            }),
+        ]
+    }
+}
+
+fn check(model: Namespace) -> impl Checker<Namespace> {
+    let checker = model.checker().finish_when(HasDiscoveries::AnyFailures).spawn_dfs().join();
+    eprintln!("{model:?}: {} unique states", checker.unique_state_count());
+    checker
+}
+
+#[test]
+fn batches_see_the_latest_change_despite_a_lost_disk() {
+    let checker = check(Namespace { loses_disk: true, ..Namespace::default() });
+    checker.assert_no_discovery(SERIALIZABLE);
+    checker.assert_any_discovery(CONFLICT);
+    checker.assert_any_discovery(READ_AFTER_LOSS);
+}
+
+#[test]
+fn batches_see_the_latest_change_despite_garbage_collection() {
+    let checker = check(Namespace { collects_garbage: true, ..Namespace::default() });
+    checker.assert_no_discovery(SERIALIZABLE);
+    checker.assert_any_discovery(PURGE);
+}
+
+#[test]
+fn planted_bugs_are_detected() {
+    use Bug::{ApplyToOne, IgnoreFence, KeepCache, NoConfirmation, NoGuard, ReadFromOne};
+    for bug in [ApplyToOne, ReadFromOne, NoConfirmation, KeepCache, IgnoreFence, NoGuard] {
+        let model = Namespace { bug: Some(bug), loses_disk: bug == IgnoreFence, collects_garbage: bug == NoGuard };
+        check(model).assert_any_discovery(SERIALIZABLE);
+    }
+}

@@ -1,0 +1,480 @@
+//! Atomic namespaces: transactions, paged collections, blocking pops, conversion and failures.
+//!
+//! The swarm's ledger checks strict serializability under faults.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use dynamomini::client::{ErrorKind, PutOptions, ScanOptions};
+use dynamomini::cluster::NamespaceSettings;
+use dynamomini::limits;
+use dynamomini::model::collection::{EncodedValue, Value};
+use dynamomini::model::internal_key::{InternalKey, PageSource};
+use dynamomini::model::record;
+use dynamomini::model::version::{RequestId, Siblings, Stamp};
+use dynamomini::storage::Durability;
+use dynamomini::types::Namespace;
+use dynamomini::wire::backup::{BackupRequest, MergeRequest};
+use dynamomini::wire::blob::Blob;
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cluster::{Cluster, Setup};
+use crate::network::Conditions;
+use crate::replicas::{converged, records};
+use crate::resp_client::{Connection, Reply};
+use crate::world::{Simulation, simulate};
+
+/// The time in which a blocking command reaches the sequencer.
+const ARRIVAL: Duration = Duration::from_millis(200);
+
+async fn start(simulation: Simulation, nodes: usize) -> Cluster {
+    let setup = Setup { nodes, atomic: [Namespace::default()].into(), survives_crash: true, ..Setup::default() };
+    Cluster::start_with(simulation, Conditions::default(), setup).await
+}
+
+fn atomic() -> NamespaceSettings {
+    let mut settings = NamespaceSettings::default();
+    settings.atomic = Some(true);
+    settings
+}
+
+/// Sends commands that are separated by semicolons as one pipeline, and returns the last reply.
+async fn run(client: &mut Connection, commands: &str) -> String {
+    client.pipeline(&commands.split("; ").collect::<Vec<_>>()).await.pop().unwrap().to_string()
+}
+
+/// Adds the members `m0` to `m{count - 1}` with a command in which `{}` stands for the number of a member.
+async fn fill(client: &mut Connection, command: &str, member: &str, count: usize) {
+    for start in (0..count).step_by(500) {
+        let members: Vec<String> =
+            (start..count.min(start + 500)).map(|n| member.replace("{}", &n.to_string())).collect();
+        let reply = client.call(&format!("{command} {}", members.join(" "))).await;
+        assert!(!reply.is_error(), "{reply}");
+    }
+}
+
+/// Returns the live keys in a node's store that `select` accepts.
+async fn stored(cluster: &Cluster, node: usize, select: impl Fn(&[u8]) -> bool) -> usize {
+    let all = records(&cluster.engines()[&node], cluster.info.partitions.buckets()).await;
+    let hash = *cluster.node(node).local().view().hash();
+    let live = all.iter().filter(|((_, key), saved)| record::decode(&hash, key, saved).unwrap().latest(0).is_some());
+    live.filter(|((_, key), _)| record::split_namespaced_key(key).is_some_and(|(_, key)| select(&key))).count()
+}
+
+fn is_page(key: &[u8]) -> bool {
+    InternalKey::of(key).is_some_and(InternalKey::is_user_data)
+}
+
+#[test]
+fn transactions_and_scripts_use_any_keys() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 5).await;
+        for node in 1..=5 {
+            let client = &mut cluster.listeners.connection(node);
+            assert_eq!(
+                run(client, "FLUSHDB; MULTI; SET a 1; INCR b; RENAME a c; MGET a b c; EXEC").await,
+                r#"[OK 1 OK [nil "1" "1"]]"#
+            );
+            assert_eq!(run(client, "EVAL return\tredis.call('incrby','b',redis.call('get','c')) 0").await, "2");
+            assert_eq!(run(client, "MSETNX d 1 b 1").await, "0");
+            assert_eq!(run(client, "SADD s x; SMOVE s t x; SMEMBERS t").await, r#"["x"]"#);
+            assert_eq!(run(client, "DBSIZE").await, "3");
+            // As in Redis, a failed command does not undo the others.
+            assert!(run(client, "MULTI; SET e 1; INCR t; SET f 1; EXEC").await.starts_with("[OK -WRONGTYPE"));
+            assert_eq!(run(client, "EXISTS e f").await, "2");
+        }
+    });
+}
+
+#[test]
+fn watch_detects_changes_of_other_keys() {
+    simulate(2, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let [client, other] = &mut [1, 2].map(|node| cluster.listeners.connection(node));
+        for (setup, change, reply) in [
+            ("SET w 1", "SET unrelated 1", "[OK]"),
+            ("SET w 1", "SET w 1", "nil"),
+            ("SET w 1", "DEL w", "nil"),
+            ("DEL w", "SET w 1; DEL w", "nil"),
+            ("DEL w", "DEL w", "[OK]"),
+            ("SET w 1", "FLUSHDB", "nil"),
+            ("SET w 1 PX 150", "PING", "nil"),
+        ] {
+            run(client, &format!("{setup}; WATCH x w")).await;
+            run(other, change).await;
+            sleep(Duration::from_millis(200)).await;
+            assert_eq!(run(client, "MULTI; SET y 1; EXEC").await, reply, "{setup}, then {change}");
+        }
+    });
+}
+
+#[test]
+fn losing_any_owner_fails_no_command() {
+    for (victim, pauses) in [1, 2, 3].into_iter().flat_map(|victim| [(victim, false), (victim, true)]) {
+        simulate(3, 0.0, move |simulation| async move {
+            let mut cluster = start(simulation, 3).await;
+            let mut clients: Vec<Connection> =
+                (1..=3).filter(|node| *node != victim).map(|node| cluster.listeners.connection(node)).collect();
+            let work = join_all(clients.iter_mut().map(async |client| {
+                for _ in 0..150 {
+                    let reply = run(client, "MULTI; INCR a; DECR b; EXEC").await;
+                    assert!(reply.starts_with('['), "n{victim}, paused: {pauses}: {reply}");
+                }
+            }));
+            let fault = async {
+                sleep(Duration::from_millis(100)).await;
+                if pauses { cluster.pause(victim) } else { cluster.crash(victim) }
+            };
+            tokio::join!(work, fault);
+            assert_eq!(run(&mut clients[0], "MGET a b").await, r#"["300" "-300"]"#);
+        });
+    }
+}
+
+#[test]
+fn minority_serves_nothing() {
+    simulate(4, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        for node in 1..=3 {
+            let client = &mut cluster.listeners.connection(node);
+            assert_eq!(run(client, "SET k old; GET k").await, r#""old""#);
+            cluster.isolate(node, true);
+            sleep(Duration::from_secs(20)).await;
+            assert_eq!(run(&mut cluster.listeners.connection(node % 3 + 1), "SET k new").await, "OK");
+            for command in ["GET k", "SET k stale"] {
+                let reply = cluster.listeners.connection(node).call(command).await;
+                assert!(reply.is_error_with("TRYAGAIN") || reply.is_error_with("UNAVAILABLE"), "{command}: {reply}");
+            }
+            cluster.isolate(node, false);
+            sleep(Duration::from_secs(40)).await;
+            assert_eq!(run(&mut cluster.listeners.connection(node), "GET k").await, r#""new""#);
+        }
+    });
+}
+
+#[test]
+fn large_collections_are_paged_and_freed() {
+    simulate(5, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let client = &mut cluster.listeners.connection(1);
+        let kinds = [("HSET h", "m{} v{}"), ("SADD s", "m{}"), ("RPUSH l", "m{}"), ("ZADD z", "{} m{}")];
+        for (command, member) in kinds {
+            fill(client, command, member, 5_000).await;
+        }
+        assert_eq!(
+            run(client, "MULTI; HGET h m77; SISMEMBER s m4999; LINDEX l -2; ZRANK z m1234; ZCOUNT z (10 20; EXEC")
+                .await,
+            r#"["v77" 1 "m4998" 1234 10]"#
+        );
+
+        for scan in ["HSCAN h", "SSCAN s", "ZSCAN z"] {
+            let (mut cursor, mut members, mut steps) = ("0".to_owned(), BTreeSet::new(), 0);
+            while steps == 0 || cursor != "0" {
+                let Reply::Array(reply) = client.call(&format!("{scan} {cursor} COUNT 100")).await else { panic!() };
+                let [Reply::Bulk(next), Reply::Array(items)] = &reply[..] else { panic!("{reply:?}") };
+                members.extend(items.iter().map(Reply::to_string).filter(|item| item.starts_with("\"m")));
+                (cursor, steps) = (String::from_utf8(next.clone()).unwrap(), steps + 1);
+            }
+            assert_eq!((members.len(), steps), (5_000, 50), "{scan}");
+        }
+
+        let native = cluster.client(1).await;
+        assert_eq!(Value::decode(&native.get("l").await.unwrap().siblings[0].value).unwrap().len(), 5_000);
+        let mut scan = native.scan("", ScanOptions::default());
+        let mut keys = Vec::new();
+        while let Some((key, _)) = scan.next().await.unwrap() {
+            keys.push(key);
+        }
+        keys.sort();
+        assert_eq!(keys, ["h", "l", "s", "z"]);
+        assert!(stored(&cluster, 2, is_page).await > 40);
+
+        assert_eq!(run(client, "RENAME h kept; DEL s; SET l text; PEXPIRE z 10").await, "1");
+        sleep(Duration::from_secs(200)).await;
+        assert_eq!(run(client, "HGET kept m4000").await, r#""v4000""#);
+        assert_eq!(run(client, "DEL kept").await, "1");
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(stored(&cluster, 2, is_page).await, 0);
+    });
+}
+
+#[test]
+fn change_of_a_large_collection_sends_only_its_pages() {
+    simulate(6, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let client = &mut cluster.listeners.connection(1);
+        fill(client, "ZADD z", "{} member-with-a-long-name-{}", 30_000).await;
+        converged(&cluster).await;
+        let sent = || (1..=3).map(|node| cluster.network.sent_by(crate::cluster::address(node).ip())).sum::<u64>();
+        let before = sent();
+        assert_eq!(run(client, "ZADD z 77.5 new").await, "1");
+        sleep(Duration::from_millis(200)).await;
+        assert!(sent() - before < 150_000, "{} bytes for a collection of 1 MB", sent() - before);
+    });
+}
+
+#[test]
+fn values_of_the_maximum_size_fit_and_larger_transactions_fail() {
+    simulate(7, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let client = &mut cluster.listeners.connection(2);
+        let last = limits::VALUE_MAX - 1;
+        assert_eq!(
+            run(client, &format!("SETRANGE a {last} x; SET small 1; STRLEN a")).await,
+            limits::VALUE_MAX.to_string()
+        );
+        let reply = run(client, "MULTI; SET small 2; COPY a b; COPY a c; COPY a d; EXEC").await;
+        assert!(reply.starts_with('-') && reply.contains("20.0 MiB"), "{reply}");
+        assert_eq!(run(client, "MGET small b").await, r#"["1" nil]"#);
+    });
+}
+
+#[test]
+fn blocked_clients_are_served_in_order_of_arrival() {
+    simulate(8, 0.0, |simulation| async move {
+        let cluster = start(simulation, 5).await;
+        let mut clients = [3, 1, 5, 2, 4].map(|node| cluster.listeners.connection(node));
+        let commands = ["BLPOP q 0", "BLMOVE q r LEFT LEFT 0", "BLMPOP 0 2 none q LEFT", "BRPOP r 0", "BZPOPMIN z 0"];
+        for (client, command) in clients.iter_mut().zip(commands) {
+            client.send(&[command, "PING"]).await.unwrap();
+            sleep(ARRIVAL).await;
+        }
+        sleep(Duration::from_secs(30)).await;
+
+        let (producer, started) = (&mut cluster.listeners.connection(1), Instant::now());
+        assert_eq!(run(producer, "ZADD z 1 m; RPUSH q a b c d; LRANGE q 0 -1").await, r#"["d"]"#);
+        let replies = [r#"["q" "a"]"#, r#""b""#, r#"["q" ["c"]]"#, r#"["r" "b"]"#, r#"["z" "m" "1"]"#];
+        for (client, reply) in clients.iter_mut().zip(replies) {
+            assert_eq!(client.receive().await.unwrap().to_string(), reply);
+            assert_eq!(client.receive().await.unwrap().to_string(), "PONG");
+        }
+        assert!(started.elapsed() < ARRIVAL, "{:?}", started.elapsed());
+
+        let started = Instant::now();
+        assert_eq!(run(producer, "BLPOP none 0.5").await, "nil");
+        assert!((500..700).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
+        assert_eq!(run(producer, "MULTI; BLPOP none 0; EXEC").await, "[nil]");
+    });
+}
+
+#[test]
+fn clients_that_are_gone_get_no_element() {
+    for victim in 1..=3 {
+        simulate(9, 0.0, move |simulation| async move {
+            let mut cluster = start(simulation, 3).await;
+            let survivor = victim % 3 + 1;
+            let [mut closed, mut crashed, mut waiting] =
+                [survivor, victim, survivor].map(|node| cluster.listeners.connection(node));
+            for client in [&mut closed, &mut crashed, &mut waiting] {
+                client.send(&["BLPOP q 0"]).await.unwrap();
+                sleep(ARRIVAL).await;
+            }
+            drop(closed);
+            sleep(ARRIVAL).await;
+            cluster.crash(victim);
+
+            let producer = &mut cluster.listeners.connection(survivor);
+            assert_eq!(run(producer, "RPUSH q a b").await, "2");
+            let reply = timeout(Duration::from_secs(5), waiting.receive()).await.unwrap().unwrap();
+            assert_eq!(reply.to_string(), r#"["q" "a"]"#);
+            assert_eq!(run(producer, "LRANGE q 0 -1").await, r#"["b"]"#);
+        });
+    }
+}
+
+#[test]
+fn conversion_keeps_the_data_and_fails_no_command() {
+    for nodes in [3, 6] {
+        simulate(10, 0.0, move |simulation| async move {
+            let setup = Setup { nodes, survives_crash: true, ..Setup::default() };
+            let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+            let (client, native) = (&mut cluster.listeners.connection(1), cluster.client(1).await);
+            for index in 0..50 {
+                native.put(format!("k{index}"), index.to_string(), PutOptions::default()).await.unwrap();
+            }
+            fill(client, "SADD s", "m{}", 3_000).await;
+            assert_eq!(run(client, "SET expiring v EX 1000; SET deleted v; DEL deleted").await, "1");
+            assert!(run(client, "MULTI; INCR k1; INCR k2; EXEC").await.starts_with("-EXECABORT"));
+
+            let (mut count, is_done) = (0, std::cell::Cell::new(false));
+            let convert = async {
+                native.alter_namespace(Namespace::default(), atomic()).await.unwrap();
+                cluster.wait_until_atomic(&[Namespace::default()]).await;
+                is_done.set(true);
+            };
+            let increment = async {
+                while !is_done.get() {
+                    count += 1;
+                    let reply = cluster.listeners.connection(1 + count % nodes).call("INCR counter").await;
+                    assert_eq!(reply.to_string(), count.to_string());
+                    sleep(Duration::from_millis(20)).await;
+                }
+            };
+            tokio::join!(convert, increment);
+
+            assert_eq!(
+                run(client, "MULTI; INCR k1; INCR k2; SADD s new; SCARD s; EXISTS deleted; EXEC").await,
+                "[2 3 1 3001 0]"
+            );
+            assert!(run(client, "TTL expiring").await.parse::<u32>().unwrap() < 1000);
+            assert_eq!(run(client, "DBSIZE").await, "53");
+            assert_eq!(native.get("k49").await.unwrap().siblings[0].value, "49");
+            let mut back = NamespaceSettings::default();
+            back.atomic = Some(false);
+            let error = native.alter_namespace(Namespace::default(), back).await.unwrap_err();
+            assert!(error.to_string().contains("export"), "{error}");
+        });
+    }
+}
+
+#[test]
+fn namespaces_spread_over_the_cluster() {
+    simulate(11, 0.0, |simulation| async move {
+        let cluster = Cluster::start(simulation, Conditions::default(), 7).await;
+        let admin = cluster.client(1).await;
+        let mut owners = BTreeSet::new();
+        for index in 0..5 {
+            let namespace = Namespace::new(format!("atomic{index}")).unwrap();
+            admin.create_namespace(namespace.clone(), None, atomic()).await.unwrap();
+            let client = admin.in_namespace(namespace);
+            for key in 0..20 {
+                client.set(format!("key{index}-{key}"), "v").await.unwrap();
+            }
+            sleep(Duration::from_secs(1)).await;
+
+            let mut counts = Vec::new();
+            for node in 1..=7 {
+                let all = records(&cluster.engines()[&node], cluster.info.partitions.buckets()).await;
+                let name = format!("key{index}-");
+                counts.push(all.keys().filter(|(_, key)| String::from_utf8_lossy(key).contains(&name)).count());
+            }
+            assert_eq!(counts.iter().filter(|count| **count == 20).count(), 3, "{counts:?}");
+            assert_eq!(counts.iter().sum::<usize>(), 60, "{counts:?}");
+            owners.extend((0..7).filter(|node| counts[*node] > 0));
+        }
+        assert!(owners.len() > 5, "{owners:?}");
+    });
+}
+
+#[test]
+fn quota_rejects_a_whole_transaction() {
+    simulate(12, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let (client, native) = (&mut cluster.listeners.connection(1), cluster.client(1).await);
+        let mut settings = NamespaceSettings::default();
+        settings.max_keys = Some(3);
+        native.alter_namespace(Namespace::default(), settings).await.unwrap();
+        // Pages do not count as keys.
+        fill(client, "RPUSH l", "m{}", 3_000).await;
+        assert_eq!(run(client, "MSET a 1 b 1").await, "OK");
+        sleep(Duration::from_secs(5)).await;
+
+        assert!(run(client, "MULTI; INCR a; SET c 1; EXEC").await.contains("quota"));
+        assert_eq!(native.set("c", "1").await.unwrap_err().kind(), ErrorKind::Limit);
+        assert_eq!(run(client, "INCR a").await, "2");
+        assert_eq!(run(client, "DEL l").await, "1");
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(run(client, "SET c 1").await, "OK");
+    });
+}
+
+#[test]
+fn eviction_removes_paged_collections() {
+    simulate(13, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let (client, native) = (&mut cluster.listeners.connection(1), cluster.client(1).await);
+        let mut settings = NamespaceSettings::default();
+        (settings.max_bytes, settings.eviction) = (Some(200_000), Some("allkeys-lru".parse().unwrap()));
+        native.alter_namespace(Namespace::default(), settings).await.unwrap();
+        for key in 0..12 {
+            fill(client, &format!("RPUSH l{key}"), "a-long-element-number-{}", 2_000).await;
+            sleep(Duration::from_secs(5)).await;
+        }
+        let kept: usize = run(client, "DBSIZE").await.parse().unwrap();
+        assert!((1..=4).contains(&kept), "{kept} lists of 52 kB remain");
+        assert_eq!(run(client, "LINDEX l11 1999").await, r#""a-long-element-number-1999""#);
+        assert_eq!(stored(&cluster, 2, |key| InternalKey::of(key) == Some(InternalKey::Root)).await, kept);
+    });
+}
+
+#[test]
+fn internal_keys_are_out_of_reach() {
+    simulate(14, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let (client, key) = (cluster.client(1).await, InternalKey::Register.key(&[]));
+        client.set("k", "v").await.unwrap();
+        assert_eq!(client.get(key.clone()).await.unwrap_err().kind(), ErrorKind::Invalid);
+        assert_eq!(client.set(key.clone(), "v").await.unwrap_err().kind(), ErrorKind::Invalid);
+        assert_eq!(client.remove(key).await.unwrap_err().kind(), ErrorKind::Invalid);
+        let script = "EVAL return\tredis.call('del','\\255\\255atomic\\0a') 0";
+        assert!(run(&mut cluster.listeners.connection(1), script).await.contains("reserved"));
+    });
+}
+
+#[test]
+fn deletes_succeed_while_most_owners_are_out_of_memory() {
+    simulate(15, 0.0, |simulation| async move {
+        let (atomic, durability) = ([Namespace::default()].into(), Some(Durability::EveryBatch));
+        let setup = Setup { nodes: 3, atomic, durability, limits_memory: true, ..Setup::default() };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        for healthy in 1..=3 {
+            let client = &mut cluster.listeners.connection(healthy);
+            fill(client, "RPUSH l", "m{}", 3_000).await;
+            assert_eq!(run(client, "MSET a 1 b 2").await, "OK");
+            (1..=3).for_each(|node| cluster.host(node).set_low_memory(node != healthy));
+            sleep(Duration::from_secs(10)).await;
+
+            // The sequencer asks the other owners only while the namespace is in use.
+            client.call("GET a").await;
+            sleep(ARRIVAL).await;
+            let reply = client.call("SET new 1").await;
+            assert!(reply.is_error_with("OOM"), "{reply}");
+            assert_eq!(run(client, "MULTI; LPOP l; DEL a l; GET b; EXEC").await, r#"["m0" 2 "2"]"#);
+            sleep(Duration::from_secs(10)).await;
+            assert_eq!(stored(&cluster, healthy % 3 + 1, is_page).await, 0);
+            (1..=3).for_each(|node| cluster.host(node).set_low_memory(false));
+            sleep(Duration::from_secs(10)).await;
+        }
+    });
+}
+
+#[derive(Debug)]
+struct NoPages;
+
+impl PageSource for NoPages {
+    fn page(&self, _: &[u8]) -> Option<Bytes> {
+        None
+    }
+
+    fn report_unusable_page(&self) {
+        panic!("a new collection reads no page");
+    }
+}
+
+#[test]
+fn pages_of_an_interrupted_import_are_freed() {
+    simulate(16, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let (admin, namespace) = (cluster.client(1).await, Namespace::default());
+        let list = Value::List((0..2_000).map(|index| format!("{index:01500}").into()).collect());
+        let paged = EncodedValue::paged(&list, 7, "list".into(), Arc::new(NoPages));
+        let item = |(key, page): &(Bytes, Option<Bytes>)| {
+            let state = Siblings::atomic(1, Stamp::default(), RequestId { client: 0, sequence: 0 }, page.clone(), None);
+            let saved = record::encode(admin.view().hash(), &record::namespaced_key(&namespace, key), &state);
+            (Blob(key.clone()), Blob(saved))
+        };
+        // Store the root and a few leaves, but none of the pages in between.
+        let (root, others) = paged.unsaved_pages().split_last().unwrap();
+        let items = others[..5].iter().chain([root]).map(item).collect();
+        let merge = MergeRequest { namespace: namespace.clone(), items, w: None, is_same_cluster: false };
+        admin.backup(0, &BackupRequest::Merge(merge)).await.unwrap();
+
+        sleep(limits::ATOMIC_SNAPSHOT_LEASE / 2).await;
+        assert_eq!(stored(&cluster, 1, is_page).await, 6);
+        sleep(limits::ATOMIC_SNAPSHOT_LEASE).await;
+        assert_eq!(stored(&cluster, 1, is_page).await, 0);
+    });
+}
