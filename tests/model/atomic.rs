@@ -8,8 +8,6 @@ use stateright::{Checker, HasDiscoveries, Model, Property};
 
 const OWNERS: usize = 3;
 const MAJORITY: u32 = 2;
-/// The number of batches that are chosen. Three are enough to write the key, delete it, and drop it from the register.
-const BATCHES: u8 = 3;
 
 const SERIALIZABLE: &str = "every batch sees the latest chosen change";
 const CONFLICT: &str = "a batch is repeated";
@@ -69,6 +67,8 @@ struct Sequencer {
     cached: Option<Change>,
     /// The owners that have responded to a read, and the newest of their records.
     reading: (u8, Change),
+    /// Whether garbage collection is waiting for that read.
+    read_blocks_purge: bool,
     /// The guard from before the register was last confirmed, and whether garbage collection is waiting for it.
     guard: Option<bool>,
     applying: Option<Applying>,
@@ -108,10 +108,8 @@ enum Step {
     ReadRegister,
     ReadRecord(usize),
     EvictFromCache,
-    /// Commits a batch that reads the key, and then sets or deletes it.
-    Write {
-        is_live: bool,
-    },
+    /// Commits a batch that reads the key, and then deletes it.
+    Delete,
     /// Commits a batch that changes only other keys.
     WriteOther,
     /// Confirms a batch that only reads the key.
@@ -158,10 +156,11 @@ impl Namespace {
                 sequencer.reading = (sequencer.reading.0 | 1 << owner, sequencer.reading.1.max(state.records[owner]));
                 if sequencer.reading.0.count_ones() >= MAJORITY || self.has(Bug::ReadFromOne) {
                     sequencer.cached = Some(std::mem::take(&mut sequencer.reading).1);
+                    sequencer.read_blocks_purge = false;
                 }
             }
             Step::EvictFromCache => drop(sequencer.cached.take()?),
-            Step::Write { .. } | Step::WriteOther | Step::Read => self.commit(state, &mut sequencer, step)?,
+            Step::Delete | Step::WriteOther | Step::Read => self.commit(state, &mut sequencer, step)?,
             Step::StartApplying => {
                 let change = sequencer.register?.unapplied.filter(|_| sequencer.applying.is_none())?;
                 let blocks_purge = sequencer.guard.take()?;
@@ -199,9 +198,11 @@ impl Namespace {
 
         state.is_violated |= seen.is_some_and(|seen| seen.value() != state.latest.value());
         if step != Step::Read {
-            register.number = Some(register.number + 1).filter(|number| *number <= BATCHES)?;
-            if let Step::Write { is_live } = step {
-                state.latest = Change { number: register.number, is_live };
+            // A third batch is needed only to drop a tombstone from the register.
+            let batches = if self.collects_garbage && step == Step::WriteOther { 3 } else { 2 };
+            register.number = Some(register.number + 1).filter(|number| *number <= batches)?;
+            if step == Step::Delete {
+                state.latest = Change { number: register.number, is_live: false };
                 (register.unapplied, sequencer.cached) = (Some(state.latest), None);
             }
             state.register = register;
@@ -233,14 +234,17 @@ impl Namespace {
                 state.collectable = Some(Some(state.records[0]).filter(is_tombstone).filter(is_everywhere)?);
                 for sequencer in &mut state.sequencers {
                     sequencer.guard = sequencer.guard.map(|_| true);
+                    sequencer.read_blocks_purge = sequencer.reading.0 != 0;
                     sequencer.applying.iter_mut().for_each(|applying| applying.blocks_purge = true);
                 }
             }
             (Action::Purge(owner), _) if state.collectable == Some(state.records[owner]) => {
                 let blocks = |sequencer: &Sequencer| {
-                    sequencer.guard == Some(true) || sequencer.applying.is_some_and(|applying| applying.blocks_purge)
+                    let is_storing = sequencer.guard == Some(true)
+                        || sequencer.applying.is_some_and(|applying| applying.blocks_purge);
+                    sequencer.read_blocks_purge || is_storing && !self.has(Bug::NoGuard)
                 };
-                (self.has(Bug::NoGuard) || !state.sequencers.iter().any(blocks)).then_some(())?;
+                (!state.sequencers.iter().any(blocks)).then_some(())?;
                 state.records[owner] = Change::default();
             }
             _ => return None,
@@ -254,14 +258,23 @@ impl Model for Namespace {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        vec![State::default()]
+        // The first sequencer has set the key. The other one knows nothing, or remembers that the key was absent.
+        let latest = Change { number: 1, is_live: true };
+        let register = Register { number: 1, unapplied: Some(latest) };
+        let first = Sequencer { register: Some(register), guard: Some(false), ..Sequencer::default() };
+        let outdated =
+            Sequencer { register: Some(Register::default()), cached: Some(Change::default()), ..Sequencer::default() };
+        let state = |second| State { register, latest, sequencers: [first, second], ..State::default() };
+        vec![state(Sequencer::default()), state(outdated)]
     }
 
     fn actions(&self, _: &State, actions: &mut Vec<Action>) {
-        use Step::{EvictFromCache, Read, ReadRegister, StartApplying, StopApplying, Write, WriteOther};
+        use Step::{Delete, EvictFromCache, Read, ReadRegister, StartApplying, StopApplying, WriteOther};
         for index in 0..2 {
-            let batches = [Write { is_live: true }, Write { is_live: false }, WriteOther, Read];
-            let messages = (0..OWNERS).flat_map(|owner| [Step::ReadRecord(owner), Step::Store(owner)]);
+            let batches = [Delete, WriteOther, Read];
+            // Reads change no shared state, so it is enough that one sequencer reads records.
+            let reads = (0..OWNERS).filter(|_| index == 1).map(Step::ReadRecord);
+            let messages = (0..OWNERS).map(Step::Store).chain(reads);
             let steps = [ReadRegister, EvictFromCache, StartApplying, StopApplying].into_iter();
             actions.extend(steps.chain(batches).chain(messages).map(|step| Action::Sequencer(index, step)));
         }

@@ -42,7 +42,7 @@ fn each_kind_is_recorded_with_its_remedy() {
         cluster.configure_listener(1, Settings { users: Some(users), ..settings() });
         let cases = [
             ("pfadd k a", "PFADD", "not implemented"),
-            ("MULTI; BLPOP k 0; EXEC", "BLPOP", "job queues"),
+            ("MULTI; BLPOP k 0; EXEC", "BLPOP", "atomic namespace"),
             ("LMOVE a b left left", "LMOVE on several keys", "remove from one key"),
             ("MSETNX a 1 b 1", "MSETNX on several keys", "SET with NX"),
             ("FUNCTION LOAD x", "FUNCTION", "use EVAL"),
@@ -86,7 +86,7 @@ fn errors_give_the_true_reason() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = start(simulation).await;
         for (command, reason) in [
-            ("SMOVE k k m", "SMOVE is not supported: it normally changes two keys"),
+            ("SMOVE k k m", "SMOVE is not supported: changing two keys atomically needs an atomic namespace"),
             ("DBSIZE", "because it covers a whole database"),
             ("COPY a b", "because atomic changes of several keys"),
             ("COPY a a", "because it runs in several steps"),
