@@ -158,7 +158,8 @@ impl Serve {
                 Some(atomic) => atomic.get(get, scope, reply_with(Reply::Get, respond)),
                 None => coordinate::get(coordinator, get, caller.client_kind(), scope, reply_with(Reply::Get, respond)),
             },
-            // Another node forwards an operation on the register, or one that began before the namespace was converted.
+            // An operation from another node bypasses the sequencer. It is either for the register itself, or began
+            // before the namespace became atomic.
             Normalized::Other(Request::Submit(submission)) => {
                 match atomic(&submission.namespace).filter(|_| sender.is_none()) {
                     Some(atomic) => atomic.command(submission, scope, reply_with(Reply::Applied, respond)),

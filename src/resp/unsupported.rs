@@ -1,4 +1,4 @@
-//! Redis commands that are deliberately unsupported, at least in ordinary namespaces, each with the reason and an alternative.
+//! Redis commands that ordinary namespaces deliberately do not support, each with the reason and an alternative.
 
 use crate::resp::args::is;
 use crate::resp::reply::CommandError;

@@ -643,7 +643,8 @@ impl Planner<'_, '_> {
     fn merge_decoded(&mut self, apply: &Apply, incoming: Siblings) -> Result<Merged, ServeError> {
         // An expired record is admitted like a tombstone. Otherwise the replicas would keep differing, which blocks the
         // garbage collection that frees memory.
-        // A change of an atomic namespace has already been chosen, and later deletes cannot proceed until it is stored.
+        // A record of an atomic namespace is admitted until memory is exhausted. Consensus has already chosen it, and
+        // later deletes cannot proceed until it is stored.
         let is_chosen = incoming.change_number() > 0 && !self.context.memory.is_exhausted;
         if incoming.live(self.context.wall_ms).next().is_some() && !is_chosen {
             self.admit_key(&apply.storage_key)?;

@@ -191,7 +191,8 @@ impl Sequencer {
             }
         }
 
-        // Without space, the only changes are those that reads have caused, such as an expiry. They are made again later.
+        // The register cannot be written while the owners are full. Any changes were caused by reads, such as an expiry,
+        // so discard them. The context stays unset, which makes the next batch start with a new draft.
         if space == Space::Full {
             self.is_bloated = false;
             if self.draft.lock().is_changed() {
