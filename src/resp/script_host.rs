@@ -65,6 +65,13 @@ impl ScriptKeys<'_> {
         }
     }
 
+    fn misses(&self) -> usize {
+        match self {
+            Self::One(_) => 0,
+            Self::All(database) => database.store().misses(),
+        }
+    }
+
     /// Keeps the changes of a script that has completed.
     fn commit(&mut self, changed: &mut HostKeys) -> Result<(), CommandError> {
         match (self, changed) {
@@ -160,11 +167,13 @@ impl ScriptRunner {
         seed: u64,
         memory: usize,
     ) -> Result<CommandResult, CommandError> {
+        let misses = script_keys.misses();
         let host = Rc::new(RefCell::new(CommandHost {
             state: self.state.clone(),
             keys: script_keys.begin(),
             is_read_only,
             has_used_key: false,
+            seed,
             time_us: None,
             channels: self.channels.clone(),
             published_bytes: self.report.messages.iter().map(message_size).sum(),
@@ -183,6 +192,14 @@ impl ScriptRunner {
             is_killed: self.state.running.start(),
             host: host.clone(),
         });
+
+        // A script that has missed a key runs again, and may have stopped at that miss. Request all declared keys now, so
+        // that it does not have to run once for each of them. A key that the client may not read is skipped.
+        if let ScriptKeys::All(database) = &*script_keys
+            && script_keys.misses() > misses
+        {
+            keys.iter().for_each(|key| drop(database.version(key)));
+        }
 
         let mut host = host.borrow_mut();
         match outcome {
@@ -241,6 +258,7 @@ struct CommandHost {
     keys: HostKeys,
     is_read_only: bool,
     has_used_key: bool,
+    seed: u64,
     /// The script's `TIME`, which is read at its first use.
     time_us: Option<u64>,
     channels: Rc<[ChannelRule]>,
@@ -334,7 +352,11 @@ impl Host for CommandHost {
             return self.publish(kind, &args[1], &args[2]);
         }
         if let Run::Keyless(run) = command.run {
-            return Ok(run(args, *self.time_us.get_or_insert_with(|| self.state.clock.next_us())));
+            let read_clock = || match self.keys {
+                HostKeys::One(..) => self.state.clock.next_us(),
+                HostKeys::All { .. } => self.state.clock.reading_for(self.seed),
+            };
+            return Ok(run(args, *self.time_us.get_or_insert_with(read_clock)));
         }
 
         let (workspace, runner) = match &mut self.keys {

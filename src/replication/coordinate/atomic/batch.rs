@@ -66,6 +66,9 @@ pub(super) struct Batch {
     pub(super) queue: VecDeque<Request>,
     pub(super) waiters: Waiters,
     rng: StdRng,
+    /// The seed of the next transaction. It is kept while that transaction waits for keys, because a run with another
+    /// seed could need other keys again, such as the pages of a collection with a new random ID.
+    seed: Option<u64>,
     current: Option<Running>,
     /// The requests that this batch has handled, with their responses.
     finished: Vec<(Request, Result<BundleReply, ServeError>)>,
@@ -82,9 +85,9 @@ pub(super) struct Batch {
 
 impl Batch {
     pub(super) fn new(rng: StdRng) -> Self {
-        let (queue, waiters, current, finished, blocked, responsive, space, is_closed, completed, loads) =
+        let (queue, waiters, seed, current, finished, blocked, responsive, space, is_closed, completed, loads) =
             Default::default();
-        Self { queue, waiters, rng, current, finished, blocked, responsive, space, is_closed, completed, loads }
+        Self { queue, waiters, rng, seed, current, finished, blocked, responsive, space, is_closed, completed, loads }
     }
 
     pub(super) fn has_work(&self) -> bool {
@@ -267,7 +270,8 @@ impl Batch {
             let draft = environment.draft.lock();
             (draft.savepoint(), draft.misses(), draft.batch.header, draft.batch.changes.is_empty())
         };
-        let outcome = environment.execute(transaction, self.rng.next_u64(), has_blocked);
+        let seed = self.seed.take().unwrap_or_else(|| self.rng.next_u64());
+        let outcome = environment.execute(transaction, seed, has_blocked);
 
         let draft = &mut *environment.draft.lock();
         let is_change = draft.savepoint() > savepoint || draft.batch.header.snapshot != header.snapshot;
@@ -311,6 +315,7 @@ impl Batch {
         draft.roll_back(savepoint);
         draft.batch.header = RegisterHeader { number: draft.batch.header.number, ..header };
         self.completed += usize::from(matches!(undone, Attempt::Ran(..)));
+        self.seed = matches!(undone, Attempt::Paused(_)).then_some(seed);
         undone
     }
 
@@ -388,7 +393,7 @@ impl Batch {
     fn reset(&mut self) -> usize {
         self.blocked.clear();
         self.responsive.clear();
-        (self.is_closed, self.loads) = (false, 0);
+        (self.is_closed, self.loads, self.seed) = (false, 0, None);
         std::mem::take(&mut self.completed)
     }
 }
