@@ -119,7 +119,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
         output: Output::default(),
         in_flight: FuturesOrdered::new(),
         claims: VecDeque::new(),
-        blocked: None,
+        waiting: None,
         completed: 0,
         pipeline_len: 0,
         hangup: CancellationToken::new(),
@@ -149,7 +149,7 @@ struct Connection<S> {
     /// For each in-flight command, in the same order, the keys and memory that the command uses.
     claims: VecDeque<Claim>,
     /// The next command, while it waits for a conflicting command or for memory.
-    blocked: Option<NextCommand>,
+    waiting: Option<NextCommand>,
     /// The number of commands that have completed and left `in_flight` since the connection was opened.
     completed: u64,
     /// The number of commands received since the connection was last idle.
@@ -224,7 +224,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 return Stall::OutputFull;
             }
 
-            if self.blocked.is_none() {
+            if self.waiting.is_none() {
                 match self.input.next_command(self.is_authenticated()) {
                     Ok(None) => return Stall::NeedsInput,
                     Ok(Some(args)) => self.on_command(args),
@@ -237,9 +237,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 }
             }
 
-            if let Some(next) = self.blocked.take() {
+            if let Some(next) = self.waiting.take() {
                 if let Some(stall) = self.obstacle(next.command, &next.claim) {
-                    self.blocked = Some(next);
+                    self.waiting = Some(next);
                     return stall;
                 }
                 self.start(next);
@@ -398,7 +398,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// and closes.
     fn close_with(&mut self, error: CommandError) {
         self.input.clear();
-        self.blocked = None;
+        self.waiting = None;
         self.queue_reply(Reply::Error(error));
         self.session.closing = true;
     }
@@ -436,12 +436,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let atomic = atomic.filter(|_| command.name != "watch" && !route::covers_database(command));
         let claim = match atomic {
             None => claim,
-            Some(namespace) if atomic::listener::is_ready(server, namespace, command, &args) => {
+            Some(namespace) if atomic::listener::can_pipeline(server, namespace, command, &args) => {
                 Claim::queued(namespace.clone(), claim.bytes)
             }
             Some(_) => Claim::barrier(claim.bytes),
         };
-        self.blocked = Some(NextCommand { command, args, claim, atomic: atomic.cloned() });
+        self.waiting = Some(NextCommand { command, args, claim, atomic: atomic.cloned() });
     }
 
     /// Reports a command to the operator if it is not implemented. Only authenticated clients can cause a report.
@@ -659,7 +659,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Returns whether all received input has been handled: no command is running, waiting to start or partly received.
     fn is_drained(&self) -> bool {
-        self.in_flight.is_empty() && self.blocked.is_none() && self.input.is_empty()
+        self.in_flight.is_empty() && self.waiting.is_none() && self.input.is_empty()
     }
 
     /// Reads from the socket without waiting, if the connection has no other work. The main loop handles the input.

@@ -89,6 +89,77 @@ fn transactions_and_scripts_use_any_keys() {
     });
 }
 
+// Without the value of a key, the script fails before it reaches the next one.
+#[test]
+fn declared_keys_of_a_script_are_loaded_together() {
+    simulate(17, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let client = &mut cluster.listeners.connection(1);
+        fill(client, "MSET", "k{} 2", 500).await;
+        // An idle sequencer forgets its cache.
+        sleep(Duration::from_secs(30)).await;
+
+        let script = "local sum=0 for _,key in ipairs(KEYS) do sum=sum+redis.call('get',key) end return sum";
+        let (keys, started) = ((0..500).map(|n| format!(" k{n}")).collect::<String>(), Instant::now());
+        assert_eq!(run(client, &format!("EVAL {} 500{keys}", script.replace(' ', "\t"))).await, "1000");
+        assert!(started.elapsed() < Duration::from_millis(200), "{:?}", started.elapsed());
+    });
+}
+
+// A transaction runs again after it has missed a key, and must then ask for the same key.
+#[test]
+fn transactions_with_random_keys_complete() {
+    simulate(20, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let (client, admin) = (&mut cluster.listeners.connection(1), cluster.client(1).await);
+        let mut times = Vec::new();
+        for name in ["math.random(1e9)", "table.concat(redis.call('time'))"] {
+            for _ in 0..2 {
+                let script = format!("EVAL return\t{{redis.call('incr','k'..{name}),redis.call('time')}} 0");
+                let Reply::Array(reply) = client.call(&script).await else { panic!("{name}") };
+                assert!(matches!(reply[0], Reply::Integer(1..)), "{name}: {reply:?}");
+                times.push(reply[1].to_string());
+            }
+        }
+        assert_eq!(times.iter().collect::<BTreeSet<_>>().len(), 4, "{times:?}");
+
+        // During a backup, the first write of a page reads that page, whose key has the collection's random ID.
+        admin.backup(0, &BackupRequest::StartSnapshot(Namespace::default())).await.unwrap();
+        fill(client, "SADD s", "member{}", 2_000).await;
+        assert_eq!(run(client, "SCARD s").await, "2000");
+    });
+}
+
+// Each command rewrites most pages, so together they take longer than the timeout of one command.
+#[test]
+fn long_pipeline_of_large_writes_does_not_time_out() {
+    simulate(18, 0.0, |simulation| async move {
+        let setup = Setup { nodes: 3, atomic: [Namespace::default()].into(), ..Setup::default() };
+        let conditions = Conditions { latency: Duration::from_millis(40), ..Conditions::default() };
+        let cluster = Cluster::start_with(simulation, conditions, setup).await;
+        let value = "v".repeat(1_000);
+        let command = |part| format!("HSET h{}", (0..100).map(|n| format!(" {part}-{n} {value}")).collect::<String>());
+        let (commands, started): (Vec<String>, _) = ((0..40).map(command).collect(), Instant::now());
+        let commands: Vec<&str> = commands.iter().map(String::as_str).collect();
+        let replies = cluster.listeners.connection(1).pipeline(&commands).await;
+        assert!(replies.iter().all(|reply| *reply == Reply::Integer(100)), "{replies:?}");
+        assert!(started.elapsed() > Duration::from_secs(5), "{:?}", started.elapsed());
+    });
+}
+
+#[test]
+fn flushdb_deletes_more_keys_than_a_transaction_can_list() {
+    simulate(19, 0.0, |simulation| async move {
+        let cluster = start(simulation, 1).await;
+        let client = &mut cluster.listeners.connection(1);
+        fill(client, "MSET", "k{} v", limits::ATOMIC_LISTED_MAX + 1).await;
+        assert!(run(client, "MULTI; FLUSHDB; EXEC").await.contains("more than 20000 keys"));
+        assert_eq!(run(client, "EXISTS k0 k20000").await, "2");
+        assert_eq!(run(client, "FLUSHDB").await, "OK");
+        assert_eq!(run(client, "MULTI; DBSIZE; EXEC").await, "[0]");
+    });
+}
+
 #[test]
 fn watch_detects_changes_of_other_keys() {
     simulate(2, 0.0, |simulation| async move {

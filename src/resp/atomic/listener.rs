@@ -23,9 +23,15 @@ use crate::resp::table::{self, Command, KeyAccess, Run};
 use crate::resp::{eval, limits, script};
 use crate::wire::blob::{self, Blob};
 
-/// Checks whether a command can be queued without waiting for anything.
-pub(in crate::resp) fn is_ready(server: &Server, namespace: &Namespace, command: &Command, args: &[Bytes]) -> bool {
-    !command.is_blocking() && !server.is_unused(namespace) && server.local.is_current() && eval::is_cached(server, args)
+/// The number of arguments above which a write is not queued together with other commands of its connection. Each
+/// argument may rewrite a page, so the later commands of a long pipeline would time out in the queue.
+const PIPELINED_ARGUMENTS_MAX: usize = 64;
+
+/// Checks whether a command can be queued behind the earlier commands of its connection, before they have completed.
+pub(in crate::resp) fn can_pipeline(server: &Server, namespace: &Namespace, command: &Command, args: &[Bytes]) -> bool {
+    let is_large = command.access == KeyAccess::Write && args.len() > PIPELINED_ARGUMENTS_MAX;
+    let has_to_wait = server.is_unused(namespace) || !server.local.is_current() || !eval::is_cached(server, args);
+    !(command.is_blocking() || is_large || has_to_wait)
 }
 
 /// Runs a command that is not part of a transaction. `hangup` is cancelled when the client is gone.
