@@ -17,9 +17,9 @@ use crate::model::hash::ClusterHash;
 use crate::model::internal_key::{InternalKey, PageSource};
 
 /// The size above which a leaf is split.
-const LEAF_BYTES: usize = 4096;
+const LEAF_BYTES: usize = 2048;
 /// The size above which an inner page is split. Every change rewrites one inner page per level.
-const INNER_BYTES: usize = 1536;
+const INNER_BYTES: usize = 1024;
 /// The number of children that an inner page may have regardless of their size.
 const FANOUT_MIN: usize = 4;
 /// The approximate encoded size of a [`Child`] without its name.

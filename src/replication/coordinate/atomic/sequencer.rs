@@ -32,7 +32,7 @@ use crate::wire::rpc::{KeyContext, ServeError};
 
 /// The register's changes are stored as records once they have this size, or after [`APPLY_DELAY`]. Until then, every
 /// batch carries them along, which is cheaper than a second round of messages for each small batch.
-const APPLY_BYTES: usize = 4 * 1024;
+const APPLY_BYTES: usize = 12 * 1024;
 const APPLY_DELAY: Duration = Duration::from_millis(50);
 /// A batch waits for earlier changes to be stored as records if it would have to carry more than this.
 const CARRIED_BYTES_MAX: usize = 64 * 1024;
