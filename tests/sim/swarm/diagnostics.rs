@@ -18,6 +18,7 @@ use crate::resp_client::Reply;
 use crate::swarm::change::OwnershipChange;
 use crate::swarm::faults::{Fault, Injector, Layer};
 use crate::swarm::plan::{Feature, LOGINS, Plan, namespace};
+use crate::swarm::resources::idle_value;
 use crate::swarm::summary::{Situation, encountered};
 use crate::swarm::timeline::{Impairment, Scope, Window, component, has_healthy_group, is_quorum, number, numbers};
 use crate::swarm::violation::{Symptom, Violation};
@@ -248,7 +249,7 @@ impl<'a> Inspection<'a> {
             }
 
             if self.plan.has(Feature::Sites) {
-                let lag = self.cluster.metric_sum(member, "dynamomini_site_lag_writes").await;
+                let lag = idle_value(self.cluster, member, "dynamomini_site_lag_writes").await;
                 violations
                     .extend((lag > 0.0).then(|| Symptom::WrongLag.with(format!("n{member} reports {lag} writes"))));
             }

@@ -3,13 +3,16 @@
 use std::time::Duration;
 
 use dynamomini::common::meter::{Family, Value};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, address};
 use crate::swarm::violation::{Symptom, Violation};
 
 /// The time over which the activity of a node without clients is measured.
 const QUIET_TIME: Duration = Duration::from_secs(4);
+/// The longest time that a healthy cluster needs for one batch of an atomic namespace, and for a whole sweep.
+const BATCH_TIME_MAX: Duration = Duration::from_secs(1);
+const SWEEP_TIME_MAX: Duration = Duration::from_secs(10);
 /// The most that a node without clients may do per second and peer. A retry loop without a backoff does far more.
 const POLLS_MAX: u64 = 1_500;
 const BYTES_MAX: u64 = 40_000;
@@ -74,8 +77,25 @@ pub(super) async fn check_leaks(cluster: &Cluster, node: usize) -> Vec<Violation
         leaks.push(format!("{tasks} tasks for {connections} connections and {lanes} lanes"));
     }
     for name in IDLE_GAUGES {
-        let total: f64 = gauges(&families, name).sum();
+        let total = idle_value(cluster, node, name).await;
         leaks.extend((total > 0.0).then(|| format!("{name} = {total}")));
     }
     leaks.into_iter().map(|leak| Symptom::Leak.with(format!("n{node} is idle, but has {leak}"))).collect()
+}
+
+/// Reads a gauge that is zero on an idle node. The sweep of an atomic namespace runs transactions without any client,
+/// so this waits for as long as batches keep completing.
+pub(super) async fn idle_value(cluster: &Cluster, node: usize, name: &str) -> f64 {
+    let (deadline, mut earlier) = (Instant::now() + SWEEP_TIME_MAX, 0.0);
+    loop {
+        let (value, mut batches) = (cluster.metric_sum(node, name).await, 0.0);
+        for member in cluster.running() {
+            batches += cluster.metric_sum(member, "dynamomini_atomic_batches_total").await;
+        }
+        if value == 0.0 || batches == earlier || Instant::now() >= deadline {
+            return value;
+        }
+        earlier = batches;
+        sleep(BATCH_TIME_MAX).await;
+    }
 }

@@ -111,12 +111,13 @@ async fn sweep(
     let header = base.register_header(&place.keyspace).await?;
 
     let kinds = [InternalKey::BeforeImage, InternalKey::ClientWrites, InternalKey::Root, InternalKey::Session];
+    let mut obsolete = Vec::new();
     for (bucket, kind) in
         (0..base.locator.buckets().count()).flat_map(|bucket| kinds.map(|kind| (Bucket(bucket), kind)))
     {
         let mut walk = base.replica.walk_bucket(bucket, &place.keyspace.key(&kind.key(&[])), PAGE);
         while let Some(page) = walk.next().await.map_err(|error| storage_error(&error))? {
-            let (started, mut obsolete) = (Instant::now(), Vec::new());
+            let started = Instant::now();
             for (stored_key, record) in page {
                 let Some((_, key)) = record::split_namespaced_key(&stored_key) else { continue };
                 // Anti-entropy repairs an unreadable record.
@@ -145,13 +146,25 @@ async fn sweep(
                 };
                 obsolete.extend(is_obsolete.then(|| Transaction::Forget(Blob(key), version)));
             }
-            let deadline = Instant::now() + STEP_TIMEOUT;
-            let deleted = join_all(obsolete.into_iter().map(|forget| atomic.submit(namespace, forget, deadline))).await;
-            deleted.into_iter().try_for_each(|outcome| outcome.map(drop))?;
+            // Most buckets have few such records, so the deletions of several buckets share a batch.
+            if obsolete.len() >= PAGE.0 {
+                submit_all(atomic, namespace, std::mem::take(&mut obsolete)).await?;
+            }
             base.pace.throttle(&base.meters, started.elapsed()).await;
         }
     }
-    Ok(())
+    submit_all(atomic, namespace, obsolete).await
+}
+
+async fn submit_all(
+    atomic: &Arc<AtomicNamespaces>,
+    namespace: &Namespace,
+    transactions: Vec<Transaction>,
+) -> Result<(), ServeError> {
+    let deadline = Instant::now() + STEP_TIMEOUT;
+    let outcomes =
+        join_all(transactions.into_iter().map(|transaction| atomic.submit(namespace, transaction, deadline)));
+    outcomes.await.into_iter().try_for_each(|outcome| outcome.map(drop))
 }
 
 /// Checks whether, in the local replica, the key that owns a root page still refers to it.
