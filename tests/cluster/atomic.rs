@@ -13,7 +13,8 @@ use crate::resp_client::{Connection, Reply};
 const LARGE: usize = 140_000;
 
 async fn start(storage: &str, nodes: &str, settings: &[&str]) -> Cluster {
-    let atomic = ["--set=namespaces.default.atomic=true", "--set=redis.databases=default,copy"];
+    let atomic =
+        ["--set=namespaces.default.atomic=true", "--set=redis.databases=default,copy", "--set=cluster.partitions=64"];
     Cluster::start(&[&["--nodes", nodes, "--storage", storage, "--"], &atomic[..], settings].concat()).await
 }
 
@@ -111,11 +112,17 @@ async fn backup_holds_one_state() {
     for number in [1, 2] {
         assert_eq!(client.call("FLUSHDB").await, Reply::ok());
         cli(&cluster, &format!("{restore} --run {number}")).await;
-        let script = format!(
-            "local sum=0 for n=0,{ACCOUNTS}-1 do sum=sum+redis.call('get','account'..n) end \
-             return {{sum,#redis.call('lrange','log',0,-1)-(redis.call('get','count') or 0)}}"
-        );
-        assert_eq!(run(client, &format!("EVAL {} 0", script.replace(' ', "\t"))).await, "[0 2000]", "backup {number}");
+        let accounts: Vec<String> = (0..ACCOUNTS).map(|n| format!("account{n}")).collect();
+        let mut sum = 0;
+        for keys in accounts.chunks(500) {
+            let Reply::Array(balances) = client.call(&format!("MGET {}", keys.join(" "))).await else { panic!() };
+            sum += balances
+                .iter()
+                .map(|balance| balance.to_string().trim_matches('"').parse::<i64>().unwrap())
+                .sum::<i64>();
+        }
+        let script = "return #redis.call('lrange','log',0,-1)-(redis.call('get','count') or 0)".replace(' ', "\t");
+        assert_eq!((sum, &run(client, &format!("EVAL {script} 0")).await[..]), (0, "2000"), "backup {number}");
     }
 }
 

@@ -224,7 +224,13 @@ async fn replies_in_an_atomic_namespace_match_redis() {
     }
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path().to_owned());
-    let settings = ["--set=namespaces.default.atomic=true", "--set=cluster.partitions=64"];
+    // Two scripts run 3,000 commands each, which takes an unoptimized build longer than the default limit.
+    let settings = [
+        "--set=namespaces.default.atomic=true",
+        "--set=cluster.partitions=64",
+        "--set=redis.script_timeout_ms=15000",
+        "--set=timeouts.request_ms=20000",
+    ];
     let cluster = Cluster::start(&[&["--nodes", "1", "--storage", "memory", "--"], &settings[..]].concat()).await;
     for hello in ["hello 2", "hello 3"] {
         let (mut comparison, mut rng) = (Comparison::new(&cluster, &server, hello), Lcg(12));
