@@ -53,7 +53,7 @@ use crate::wire::rpc::ClusterInfo;
 const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(60);
 
 /// The number of runtime threads per write loop. A loop and its commits, which alternate, take over a quarter of the
-/// CPU time of a put (see "Many cores" in `docs/performance.md`).
+/// CPU time of a put (see "Using many cores" in `docs/design/requests.md`).
 const THREADS_PER_WRITE_LOOP: usize = 4;
 
 /// The time allowed for closing the storage engine, in addition to `timeouts.shutdown_ms`.

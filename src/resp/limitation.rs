@@ -21,8 +21,8 @@ pub(super) const TRANSACTION_COMMAND: &str = "send the command outside MULTI, or
 pub(super) const WATCH_KEYS: &str = "watch one key and use only that key, or make the namespace atomic";
 pub(super) const SCRIPT_KEYS: &str = "a script can use only one key, even with hash tags; choose a mode of the library \
      that uses one key, or make the namespace atomic";
-pub(super) const SCRIPT_COMMAND: &str =
-    "a script can run only the supported commands on one key; change the script, or keep its library on Redis";
+pub(super) const SCRIPT_COMMAND: &str = "a script can run only supported commands, and those on several keys only in an atomic \
+     namespace; make the namespace atomic, change the script, or keep its library on Redis";
 pub(super) const SCRIPT_GRANT: &str = "give the user the script grant, which * does not include: write *+script";
 pub(super) const SCRIPT_TIME: &str = "make the script do less work, or raise redis.script_timeout_ms";
 pub(super) const SCRIPT_MEMORY: &str = "make the script use less memory, or raise redis.script_memory_mib";

@@ -187,7 +187,7 @@ fn intermittently_slow_node_is_hedged() {
 
 /// The figures are in virtual time, so they are the same on every machine.
 #[test]
-#[ignore = "prints figures for docs/performance.md"]
+#[ignore = "prints figures"]
 fn measure_slow_nodes() {
     constantly_slow_node_is_avoided();
     assert_hedging_helps(1..=8, 1);
