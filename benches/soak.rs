@@ -1,7 +1,7 @@
 //! A soak test: writes new keys with a short TTL at a fixed rate, and checks that memory and disk use level off and
 //! that latency stays stable.
 //!
-//! `cargo bench --bench soak -- [--nodes 3] [--rate 3000] [--engine embedded|redis|memory] [--down-for 600]`
+//! `cargo bench --bench soak -- [--nodes 3] [--rate 1500] [--engine embedded|redis|memory] [--down-for 600]`
 //!
 //! The benchmark starts a `dynamomini dev` cluster with default settings in a temporary directory. `--help` lists all
 //! arguments. The exit status is 1 if any check fails. Memory usage is read from `/proc`, so the benchmark needs Linux.
@@ -36,8 +36,11 @@ const WINDOWS: usize = 6;
 /// The allowed growth of memory and disk use: the maximum ratio between the peak in the last window and the peak in the
 /// two windows before it.
 const GROWTH_MAX: f64 = 1.15;
-/// The factor by which p99 in the last window may exceed p99 in the first.
+/// The factor by which p99 in the last window may exceed p99 in the baseline. The baseline is as long as a window and
+/// starts half a window into the run, because a slow start would hide a later slowdown.
 const SLOWDOWN_MAX: f64 = 2.0;
+/// The share of the machine's CPU time that the run may use. On a saturated machine, latency measures the queues.
+const BUSY_MAX: f64 = 2.0 / 3.0;
 /// The shortest run for which memory and disk use are checked. The check compares windows in the second half of the
 /// run. Usage normally grows for the first 15 minutes or so, while tombstones accumulate. In a shorter run, that normal
 /// growth could extend into the second half and fail the check.
@@ -52,7 +55,7 @@ struct Args {
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..))]
     interval: u64,
     /// New keys per second.
-    #[arg(long, default_value_t = 3_000, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 1_500, value_parser = clap::value_parser!(u32).range(1..))]
     rate: u32,
     /// TTL of each key in seconds.
     #[arg(long, default_value_t = 10)]
@@ -170,6 +173,27 @@ fn resident_bytes(pid: u32) -> Option<u64> {
     Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
 }
 
+/// The CPU time of the whole machine since it has booted, in clock ticks.
+#[derive(Clone, Copy)]
+struct MachineTime {
+    idle: u64,
+    total: u64,
+}
+
+impl MachineTime {
+    fn now() -> Self {
+        // The fields are user, nice, system, idle, iowait, irq, softirq and steal.
+        let stat = std::fs::read_to_string("/proc/stat").unwrap();
+        let ticks: Vec<u64> = stat.split_whitespace().skip(1).take(8).map(|field| field.parse().unwrap()).collect();
+        Self { idle: ticks[3] + ticks[4], total: ticks.iter().sum() }
+    }
+
+    /// Returns the share of the time since `earlier` in which the machine was busy.
+    fn busy_since(self, earlier: Self) -> f64 {
+        1.0 - self.idle.saturating_sub(earlier.idle) as f64 / (self.total - earlier.total) as f64
+    }
+}
+
 /// Returns the disk space that a file or directory uses. Files that disappear meanwhile count as empty.
 fn disk_bytes(path: &Path) -> u64 {
     match std::fs::read_dir(path) {
@@ -189,6 +213,8 @@ struct Writes {
 /// The measurements of one interval. Memory, disk and tombstones are each the maximum over all running nodes.
 struct Sample {
     writes: Writes,
+    /// The share of the machine's CPU time that was used.
+    busy: f64,
     memory: u64,
     disk: u64,
     tombstones: u64,
@@ -197,7 +223,7 @@ struct Sample {
 }
 
 impl Sample {
-    async fn take(cluster: &Cluster, client: &Client, writes: Writes) -> Self {
+    async fn take(cluster: &Cluster, client: &Client, writes: Writes, busy: f64) -> Self {
         let memory = |node: &Node| node.pid.into_iter().chain(node.redis_pid).filter_map(resident_bytes).sum::<u64>();
         let tombstones = async |node: &Node| match timeout(
             Duration::from_secs(1),
@@ -212,6 +238,7 @@ impl Sample {
         let running = || cluster.nodes.iter().filter(|node| node.pid.is_some());
         Self {
             writes,
+            busy,
             memory: running().map(memory).max().unwrap_or(0),
             disk: running().map(|node| disk_bytes(&node.dir)).max().unwrap_or(0),
             tombstones: join_all(running().map(tombstones)).await.into_iter().flatten().max().unwrap_or(0),
@@ -265,9 +292,11 @@ fn evaluate(samples: &[Sample], args: &Args) -> bool {
 
     let window = (samples.len() / WINDOWS).max(1);
     let (earlier, last) = samples.split_at(samples.len() - window);
-    let (first_p99, last_p99) = (p99_ms(&samples[..window]), p99_ms(last));
-    let text = format!("p99 was {first_p99:.1} ms in the first window and {last_p99:.1} ms in the last");
-    check(last_p99.is_finite() && last_p99 <= SLOWDOWN_MAX * first_p99, text);
+    let (baseline_p99, last_p99) = (p99_ms(&samples[window / 2..][..window]), p99_ms(last));
+    let text = format!("p99 was {baseline_p99:.1} ms in the baseline and {last_p99:.1} ms in the last window");
+    check(last_p99.is_finite() && last_p99 <= SLOWDOWN_MAX * baseline_p99, text);
+    let busy = samples.iter().map(|sample| sample.busy).sum::<f64>() / samples.len() as f64;
+    check(busy <= BUSY_MAX, format!("the machine was {:.0}% busy", busy * 100.0));
 
     let written: usize = samples.iter().map(|sample| sample.writes.latencies.len()).sum();
     let errors: usize = samples.iter().map(|sample| sample.writes.errors).sum();
@@ -301,10 +330,10 @@ async fn main() -> ExitCode {
     let value = Bytes::from(vec![b'v'; args.value_size]);
     let load = tokio::spawn(load(client.clone(), args.rate, Duration::from_secs(args.ttl), value, writes.clone()));
 
-    println!("seconds  writes/s  errors  p99 ms  memory MiB  disk MiB  tombstones");
+    println!("seconds  writes/s  errors  p99 ms  memory MiB  disk MiB  tombstones  busy %");
     let outage = args.seconds / 4..args.seconds / 4 + args.down_for;
     let began = Instant::now();
-    let mut samples = Vec::new();
+    let (mut samples, mut machine_time) = (Vec::new(), MachineTime::now());
     for second in 1..=args.seconds.next_multiple_of(args.interval).max(args.interval) {
         sleep_until(began + Duration::from_secs(second)).await;
         cluster.set_last_node_down(outage.contains(&second), &args.program);
@@ -313,15 +342,17 @@ async fn main() -> ExitCode {
         }
 
         let completed = std::mem::take(&mut *writes.lock());
-        let sample = Sample::take(&cluster, &client, completed).await;
+        let earlier = std::mem::replace(&mut machine_time, MachineTime::now());
+        let sample = Sample::take(&cluster, &client, completed, machine_time.busy_since(earlier)).await;
         println!(
-            "{second:7}  {:8}  {:6}  {:6.1}  {:10.0}  {:8.0}  {:10}",
+            "{second:7}  {:8}  {:6}  {:6.1}  {:10.0}  {:8.0}  {:10}  {:6.0}",
             sample.writes.latencies.len() as u64 / args.interval,
             sample.writes.errors,
             p99_ms(std::slice::from_ref(&sample)),
             mib(sample.memory),
             mib(sample.disk),
             sample.tombstones,
+            sample.busy * 100.0,
         );
         samples.push(sample);
     }

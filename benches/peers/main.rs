@@ -28,9 +28,9 @@ struct Args {
     /// The number of runs of each system. The table shows the medians.
     #[arg(default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
-    /// A value for `dynamomini dev --storage`.
-    #[arg(default_value = "embedded")]
-    storage: String,
+    /// Values for `dynamomini dev --storage`, separated by commas.
+    #[arg(value_delimiter = ',', default_value = "embedded")]
+    storage: Vec<String>,
     /// The cluster sizes. Redis Cluster gets this many masters.
     #[arg(long, value_delimiter = ',', default_value = "3,9")]
     nodes: Vec<usize>,
@@ -109,11 +109,11 @@ async fn shut_down(mut process: Child) {
 }
 
 /// Measures each of [`Args::workloads`] on a new DynamoMini cluster with the default durability.
-async fn run_dynamomini(program: &str, nodes: usize, args: &Args) -> Vec<Cost> {
+async fn run_dynamomini(program: &str, storage: &str, nodes: usize, args: &Args) -> Vec<Cost> {
     let temp_dir = tempfile::tempdir().unwrap();
     let (dir, port) = (temp_dir.path().join("cluster"), DYNAMOMINI_PORT.to_string());
     let mut dev = Command::new(program)
-        .args(["dev", "--nodes", &nodes.to_string(), "--storage", &args.storage, "--base-port", &port, "--dir"])
+        .args(["dev", "--nodes", &nodes.to_string(), "--storage", storage, "--base-port", &port, "--dir"])
         .arg(&dir)
         .args(["--", "--set", &format!("namespaces.default.conflict={}", args.conflict)])
         .stdout(Stdio::piped())
@@ -164,17 +164,23 @@ fn median(rounds: &[Vec<Cost>], workload: usize) -> Cost {
 }
 
 enum System<'a> {
-    DynamoMini(&'a str),
+    DynamoMini { program: &'a str, storage: &'a str },
     Redis(RedisMode),
 }
 
 #[tokio::main]
 async fn main() {
     let args = Args::parse();
-    let mut systems = vec![("DynamoMini", System::DynamoMini(&args.program))];
-    systems.extend(args.baseline.iter().map(|program| (program.as_str(), System::DynamoMini(program))));
-    systems.push(("Redis Cluster, typical", System::Redis(RedisMode::InMemory)));
-    systems.push(("Redis Cluster, durable", System::Redis(RedisMode::Durable)));
+    let mut systems = Vec::new();
+    let baselines = args.baseline.iter().map(|program| (program.as_str(), program));
+    for (name, program) in std::iter::once(("DynamoMini", &args.program)).chain(baselines) {
+        for storage in &args.storage {
+            let name = if storage == "embedded" { name.to_owned() } else { format!("{name}, `{storage}` engine") };
+            systems.push((name, System::DynamoMini { program, storage }));
+        }
+    }
+    systems.push(("Redis Cluster, typical".to_owned(), System::Redis(RedisMode::InMemory)));
+    systems.push(("Redis Cluster, durable".to_owned(), System::Redis(RedisMode::Durable)));
 
     println!("| Nodes | Operation | In flight | System | Operations/s | p50 (ms) | p99 (ms) | Server CPU (µs) |");
     println!("|--:|---|--:|---|--:|--:|--:|--:|");
@@ -184,7 +190,7 @@ async fn main() {
             for ((name, system), rounds) in systems.iter().zip(&mut results) {
                 eprintln!("{nodes} nodes, round {round} of {}: {name}", args.rounds);
                 rounds.push(match system {
-                    System::DynamoMini(program) => run_dynamomini(program, nodes, &args).await,
+                    System::DynamoMini { program, storage } => run_dynamomini(program, storage, nodes, &args).await,
                     System::Redis(mode) => redis::run(*mode, nodes, &args).await,
                 });
             }

@@ -1,0 +1,108 @@
+"""The benchmarks of the report. Each returns its tables by the names of their places in the documents."""
+
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+
+import failures
+import footprint
+from processes import output
+from table import Table, from_markdown, from_tsv, number
+
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", "target")).resolve()
+PROGRAM = TARGET / "release/dynamomini"
+NETLAB = TARGET / "release/netlab"
+
+LINK_PROFILES = ["lan", "wan", "wifi-bad", "4g", "satellite-geo"]
+
+Tables = dict[str, Table]
+
+
+def harness(name: str, *arguments: str) -> list[str]:
+    """Returns the command that runs a benchmark program. It only drives `PROGRAM`, so it gets a faster build."""
+    cargo = ["cargo", "bench", "--locked", "--profile", "sim", "--all-features", "--package", "dynamomini"]
+    return [*cargo, "--bench", name, "--", "--program", str(PROGRAM), *arguments]
+
+
+def requests() -> Tables:
+    table = from_markdown(output(*harness("peers", "--nodes", "3", "--seconds", "3", "3", "embedded,redis")))
+    return {"requests": [{heading: cell for heading, cell in row.items() if heading != "Nodes"} for row in table]}
+
+
+def commands() -> Tables:
+    return {"commands": from_markdown(output("benches/redis-listener", PROGRAM, "--seconds", "3"))}
+
+
+def run_lab(directory: Path, result: Path, *arguments: str | Path) -> Table:
+    subprocess.run([NETLAB, *arguments, "--program", PROGRAM], cwd=directory, stdout=sys.stderr, check=True)
+    table = from_tsv(directory / result)
+    if any(row["unmodelled"] != "0" for row in table):
+        raise RuntimeError("the lab has dropped packets unintentionally; run it on an idle machine")
+    return table
+
+
+def network() -> Tables:
+    with tempfile.TemporaryDirectory() as directory:
+        trips = run_lab(
+            Path(directory), Path("netem-results/trips.tsv"), "trips", "--seconds", "10", "--storage", "memory"
+        )
+        cluster = ["--nodes", "3", "--engines", "embedded", "--profiles", ",".join(LINK_PROFILES)]
+        links = run_lab(Path(directory), Path("netem-results/ladder.tsv"), "run", *cluster)
+
+    operations = {"put": "DynamoMini put", "get": "DynamoMini get", "redis": "Redis SET and WAIT 1"}
+    loss_columns = {
+        "loss_percent": "Loss (%)",
+        "p50_rtt": "p50",
+        "p99_rtt": "p99",
+        "p99_9_rtt": "p99.9",
+        "errors": "Errors",
+    }
+    link_columns = {
+        "profile": "Profile",
+        "per_second": "Operations/s",
+        "p50_ms": "p50 (ms)",
+        "p99_ms": "p99 (ms)",
+        "errors": "Errors",
+        "suspicions": "False suspicions",
+        "detected_all_s": "Crash detected by all (s)",
+    }
+    trips.sort(key=lambda row: number(row["loss_percent"]))
+    return {
+        "loss": [
+            {"Operation": operations[row["what"]]} | {new: row[old] for old, new in loss_columns.items()}
+            for row in trips
+        ],
+        "links": [{new: row[old] for old, new in link_columns.items()} for row in links],
+    }
+
+
+def soak(engine: str) -> Tables:
+    """Returns the checks of a soak run. A failed check is a result too, but a run without a verdict is an error."""
+    lines = []
+    with subprocess.Popen(harness("soak", "--engine", engine), stdout=subprocess.PIPE, text=True) as process:
+        for line in process.stdout or []:
+            print(line, end="", file=sys.stderr)
+            lines.append(line)
+    if not lines or not lines[-1].startswith("verdict"):
+        raise RuntimeError("the soak test has stopped early")
+    checks = [line.split(maxsplit=1) for line in lines if line.startswith(("ok", "FAILED"))]
+    results = {"ok": "Passed", "FAILED": "**Failed**"}
+    return {
+        f"soak-{engine}": [
+            {f"With the `{engine}` engine": text.strip(), "Check": results[result]} for result, text in checks
+        ]
+    }
+
+
+SECTIONS: dict[str, Callable[[], Tables]] = {
+    "requests": requests,
+    "commands": commands,
+    "failures": lambda: {"failures": failures.measure(PROGRAM)},
+    "network": network,
+    "footprint": lambda: {"footprint": footprint.measure(PROGRAM)},
+    "soak-embedded": lambda: soak("embedded"),
+    "soak-redis": lambda: soak("redis"),
+}
