@@ -59,6 +59,14 @@ pub trait PageSource: std::fmt::Debug + Send + Sync {
     /// Records that a collection has needed a page that is absent or malformed. Everything that was computed from that
     /// collection must be discarded.
     fn report_unusable_page(&self);
+
+    /// Checks whether the reader has had to wait for pages so often that it should request more than it needs now.
+    fn is_reading_ahead(&self) -> bool {
+        false
+    }
+
+    /// Announces that a record will probably be needed. The source may ignore this.
+    fn read_ahead(&self, _key: &[u8]) {}
 }
 
 /// Checks whether a key is reserved for internal records.

@@ -169,3 +169,17 @@ fn corrupt_page_is_reported_or_harmless() {
     assert_eq!(EncodedValue::open(header, "other".into(), memory.clone()).members().count(), 0);
     assert_eq!(memory.unusable.load(Ordering::Relaxed), 1);
 }
+
+// Only a few long names fit into an inner page, and every insertion splits the leftmost pages.
+#[test]
+fn tree_of_long_names_stays_shallow() {
+    let (memory, mut paged) = Memory::create(&value_of(ValueKind::SortedSet, 30));
+    for number in 1..=2_000 {
+        let (name, mut edit) = (format!("{number:0600}"), paged.edit());
+        edit.insert_sorted(vec![Member::scored(name.as_bytes(), -f64::from(number))]);
+        let edited = edit.apply().unwrap();
+        assert!(edited.unsaved_pages().len() < 32, "{} pages for member {number}", edited.unsaved_pages().len());
+        paged = memory.store(&edited);
+    }
+    assert_eq!((paged.members().count(), memory.unusable.load(Ordering::Relaxed)), (2_030, 0));
+}

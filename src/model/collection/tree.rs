@@ -19,7 +19,7 @@ use crate::model::internal_key::{InternalKey, PageSource};
 /// The size above which a leaf is split.
 const LEAF_BYTES: usize = 2048;
 /// The size above which an inner page is split. Every change rewrites one inner page per level.
-const INNER_BYTES: usize = 1024;
+const INNER_BYTES: usize = 1536;
 /// The number of children that an inner page may have regardless of their size.
 const FANOUT_MIN: usize = 4;
 /// The approximate encoded size of a [`Child`] without its name.
@@ -194,7 +194,7 @@ impl Tree {
         while children.len() > FANOUT_MIN && children.iter().map(Child::size).sum::<usize>() > INNER_BYTES {
             (children, height) = (editor.write_inner(None, &children), height + 1);
         }
-        Some(Self { height, children })
+        (height < HEIGHT_MAX).then_some(Self { height, children })
     }
 }
 
@@ -216,6 +216,10 @@ fn collect_slices<'a>(
         match child.load(shape, height) {
             Some(Node::Inner(next)) => collect_slices(next, height - 1, shape, within, slices),
             Some(Node::Leaf(bytes)) => slices.push(Reader { kind: shape.kind, rest: bytes }.slice(within)),
+            // A series of pops misses the same leaf again and again, so each run would find only one further leaf.
+            None if height == 0 && shape.source.is_reading_ahead() => {
+                children.iter().for_each(|sibling| shape.source.read_ahead(&shape.page_key(sibling.page)));
+            }
             None => {}
         }
     }
@@ -284,7 +288,7 @@ impl<'a> Editor<'a> {
     fn write_leaves(&mut self, page: Option<u64>, members: &[Member<'_>]) -> Vec<Child> {
         let shape = self.shape;
         let size = |member: &Member<'_>| member.encoded_len(shape.kind);
-        let pages = split(members, size, LEAF_BYTES, 1).into_iter().map(|members| {
+        let pages = split_leaf(members, size).into_iter().map(|members| {
             let mut bytes = BytesMut::with_capacity(members.iter().map(size).sum());
             members.iter().for_each(|member| member.encode(shape.kind, &mut bytes));
             let name = if shape.sort == Sort::Score { Bytes::copy_from_slice(members[0].name) } else { Bytes::new() };
@@ -295,7 +299,7 @@ impl<'a> Editor<'a> {
     }
 
     fn write_inner(&mut self, page: Option<u64>, children: &[Child]) -> Vec<Child> {
-        let pages = split(children, Child::size, INNER_BYTES, FANOUT_MIN).into_iter().map(|children| {
+        let pages = split_inner(children).map(|children| {
             let count = children.iter().map(|child| child.count).sum();
             // Encoding into a `Vec` cannot fail.
             let bytes = postcard::to_extend(children, Vec::with_capacity(INNER_BYTES)).unwrap_or_default();
@@ -320,18 +324,25 @@ impl<'a> Editor<'a> {
     }
 }
 
-/// Divides items into pages of similar size, which is about `bytes_max` at most. Every page but the last has at least
-/// `items_min` items.
-fn split<T>(items: &[T], size: impl Fn(&T) -> usize, bytes_max: usize, items_min: usize) -> Vec<&[T]> {
-    let total: usize = items.iter().map(&size).sum();
-    let target = total.div_ceil(total.div_ceil(bytes_max).max(1));
+/// Divides members into leaves of similar size, which is about [`LEAF_BYTES`] at most.
+fn split_leaf<T>(members: &[T], size: impl Fn(&T) -> usize) -> Vec<&[T]> {
+    let total: usize = members.iter().map(&size).sum();
+    let target = total.div_ceil(total.div_ceil(LEAF_BYTES).max(1));
     let (mut pages, mut start, mut bytes) = (Vec::new(), 0, 0);
-    for (end, item) in (1..).zip(items) {
-        bytes += size(item);
-        if bytes >= target && end - start >= items_min || end == items.len() {
-            pages.push(&items[start..end]);
+    for (end, member) in (1..).zip(members) {
+        bytes += size(member);
+        if bytes >= target || end == members.len() {
+            pages.push(&members[start..end]);
             (start, bytes) = (end, 0);
         }
     }
     pages
+}
+
+/// Divides children evenly among inner pages. Every page that results from a split has at least two children, which
+/// keeps the height logarithmic however long the names are.
+fn split_inner(children: &[Child]) -> impl Iterator<Item = &[Child]> {
+    let (len, bytes) = (children.len(), children.iter().map(Child::size).sum::<usize>());
+    let pages = bytes.div_ceil(INNER_BYTES).min(len.div_ceil(FANOUT_MIN));
+    (0..pages).map(move |page| &children[page * len / pages..(page + 1) * len / pages])
 }
