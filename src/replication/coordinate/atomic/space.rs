@@ -1,9 +1,10 @@
 //! Finds out which changes the owners of a namespace have room for.
 //!
 //! A chosen change must be stored, so an owner that is out of memory still takes its record for as long as it can. The
-//! sequencer rejects new data instead. Gossip reports only full disks, so it asks the owners about their memory.
+//! sequencer rejects new data instead. Gossip reports only full disks, and keeps doing so for a while after they have
+//! recovered, so the sequencer also asks the owners.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,11 +41,13 @@ impl Space {
     }
 }
 
-/// A sequencer's knowledge of the owners' memory.
+/// Whether each of the other owners that responded to the last poll has rejected new keys.
+type Responses = Arc<Mutex<BTreeMap<NodeId, bool>>>;
+
+/// A sequencer's knowledge of the owners' space.
 #[derive(Default)]
 pub(super) struct SpaceMonitor {
-    /// The other owners that rejected new keys at the last poll.
-    full: Arc<Mutex<BTreeSet<NodeId>>>,
+    responses: Responses,
     polled_at: Option<Instant>,
 }
 
@@ -55,33 +58,41 @@ impl SpaceMonitor {
             return Space::Available;
         };
         let majority = consensus::majority(view, &place.namespace, policy, owners);
-        let is_writable = |node: &NodeId| match *node == base.id {
-            true => !matches!(base.replica.health(), Health::ReadOnly { .. }),
-            false => !base.peer(*node).is_read_only(),
-        };
-        if !has_quorums(owners, majority, is_writable) {
-            return Space::Full;
-        }
-        let has_memory = |full: &Mutex<BTreeSet<NodeId>>| {
-            let is_full =
-                |node: &NodeId| if *node == base.id { base.replica.is_full() } else { full.lock().contains(node) };
-            has_quorums(owners, majority, |node| is_writable(node) && !is_full(node))
+        let known_space = || {
+            let responses = self.responses.lock();
+            let is_writable = |node: &NodeId| match *node == base.id {
+                true => !matches!(base.replica.health(), Health::ReadOnly { .. }),
+                false => !base.peer(*node).is_read_only() || responses.get(node) == Some(&false),
+            };
+            let is_full = |node: &NodeId| {
+                if *node == base.id { base.replica.is_full() } else { responses.get(node) == Some(&true) }
+            };
+            match has_quorums(owners, majority, is_writable) {
+                true if has_quorums(owners, majority, |node| is_writable(node) && !is_full(node)) => Space::Available,
+                true => Space::OutOfMemory,
+                false => Space::Full,
+            }
         };
 
         if self.polled_at.is_none_or(|at| at.elapsed() >= POLL_INTERVAL) {
             self.polled_at = Some(Instant::now());
             let others = owners.iter().filter(|node| *node != base.id && base.peer(*node).is_responsive()).collect();
-            let poll = poll(base.clone(), others, self.full.clone());
-            // Outdated knowledge may admit a batch, but must not reject one.
-            if has_memory(&self.full) { base.env.spawn("atomic-poll", poll) } else { poll.await }
+            let poll = poll(base.clone(), others, self.responses.clone());
+            // Outdated knowledge may admit a batch, but must neither reject one nor overrule gossip.
+            let has_full_disk = owners.iter().any(|node| base.peer(node).is_read_only());
+            if known_space() == Space::Available && !has_full_disk {
+                base.env.spawn("atomic-poll", poll)
+            } else {
+                poll.await
+            }
         }
-        if has_memory(&self.full) { Space::Available } else { Space::OutOfMemory }
+        known_space()
     }
 }
 
-async fn poll(base: Arc<Coordinator>, nodes: Vec<NodeId>, full: Arc<Mutex<BTreeSet<NodeId>>>) {
+async fn poll(base: Arc<Coordinator>, nodes: Vec<NodeId>, responses: Responses) {
     let options = CallOptions::internal(base.timeouts.replica);
     let replies = join_all(nodes.iter().map(|node| base.peers.request(*node, Request::IsFull, options))).await;
-    let is_full = |(node, reply)| matches!(reply, Ok(Reply::IsFull(true))).then_some(node);
-    *full.lock() = nodes.into_iter().zip(replies).filter_map(is_full).collect();
+    let response = |(node, reply)| if let Ok(Reply::IsFull(is_full)) = reply { Some((node, is_full)) } else { None };
+    *responses.lock() = nodes.into_iter().zip(replies).filter_map(response).collect();
 }
