@@ -20,7 +20,7 @@ use crate::placement::view::ClusterView;
 use crate::replication::coordinate::atomic::request::Request;
 use crate::replication::coordinate::atomic::sequencer::Sequencer;
 use crate::replication::coordinate::atomic::storage::Place;
-use crate::replication::coordinate::consensus::{fitness, preferred_owner};
+use crate::replication::coordinate::consensus::{Fitness, fitness, preferred_owner};
 use crate::replication::coordinate::{Coordinator, forward, is_hopeless};
 use crate::replication::limits;
 use crate::wire::atomic::{Bundle, BundleReply, Transaction};
@@ -33,16 +33,27 @@ pub(super) const POLL_TIME: Duration = Duration::from_secs(1);
 /// The time between the probes of such a request. There may be thousands of these requests.
 const POLL_PROBE_INTERVAL: Duration = Duration::from_millis(600);
 
+/// The time for which an owner that has ignored a probe counts as slow. Gossip never reports a link that is cut, and each
+/// further attempt on that link would delay all queued transactions.
+const SILENCE_MEMORY: Duration = Duration::from_secs(5);
+
 /// The sequencers of this node, and the way to those of the other nodes.
 pub(super) struct Delivery {
     pub(super) coordinator: Arc<Coordinator>,
     sequencers: Mutex<BTreeMap<Keyspace, mpsc::Sender<Request>>>,
+    /// The owner that has most recently ignored a probe, and the time at which it did.
+    silent: Mutex<Option<(NodeId, Instant)>>,
     pub(super) orphans: mpsc::Sender<(Arc<Place>, Bytes)>,
 }
 
 impl Delivery {
     pub(super) fn new(coordinator: Arc<Coordinator>, orphans: mpsc::Sender<(Arc<Place>, Bytes)>) -> Self {
-        Self { coordinator, sequencers: Mutex::default(), orphans }
+        Self { coordinator, sequencers: Mutex::default(), silent: Mutex::default(), orphans }
+    }
+
+    fn fitness(&self, node: NodeId) -> Fitness {
+        let was_silent = self.silent.lock().is_some_and(|(silent, at)| silent == node && at.elapsed() < SILENCE_MEMORY);
+        fitness(&self.coordinator, node).max(if was_silent { Fitness::Slow } else { Fitness::Healthy })
     }
 
     /// Sends a bundle to one owner after another until a sequencer responds. After a failure, `bundle.is_repeated`
@@ -60,7 +71,7 @@ impl Delivery {
             let view = coordinator.view();
             place.check(&view)?;
             let untried = place.owners(&view).read.iter().filter(|node| !tried.contains(*node));
-            let result = match untried.min_by_key(|node| fitness(coordinator, **node)) {
+            let result = match untried.min_by_key(|node| self.fitness(**node)) {
                 Some(node) if view.is_atomic(&place.namespace) => {
                     tried.push(*node);
                     self.attempt(place, &view, *node, bundle, deadline).await
@@ -136,6 +147,7 @@ impl Delivery {
                 let interval = forward::probe_interval(coordinator, node);
                 sleep(if is_poll { interval.max(POLL_PROBE_INTERVAL) } else { interval }).await;
                 if !forward::probe(coordinator, node).await {
+                    *self.silent.lock() = Some((node, Instant::now()));
                     return;
                 }
             }
