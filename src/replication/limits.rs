@@ -179,6 +179,9 @@ const _: () = assert!(SURVEY_INTERVAL.as_secs() < EXPIRY_HORIZON.as_secs(), "a v
 pub const ATOMIC_CHANGED_BYTES_MAX: usize = 20 * 1024 * 1024;
 /// Maximum size of the keys and values that one transaction in an atomic namespace loads, counted in the same way.
 pub const ATOMIC_LOADED_BYTES_MAX: usize = 128 * 1024 * 1024;
+/// Maximum total size of the values that the commands of one such transaction write, including the values that later
+/// commands overwrite.
+pub const ATOMIC_WRITTEN_BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
 /// The bytes that count for each key in addition to its name and value.
 pub const ATOMIC_KEY_OVERHEAD: usize = 64;
 /// Maximum number of transactions that wait on one node for one atomic namespace.

@@ -78,6 +78,7 @@ impl CommandInterpreter {
                     result => result,
                 },
             });
+            database.store().release_after(savepoint);
             size += reply.size();
             if size > limits::REDIS_TRANSACTION_REPLY_MAX || database.store().has_failed() {
                 // If the store has failed, the sequencer replaces this error with the reason.

@@ -173,7 +173,6 @@ impl ScriptRunner {
             keys: script_keys.begin(),
             is_read_only,
             has_used_key: false,
-            seed,
             time_us: None,
             channels: self.channels.clone(),
             published_bytes: self.report.messages.iter().map(message_size).sum(),
@@ -194,11 +193,11 @@ impl ScriptRunner {
         });
 
         // A script that has missed a key runs again, and may have stopped at that miss. Request all declared keys now, so
-        // that it does not have to run once for each of them. A key that the client may not read is skipped.
+        // that it does not have to run once for each of them.
         if let ScriptKeys::All(database) = &*script_keys
             && script_keys.misses() > misses
         {
-            keys.iter().for_each(|key| drop(database.version(key)));
+            keys.iter().for_each(|key| database.read_ahead(key));
         }
 
         let mut host = host.borrow_mut();
@@ -258,7 +257,6 @@ struct CommandHost {
     keys: HostKeys,
     is_read_only: bool,
     has_used_key: bool,
-    seed: u64,
     /// The script's `TIME`, which is read at its first use.
     time_us: Option<u64>,
     channels: Rc<[ChannelRule]>,
@@ -352,17 +350,18 @@ impl Host for CommandHost {
             return self.publish(kind, &args[1], &args[2]);
         }
         if let Run::Keyless(run) = command.run {
-            let read_clock = || match self.keys {
+            let read_clock = || match &self.keys {
                 HostKeys::One(..) => self.state.clock.next_us(),
-                HostKeys::All { .. } => self.state.clock.reading_for(self.seed),
+                HostKeys::All { database, .. } => database.store().next_reading(&|| self.state.clock.next_us()),
             };
             return Ok(run(args, *self.time_us.get_or_insert_with(read_clock)));
         }
 
         let (workspace, runner) = match &mut self.keys {
             HostKeys::One(workspace, runner) => (workspace, runner),
-            HostKeys::All { database, misses, calls_after_miss, .. } => {
+            HostKeys::All { database, savepoint, misses, calls_after_miss } => {
                 let (result, store) = (database.run(command, args), database.store());
+                store.release_after(*savepoint);
                 let has_missed = std::mem::replace(misses, store.misses()) < *misses;
                 *calls_after_miss = if has_missed { Some(0) } else { calls_after_miss.map(|calls| calls + 1) };
                 // In both cases the sequencer discards the outcome, so the reason does not matter.

@@ -116,6 +116,13 @@ pub trait Store: PageSource {
 
     /// Undoes the writes since a savepoint.
     fn roll_back(&self, savepoint: usize);
+
+    /// Declares that no savepoint after this one is in use, so that the values between them can be freed.
+    fn release_after(&self, savepoint: usize);
+
+    /// Returns the transaction's next reading of a clock. A transaction that runs again after a miss gets its earlier
+    /// readings again, because it could otherwise name another key each time.
+    fn next_reading(&self, clock: &dyn Fn() -> u64) -> u64;
 }
 
 /// Everything that a transaction in an atomic namespace may depend on.

@@ -106,6 +106,22 @@ fn declared_keys_of_a_script_are_loaded_together() {
     });
 }
 
+#[test]
+fn pops_from_a_list_that_is_not_cached_load_many_pages_at_once() {
+    simulate(21, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let client = &mut cluster.listeners.connection(1);
+        fill(client, "RPUSH l", &format!("{{}}{}", "x".repeat(1_000)), 500).await;
+        sleep(Duration::from_secs(30)).await;
+
+        // One round trip for each of the pages would take half a second.
+        let started = Instant::now();
+        let script = "for n=1,499 do redis.call('lpop','l') end return redis.call('llen','l')".replace(' ', "\t");
+        assert_eq!(run(client, &format!("EVAL {script} 1 l")).await, "1");
+        assert!(started.elapsed() < Duration::from_millis(200), "{:?}", started.elapsed());
+    });
+}
+
 // A transaction runs again after it has missed a key, and must then ask for the same key.
 #[test]
 fn transactions_with_random_keys_complete() {
@@ -150,7 +166,7 @@ fn long_pipeline_of_large_writes_does_not_time_out() {
 #[test]
 fn flushdb_deletes_more_keys_than_a_transaction_can_list() {
     simulate(19, 0.0, |simulation| async move {
-        let cluster = start(simulation, 1).await;
+        let cluster = start(simulation, 3).await;
         let client = &mut cluster.listeners.connection(1);
         fill(client, "MSET", "k{} v", limits::ATOMIC_LISTED_MAX + 1).await;
         assert!(run(client, "MULTI; FLUSHDB; EXEC").await.contains("more than 20000 keys"));

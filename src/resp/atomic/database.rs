@@ -64,6 +64,13 @@ impl Database {
         self.check(key, Permission::Get).map(|()| self.store.version(key))
     }
 
+    /// Announces that a key will probably be needed, unless the client may not read it.
+    pub(in crate::resp) fn read_ahead(&self, key: &[u8]) {
+        if self.check(key, Permission::Get).is_ok() {
+            self.store.read_ahead(key);
+        }
+    }
+
     fn evaluate(&mut self, command: &Command, args: &[Bytes]) -> CommandResult {
         match command.name {
             "del" | "unlink" => self.delete(&args[1..]),

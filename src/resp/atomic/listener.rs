@@ -1,7 +1,7 @@
 //! The listener's part of the commands in an atomic namespace.
 //!
 //! The commands of a connection must reach the namespace's queue in order. A function here therefore waits for nothing
-//! before it queues its command, provided that [`is_ready`] was true. Any other command runs alone.
+//! before it queues its command, provided that [`can_pipeline`] was true. Any other command runs alone.
 
 use std::future::pending;
 

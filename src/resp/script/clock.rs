@@ -1,8 +1,6 @@
 //! The clock of `TIME`. Scripts use the time as a unique name, for example for the members of a sliding window, so
 //! no two readings are equal.
 
-use std::collections::VecDeque;
-
 use parking_lot::Mutex;
 
 use crate::common::env::Env;
@@ -11,21 +9,16 @@ use crate::common::env::Env;
 /// stand almost still until the wall clock has caught up.
 const STEP_BACK_MAX_US: u64 = 1_000_000;
 
-/// The number of readings that [`Clock::reading_for`] remembers.
-const REMEMBERED_MAX: usize = 64;
-
 /// A wall clock whose readings strictly increase.
 #[derive(Debug)]
 pub(in crate::resp) struct Clock {
     env: Env,
     latest_us: Mutex<u64>,
-    /// The seeds of recent scripts, with their readings.
-    remembered: Mutex<VecDeque<(u64, u64)>>,
 }
 
 impl Clock {
     pub(super) fn new(env: &Env) -> Self {
-        Self { env: env.clone(), latest_us: Mutex::new(0), remembered: Mutex::default() }
+        Self { env: env.clone(), latest_us: Mutex::new(0) }
     }
 
     /// Returns a new reading, in microseconds since the Unix epoch.
@@ -36,19 +29,6 @@ impl Clock {
         let is_set_back = latest_us.saturating_sub(now_us) > STEP_BACK_MAX_US;
         *latest_us = if is_set_back { now_us } else { now_us.max(latest_us.saturating_add(1)) };
         *latest_us
-    }
-
-    /// Returns the reading of the script with this seed. In an atomic namespace, a script runs again once its keys are
-    /// loaded, and would never complete if it named a new key after the time of each run.
-    pub(in crate::resp) fn reading_for(&self, seed: u64) -> u64 {
-        let mut remembered = self.remembered.lock();
-        if let Some((_, reading)) = remembered.iter().find(|(other, _)| *other == seed) {
-            return *reading;
-        }
-        let reading = self.next_us();
-        remembered.truncate(REMEMBERED_MAX - 1);
-        remembered.push_front((seed, reading));
-        reading
     }
 }
 

@@ -240,6 +240,10 @@ fn check_atomic_limits() {
         &[
             ("Keys, values and pages that one transaction changes", size(limits::ATOMIC_CHANGED_BYTES_MAX)),
             ("Keys, values and pages that one transaction reads", size(limits::ATOMIC_LOADED_BYTES_MAX)),
+            (
+                "Values that the commands of one transaction write in total",
+                size(usize::try_from(limits::ATOMIC_WRITTEN_BYTES_MAX).unwrap()),
+            ),
             ("Keys that one transaction lists", count(limits::ATOMIC_LISTED_MAX)),
             ("Transactions that wait on one node", count(limits::ATOMIC_QUEUED_MAX)),
             ("Blocked clients", count(limits::ATOMIC_WAITERS_MAX)),

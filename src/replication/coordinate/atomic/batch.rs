@@ -4,6 +4,7 @@
 //! again. No result may leave the node before the batch's register has been chosen or confirmed.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -66,9 +67,6 @@ pub(super) struct Batch {
     pub(super) queue: VecDeque<Request>,
     pub(super) waiters: Waiters,
     rng: StdRng,
-    /// The seed of the next transaction. It is kept while that transaction waits for keys, because a run with another
-    /// seed could need other keys again, such as the pages of a collection with a new random ID.
-    seed: Option<u64>,
     current: Option<Running>,
     /// The requests that this batch has handled, with their responses.
     finished: Vec<(Request, Result<BundleReply, ServeError>)>,
@@ -81,13 +79,38 @@ pub(super) struct Batch {
     pub(super) is_closed: bool,
     completed: usize,
     loads: usize,
+    look_ahead_time: Duration,
 }
 
 impl Batch {
     pub(super) fn new(rng: StdRng) -> Self {
-        let (queue, waiters, seed, current, finished, blocked, responsive, space, is_closed, completed, loads) =
-            Default::default();
-        Self { queue, waiters, rng, seed, current, finished, blocked, responsive, space, is_closed, completed, loads }
+        let (
+            queue,
+            waiters,
+            current,
+            finished,
+            blocked,
+            responsive,
+            space,
+            is_closed,
+            completed,
+            loads,
+            look_ahead_time,
+        ) = Default::default();
+        Self {
+            queue,
+            waiters,
+            rng,
+            current,
+            finished,
+            blocked,
+            responsive,
+            space,
+            is_closed,
+            completed,
+            loads,
+            look_ahead_time,
+        }
     }
 
     pub(super) fn has_work(&self) -> bool {
@@ -130,7 +153,7 @@ impl Batch {
                 Some(pause @ Pause::Probe(_)) => return pause,
                 Some(pause @ Pause::Load { .. }) => {
                     self.loads += 1;
-                    self.look_ahead(environment, slice_end);
+                    self.look_ahead(environment);
                     return pause;
                 }
             }
@@ -266,14 +289,23 @@ impl Batch {
         has_blocked: bool,
         unverified: Option<NodeId>,
     ) -> Attempt {
-        let (savepoint, misses, header, is_first) = {
-            let draft = environment.draft.lock();
-            (draft.savepoint(), draft.misses(), draft.batch.header, draft.batch.changes.is_empty())
+        let (savepoint, misses, header, is_first, seed) = {
+            let mut draft = environment.draft.lock();
+            if draft.batch.run.number == 0 {
+                draft.batch.run.seed = self.rng.next_u64();
+            }
+            (
+                draft.savepoint(),
+                draft.misses(),
+                draft.batch.header,
+                draft.batch.changes.is_empty(),
+                draft.batch.run.seed,
+            )
         };
-        let seed = self.seed.take().unwrap_or_else(|| self.rng.next_u64());
         let outcome = environment.execute(transaction, seed, has_blocked);
 
         let draft = &mut *environment.draft.lock();
+        let run = std::mem::take(&mut draft.batch.run);
         let is_change = draft.savepoint() > savepoint || draft.batch.header.snapshot != header.snapshot;
         let (has_miss, is_over_limit) =
             (draft.misses() > misses, draft.batch.loaded_bytes > limits::ATOMIC_LOADED_BYTES_MAX);
@@ -306,6 +338,7 @@ impl Batch {
                         if !self.waiters.is_empty() {
                             draft.written_since(savepoint).for_each(|key| self.waiters.wake(key));
                         }
+                        draft.release_after(0);
                         self.completed += 1;
                         return Attempt::Ran(outcome, is_change);
                     }
@@ -314,17 +347,22 @@ impl Batch {
         };
         draft.roll_back(savepoint);
         draft.batch.header = RegisterHeader { number: draft.batch.header.number, ..header };
-        self.completed += usize::from(matches!(undone, Attempt::Ran(..)));
-        self.seed = matches!(undone, Attempt::Paused(_)).then_some(seed);
+        match undone {
+            Attempt::Ran(..) => self.completed += 1,
+            Attempt::Paused(_) => draft.batch.run = run.next(),
+            Attempt::Blocks => {}
+        }
         undone
     }
 
-    /// Runs the later transactions too, only to find the keys that they need, so that one load serves them all.
-    fn look_ahead(&mut self, environment: &Environment, until: Instant) {
-        let draft = &environment.draft;
-        let (savepoint, header) = {
-            let draft = draft.lock();
-            (draft.savepoint(), draft.batch.header)
+    /// Runs the later transactions too, only to find the keys that they need, so that one load serves them all. All
+    /// calls in a batch share one time limit.
+    fn look_ahead(&mut self, environment: &Environment) {
+        let (draft, started) = (&environment.draft, Instant::now());
+        let until = started + limits::SCRIPT_BATCH_TIME.saturating_sub(self.look_ahead_time);
+        let (savepoint, header, run) = {
+            let mut draft = draft.lock();
+            (draft.savepoint(), draft.batch.header, std::mem::take(&mut draft.batch.run))
         };
         let current = self.current.iter().map(|running| (&running.request.bundle, running.outcomes.len() + 1));
         let later = self.waiters.due().chain(&self.queue).map(|request| (&request.bundle, 0));
@@ -340,7 +378,8 @@ impl Batch {
         let draft = &mut *draft.lock();
         draft.roll_back(savepoint);
         draft.batch.header = RegisterHeader { number: draft.batch.header.number, ..header };
-        draft.batch.failure = None;
+        (draft.batch.failure, draft.batch.run) = (None, run);
+        self.look_ahead_time += started.elapsed();
     }
 
     /// Checks whether running the batch may take long enough to hold up the network threads.
@@ -393,7 +432,7 @@ impl Batch {
     fn reset(&mut self) -> usize {
         self.blocked.clear();
         self.responsive.clear();
-        (self.is_closed, self.loads, self.seed) = (false, 0, None);
+        (self.is_closed, self.loads, self.look_ahead_time) = (false, 0, Duration::ZERO);
         std::mem::take(&mut self.completed)
     }
 }

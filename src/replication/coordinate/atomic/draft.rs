@@ -27,6 +27,11 @@ const CACHE_GENERATION_BYTES: usize = 4 * 1024 * 1024;
 /// The amount by which a change's timestamp may follow its number ahead of the wall clock.
 const STAMP_LEAD_MAX_MS: u64 = 60_000;
 
+/// The size of the overwritten values after a savepoint at which those that no rollback needs are freed.
+const OVERWRITTEN_BYTES_MAX: usize = 2 * limits::ATOMIC_CHANGED_BYTES_MAX;
+/// The number of runs after which a transaction reads ahead. One command needs a run for each level of a collection.
+const RUNS_BEFORE_READ_AHEAD: usize = 8;
+
 /// The shared handle through which commands use the state.
 #[derive(Debug, Default)]
 pub(super) struct Draft(Mutex<DraftState>);
@@ -52,6 +57,7 @@ pub(super) struct BatchState {
     /// The live keys of each listed prefix before this batch, or `None` if there are too many.
     listings: BTreeMap<Bytes, Option<Vec<Bytes>>>,
     pub(super) needs: Needs,
+    pub(super) run: Run,
     misses: usize,
     /// The reason why the current transaction has failed.
     pub(super) failure: Option<Failure>,
@@ -63,21 +69,53 @@ pub(super) struct BatchState {
     pub(super) reads: Option<Vec<Bytes>>,
 }
 
+/// The state of the current transaction, which runs again after each miss. All runs get the same seed and the same
+/// readings of the clock. Otherwise each run could need other keys, such as the pages of a collection with a new random ID.
+#[derive(Debug, Default)]
+pub(super) struct Run {
+    pub(super) seed: u64,
+    /// The number of earlier runs.
+    pub(super) number: usize,
+    readings: Vec<u64>,
+    /// The number of readings that this run has used.
+    readings_used: usize,
+    written_bytes: u64,
+}
+
+impl Run {
+    /// Returns the state in which the transaction runs again.
+    pub(super) fn next(self) -> Self {
+        Self { number: self.number + 1, readings_used: 0, written_bytes: 0, ..self }
+    }
+}
+
 /// The data without which a batch cannot continue.
 #[derive(Debug, Default)]
 pub(super) struct Needs {
     /// The keys to load, in the order of their first use.
     pub(super) keys: Vec<Bytes>,
     listed: BTreeSet<Bytes>,
+    /// Further keys to load if there is room.
+    ahead: BTreeSet<Bytes>,
     /// The prefixes whose keys to list.
     pub(super) prefixes: BTreeSet<Bytes>,
     /// Whether the register's changes must be stored as records.
     pub(super) flush: bool,
 }
 
+impl Needs {
+    /// Returns the keys to load, followed by those that may be needed later.
+    pub(super) fn take_keys(&mut self) -> Vec<Bytes> {
+        let mut keys = std::mem::take(&mut self.keys);
+        keys.extend(self.ahead.difference(&self.listed).cloned());
+        keys
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Failure {
     TooLarge,
+    TooManyRewrites,
     CorruptPage,
 }
 
@@ -87,6 +125,10 @@ impl From<Failure> for ServeError {
             Failure::TooLarge => Self::Limit(format!(
                 "{TRANSACTION_LIMIT} change more than {} in an atomic namespace; split it",
                 quantity::bytes(limits::ATOMIC_CHANGED_BYTES_MAX as u64)
+            )),
+            Failure::TooManyRewrites => Self::Limit(format!(
+                "{TRANSACTION_LIMIT} write more than {} in total, and each command rewrites a whole string; split it",
+                quantity::bytes(limits::ATOMIC_WRITTEN_BYTES_MAX)
             )),
             Failure::CorruptPage => Self::Invalid(
                 "a page of the collection is missing or corrupt; if no restore is in progress, delete the key"
@@ -104,6 +146,8 @@ struct Undo {
     previous: Option<Entry>,
     /// The keys and bytes by which the write has grown the namespace. It is computed only under a quota.
     growth: (i64, i64),
+    /// The size of the values that this entry and all earlier ones keep.
+    kept_bytes: usize,
 }
 
 impl Draft {
@@ -260,15 +304,29 @@ impl DraftState {
         if self.batch.changes.bytes() > limits::ATOMIC_CHANGED_BYTES_MAX {
             self.batch.failure.get_or_insert(Failure::TooLarge);
         }
+        if self.batch.run.written_bytes > limits::ATOMIC_WRITTEN_BYTES_MAX {
+            self.batch.failure.get_or_insert(Failure::TooManyRewrites);
+        }
         version
     }
 
     fn write(&mut self, key: Bytes, entry: Entry) -> u64 {
         let entry = self.stamped(entry);
         let version = entry.version;
+        self.batch.run.written_bytes += register::size(&key, &entry) as u64;
         let previous = self.batch.changes.insert(key.clone(), entry);
-        self.batch.undo.push(Undo { key, previous, growth: (0, 0) });
+        self.push_undo(key, previous, (0, 0));
         version
+    }
+
+    fn push_undo(&mut self, key: Bytes, previous: Option<Entry>, growth: (i64, i64)) {
+        let size = previous.as_ref().map_or(0, |previous| register::size(&key, previous));
+        let kept_bytes = self.kept_before(self.savepoint()) + size;
+        self.batch.undo.push(Undo { key, previous, growth, kept_bytes });
+    }
+
+    fn kept_before(&self, savepoint: usize) -> usize {
+        self.batch.undo[..savepoint].last().map_or(0, |undo| undo.kept_bytes)
     }
 
     /// Assigns the next number to a change.
@@ -321,6 +379,21 @@ impl DraftState {
         }
     }
 
+    /// Gives up the savepoints after this one. A rollback then needs only the first write of each key since.
+    pub(super) fn release_after(&mut self, savepoint: usize) {
+        if self.kept_before(self.savepoint()) - self.kept_before(savepoint) <= OVERWRITTEN_BYTES_MAX {
+            return;
+        }
+        let mut indices: BTreeMap<Bytes, usize> = BTreeMap::new();
+        for Undo { key, previous, growth, .. } in self.batch.undo.split_off(savepoint) {
+            let index = *indices.entry(key.clone()).or_insert(self.batch.undo.len());
+            match self.batch.undo.get_mut(index) {
+                Some(first) => first.growth = (first.growth.0 + growth.0, first.growth.1 + growth.1),
+                None => self.push_undo(key, previous, growth),
+            }
+        }
+    }
+
     /// Iterates over the keys that were written since a savepoint.
     pub(super) fn written_since(&self, savepoint: usize) -> impl Iterator<Item = &Bytes> {
         self.batch.undo[savepoint..].iter().map(|undo| &undo.key)
@@ -363,6 +436,17 @@ impl PageSource for Draft {
         let batch = &mut self.lock().batch;
         if batch.needs.keys.is_empty() {
             batch.failure.get_or_insert(Failure::CorruptPage);
+        }
+    }
+
+    fn is_reading_ahead(&self) -> bool {
+        self.lock().batch.run.number >= RUNS_BEFORE_READ_AHEAD
+    }
+
+    fn read_ahead(&self, key: &[u8]) {
+        let mut state = self.lock();
+        if state.peek(key).is_none() {
+            state.batch.needs.ahead.insert(Bytes::copy_from_slice(key));
         }
     }
 }
@@ -411,5 +495,45 @@ impl Store for Draft {
 
     fn roll_back(&self, savepoint: usize) {
         self.lock().roll_back(savepoint);
+    }
+
+    fn release_after(&self, savepoint: usize) {
+        self.lock().release_after(savepoint);
+    }
+
+    fn next_reading(&self, clock: &dyn Fn() -> u64) -> u64 {
+        let run = &mut self.lock().batch.run;
+        if run.readings_used == run.readings.len() {
+            run.readings.push(clock());
+        }
+        run.readings_used += 1;
+        run.readings[run.readings_used - 1]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overwritten_values_are_freed_and_rollback_still_works() {
+        let mut state = DraftState::default();
+        let put = |state: &mut DraftState, value: &Bytes| {
+            state.put("k".into(), Some(LiveValue { value: value.clone(), expires_at: None }), None)
+        };
+        put(&mut state, &"before".into());
+        let (savepoint, large) = (state.savepoint(), Bytes::from(vec![0; 1 << 20]));
+        for _ in 0..2_000 {
+            put(&mut state, &large);
+            state.release_after(savepoint);
+            assert!(state.batch.undo.len() <= 2 + (OVERWRITTEN_BYTES_MAX >> 20));
+        }
+        assert_eq!(growth(&state.batch.undo[savepoint..]), (0, (1 << 20) - 6));
+        assert_eq!(state.batch.failure, None);
+
+        (0..48).for_each(|_| _ = put(&mut state, &large));
+        assert_eq!(state.batch.failure, Some(Failure::TooManyRewrites));
+        state.roll_back(savepoint);
+        assert_eq!(state.entry(b"k").value.unwrap().0, "before");
     }
 }

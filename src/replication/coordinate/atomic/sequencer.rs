@@ -274,7 +274,8 @@ impl Sequencer {
 
     /// Provides what the draft needs. Only the first `required` keys are certain to be used.
     async fn load(&mut self, storage: &Storage, required: usize) -> Result<(), ServeError> {
-        let needs = std::mem::take(&mut self.draft.lock().batch.needs);
+        let mut needs = std::mem::take(&mut self.draft.lock().batch.needs);
+        let keys = needs.take_keys();
         if needs.flush || !needs.prefixes.is_empty() {
             self.flush(storage, 0).await?;
         }
@@ -284,7 +285,7 @@ impl Sequencer {
         }
 
         let read = |key: Bytes| async move { storage.read_record(&key).await.map(|found| (key, found)) };
-        let mut reads = stream::iter(needs.keys).map(read).buffered(CONCURRENT_READS).enumerate();
+        let mut reads = stream::iter(keys).map(read).buffered(CONCURRENT_READS).enumerate();
         while let Some((index, read)) = reads.next().await {
             let (key, (entry, is_inherited)) = match read {
                 Err(_) if index >= required => break,
