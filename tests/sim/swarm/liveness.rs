@@ -3,8 +3,10 @@
 //! A request must succeed promptly if its node and a quorum of its key's owners are healthy and reach each other. A
 //! request that cannot succeed must fail before its deadline, once its node has had time to notice.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use dynamomini::placement::view::ClusterView;
 use dynamomini::types::Namespace;
 
 use crate::linearizability::checker::{Operation, Outcome};
@@ -12,6 +14,7 @@ use crate::linearizability::history::{History, key_name};
 use crate::linearizability::workload::DISCARDED;
 use crate::listeners::COMMAND_TIMEOUT;
 use crate::ownership;
+use crate::swarm::change::OwnershipChange;
 use crate::swarm::faults::{CLIENT_HOSTS, Fault, Layer};
 use crate::swarm::plan::{Feature, Plan};
 use crate::swarm::timeline::{Impairment, Scope, Timeline, Window, component, has_healthy_group, is_quorum, numbers};
@@ -98,6 +101,20 @@ impl<'a> Request<'a> {
                 owner_sets.extend(sets.into_iter().filter(|set| !set.is_empty()).map(|set| numbers(view, set)));
             }
         }
+        // A join can begin and be cancelled between two samples. The joining node was then an owner of unknown keys.
+        let hides_change = |pair: &[&ClusterView]| {
+            pair[0].version() + 1 < pair[1].version() && pair.iter().all(|view| view.layout().next.is_none())
+        };
+        if OwnershipChange::of(plan) == Some(OwnershipChange::CancelJoin) && views.windows(2).any(hides_change) {
+            let replace = |owners: &Vec<usize>, index| {
+                let mut owners = owners.clone();
+                owners[index] = plan.nodes() + 1;
+                owners
+            };
+            let possible =
+                owner_sets.iter().flat_map(|owners| (0..owners.len()).map(move |index| replace(owners, index)));
+            owner_sets.extend(possible.collect::<Vec<_>>());
+        }
         owner_sets.sort();
         owner_sets.dedup();
 
@@ -139,7 +156,13 @@ impl<'a> Request<'a> {
 
         // These nodes have an intact disk, but catch up as a precaution.
         let is_restart = |one: &Impairment| {
-            let is_synced = one.fault == Fault::PowerCut && !self.plan.has(Feature::WeakDurability);
+            // The precaution after a power cut needs one other owner of each partition.
+            let is_absent = |other: &&&Impairment| {
+                let is_down = other.fault.layer() == Layer::Process && other.scope != Scope::Recovery;
+                other.node != one.node && (is_down || other.fault == Fault::LoseDisk)
+            };
+            let absent: BTreeSet<usize> = self.impairments.iter().filter(is_absent).map(|other| other.node).collect();
+            let is_synced = one.fault == Fault::PowerCut && !self.plan.has(Feature::WeakDurability) && absent.len() < 2;
             one.scope == Scope::Recovery && (is_synced || matches!(one.fault, Fault::FullDisk | Fault::SmallDisk))
         };
         let without_restarts: Vec<&Impairment> =
