@@ -22,6 +22,8 @@ use crate::{Args, Cost, KEYS, Operation, VALUE_SIZE, output, shut_down};
 const PORT: u16 = 13_900;
 /// The connections per master that write the initial data.
 const LOADERS: usize = 16;
+/// The load before each measurement, as in `dynamomini bench`.
+const WARM_UP: Duration = Duration::from_secs(1);
 
 /// The durability and security configuration of a Redis Cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -138,8 +140,13 @@ impl Master {
 }
 
 /// Measures one operation, with one request in flight on each connection.
-async fn measure(servers: &[Child], connections: Vec<Master>, keys: usize, operation: Operation, args: &Args) -> Cost {
-    let duration = Duration::from_secs(args.seconds);
+async fn measure(
+    servers: &[Child],
+    connections: Vec<Master>,
+    keys: usize,
+    operation: Operation,
+    duration: Duration,
+) -> Cost {
     let value: Arc<str> = "v".repeat(VALUE_SIZE).into();
     let (began, before) = (Instant::now(), cpu_seconds(servers));
     let workers = connections.into_iter().map(|mut master| {
@@ -180,7 +187,8 @@ fn start(port: &str, temp_dir: &Path, certificate: Option<&Certificate>) -> Chil
         Some(Certificate { cert, key, .. }) => server
             .args(["--port", "0", "--tls-port", port, "--tls-cluster", "yes", "--tls-replication", "yes"])
             .args(["--tls-cert-file", cert, "--tls-key-file", key, "--tls-ca-cert-file", cert])
-            .args(["--appendonly", "yes", "--appendfsync", "always"]),
+            // A rewrite would run in a child process, whose CPU time is not counted.
+            .args(["--appendonly", "yes", "--appendfsync", "always", "--auto-aof-rewrite-percentage", "0"]),
     };
     server.stdout(Stdio::null()).kill_on_drop(true).spawn().expect("failed to start redis-server")
 }
@@ -232,8 +240,9 @@ pub(crate) async fn run(mode: RedisMode, masters: usize, args: &Args) -> Vec<Cos
 
     let mut costs = Vec::new();
     for (operation, in_flight) in args.workloads() {
-        let connections = join_all((0..in_flight).map(|number| Master::connect(number % masters, tls))).await;
-        costs.push(measure(&servers, connections, keys, operation, args).await);
+        let connect = || join_all((0..in_flight).map(|number| Master::connect(number % masters, tls)));
+        measure(&servers, connect().await, keys, operation, WARM_UP).await;
+        costs.push(measure(&servers, connect().await, keys, operation, Duration::from_secs(args.seconds)).await);
     }
     join_all(servers.into_iter().map(shut_down)).await;
     costs

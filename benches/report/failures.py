@@ -10,6 +10,7 @@ import os
 import signal
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -54,9 +55,15 @@ class System:
 
 
 def sentinel_client(addresses: list[tuple[str, int]]) -> Callable[[], Any]:
-    # The instance remembers which Sentinel has responded last.
-    sentinel = redis.Sentinel(addresses, sentinel_kwargs=CLIENT_OPTIONS)
-    return lambda: sentinel.master_for(SERVICE, **CLIENT_OPTIONS)
+    # A `Sentinel` remembers which address has responded last, and is not safe to share between threads.
+    local = threading.local()
+
+    def connect() -> Any:
+        if not hasattr(local, "sentinel"):
+            local.sentinel = redis.Sentinel(addresses, sentinel_kwargs=CLIENT_OPTIONS)
+        return local.sentinel.master_for(SERVICE, **CLIENT_OPTIONS)
+
+    return connect
 
 
 @contextlib.contextmanager
@@ -124,7 +131,11 @@ def redis_sentinel(directory: Path) -> Iterator[System]:
 def redis_cluster(directory: Path) -> Iterator[System]:
     """Runs a primary on each host, and its replica on another host."""
     addresses = [(host, port) for port in (7000, 7001) for host in HOSTS]
-    settings = ["cluster-enabled yes", f"cluster-node-timeout {REDIS_DOWN_AFTER_MS}"]
+    settings = [
+        "cluster-enabled yes",
+        "cluster-require-full-coverage no",
+        f"cluster-node-timeout {REDIS_DOWN_AFTER_MS}",
+    ]
     with contextlib.ExitStack() as stack:
         pids = [redis_server(stack, directory, host, port, settings) for host, port in addresses]
         members = [f"{host}:{port}" for host, port in addresses]

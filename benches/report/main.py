@@ -38,23 +38,30 @@ def describe_run(commit: str) -> str:
 
 
 def headline(tables: Tables) -> str:
-    """Returns the table of the README."""
+    """Returns the figures of the README."""
     table = []
-    for name, for_requests, for_failures in [
-        ("DynamoMini", "DynamoMini", "DynamoMini"),
-        ("Redis Cluster, as usually run", "Redis Cluster, typical", "Redis Cluster"),
-        ("Redis Cluster, equally durable", "Redis Cluster, durable", None),
+    for name, system in [
+        ("DynamoMini", "DynamoMini"),
+        ("Redis Cluster, equally durable", "Redis Cluster, durable"),
+        ("Redis Cluster, in memory with `WAIT 1`", "Redis Cluster, typical"),
     ]:
-        row = {"System": name}
-        for operation, heading in [("put", "Writes/s"), ("get", "Reads/s")]:
-            cells = row_with(tables["requests"], {"System": for_requests, "Operation": operation, "In flight": "64"})
-            row[heading] = cells["Operations/s"]
-        killed = for_failures and row_with(tables["failures"], {"System": for_failures, "Fault": "Killed"})
-        table.append(
-            row
-            | {"Longest stall when a node is killed": f"{killed['Longest stall (s)']} s" if killed else "Not measured"}
+        put, get = (
+            row_with(tables["requests"], {"System": system, "Operation": operation, "In flight": "64"})
+            for operation in ["put", "get"]
         )
-    return to_markdown(table)
+        table.append(
+            {
+                "System": name,
+                "Writes/s": put["Operations/s"],
+                "Write p99 (ms)": put["p99 (ms)"],
+                "Reads/s": get["Operations/s"],
+            }
+        )
+    ours, theirs = (
+        row_with(tables["failures"], {"System": system, "Fault": "Killed"})["Longest stall (s)"]
+        for system in ["DynamoMini", "Redis Cluster"]
+    )
+    return f"{to_markdown(table)}\n\nWhen a node was killed, clients waited up to {ours} s. With Redis Cluster, they waited up to {theirs} s."
 
 
 def publish(commit: str, tables: Tables) -> None:

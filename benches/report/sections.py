@@ -22,7 +22,11 @@ Tables = dict[str, Table]
 
 
 def harness(name: str, *arguments: str) -> list[str]:
-    """Returns the command that runs a benchmark program. It only drives `PROGRAM`, so it gets a faster build."""
+    """Returns the command that runs a benchmark program.
+
+    The program gets the profile `sim`, because `cargo bench` would optimize a second copy of the whole crate for as long as
+    the release build takes. The load generators in these programs mostly wait in system calls and optimized dependencies.
+    """
     cargo = ["cargo", "bench", "--locked", "--profile", "sim", "--all-features", "--package", "dynamomini"]
     return [*cargo, "--bench", name, "--", "--program", str(PROGRAM), *arguments]
 
