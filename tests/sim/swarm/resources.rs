@@ -18,6 +18,8 @@ const POLLS_MAX: u64 = 1_500;
 const BYTES_MAX: u64 = 40_000;
 /// The most tasks that an idle node may have for its own jobs. It has three more for each connection, and two for each lane.
 const OWN_TASKS_MAX: f64 = 60.0;
+/// The tasks for atomic namespaces: the sweep, the job that frees pages, and a sequencer for each of three namespaces.
+const ATOMIC_TASKS_MAX: f64 = 5.0;
 /// Gauges that must return to zero on an idle, healthy node.
 const IDLE_GAUGES: [&str; 4] =
     ["dynamomini_request_bytes", "dynamomini_hints_bytes", "dynamomini_hints_marked", "dynamomini_pubsub_subscribers"];
@@ -73,7 +75,7 @@ pub(super) async fn check_leaks(cluster: &Cluster, node: usize) -> Vec<Violation
     let mut leaks = Vec::new();
     let [connections, lanes] =
         ["dynamomini_connections", "dynamomini_lanes"].map(|name| gauges(&families, name).sum::<f64>());
-    if tasks as f64 > OWN_TASKS_MAX + 3.0 * connections + 2.0 * lanes {
+    if tasks as f64 > OWN_TASKS_MAX + ATOMIC_TASKS_MAX + 3.0 * connections + 2.0 * lanes {
         leaks.push(format!("{tasks} tasks for {connections} connections and {lanes} lanes"));
     }
     for name in IDLE_GAUGES {
