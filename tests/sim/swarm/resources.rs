@@ -18,8 +18,6 @@ const POLLS_MAX: u64 = 1_500;
 const BYTES_MAX: u64 = 40_000;
 /// The most tasks that an idle node may have for its own jobs. It has three more for each connection, and two for each lane.
 const OWN_TASKS_MAX: f64 = 60.0;
-/// The tasks for atomic namespaces: the sweep, the job that frees pages, and a sequencer for each of three namespaces.
-const ATOMIC_TASKS_MAX: f64 = 5.0;
 /// Gauges that must return to zero on an idle, healthy node.
 const IDLE_GAUGES: [&str; 4] =
     ["dynamomini_request_bytes", "dynamomini_hints_bytes", "dynamomini_hints_marked", "dynamomini_pubsub_subscribers"];
@@ -75,7 +73,7 @@ pub(super) async fn check_leaks(cluster: &Cluster, node: usize) -> Vec<Violation
     let mut leaks = Vec::new();
     let [connections, lanes] =
         ["dynamomini_connections", "dynamomini_lanes"].map(|name| gauges(&families, name).sum::<f64>());
-    if tasks as f64 > OWN_TASKS_MAX + ATOMIC_TASKS_MAX + 3.0 * connections + 2.0 * lanes {
+    if tasks as f64 > OWN_TASKS_MAX + 3.0 * connections + 2.0 * lanes {
         leaks.push(format!("{tasks} tasks for {connections} connections and {lanes} lanes"));
     }
     for name in IDLE_GAUGES {
@@ -90,11 +88,15 @@ pub(super) async fn check_leaks(cluster: &Cluster, node: usize) -> Vec<Violation
 pub(super) async fn idle_value(cluster: &Cluster, node: usize, name: &str) -> f64 {
     let (deadline, mut earlier) = (Instant::now() + SWEEP_TIME_MAX, 0.0);
     loop {
+        // Reading the metrics of other nodes starts tasks on them, which would count as their leaks.
         let (value, mut batches) = (cluster.metric_sum(node, name).await, 0.0);
+        if value == 0.0 {
+            return value;
+        }
         for member in cluster.running() {
             batches += cluster.metric_sum(member, "dynamomini_atomic_batches_total").await;
         }
-        if value == 0.0 || batches == earlier || Instant::now() >= deadline {
+        if batches == earlier || Instant::now() >= deadline {
             return value;
         }
         earlier = batches;
