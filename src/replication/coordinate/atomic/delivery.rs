@@ -28,6 +28,9 @@ use crate::wire::rpc::{self, Reply, ServeError, Verb};
 
 /// The bounds of the delay after every owner has failed.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
+/// The time after which a bundle is no longer repeated, in replica timeouts. A request with a much longer deadline, such as
+/// one of a backup, would otherwise keep the owners busy long after its client has gone.
+const RETRY_TIMEOUTS: u32 = 10;
 /// The time for which a sequencer holds the request of a command that keeps waiting.
 pub(super) const POLL_TIME: Duration = Duration::from_secs(1);
 /// The time between the probes of such a request. There may be thousands of these requests.
@@ -66,6 +69,7 @@ impl Delivery {
     ) -> Result<BundleReply, ServeError> {
         let coordinator = &self.coordinator;
         let (mut backoff, mut tried) = (Backoff::new(BACKOFF.0, BACKOFF.1), Vec::new());
+        let retry_until = deadline.min(Instant::now() + RETRY_TIMEOUTS * coordinator.timeouts.replica);
         let verb = if bundle.may_write() { Verb::Write } else { Verb::Read };
         loop {
             let view = coordinator.view();
@@ -94,7 +98,7 @@ impl Delivery {
             let is_candidate = |node: &NodeId| !tried.contains(node) && !coordinator.peer(*node).is_known_down();
             let has_candidate = !tried.is_empty() && place.owners(&view).read.iter().any(is_candidate);
             let delay = if has_candidate { Duration::ZERO } else { backoff.next(&mut coordinator.env.rng("backoff")) };
-            if Instant::now() + delay + BACKOFF.0 >= deadline || coordinator.env.is_stopping() {
+            if Instant::now() + delay + BACKOFF.0 >= retry_until || coordinator.env.is_stopping() {
                 return Err(error);
             }
             if !has_candidate {
