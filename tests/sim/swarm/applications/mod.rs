@@ -66,7 +66,7 @@ pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client) -> Vec<Box
         (Feature::Locks, Box::new(locks::Locks::new(client))),
         (Feature::PubSub, Box::new(pubsub::PubSub::new(plan, cluster))),
         (Feature::Backups, Box::new(backups::Backups::new(client))),
-        (Feature::Namespaces, Box::new(namespaces::Namespaces::new(client))),
+        (Feature::Namespaces, Box::new(namespaces::Namespaces::new(plan, client))),
         (Feature::Renames, Box::new(renames::Renames::new(plan, cluster))),
         (Feature::LargeValues, Box::new(large_values::LargeValues::new(client))),
         (Feature::Quotas, Box::new(quotas::Quotas::new(plan, client))),

@@ -10,7 +10,8 @@ use dynamomini::cluster::NamespaceSettings;
 use rand::RngExt;
 
 use crate::swarm::applications::{Application, Round, Verdict, ensure, tolerate};
-use crate::swarm::plan::namespace;
+use crate::swarm::faults::Fault;
+use crate::swarm::plan::{Feature, Plan, namespace};
 
 const NAME: &str = "orders";
 const KEYS: usize = 3;
@@ -19,11 +20,14 @@ const INCARNATIONS_PER_ROUND: usize = 4;
 pub(super) struct Namespaces {
     client: Client,
     incarnations: usize,
+    /// Whether a minority of the members can have a quorum for all keys, because the namespace is atomic.
+    may_outlive_drop: bool,
 }
 
 impl Namespaces {
-    pub(super) fn new(client: &Client) -> Self {
-        Self { client: client.in_namespace(namespace(NAME)), incarnations: 0 }
+    pub(super) fn new(plan: &Plan, client: &Client) -> Self {
+        let may_outlive_drop = plan.has(Feature::Atomic) && plan.faults.contains(&Fault::Partition) && plan.nodes() > 3;
+        Self { client: client.in_namespace(namespace(NAME)), incarnations: 0, may_outlive_drop }
     }
 }
 
@@ -65,7 +69,18 @@ impl Application for Namespaces {
                     .retry("change a namespace", async || client.alter_namespace(namespace(NAME), settings(2)).await)
                     .await?;
                 let found = round.retry("scan a namespace", async || contents(client).await).await?;
-                ensure(found == written, || format!("{NAME} has {found:?} instead of {written:?}"))?;
+                if found != written && self.may_outlive_drop && round.next_burst(&mut rng).await {
+                    // Nodes that are cut off still serve a predecessor, and the writes that they accept are deleted with
+                    // it. Its keys must be gone once the cluster is healthy.
+                    while round.next_burst(&mut rng).await {}
+                    let is_gone = async || match contents(client).await {
+                        Ok(found) if found.is_subset(&written) => Ok(()),
+                        other => Err(other),
+                    };
+                    round.retry("delete the keys of a dropped namespace", is_gone).await?;
+                } else {
+                    ensure(found == written, || format!("{NAME} has {found:?} instead of {written:?}"))?;
+                }
 
                 round.next_burst(&mut rng).await;
                 let drop = async || tolerate(client.drop_namespace(namespace(NAME)).await, "does not exist");
