@@ -22,6 +22,8 @@ use crate::swarm::violation::{Symptom, Violation};
 
 /// The latency from which a request counts as having waited for its deadline.
 const STALL: Duration = Duration::from_millis(COMMAND_TIMEOUT.as_secs() * 900);
+/// The time in which a request can detect one fault, which is the replica timeout. [`STALL`] leaves time for two faults.
+const DETECTION_TIME: Duration = Duration::from_millis(500);
 
 /// The result of checking the requests of a run.
 #[derive(Default)]
@@ -130,8 +132,12 @@ impl<'a> Request<'a> {
     }
 
     fn has_failed(&self) -> bool {
+        // Each fault that begins during a request can hit the node to which the request has just moved.
+        let (invoked, completed) = (self.operation.invoked.elapsed, self.operation.completed.elapsed);
+        let begun = self.impairments.iter().filter(|one| (invoked..completed).contains(&one.start)).count();
+        let allowance = DETECTION_TIME * u32::try_from(begun.saturating_sub(2)).unwrap();
         match &self.operation.outcome {
-            Outcome::Reply(_) | Outcome::Applied => self.latency() >= STALL,
+            Outcome::Reply(_) | Outcome::Applied => self.latency() >= STALL + allowance,
             Outcome::NotApplied(error) => !error.starts_with(DISCARDED),
             Outcome::Indeterminate(_) => true,
         }
