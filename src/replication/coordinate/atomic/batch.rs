@@ -77,6 +77,13 @@ pub(super) struct Batch {
     pub(super) space: Space,
     /// Whether the batch takes no further transactions.
     pub(super) is_closed: bool,
+    work: Work,
+}
+
+/// The work that the current batch has done.
+#[derive(Default)]
+struct Work {
+    /// The number of transactions that have an outcome.
     completed: usize,
     loads: usize,
     look_ahead_time: Duration,
@@ -84,33 +91,8 @@ pub(super) struct Batch {
 
 impl Batch {
     pub(super) fn new(rng: StdRng) -> Self {
-        let (
-            queue,
-            waiters,
-            current,
-            finished,
-            blocked,
-            responsive,
-            space,
-            is_closed,
-            completed,
-            loads,
-            look_ahead_time,
-        ) = Default::default();
-        Self {
-            queue,
-            waiters,
-            rng,
-            current,
-            finished,
-            blocked,
-            responsive,
-            space,
-            is_closed,
-            completed,
-            loads,
-            look_ahead_time,
-        }
+        let (queue, waiters, current, finished, blocked, responsive, space, is_closed, work) = Default::default();
+        Self { queue, waiters, rng, current, finished, blocked, responsive, space, is_closed, work }
     }
 
     pub(super) fn has_work(&self) -> bool {
@@ -135,9 +117,9 @@ impl Batch {
         loop {
             let now = Instant::now();
             let is_full =
-                now >= slice_end || self.loads > LOADS_MAX || draft.lock().batch.changes.bytes() >= BATCH_BYTES;
+                now >= slice_end || self.work.loads > LOADS_MAX || draft.lock().batch.changes.bytes() >= BATCH_BYTES;
             let may_exist = |key: &[u8]| draft.lock().peek(key).is_none_or(|entry| entry.value.is_some());
-            let pause = if self.is_closed || is_full && self.completed > 0 {
+            let pause = if self.is_closed || is_full && self.work.completed > 0 {
                 Some(Pause::Done)
             } else if let Some(ticket) = self.waiters.next(may_exist) {
                 self.try_waiter(ticket, environment, now)
@@ -152,7 +134,7 @@ impl Batch {
                 }
                 Some(pause @ Pause::Probe(_)) => return pause,
                 Some(pause @ Pause::Load { .. }) => {
-                    self.loads += 1;
+                    self.work.loads += 1;
                     self.look_ahead(environment);
                     return pause;
                 }
@@ -291,28 +273,28 @@ impl Batch {
     ) -> Attempt {
         let (savepoint, misses, header, is_first, seed) = {
             let mut draft = environment.draft.lock();
-            if draft.batch.run.number == 0 {
-                draft.batch.run.seed = self.rng.next_u64();
+            if draft.batch.transaction.earlier_runs == 0 {
+                draft.batch.transaction.seed = self.rng.next_u64();
             }
             (
                 draft.savepoint(),
                 draft.misses(),
                 draft.batch.header,
                 draft.batch.changes.is_empty(),
-                draft.batch.run.seed,
+                draft.batch.transaction.seed,
             )
         };
         let outcome = environment.execute(transaction, seed, has_blocked);
 
         let draft = &mut *environment.draft.lock();
-        let run = std::mem::take(&mut draft.batch.run);
+        let state = std::mem::take(&mut draft.batch.transaction);
         let is_change = draft.savepoint() > savepoint || draft.batch.header.snapshot != header.snapshot;
         let (has_miss, is_over_limit) =
             (draft.misses() > misses, draft.batch.loaded_bytes > limits::ATOMIC_LOADED_BYTES_MAX);
         let undone = match (draft.batch.failure.take(), outcome) {
             _ if has_miss && !is_over_limit => Attempt::Paused(Pause::Load { required: draft.batch.needs.keys.len() }),
             // A transaction that reaches a limit gets the next batch to itself.
-            _ if has_miss && self.completed > 0 => Attempt::Paused(Pause::Done),
+            _ if has_miss && self.work.completed > 0 => Attempt::Paused(Pause::Done),
             (Some(Failure::TooLarge), _) if !is_first => Attempt::Paused(Pause::Done),
             _ if has_miss => {
                 self.is_closed = true;
@@ -339,7 +321,7 @@ impl Batch {
                             draft.written_since(savepoint).for_each(|key| self.waiters.wake(key));
                         }
                         draft.release_after(0);
-                        self.completed += 1;
+                        self.work.completed += 1;
                         return Attempt::Ran(outcome, is_change);
                     }
                 }
@@ -348,8 +330,8 @@ impl Batch {
         draft.roll_back(savepoint);
         draft.batch.header = RegisterHeader { number: draft.batch.header.number, ..header };
         match undone {
-            Attempt::Ran(..) => self.completed += 1,
-            Attempt::Paused(_) => draft.batch.run = run.next(),
+            Attempt::Ran(..) => self.work.completed += 1,
+            Attempt::Paused(_) => draft.batch.transaction = state.for_next_run(),
             Attempt::Blocks => {}
         }
         undone
@@ -359,10 +341,10 @@ impl Batch {
     /// calls in a batch share one time limit.
     fn look_ahead(&mut self, environment: &Environment) {
         let (draft, started) = (&environment.draft, Instant::now());
-        let until = started + limits::SCRIPT_BATCH_TIME.saturating_sub(self.look_ahead_time);
-        let (savepoint, header, run) = {
+        let until = started + limits::SCRIPT_BATCH_TIME.saturating_sub(self.work.look_ahead_time);
+        let (savepoint, header, paused) = {
             let mut draft = draft.lock();
-            (draft.savepoint(), draft.batch.header, std::mem::take(&mut draft.batch.run))
+            (draft.savepoint(), draft.batch.header, std::mem::take(&mut draft.batch.transaction))
         };
         let current = self.current.iter().map(|running| (&running.request.bundle, running.outcomes.len() + 1));
         let later = self.waiters.due().chain(&self.queue).map(|request| (&request.bundle, 0));
@@ -378,8 +360,8 @@ impl Batch {
         let draft = &mut *draft.lock();
         draft.roll_back(savepoint);
         draft.batch.header = RegisterHeader { number: draft.batch.header.number, ..header };
-        (draft.batch.failure, draft.batch.run) = (None, run);
-        self.look_ahead_time += started.elapsed();
+        (draft.batch.failure, draft.batch.transaction) = (None, paused);
+        self.work.look_ahead_time += started.elapsed();
     }
 
     /// Checks whether running the batch may take long enough to hold up the network threads.
@@ -432,8 +414,8 @@ impl Batch {
     fn reset(&mut self) -> usize {
         self.blocked.clear();
         self.responsive.clear();
-        (self.is_closed, self.loads, self.look_ahead_time) = (false, 0, Duration::ZERO);
-        std::mem::take(&mut self.completed)
+        self.is_closed = false;
+        std::mem::take(&mut self.work).completed
     }
 }
 

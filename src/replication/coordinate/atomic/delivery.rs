@@ -38,7 +38,7 @@ const POLL_PROBE_INTERVAL: Duration = Duration::from_millis(600);
 
 /// The time for which an owner that has ignored a probe counts as slow. Gossip never reports a link that is cut, and each
 /// further attempt on that link would delay all queued transactions.
-const SILENCE_MEMORY: Duration = Duration::from_secs(5);
+const SILENT_OWNER_PENALTY: Duration = Duration::from_secs(5);
 
 /// The sequencers of this node, and the way to those of the other nodes.
 pub(super) struct Delivery {
@@ -55,7 +55,8 @@ impl Delivery {
     }
 
     fn fitness(&self, node: NodeId) -> Fitness {
-        let was_silent = self.silent.lock().is_some_and(|(silent, at)| silent == node && at.elapsed() < SILENCE_MEMORY);
+        let was_silent =
+            self.silent.lock().is_some_and(|(silent, at)| silent == node && at.elapsed() < SILENT_OWNER_PENALTY);
         fitness(&self.coordinator, node).max(if was_silent { Fitness::Slow } else { Fitness::Healthy })
     }
 

@@ -27,7 +27,7 @@ const CACHE_GENERATION_BYTES: usize = 4 * 1024 * 1024;
 /// The amount by which a change's timestamp may follow its number ahead of the wall clock.
 const STAMP_LEAD_MAX_MS: u64 = 60_000;
 
-/// The size of the overwritten values after a savepoint at which those that no rollback needs are freed.
+/// The undo log after a savepoint is compacted once its old values exceed this size.
 const OVERWRITTEN_BYTES_MAX: usize = 2 * limits::ATOMIC_CHANGED_BYTES_MAX;
 /// The number of runs after which a transaction reads ahead. One command needs a run for each level of a collection.
 const RUNS_BEFORE_READ_AHEAD: usize = 8;
@@ -57,7 +57,7 @@ pub(super) struct BatchState {
     /// The live keys of each listed prefix before this batch, or `None` if there are too many.
     listings: BTreeMap<Bytes, Option<Vec<Bytes>>>,
     pub(super) needs: Needs,
-    pub(super) run: Run,
+    pub(super) transaction: TransactionState,
     misses: usize,
     /// The reason why the current transaction has failed.
     pub(super) failure: Option<Failure>,
@@ -72,20 +72,20 @@ pub(super) struct BatchState {
 /// The state of the current transaction, which runs again after each miss. All runs get the same seed and the same
 /// readings of the clock. Otherwise each run could need other keys, such as the pages of a collection with a new random ID.
 #[derive(Debug, Default)]
-pub(super) struct Run {
+pub(super) struct TransactionState {
     pub(super) seed: u64,
-    /// The number of earlier runs.
-    pub(super) number: usize,
+    pub(super) earlier_runs: usize,
     readings: Vec<u64>,
     /// The number of readings that this run has used.
     readings_used: usize,
+    /// The size of all writes of this run, including those that it has overwritten.
     written_bytes: u64,
 }
 
-impl Run {
+impl TransactionState {
     /// Returns the state in which the transaction runs again.
-    pub(super) fn next(self) -> Self {
-        Self { number: self.number + 1, readings_used: 0, written_bytes: 0, ..self }
+    pub(super) fn for_next_run(self) -> Self {
+        Self { earlier_runs: self.earlier_runs + 1, readings_used: 0, written_bytes: 0, ..self }
     }
 }
 
@@ -127,7 +127,8 @@ impl From<Failure> for ServeError {
                 quantity::bytes(limits::ATOMIC_CHANGED_BYTES_MAX as u64)
             )),
             Failure::TooManyRewrites => Self::Limit(format!(
-                "{TRANSACTION_LIMIT} write more than {} in total, and each command rewrites a whole string; split it",
+                "{TRANSACTION_LIMIT} write more than {} in total; a change to a string counts as a write of the \
+                 whole string; split the transaction",
                 quantity::bytes(limits::ATOMIC_WRITTEN_BYTES_MAX)
             )),
             Failure::CorruptPage => Self::Invalid(
@@ -146,7 +147,7 @@ struct Undo {
     previous: Option<Entry>,
     /// The keys and bytes by which the write has grown the namespace. It is computed only under a quota.
     growth: (i64, i64),
-    /// The size of the values that this entry and all earlier ones keep.
+    /// The total size of `previous` in this entry and all earlier entries.
     kept_bytes: usize,
 }
 
@@ -304,7 +305,7 @@ impl DraftState {
         if self.batch.changes.bytes() > limits::ATOMIC_CHANGED_BYTES_MAX {
             self.batch.failure.get_or_insert(Failure::TooLarge);
         }
-        if self.batch.run.written_bytes > limits::ATOMIC_WRITTEN_BYTES_MAX {
+        if self.batch.transaction.written_bytes > limits::ATOMIC_WRITTEN_BYTES_MAX {
             self.batch.failure.get_or_insert(Failure::TooManyRewrites);
         }
         version
@@ -313,7 +314,7 @@ impl DraftState {
     fn write(&mut self, key: Bytes, entry: Entry) -> u64 {
         let entry = self.stamped(entry);
         let version = entry.version;
-        self.batch.run.written_bytes += register::size(&key, &entry) as u64;
+        self.batch.transaction.written_bytes += register::size(&key, &entry) as u64;
         let previous = self.batch.changes.insert(key.clone(), entry);
         self.push_undo(key, previous, (0, 0));
         version
@@ -379,7 +380,8 @@ impl DraftState {
         }
     }
 
-    /// Gives up the savepoints after this one. A rollback then needs only the first write of each key since.
+    /// Invalidates all later savepoints. If the undo log has grown large, keeps only the first entry of each key after
+    /// this savepoint, which is all that a rollback to it needs.
     pub(super) fn release_after(&mut self, savepoint: usize) {
         if self.kept_before(self.savepoint()) - self.kept_before(savepoint) <= OVERWRITTEN_BYTES_MAX {
             return;
@@ -440,7 +442,7 @@ impl PageSource for Draft {
     }
 
     fn is_reading_ahead(&self) -> bool {
-        self.lock().batch.run.number >= RUNS_BEFORE_READ_AHEAD
+        self.lock().batch.transaction.earlier_runs >= RUNS_BEFORE_READ_AHEAD
     }
 
     fn read_ahead(&self, key: &[u8]) {
@@ -502,12 +504,12 @@ impl Store for Draft {
     }
 
     fn next_reading(&self, clock: &dyn Fn() -> u64) -> u64 {
-        let run = &mut self.lock().batch.run;
-        if run.readings_used == run.readings.len() {
-            run.readings.push(clock());
+        let state = &mut self.lock().batch.transaction;
+        if state.readings_used == state.readings.len() {
+            state.readings.push(clock());
         }
-        run.readings_used += 1;
-        run.readings[run.readings_used - 1]
+        state.readings_used += 1;
+        state.readings[state.readings_used - 1]
     }
 }
 

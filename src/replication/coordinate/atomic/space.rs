@@ -78,7 +78,7 @@ impl SpaceMonitor {
             self.polled_at = Some(Instant::now());
             let others = owners.iter().filter(|node| *node != base.id && base.peer(*node).is_responsive()).collect();
             let poll = poll(base.clone(), others, self.responses.clone());
-            // Outdated knowledge may admit a batch, but must neither reject one nor overrule gossip.
+            // Wait for the poll if old responses would reject the batch, or could contradict gossip about a full disk.
             let has_full_disk = owners.iter().any(|node| base.peer(node).is_read_only());
             if known_space() == Space::Available && !has_full_disk {
                 base.env.spawn("atomic-poll", poll)
