@@ -31,6 +31,10 @@ const DOWN_BACKOFF_FACTOR: u32 = 60;
 /// How long the old connection stays open after the link has opened a new connection with a renewed certificate. Within
 /// this time, the peer either moves its requests to the new connection or rejects the new certificate.
 const HANDOVER_PERIOD: Duration = Duration::from_secs(1);
+/// The time after which a client starts a second handshake. Two lost packets can stall a QUIC handshake for seconds: the
+/// first loss inflates the round-trip estimate, and the server may not send more until the client retransmits. Nodes
+/// need no second handshake, because both sides connect.
+const HANDSHAKE_HEDGE_DELAY: Duration = Duration::from_secs(1);
 
 /// Connection settings of a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -637,7 +641,15 @@ impl LinkCore {
     async fn connect(&self, address: SocketAddr) -> Result<Connection, NetError> {
         let Self { endpoint, expect, settings, .. } = self;
         if self.offer.is_none() {
-            return endpoint.connect(address, expect, settings.lanes).await;
+            let second = async {
+                tokio::time::sleep(HANDSHAKE_HEDGE_DELAY).await;
+                Box::pin(endpoint.connect(address, expect, settings.lanes)).await
+            };
+            return tokio::select! {
+                biased;
+                result = endpoint.connect(address, expect, settings.lanes) => result,
+                Ok(connection) = second => Ok(connection),
+            };
         }
 
         endpoint.offers().wait_for_handshake(address).await;

@@ -43,6 +43,24 @@ fn update_members(cluster: &mut Cluster) {
     }
 }
 
+// The node's first packets are lost, and then the client's retransmissions. QUIC alone would need over two seconds.
+#[test]
+fn stalled_handshake_is_hedged() {
+    with_cluster(Setup { nodes: 1, copies: Some(1), ..three_nodes() }, async |cluster| {
+        let (node, client) = (address(1).ip(), address(101).ip());
+        let lose_packets = async {
+            for (from, to, milliseconds) in [(node, client, 100), (client, node, 800)] {
+                cluster.network.set(from, to, |link| link.blocked = true);
+                sleep(Duration::from_millis(milliseconds)).await;
+                cluster.network.set(from, to, |link| link.blocked = false);
+            }
+        };
+        let started = Instant::now();
+        tokio::join!(lose_packets, cluster.client(1));
+        assert!(started.elapsed() < Duration::from_millis(1_200), "{:?}", started.elapsed());
+    });
+}
+
 #[test]
 fn batch_keys_fail_independently() {
     with_cluster(Setup { copies: Some(1), strict: true, ..three_nodes() }, async |mut cluster| {
