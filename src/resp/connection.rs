@@ -56,6 +56,8 @@ struct CompletedReply {
     bytes: usize,
     resp3: bool,
     wants_reply: bool,
+    /// The time at which the command started, unless it has completed without waiting.
+    started: Option<Instant>,
 }
 
 /// A command that has been validated, and starts as soon as its claim allows.
@@ -519,8 +521,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let server = &self.session.server;
         server.record_disconnect(self.session.state.address, DisconnectReason::LateInput);
         let error = CommandError::unavailable(format!(
-            "the node was paused or cut off, so the command may be more than {} ms old (timeouts.request_ms); this and \
-             later commands were not executed; send them again on a new connection",
+            "the node was paused or cut off, or earlier commands have failed, so the command may be more than {} ms old \
+             (timeouts.request_ms); this and later commands were not executed; send them again on a new connection",
             server.settings.timeout.as_millis()
         ));
         let error = self.transaction.reject(command.name.as_bytes(), error);
@@ -557,9 +559,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             if let Some(receipt) = receipt {
                 receipt.charge_bytes(bytes);
             }
+            let started = Some(call.started);
             call.end(&server, &state, &reply);
             budget.add(bytes);
-            CompletedReply { reply, bytes, resp3, wants_reply }
+            CompletedReply { reply, bytes, resp3, wants_reply, started }
         });
 
         self.in_flight.push_back(completed.boxed());
@@ -577,9 +580,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let resp3 = self.session.state.resp3;
         let wants_reply = self.wants_reply();
         if self.in_flight.is_empty() {
-            return self.write(&CompletedReply { reply, bytes: 0, resp3, wants_reply });
+            return self.write(&CompletedReply { reply, bytes: 0, resp3, wants_reply, started: None });
         }
-        self.in_flight.push_back(ready(CompletedReply { reply, bytes: 0, resp3, wants_reply }).boxed());
+        self.in_flight.push_back(ready(CompletedReply { reply, bytes: 0, resp3, wants_reply, started: None }).boxed());
         self.claims.push_back(Claim::NONE);
     }
 
@@ -609,6 +612,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Writes the reply of the oldest in-flight command and releases its claim.
     fn write_oldest(&mut self, completed: CompletedReply) {
+        if let (Reply::Error(error), Some(started)) = (&completed.reply, completed.started)
+            && error.is_transient()
+        {
+            self.input.arrival.record_failure(started, Instant::now());
+        }
         self.write(&completed);
         let args_bytes = self.claims.pop_front().map_or(0, |claim| claim.bytes);
         self.budget.remove(args_bytes);

@@ -4,6 +4,7 @@
 //! at another node and continues. The original can still arrive: from the node's own buffers, from the kernel's, or as
 //! a TCP retransmission. A write must not run then, because it would undo the client's later writes. The listener
 //! therefore keeps track of when a connection's input can have been sent, and compares that with the node's outages.
+//! A pipeline whose commands time out one after another delays its later commands in the same way.
 
 use std::time::Duration;
 
@@ -29,6 +30,10 @@ pub(super) struct Arrival {
     latest_read: Instant,
     /// Whether the connection has handled all of its input, and has found the socket empty.
     is_caught_up: bool,
+    /// The time for which this input has waited for commands that then failed.
+    failure_delay: Duration,
+    /// The time at which the latest of those commands failed.
+    latest_failure: Instant,
 }
 
 impl Arrival {
@@ -38,7 +43,14 @@ impl Arrival {
         let was_queued = |outage: &Outage| outage.is_pause && accepted < outage.end + CATCH_UP_TIME;
         let pause = server.local.outages().find(Instant::now(), was_queued);
         let opened = pause.map_or(accepted, |pause| pause.start.min(accepted));
-        Self { previous_read: opened, first_read: accepted, latest_read: opened, is_caught_up: false }
+        Self {
+            previous_read: opened,
+            first_read: accepted,
+            latest_read: opened,
+            is_caught_up: false,
+            failure_delay: Duration::ZERO,
+            latest_failure: accepted,
+        }
     }
 
     /// Records that the connection has handled all of its input, and has found the socket empty.
@@ -52,14 +64,23 @@ impl Arrival {
         // although the socket is empty in between.
         let follows_gap = self.first_read > self.previous_read + CATCH_UP_TIME && now < self.first_read + CATCH_UP_TIME;
         if std::mem::take(&mut self.is_caught_up) && !follows_gap {
-            (self.previous_read, self.first_read) = (self.latest_read, now);
+            (self.previous_read, self.first_read, self.failure_delay) = (self.latest_read, now, Duration::ZERO);
         }
         self.latest_read = now;
     }
 
-    /// Checks whether an outage may have delayed the input by more than the request timeout.
+    /// Records that a command has failed for lack of a quorum or of time. Time in which several commands ran counts once.
+    pub(super) fn record_failure(&mut self, started: Instant, now: Instant) {
+        self.failure_delay += now.saturating_duration_since(started.max(self.latest_failure).max(self.first_read));
+        self.latest_failure = now;
+    }
+
+    /// Checks whether an outage or failed commands may have delayed the input by more than the request timeout.
     pub(super) fn is_late(&self, server: &Server, now: Instant) -> bool {
         let timeout = server.settings.timeout;
+        if self.failure_delay > timeout {
+            return true;
+        }
         let has_delayed = |outage: &Outage| {
             let delay = overlap(outage, self.previous_read);
             delay > timeout && self.first_read < outage.end + delay.min(RETRANSMIT_INTERVAL_MAX) + CATCH_UP_TIME

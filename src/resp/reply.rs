@@ -144,6 +144,11 @@ impl CommandError {
         self.kind == ErrorKind::Uncertain
     }
 
+    /// Returns whether the command has failed for lack of a quorum or of time.
+    pub(super) fn is_transient(&self) -> bool {
+        matches!(self.kind, ErrorKind::Unavailable | ErrorKind::Uncertain)
+    }
+
     /// Returns the text without its prefix.
     fn reason(&self) -> &str {
         self.text.split_once(' ').map_or(&self.text, |(_, reason)| reason)

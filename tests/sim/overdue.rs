@@ -65,6 +65,33 @@ fn paused_proposer_drops_its_commands() {
     });
 }
 
+/// Each command waits for the previous one, which times out. The node itself has no outage, because it hears from node 2.
+#[test]
+fn pipeline_stops_after_its_commands_have_timed_out() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = &start(simulation, Setup { nodes: 5, strict: true, ..three_nodes() }).await;
+        let view = cluster.node(1).local().view();
+        let is_remote = |key: &String| {
+            let (_, partition) = view.place(&Namespace::default(), key.as_bytes());
+            let owners = view.ring(view.copies(&Namespace::default()).unwrap()).unwrap().preference_list(partition);
+            owners.iter().all(|owner| !["n1", "n2"].contains(&view.name_of(*owner).to_string().as_str()))
+        };
+        let key = (0..).map(|number| format!("k{number}")).find(is_remote).unwrap();
+
+        let client = &mut cluster.listeners.connection(1);
+        (3..=5).for_each(|node| cluster.pause(node));
+        // The node reads this pipeline in several parts.
+        client.send(&vec![format!("APPEND {key} {}", "x".repeat(5_000)); 12]).await.unwrap();
+        sleep(3 * COMMAND_TIMEOUT).await;
+        (3..=5).for_each(|node| cluster.resume(node));
+
+        sleep(5 * COMMAND_TIMEOUT).await;
+        assert_eq!(until_definite(&mut cluster.listeners.connection(2), &format!("GET {key}")).await, Reply::Nil);
+        let is_rejection = |reply: Reply| reply.to_string().contains("earlier commands have failed");
+        while !is_rejection(client.receive().await.unwrap()) {}
+    });
+}
+
 /// A native client gives up on writes that wait in the socket of a paused node. With W = 1, they bypass consensus.
 #[test]
 fn paused_coordinator_drops_abandoned_writes() {
