@@ -24,13 +24,24 @@ pub struct Bundle {
     pub sequence: u64,
     /// Whether an earlier attempt may have had an effect, or may still have one.
     pub is_repeated: bool,
-    /// Whether another owner has passed the bundle on.
-    pub is_relayed: bool,
+    /// Whether the receiver may pass the bundle on.
+    pub relay: Relay,
     /// Present if the only transaction is a blocking command, which may wait at the sequencer.
     pub wait: Option<Wait>,
     /// The transactions, each with the milliseconds by which its deadline precedes that of the request. A repeated
     /// bundle without transactions cancels the earlier attempts.
     pub transactions: Vec<(Transaction, u64)>,
+}
+
+/// The condition under which an owner passes a bundle on to the preferred owner.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Relay {
+    /// The receiver's sequencer has recently competed with another one.
+    IfContended,
+    /// Another owner has passed the bundle on already.
+    Never,
+    /// The sender cannot reach the owner that the other nodes prefer.
+    Always,
 }
 
 impl Bundle {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dynamomini::common::coverage::{self, Branch};
+use dynamomini::types::Namespace;
 use futures_util::future::{join, join_all};
 use rand::RngExt;
 use tokio::time::{Instant, sleep};
@@ -108,6 +109,43 @@ fn abandoned_attempt_is_never_applied() {
             assert_eq!(for_each_key(&cluster, 2, "EXISTS KEY").await, vec![Reply::Integer(0); KEYS], "{operation}");
             let superseded = |(branch, count): &(Branch, u64)| *branch == Branch::AttemptSuperseded && *count > 0;
             assert!(coverage::take().iter().any(superseded), "the victim received no attempt in time");
+        });
+    }
+}
+
+/// Every node keeps incrementing one key while a link is cut. The nodes at its ends cannot forward to each other or see
+/// each other's rounds, so their proposers could keep interrupting each other at the third node.
+#[test]
+fn cut_link_fails_no_command_on_a_hot_key() {
+    for (is_atomic, [one, other]) in
+        [false, true].into_iter().flat_map(|is| [[1, 2], [1, 3], [2, 3]].map(|ends| (is, ends)))
+    {
+        simulate(22, 0.0, move |simulation| async move {
+            let conditions = Conditions { latency: Duration::from_millis(5), ..Conditions::default() };
+            let setup = Setup {
+                nodes: 3,
+                atomic: is_atomic.then(Namespace::default).into_iter().collect(),
+                ..Setup::default()
+            };
+            let cluster = Cluster::start_with(simulation, conditions, setup).await;
+            cluster.partition(&[one], &[other], true);
+            let until = Instant::now() + Duration::from_secs(8);
+            let increment = async |node| {
+                let (client, mut count) = (&mut cluster.listeners.connection(node), 0);
+                while Instant::now() < until {
+                    let started = Instant::now();
+                    let (reply, latency) = (client.call("INCR a").await, started.elapsed());
+                    let context = format!("atomic: {is_atomic}, link: n{one}-n{other}, client: n{node}");
+                    assert!(
+                        !reply.is_error() && latency < Duration::from_secs(1),
+                        "{context}: {reply} after {latency:?}"
+                    );
+                    count += 1;
+                }
+                count
+            };
+            let total: u32 = join_all([1, 2, 3].map(increment)).await.iter().sum();
+            assert_eq!(cluster.listeners.connection(1).call("GET a").await, Reply::bulk(total.to_string()));
         });
     }
 }

@@ -91,6 +91,11 @@ impl PeerState {
             && !self.peer.as_ref().is_some_and(|peer| peer.avoided.is_set())
     }
 
+    /// Returns whether the member is unresponsive although gossip considers it alive, as it is behind a cut link.
+    pub(crate) fn may_be_cut_off(&self) -> bool {
+        self.health.is_some_and(|health| health.liveness == Liveness::Alive) && !self.is_responsive()
+    }
+
     /// Returns whether gossip considers the member down. If gossip does not know the member, returns whether it is
     /// disconnected.
     pub(crate) fn is_down(&self) -> bool {

@@ -1,7 +1,7 @@
 //! The state that the operations of all shards share.
 
 use std::ops::Deref;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -34,6 +34,13 @@ const CONTENDED_FOR: Duration = Duration::from_secs(2);
 /// collision only causes an operation to be forwarded unnecessarily.
 const CONTENTION_FLAGS: usize = 8 * 1024;
 
+/// The recent conflicts of the keys that share a flag.
+struct Contention {
+    flag: ExpiringFlag,
+    /// The number of consecutive conflicts with rounds that this node has not seen.
+    unseen: AtomicU8,
+}
+
 /// The timeouts for requests to replicas.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReplicaTimeouts {
@@ -55,7 +62,7 @@ pub(crate) struct Shared {
     /// Runs commands. The Redis listener provides it.
     pub(crate) interpreter: OnceLock<Arc<dyn Interpreter>>,
     script_workers: Workers,
-    contended: Vec<ExpiringFlag>,
+    contention: Vec<Contention>,
     /// The client ID and the next sequence number of the request IDs that the coordinator assigns.
     client: u64,
     sequence: AtomicU64,
@@ -78,7 +85,9 @@ impl Shared {
             background: Arc::new(Semaphore::new(limits::BACKGROUND_MAX)),
             interpreter: OnceLock::new(),
             script_workers: Workers::new(&base.env, limits::SCRIPT_THREADS_MAX),
-            contended: std::iter::repeat_with(ExpiringFlag::unset).take(CONTENTION_FLAGS).collect(),
+            contention: std::iter::repeat_with(|| Contention { flag: ExpiringFlag::unset(), unseen: AtomicU8::new(0) })
+                .take(CONTENTION_FLAGS)
+                .collect(),
             client: base.env.rng("proposer").next_u64(),
             sequence: AtomicU64::new(0),
             base,
@@ -124,15 +133,24 @@ impl Shared {
     }
 
     pub(super) fn mark_contended(&self, location: &KeyLocation) {
-        self.contention_flag(location).set_for(CONTENDED_FOR);
+        self.contention(location).flag.set_for(CONTENDED_FOR);
     }
 
     pub(super) fn is_contended(&self, location: &KeyLocation) -> bool {
-        self.contention_flag(location).is_set()
+        self.contention(location).flag.is_set()
     }
 
-    fn contention_flag(&self, location: &KeyLocation) -> &ExpiringFlag {
-        &self.contended[usize::try_from(location.position % CONTENTION_FLAGS as u64).unwrap_or_default()]
+    /// Records whether a conflict was with a round that this node has not seen. Returns the number of such conflicts in
+    /// a row.
+    pub(super) fn count_unseen(&self, location: &KeyLocation, is_unseen: bool) -> u8 {
+        let unseen = &self.contention(location).unseen;
+        let count = if is_unseen { unseen.load(Ordering::Relaxed).saturating_add(1) } else { 0 };
+        unseen.store(count, Ordering::Relaxed);
+        count
+    }
+
+    fn contention(&self, location: &KeyLocation) -> &Contention {
+        &self.contention[usize::try_from(location.position % CONTENTION_FLAGS as u64).unwrap_or_default()]
     }
 
     /// Records the duration of a request stage.

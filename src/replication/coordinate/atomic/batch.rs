@@ -398,6 +398,12 @@ impl Batch {
         self.reset();
     }
 
+    /// Hands back the requests that wait for a batch. This must not be called during a batch.
+    pub(super) fn hand_back(&mut self) {
+        self.queue.drain(..).for_each(Request::hand_back);
+        self.waiters.hand_back_new();
+    }
+
     /// Fails all requests. `error` says whether the batch may have been applied, which does not concern the requests
     /// that it has not reached.
     pub(super) fn fail(&mut self, error: &ServeError) {

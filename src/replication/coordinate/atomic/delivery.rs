@@ -17,13 +17,13 @@ use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{Consistency, NodeId, TraceId};
 use crate::placement::view::ClusterView;
-use crate::replication::coordinate::atomic::request::Request;
+use crate::replication::coordinate::atomic::request::{Request, Response};
 use crate::replication::coordinate::atomic::sequencer::Sequencer;
 use crate::replication::coordinate::atomic::storage::Place;
-use crate::replication::coordinate::consensus::{Fitness, fitness, preferred_owner};
+use crate::replication::coordinate::consensus::{Fitness, fitness};
 use crate::replication::coordinate::{Coordinator, forward, is_hopeless};
 use crate::replication::limits;
-use crate::wire::atomic::{Bundle, BundleReply, Transaction};
+use crate::wire::atomic::{Bundle, BundleReply, Relay, Transaction};
 use crate::wire::rpc::{self, Reply, ServeError, Verb};
 
 /// The bounds of the delay after every owner has failed.
@@ -54,10 +54,12 @@ impl Delivery {
         Self { coordinator, sequencers: Mutex::default(), silent: Mutex::default(), orphans }
     }
 
+    fn was_silent(&self, node: NodeId) -> bool {
+        self.silent.lock().is_some_and(|(silent, at)| silent == node && at.elapsed() < SILENT_OWNER_PENALTY)
+    }
+
     fn fitness(&self, node: NodeId) -> Fitness {
-        let was_silent =
-            self.silent.lock().is_some_and(|(silent, at)| silent == node && at.elapsed() < SILENT_OWNER_PENALTY);
-        fitness(&self.coordinator, node).max(if was_silent { Fitness::Slow } else { Fitness::Healthy })
+        fitness(&self.coordinator, node).max(if self.was_silent(node) { Fitness::Slow } else { Fitness::Healthy })
     }
 
     /// Sends a bundle to one owner after another until a sequencer responds. After a failure, `bundle.is_repeated`
@@ -174,7 +176,7 @@ impl Delivery {
         Err(if error.maybe_executed { ServeError::Uncertain(text) } else { ServeError::Unavailable(text) })
     }
 
-    /// Serves a bundle on this node. If sequencers have recently competed, it is passed on to the preferred owner.
+    /// Serves a bundle on this node, or passes it on to the preferred owner.
     pub(super) async fn serve(
         &self,
         place: &Arc<Place>,
@@ -186,25 +188,56 @@ impl Delivery {
         if !view.is_atomic(&place.namespace) {
             return Err(ServeError::Unavailable(format!("namespace {} is not atomic yet", place.namespace)));
         }
-        if coordinator.is_contended(&place.register) && !bundle.is_relayed && !bundle.is_repeated {
-            let preferred = preferred_owner(coordinator, place.owners(&view).read).map(|(_, node)| node);
-            if let Some(node) = preferred.filter(|node| ![coordinator.id, sender].contains(node)) {
-                bundle.is_relayed = true;
-                return self.call(&view, node, bundle, deadline).await;
-            }
-        }
 
         let is_poll = bundle.wait.as_ref().is_some_and(|wait| wait.has_blocked);
         // The lease of a waiter ends soon after its sender fails to repeat it.
-        let deadline = if bundle.wait.is_some() { deadline.min(Instant::now() + 3 * POLL_TIME) } else { deadline };
-        let (respond, response) = oneshot::channel();
-        self.enqueue(place, Request { bundle, deadline, respond: Some(respond) })?;
-        tokio::select! {
-            biased;
-            response = response => response.unwrap_or_else(|_| Err(no_response(&view, coordinator.id))),
-            () = sleep(POLL_TIME), if is_poll => Ok(BundleReply::Waiting),
-            () = sleep_until(deadline) => Err(no_response(&view, coordinator.id)),
+        let lease = if bundle.wait.is_some() { deadline.min(Instant::now() + 3 * POLL_TIME) } else { deadline };
+        // A repeated bundle has probably failed at the preferred owner, so it first gets a chance here.
+        let mut may_relay = !bundle.is_repeated || bundle.relay == Relay::Always;
+        loop {
+            if may_relay && let Some((node, relay)) = self.next_hop(place, &view, bundle.relay, sender) {
+                return self.call(&view, node, Bundle { relay, ..bundle }, deadline).await;
+            }
+
+            let (respond, response) = oneshot::channel();
+            self.enqueue(place, Request { bundle, deadline: lease, respond: Some(respond) })?;
+            let response = tokio::select! {
+                biased;
+                response = response => response.ok(),
+                () = sleep(POLL_TIME), if is_poll => return Ok(BundleReply::Waiting),
+                () = sleep_until(lease) => None,
+            };
+            match response.ok_or_else(|| no_response(&view, coordinator.id))? {
+                Response::Reply(reply) => return reply,
+                Response::Returned(returned) => (bundle, may_relay) = (returned, true),
+            }
         }
+    }
+
+    /// Returns the owner to which a bundle is passed on, and the condition under which that owner passes it on again.
+    fn next_hop(&self, place: &Place, view: &ClusterView, relay: Relay, sender: NodeId) -> Option<(NodeId, Relay)> {
+        let (coordinator, owners) = (&self.coordinator, place.owners(view).read);
+        if relay == Relay::Never || relay == Relay::IfContended && !coordinator.is_contended(&place.register) {
+            return None;
+        }
+        let preferred = *owners.iter().min_by_key(|node| self.fitness(**node))?;
+        if preferred != coordinator.id {
+            let is_useful =
+                self.fitness(preferred) != Fitness::Unhealthy && (preferred != sender || relay == Relay::Always);
+            return is_useful.then_some((preferred, Relay::Never));
+        }
+
+        // This node may prefer itself only because its link to the first owner is cut. Its sequencer would compete with
+        // that owner's for as long as the cut lasts, so a third owner decides.
+        let first = coordinator.peer(owners[0]);
+        let is_cut = first.may_be_cut_off() || first.is_responsive() && self.was_silent(owners[0]);
+        let is_third =
+            |node: &&NodeId| ![coordinator.id, sender].contains(node) && self.fitness(**node) == Fitness::Healthy;
+        owners
+            .iter()
+            .find(is_third)
+            .filter(|_| is_cut && relay == Relay::IfContended)
+            .map(|node| (*node, Relay::Always))
     }
 
     /// Hands a request to the namespace's sequencer, which is started if necessary.

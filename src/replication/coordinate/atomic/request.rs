@@ -12,13 +12,28 @@ use crate::wire::rpc::ServeError;
 pub(super) struct Request {
     pub(super) bundle: Bundle,
     pub(super) deadline: Instant,
-    pub(super) respond: Option<oneshot::Sender<Result<BundleReply, ServeError>>>,
+    pub(super) respond: Option<oneshot::Sender<Response>>,
+}
+
+pub(super) enum Response {
+    Reply(Result<BundleReply, ServeError>),
+    /// The sequencer keeps losing to another one, and has not run the bundle.
+    Returned(Bundle),
 }
 
 impl Request {
     /// Sends the response, unless one has been sent. The sender may have stopped waiting.
     pub(super) fn respond(&mut self, response: Result<BundleReply, ServeError>) {
-        self.respond.take().into_iter().zip([response]).for_each(|(sender, response)| drop(sender.send(response)));
+        if let Some(sender) = self.respond.take() {
+            drop(sender.send(Response::Reply(response)));
+        }
+    }
+
+    /// Returns the bundle, so that it can be passed on to another sequencer.
+    pub(super) fn hand_back(self) {
+        if let Some(sender) = self.respond {
+            drop(sender.send(Response::Returned(self.bundle)));
+        }
     }
 
     /// Checks whether the sender has stopped waiting for a transaction. Its client may have written the key again.

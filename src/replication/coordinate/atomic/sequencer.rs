@@ -147,7 +147,9 @@ impl Sequencer {
                 // The first conflict may only mean that another owner has been the sequencer for a while.
                 self.conflicts += 1;
                 if self.conflicts > 1 {
+                    // A busy sequencer can win every time, so the requests must not wait for this one.
                     self.coordinator.mark_contended(&self.place.register);
+                    self.batch.lock().hand_back();
                     let factor =
                         self.coordinator.env.rng("backoff").random_range(0.0..f64::from(self.conflicts.min(4)));
                     sleep(started.elapsed().min(self.coordinator.timeouts.replica / 4).mul_f64(factor)).await;

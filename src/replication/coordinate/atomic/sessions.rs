@@ -23,7 +23,7 @@ use crate::replication::coordinate::Coordinator;
 use crate::replication::coordinate::atomic::delivery::{Delivery, POLL_TIME};
 use crate::replication::coordinate::atomic::storage::Place;
 use crate::replication::limits;
-use crate::wire::atomic::{Bundle, BundleReply, Outcome, Transaction, Wait};
+use crate::wire::atomic::{Bundle, BundleReply, Outcome, Relay, Transaction, Wait};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::ServeError;
 
@@ -264,7 +264,7 @@ impl AtomicNamespaces {
 fn next_bundle(place: &Place, session: &mut Session, transactions: Vec<(Transaction, u64)>) -> Bundle {
     session.sequence += 1;
     let (namespace, Session { id, sequence }) = (place.namespace.clone(), *session);
-    Bundle { namespace, session: id, sequence, is_repeated: false, is_relayed: false, wait: None, transactions }
+    Bundle { namespace, session: id, sequence, is_repeated: false, relay: Relay::IfContended, wait: None, transactions }
 }
 
 /// Returns the error for a transaction whose last attempt has failed with `error`.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::common::env::millis;
 use crate::replication::coordinate::atomic::request::Request;
 use crate::replication::limits;
 use crate::wire::atomic::BundleReply;
@@ -90,6 +91,20 @@ impl Waiters {
         let expired = self.waiters.iter().filter(|(_, (_, request))| request.deadline <= now);
         for session in expired.map(|(session, _)| *session).collect::<Vec<_>>() {
             self.remove(session);
+        }
+    }
+
+    /// Removes and hands back the commands that have not blocked yet. The others are repeated by their senders anyway.
+    pub(super) fn hand_back_new(&mut self) {
+        let is_new = |request: &Request| request.bundle.wait.as_ref().is_some_and(|wait| !wait.has_blocked);
+        let new = self.waiters.iter().filter(|(_, (_, request))| is_new(request));
+        let mut tickets: Vec<Ticket> = new.map(|(_, (ticket, _))| *ticket).collect();
+        tickets.sort_unstable();
+        for (arrived, session) in tickets {
+            let Some(mut request) = self.remove(session) else { continue };
+            // The age keeps the command's position among the waiters of the next sequencer.
+            request.bundle.wait.iter_mut().for_each(|wait| wait.age_ms = millis(arrived.elapsed()));
+            request.hand_back();
         }
     }
 

@@ -37,7 +37,7 @@ use crate::replication::coordinate::machine::{Deferred, Event, StateMachine, Sta
 use crate::replication::coordinate::shared::Shared;
 use crate::replication::limits;
 use crate::replication::quorum::Tally;
-use crate::replication::replica::acceptor::Unconfirmed;
+use crate::replication::replica::acceptor::{Ticket, Unconfirmed};
 use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::quota::QuotaCheck;
@@ -68,6 +68,10 @@ const BALLOT_STEPS_PER_FAILURE: u64 = 4 * BALLOT_STEPS_MAX;
 const PROMISE_ROUND_TRIPS: RangeInclusive<u32> = 2..=6;
 /// The number of rounds of other proposers for which a full round waits at most.
 const DEFERRAL_ROUNDS: u32 = 3;
+/// The round trips that a proposer behind a cut link needs after its prepare: one to adopt the base, and one to change it.
+const HIDDEN_ROUND_TRIPS: u32 = 2;
+/// The number of consecutive conflicts with unseen rounds that indicates such a proposer. Lost packets cause single ones.
+const HIDDEN_CONFLICTS: u8 = 4;
 
 /// The longest time for which a write waits for its cache to evict keys, and the time between two checks.
 const EVICTION_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -84,6 +88,8 @@ pub(super) struct Proposer {
     failures: u32,
     /// The ballot of this batch's latest round.
     ballot: Ballot,
+    /// The ticket of the base of this batch's latest fast round.
+    ticket: Option<Ticket>,
     /// The time from which the next full round no longer waits for another proposer.
     defer_until: Option<Instant>,
     /// Keeps an ownership change from removing this node from the key's owners while operations are in doubt, because
@@ -186,15 +192,15 @@ impl Proposer {
     }
 
     fn of_batch(batch: Batch, has_queue: bool) -> Self {
-        let (fast_retries, failures, defer_until, layout_guard, round, phase) = Default::default();
+        let (fast_retries, failures, ticket, defer_until, layout_guard, round, phase) = Default::default();
         Self {
             batch,
             has_queue,
             is_fast: true,
-
             fast_retries,
             failures,
             ballot: Ballot::NONE,
+            ticket,
             defer_until,
             layout_guard,
             round,
@@ -316,6 +322,13 @@ impl Proposer {
     /// Handles a round that has failed. Returns the backoff before the next round, which is needed unless the batch is
     /// empty afterwards.
     fn on_failure(&mut self, round: &Round, failure: Failure, step: &mut Step<'_>) -> Duration {
+        let is_preferred = !prefers_another(step.shared, round.owners().read);
+        let is_hidden = matches!(failure, Failure::Conflict) && self.suspects_hidden_proposer(round, step.shared);
+        let (rtt, remaining) =
+            (round.longest_rtt(step).max(BACKOFF_MIN), round.deadline().saturating_duration_since(step.now));
+        // The preferred owner keeps the key busy, so it must leave a gap for the rounds that it cannot see.
+        let gap = if is_preferred && is_hidden { HIDDEN_ROUND_TRIPS * rtt } else { Duration::ZERO };
+
         let (shared, batch) = (step.shared, &mut self.batch);
         let was_fast = std::mem::replace(&mut self.is_fast, false);
         let (error, is_conflict) = match failure {
@@ -323,11 +336,11 @@ impl Proposer {
                 coverage::reached_if(was_fast, Branch::FullRoundAfterConflict);
                 shared.meters.consensus_conflicts.increment();
                 shared.mark_contended(&batch.key.location);
-                if batch.in_doubt == 0 && prefers_another(shared, round.owners().read) {
+                if batch.in_doubt == 0 && !is_preferred {
                     batch.forward(step);
                 }
                 if was_fast {
-                    return Duration::ZERO;
+                    return gap.min(remaining / 4);
                 }
                 let text = "timed out because of contention: other nodes are writing the same key";
                 (ServeError::Overloaded(text.to_owned()), true)
@@ -349,10 +362,9 @@ impl Proposer {
             let duration = step.since(round.scope.arrived).max(BACKOFF_MIN);
             let max = (duration * (1 << self.failures.min(10))).min(BACKOFF_MAX);
             // Near the deadline, spend the remaining time on rounds. Newer batches keep winning while this one waits.
-            let max = max.min(duration.max(round.deadline().saturating_duration_since(step.now) / 4));
+            let max = max.min(duration.max(remaining / 4));
             // The operations of all nodes are queued at the preferred owner, so it pauses only briefly.
-            let is_preferred = is_conflict && !prefers_another(shared, round.owners().read);
-            let max = if is_preferred { max.min(round.longest_rtt(step).max(BACKOFF_MIN)) } else { max };
+            let max = if is_conflict && is_preferred { max.min(rtt + gap) } else { max };
             let backoff = max.mul_f64(shared.env.rng("backoff").random_range(0.0..1.0));
             if step.now + backoff < round.deadline() {
                 return backoff;
@@ -361,6 +373,16 @@ impl Proposer {
         }
         batch.fail(&error);
         Duration::ZERO
+    }
+
+    /// Checks after a conflict whether the other proposer seems to be behind a cut link. It can then neither forward to
+    /// this node, nor show its rounds to this node's acceptor.
+    fn suspects_hidden_proposer(&mut self, round: &Round, shared: &Shared) -> bool {
+        let (acceptor, ticket) = (shared.replica.acceptor(), self.ticket.take().filter(|_| self.is_fast));
+        let is_seen = acceptor.open_promise(&round.key).is_some_and(|promise| promise.ballot > self.ballot)
+            || ticket.is_some_and(|ticket| acceptor.has_changed(&round.key, ticket));
+        let is_unseen = !is_seen && round.owners().read.iter().any(|node| shared.peer(*node).may_be_cut_off());
+        shared.count_unseen(&self.batch.key.location, is_unseen) >= HIDDEN_CONFLICTS
     }
 
     /// Passes an event to the phase that waits for it.
@@ -486,7 +508,7 @@ impl Proposer {
         }
 
         shared.meters.consensus_fast_rounds.increment();
-        self.ballot = ballot;
+        (self.ballot, self.ticket) = (ballot, Some(local.ticket));
         let age_ms = millis(self.batch.age(step.now));
         let unprepared = Unprepared { age_ms, displaced: local.state.displaced_by(&state) };
         let proposed = round.propose(state, base, Some(unprepared), self.batch.attempt_info(id, &outcomes), step);
