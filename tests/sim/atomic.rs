@@ -14,13 +14,14 @@ use dynamomini::model::collection::{EncodedValue, Value};
 use dynamomini::model::internal_key::{InternalKey, PageSource};
 use dynamomini::model::record;
 use dynamomini::model::version::{RequestId, Siblings, Stamp};
-use dynamomini::storage::Durability;
+use dynamomini::storage::{Durability, StorageKey};
 use dynamomini::types::Namespace;
 use dynamomini::wire::backup::{BackupRequest, MergeRequest};
 use dynamomini::wire::blob::Blob;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::anti_entropy::corrupt;
 use crate::cluster::{Cluster, Setup};
 use crate::network::Conditions;
 use crate::replicas::{converged, records};
@@ -217,6 +218,71 @@ fn losing_any_owner_fails_no_command() {
             };
             tokio::join!(work, fault);
             assert_eq!(run(&mut clients[0], "MGET a b").await, r#"["300" "-300"]"#);
+        });
+    }
+}
+
+// Only nodes 1 and 3 have the latest value. While node 3 is down, node 1 replaces its corrupt copy with that of node 2.
+#[test]
+fn outdated_replacement_of_a_corrupt_record_is_not_read() {
+    for (is_atomic, restarts) in [(true, false), (true, true), (false, true)] {
+        simulate(23, 0.0, move |simulation| async move {
+            let atomic = is_atomic.then(Namespace::default).into_iter().collect();
+            let setup =
+                Setup { nodes: 3, atomic, durability: Some(Durability::EveryBatch), strict: true, ..Setup::default() };
+            let mut cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+            let record_of = async |cluster: &Cluster, node| {
+                let all = records(&cluster.engines()[&node], cluster.info.partitions.buckets()).await;
+                let ((bucket, key), record) = all.into_iter().find(|((_, key), _)| key.ends_with(b"counter")).unwrap();
+                (StorageKey { bucket, key }, record)
+            };
+            // The second command removes the change of the first one from the register.
+            let increment = async |cluster: &Cluster| {
+                let client = &mut cluster.listeners.connection(3);
+                let reply = run(client, "INCR counter").await;
+                sleep(ARRIVAL).await;
+                assert_eq!(run(client, "SET other 1").await, "OK");
+                reply
+            };
+            assert_eq!(increment(&cluster).await, "1");
+            converged(&cluster).await;
+            cluster.stop(2).await;
+            assert_eq!(increment(&cluster).await, "2");
+            sleep(Duration::from_secs(30)).await;
+
+            let (key, latest) = record_of(&cluster, 1).await;
+            corrupt(&cluster.engines()[&1], &key, &latest).await;
+            cluster.stop(3).await;
+            cluster.start_node(2).await;
+            let outdated = record_of(&cluster, 2).await.1;
+            assert_ne!(outdated, latest);
+            let replaced = async {
+                while record_of(&cluster, 1).await.1 != outdated {
+                    cluster.listeners.connection(1).call("GET counter").await;
+                    sleep(Duration::from_secs(1)).await;
+                }
+            };
+            timeout(Duration::from_secs(300), replaced).await.unwrap();
+            if restarts {
+                cluster.stop(1).await;
+                cluster.start_node(1).await;
+                sleep(Duration::from_secs(10)).await;
+            }
+
+            let client = &mut cluster.listeners.connection(2);
+            let reply = client.call("INCR counter").await;
+            assert!(reply.is_error_with("TRYAGAIN"), "atomic: {is_atomic}, restarts: {restarts}: {reply}");
+            assert_eq!(run(client, "GET other").await, r#""1""#);
+            if is_atomic {
+                let admin = cluster.client(1).await;
+                assert!(admin.scan("counter", ScanOptions::default()).next().await.is_err());
+            }
+
+            cluster.start_node(3).await;
+            converged(&cluster).await;
+            sleep(Duration::from_secs(30)).await;
+            cluster.stop(3).await;
+            assert_eq!(run(client, "INCR counter").await, "3");
         });
     }
 }

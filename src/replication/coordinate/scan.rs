@@ -389,6 +389,7 @@ pub(crate) async fn page(
 ) -> Result<(Vec<(Bytes, Bytes)>, bool), ServeError> {
     check_keyspace(&base.views.catalog(), &request.prefix)?;
     let epoch = base.replica.wait_until_readable(deadline).await?;
+    base.replica.check_range(request.partition, &request.prefix.0)?;
     let after = request.after.as_ref().map(|after| &after[..]);
     let read =
         base.replica.scan(request.partition, &request.prefix, after, (page_limit(request), limits::SCAN_PAGE_BYTES));
@@ -397,6 +398,7 @@ pub(crate) async fn page(
     for (key, record) in &page.items {
         base.replica.verify(key, record)?;
     }
+    base.replica.check_range(request.partition, &request.prefix.0)?;
     base.replica.check_still_readable(epoch)?;
     Ok((page.items, page.more))
 }
@@ -410,6 +412,7 @@ pub(crate) async fn live_page(
     let LivePageRequest { page: range, wall_ms, with_deletes } = request;
     check_keyspace(&base.views.catalog(), &range.prefix)?;
     let epoch = base.replica.wait_until_readable(deadline).await?;
+    base.replica.check_range(range.partition, &range.prefix.0)?;
     let limit = page_limit(range);
     // Only backups read the internal records of an atomic namespace.
     let keyspace = record::keyspace_of(&range.prefix).unwrap_or_default();
@@ -466,6 +469,7 @@ pub(crate) async fn live_page(
             || live.skipped as usize >= limits::SCAN_REPLICA_SKIPPED_MAX;
         if !has_more || is_full {
             live.resume = after.filter(|_| has_more);
+            base.replica.check_range(range.partition, &range.prefix.0)?;
             return base.replica.check_still_readable(epoch).map(|()| live);
         }
         tokio::task::yield_now().await;

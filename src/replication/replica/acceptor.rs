@@ -31,8 +31,8 @@ const SEED_MAX: u64 = 1 << 61;
 const COUNTERS: usize = 16 * 1024;
 /// Above this many [`Unvoted`] keys, only keys with an open promise are added.
 const UNVOTED_KEYS_MAX: usize = 1024;
-/// The maximum total size of the unvoted keys that are stored as a list. The list is rewritten whenever it changes.
-const UNVOTED_LIST_BYTES_MAX: usize = 4096;
+/// The maximum total size of the keys in one stored list. The lists are rewritten whenever they change.
+const LIST_BYTES_MAX: usize = 4096;
 
 /// The acceptor for all keys of one node.
 #[derive(Debug)]
@@ -56,9 +56,7 @@ struct State {
     shards: Shards,
     /// For each shard, the proposals in the batch that is being written.
     storing: Vec<BTreeMap<StorageKey, Ballot>>,
-    /// The keys whose corrupt record was overwritten. The corrupt record may have held an accepted proposal, which is
-    /// now lost.
-    corrupt: BTreeSet<StorageKey>,
+    corrupt: Corrupt,
     /// The change counters. Each counts the proposals that were stored for the keys that hash to it.
     changes: Vec<u32>,
     forwarded: AttemptTable,
@@ -73,7 +71,7 @@ struct Unvoted {
     keys: BTreeSet<StorageKey>,
     /// Whether any key with a ballot up to [`State::forgotten`] may be unvoted too.
     is_incomplete: bool,
-    /// The number of changes to the two fields above.
+    /// The number of changes to the two fields above, and to the [`Corrupt`] keys.
     version: u64,
     /// The latest version that is on disk.
     stored_version: u64,
@@ -81,12 +79,34 @@ struct Unvoted {
     required_version: u64,
 }
 
-/// A snapshot of the unvoted keys, to be stored.
+/// The keys whose corrupt record was overwritten. The corrupt record may have held an accepted proposal or a change of an
+/// atomic namespace, and its replacement may be older. These keys are stored together with the [`Unvoted`] keys.
+#[derive(Debug, Clone, Default)]
+struct Corrupt {
+    keys: BTreeSet<StorageKey>,
+    /// Whether any other key may be affected too.
+    is_incomplete: bool,
+}
+
+/// The keys that the acceptor keeps on disk. A list is `None` if it could include any key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct KeyLists {
+    pub(crate) unvoted: Option<Vec<StorageKey>>,
+    pub(crate) corrupt: Option<Vec<StorageKey>>,
+}
+
+impl Default for KeyLists {
+    /// Returns the lists of a store that has no valid ones.
+    fn default() -> Self {
+        Self { unvoted: None, corrupt: Some(Vec::new()) }
+    }
+}
+
+/// A snapshot of the unvoted and the corrupt keys, to be stored.
 #[derive(Debug)]
-pub(crate) struct UnvotedList {
+pub(crate) struct KeyListsSnapshot {
     pub(crate) version: u64,
-    /// `None` if any key may be unvoted.
-    pub(crate) keys: Option<Vec<StorageKey>>,
+    pub(crate) lists: KeyLists,
 }
 
 /// A promise for which no proposal has been stored yet.
@@ -96,11 +116,12 @@ pub(crate) struct OpenPromise {
     pub(crate) made: Instant,
 }
 
-/// A key's change counter, taken before its record is read.
+/// A key's state in the acceptor, taken before its record is read.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ticket {
     index: usize,
     changes: u32,
+    was_corrupt: bool,
 }
 
 /// The reason why an owner does not confirm its record.
@@ -125,7 +146,7 @@ pub(crate) enum BatchResult {
 pub(crate) struct PendingRecovery {
     /// All promises up to this ballot are cleared.
     pub(crate) ballot: Ballot,
-    corrupt: BTreeSet<StorageKey>,
+    corrupt: Corrupt,
 }
 
 impl Acceptor {
@@ -142,7 +163,7 @@ impl Acceptor {
             promises: BTreeMap::new(),
             shards,
             storing: vec![BTreeMap::new(); shards.count()],
-            corrupt: BTreeSet::new(),
+            corrupt: Corrupt::default(),
             changes: vec![0; COUNTERS],
             forwarded: AttemptTable::default(),
         }))
@@ -152,8 +173,8 @@ impl Acceptor {
         self.0.lock()
     }
 
-    /// Loads the ceiling and the unvoted keys that the previous process stored.
-    pub(crate) fn load(&self, ceiling: Ballot, unvoted: Option<Vec<StorageKey>>, epoch: Epoch) {
+    /// Loads the ceiling and the keys that the previous process stored.
+    pub(crate) fn load(&self, ceiling: Ballot, KeyLists { unvoted, corrupt }: KeyLists, epoch: Epoch) {
         let mut state = self.state();
         state.is_loaded = true;
         state.ceiling = (ceiling, epoch);
@@ -164,6 +185,8 @@ impl Acceptor {
             None if ceiling == Ballot::NONE => {}
             None => state.unvoted.mark_incomplete(),
         }
+        state.corrupt.is_incomplete |= corrupt.is_none();
+        corrupt.iter().flatten().for_each(|key| state.mark_corrupt(key));
     }
 
     /// Returns a ballot at least as high as any that this node has used or heard of.
@@ -198,25 +221,32 @@ impl Acceptor {
         self.state().ceiling = (ceiling, epoch);
     }
 
-    /// Returns the unvoted keys, unless they are already on disk and `if_changed` is set.
-    pub(crate) fn unvoted_list(&self, if_changed: bool) -> Option<UnvotedList> {
-        let Unvoted { keys, is_incomplete, version, stored_version, .. } = &self.state().unvoted;
-        (!if_changed || version != stored_version).then(|| {
-            let fits = keys.len() <= UNVOTED_KEYS_MAX
-                && keys.iter().map(|key| key.key.len()).sum::<usize>() <= UNVOTED_LIST_BYTES_MAX;
-            UnvotedList { version: *version, keys: (fits && !is_incomplete).then(|| keys.iter().cloned().collect()) }
+    /// Returns the unvoted and the corrupt keys, unless they are already on disk and `if_changed` is set.
+    pub(crate) fn key_lists(&self, if_changed: bool) -> Option<KeyListsSnapshot> {
+        let State { unvoted, corrupt, .. } = &*self.state();
+        let list = |keys: &BTreeSet<StorageKey>, is_incomplete: bool| {
+            let fits =
+                keys.len() <= UNVOTED_KEYS_MAX && keys.iter().map(|key| key.key.len()).sum::<usize>() <= LIST_BYTES_MAX;
+            (fits && !is_incomplete).then(|| keys.iter().cloned().collect())
+        };
+        (!if_changed || unvoted.version != unvoted.stored_version).then(|| KeyListsSnapshot {
+            version: unvoted.version,
+            lists: KeyLists {
+                unvoted: list(&unvoted.keys, unvoted.is_incomplete),
+                corrupt: list(&corrupt.keys, corrupt.is_incomplete),
+            },
         })
     }
 
-    /// Records that a version of the unvoted keys is on disk.
-    pub(crate) fn unvoted_stored(&self, version: u64) {
+    /// Records that a version of the [`KeyLists`] is on disk.
+    pub(crate) fn key_lists_stored(&self, version: u64) {
         self.state().unvoted.stored_version = version;
     }
 
     /// Returns a ticket for a read of the key's record that starts now.
     pub(crate) fn ticket(&self, key: &StorageKey) -> Ticket {
-        let index = counter_of(key);
-        Ticket { index, changes: self.state().changes[index] }
+        let (index, state) = (counter_of(key), self.state());
+        Ticket { index, changes: state.changes[index], was_corrupt: state.is_corrupt(key) }
     }
 
     /// Confirms a record, which means checking that it has not changed and that no higher ballot has been promised.
@@ -250,6 +280,11 @@ impl Acceptor {
         }
         state.promise(key, ballot);
         Ok(())
+    }
+
+    /// Checks whether a proposal of the key may have been stored since the ticket was taken.
+    pub(crate) fn has_changed(&self, key: &StorageKey, ticket: Ticket) -> bool {
+        self.state().check_unchanged(key, ticket).is_err()
     }
 
     pub(crate) fn open_promise(&self, key: &StorageKey) -> Option<OpenPromise> {
@@ -302,7 +337,6 @@ impl Acceptor {
         if !follows || ballot < state.promised(key) || ballot <= state.fence {
             return Err(state.ballot_to_exceed(key, accepted));
         }
-        state.corrupt.remove(key);
         state.begin_storing(key, ballot);
         Ok(())
     }
@@ -367,6 +401,7 @@ impl Acceptor {
                     state.promises.remove(&key);
                     if ballot > state.forgotten {
                         state.unvoted.remove(&key);
+                        state.unvoted.version += u64::from(state.corrupt.keys.remove(&key));
                     }
                 }
                 // The proposal may still appear in the store. Treat its ballot as promised, so that no older record of
@@ -379,20 +414,24 @@ impl Acceptor {
 
     /// Stops voting on a key whose corrupt record is overwritten by a merge or a `put`.
     pub(super) fn mark_corrupt(&self, key: &StorageKey) {
-        let mut state = self.state();
-        if state.corrupt.len() < limits::PROMISES_MAX {
-            state.corrupt.insert(key.detached());
-            // Promise a new ballot. Otherwise this node could accept a delayed proposal that is older than the lost
-            // one. Accepting it would remove the key from `corrupt`.
-            let ballot = state.highest.plus(1);
-            state.promise(key, ballot);
-        }
-        state.mark_unvoted(key);
+        self.state().mark_corrupt(key);
     }
 
-    /// Checks whether a proposal of the key may have been lost with a corrupt record.
+    /// Checks whether the latest state of the key may have been lost with a corrupt record.
     pub(super) fn is_corrupt(&self, key: &StorageKey) -> bool {
-        self.state().corrupt.contains(key)
+        self.state().is_corrupt(key)
+    }
+
+    /// Like [`Self::is_corrupt`], for a record that was read after the ticket was taken.
+    pub(super) fn was_corrupt(&self, key: &StorageKey, ticket: Ticket) -> bool {
+        ticket.was_corrupt || self.is_corrupt(key)
+    }
+
+    /// Like [`Self::is_corrupt`], for any key in the bucket of `prefix` that starts with its key.
+    pub(super) fn is_any_corrupt(&self, prefix: &StorageKey) -> bool {
+        let State { is_loaded, corrupt, .. } = &*self.state();
+        let has_prefix = |key: &StorageKey| key.bucket == prefix.bucket && key.key.starts_with(&prefix.key);
+        !is_loaded || corrupt.is_incomplete || corrupt.keys.range(prefix..).next().is_some_and(has_prefix)
     }
 
     /// From now on, rejects all ballots up to and including `ballot`, for every key.
@@ -456,7 +495,9 @@ impl Acceptor {
             unvoted.is_incomplete = false;
             unvoted.version += 1;
         }
-        state.corrupt.retain(|key| !pending.corrupt.contains(key));
+        state.corrupt.keys.retain(|key| !pending.corrupt.keys.contains(key));
+        state.corrupt.is_incomplete &= !pending.corrupt.is_incomplete;
+        state.unvoted.version += u64::from(!pending.corrupt.is_empty());
         // Invalidate all tickets, because a record that was read before the exchange may be older than one of the
         // removed promises.
         state.changes.iter_mut().for_each(|changes| *changes = changes.wrapping_add(1));
@@ -523,6 +564,23 @@ impl State {
         self.unvoted.version += u64::from(self.unvoted.keys.insert(key.detached()));
     }
 
+    fn is_corrupt(&self, key: &StorageKey) -> bool {
+        !self.is_loaded || self.corrupt.contains(key)
+    }
+
+    fn mark_corrupt(&mut self, key: &StorageKey) {
+        if self.corrupt.keys.len() < limits::PROMISES_MAX {
+            self.corrupt.keys.insert(key.detached());
+            // Promise a new ballot. Otherwise this node could accept a delayed proposal that is older than the lost
+            // one. Storing it would remove the key from `corrupt`.
+            self.promise(key, self.highest.plus(1));
+        } else {
+            self.corrupt.is_incomplete = true;
+        }
+        self.mark_unvoted(key);
+        self.unvoted.version += 1;
+    }
+
     fn begin_storing(&mut self, key: &StorageKey, ballot: Ballot) {
         self.highest = self.highest.max(ballot);
         self.storing[self.shards.of(key.bucket)].insert(key.clone(), ballot);
@@ -546,6 +604,16 @@ impl Unvoted {
     }
 }
 
+impl Corrupt {
+    fn contains(&self, key: &StorageKey) -> bool {
+        self.is_incomplete || self.keys.contains(key)
+    }
+
+    fn is_empty(&self) -> bool {
+        !self.is_incomplete && self.keys.is_empty()
+    }
+}
+
 fn counter_of(key: &StorageKey) -> usize {
     usize::try_from(xxh3_64(&key.key) % COUNTERS as u64).unwrap_or_default()
 }
@@ -561,7 +629,7 @@ mod tests {
 
     fn loaded(ceiling: u64) -> Acceptor {
         let acceptor = Acceptor::new(0, Shards::new(1));
-        acceptor.load(Ballot(ceiling), None, Epoch(1));
+        acceptor.load(Ballot(ceiling), KeyLists::default(), Epoch(1));
         acceptor
     }
 
@@ -632,7 +700,7 @@ mod tests {
     fn restarted_acceptor_confirms_its_votes() {
         let restart = |acceptor: &Acceptor| {
             let restarted = Acceptor::new(0, Shards::new(1));
-            restarted.load(Ballot(10), acceptor.unvoted_list(false).unwrap().keys, Epoch(1));
+            restarted.load(Ballot(10), acceptor.key_lists(false).unwrap().lists, Epoch(1));
             restarted
         };
         let merge = |acceptor: &Acceptor, ballot| {
@@ -655,7 +723,25 @@ mod tests {
             let restarted = restart(&acceptor);
             assert_eq!(confirm(&restarted, 3), Err(Unconfirmed::NeedsRecovery));
             merge(&restarted, 11);
-            assert_eq!(restarted.unvoted_list(true).unwrap().keys, Some(Vec::new()));
+            assert_eq!(restarted.key_lists(true).unwrap().lists.unvoted, Some(Vec::new()));
+        }
+    }
+
+    #[test]
+    fn corrupt_keys_survive_a_restart_until_recovery() {
+        let key = |number: usize| StorageKey { bucket: Bucket(0), key: format!("key{number}").into() };
+        // The second number of keys does not fit into the stored list.
+        for count in [1, UNVOTED_KEYS_MAX + 1] {
+            let acceptor = loaded(0);
+            (0..count).for_each(|number| acceptor.mark_corrupt(&key(number)));
+            let restarted = Acceptor::new(0, Shards::new(1));
+            restarted.load(Ballot::NONE, acceptor.key_lists(true).unwrap().lists, Epoch(1));
+            assert!(restarted.is_corrupt(&key(0)) && restarted.is_any_corrupt(&KEY));
+            assert_eq!(restarted.is_corrupt(&KEY), count > 1);
+
+            restarted.complete_recovery(&restarted.pending_recovery(Ballot::NONE).unwrap());
+            assert!(!restarted.is_any_corrupt(&KEY));
+            assert_eq!(restarted.key_lists(true).unwrap().lists.corrupt, Some(Vec::new()));
         }
     }
 
@@ -666,9 +752,9 @@ mod tests {
         assert_eq!(acceptor.ceiling_for(Ballot(5), Epoch(1)), None);
         acceptor.inherit(&KEY, Ballot(5));
         assert!(acceptor.ceiling_for(Ballot(5), Epoch(1)).is_some());
-        let list = acceptor.unvoted_list(true).unwrap();
-        assert_eq!(list.keys, Some(vec![KEY]));
-        acceptor.unvoted_stored(list.version);
+        let list = acceptor.key_lists(true).unwrap();
+        assert_eq!(list.lists.unvoted, Some(vec![KEY]));
+        acceptor.key_lists_stored(list.version);
         assert_eq!(acceptor.ceiling_for(Ballot(5), Epoch(1)), None);
     }
 

@@ -191,7 +191,7 @@ impl Committer {
             self.acceptor.ceiling_stored(ceiling, epoch);
         }
         if let Some(version) = update.unvoted {
-            self.acceptor.unvoted_stored(version);
+            self.acceptor.key_lists_stored(version);
         }
         self.dedup.lock().commit(update.dedup);
         Ok(())
@@ -214,11 +214,8 @@ impl Committer {
         let is_maintained = checkpoint.is_some_and(|stored| system::maintains_unvoted(&self.hash, &stored));
         let keys = [system::floor_key, system::ceiling_key, system::unvoted_key].map(|key| key(self.node));
         let mut read = self.engine.get_many(&keys).await?;
-        let unvoted = read
-            .pop()
-            .flatten()
-            .filter(|_| is_maintained)
-            .and_then(|stored| system::decode_unvoted(&self.hash, &stored));
+        let lists = read.pop().flatten().filter(|_| is_maintained);
+        let lists = lists.and_then(|stored| system::decode_key_lists(&self.hash, &stored)).unwrap_or_default();
         let ceiling = read.pop().flatten();
         if let Some(stored) = read.pop().flatten() {
             let floor = system::decode_floor(&self.hash, &stored);
@@ -233,7 +230,7 @@ impl Committer {
         let substitute = || self.acceptor.highest().plus(1024 * CEILING_MARGIN);
         let ceiling =
             ceiling.map_or(Ballot::NONE, |stored| system::decode(&self.hash, &stored).unwrap_or_else(substitute));
-        self.acceptor.load(ceiling, unvoted, epoch);
+        self.acceptor.load(ceiling, lists, epoch);
         state.is_loaded = true;
         Ok(state.floor)
     }

@@ -12,6 +12,7 @@ use crate::model::hash::ClusterHash;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{Bucket, Epoch, NodeId, PartitionId};
 use crate::model::version::Stamp;
+use crate::replication::replica::acceptor::KeyLists;
 use crate::storage::StorageKey;
 use crate::wire::recovery::Checkpoint;
 
@@ -123,22 +124,29 @@ pub(crate) fn ceiling_key(node: NodeId) -> StorageKey {
     storage_key(node, b"ceiling", b"")
 }
 
-/// Returns the key of the list of records whose proposal is not a vote of this node.
+/// Returns the key of the acceptor's [`KeyLists`].
 pub(crate) fn unvoted_key(node: NodeId) -> StorageKey {
     storage_key(node, b"novote", b"")
 }
 
-/// Encodes the unvoted keys. `None` means that any key may be unvoted.
-pub(crate) fn encode_unvoted(hash: &ClusterHash, keys: Option<&[StorageKey]>) -> Bytes {
-    let keys: Option<Vec<(u32, &[u8])>> =
-        keys.map(|keys| keys.iter().map(|key| (key.bucket.0, &key.key[..])).collect());
-    encode(hash, &keys)
+/// A stored list of keys with their buckets. `None` stands for any key.
+type KeyList = Option<Vec<(u32, Vec<u8>)>>;
+
+/// Encodes the unvoted keys, followed by the corrupt keys.
+pub(crate) fn encode_key_lists(hash: &ClusterHash, lists: &KeyLists) -> Bytes {
+    let list = |keys: &Option<Vec<StorageKey>>| -> KeyList {
+        keys.as_ref().map(|keys| keys.iter().map(|key| (key.bucket.0, key.key.to_vec())).collect())
+    };
+    encode(hash, &(list(&lists.unvoted), list(&lists.corrupt)))
 }
 
-/// Decodes the unvoted keys. Also returns `None` if the list is corrupt.
-pub(crate) fn decode_unvoted(hash: &ClusterHash, stored: &[u8]) -> Option<Vec<StorageKey>> {
-    let keys: Vec<(u32, Vec<u8>)> = decode::<Option<_>>(hash, stored)??;
-    Some(keys.into_iter().map(|(bucket, key)| StorageKey { bucket: Bucket(bucket), key: key.into() }).collect())
+/// Decodes the unvoted and the corrupt keys. Returns `None` if the record is corrupt.
+pub(crate) fn decode_key_lists(hash: &ClusterHash, stored: &[u8]) -> Option<KeyLists> {
+    let to_key = |(bucket, key): (u32, Vec<u8>)| StorageKey { bucket: Bucket(bucket), key: key.into() };
+    let keys = |list: KeyList| list.map(|list| list.into_iter().map(to_key).collect());
+    // The second list is optional.
+    let (unvoted, corrupt) = decode(hash, stored).or_else(|| Some((decode(hash, stored)?, Some(Vec::new()))))?;
+    Some(KeyLists { unvoted: keys(unvoted), corrupt: keys(corrupt) })
 }
 
 /// Returns the key of a deduplication entry.
@@ -258,6 +266,18 @@ mod tests {
     fn single_fingerprint_from_older_release_decodes_as_list() {
         let hash = ClusterHash::new(&ClusterName::new("demo").unwrap());
         assert_eq!(decode_fingerprints(&hash, &encode(&hash, &u128::MAX)), Some(vec![u128::MAX]));
+    }
+
+    #[test]
+    fn key_lists_round_trip() {
+        let hash = ClusterHash::new(&ClusterName::new("demo").unwrap());
+        let keys = Some(vec![StorageKey { bucket: Bucket(3), key: Bytes::from_static(b"k") }]);
+        for (unvoted, corrupt) in [(keys.clone(), None), (None, keys.clone())] {
+            let lists = KeyLists { unvoted, corrupt };
+            assert_eq!(decode_key_lists(&hash, &encode_key_lists(&hash, &lists)), Some(lists));
+        }
+        let first_list = encode(&hash, &Some(vec![(3_u32, &b"k"[..])]));
+        assert_eq!(decode_key_lists(&hash, &first_list), Some(KeyLists { unvoted: keys, ..KeyLists::default() }));
     }
 
     #[test]

@@ -81,9 +81,9 @@ impl SystemChanges {
         // A key becomes unvoted while its batch is planned, so the list is stored no later than the record. The list
         // never causes a write of its own, which a full store would reject.
         let may_store_unvoted = ceiling.is_some() || self.stores_records && has_mutations;
-        let unvoted = may_store_unvoted.then(|| acceptor.unvoted_list(ceiling.is_none())).flatten();
+        let unvoted = may_store_unvoted.then(|| acceptor.key_lists(ceiling.is_none())).flatten();
         if let Some(list) = &unvoted {
-            let value = system::encode_unvoted(hash, list.keys.as_deref());
+            let value = system::encode_key_lists(hash, &list.lists);
             mutations.push(Mutation::Put { slot: system::unvoted_key(node), value });
         }
 

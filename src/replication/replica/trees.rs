@@ -23,7 +23,7 @@ use crate::model::keyspace::{self, Keyspace};
 use crate::model::record::{self, Lifetime, RecordError};
 use crate::model::types::{Copies, Epoch, PartitionId};
 use crate::placement::catalog::Catalog;
-use crate::placement::view::ClusterView;
+use crate::placement::view::{Atomicity, ClusterView};
 use crate::replication::merkle::{Forest, PendingBatch, ScannedRecord, Shape, TreeChange};
 use crate::replication::replica::batch::PlannedChange;
 use crate::replication::replica::errors::is_uncertain;
@@ -54,6 +54,8 @@ struct TreesState {
     copies: Vec<(Keyspace, Copies)>,
     /// The catalog that `copies` is based on.
     catalog: Arc<Catalog>,
+    /// The keyspaces that are atomic, or about to become so.
+    atomic: Vec<Keyspace>,
     /// The partitions in which corruption was found, and whose rebuild has to wait for [`REBUILD_INTERVAL_MIN`].
     suspected: BTreeSet<PartitionId>,
     /// The time at which each partition's trees were last discarded because of corruption.
@@ -71,6 +73,7 @@ impl Trees {
             forest,
             copies: copies(view),
             catalog: view.catalog().clone(),
+            atomic: atomic_keyspaces(view),
             suspected: BTreeSet::new(),
             invalidated_at: BTreeMap::new(),
             garbage: Garbage::default(),
@@ -92,6 +95,7 @@ impl Trees {
             state.garbage.reset();
         }
         state.copies = next;
+        state.atomic = atomic_keyspaces(view);
         state.catalog = view.catalog().clone();
         if state.forest.partitions() != view.partitions() {
             state.forest.repartition(view.partitions());
@@ -109,6 +113,11 @@ impl Trees {
     pub(crate) fn tree_of(&self, key: &[u8]) -> Option<TreeId> {
         let copies = copies_of(&self.lock().copies, key)?;
         Some(TreeId { partition: self.partition_of(key), copies })
+    }
+
+    /// Checks whether a namespaced key belongs to an atomic namespace.
+    pub(super) fn is_atomic(&self, key: &[u8]) -> bool {
+        record::keyspace_of(key).is_some_and(|name| self.lock().atomic.iter().any(|atomic| atomic.as_str() == name))
     }
 
     /// Returns the catalog that decides which keyspaces accept writes. The trees cover every existing keyspace that
@@ -272,6 +281,11 @@ fn copies(view: &ClusterView) -> Vec<(Keyspace, Copies)> {
     let mut copies: Vec<_> = view.keyspaces().map(|(keyspace, copies)| (keyspace.clone(), copies)).collect();
     copies.sort_unstable();
     copies
+}
+
+fn atomic_keyspaces(view: &ClusterView) -> Vec<Keyspace> {
+    let atomic = view.namespaces().filter(|(name, _)| view.atomicity(name) != Atomicity::Ordinary);
+    atomic.map(|(name, _)| view.catalog().keyspace(name)).collect()
 }
 
 /// Returns the replica count of a key's keyspace.
