@@ -3,15 +3,18 @@
 
 use std::time::Duration;
 
+use dynamomini::model::hash::ClusterHash;
 use dynamomini::model::version::Ballot;
 use dynamomini::placement::layout::Change;
 use dynamomini::storage::Durability;
+use dynamomini::types::Namespace;
 use dynamomini::wire::rpc::{Reply as NodeReply, Request};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
 use crate::ownership::node;
+use crate::replicas::records;
 use crate::resp_client::Reply;
 use crate::world::{Simulation, simulate};
 
@@ -120,6 +123,46 @@ fn empty_store_waits_for_every_other_owner() {
         cluster.restart_node(1).await;
         wait_until_ready(&cluster).await;
         assert_counters_are_intact(&cluster, 2).await;
+    });
+}
+
+/// An owner starts to catch up with its initial layout, in which the namespace is not atomic yet and has other hash trees.
+/// It then learns the current layout from an owner that has missed the writes.
+#[test]
+fn empty_store_copies_the_trees_that_it_learns_of_later() {
+    simulate(1, 0.0, |simulation| async move {
+        let (atomic, durability) = ([Namespace::default()].into(), Some(Durability::EveryBatch));
+        let setup = Setup { nodes: 4, atomic, durability, survives_crash: true, ..Setup::default() };
+        let mut cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        sleep(Duration::from_secs(2)).await;
+        let view = cluster.node(1).local().view();
+        let ring = view.ring(view.copies(&Namespace::default()).unwrap()).unwrap();
+        let owners = ring.preference_list(view.place(&Namespace::default(), b"").1);
+        let mut numbers = [1, 2, 3, 4];
+        numbers.sort_by_key(|number| owners.contains(&ClusterHash::node_id(&node(*number))));
+        let [other, current, wiped, outdated] = numbers;
+
+        cluster.stop(outdated).await;
+        fill_counters(&cluster, current).await;
+        sleep(Duration::from_secs(1)).await;
+        for number in [other, current, wiped] {
+            cluster.stop(number).await;
+        }
+        wipe(&mut cluster, wiped);
+        for (number, delay_ms) in [(wiped, 3_200), (outdated, 5_000), (other, 0), (current, 0)] {
+            cluster.restart_node(number).await;
+            sleep(Duration::from_millis(delay_ms)).await;
+        }
+
+        // Anti-entropy must not get the time to copy what catching up has missed.
+        let caught_up = async {
+            while !cluster.is_ready(wiped) {
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        timeout(READY_TIMEOUT, caught_up).await.unwrap();
+        let stored = records(&cluster.engines()[&wiped], cluster.info.partitions.buckets()).await;
+        assert_eq!(stored.keys().filter(|(_, key)| key.starts_with(b"default\0counter")).count(), COUNTERS);
     });
 }
 

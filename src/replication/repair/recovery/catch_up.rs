@@ -71,9 +71,9 @@ async fn catch_up(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Re
     loop {
         discard_all_removed(repairer, began, start_id).await?;
         fence(repairer, began, start_id).await?;
-        refill_all(repairer, began, start_id).await?;
-        // Ownership may have changed meanwhile.
-        if unchecked(repairer, start_id).await.is_empty() {
+        // A newer layout may have added trees meanwhile. An empty one needs no check, but still has to be filled.
+        let is_filled = refill_all(repairer, began, start_id).await?;
+        if is_filled && unchecked(repairer, start_id).await.is_empty() {
             break;
         }
     }
@@ -234,8 +234,8 @@ async fn check_tree(
 }
 
 /// Synchronizes each owned tree with every other owner that [`is_needed`]. At least one exchange must succeed, unless
-/// all other owners were given up.
-async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Result<(), String> {
+/// all other owners were given up. Returns `false` if it stops early because some tree is unchecked.
+async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Result<bool, String> {
     let mut filled: BTreeSet<Pair> = BTreeSet::new();
     let mut attempted: BTreeSet<TreeId> = BTreeSet::new();
     let mut has_warned = false;
@@ -245,13 +245,13 @@ async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> 
         // A split or a change of the replication factor creates new trees. Return to the caller, which must check them
         // for garbage-collected versions before they are exchanged.
         if !repairer.replica.gate().unchecked(pairs.iter().map(|(tree, _)| *tree).collect()).is_empty() {
-            return Ok(());
+            return Ok(false);
         }
 
         // A full store cannot take the writes that it has missed, and must still serve reads and deletes. It has copied
         // what fits.
         if !attempted.is_empty() && is_overdue_precaution(repairer, began) && repairer.replica.is_full() {
-            return Ok(());
+            return Ok(true);
         }
         // A tree needs one exchange, even if its only connected owners are not needed.
         let exchanged: BTreeSet<TreeId> = filled.iter().map(|(tree, _)| *tree).collect();
@@ -272,7 +272,7 @@ async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> 
         }
         let is_alone = || pairs.iter().all(|(_, owner)| awaited::is_given_up(repairer, *owner));
         if pending.is_empty() && (!filled.is_empty() || is_alone()) {
-            return Ok(());
+            return Ok(true);
         }
 
         // An owner that is down, or a tree that is still being built, waits for a later pass.
