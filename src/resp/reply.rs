@@ -51,6 +51,8 @@ pub(super) enum ErrorKind {
     Unavailable,
     /// The command may have been applied.
     Uncertain,
+    /// A transaction was discarded because of an `Unavailable` error.
+    Aborted,
     /// The client lacks a grant.
     Denied,
     /// The command cannot run on several keys.
@@ -146,7 +148,7 @@ impl CommandError {
 
     /// Returns whether the command has failed for lack of a quorum or of time.
     pub(super) fn is_transient(&self) -> bool {
-        matches!(self.kind, ErrorKind::Unavailable | ErrorKind::Uncertain)
+        matches!(self.kind, ErrorKind::Unavailable | ErrorKind::Uncertain | ErrorKind::Aborted)
     }
 
     /// Returns the text without its prefix.

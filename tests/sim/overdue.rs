@@ -78,17 +78,21 @@ fn pipeline_stops_after_its_commands_have_timed_out() {
         };
         let key = (0..).map(|number| format!("k{number}")).find(is_remote).unwrap();
 
-        let client = &mut cluster.listeners.connection(1);
+        // The node reads the first pipeline in several parts. The second one fails with `EXECABORT`.
+        let [mut client, mut other] = [1, 1].map(|node| cluster.listeners.connection(node));
         (3..=5).for_each(|node| cluster.pause(node));
-        // The node reads this pipeline in several parts.
         client.send(&vec![format!("APPEND {key} {}", "x".repeat(5_000)); 12]).await.unwrap();
-        sleep(3 * COMMAND_TIMEOUT).await;
+        let (read, write) = (format!("GET {key}"), format!("APPEND {key} y"));
+        other.send(&["MULTI", &read, "EXEC", "MULTI", &read, "EXEC", &write]).await.unwrap();
+        sleep(2 * COMMAND_TIMEOUT + millis(500)).await;
         (3..=5).for_each(|node| cluster.resume(node));
 
         sleep(5 * COMMAND_TIMEOUT).await;
         assert_eq!(until_definite(&mut cluster.listeners.connection(2), &format!("GET {key}")).await, Reply::Nil);
         let is_rejection = |reply: Reply| reply.to_string().contains("earlier commands have failed");
-        while !is_rejection(client.receive().await.unwrap()) {}
+        for mut connection in [client, other] {
+            while !is_rejection(connection.receive().await.unwrap()) {}
+        }
     });
 }
 

@@ -23,7 +23,7 @@ use crate::resp::atomic::route;
 use crate::resp::atomic_request::access;
 use crate::resp::budget::MemoryBudget;
 use crate::resp::parse::Args;
-use crate::resp::reply::{CommandError, CommandResult, Reply};
+use crate::resp::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
@@ -188,8 +188,9 @@ impl Transaction {
 
 /// Returns the error of an `EXEC` that has changed nothing.
 fn aborted(reason: &CommandError) -> CommandError {
+    let kind = if reason.kind == ErrorKind::Unavailable { ErrorKind::Aborted } else { ErrorKind::Other };
     let reason = reason.text.strip_prefix("ERR ").unwrap_or(&reason.text);
-    CommandError::prefixed("EXECABORT", format!("Transaction discarded because of: {reason}"))
+    CommandError { kind, ..CommandError::prefixed("EXECABORT", format!("Transaction discarded because of: {reason}")) }
 }
 
 /// The commands that a connection has sent since `MULTI`.
