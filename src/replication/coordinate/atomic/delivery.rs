@@ -193,9 +193,9 @@ impl Delivery {
         // The lease of a waiter ends soon after its sender fails to repeat it.
         let lease = if bundle.wait.is_some() { deadline.min(Instant::now() + 3 * POLL_TIME) } else { deadline };
         // A repeated bundle has probably failed at the preferred owner, so it first gets a chance here.
-        let mut may_relay = !bundle.is_repeated || bundle.relay == Relay::Always;
+        let mut is_contended = !bundle.is_repeated && coordinator.is_contended(&place.register);
         loop {
-            if may_relay && let Some((node, relay)) = self.next_hop(place, &view, bundle.relay, sender) {
+            if let Some((node, relay)) = self.next_hop(place.owners(&view).read, bundle.relay, sender, is_contended) {
                 return self.call(&view, node, Bundle { relay, ..bundle }, deadline).await;
             }
 
@@ -209,28 +209,29 @@ impl Delivery {
             };
             match response.ok_or_else(|| no_response(&view, coordinator.id))? {
                 Response::Reply(reply) => return reply,
-                Response::Returned(returned) => (bundle, may_relay) = (returned, true),
+                Response::Returned(returned) => (bundle, is_contended) = (returned, true),
             }
         }
     }
 
     /// Returns the owner to which a bundle is passed on, and the condition under which that owner passes it on again.
-    fn next_hop(&self, place: &Place, view: &ClusterView, relay: Relay, sender: NodeId) -> Option<(NodeId, Relay)> {
-        let (coordinator, owners) = (&self.coordinator, place.owners(view).read);
-        if relay == Relay::Never || relay == Relay::IfContended && !coordinator.is_contended(&place.register) {
+    fn next_hop(&self, owners: &[NodeId], relay: Relay, sender: NodeId, is_contended: bool) -> Option<(NodeId, Relay)> {
+        let coordinator = &self.coordinator;
+        if relay == Relay::Never || *owners.first()? == coordinator.id && !is_contended && relay != Relay::Always {
             return None;
         }
         let preferred = *owners.iter().min_by_key(|node| self.fitness(**node))?;
         if preferred != coordinator.id {
-            let is_useful =
-                self.fitness(preferred) != Fitness::Unhealthy && (preferred != sender || relay == Relay::Always);
-            return is_useful.then_some((preferred, Relay::Never));
+            let is_wanted = relay == Relay::Always || is_contended && preferred != sender;
+            return (is_wanted && self.fitness(preferred) != Fitness::Unhealthy).then_some((preferred, Relay::Never));
         }
 
         // This node may prefer itself only because its link to the first owner is cut. Its sequencer would compete with
-        // that owner's for as long as the cut lasts, so a third owner decides.
+        // that owner's for as long as the cut lasts, so a third owner decides. An owner that is merely unresponsive may
+        // be paused, which a conflict rules out.
         let first = coordinator.peer(owners[0]);
-        let is_cut = first.may_be_cut_off() || first.is_responsive() && self.was_silent(owners[0]);
+        let is_unresponsive = first.may_be_cut_off() || first.is_responsive() && self.was_silent(owners[0]);
+        let is_cut = is_unresponsive && (is_contended || !first.is_connected());
         let is_third =
             |node: &&NodeId| ![coordinator.id, sender].contains(node) && self.fitness(**node) == Fitness::Healthy;
         owners
