@@ -253,10 +253,10 @@ pub(crate) fn lifetime(record: &[u8]) -> Option<Lifetime> {
     read_lifetime(record).map(|(lifetime, _)| lifetime)
 }
 
-/// Checks whether the bytes are only the first part of a record: they end right after the header, although the header
-/// says that values follow.
+/// Checks whether the bytes are only the first part of a record: the header is complete, but the values that it describes
+/// are not. A storage engine may round the length of a header up.
 pub(crate) fn is_header_only(record: &[u8]) -> bool {
-    read_lifetime(record).is_some_and(|(lifetime, header_end)| lifetime.value_bytes > 0 && header_end == record.len())
+    read_lifetime(record).is_some_and(|(lifetime, header_end)| record.len() - header_end < lifetime.value_bytes)
 }
 
 /// Returns a record's lifetime and the offset at which its header ends.

@@ -1,12 +1,15 @@
 //! Once a client has seen a key as expired, the old value does not return, whatever the clocks say.
 
+use std::time::Duration;
+
 use dynamomini::client::{GetOptions, PutOptions};
-use dynamomini::storage::DiskFaults;
+use dynamomini::storage::{DiskFaults, Durability};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup, address};
 use crate::consistency::{millis, repaired_value, staggered, start, three_nodes};
+use crate::network::Conditions;
 use crate::resp_client::Reply;
 use crate::world::simulate;
 
@@ -163,4 +166,21 @@ fn undecided_expiry_needs_sloppy_quorums() {
             assert!(if strict { reply.is_error_with("TRYAGAIN") } else { reply == Reply::Nil }, "{reply}");
         });
     }
+}
+
+/// Until an expired record is stripped, a scan gets its header from the index, followed by the first bytes of its value.
+#[test]
+fn scan_skips_values_that_have_just_expired() {
+    simulate(1, 0.0, |simulation| async move {
+        let setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let client = &mut cluster.listeners.connection(1);
+        assert_eq!(client.call("SET kept 1").await, Reply::ok());
+        for length in [1, 20, 200] {
+            assert_eq!(client.call(&format!("SET k{length} {} PX 50", "v".repeat(length))).await, Reply::ok());
+        }
+        sleep(Duration::from_millis(100)).await;
+        assert_eq!(client.call("KEYS *").await, Reply::Array(vec![Reply::bulk("kept")]));
+        assert_eq!(cluster.metric_sum(1, "dynamomini_records_damaged_total").await, 0.0);
+    });
 }
