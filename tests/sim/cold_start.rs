@@ -127,7 +127,7 @@ fn empty_store_waits_for_every_other_owner() {
 }
 
 /// An owner starts to catch up with its initial layout, in which the namespace is not atomic yet and has other hash trees.
-/// It then learns the current layout from an owner that has missed the writes.
+/// The owner then learns the current layout from an owner that has missed the writes.
 #[test]
 fn empty_store_copies_the_trees_that_it_learns_of_later() {
     simulate(1, 0.0, |simulation| async move {

@@ -417,7 +417,8 @@ impl Acceptor {
         self.state().mark_corrupt(key);
     }
 
-    /// Checks whether the latest state of the key may have been lost with a corrupt record.
+    /// Checks whether the latest state of the key may have been lost with a corrupt record. That applies to every key
+    /// until the stored lists have been loaded.
     pub(super) fn is_corrupt(&self, key: &StorageKey) -> bool {
         self.state().is_corrupt(key)
     }

@@ -1,5 +1,5 @@
 //! The changes that write batches make to the state that all shards share: the counter floor, the ballot ceiling,
-//! the unvoted keys and the deduplication table.
+//! the unvoted and corrupt keys, and the deduplication table.
 //!
 //! A batch only lists its changes. The stored values are computed when the batch is committed, so a batch that was
 //! planned earlier and commits later cannot overwrite a newer value. This module does no I/O.
@@ -47,7 +47,7 @@ pub(crate) struct SystemUpdate {
     pub(crate) mutations: Vec<Mutation>,
     /// The new ballot ceiling, if the mutations store one.
     pub(crate) ceiling: Option<Ballot>,
-    /// The version of the unvoted keys, if the mutations store them.
+    /// The version of the acceptor's lists of unvoted and corrupt keys, if the mutations store them.
     pub(crate) unvoted: Option<u64>,
     pub(crate) dedup: DedupUpdate,
 }

@@ -228,7 +228,7 @@ impl Delivery {
 
         // This node may prefer itself only because its link to the first owner is cut. Its sequencer would compete with
         // that owner's for as long as the cut lasts, so a third owner decides. An owner that is merely unresponsive may
-        // be paused, which a conflict rules out.
+        // be paused, so the detour then needs a conflict as evidence.
         let first = coordinator.peer(owners[0]);
         let is_unresponsive = first.may_be_cut_off() || first.is_responsive() && self.was_silent(owners[0]);
         let is_cut = is_unresponsive && (is_contended || !first.is_connected());
