@@ -36,6 +36,29 @@ pub(crate) async fn records(engine: &Engine, buckets: impl Iterator<Item = Bucke
     records
 }
 
+/// A record that fails its checksum.
+pub(crate) struct CorruptRecord {
+    pub(crate) node: usize,
+    /// Whether another node holds an intact record of the same key.
+    pub(crate) has_intact_copy: bool,
+}
+
+/// Returns the corrupt records of all running nodes.
+pub(crate) async fn corrupt_records(cluster: &Cluster) -> Vec<CorruptRecord> {
+    let hash = ClusterHash::new(&cluster.info.cluster);
+    let (mut intact, mut corrupt) = (BTreeSet::new(), Vec::new());
+    for (node, engine) in cluster.engines() {
+        for ((_, key), record) in records(&engine, cluster.info.partitions.buckets()).await {
+            if record::decode(&hash, &key, &record).is_ok() {
+                intact.insert(key);
+            } else {
+                corrupt.push((node, key));
+            }
+        }
+    }
+    corrupt.into_iter().map(|(node, key)| CorruptRecord { node, has_intact_copy: intact.contains(&key) }).collect()
+}
+
 /// Checks that all owners of each partition hold identical records, that other nodes hold none, and that no hints
 /// remain. Returns a description of the first violation.
 pub(crate) async fn difference(cluster: &Cluster) -> Option<String> {

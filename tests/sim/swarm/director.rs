@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::Cluster;
 use crate::ownership::checks::instability;
-use crate::replicas::{CONVERGENCE_TIMEOUT, difference_for_view, records};
+use crate::replicas::{CONVERGENCE_TIMEOUT, corrupt_records, difference_for_view, records};
 use crate::swarm::applications::{CLIENT_TIMEOUT, Round};
 use crate::swarm::change::{LEAVING_NODE, OwnershipChange};
 use crate::swarm::diagnostics::Inspection;
@@ -239,7 +239,7 @@ impl Director {
         if has_corrupt_records {
             self.read_everything().await;
         }
-        let started = Instant::now();
+        let (mut started, mut may_accept_loss) = (Instant::now(), has_corrupt_records);
         // The timeline's views lack the namespaces that were created during the run.
         let view = |cluster: &Cluster| {
             cluster
@@ -255,7 +255,10 @@ impl Director {
         };
         while let Some(difference) = difference_for_view(&self.cluster, &view(&self.cluster)).await {
             if started.elapsed() > CONVERGENCE_TIMEOUT {
-                return Err(Symptom::NoRecovery.with(difference));
+                if !(std::mem::take(&mut may_accept_loss) && self.accept_irreparable_loss().await) {
+                    return Err(Symptom::NoRecovery.with(difference));
+                }
+                started = Instant::now();
             }
             self.wait(Duration::from_secs(5)).await;
         }
@@ -265,6 +268,20 @@ impl Director {
             self.wait(SETTLE_TIME).await;
         }
         Ok(())
+    }
+
+    /// Runs `accept-loss` on the nodes with corrupt records, if no node has an intact copy of any of them. Returns whether
+    /// it did. The applications still check that no acknowledged write is lost.
+    async fn accept_irreparable_loss(&mut self) -> bool {
+        let corrupt = corrupt_records(&self.cluster).await;
+        if corrupt.is_empty() || corrupt.iter().any(|record| record.has_intact_copy) {
+            return false;
+        }
+        for node in corrupt.iter().map(|record| record.node).collect::<BTreeSet<_>>() {
+            self.cluster.log(&format!("accept-loss at n{node}"));
+            self.cluster.host(node).disk.accept_loss();
+        }
+        true
     }
 
     /// Reads every key from all of its owners. Corruption must be detected before it is repaired, and a node scrubs its
