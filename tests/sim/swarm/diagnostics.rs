@@ -15,6 +15,7 @@ use crate::cluster::{Cluster, NODES_MAX, address};
 use crate::ownership::node;
 use crate::replicas::records;
 use crate::resp_client::Reply;
+use crate::swarm::applications::registers::Registers;
 use crate::swarm::change::OwnershipChange;
 use crate::swarm::faults::{Fault, Injector, Layer};
 use crate::swarm::plan::{Feature, LOGINS, Plan, namespace};
@@ -234,8 +235,8 @@ impl<'a> Inspection<'a> {
         (lag == 0.0).then(|| Symptom::WrongLag.with(format!("a site lacks {missing}, but no node reports a lag")))
     }
 
-    /// Checks the counts of a cluster whose replicas agree. `live_keys` is the number of keys in the default namespace.
-    pub(super) async fn check_counts(&self, live_keys: usize) -> Vec<Violation> {
+    /// Checks the counts of a cluster whose replicas agree.
+    pub(super) async fn check_counts(&self, registers: &Registers) -> Vec<Violation> {
         let mut violations = Vec::new();
         for member in self.intact_members() {
             let engine = &self.cluster.engines()[&member];
@@ -255,9 +256,12 @@ impl<'a> Inspection<'a> {
             }
         }
 
+        // A key that expires during the command may or may not be counted.
+        let live_keys = || i64::try_from(registers.live_keys(self.injector.wall_ms(self.cluster))).unwrap();
+        let before = live_keys();
         let size = self.cluster.listeners.connection(1).call("DBSIZE").await;
-        if size != Reply::Integer(live_keys.try_into().unwrap()) {
-            violations.push(Symptom::WrongKeyCount.with(format!("{live_keys} keys exist, but DBSIZE returns {size}")));
+        if !matches!(size, Reply::Integer(size) if (live_keys()..=before).contains(&size)) {
+            violations.push(Symptom::WrongKeyCount.with(format!("{before} keys exist, but DBSIZE returns {size}")));
         }
         violations
     }

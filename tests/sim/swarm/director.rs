@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::Cluster;
 use crate::ownership::checks::instability;
 use crate::replicas::{CONVERGENCE_TIMEOUT, corrupt_records, difference_for_view, records};
+use crate::swarm::applications::registers::Registers;
 use crate::swarm::applications::{CLIENT_TIMEOUT, Round};
 use crate::swarm::change::{LEAVING_NODE, OwnershipChange};
 use crate::swarm::diagnostics::Inspection;
@@ -306,7 +307,7 @@ impl Director {
     }
 
     /// Checks the reports and the resources of a healthy cluster without clients.
-    pub(super) async fn inspect_healthy(&mut self, round: &Round, live_keys: usize) {
+    pub(super) async fn inspect_healthy(&mut self, round: &Round, registers: &Registers) {
         let nodes = self.cluster.running();
         self.violations.extend(resources::check_activity(&self.cluster, &nodes).await);
         for node in nodes {
@@ -324,6 +325,6 @@ impl Director {
             self.violations.extend(inspection.check_doctor(FIRST_DOCTOR + 3 * round.index + 2).await);
         }
         self.violations.extend(inspection.check_corruption().await);
-        self.violations.extend(inspection.check_counts(live_keys).await);
+        self.violations.extend(inspection.check_counts(registers).await);
     }
 }

@@ -164,7 +164,7 @@ impl Run {
         for application in applications {
             application.verify(round, outcome).await?;
         }
-        director.inspect_healthy(round, self.registers.live_keys()).await;
+        director.inspect_healthy(round, &self.registers).await;
         Ok(())
     }
 

@@ -4,6 +4,7 @@
 //! number of writes whose outcome is unknown, and the clients switch to a fresh key when a key's history grows long.
 
 use std::cell::{Ref, RefCell};
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
@@ -206,6 +207,8 @@ struct Keys {
     hot: Vec<usize>,
     /// The last number that was used for a unique value or a context.
     serial: u64,
+    /// The result of the last successful native read of each key.
+    found: BTreeMap<usize, Found>,
 }
 
 /// A Redis command with its operations, one for each key.
@@ -227,6 +230,12 @@ impl Workload {
 
     pub(crate) fn history(&self) -> Ref<'_, History> {
         self.history.borrow()
+    }
+
+    /// Returns the number of keys that had a value at their last native read, and have not expired at `wall_ms`.
+    pub(crate) fn live_keys(&self, wall_ms: u64) -> usize {
+        let is_live = |found: &&Found| found.siblings.iter().any(|one| one.expires_at.is_none_or(|at| wall_ms < at));
+        self.keys.borrow().found.values().filter(is_live).count()
     }
 
     fn add_key(&self, family: Templates) -> usize {
@@ -739,7 +748,7 @@ impl<'a> NativeClient<'a> {
             Err(error) => Outcome::NotApplied(error.to_string()),
         };
         self.workload.history.borrow_mut().complete(id, outcome);
-        result.ok()
+        result.ok().inspect(|found| drop(self.workload.keys.borrow_mut().found.insert(key, found.clone())))
     }
 
     async fn write_if_current(&mut self, read: SavedRead) -> bool {

@@ -10,11 +10,9 @@ use rand::RngExt;
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
-use crate::linearizability::checker::{Operation, Outcome};
 use crate::linearizability::history::History;
 use crate::linearizability::workload::{NativeClient, Options, RedisClient, Workload};
 use crate::listeners::{COMMAND_TIMEOUT, Listeners};
-use crate::resp_client::Reply;
 use crate::swarm::applications::{Application, CLIENT_TIMEOUT, Round, RoundResult, Verdict};
 use crate::swarm::faults::CLIENT_HOSTS;
 use crate::swarm::plan::{Feature, Plan};
@@ -67,10 +65,10 @@ impl Registers {
         self.workload.history()
     }
 
-    /// Returns the number of keys that had a value when `verify` read them.
-    pub(crate) fn live_keys(&self) -> usize {
-        let is_live = |read: &&Operation| read.outcome != Outcome::Reply(Reply::Nil);
-        self.history().keys().filter_map(<[Operation]>::last).filter(is_live).count()
+    /// Returns the number of keys that exist at a time after `verify`. Even a short TTL can outlast `verify`, if the
+    /// clock that set it was ahead.
+    pub(crate) fn live_keys(&self, wall_ms: u64) -> usize {
+        self.workload.live_keys(wall_ms)
     }
 
     /// Deletes the contended keys, so that later requests meet their tombstones.
@@ -105,7 +103,7 @@ impl Application for Registers {
                 let mut client = RedisClient::new(&self.workload, &self.listeners, 0, round.rng("redis verifier"));
                 client.run_every_command().await.map_err(failed)?;
             }
-            // Let the short TTLs run out, so that the number of keys no longer changes.
+            // Let the short TTLs run out, so that the reads would reveal a key that fails to expire.
             sleep(Duration::from_secs(1)).await;
             let mut client = NativeClient::new(&self.workload, self.verifier.clone(), "native0", round.rng("verifier"));
             client.run_every_command().await.map_err(failed)
