@@ -201,6 +201,29 @@ fn node_serves_soon_after_repeated_power_cuts_beside_a_dead_node() {
     });
 }
 
+/// Every exchange with the distant owner times out, and must not keep the node from copying from the other owner.
+#[test]
+fn node_serves_soon_after_a_power_cut_beside_a_distant_owner() {
+    simulate(1, 0.0, |simulation| async move {
+        let mut cluster = start(simulation, Setup { nodes: 3, hints_max: Some(1), ..Setup::default() }).await;
+        cluster.power_cut(2);
+        // Only the distant owner gets hints, so node 2 has to copy these writes.
+        for index in 0..20 {
+            assert_eq!(cluster.listeners.connection(3).call(&format!("SET k{index} v")).await, Reply::ok());
+        }
+        for (from, to) in [(1, 3), (2, 3), (3, 1), (3, 2)] {
+            let delay = Duration::from_millis(300);
+            cluster.network.set(address(from).ip(), address(to).ip(), |link| link.latency = delay);
+        }
+        cluster.restart_node(2).await;
+        sleep(SETTLE_TIME).await;
+        assert!(cluster.is_ready(2), "{:?}", cluster.node(2).observer().not_ready_reasons());
+        for index in 0..20 {
+            assert_eq!(cluster.listeners.connection(1).call(&format!("GET k{index}")).await, Reply::bulk("v"));
+        }
+    });
+}
+
 /// Gossip considers such an owner alive, so it would otherwise remain the preferred owner of its keys.
 #[test]
 fn contended_keys_avoid_a_distant_owner() {

@@ -284,8 +284,11 @@ async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> 
         // The first attempt synchronizes a tree with only one owner, preferably in this site. Most trees then match on
         // the remaining owners too, and need no further exchange. A pair whose roots could not be compared is exchanged
         // as well: on a slow link, comparing many roots at once can time out even though an exchange succeeds.
+        //
+        // Owners that are not needed come last. A partition has one exchange at a time, so such an owner could otherwise
+        // reserve it in every pass for an exchange that fails.
         let view = repairer.view();
-        pending.sort_by_key(|(_, peer)| view.is_remote(*peer));
+        pending.sort_by_cached_key(|(_, peer)| (!is_needed(repairer, *peer, began), view.is_remote(*peer)));
         let mut first_attempts = BTreeSet::new();
         let select = |(tree, _): Pair, _| attempted.contains(&tree) || first_attempts.insert(tree);
         filled.extend(sync_pairs(repairer, Purpose::Refill, pending, select).await);
