@@ -80,7 +80,7 @@ impl Session {
         let remaining = Some(deadline.saturating_duration_since(Instant::now()));
         let found = self.client.get_with(key.clone(), GetOptions { timeout: remaining, ..options }).await?;
 
-        let found = if found.context.0.context.includes(&min_context) {
+        let found = if found.context.0.context.is_at_least(&min_context) {
             found
         } else {
             match reread::reread(&self.client, &key, (found, &min_context), r, deadline).await {
@@ -186,7 +186,7 @@ impl SessionState {
         let entry = self.key_state(key);
         // If a read ran concurrently with a write of this session, the read's result may not include that write.
         // `write_context` then keeps the context that the write returned.
-        let is_current = found.context.0.context.includes(&entry.min_context);
+        let is_current = found.context.0.context.is_at_least(&entry.min_context);
         entry.min_context.merge(&found.context.0.context);
         if is_current {
             entry.write_context = found.context.clone();

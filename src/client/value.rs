@@ -27,7 +27,7 @@ impl CausalContext {
     /// Returns whether this context includes every version in `other`. Two reads of the same key are monotonic if the
     /// context of the later read covers the context of the earlier read.
     pub fn covers(&self, other: &Self) -> bool {
-        self.0.context.includes(&other.0.context)
+        self.0.context.is_at_least(&other.0.context)
     }
 
     /// Merges in the context of a later read of the same key.

@@ -15,7 +15,7 @@ use dynamomini::model::internal_key::{InternalKey, PageSource};
 use dynamomini::model::record;
 use dynamomini::model::version::{RequestId, Siblings, Stamp};
 use dynamomini::storage::{Durability, StorageKey};
-use dynamomini::types::Namespace;
+use dynamomini::types::{Consistency, Namespace};
 use dynamomini::wire::backup::{BackupRequest, MergeRequest};
 use dynamomini::wire::blob::Blob;
 use futures_util::future::join_all;
@@ -481,6 +481,42 @@ fn conversion_keeps_the_data_and_fails_no_command() {
             assert!(error.to_string().contains("export"), "{error}");
         });
     }
+}
+
+/// A key's first record after a conversion does not list the versions that it replaces. Neither a session nor a node that
+/// restarts may conclude that those versions were lost.
+#[test]
+fn conversion_is_not_mistaken_for_lost_writes() {
+    simulate(10, 0.0, |simulation| async move {
+        let durability = Some(Durability::EveryBatch);
+        let setup = Setup { nodes: 3, survives_crash: true, durability, ..Setup::default() };
+        let mut cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let admin = cluster.client(1).await;
+        let all = PutOptions { w: Some(Consistency::All), ..PutOptions::default() };
+        cluster.pinned(2, 1).await.put("k", "old", all).await.unwrap();
+        let session = admin.session();
+        assert!(session.get("k").await.unwrap().exists());
+
+        cluster.crash(3);
+        sleep(Duration::from_secs(15)).await;
+        admin.alter_namespace(Namespace::default(), atomic()).await.unwrap();
+        cluster.wait_until_atomic(&[Namespace::default()]).await;
+        assert_eq!(run(&mut cluster.listeners.connection(2), "SET k new").await, "OK");
+        let found = session.get("k").await;
+
+        // Node 1 remembers that node 3 has stored the old version. It reports this only after that version was replaced.
+        cluster.partition(&[1], &[3], true);
+        cluster.restart_node(3).await;
+        let stored = async |node| records(&cluster.engines()[&node], cluster.info.partitions.buckets()).await;
+        while stored(3).await != stored(2).await {
+            sleep(Duration::from_secs(1)).await;
+        }
+        cluster.partition(&[1], &[3], false);
+        sleep(Duration::from_secs(15)).await;
+
+        let value = found.map(|found| found.siblings[0].value.clone()).map_err(|error| error.to_string());
+        assert_eq!((value, cluster.counter(3, "catch_ups").await), (Ok("new".into()), 0));
+    });
 }
 
 #[test]

@@ -65,7 +65,7 @@ pub(super) async fn reread(
     let join_all = |responses: &[Found]| {
         responses.iter().cloned().reduce(|left, right| join(left, right, last_wins)).unwrap_or_default()
     };
-    let is_caught_up = |found: &Found| found.context.0.context.includes(min_context);
+    let is_caught_up = |found: &Found| found.context.0.context.is_at_least(min_context);
     let mut all_responded = true;
     while !is_caught_up(&join_all(&responses))
         && let Some(response) = pending.next().await

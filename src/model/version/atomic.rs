@@ -17,6 +17,17 @@ impl Actor {
     pub const ATOMIC: Self = Self { node: NodeId(0), epoch: Epoch(u64::MAX - 2) };
 }
 
+impl Context {
+    /// Checks whether a record with this context has seen or replaced every version that `other` covers. A change in an
+    /// atomic namespace replaces the versions from before the conversion without covering them.
+    pub(crate) fn is_at_least(&self, other: &Self) -> bool {
+        match self.count(Actor::ATOMIC) {
+            0 => self.includes(other),
+            number => number >= other.count(Actor::ATOMIC),
+        }
+    }
+}
+
 impl Version {
     /// Checks whether the version is a change in an atomic namespace.
     pub fn is_atomic(&self) -> bool {
@@ -68,6 +79,9 @@ mod tests {
                 right.merge(earlier);
                 assert_eq!([&left, &right], [later, later]);
                 assert!(later.includes(earlier) && !earlier.includes(later));
+                assert!(
+                    later.context().is_at_least(earlier.context()) && !earlier.context().is_at_least(later.context())
+                );
             }
         }
     }

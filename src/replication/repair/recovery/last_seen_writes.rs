@@ -6,7 +6,7 @@
 //! cover everything older.
 
 use crate::model::types::NodeId;
-use crate::model::version::Dot;
+use crate::model::version::{Context, Dot};
 use crate::replication::base::NodeHandles;
 use crate::replication::replica::last_seen_writes::PeerWrites;
 use crate::replication::replica::locator::{Owners, key_ref};
@@ -46,7 +46,10 @@ pub(super) async fn lacks_any(base: &NodeHandles, writes: &[SeenWrite]) -> Resul
 
         // A corrupt record is no evidence of a rollback.
         let Some(context) = base.replica.context(&storage_key).await? else { continue };
-        if dots.iter().any(|dot| !context.covers(*dot)) {
+        let mut seen = Context::new();
+        dots.iter().for_each(|dot| seen.add(*dot));
+        if !context.is_at_least(&seen) {
+            tracing::debug!(?seen, stored = ?context, "the store lacks a write that another member has seen in it");
             return Ok(true);
         }
     }
