@@ -533,11 +533,14 @@ impl RecentChanges {
     fn record_if_new(&mut self, key: &Bytes, found: &Found) -> bool {
         let context = &found.context;
         let dots = found.siblings.iter().map(|sibling| sibling.dot).collect();
+        // An atomic change must not count as covering ordinary versions here. The namespace may have been dropped and
+        // created again, and all of its changes would then be discarded.
+        let includes = |one: &CausalContext, other: &CausalContext| one.0.context.includes(&other.0.context);
         match self.keys.get(key) {
             // When a node removes a delayed duplicate of a write, the key's siblings change but its context does not.
             // If the contexts are equal, the dots are therefore compared too.
             Some((last, reported_dots, _))
-                if last.covers(context) && (*reported_dots == dots || !context.covers(last)) =>
+                if includes(last, context) && (*reported_dots == dots || !includes(context, last)) =>
             {
                 return false;
             }
@@ -583,6 +586,13 @@ mod tests {
             assert!(recent.record_if_new(&number.to_string().into(), &found_with(&[(1, 1)])));
         }
         assert_eq!((recent.keys.len(), recent.reported_at.len()), (limits::WATCHED_KEYS_MAX, limits::WATCHED_KEYS_MAX));
+    }
+
+    #[test]
+    fn ordinary_change_is_reported_after_an_atomic_one() {
+        let (mut recent, key, mut atomic) = (RecentChanges::default(), Bytes::from_static(b"k"), found_with(&[]));
+        atomic.context.0.context.add(Dot { actor: Actor::ATOMIC, counter: 9 });
+        assert!(recent.record_if_new(&key, &atomic) && recent.record_if_new(&key, &found_with(&[(1, 1)])));
     }
 
     #[test]
