@@ -24,8 +24,9 @@ impl CausalContext {
         self.0.is_empty()
     }
 
-    /// Returns whether this context includes every version in `other`. Two reads of the same key are monotonic if the
-    /// context of the later read covers the context of the earlier read.
+    /// Returns whether this context has seen or replaced every version in `other`. Two reads of the same key are
+    /// monotonic if the context of the later read covers the context of the earlier read. The result is meaningless if
+    /// the namespace was dropped in between.
     pub fn covers(&self, other: &Self) -> bool {
         self.0.context.is_at_least(&other.0.context)
     }

@@ -483,8 +483,8 @@ fn conversion_keeps_the_data_and_fails_no_command() {
     }
 }
 
-/// A key's first record after a conversion does not list the versions that it replaces. Neither a session nor a node that
-/// restarts may conclude that those versions were lost.
+/// A key's first record after a conversion does not cover the versions that it replaces. Neither a session nor a node
+/// that restarts may conclude that those versions were lost.
 #[test]
 fn conversion_is_not_mistaken_for_lost_writes() {
     simulate(10, 0.0, |simulation| async move {
@@ -504,7 +504,7 @@ fn conversion_is_not_mistaken_for_lost_writes() {
         assert_eq!(run(&mut cluster.listeners.connection(2), "SET k new").await, "OK");
         let found = session.get("k").await;
 
-        // Node 1 remembers that node 3 has stored the old version. It reports this only after that version was replaced.
+        // Node 1 remembers that node 3 has stored the old version. It reports this only after node 3 has replaced it.
         cluster.partition(&[1], &[3], true);
         cluster.restart_node(3).await;
         let stored = async |node| records(&cluster.engines()[&node], cluster.info.partitions.buckets()).await;

@@ -17,7 +17,7 @@ use crate::client::order::{NodeOrder, Targets};
 use crate::client::session::duplicates::Duplicates;
 use crate::client::{Client, ClientError, Found, Sibling};
 use crate::model::types::{ConflictPolicy, Consistency, NodeName};
-use crate::model::version::Context;
+use crate::model::version::{Actor, Context};
 use crate::wire::blob::Blob;
 
 /// The shortest time that an owner gets to report duplicates.
@@ -139,6 +139,12 @@ async fn read_from(
 /// Joins two read results. A sibling that is in both results is kept. A sibling that is in only one result is kept
 /// unless the other result's context covers it, which means that it was overwritten.
 fn join(left: Found, right: Found, last_wins: bool) -> Found {
+    // In an atomic namespace, the later change replaces the other result entirely.
+    let [left_change, right_change] = [&left, &right].map(|found| found.context.0.context.count(Actor::ATOMIC));
+    if left_change != right_change {
+        return if left_change > right_change { left } else { right };
+    }
+
     // A retried write that two nodes coordinated has two dots, and only its request ID shows that both dots belong to
     // the same write. If result A contains all request IDs of result B, then each sibling in B is a duplicate or was
     // superseded. B's siblings are therefore ignored.
@@ -180,7 +186,7 @@ mod tests {
     use super::*;
     use crate::client::CausalContext;
     use crate::model::types::{Epoch, NodeId};
-    use crate::model::version::{Actor, Dot, RequestId, Stamp};
+    use crate::model::version::{Dot, RequestId, Stamp};
     use crate::wire::rpc::KeyContext;
 
     fn dot(node: u64, counter: u64) -> Dot {
@@ -220,6 +226,13 @@ mod tests {
         assert_eq!(values(old(), found(&[(2, 2)], &[], &[2]), true), ["2:2"], "the latest write wins");
         assert_eq!(values(old(), old(), false), ["1:1"]);
         assert_eq!(values(old(), found(&[], &[], &[]), false), ["1:1"]);
+    }
+
+    #[test]
+    fn join_drops_siblings_from_before_a_conversion() {
+        let mut deleted = found(&[], &[], &[]);
+        deleted.context.0.context.add(Dot { actor: Actor::ATOMIC, counter: 9 });
+        assert_eq!(values(found(&[(1, 1)], &[], &[1]), deleted, false), [""; 0]);
     }
 
     #[test]
