@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryFutureExt};
+use rand::Rng;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -285,10 +286,11 @@ async fn refill_all(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> 
         // the remaining owners too, and need no further exchange. A pair whose roots could not be compared is exchanged
         // as well: on a slow link, comparing many roots at once can time out even though an exchange succeeds.
         //
-        // Owners that are not needed come last. A partition has one exchange at a time, so such an owner could otherwise
-        // reserve it in every pass for an exchange that fails.
+        // Owners that are not needed come last, in random order. A partition has one exchange at a time, so an exchange
+        // that fails in every pass could otherwise keep the others from starting.
         let view = repairer.view();
-        pending.sort_by_cached_key(|(_, peer)| (!is_needed(repairer, *peer, began), view.is_remote(*peer)));
+        let rank = |peer| (!is_needed(repairer, peer, began)).then(|| repairer.env.rng("catch-up order").next_u64());
+        pending.sort_by_cached_key(|(_, peer)| (rank(*peer), view.is_remote(*peer)));
         let mut first_attempts = BTreeSet::new();
         let select = |(tree, _): Pair, _| attempted.contains(&tree) || first_attempts.insert(tree);
         filled.extend(sync_pairs(repairer, Purpose::Refill, pending, select).await);
