@@ -240,7 +240,7 @@ impl Director {
         if has_corrupt_records {
             self.read_everything().await;
         }
-        let (mut started, mut may_accept_loss) = (Instant::now(), has_corrupt_records);
+        let (started, mut may_accept_loss) = (Instant::now(), has_corrupt_records);
         // The timeline's views lack the namespaces that were created during the run.
         let view = |cluster: &Cluster| {
             cluster
@@ -256,10 +256,10 @@ impl Director {
         };
         while let Some(difference) = difference_for_view(&self.cluster, &view(&self.cluster)).await {
             if started.elapsed() > CONVERGENCE_TIMEOUT {
-                if !(std::mem::take(&mut may_accept_loss) && self.accept_irreparable_loss().await) {
-                    return Err(Symptom::NoRecovery.with(difference));
-                }
-                started = Instant::now();
+                return Err(Symptom::NoRecovery.with(difference));
+            }
+            if started.elapsed() > CONVERGENCE_TIMEOUT / 2 && std::mem::take(&mut may_accept_loss) {
+                self.accept_irreparable_loss().await;
             }
             self.wait(Duration::from_secs(5)).await;
         }
@@ -271,18 +271,17 @@ impl Director {
         Ok(())
     }
 
-    /// Runs `accept-loss` on the nodes with corrupt records, if no node has an intact copy of any of them. Returns whether
-    /// it did. The applications still check that no acknowledged write is lost.
-    async fn accept_irreparable_loss(&mut self) -> bool {
+    /// Runs `accept-loss` on the nodes with corrupt records, if a fault explains each record and no node has an intact
+    /// copy. The applications still check that no acknowledged write is lost.
+    async fn accept_irreparable_loss(&mut self) {
         let corrupt = corrupt_records(&self.cluster).await;
-        if corrupt.is_empty() || corrupt.iter().any(|record| record.has_intact_copy) {
-            return false;
+        if corrupt.iter().any(|record| record.has_intact_copy || !self.injector.has_lost_data(record.node)) {
+            return;
         }
         for node in corrupt.iter().map(|record| record.node).collect::<BTreeSet<_>>() {
             self.cluster.log(&format!("accept-loss at n{node}"));
             self.cluster.host(node).disk.accept_loss();
         }
-        true
     }
 
     /// Reads every key from all of its owners. Corruption must be detected before it is repaired, and a node scrubs its

@@ -65,8 +65,8 @@ impl Registers {
         self.workload.history()
     }
 
-    /// Returns the number of keys that exist at a time after `verify`. Even a short TTL can outlast `verify`, if the
-    /// clock that set it was ahead.
+    /// Returns the number of keys that exist at `wall_ms`, which must be after `verify`. Even a short TTL can outlast
+    /// `verify`, if the clock that set it was ahead.
     pub(crate) fn live_keys(&self, wall_ms: u64) -> usize {
         self.workload.live_keys(wall_ms)
     }
