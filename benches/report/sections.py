@@ -83,10 +83,11 @@ def network() -> Tables:
     }
 
 
-def soak(engine: str) -> Tables:
+def soak(engine: str, rate: int) -> Tables:
     """Returns the checks of a soak run. A failed check is a result too, but a run without a verdict is an error."""
     lines = []
-    with subprocess.Popen(harness("soak", "--engine", engine), stdout=subprocess.PIPE, text=True) as process:
+    command = harness("soak", "--engine", engine, "--rate", str(rate))
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         for line in process.stdout or []:
             print(line, end="", file=sys.stderr)
             lines.append(line)
@@ -107,6 +108,7 @@ SECTIONS: dict[str, Callable[[], Tables]] = {
     "failures": lambda: {"failures": failures.measure(PROGRAM)},
     "network": network,
     "footprint": lambda: {"footprint": footprint.measure(PROGRAM)},
-    "soak-embedded": lambda: soak("embedded"),
-    "soak-redis": lambda: soak("redis"),
+    # These rates leave a third of a machine with two cores idle.
+    "soak-embedded": lambda: soak("embedded", 700),
+    "soak-redis": lambda: soak("redis", 400),
 }
