@@ -133,6 +133,11 @@ impl Cluster {
         self.nodes.iter().fold(Client::builder(tls), |builder, node| builder.node(&node.quic)).connect().await.unwrap()
     }
 
+    /// Returns the nodes that the benchmark has not killed.
+    fn running_nodes(&self) -> impl Iterator<Item = &Node> {
+        self.nodes.iter().filter(|node| node.pid.is_some())
+    }
+
     /// Kills the last node if `is_down` is true, and restarts it otherwise. Does nothing if the node is already in the
     /// requested state.
     fn set_last_node_down(&mut self, is_down: bool, program: &Path) {
@@ -202,6 +207,25 @@ fn disk_bytes(path: &Path) -> u64 {
     }
 }
 
+/// The highest memory and disk use of any running node in one interval, in bytes.
+#[derive(Default)]
+struct Peaks {
+    memory: u64,
+    disk: u64,
+}
+
+impl Peaks {
+    /// Includes the current use. Call this every second, because a peak can be brief: Redis has two copies of its data
+    /// on disk only while it rewrites its append-only file.
+    fn update(&mut self, cluster: &Cluster) {
+        for node in cluster.running_nodes() {
+            let memory = node.pid.into_iter().chain(node.redis_pid).filter_map(resident_bytes).sum();
+            self.memory = self.memory.max(memory);
+            self.disk = self.disk.max(disk_bytes(&node.dir));
+        }
+    }
+}
+
 /// The writes that completed in one interval.
 #[derive(Default)]
 struct Writes {
@@ -210,21 +234,20 @@ struct Writes {
     errors: usize,
 }
 
-/// The measurements of one interval. Memory, disk and tombstones are each the maximum over all running nodes.
+/// The measurements of one interval.
 struct Sample {
     writes: Writes,
     /// The share of the machine's CPU time that was used.
     busy: f64,
-    memory: u64,
-    disk: u64,
+    peaks: Peaks,
+    /// The highest number of tombstones on any running node.
     tombstones: u64,
     /// The number of nodes that should be running and are not.
     exited: usize,
 }
 
 impl Sample {
-    async fn take(cluster: &Cluster, client: &Client, writes: Writes, busy: f64) -> Self {
-        let memory = |node: &Node| node.pid.into_iter().chain(node.redis_pid).filter_map(resident_bytes).sum::<u64>();
+    async fn take(cluster: &Cluster, client: &Client, writes: Writes, busy: f64, peaks: Peaks) -> Self {
         let tombstones = async |node: &Node| match timeout(
             Duration::from_secs(1),
             client.examine(&node.id, ExamineRequest::Tombstones),
@@ -235,14 +258,17 @@ impl Sample {
             _ => None,
         };
 
-        let running = || cluster.nodes.iter().filter(|node| node.pid.is_some());
         Self {
             writes,
             busy,
-            memory: running().map(memory).max().unwrap_or(0),
-            disk: running().map(|node| disk_bytes(&node.dir)).max().unwrap_or(0),
-            tombstones: join_all(running().map(tombstones)).await.into_iter().flatten().max().unwrap_or(0),
-            exited: running().filter(|node| node.pid.and_then(resident_bytes).is_none()).count(),
+            peaks,
+            tombstones: join_all(cluster.running_nodes().map(tombstones))
+                .await
+                .into_iter()
+                .flatten()
+                .max()
+                .unwrap_or(0),
+            exited: cluster.running_nodes().filter(|node| node.pid.and_then(resident_bytes).is_none()).count(),
         }
     }
 }
@@ -316,8 +342,8 @@ fn evaluate(samples: &[Sample], args: &Args) -> bool {
             format!("{name} peaked at {after:.0} MiB in the last window and {before:.0} MiB in the two before it");
         check(after <= GROWTH_MAX * before, text);
     };
-    check_level("memory", |sample| sample.memory);
-    check_level("disk", |sample| sample.disk);
+    check_level("memory", |sample| sample.peaks.memory);
+    check_level("disk", |sample| sample.peaks.disk);
     passed
 }
 
@@ -333,24 +359,26 @@ async fn main() -> ExitCode {
     println!("seconds  writes/s  errors  p99 ms  memory MiB  disk MiB  tombstones  busy %");
     let outage = args.seconds / 4..args.seconds / 4 + args.down_for;
     let began = Instant::now();
-    let (mut samples, mut machine_time) = (Vec::new(), MachineTime::now());
+    let (mut samples, mut machine_time, mut peaks) = (Vec::new(), MachineTime::now(), Peaks::default());
     for second in 1..=args.seconds.next_multiple_of(args.interval).max(args.interval) {
         sleep_until(began + Duration::from_secs(second)).await;
         cluster.set_last_node_down(outage.contains(&second), &args.program);
+        peaks.update(&cluster);
         if second % args.interval != 0 {
             continue;
         }
 
         let completed = std::mem::take(&mut *writes.lock());
         let earlier = std::mem::replace(&mut machine_time, MachineTime::now());
-        let sample = Sample::take(&cluster, &client, completed, machine_time.busy_since(earlier)).await;
+        let busy = machine_time.busy_since(earlier);
+        let sample = Sample::take(&cluster, &client, completed, busy, std::mem::take(&mut peaks)).await;
         println!(
             "{second:7}  {:8}  {:6}  {:6.1}  {:10.0}  {:8.0}  {:10}  {:6.0}",
             sample.writes.latencies.len() as u64 / args.interval,
             sample.writes.errors,
             p99_ms(std::slice::from_ref(&sample)),
-            mib(sample.memory),
-            mib(sample.disk),
+            mib(sample.peaks.memory),
+            mib(sample.peaks.disk),
             sample.tombstones,
             sample.busy * 100.0,
         );
