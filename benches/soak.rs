@@ -215,8 +215,8 @@ struct Peaks {
 }
 
 impl Peaks {
-    /// Includes the current use. Call this every second, because a peak can be brief: Redis has two copies of its data
-    /// on disk only while it rewrites its append-only file.
+    /// Measures the nodes and keeps the higher values. Call this every second, because a peak can be brief: Redis has
+    /// two copies of its data on disk only while it rewrites its append-only file.
     fn update(&mut self, cluster: &Cluster) {
         for node in cluster.running_nodes() {
             let memory = node.pid.into_iter().chain(node.redis_pid).filter_map(resident_bytes).sum();
@@ -248,7 +248,7 @@ struct Sample {
 
 impl Sample {
     async fn take(cluster: &Cluster, client: &Client, writes: Writes, busy: f64, peaks: Peaks) -> Self {
-        let tombstones = async |node: &Node| match timeout(
+        let count_tombstones = async |node: &Node| match timeout(
             Duration::from_secs(1),
             client.examine(&node.id, ExamineRequest::Tombstones),
         )
@@ -258,16 +258,12 @@ impl Sample {
             _ => None,
         };
 
+        let counts = join_all(cluster.running_nodes().map(count_tombstones)).await;
         Self {
             writes,
             busy,
             peaks,
-            tombstones: join_all(cluster.running_nodes().map(tombstones))
-                .await
-                .into_iter()
-                .flatten()
-                .max()
-                .unwrap_or(0),
+            tombstones: counts.into_iter().flatten().max().unwrap_or(0),
             exited: cluster.running_nodes().filter(|node| node.pid.and_then(resident_bytes).is_none()).count(),
         }
     }
