@@ -1,5 +1,5 @@
-//! A soak test: writes new keys with a short TTL at a fixed rate, and checks that memory and disk use level off and
-//! that latency stays stable.
+//! A soak test: writes new keys with a short TTL at a fixed rate, and checks that memory use, disk use and the
+//! number of tombstones level off, and that latency stays stable.
 //!
 //! `cargo bench --bench soak -- [--nodes 3] [--rate 1500] [--engine embedded|redis|memory] [--down-for 600]`
 //!
@@ -33,18 +33,17 @@ const IN_FLIGHT_MAX: usize = 4_096;
 /// The number of equal time windows into which the run is divided. The checks compare the last window with earlier
 /// windows.
 const WINDOWS: usize = 6;
-/// The allowed growth of memory and disk use: the maximum ratio between the peak in the last window and the peak in the
-/// two windows before it.
+/// The allowed growth of memory use, disk use and the number of tombstones: the maximum ratio between the peak in the
+/// last window and the peak in the third. The two are half a run apart, so that steady growth adds up.
 const GROWTH_MAX: f64 = 1.15;
 /// The factor by which p99 in the last window may exceed p99 in the baseline. The baseline is as long as a window and
 /// starts half a window into the run, because a slow start would hide a later slowdown.
 const SLOWDOWN_MAX: f64 = 2.0;
-/// The share of the machine's CPU time that the run may use. On a saturated machine, latency measures the queues.
-const BUSY_MAX: f64 = 2.0 / 3.0;
-/// The shortest run for which memory and disk use are checked. The check compares windows in the second half of the
-/// run. Usage normally grows for the first 15 minutes or so, while tombstones accumulate. In a shorter run, that normal
-/// growth could extend into the second half and fail the check.
-const STEADY_STATE_SECONDS: u64 = 40 * 60;
+/// The percentage of the machine's CPU time that the run may use. On a saturated machine, latency measures the queues.
+const BUSY_PERCENT_MAX: f64 = 200.0 / 3.0;
+/// The shortest run for which growth is checked. Usage normally grows for the first 15 minutes or so, while tombstones
+/// accumulate. In a shorter run, that normal growth could extend into the third window and fail the check.
+const STEADY_STATE_SECONDS: u64 = 45 * 60;
 
 #[derive(Parser)]
 struct Args {
@@ -89,6 +88,13 @@ struct Node {
     quic: String,
     dir: PathBuf,
     config: PathBuf,
+}
+
+impl Node {
+    /// Returns the IDs of the node's process and of its Redis server.
+    fn pids(&self) -> impl Iterator<Item = u32> {
+        self.pid.into_iter().chain(self.redis_pid)
+    }
 }
 
 #[derive(Deserialize)]
@@ -219,7 +225,7 @@ impl Peaks {
     /// two copies of its data on disk only while it rewrites its append-only file.
     fn update(&mut self, cluster: &Cluster) {
         for node in cluster.running_nodes() {
-            let memory = node.pid.into_iter().chain(node.redis_pid).filter_map(resident_bytes).sum();
+            let memory = node.pids().filter_map(resident_bytes).sum();
             self.memory = self.memory.max(memory);
             self.disk = self.disk.max(disk_bytes(&node.dir));
         }
@@ -240,9 +246,9 @@ struct Sample {
     /// The share of the machine's CPU time that was used.
     busy: f64,
     peaks: Peaks,
-    /// The highest number of tombstones on any running node.
-    tombstones: u64,
-    /// The number of nodes that should be running and are not.
+    /// The highest number of tombstones on any running node, or `None` if one of them did not report its number.
+    tombstones: Option<u64>,
+    /// The number of nodes and Redis servers that should be running and are not.
     exited: usize,
 }
 
@@ -263,8 +269,8 @@ impl Sample {
             writes,
             busy,
             peaks,
-            tombstones: counts.into_iter().flatten().max().unwrap_or(0),
-            exited: cluster.running_nodes().filter(|node| node.pid.and_then(resident_bytes).is_none()).count(),
+            tombstones: counts.into_iter().try_fold(0, |highest, count| Some(count?.max(highest))),
+            exited: cluster.running_nodes().flat_map(Node::pids).filter(|&pid| resident_bytes(pid).is_none()).count(),
         }
     }
 }
@@ -277,6 +283,11 @@ fn p99_ms(samples: &[Sample]) -> f64 {
     }
     let rank = latencies.len() * 99 / 100;
     latencies.select_nth_unstable(rank).1.as_secs_f64() * 1_000.0
+}
+
+/// Returns the percentage of the machine's CPU time that was used.
+fn busy_percent(samples: &[Sample]) -> f64 {
+    100.0 * samples.iter().map(|sample| sample.busy).sum::<f64>() / samples.len() as f64
 }
 
 fn mib(bytes: u64) -> f64 {
@@ -313,33 +324,41 @@ fn evaluate(samples: &[Sample], args: &Args) -> bool {
     };
 
     let window = (samples.len() / WINDOWS).max(1);
-    let (earlier, last) = samples.split_at(samples.len() - window);
-    let (baseline_p99, last_p99) = (p99_ms(&samples[window / 2..][..window]), p99_ms(last));
+    let (baseline, last) = (&samples[window / 2..][..window], &samples[samples.len() - window..]);
+    let (baseline_p99, last_p99) = (p99_ms(baseline), p99_ms(last));
     let text = format!("p99 was {baseline_p99:.1} ms in the baseline and {last_p99:.1} ms in the last window");
     check(last_p99.is_finite() && last_p99 <= SLOWDOWN_MAX * baseline_p99, text);
-    let busy = samples.iter().map(|sample| sample.busy).sum::<f64>() / samples.len() as f64;
-    check(busy <= BUSY_MAX, format!("the machine was {:.0}% busy", busy * 100.0));
 
+    let [overall, before, after] = [samples, baseline, last].map(busy_percent);
+    let text =
+        format!("the machine was {overall:.0}% busy, {before:.0}% in the baseline and {after:.0}% in the last window");
+    check(overall.max(before).max(after) <= BUSY_PERCENT_MAX, text);
+
+    // Writes may fail only if the benchmark kills a node. A few are still in flight when the run ends.
     let written: usize = samples.iter().map(|sample| sample.writes.latencies.len()).sum();
     let errors: usize = samples.iter().map(|sample| sample.writes.errors).sum();
     let due = u64::from(args.rate) * args.interval * samples.len() as u64;
-    check(written as f64 >= 0.99 * due as f64, format!("{written} of {due} writes succeeded and {errors} failed"));
+    let text = format!("{written} of {due} writes succeeded and {errors} failed");
+    check(written as f64 >= 0.99 * due as f64 && (errors == 0 || args.down_for > 0), text);
     let exited = samples.iter().map(|sample| sample.exited).max().unwrap_or(0);
-    check(exited == 0, format!("{exited} nodes exited unexpectedly"));
+    check(exited == 0, format!("{exited} servers exited unexpectedly"));
 
-    if args.seconds < STEADY_STATE_SECONDS {
-        println!("       memory and disk are not evaluated in a run of less than {STEADY_STATE_SECONDS} seconds");
+    if args.seconds < STEADY_STATE_SECONDS || samples.len() < WINDOWS {
+        println!("       growth is evaluated only in a run of {STEADY_STATE_SECONDS} seconds and {WINDOWS} intervals");
         return passed;
     }
-    let earlier = &earlier[earlier.len().saturating_sub(2 * window)..];
-    let mut check_level = |name: &str, bytes: fn(&Sample) -> u64| {
-        let [before, after] = [earlier, last].map(|samples| mib(samples.iter().map(bytes).max().unwrap_or(0)));
-        let text =
-            format!("{name} peaked at {after:.0} MiB in the last window and {before:.0} MiB in the two before it");
+    let third = &samples[2 * window..][..window];
+    let mut check_growth = |name: &str, unit: &str, level: fn(&Sample) -> Option<f64>| {
+        let peak = |samples: &[Sample]| samples.iter().filter_map(level).reduce(f64::max);
+        let Some((before, after)) = peak(third).zip(peak(last)) else {
+            return check(false, format!("{name} could not be measured"));
+        };
+        let text = format!("{name} peaked at {before:.0}{unit} in the third window and {after:.0}{unit} in the last");
         check(after <= GROWTH_MAX * before, text);
     };
-    check_level("memory", |sample| sample.peaks.memory);
-    check_level("disk", |sample| sample.peaks.disk);
+    check_growth("memory", " MiB", |sample| Some(mib(sample.peaks.memory)));
+    check_growth("disk", " MiB", |sample| Some(mib(sample.peaks.disk)));
+    check_growth("tombstones", "", |sample| sample.tombstones.map(|count| count as f64));
     passed
 }
 
@@ -369,13 +388,13 @@ async fn main() -> ExitCode {
         let busy = machine_time.busy_since(earlier);
         let sample = Sample::take(&cluster, &client, completed, busy, std::mem::take(&mut peaks)).await;
         println!(
-            "{second:7}  {:8}  {:6}  {:6.1}  {:10.0}  {:8.0}  {:10}  {:6.0}",
+            "{second:7}  {:8}  {:6}  {:6.1}  {:10.0}  {:8.0}  {:>10}  {:6.0}",
             sample.writes.latencies.len() as u64 / args.interval,
             sample.writes.errors,
             p99_ms(std::slice::from_ref(&sample)),
             mib(sample.peaks.memory),
             mib(sample.peaks.disk),
-            sample.tombstones,
+            sample.tombstones.map_or("unknown".to_owned(), |count| count.to_string()),
             sample.busy * 100.0,
         );
         samples.push(sample);
