@@ -1,7 +1,7 @@
 """Runs the benchmarks on a release build, and writes their figures to docs/performance.md and README.md.
 
 It needs root, redis-server, iproute2 and nftables, and an otherwise idle machine. Each soak test takes an hour, and the
-other sections take half an hour together. Results are kept in target/benchmarks for each commit of the program, so an
+other sections take 40 minutes together. Results are kept in target/benchmarks for each commit of the program, so an
 interrupted run resumes. The documents never mix commits: a section without a result is shown as not measured.
 """
 

@@ -27,6 +27,7 @@ def bars(axes: Axes, rows: Table, column: str, title: str) -> None:
 
 def requests(table: Table) -> Figure:
     figure = Figure(figsize=(10, 3.8), layout="constrained")
+    figure.suptitle("64 requests in flight")
     for line, operation in zip(figure.subplots(2, 3, sharey=True), ["put", "get"], strict=True):
         rows = [row for row in table if (row["Operation"], row["In flight"]) == (operation, "64")]
         for axes, column in zip(line, ["Operations/s", "p99 (ms)", "Server CPU (µs)"], strict=True):

@@ -1,6 +1,7 @@
 """The benchmarks of the report. Each returns its tables by the names of their places in the documents."""
 
 import os
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -17,6 +18,8 @@ PROGRAM = TARGET / "release/dynamomini"
 NETLAB = TARGET / "release/netlab"
 
 LINK_PROFILES = ["lan", "wan", "wifi-bad", "4g", "satellite-geo"]
+# A brief stall of the machine can double the p99 of a single run.
+LOSS_RUNS = 3
 
 Tables = dict[str, Table]
 
@@ -48,23 +51,28 @@ def run_lab(directory: Path, result: Path, *arguments: str | Path) -> Table:
     return table
 
 
-def network() -> Tables:
-    with tempfile.TemporaryDirectory() as directory:
-        trips = run_lab(
-            Path(directory), Path("netem-results/trips.tsv"), "trips", "--seconds", "10", "--storage", "memory"
-        )
-        cluster = ["--nodes", "3", "--engines", "embedded", "--profiles", ",".join(LINK_PROFILES)]
-        links = run_lab(Path(directory), Path("netem-results/ladder.tsv"), "run", *cluster)
-
+def loss(directory: Path) -> Table:
+    """Returns the median latencies and the total errors of several runs, for each operation and loss rate."""
     operations = {"put": "DynamoMini put", "get": "DynamoMini get", "redis": "Redis SET and WAIT 1"}
-    loss_columns = {
-        "loss_percent": "Loss (%)",
-        "p50_rtt": "p50",
-        "p99_rtt": "p99",
-        "p99_9_rtt": "p99.9",
-        "errors": "Errors",
-    }
-    link_columns = {
+    percentiles = {"p50_rtt": "p50", "p99_rtt": "p99", "p99_9_rtt": "p99.9"}
+
+    runs: dict[tuple[str, str], Table] = {}
+    for run in range(LOSS_RUNS):
+        result = Path(f"trips-{run}.tsv")
+        for row in run_lab(directory, result, "trips", "--seconds", "10", "--storage", "memory", "--out", result):
+            runs.setdefault((row["what"], row["loss_percent"]), []).append(row)
+
+    table = [
+        {"Operation": operations[what], "Loss (%)": percent}
+        | {new: f"{statistics.median(number(row[old]) for row in rows):.2f}" for old, new in percentiles.items()}
+        | {"Errors": str(sum(int(row["errors"]) + int(row["not_begun"]) for row in rows))}
+        for (what, percent), rows in runs.items()
+    ]
+    return sorted(table, key=lambda row: number(row["Loss (%)"]))
+
+
+def links(directory: Path) -> Table:
+    columns = {
         "profile": "Profile",
         "per_second": "Operations/s",
         "p50_ms": "p50 (ms)",
@@ -73,14 +81,14 @@ def network() -> Tables:
         "suspicions": "False suspicions",
         "detected_all_s": "Crash detected by all (s)",
     }
-    trips.sort(key=lambda row: number(row["loss_percent"]))
-    return {
-        "loss": [
-            {"Operation": operations[row["what"]]} | {new: row[old] for old, new in loss_columns.items()}
-            for row in trips
-        ],
-        "links": [{new: row[old] for old, new in link_columns.items()} for row in links],
-    }
+    cluster = ["--nodes", "3", "--engines", "embedded", "--profiles", ",".join(LINK_PROFILES)]
+    table = run_lab(directory, Path("netem-results/ladder.tsv"), "run", *cluster)
+    return [{new: row[old] for old, new in columns.items()} for row in table]
+
+
+def network() -> Tables:
+    with tempfile.TemporaryDirectory() as directory:
+        return {"loss": loss(Path(directory)), "links": links(Path(directory))}
 
 
 def soak(engine: str, rate: int) -> Tables:
