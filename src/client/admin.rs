@@ -53,6 +53,18 @@ impl Client {
         }
     }
 
+    /// Returns the membership as the given node sees it. Used by the command line.
+    ///
+    /// # Errors
+    /// Fails if the node is unknown or does not respond.
+    #[doc(hidden)]
+    pub async fn members_seen_by(&self, node: &NodeName) -> Result<MembersReport, ClientError> {
+        match self.request_node(node, Request::Members).await? {
+            Reply::Members(report) => Ok(*report),
+            _ => Err(unexpected()),
+        }
+    }
+
     /// Lists or changes the gossip keys through the pinned node or any available node. Requires an administrator
     /// certificate.
     ///

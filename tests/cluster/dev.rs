@@ -55,6 +55,16 @@ async fn starts_usable_cluster() {
 }
 
 #[tokio::test]
+async fn nodes_know_all_members_when_cluster_is_ready() {
+    let cluster = Cluster::start(&["--storage", "memory"]).await;
+    for name in ["n1", "n2", "n3"] {
+        let result = run(&["members", "--config", &cluster.client_config(), "--node", name, "--json"]).await;
+        let report: serde_json::Value = serde_json::from_slice(&result.stdout).unwrap();
+        assert_eq!(report["members"].as_array().unwrap().len(), 3, "{report}");
+    }
+}
+
+#[tokio::test]
 async fn text_output_shows_ready_and_next_steps() {
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path().join("out");

@@ -1,4 +1,5 @@
-//! Waits for a dev cluster to become ready, by polling each node until it is serving and connected to all other nodes.
+//! Waits for a dev cluster to become ready, by polling each node until it is serving, is connected to all other nodes
+//! and has found them through gossip.
 
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use crate::client::Client;
 use crate::model::types::NodeName;
 use crate::net::link::LinkSettings;
 use crate::net::{TlsFiles, TlsMaterial};
+use crate::wire::gossip::MemberState;
 use crate::wire::status::NodeStatus;
 
 /// The startup timeout. It is long because a large store takes time to recover after a crash.
@@ -42,7 +44,7 @@ pub(super) async fn client<'a>(
 pub(super) async fn wait(files: &TlsFiles, nodes: &[(NodeName, String)]) -> anyhow::Result<()> {
     let client = client(files, nodes.iter().map(|(_, quic)| quic.as_str()), STARTUP_TIMEOUT).await?;
     for (name, _) in nodes {
-        while is_member(&client, name) && !client.status(name).await.is_ok_and(|status| has_started(&status)) {
+        while is_member(&client, name) && !is_ready(&client, name).await {
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -54,6 +56,19 @@ pub(super) async fn wait(files: &TlsFiles, nodes: &[(NodeName, String)]) -> anyh
 /// approval.
 fn is_member(client: &Client, name: &NodeName) -> bool {
     client.view().info().members.iter().any(|member| member.name == *name)
+}
+
+async fn is_ready(client: &Client, name: &NodeName) -> bool {
+    client.status(name).await.is_ok_and(|status| has_started(&status)) && has_found_members(client, name).await
+}
+
+/// Returns whether a node's gossip knows all members as alive. A node can serve requests earlier, but it would never
+/// report the failure of a member that it has not found yet.
+async fn has_found_members(client: &Client, name: &NodeName) -> bool {
+    let Ok(report) = client.members_seen_by(name).await else { return false };
+    let is_alive =
+        |name: &NodeName| report.members.iter().any(|seen| seen.name == *name && seen.state == MemberState::Alive);
+    client.view().info().members.iter().all(|member| is_alive(&member.name))
 }
 
 fn has_started(status: &NodeStatus) -> bool {
