@@ -91,7 +91,7 @@ struct Node {
 }
 
 impl Node {
-    /// Returns the IDs of the node's process and of its Redis server.
+    /// Returns the process IDs of the node and its Redis server.
     fn pids(&self) -> impl Iterator<Item = u32> {
         self.pid.into_iter().chain(self.redis_pid)
     }
@@ -334,7 +334,8 @@ fn evaluate(samples: &[Sample], args: &Args) -> bool {
         format!("the machine was {overall:.0}% busy, {before:.0}% in the baseline and {after:.0}% in the last window");
     check(overall.max(before).max(after) <= BUSY_PERCENT_MAX, text);
 
-    // Writes may fail only if the benchmark kills a node. A few are still in flight when the run ends.
+    // Writes may fail only if the benchmark kills a node. The margin of 1% also covers the writes that are still in
+    // flight when the run ends.
     let written: usize = samples.iter().map(|sample| sample.writes.latencies.len()).sum();
     let errors: usize = samples.iter().map(|sample| sample.writes.errors).sum();
     let due = u64::from(args.rate) * args.interval * samples.len() as u64;
@@ -344,7 +345,7 @@ fn evaluate(samples: &[Sample], args: &Args) -> bool {
     check(exited == 0, format!("{exited} servers exited unexpectedly"));
 
     if args.seconds < STEADY_STATE_SECONDS || samples.len() < WINDOWS {
-        println!("       growth is evaluated only in a run of {STEADY_STATE_SECONDS} seconds and {WINDOWS} intervals");
+        println!("       the growth checks need at least {STEADY_STATE_SECONDS} seconds and {WINDOWS} intervals");
         return passed;
     }
     let third = &samples[2 * window..][..window];

@@ -62,8 +62,8 @@ async fn is_ready(client: &Client, name: &NodeName) -> bool {
     client.status(name).await.is_ok_and(|status| has_started(&status)) && has_found_members(client, name).await
 }
 
-/// Returns whether a node's gossip knows all members as alive. A node can serve requests earlier, but it would never
-/// report the failure of a member that it has not found yet.
+/// Returns whether a node reports all members as alive. A node serves requests before gossip has found the other
+/// members. If a member crashed during that time, the node would omit it instead of reporting it as down.
 async fn has_found_members(client: &Client, name: &NodeName) -> bool {
     let Ok(report) = client.members_seen_by(name).await else { return false };
     let is_alive =
