@@ -5,7 +5,7 @@
 //!
 //! | Directory | Contents |
 //! |---|---|
-//! | `embedded/c` | The directory of `dynamomini dev`. n3 was killed before the last writes, so n1 and n2 have hints. |
+//! | `embedded/c` | The directory of `dynamomini dev`. n3 was killed before the last writes, so n1 and n2 have hints. From 0.3.0 on, they were killed right after a transaction. |
 //! | `redis/c` | The same with the Redis storage engine, but shut down cleanly and without the last writes. |
 //! | `backup/backup` | A full backup, and an incremental backup that adds one key. Release d87af99 had no backups. |
 //!
@@ -22,9 +22,9 @@ use dynamomini::types::Consistency;
 use tokio::sync::Mutex;
 
 use crate::data_set::{self, Expected, NAMESPACE_SETTING};
-use crate::lists;
 use crate::processes::{Cluster, PROGRAM, eventually, has_redis, output, stderr};
 use crate::released::{B06A88B, D87AF99, PREVIOUS, Release, previous_program, run, test_each_release};
+use crate::{atomic_data, lists};
 
 const ARCHIVE: &str = "data.tar.xz";
 const WRITTEN_AT: &str = "written_at";
@@ -118,6 +118,9 @@ async fn archived_store_is_readable(release: &Release, storage: &str) {
     let mut expected = extract(release, storage, cluster.dir().parent().unwrap()).await;
     if storage == "embedded" {
         expected.add_late_writes();
+        if release.has_atomic {
+            expected.add_last_transaction();
+        }
     }
     check_store(release, cluster, expected).await;
 }
@@ -142,7 +145,7 @@ async fn backup_is_restorable(release: &Release) {
     }
 }
 
-/// Writes the data set with `program`. Returns the stopped cluster, and the time of the first write.
+/// Writes the data set with `program`. Returns the running cluster, and the time of the first write.
 async fn write_store(program: &str, storage: &str, with_late_writes: bool) -> (Cluster, Duration) {
     let mut cluster = start(program, storage).await;
     let written_at = now();
@@ -151,7 +154,6 @@ async fn write_store(program: &str, storage: &str, with_late_writes: bool) -> (C
     if with_late_writes {
         data_set::write_late(&mut cluster, PREVIOUS).await;
     }
-    stop(&mut cluster).await;
     (cluster, written_at)
 }
 
@@ -173,7 +175,8 @@ async fn write_backup(program: &str, dir: &Path) -> Duration {
 #[tokio::test]
 async fn hints_in_redis_of_previous_release_are_delivered() {
     if has_redis() {
-        let (cluster, written_at) = write_store(previous_program(), "redis", true).await;
+        let (mut cluster, written_at) = write_store(previous_program(), "redis", true).await;
+        stop(&mut cluster).await;
         let mut expected = Expected::new(PREVIOUS, written_at);
         expected.add_late_writes();
         check_store(PREVIOUS, cluster, expected).await;
@@ -189,7 +192,7 @@ async fn incremental_backup_of_previous_release_is_restorable() {
     check_backup(dir.path(), expected).await;
 }
 
-/// Writes the archive of the newest release with the current program, if `DYNAMOMINI_RECORD` is set.
+/// Writes the archive of the newest release with its program, if `DYNAMOMINI_RECORD` is set.
 #[tokio::test]
 async fn record_archive() {
     if !lists::recording() {
@@ -204,13 +207,18 @@ async fn record_archive() {
         |dir: &Path, time: Duration| std::fs::write(dir.join(WRITTEN_AT), time.as_secs().to_string()).unwrap();
 
     for storage in ["embedded", "redis"] {
-        let (cluster, written_at) = write_store(PROGRAM, storage, storage == "embedded").await;
+        let (mut cluster, written_at) = write_store(previous_program(), storage, storage == "embedded").await;
+        if storage == "embedded" {
+            atomic_data::commit_and_crash(&mut cluster).await;
+        } else {
+            stop(&mut cluster).await;
+        }
         let stored = create(storage);
         std::fs::rename(cluster.dir(), stored.join("c")).unwrap();
         save_time(&stored, written_at);
     }
     let stored = create("backup");
-    save_time(&stored, write_backup(PROGRAM, &stored.join("backup")).await);
+    save_time(&stored, write_backup(previous_program(), &stored.join("backup")).await);
 
     // `dev` writes these files again at each start.
     let skipped =

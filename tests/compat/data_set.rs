@@ -13,9 +13,10 @@ use dynamomini::types::Consistency;
 use futures_util::{StreamExt, stream};
 use ring::digest::{SHA256, digest};
 
+use crate::atomic_data;
 use crate::processes::{Cluster, PROGRAM};
 use crate::released::{D87AF99, Release, run};
-use crate::resp;
+use crate::resp::redis;
 
 /// The setting that creates the second namespace of the data set.
 pub(crate) const NAMESPACE_SETTING: &str = "--set=namespaces.lww.conflict=last-write-wins";
@@ -88,13 +89,7 @@ fn in_namespace(client: &Client, namespace: &str) -> Client {
     client.in_namespace(namespace.parse().unwrap())
 }
 
-/// Sends Redis commands, separated by `; `, and returns their replies.
-async fn redis(cluster: &Cluster, node: usize, commands: &str) -> String {
-    let replies = resp::call(cluster.field(node, "redis"), &commands.replace("; ", "\r\n")).await;
-    replies.unwrap_or_else(|error| panic!("node {node}: {commands}: {error}"))
-}
-
-/// Writes the plain values, the Redis values and the catalog.
+/// Writes the plain values, the Redis values, the catalog and the atomic namespaces.
 pub(crate) async fn write_base(cluster: &Cluster) {
     let client = cluster.client().await;
     for namespace in NAMESPACES {
@@ -146,6 +141,7 @@ pub(crate) async fn write_base(cluster: &Cluster) {
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
         run(&cluster.program, &cluster.client_config(), &arguments).await;
     }
+    atomic_data::write(cluster).await;
 }
 
 /// Adds siblings and a large value, and deletes some keys.
@@ -233,6 +229,13 @@ impl<'a> Expected<'a> {
         late_writes(self.release).into_iter().for_each(|(key, value)| self.add(key, value));
     }
 
+    /// Expects the transaction after which the remaining nodes were killed.
+    pub(crate) fn add_last_transaction(&mut self) {
+        for (key, value) in atomic_data::LAST_TRANSACTION {
+            self.entries.insert((atomic_data::NAMESPACE, key.into()), Entry::single(value));
+        }
+    }
+
     /// Verifies all keys and Redis values through each node.
     pub(crate) async fn check(&self, cluster: &Cluster, when: &str) {
         for node in 0..cluster.size() {
@@ -241,6 +244,9 @@ impl<'a> Expected<'a> {
             client.close().await;
             if self.release.serves_redis {
                 self.check_redis_values(cluster, node).await;
+            }
+            if self.release.has_atomic {
+                atomic_data::check(cluster, node).await;
             }
         }
     }

@@ -33,7 +33,10 @@ fn arguments(release: &Release, example: &str, cluster: &Cluster) -> Vec<OsStrin
 #[tokio::test]
 async fn released_examples_run_against_current_code() {
     let target_name = |release: &Release, example: &str| format!("{}_{example}", release.name);
-    let targets: Vec<String> = RELEASES
+    // A release that did not change the examples has no copy of them.
+    let releases: Vec<&Release> = RELEASES.into_iter().filter(|release| release.file("examples").exists()).collect();
+    assert!(!releases.is_empty());
+    let targets: Vec<String> = releases
         .iter()
         .flat_map(|release| EXAMPLES.map(|(example, _)| format!("--example={}", target_name(release, example))))
         .collect();
@@ -41,7 +44,7 @@ async fn released_examples_run_against_current_code() {
     let build = ["build", "--locked", "--quiet", "--all-features"].into_iter();
     cargo(&build.chain(targets.iter().map(String::as_str)).collect::<Vec<&str>>(), &[]);
 
-    for release in RELEASES {
+    for release in releases {
         // Releases use the same keys, so each gets an empty cluster.
         let cluster = Cluster::start(&SETTINGS).await;
         for (example, expected) in EXAMPLES {

@@ -80,6 +80,9 @@ const COMMANDS: &[&str] = &[
     "namespace set extra -w all --json",
     "namespace list --json",
     "namespace drop extra --yes --wait --json",
+    "namespace create queues --atomic --max-keys 100 --max-bytes 1MiB --eviction allkeys-lru --json",
+    "namespace list --json --node n1",
+    "namespace drop queues --yes --wait --json",
     "certs --dir DIR/certs client leaked --all --json",
     "certs --dir DIR/certs revoke DIR/certs/leaked.crt --json",
     "certs revocations --json",
@@ -99,8 +102,18 @@ const DEGRADED_COMMANDS: &[&str] = &[
     "ring k --json",
     "doctor --json",
 ];
-const ROUTES: &[&str] =
-    &["/", "/cluster", "/health", "/metrics", "/health/live", "/health/ready", "/status", "/log", "/nothing"];
+const ROUTES: &[&str] = &[
+    "/",
+    "/cluster",
+    "/health",
+    "/metrics",
+    "/health/live",
+    "/health/ready",
+    "/health/ready/default",
+    "/status",
+    "/log",
+    "/nothing",
+];
 
 /// Adds a line with the path and type of each key in a JSON value.
 fn collect_keys(value: &Value, path: &str, found: &mut BTreeSet<String>) {

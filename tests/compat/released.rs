@@ -19,19 +19,48 @@ pub(crate) struct Release {
     pub(crate) serves_redis: bool,
     /// Whether it can change namespaces and revoke certificates at run time.
     pub(crate) has_catalog: bool,
+    /// Whether it has atomic namespaces and quotas.
+    pub(crate) has_atomic: bool,
 }
 
-pub(crate) const D87AF99: Release =
-    Release { name: "d87af99", version: "0.1.0", protocol: 1, serves_redis: false, has_catalog: false };
+pub(crate) const D87AF99: Release = Release {
+    name: "d87af99",
+    version: "0.1.0",
+    protocol: 1,
+    serves_redis: false,
+    has_catalog: false,
+    has_atomic: false,
+};
 
-pub(crate) const B06A88B: Release =
-    Release { name: "b06a88b", version: "0.1.0", protocol: 2, serves_redis: true, has_catalog: false };
+pub(crate) const B06A88B: Release = Release {
+    name: "b06a88b",
+    version: "0.1.0",
+    protocol: 2,
+    serves_redis: true,
+    has_catalog: false,
+    has_atomic: false,
+};
 
-pub(crate) const A67791E1: Release =
-    Release { name: "a67791e1", version: "0.2.0", protocol: 3, serves_redis: true, has_catalog: true };
+pub(crate) const A67791E1: Release = Release {
+    name: "a67791e1",
+    version: "0.2.0",
+    protocol: 3,
+    serves_redis: true,
+    has_catalog: true,
+    has_atomic: false,
+};
+
+pub(crate) const V0_3_0: Release = Release {
+    name: "487f554d",
+    version: "0.3.0",
+    protocol: 4,
+    serves_redis: true,
+    has_catalog: true,
+    has_atomic: true,
+};
 
 /// All releases, oldest first.
-pub(crate) const RELEASES: [&Release; 3] = [&D87AF99, &B06A88B, &A67791E1];
+pub(crate) const RELEASES: [&Release; 4] = [&D87AF99, &B06A88B, &A67791E1, &V0_3_0];
 
 /// The newest release. It is the only release whose program the tests build and run.
 pub(crate) const PREVIOUS: &Release = RELEASES[RELEASES.len() - 1];
@@ -53,6 +82,11 @@ macro_rules! test_each_release {
             #[tokio::test]
             async fn a67791e1() {
                 super::$test(&crate::released::A67791E1).await;
+            }
+
+            #[tokio::test]
+            async fn v0_3_0() {
+                super::$test(&crate::released::V0_3_0).await;
             }
         }
     )+};

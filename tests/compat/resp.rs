@@ -6,12 +6,20 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
+use crate::processes::Cluster;
+
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sends inline commands, one per line, and returns all responses as one space-separated string, with arrays flattened.
 /// Values must not contain line breaks. An error response is returned as an error.
 pub(crate) async fn call(address: &str, command: &str) -> io::Result<String> {
     tokio::time::timeout(TIMEOUT, exchange(address, command)).await?
+}
+
+/// Sends commands, separated by `; `, to a node and returns their replies. Panics if a command fails.
+pub(crate) async fn redis(cluster: &Cluster, node: usize, commands: &str) -> String {
+    let replies = call(cluster.field(node, "redis"), &commands.replace("; ", "\r\n")).await;
+    replies.unwrap_or_else(|error| panic!("node {node}: {commands}: {error}"))
 }
 
 async fn exchange(address: &str, command: &str) -> io::Result<String> {

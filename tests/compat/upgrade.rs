@@ -8,9 +8,10 @@ use dynamomini::net::tls::newest_protocol;
 use dynamomini::wire::gossip::{MemberState, MemberStatus};
 use tokio::sync::oneshot;
 
+use crate::atomic_data;
 use crate::processes::{Cluster, PROGRAM, command, eventually, output, stderr};
 use crate::released::{PREVIOUS, previous_program, run};
-use crate::resp;
+use crate::resp::redis;
 use crate::steady::{Load, run_until};
 use crate::workload::Workload;
 
@@ -147,12 +148,14 @@ async fn features_work_in_a_mixed_cluster() {
         client.close().await;
     }
 
+    atomic_data::write(&cluster).await;
     for node in 0..cluster.size() {
+        atomic_data::check(&cluster, node).await;
+
         let name = cluster.name(node);
         run(PROGRAM, &config, &["namespace", "create", name.as_str(), "--node", name.as_str()]).await;
 
-        let address = cluster.field(node, "redis");
-        let call = async |commands: &str| resp::call(address, &commands.replace("; ", "\r\n")).await.unwrap();
+        let call = async |commands: &str| redis(&cluster, node, commands).await;
         assert_eq!(call("SUBSCRIBE news").await, "subscribe news 1");
         assert_eq!(call("PUBLISH other hello").await, "0");
         // With several keys, nodes of both releases are likely to run commands that the other release has forwarded.
