@@ -1,14 +1,13 @@
 //! Writes a result to a file, keeping the old contents until the new contents are complete and synced.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use rustix::fs::{AtFlags, CWD, FallocateFlags, Mode, OFlags, fallocate, linkat};
-use rustix::io::Errno;
+use rustix::fs::{AtFlags, CWD, linkat};
 
 /// An output file. If it is dropped before [`OutFile::finish`], the temporary file is deleted.
 pub(crate) struct OutFile {
@@ -31,7 +30,7 @@ enum Access {
 
 /// Replaces the contents of a file.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
-    let mut out = match OutFile::open(path, Access::Inherited) {
+    let mut out = match OutFile::open(path, Access::Inherited, create_unnamed) {
         // The file may be writable even though its directory is not.
         Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => {
             return overwrite(path, bytes, bytes.len() as u64).with_context(|| write_error(path));
@@ -45,10 +44,11 @@ pub(crate) fn replace(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
 impl OutFile {
     /// Creates a file that only its owner can read and write.
     pub(crate) fn create_private(path: &Path) -> anyhow::Result<Self> {
-        Self::open(path, Access::OwnerOnly).with_context(|| write_error(path))
+        Self::open(path, Access::OwnerOnly, create_unnamed).with_context(|| write_error(path))
     }
 
-    fn open(path: &Path, access: Access) -> io::Result<Self> {
+    /// Opens the output. If `create_unnamed` returns no file, the temporary file gets a name next to the target.
+    fn open(path: &Path, access: Access, create_unnamed: fn(&Path, u32) -> Option<File>) -> io::Result<Self> {
         let existing = fs::metadata(path).ok();
         let mode = if access == Access::OwnerOnly { 0o600 } else { 0o666 };
         // These paths may refer to a file that the shell opened for appending (`>>`). Such a file must be appended to,
@@ -120,12 +120,20 @@ impl Drop for OutFile {
 }
 
 /// Creates a file without a name in the directory of `path`. Returns `None` if that is not possible, as on NFS.
+#[cfg(target_os = "linux")]
 fn create_unnamed(path: &Path, mode: u32) -> Option<File> {
+    use rustix::fs::{Mode, OFlags};
+
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::open(dir, flags, Mode::from_raw_mode(mode)).ok()?);
     // `finish` gives the file a name by linking its path under /proc, so the file is usable only if that path exists.
     descriptor_path(&file).exists().then_some(file)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn create_unnamed(_path: &Path, _mode: u32) -> Option<File> {
+    None
 }
 
 fn descriptor_path(file: &File) -> PathBuf {
@@ -135,14 +143,34 @@ fn descriptor_path(file: &File) -> PathBuf {
 /// Overwrites a file in place. Space is allocated first, so that a full disk leaves the old contents intact.
 fn overwrite(path: &Path, mut content: impl Read, length: u64) -> io::Result<()> {
     let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
-    match fallocate(&file, FallocateFlags::KEEP_SIZE, 0, length.max(1)) {
-        Ok(()) | Err(Errno::OPNOTSUPP) => {}
-        Err(error) => return Err(error.into()),
-    }
-
+    allocate(&file, length)?;
     io::copy(&mut content, &mut file)?;
     file.set_len(length)?;
     file.sync_all()
+}
+
+/// Allocates space for the first `length` bytes of a file. Keeps its position and its existing bytes.
+fn allocate(file: &File, length: u64) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    match rustix::fs::fallocate(file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, length.max(1)) {
+        Err(rustix::io::Errno::OPNOTSUPP) => {}
+        result => return Ok(result?),
+    }
+    pad(file, length, io::repeat(0))
+}
+
+/// Appends bytes from `padding` until a file has at least `length` bytes. If that fails, restores the old length.
+fn pad(mut file: &File, length: u64, padding: impl Read) -> io::Result<()> {
+    let position = file.stream_position()?;
+    let old_length = file.seek(SeekFrom::End(0))?;
+    let mut padding = padding.take(length.saturating_sub(old_length));
+    // Network file systems may report a full disk only when the file is synced.
+    let result = io::copy(&mut padding, &mut file).and_then(|_| file.sync_data());
+    if result.is_err() {
+        file.set_len(old_length)?;
+    }
+    file.seek(SeekFrom::Start(position))?;
+    result
 }
 
 fn write_error(path: &Path) -> String {
@@ -164,11 +192,55 @@ mod tests {
         assert!(link.is_symlink());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "a temporary file was left behind");
         replace(Path::new("/dev/null"), b"three").unwrap();
-        let full = replace(Path::new("/dev/full"), b"four").unwrap_err();
-        assert!(format!("{full:#}").contains("failed to write /dev/full: No space"), "{full:#}");
+        if cfg!(target_os = "linux") {
+            let full = replace(Path::new("/dev/full"), b"four").unwrap_err();
+            assert!(format!("{full:#}").contains("failed to write /dev/full: No space"), "{full:#}");
+        }
         assert!(replace(&dir.path().join("none/value"), b"").is_err());
     }
 
+    #[test]
+    fn works_without_unnamed_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("value");
+        fs::write(&path, "old").unwrap();
+        let write = |bytes: &[u8]| {
+            let mut out = OutFile::open(&path, Access::OwnerOnly, |_, _| None).unwrap();
+            out.file().write_all(bytes).unwrap();
+            assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "the temporary file has a name");
+            out
+        };
+
+        drop(write(b"half"));
+        assert_eq!(fs::read(&path).unwrap(), b"old");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "a temporary file was left behind");
+
+        write(b"new").finish().unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"new");
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "a temporary file was left behind");
+    }
+
+    #[test]
+    fn padding_keeps_old_contents() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("value");
+        fs::write(&path, "old").unwrap();
+        let mut file = File::options().write(true).open(&path).unwrap();
+
+        // Reading a directory fails, so the padding stops half way, as it would on a full disk.
+        let failing = io::repeat(0).take(100_000).chain(File::open(dir.path()).unwrap());
+        assert!(pad(&file, 200_000, failing).is_err());
+        assert_eq!(fs::read(&path).unwrap(), b"old");
+
+        pad(&file, 2, io::repeat(0)).unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"old");
+        pad(&file, 5, io::repeat(0)).unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"old\0\0");
+        assert_eq!(file.stream_position().unwrap(), 0);
+    }
+
+    #[cfg(target_os = "linux")]
     #[test]
     fn new_file_appears_only_when_finished() {
         let dir = tempfile::tempdir().unwrap();
@@ -196,6 +268,7 @@ mod tests {
         }
     }
 
+    #[cfg(target_os = "linux")]
     #[test]
     fn overwrite_keeps_old_contents_when_allocation_fails() {
         let dir = tempfile::tempdir().unwrap();
