@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use anyhow::anyhow;
 use bytes::Bytes;
+use futures_util::FutureExt;
 
 use crate::backup::jsonl::from_base64;
 use crate::cli::{Context, Usage, program};
@@ -81,12 +82,13 @@ impl Connect {
         work: impl AsyncFnOnce(&Client, &ClientConfig) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
         let connector = self.prepare(context)?;
-        context.block_on(None, async {
-            let client = connector.connect().await?;
-            let result = work(&client, &connector.config).await;
-            client.close().await;
-            result
-        })
+        // Only the second step depends on the type of `work`, so the others are compiled once for all subcommands.
+        let runtime = context.runtime(None)?;
+        let _guard = runtime.enter();
+        let client = runtime.block_on(connector.connect())?;
+        let result = runtime.block_on(work(&client, &connector.config).boxed_local());
+        runtime.block_on(client.close());
+        result
     }
 
     /// Loads and validates the configuration without connecting.

@@ -59,7 +59,9 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 pub use failure::{AlreadyReported, Failure, Usage};
+use futures_util::future::LocalBoxFuture;
 pub use output::Output;
+use tokio::runtime::Runtime;
 
 use crate::common::env::Env;
 use crate::config::node::LogConfig;
@@ -189,6 +191,12 @@ impl Context {
         threads: Option<usize>,
         future: impl Future<Output = anyhow::Result<T>>,
     ) -> anyhow::Result<T> {
+        // Erase the future's type, so that the runtime's code is not compiled again for each subcommand.
+        let future: LocalBoxFuture<'_, _> = Box::pin(future);
+        self.runtime(threads)?.block_on(future)
+    }
+
+    fn runtime(&self, threads: Option<usize>) -> std::io::Result<Runtime> {
         // The current-thread runtime avoids cross-thread synchronization, which is about a tenth of the cost of a put.
         let mut builder = match threads {
             Some(1) => tokio::runtime::Builder::new_current_thread(),
@@ -200,8 +208,7 @@ impl Context {
         // Tokio counts its timer ticks from the start of the runtime. The first call of `origin` records the current
         // instant, so calling it here lets `Env` count time from the same starting point.
         self.env.origin();
-        let runtime = builder.enable_all().thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE).build()?;
-        runtime.block_on(future)
+        builder.enable_all().thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE).build()
     }
 
     /// Starts logging for a subcommand that has no log settings: warnings by default, more with `-v`.
