@@ -289,12 +289,6 @@ impl<'a> OperationDriver<'a> {
             };
 
             match ended {
-                Some((attempt, Ok(Reply::Error(error))))
-                    if attempt.number.is_some() && error == ServeError::attempts_unsupported() =>
-                {
-                    self.attempt_number = None;
-                    self.start(operation, attempt.target, attempt.reason, Instant::now());
-                }
                 Some((attempt, Ok(reply))) if self.must_resend_with_retry_flag(&attempt, &reply) => {
                     self.resend_with_retry_flag(operation, attempt)
                 }

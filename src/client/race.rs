@@ -17,7 +17,7 @@ use crate::client::target::Target;
 use crate::client::ttl::TtlAdjuster;
 use crate::common::env::millis;
 use crate::net::NetError;
-use crate::wire::rpc::{Reply, Request, ServeError, Traced};
+use crate::wire::rpc::{Reply, Request, Traced};
 use crate::wire::{consensus, fields};
 
 /// The indices of the batch items that a request contains. `None` means all items.
@@ -186,14 +186,11 @@ async fn send_attempt(
     }
 
     if let Request::Put(put) | Request::Set(put) = &request.request
-        && (put.retry || put.attempt.is_some())
+        && put.retry
     {
         // The node's protocol version is known only once it is connected.
         let protocol = target.link.connection(deadline).await.map_err(AttemptError::Link)?.peer().protocol();
-        if put.attempt.is_some() && protocol < fields::PROTOCOL {
-            return Ok(Reply::Error(ServeError::attempts_unsupported()));
-        }
-        if put.retry && protocol >= consensus::PROTOCOL {
+        if protocol >= consensus::PROTOCOL {
             request.request = request.request.into_retry(millis(called_at.elapsed()));
         }
     }

@@ -29,7 +29,6 @@ use crate::replication::replica::fetch::FetchOptions;
 use crate::wire::atomic::Bundle;
 use crate::wire::blob::Blob;
 use crate::wire::changes::ChangesRequest;
-use crate::wire::layout::LayoutRequest;
 use crate::wire::normalize::{ClientWrite, Normalized};
 use crate::wire::properties::Callers;
 use crate::wire::rpc::{Fetched, PageRequest, Reply, Request, ScanRequest, ServeError, StorageKeyRef, Traced};
@@ -423,7 +422,7 @@ impl Serve {
             Request::Clock => Ok(Reply::Clock(core.env.wall_ms())),
             Request::Drain => Box::pin(core.in_flight.drained()).map(|()| Ok(Reply::Done)).await,
             Request::IdleTimes(hashes) => core.replica.idle_times(&hashes).map(Reply::IdleTimes),
-            Request::Layout(order) => Box::pin(self.layout(caller, order, scope.deadline)).await,
+            Request::Layout(order) => Box::pin(self.0.rebalancer.serve(order, scope.deadline)).await.map(Reply::Layout),
             Request::Catalog(request) => {
                 Box::pin(catalog::serve(core, from, request, scope.deadline)).await.map(Reply::Catalog)
             }
@@ -459,20 +458,6 @@ impl Serve {
         }
         let span = tracing::debug_span!("coordinate_scan", limit = scan.limit);
         Box::pin(coordinate::scan(&self.0.coordinator, scan, scope).instrument(span)).await.map(Reply::Scan)
-    }
-
-    async fn layout(&self, caller: Caller<'_>, request: LayoutRequest, deadline: Instant) -> Result<Reply, ServeError> {
-        let check_release = |has_quotas: bool| {
-            let text = "the cluster has namespaces with quotas, which this node's release does not support; upgrade it";
-            let is_old = caller.peer.is_some_and(|peer| peer.protocol() < fields::PROTOCOL);
-            if has_quotas && is_old { Err(ServeError::Unavailable(text.to_owned())) } else { Ok(()) }
-        };
-        // An older node would propose a catalog without the quotas.
-        let is_proposal = matches!(request, LayoutRequest::AcceptWithCatalog { .. });
-        check_release(is_proposal && !self.0.view().catalog().quotas.is_empty())?;
-        let reply = self.0.rebalancer.serve(request, deadline).await?;
-        check_release(reply.has_quotas())?;
-        Ok(Reply::Layout(reply))
     }
 
     async fn changes(

@@ -16,7 +16,6 @@ use crate::resp::limits;
 use crate::resp::lua::Abort;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, Reply};
-use crate::resp::script::EvalKind;
 use crate::wire::blob;
 use crate::wire::blob::Blob;
 use crate::wire::pubsub::Message;
@@ -106,7 +105,6 @@ pub(super) struct ScriptReport {
 pub(super) enum TransactionReply {
     /// The RESP encoding of each command's reply. If there are several commands and their scripts have published
     /// messages, one more element follows: the postcard encoding of a list with the index of each message's command.
-    /// Release 0.2.0 does not send that element, and ignores it.
     Committed(Vec<Blob>),
     /// The error that prevented the transaction from changing anything.
     Aborted(String),
@@ -161,8 +159,8 @@ impl ScriptedReply {
         let replies = self.outcome.into_replies()?.into_iter().take(commands.len());
         let mut outputs: Vec<CommandOutput> = replies.map(CommandOutput::from).collect();
 
-        let first_script = commands.iter().position(|args| EvalKind::of(args).is_some()).unwrap_or(0);
-        let publishers = publishers.into_iter().chain(std::iter::repeat(first_script));
+        // The reply to a single command has no list of publishers.
+        let publishers = publishers.into_iter().chain(std::iter::repeat(0));
         for (message, index) in self.report.messages.into_iter().zip(publishers) {
             outputs.get_mut(index).ok_or(CommandError::MALFORMED_REPLY)?.messages.push(message);
         }
@@ -264,13 +262,13 @@ mod tests {
     }
 
     #[test]
-    fn messages_without_publishers_belong_to_the_first_script() {
+    fn messages_belong_to_their_publishers() {
         let commands = ["get", "eval", "eval"].map(|name| vec![Bytes::from(name)]);
         let message = Message { kind: ChannelKind::Plain, channel: Blob::copy(b"c"), payload: Blob::default() };
         let outcome = TransactionReply::Committed(vec![Blob::copy(b":1\r\n"); 3]);
         let report = ScriptReport { messages: vec![message; 2], ..ScriptReport::default() };
-        let outputs = ScriptedReply { outcome, report }.into_outputs(&commands).unwrap();
-        assert_eq!(outputs.iter().map(|output| output.messages.len()).collect::<Vec<_>>(), [0, 2, 0]);
+        let outputs = ScriptedReply::new(outcome, report, &[1, 2]).into_outputs(&commands).unwrap();
+        assert_eq!(outputs.iter().map(|output| output.messages.len()).collect::<Vec<_>>(), [0, 1, 1]);
     }
 
     #[test]

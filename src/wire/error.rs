@@ -69,13 +69,6 @@ impl ServeError {
         Self::Overloaded(format!("{RATE_LIMITED}{limit}{RETRY_AFTER}{delay_ms} ms"))
     }
 
-    /// Returns the error for a write with an attempt number that a member of the cluster would ignore. The client then
-    /// sends the write without the number.
-    #[cfg(feature = "client")]
-    pub(crate) fn attempts_unsupported() -> Self {
-        Self::Unavailable("a member does not support attempt numbers".to_owned())
-    }
-
     /// Returns the time to wait before a retry if the request exceeded a rate limit, and `None` for any other error.
     pub fn retry_after(&self) -> Option<Duration> {
         let Self::Overloaded(message) = self else { return None };

@@ -38,7 +38,7 @@ pub enum ExamineRequest {
     Load,
     /// Protocol 3: report the address of the node's Redis listener.
     RedisAddress,
-    /// Report the node's [`NodeDetails`]. See [`NodeReport::supplements`].
+    /// Report the node's [`NodeDetails`]. See [`NodeReport::SUPPLEMENTS`].
     Details,
 }
 
@@ -183,17 +183,10 @@ pub struct NodeReport {
 }
 
 impl NodeReport {
-    /// Returns the requests for the fields that are not sent with the report.
-    pub fn supplements(&self) -> Vec<ExamineRequest> {
-        // Release 0.2.0 cannot decode the later request. The protocol number does not show this, because that release
-        // also speaks protocol 3.
-        if self.version.starts_with("0.1.") || self.version.starts_with("0.2.") {
-            return vec![ExamineRequest::Tombstones];
-        }
-        vec![ExamineRequest::Tombstones, ExamineRequest::Details]
-    }
+    /// The requests for the fields that are not sent with the report.
+    pub const SUPPLEMENTS: [ExamineRequest; 2] = [ExamineRequest::Tombstones, ExamineRequest::Details];
 
-    /// Fills in a field from the reply to one of the [`Self::supplements`].
+    /// Fills in a field from the reply to one of the [`Self::SUPPLEMENTS`].
     pub fn supplement(&mut self, reply: ExamineReply) {
         match reply {
             ExamineReply::Tombstones(gc) => self.gc = gc,

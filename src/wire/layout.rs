@@ -133,20 +133,6 @@ pub struct LayoutReport {
 #[deprecated(note = "use `LayoutReport`")]
 pub type Shown = LayoutReport;
 
-impl LayoutReply {
-    /// Checks whether the reply has a catalog with quotas, which a node of release 0.2.0 would adopt without them.
-    #[cfg(feature = "server")]
-    pub(crate) fn has_quotas(&self) -> bool {
-        match self {
-            Self::Synced { update: Update { catalog, .. }, .. }
-            | Self::PreparedWithCatalog { accepted: catalog, .. } => {
-                catalog.as_ref().is_some_and(|catalog| !catalog.quotas.is_empty())
-            }
-            _ => false,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -177,11 +177,6 @@ impl PeerState {
         self.peer.as_ref()?.link.protocol()
     }
 
-    /// Returns whether the member supports a protocol version, or its version is unknown.
-    pub(crate) fn may_support(&self, protocol: u8) -> bool {
-        self.protocol().is_none_or(|known| known >= protocol)
-    }
-
     /// Returns whether several requests to the member may be batched into one message. Batching is not used while the
     /// connection distributes requests over several lanes.
     pub(crate) fn accepts_batches(&self) -> bool {

@@ -14,7 +14,7 @@ use crate::model::types::{NodeId, NodeName};
 use crate::node::core::Core;
 use crate::node::examine::checkup;
 use crate::node::report_cache::Activity;
-use crate::wire::examine::{ExamineReply, ExamineRequest, NodeLoad, TrafficInterval};
+use crate::wire::examine::{ExamineReply, ExamineRequest, NodeLoad, NodeReport, TrafficInterval};
 use crate::wire::rpc::{Reply, Request};
 
 /// How long health and load reports are cached.
@@ -78,8 +78,8 @@ pub(crate) async fn query_report<F: Future<Output = Result<ExamineReply, String>
     });
     let uncertainty_ms = millis(began.elapsed()) / 2;
     if let Ok(report) = &mut report {
-        for request in report.supplements() {
-            // Ignore a failure, because nodes of older releases do not support all of these requests.
+        for request in NodeReport::SUPPLEMENTS {
+            // A report without a supplement is more useful than no report.
             if let Ok(reply) = send(request).await {
                 report.supplement(reply);
             }

@@ -39,8 +39,6 @@ pub(super) enum Failover {
     /// The request fails after half of the remaining time, so that the client can still try another node. Only the
     /// client may retry it, because this node cannot know whether the client has written a newer value meanwhile.
     LeaveToClient,
-    /// The request waits until its deadline, because repeating it could apply it twice.
-    Never,
 }
 
 /// The next action of an operation that forwards a request.
@@ -214,7 +212,6 @@ impl Forwarding {
         (self.current, self.is_probing) = (Some((node, slow_at)), false);
         let deadline = match self.failover {
             Failover::LeaveToClient => step.now + remaining / 2,
-            Failover::Never => self.deadline,
             Failover::Repeat | Failover::Supersede | Failover::LeaveToSender => {
                 step.set_timer(if node == step.shared.id {
                     slow_at

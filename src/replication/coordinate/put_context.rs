@@ -16,7 +16,6 @@ use crate::replication::coordinate::shared::Shared;
 use crate::replication::coordinate::{ClientKind, level, policy, quorums};
 use crate::replication::limits;
 use crate::replication::replica::{OverwriteCutoff, stopped_midway};
-use crate::wire::fields;
 use crate::wire::rpc::{PutAck, PutItem, PutRequest, ServeError, Verb, WriteMode};
 
 /// The maximum number of keys that one request reads from the other owners at the same time.
@@ -59,9 +58,6 @@ impl PutSettings {
         let view = shared.view();
         let policy = policy(&view, &request.namespace)?.clone();
         super::check_not_recreated(shared, &view, &request.namespace, scope)?;
-        if request.attempt.is_some() && !view.others().all(|member| shared.peer(member).may_support(fields::PROTOCOL)) {
-            return Err(ServeError::attempts_unsupported());
-        }
         let sites_of = |verb, requested| SiteMajorities::of_level(level(&policy, verb, requested), view.local_site());
         let mut needed = quorums(&view, &request.namespace, Verb::Write, request.w)?;
         let mut sites = sites_of(Verb::Write, request.w);

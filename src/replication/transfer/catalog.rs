@@ -17,8 +17,7 @@ use crate::placement::view::ClusterView;
 use crate::replication::transfer::exchange::EXCHANGE_TIMEOUT;
 use crate::replication::transfer::propose::{self, ProposeError, Rejection, VOTE_TIMEOUT};
 use crate::replication::transfer::{PROBE_VERSION, Rebalancer, request_by_name};
-use crate::wire::catalog::{CatalogOutcome, upgrade_incomplete};
-use crate::wire::fields;
+use crate::wire::catalog::CatalogOutcome;
 use crate::wire::gossip::MemberStatus;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::rpc::ServeError;
@@ -38,15 +37,6 @@ impl Rejection for CatalogError {
 }
 
 impl Rebalancer {
-    /// Checks that no member is known to run a release without quotas and atomic namespaces.
-    pub(super) async fn check_upgraded(&self) -> Result<Result<(), CatalogError>, ServeError> {
-        let is_old = |member: &&MemberStatus| (1..u16::from(fields::PROTOCOL)).contains(&member.protocol);
-        let (view, gossiped) = (self.view(), self.gossip.report().await?.members);
-        let old = gossiped.iter().filter(is_old).map(|member| member.name.clone());
-        let old: Vec<NodeName> = old.filter(|name| view.layout().members().contains_key(name)).collect();
-        Ok(if old.is_empty() { Ok(()) } else { Err(CatalogError::Invalid(upgrade_incomplete(&old))) })
-    }
-
     /// Changes the catalog. On success, the change is in effect on a majority of the voters, and also on every other
     /// member that responded. The inner error is the reason why the change is not possible.
     pub(crate) async fn change_catalog(
@@ -60,11 +50,6 @@ impl Rebalancer {
             return Err(self.no_majority());
         }
         self.await_intact_majority(deadline).await?;
-        if change.needs_protocol_4()
-            && let Err(error) = self.check_upgraded().await?
-        {
-            return Ok(Err(error));
-        }
 
         let mut change = change.clone();
         // A retry must not drop a namespace that was created again after the first attempt succeeded.

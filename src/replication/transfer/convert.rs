@@ -34,16 +34,10 @@ pub(crate) async fn run(rebalancer: Arc<Rebalancer>, namespaces: BTreeSet<Namesp
             continue;
         };
 
-        let result = async {
-            rebalancer.check_upgraded().await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-            let convert = |layout: &Layout| Change::make_atomic(namespace, layout).apply(layout);
-            let change = Change::make_atomic(namespace, view.layout());
-            propose::change(&rebalancer, &change, convert, Instant::now() + TIMEOUT)
-                .await
-                .map_err(|error| error.to_string())
-        };
+        let convert = |layout: &Layout| Change::make_atomic(namespace, layout).apply(layout);
+        let change = Change::make_atomic(namespace, view.layout());
         // Another node may have made the same change first.
-        match result.await {
+        match propose::change(&rebalancer, &change, convert, Instant::now() + TIMEOUT).await {
             Err(_) if rebalancer.view().layout().last_placement().is_atomic(namespace) => {}
             result => track("make a namespace atomic", namespace.as_str(), &result),
         }

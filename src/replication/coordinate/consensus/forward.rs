@@ -22,7 +22,6 @@ use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::locator::Owners;
 use crate::replication::stats::Stage;
 use crate::wire::consensus::{Applied, Attempt, Forwarded, Operation, Submission};
-use crate::wire::fields;
 use crate::wire::rpc::{Reply, Request, ServeError, Verb};
 
 /// The size above which no further command joins a forwarded batch.
@@ -106,14 +105,10 @@ impl Forwarder {
             ));
         }
 
-        let knows_attempts = |owner: &NodeId| shared.peer(*owner).may_support(fields::PROTOCOL);
         let failover = match self.operations[0].operation() {
             Operation::Read => Failover::Repeat,
             _ if self.operations[0].attempt().is_some() => Failover::LeaveToSender,
-            _ if owners.read.iter().chain(owners.other).all(knows_attempts) => Failover::Supersede,
-            // An owner runs release 0.2.0.
-            Operation::Write(_) => Failover::LeaveToClient,
-            Operation::Command(_) => Failover::Never,
+            Operation::Write(_) | Operation::Command(_) => Failover::Supersede,
         };
 
         if failover == Failover::Supersede && self.operations[0].is_command() && !self.has_queue {
