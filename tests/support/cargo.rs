@@ -12,10 +12,12 @@ pub(crate) fn target_dir() -> PathBuf {
 /// Runs Cargo on the test's package. Panics if it fails.
 pub(crate) fn cargo(arguments: &[&str], environment: &[(&str, &Path)]) {
     let mut cargo = Command::new(env!("CARGO"));
-    // If the nested Cargo inherited the `CARGO_PKG_*` and `CARGO_MANIFEST_*` variables, it would rerun build scripts
-    // and rebuild every crate that depends on those scripts.
-    let is_package_variable = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
-    for (name, _) in std::env::vars().filter(|(name, _)| is_package_variable(name)) {
+    // Build scripts depend on these variables, which Cargo and tests/run set for a test. If the nested Cargo inherited
+    // them, it would compile the library again, and so would the next build.
+    let is_test_variable = |name: &str| {
+        ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR", "RUSTC_BOOTSTRAP"].iter().any(|prefix| name.starts_with(prefix))
+    };
+    for (name, _) in std::env::vars().filter(|(name, _)| is_test_variable(name)) {
         cargo.env_remove(name);
     }
     cargo.current_dir(env!("CARGO_MANIFEST_DIR")).env("CARGO_TARGET_DIR", target_dir());
