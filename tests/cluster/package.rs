@@ -8,9 +8,10 @@ use crate::processes::{PROGRAM, output, report_skip, stderr};
 
 #[tokio::test]
 async fn debian_package_is_complete() {
-    if Command::new("dpkg-deb").arg("--version").output().is_err() {
-        report_skip("dpkg-deb is not installed");
-        return;
+    for tool in ["dpkg-deb", "python3"] {
+        if Command::new(tool).arg("--version").output().is_err() {
+            return report_skip(&format!("{tool} is not installed"));
+        }
     }
     let dir = tempfile::tempdir().unwrap();
     // A small wrapper script replaces the binary, which would take long to compress.

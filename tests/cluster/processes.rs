@@ -38,7 +38,9 @@ pub(crate) async fn eventually(description: &str, mut condition: impl AsyncFnMut
 /// Reports that a test, or a part of one, was skipped.
 pub(crate) fn report_skip(reason: &str) {
     // The test harness hides the output of `eprintln!` when a test passes, but does not capture direct writes.
-    std::io::stderr().write_all(format!("########## SKIPPED: {reason} ##########\n").as_bytes()).unwrap();
+    let thread = std::thread::current();
+    let banner = format!("########## SKIPPED: {}: {reason} ##########\n", thread.name().unwrap_or("a test"));
+    std::io::stderr().write_all(banner.as_bytes()).unwrap();
 }
 
 /// Checks whether redis-server is installed. If not, reports the test as skipped, or fails if Redis is required.

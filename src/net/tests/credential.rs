@@ -1,5 +1,6 @@
 //! Tests that credentials work with every supported key type, and that invalid credentials are rejected.
 
+use std::io::Write;
 use std::process::Command;
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
@@ -97,7 +98,9 @@ fn ecdsa_credentials_verify() {
 fn rsa_credentials_verify() {
     let output =
         Command::new("openssl").args(["genpkey", "-algorithm", "RSA", "-pkeyopt", "rsa_keygen_bits:2048"]).output();
-    let output = output.expect("openssl is needed, as for the tests of `certs`");
+    let Ok(output) = output else {
+        return writeln!(std::io::stderr(), "SKIPPED: openssl is not installed: RSA keys were not tested").unwrap();
+    };
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let key = KeyPair::from_pem(&String::from_utf8(output.stdout).unwrap()).unwrap();
     let material = with_key(&key);

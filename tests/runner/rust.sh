@@ -1,0 +1,113 @@
+# shellcheck shell=bash
+# Builds the Rust tests, and runs those that parts.txt assigns to a part.
+#
+# The test programs run without Cargo, so that they never wait for a build in the background.
+
+# Cluster tests spend most of their time waiting, so run more tests than there are cores.
+export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((($(nproc) * 3 + 1) / 2))}
+
+# limited COMMAND...: runs a command with a time limit that only a hanging test reaches.
+limited() {
+    timeout --foreground --kill-after=10 75m "$@"
+}
+
+# targets_of PART...: prints the Cargo targets that hold the tests of the parts.
+targets_of() {
+    awk -v parts=" $* " '/^[a-z]/ && index(parts, " " $1 " ") && !seen[$3]++ { print $3 }' tests/runner/parts.txt
+}
+
+# build NAME ARGUMENT...: builds test programs, and records their paths under the name of the build. All builds select the
+# same packages and features, so they share their dependencies.
+build() {
+    limited cargo test --locked --all-features --no-run --message-format=json-render-diagnostics "${@:2}" |
+        sed -nE 's/.*"name":"([^"]+)".*"executable":"([^"]+\/deps\/[^"]+)".*/\1\t\2/p' >"$logs/$1.programs"
+}
+
+# build_parts PART...: builds the tests of the parts with one Cargo command.
+build_parts() {
+    local name arguments=()
+    # A new test target must not be left out.
+    while read -r name; do
+        if ! grep -qE "^[a-z]+ +[a-z]+ +$name\$" tests/runner/parts.txt; then
+            printf 'error: tests/runner/parts.txt lacks the test target %s\n' "$name" >&2
+            return 1
+        fi
+    done < <(sed -n '/^\[\[test\]\]$/,/^name/s/^name = "\(.*\)"$/\1/p' Cargo.toml netem/Cargo.toml tests/model/Cargo.toml)
+
+    for name in $(targets_of "$@"); do
+        case $name in
+            dynamomini) arguments+=(--lib) ;;
+            netlab) arguments+=(--bin netlab) ;;
+            *) arguments+=(--test "$name") ;;
+        esac
+    done
+    # The container tests need only the program, which Cargo builds along with any integration test.
+    build debug --test tidy "${arguments[@]}"
+}
+
+# Builds the simulation with an optimized library. Unlike the profile `sim`, this reuses the dependencies of the other tests.
+build_optimized() {
+    local own=profile.dev.package.dynamomini
+    build optimized --test sim --target-dir "$target/optimized" --config "build.build-dir='$target'" \
+        --config "$own.opt-level=1" --config "$own.debug=false" --config "$own.incremental=false" --config "$own.codegen-units=4"
+}
+
+# program_of BUILD TARGET: prints the path of a test program.
+program_of() {
+    awk -F'\t' -v name="$2" '$1 == name { print $2 }' "$logs/$1.programs"
+}
+
+# select_tests PART TARGET: reads the output of a test program's `--list`, and prints the tests of the part that belong to
+# `$suite`. Fails if a row of parts.txt matches no test.
+select_tests() {
+    awk -v part="$1" -v target="$2" -v suite="$suite" '
+        NR == FNR {
+            if (/^[a-z]/ && $3 == target) {
+                prefix[++rows] = $4
+                is_selected[rows] = $1 == part && (suite == "all" || $2 == suite)
+            }
+            next
+        }
+        sub(/: test$/, "") {
+            row = 1
+            while (substr($0, 1, length(prefix[row])) != prefix[row]) row++
+            is_used[row] = 1
+            if (is_selected[row]) print
+        }
+        END {
+            for (row = 1; row <= rows; row++) {
+                if (!is_used[row]) {
+                    print "error: tests/runner/parts.txt: no test of " target " starts with " prefix[row] >"/dev/stderr"
+                    exit 1
+                }
+            }
+        }
+    ' tests/runner/parts.txt -
+}
+
+# run_target BUILD PART TARGET: runs the tests that a part has in one target.
+run_target() {
+    local program selected names
+    program=$(program_of "$1" "$3")
+    # This program is a single test, without the standard harness.
+    if [ "$3" = membership ]; then
+        limited "$program"
+        return
+    fi
+    selected=$("$program" --list | select_tests "$2" "$3")
+    mapfile -t names <<<"${selected:?no test was selected}"
+    # Like Cargo, run each test in the directory of its package.
+    case $3 in
+        lab | netlab) cd netem || return ;;
+    esac
+    # On a stable toolchain, the harness reports times only with this variable.
+    limited env RUSTC_BOOTSTRAP=1 "$program" -Zunstable-options --report-time --exact "${names[@]}"
+}
+
+# rust_tests PART [BUILD]: runs the Rust tests of a part, with one step for each target.
+rust_tests() {
+    local name
+    for name in $(targets_of "$1"); do
+        step "$1 ($name)" run_target "${2:-debug}" "$1" "$name"
+    done
+}
