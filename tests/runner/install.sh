@@ -74,38 +74,35 @@ install_promtool() (
     fi
 )
 
-# install_for PART...: installs the requirements of the parts.
+# install_for PART: installs the requirements of a part.
 install_for() {
-    local part
     install_packages build-essential
-    for part in "$@"; do
-        case $part in
-            unit) install_packages redis-server openssl ;;
-            data | upgrade) install_packages redis-server xz-utils ;;
-            cluster)
-                install_packages redis-server
-                if [ "$suite" != everyday ]; then
-                    install_packages iproute2 nftables python3
-                    install_promtool
-                fi
-                ;;
-            clients)
-                install_packages redis-server npm
-                pip_install 'redis>=6,<9' 'limits>=5,<6' 'django-redis>=6,<8'
-                npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$tools" \
-                    ioredis@6 redlock@4 rate-limiter-flexible@11
-                ;;
-            browser) install_packages chromium ;;
-            netem) install_packages redis-server iproute2 nftables python3 ;;
-            containers)
-                install_packages redis-server iproute2
-                pip_install --requirement tests/containers/requirements.txt
-                ;;
-            lints)
-                install_packages shellcheck
-                install_cargo_deny
-                pip_install --requirement benches/report/requirements.txt ruff==0.17.8 mypy==2.5.0
-                ;;
-        esac
-    done
+    case $1 in
+        unit) install_packages redis-server openssl ;;
+        data | upgrade) install_packages redis-server xz-utils ;;
+        cluster)
+            install_packages redis-server
+            if [ "$suite" != everyday ]; then
+                install_packages iproute2 nftables python3
+                install_promtool
+            fi
+            ;;
+        clients)
+            install_packages redis-server npm
+            pip_install 'redis>=6,<9' 'limits>=5,<6' 'django-redis>=6,<8'
+            npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$tools" \
+                ioredis@6 redlock@4 rate-limiter-flexible@11
+            ;;
+        browser) install_packages chromium ;;
+        netem) install_packages redis-server iproute2 nftables python3 ;;
+        containers)
+            install_packages redis-server iproute2
+            pip_install --requirement tests/containers/requirements.txt
+            ;;
+        lints)
+            install_packages shellcheck
+            install_cargo_deny
+            pip_install --requirement benches/report/requirements.txt ruff==0.17.8 mypy==2.5.0
+            ;;
+    esac
 }

@@ -7,9 +7,14 @@
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((($(nproc) * 3 + 1) / 2))}
 
 # limited COMMAND...: runs a command with a time limit that only a hanging test reaches.
-limited() {
-    timeout --foreground --kill-after=10 75m "$@"
-}
+limited() (
+    # The command gets its own process group, so that the limit also ends its children. Ctrl-C does not reach that group.
+    set -m
+    timeout --verbose --kill-after=10 75m "$@" </dev/null &
+    set +m
+    trap 'kill -- "-$!"' INT TERM
+    wait "$!"
+)
 
 # targets_of PART...: prints the Cargo targets that hold the tests of the parts.
 targets_of() {

@@ -80,7 +80,7 @@ skips_are_expected() {
 summarize() {
     local name skipped failures
     printf '\n== summary\n'
-    awk -F'\t' '{ printf "%6d s  %s%s\n", $2, $3, $1 ? " (FAILED)" : "" }' "$logs/steps.tsv"
+    awk -F'\t' '$1 || $2 { printf "%6d s  %s%s\n", $2, $3, $1 ? " (FAILED)" : "" }' "$logs/steps.tsv"
 
     sed -nE 's/^test ([^ ]+) .*<([0-9.]+)s>$/\2\t\1/p' "$logs"/*.log | LC_ALL=C sort -rn >"$logs/times.tsv"
     if [ -s "$logs/times.tsv" ]; then
