@@ -103,7 +103,10 @@ run_target() {
     mapfile -t names <<<"${selected:?no test was selected}"
     # Like Cargo, run each test in the directory of its package.
     case $3 in
-        lab | netlab) cd netem || return ;;
+        lab | netlab)
+            cd netem || return
+            export NETLAB_PREBUILT=1
+            ;;
     esac
     # On a stable toolchain, the harness reports times only with this variable.
     limited env RUSTC_BOOTSTRAP=1 "$program" -Zunstable-options --report-time --exact "${names[@]}"

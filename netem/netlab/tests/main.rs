@@ -36,6 +36,10 @@ fn netlab_output(dir: &Path, arguments: &[&str]) -> String {
 /// binaries for a test. The command also builds an example, because Cargo then enables the same dependency features as
 /// it does for tests. With different features, a full test run would have to rebuild the dependencies.
 static PROGRAM: LazyLock<()> = LazyLock::new(|| {
+    // tests/run has built the program already, and Cargo would wait for its builds in the background.
+    if std::env::var_os("NETLAB_PREBUILT").is_some() {
+        return;
+    }
     let executable = std::env::current_exe().unwrap();
     let profile = match executable.ancestors().nth(2).unwrap().file_name().unwrap().to_str().unwrap() {
         "debug" => "dev",
