@@ -86,12 +86,15 @@ pub(super) fn combined_metadata(chosen: &[ChosenBackup]) -> BackupMetadata {
         rate_limits: [].into(),
         quotas: [].into(),
         keyspaces: [].into(),
+        atomic: [].into(),
         ..newest
     };
     for ChosenBackup { backup, namespaces } in chosen {
-        let BackupMetadata { settings, site_copies, rate_limits, quotas, keyspaces, .. } = &backup.manifest.metadata;
+        let BackupMetadata { settings, site_copies, rate_limits, quotas, keyspaces, atomic, .. } =
+            &backup.manifest.metadata;
         for name in namespaces {
             combined.namespaces.push(name.clone());
+            combined.atomic.extend(atomic.get(name).cloned());
             combined.settings.extend(settings.get(name).map(|policy| (name.clone(), policy.clone())));
             combined.site_copies.extend(site_copies.get(name).map(|sites| (name.clone(), sites.clone())));
             combined.quotas.extend(quotas.get(name).map(|quota| (name.clone(), *quota)));

@@ -13,7 +13,7 @@ use std::io::Write;
 use std::path::Path;
 use std::pin::{Pin, pin};
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, bail};
 
 use crate::backup::data_file::Corruption;
 use crate::backup::directory::{Backup, BackupDirectory, is_single_backup};
@@ -21,9 +21,10 @@ use crate::backup::incremental::{Diff, RecordFetcher};
 use crate::backup::namespaces::NamespaceSurvey;
 use crate::backup::plan::{Plan, plan};
 use crate::backup::progress::{Progress, fraction_before};
+use crate::backup::snapshot::with_snapshot;
 use crate::backup::writer::{BackupSize, BackupWriter, DirWriter};
 use crate::backup::{BackupMetadata, Entry, ResumePoint, Scope, lineage, namespaces, recreate, waiting};
-use crate::client::Client;
+use crate::client::{Client, ClientError};
 use crate::common::env::Env;
 use crate::model::record;
 use crate::model::types::{Consistency, Namespace, NodeName, Quota};
@@ -57,6 +58,8 @@ pub(crate) struct BackupReport {
     /// The namespaces that were left out of the backup because the client does not know them. Only some nodes have
     /// these namespaces in their configuration files.
     pub(crate) omitted: BTreeSet<Namespace>,
+    /// The namespaces that were dropped during the backup. The backup has only the keys that it had read by then.
+    pub(crate) dropped: Vec<Namespace>,
 }
 
 /// Backs up `scope`, reading with the quorum `r` and calling `on_progress` between pages.
@@ -111,7 +114,15 @@ pub(crate) async fn create(
     let report = match destination {
         Destination::Stream(output) => {
             let writer = BackupWriter::stream(output, &metadata)?;
-            let job = BackupJob { metadata, number: None, parent: None, resume: None, diff: None, writer };
+            let job = BackupJob {
+                metadata,
+                number: None,
+                parent: None,
+                resume: None,
+                diff: None,
+                writer,
+                has_read_keys: false,
+            };
             job.run(env, client, r, interrupt, &mut on_progress).await?
         }
         Destination::Directory { path, mut full } => {
@@ -141,15 +152,14 @@ fn lock(dir: &Path) -> anyhow::Result<Lock> {
     Lock::acquire(&dir.join("lock")).with_context(|| format!("failed to lock {name}"))
 }
 
-async fn start_snapshot(client: &Client, namespace: &Namespace) -> anyhow::Result<u64> {
-    match waiting::explain(client, client.backup(0, &BackupRequest::StartSnapshot(namespace.clone()))).await? {
-        BackupReply::Snapshot(number) => Ok(number),
-        _ => bail!("a node sent an unexpected response type; upgrade the node or this program"),
-    }
-}
+#[derive(Debug, thiserror::Error)]
+#[error("interrupted; a backup to a directory resumes when you repeat the command")]
+struct Interrupted;
 
-fn interrupted() -> anyhow::Error {
-    anyhow!("interrupted; a backup to a directory resumes when you repeat the command")
+/// Checks whether a backup has failed because its namespace no longer exists.
+async fn is_dropped(client: &Client, namespace: &Namespace, error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(ClientError::Rejected(_)))
+        && client.refresh().await.is_ok_and(|view| view.policy(namespace).is_none())
 }
 
 /// A backup in progress.
@@ -162,6 +172,8 @@ struct BackupJob {
     /// The comparison with the earlier backups, if this backup is incremental.
     diff: Option<Diff>,
     writer: BackupWriter,
+    /// Whether any key of the current namespace has been read.
+    has_read_keys: bool,
 }
 
 impl BackupJob {
@@ -173,6 +185,7 @@ impl BackupJob {
             parent: manifest.parent,
             resume: manifest.next.clone(),
             diff: previous.map(Diff::new),
+            has_read_keys: false,
             writer: BackupWriter::Files(Box::new(DirWriter::new(Backup::path_for(dir, number), manifest)?)),
         })
     }
@@ -188,78 +201,39 @@ impl BackupJob {
         if let (Some(diff), Some(resume)) = (&mut self.diff, &self.resume) {
             diff.skip(resume)?;
         }
-        // Selects the node that coordinates a request. It is incremented for each page, to rotate through the nodes.
-        let mut node_index = 0;
-        for namespace in &self.metadata.namespaces {
+        let mut dropped = Vec::new();
+        for namespace in &self.metadata.namespaces.clone() {
             let mut position = match &self.resume {
                 Some(resume) if resume.namespace > *namespace => continue,
                 Some(resume) if resume.namespace == *namespace => resume.clone(),
                 _ => ResumePoint::new(namespace, None),
             };
-            let snapshot = match self.metadata.atomic.contains(namespace) {
-                true => Some(start_snapshot(client, namespace).await?),
-                false => None,
+            let is_atomic = self.metadata.atomic.contains(namespace);
+            self.has_read_keys = false;
+            let mut copy = async |snapshot| {
+                Box::pin(self.copy_namespace(client, r, snapshot, &mut position, interrupt.as_mut(), on_progress)).await
             };
-            loop {
-                node_index += 1;
-                let page = RecordsPageRequest {
-                    namespace: namespace.clone(),
-                    cursor: Some(position.cursor()),
-                    r,
-                    digest_only: self.diff.is_some(),
-                };
-                let request = match snapshot {
-                    Some(snapshot) => BackupRequest::SnapshotPage(snapshot, page),
-                    None => BackupRequest::Page(page),
-                };
-                let reply = tokio::select! {
-                    biased;
-                    _ = &mut interrupt => Err(interrupted()),
-                    reply = waiting::explain(client, client.backup(node_index, &request)) => reply,
-                };
-                let (items, next) = match reply {
-                    Ok(BackupReply::Page { items, next }) => (items, next),
-                    Ok(_) => bail!("a node sent an unexpected response type; upgrade the node or this program"),
-                    Err(error) => {
-                        // Everything before `position` is complete, so the next run can start there.
-                        if let BackupWriter::Files(files) = &mut self.writer {
-                            files.checkpoint(&position)?;
-                        }
-                        return Err(error);
-                    }
-                };
+            let result = if is_atomic {
+                with_snapshot(client, namespace, async |snapshot| copy(Some(snapshot)).await).await
+            } else {
+                copy(None).await
+            };
+            let Err(error) = result else { continue };
 
-                let page_end = next.map(|cursor| ResumePoint::new(namespace, Some(&cursor)));
-                if let Some(diff) = &mut self.diff {
-                    let fetcher = RecordFetcher { client, namespace, r, node_index, snapshot };
-                    // The entries for part of this page may already have been written, so `position` is no longer a
-                    // valid resume point. An interruption here therefore does not save one.
-                    tokio::select! {
-                        biased;
-                        _ = &mut interrupt => return Err(interrupted()),
-                        result = diff.compare(&fetcher, items, page_end.as_ref(), &mut self.writer) => result?,
-                    }
+            // Dropping a namespace deletes its remaining keys. A part of an atomic namespace is not a valid state.
+            let may_be_partial = is_atomic && self.has_read_keys;
+            if self.metadata.namespaces.len() == 1 || may_be_partial || !is_dropped(client, namespace, &error).await {
+                return Err(if error.is::<ClientError>() {
+                    error.context(format!("failed to back up namespace {namespace}"))
                 } else {
-                    for (key, fetched) in items {
-                        let Fetched::Record(record) = fetched else { continue };
-                        let key = Blob(record::namespaced_key(namespace, &key));
-                        self.writer.push(Entry { key, record: Some(record) })?;
-                    }
-                }
-
-                let Some(page_end) = page_end else { break };
-                position = page_end;
-                self.writer.advance(&position)?;
-                let BackupSize { keys, bytes, .. } = self.writer.size();
-                let fraction = fraction_before(&self.metadata, namespace.as_str(), position.bucket);
-                on_progress(Progress { fraction, keys, bytes })?;
+                    error
+                });
             }
-            if let Some(snapshot) = snapshot
-                && let Err(error) =
-                    client.backup(node_index, &BackupRequest::EndSnapshot(namespace.clone(), snapshot)).await
-            {
-                tracing::info!(%namespace, %error, "failed to end the snapshot; it will expire");
+            if let Some(diff) = &mut self.diff {
+                let fetcher = RecordFetcher { client, namespace, r, node_index: 0, snapshot: None };
+                diff.compare(&fetcher, Vec::new(), None, &mut self.writer).await?;
             }
+            dropped.push(namespace.clone());
         }
         self.diff.map_or(Ok(()), Diff::finish)?;
         self.writer.finish(env.wall_ms())?;
@@ -271,6 +245,77 @@ impl BackupJob {
             resumed: self.resume.is_some(),
             unresponsive: Vec::new(),
             omitted: BTreeSet::new(),
+            dropped,
         })
+    }
+
+    /// Writes the keys of a namespace from `position` on.
+    async fn copy_namespace(
+        &mut self,
+        client: &Client,
+        r: Option<Consistency>,
+        snapshot: Option<u64>,
+        position: &mut ResumePoint,
+        mut interrupt: Pin<&mut impl Future>,
+        on_progress: &mut impl FnMut(Progress) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let namespace = &position.namespace.clone();
+        // Selects the node that coordinates a request. It is incremented for each page, to rotate through the nodes.
+        let mut node_index = 0;
+        loop {
+            node_index += 1;
+            let page = RecordsPageRequest {
+                namespace: namespace.clone(),
+                cursor: Some(position.cursor()),
+                r,
+                digest_only: self.diff.is_some(),
+            };
+            let request = match snapshot {
+                Some(snapshot) => BackupRequest::SnapshotPage(snapshot, page),
+                None => BackupRequest::Page(page),
+            };
+            let reply = tokio::select! {
+                biased;
+                _ = &mut interrupt => Err(Interrupted.into()),
+                reply = waiting::explain(client, client.backup(node_index, &request)) => reply,
+            };
+            let (items, next) = match reply {
+                Ok(BackupReply::Page { items, next }) => (items, next),
+                Ok(_) => bail!("a node sent an unexpected response type; upgrade the node or this program"),
+                Err(error) => {
+                    // Everything before `position` is complete, so the next run can start there.
+                    if let BackupWriter::Files(files) = &mut self.writer {
+                        files.checkpoint(position)?;
+                    }
+                    return Err(error);
+                }
+            };
+
+            self.has_read_keys |= !items.is_empty();
+            let page_end = next.map(|cursor| ResumePoint::new(namespace, Some(&cursor)));
+            if let Some(diff) = &mut self.diff {
+                let fetcher = RecordFetcher { client, namespace, r, node_index, snapshot };
+                // The entries for part of this page may already have been written, so `position` is no longer a
+                // valid resume point. An interruption here therefore does not save one.
+                tokio::select! {
+                    biased;
+                    _ = &mut interrupt => return Err(Interrupted.into()),
+                    result = diff.compare(&fetcher, items, page_end.as_ref(), &mut self.writer) => result?,
+                }
+            } else {
+                for (key, fetched) in items {
+                    let Fetched::Record(record) = fetched else { continue };
+                    let key = Blob(record::namespaced_key(namespace, &key));
+                    self.writer.push(Entry { key, record: Some(record) })?;
+                }
+            }
+
+            let Some(page_end) = page_end else { return Ok(()) };
+            *position = page_end;
+            self.writer.advance(position)?;
+            let BackupSize { keys, bytes, .. } = self.writer.size();
+            let fraction = fraction_before(&self.metadata, namespace.as_str(), position.bucket);
+            on_progress(Progress { fraction, keys, bytes })?;
+        }
     }
 }

@@ -11,7 +11,9 @@ use crate::backup::{
     BLOCK_HEADER_LEN, BackupMetadata, BlockHeader, BlockKind, DataFile, Entry, EntryCounts, FILE_HEADER_LEN,
     FileDigest, FormatError, KeyPosition, check_file_header, decode_entries,
 };
+use crate::common::escape::escape;
 use crate::model::hash::ClusterHash;
+use crate::model::types::Namespace;
 
 /// Corrupt, missing or unreadable data in a backup.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -23,6 +25,14 @@ pub(crate) struct Corruption {
 }
 
 impl Corruption {
+    /// Describes a paged collection that cannot be read from a backup.
+    pub(super) fn of_collection(namespace: &Namespace, key: &[u8]) -> Self {
+        Self {
+            file: format!("key {} in namespace {namespace}", escape(key)),
+            reason: "a page of the collection is missing or corrupt".to_owned(),
+        }
+    }
+
     pub(super) fn new(path: &Path, reason: impl std::fmt::Display) -> Self {
         Self { file: path.display().to_string(), reason: format!("{reason:#}") }
     }
@@ -173,7 +183,7 @@ impl DataReader {
         if let Some(listed) = &self.listed {
             let EntryCounts { keys, removed } = self.counts;
             let sha256 = self.blocks.digest.clone().into_hex();
-            let actual = DataFile { name: listed.name.clone(), bytes: self.blocks.bytes, sha256, keys, removed };
+            let actual = DataFile { bytes: self.blocks.bytes, sha256, keys, removed, ..listed.clone() };
             ensure!(actual == *listed, "the file's size, SHA-256 or number of keys does not match the manifest");
         }
         Ok(())

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use bytes::Bytes;
 
+use crate::backup::data_file::Corruption;
 use crate::backup::paged::PageMap;
 use crate::backup::reader::BackupReader;
 use crate::backup::{jsonl, paged, rdb, waiting};
@@ -108,7 +109,7 @@ impl<W: Write> Exporter<W> {
     ) -> anyhow::Result<()> {
         // A collection's pages are scattered over the backup, so paged collections are exported last.
         let (pages, mut paged) = (Arc::new(PageMap::default()), Vec::new());
-        let is_atomic = reader.chosen.iter().any(|chosen| chosen.backup.manifest.metadata.atomic.contains(namespace));
+        let is_atomic = reader.metadata.atomic.contains(namespace);
         while let Some(saved) = reader.next_record(if is_atomic { &[] } else { prefix })? {
             let (key, mut found) = (saved.position.key, live_values(&saved.state, now_ms));
             match header(&found).filter(|_| is_atomic) {
@@ -122,9 +123,10 @@ impl<W: Write> Exporter<W> {
             }
         }
         for (key, header, found) in paged {
-            let value = pages.assemble(&key, header).ok();
-            let value =
-                value.with_context(|| format!("a page of the collection {} is missing or corrupt", escape(&key)))?;
+            let Ok(value) = pages.assemble(&key, header) else {
+                reader.handle(Corruption::of_collection(namespace, &key))?;
+                continue;
+            };
             if !self.add_value(&key, found, &value)? {
                 break;
             }

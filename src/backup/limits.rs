@@ -1,5 +1,7 @@
 //! The limits of backups, imports and exports, together with the [shared limits](crate::common::limits).
 
+use std::time::Duration;
+
 pub use crate::common::limits::*;
 
 /// Maximum length of a line in an import file. A line must be able to hold a key whose siblings have the maximum total
@@ -9,6 +11,10 @@ pub const BATCH_LINE_MAX: usize = 8 * (SIBLINGS_BYTES_MAX + KEY_MAX) + RECORD_OV
 pub const BATCH_LINE_SKIPPED_MAX: usize = 4 * BATCH_LINE_MAX;
 /// Size after which a restore request ends early.
 pub const RESTORED_BYTES: usize = 256 * 1024;
+/// Number of restore requests in flight.
+pub const RESTORE_CONCURRENCY: usize = 8;
+/// Maximum time that a command spends on releasing a snapshot or a lease.
+pub const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size after which a block of a backup file ends.
 pub const BACKUP_BLOCK_BYTES: usize = 256 * 1024;
 /// Maximum size of a backup block. A block can exceed `BACKUP_BLOCK_BYTES`, because its last record is never split.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::backup::block::FileDigest;
+use crate::backup::block::{EntryCounts, FileDigest};
 use crate::backup::order::KeyPosition;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{Bucket, ClusterName, Namespace, NamespacePolicy, Partitions, Quota, RateLimit, Site};
@@ -104,6 +104,9 @@ pub struct DataFile {
     /// The number of keys removed since the previous backup.
     #[serde(rename = "gone")]
     pub removed: u64,
+    /// The parts of `keys` and `removed` that are pages of collections. Release 0.3.0 does not record them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pages: Option<EntryCounts>,
 }
 
 /// The position from which an incomplete backup resumes.
@@ -178,14 +181,14 @@ impl Manifest {
         self.scope == earlier.scope && self.metadata.is_same_cluster(&earlier.metadata)
     }
 
-    /// Returns the number of keys with records.
+    /// Returns the number of keys with records, without the pages of collections.
     pub fn keys(&self) -> u64 {
-        self.files.iter().map(|file| file.keys).sum()
+        self.files.iter().map(|file| file.keys.saturating_sub(file.pages.unwrap_or_default().keys)).sum()
     }
 
     /// Returns the number of keys removed since the previous backup.
     pub fn removed(&self) -> u64 {
-        self.files.iter().map(|file| file.removed).sum()
+        self.files.iter().map(|file| file.removed.saturating_sub(file.pages.unwrap_or_default().removed)).sum()
     }
 
     /// Returns the total size of the data files, in bytes.

@@ -9,6 +9,7 @@
 //! | `directory`, `writer`, `data_file` | Backups on disk. |
 //! | `choose`, `reader` | The backups that a restore reads, merged into one sequence of keys. |
 //! | `create`, `plan`, `incremental`, `restore`, `recreate`, `verify`, `lineage` | The backup jobs. |
+//! | `snapshot`, `load` | Reading one state of an atomic namespace, and writing to it under a lease. |
 //! | `source`, `format`, `json_objects` | Opening an input file and detecting its format. |
 //! | `jsonl`, `dump`, [`rdb`] | The export formats: JSON and Redis dumps. |
 //! | `export`, `import`, `batch`, `paged`, `chunk_timeout` | The export and import jobs. |
@@ -30,6 +31,7 @@ mod json_objects;
 pub(crate) mod jsonl;
 pub mod limits;
 mod lineage;
+pub mod load;
 mod manifest;
 pub(crate) mod namespaces;
 mod order;
@@ -40,6 +42,7 @@ pub mod rdb;
 pub(crate) mod reader;
 pub(crate) mod recreate;
 pub(crate) mod restore;
+mod snapshot;
 pub(crate) mod source;
 #[cfg(test)]
 mod tests;

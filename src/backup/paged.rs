@@ -12,6 +12,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::Rng;
 
+use crate::backup::load::Loader;
+use crate::backup::snapshot::with_snapshot;
 use crate::backup::{limits, waiting};
 use crate::client::Client;
 use crate::common::env::{Env, millis};
@@ -19,8 +21,7 @@ use crate::model::collection::{EncodedValue, Header, Value};
 use crate::model::internal_key::PageSource;
 use crate::model::record;
 use crate::model::types::Namespace;
-use crate::model::version::{RequestId, Siblings, Stamp};
-use crate::wire::backup::{BackupReply, BackupRequest, MergeRequest, ReadRequest};
+use crate::wire::backup::{BackupReply, BackupRequest, ReadRequest};
 use crate::wire::blob::Blob;
 use crate::wire::rpc::Fetched;
 
@@ -81,10 +82,7 @@ pub(super) async fn read(
     namespace: &Namespace,
     key: &Bytes,
 ) -> anyhow::Result<Option<(Value, Option<u64>)>> {
-    let BackupReply::Snapshot(snapshot) = send(client, BackupRequest::StartSnapshot(namespace.clone())).await? else {
-        bail!(UNEXPECTED_REPLY);
-    };
-    let result = async {
+    let read = async |snapshot| {
         let mut values = read_values(client, namespace, snapshot, [key.clone()].into()).await?;
         let Some((stored, expires_at)) = values.remove(key) else { return Ok(None) };
         let Some(header) = Header::decode(&stored) else { return Ok(Some((Value::decode(&stored)?, expires_at))) };
@@ -101,12 +99,8 @@ pub(super) async fn read(
             ensure!(count > 0 && found.len() == count, "a page of the collection is missing or corrupt");
             found.into_iter().for_each(|(key, (page, _))| pages.insert(key, page));
         }
-    }
-    .await;
-    if let Err(error) = send(client, BackupRequest::EndSnapshot(namespace.clone(), snapshot)).await {
-        tracing::info!(%namespace, %error, "failed to end the snapshot; it will expire");
-    }
-    result
+    };
+    Box::pin(with_snapshot(client, namespace, read)).await
 }
 
 /// Returns the values that the keys have in a snapshot, with their expiry times.
@@ -145,31 +139,11 @@ pub(super) async fn write(
     let view = client.view();
     let ttl = ttl.or_else(|| view.policy(namespace)?.ttl);
     let expires_at = ttl.map(|ttl| env.wall_ms().saturating_add(millis(ttl)));
-    let item = |key: &Bytes, value: &Bytes, expires_at| {
-        // The sequencer uses only the value and the expiry of a restored record.
-        let request = RequestId { client: 0, sequence: 0 };
-        let state = Siblings::atomic(1, Stamp::default(), request, Some(value.clone()), expires_at);
-        (Blob(key.clone()), Blob(record::encode(view.hash(), &record::namespaced_key(namespace, key), &state)))
-    };
-    let store = async |items| {
-        let request = MergeRequest { namespace: namespace.clone(), items, w: None, is_same_cluster: false };
-        send(client, BackupRequest::Merge(request)).await.map(drop)
-    };
-
     let paged = EncodedValue::paged(value, env.rng("import").next_u64(), key.clone(), Arc::new(PageMap::default()));
-    // The root page comes first, so that the pages of an interrupted import are found and freed.
-    let pages = paged.unsaved_pages().iter().rev().filter_map(|(key, page)| Some((key, page.as_ref()?)));
-    let (mut items, mut bytes) = (Vec::new(), 0);
-    for (page_key, page) in pages {
-        items.push(item(page_key, page, None));
-        bytes += page.len();
-        if bytes >= limits::RESTORED_BYTES || items.len() == limits::RESTORED_RECORDS_MAX {
-            store(std::mem::take(&mut items)).await?;
-            bytes = 0;
-        }
-    }
-    store(items).await?;
-    store(vec![item(key, paged.stored(), expires_at)]).await
+    let loader = Loader::acquire(client, namespace).await?;
+    let result = loader.import(key, &paged, expires_at).await;
+    loader.release().await;
+    result
 }
 
 async fn send(client: &Client, request: BackupRequest) -> anyhow::Result<BackupReply> {

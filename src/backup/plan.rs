@@ -1,5 +1,7 @@
 //! Decides whether the next backup in a directory resumes an interrupted one, is incremental, or is full.
 
+use std::collections::BTreeMap;
+
 use anyhow::Context as _;
 
 use crate::backup::directory::{Backup, BackupDirectory};
@@ -67,7 +69,7 @@ pub(super) fn plan(
 fn can_resume(directory: &BackupDirectory, backup: &Backup, requested: &Manifest, full: bool) -> bool {
     let is_intact = || {
         let mut report = VerifyReport::default();
-        report.add_backup(backup);
+        report.add_backup(backup, &mut BTreeMap::new());
         report.problems.is_empty() && directory.chain(backup).gap.is_none()
     };
     !backup.is_complete()

@@ -210,7 +210,8 @@ impl BackupReader {
         Ok(())
     }
 
-    fn handle(&mut self, corruption: Corruption) -> anyhow::Result<()> {
+    /// Fails with the corruption, or records it if corrupt data is skipped.
+    pub(super) fn handle(&mut self, corruption: Corruption) -> anyhow::Result<()> {
         match self.on_corruption {
             OnCorruption::Skip => {
                 self.corruptions.push(corruption);
@@ -231,7 +232,18 @@ impl BackupReader {
 
     /// Returns the next record whose key starts with `prefix`.
     pub(crate) fn next_record(&mut self, prefix: &[u8]) -> anyhow::Result<Option<SavedRecord>> {
-        while let Some((position, entry)) = self.next()? {
+        self.next_record_in(None, prefix)
+    }
+
+    /// Like [`Self::next_record`]. If a namespace is given, stops at the end of that namespace.
+    pub(super) fn next_record_in(
+        &mut self,
+        namespace: Option<&Namespace>,
+        prefix: &[u8],
+    ) -> anyhow::Result<Option<SavedRecord>> {
+        while self.peek()?.is_some_and(|next| namespace.is_none_or(|name| name.as_str() == next.namespace))
+            && let Some((position, entry)) = self.next()?
+        {
             let Some(record) = entry.record.filter(|_| position.key.starts_with(prefix)) else { continue };
             match record::decode(&self.hash, &entry.key, &record.0) {
                 Ok(state) => {

@@ -1,8 +1,11 @@
-//! Restores a backup by merging its records into a cluster, so that newer data is never overwritten.
+//! Restores a backup into a cluster, one namespace after another.
 //!
-//! Records are sent in batches, several at a time, and their results are handled in order. The last restored key is
-//! saved periodically in a checkpoint file in the backup directory. An interrupted restore resumes after that key.
-//! Merging is idempotent, so a lost checkpoint only costs time.
+//! The records of an ordinary namespace are merged, so that newer data is never overwritten. They are sent in batches,
+//! several at a time, and the last restored key is saved periodically in a checkpoint file in the backup directory. An
+//! interrupted restore resumes after that key. Merging is idempotent, so a lost checkpoint only costs time.
+//!
+//! An atomic namespace is [replaced](Loader). All of them are locked first and unlocked last, so that a repeated command
+//! finds none in use, and can start each of them again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -10,29 +13,31 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use crate::backup::data_file::Corruption;
 use crate::backup::lineage::Lineages;
+use crate::backup::load::Loader;
 use crate::backup::manifest::BackupMetadata;
 use crate::backup::progress::{Progress, fraction_before};
 use crate::backup::reader::{BackupReader, SavedRecord};
 use crate::backup::{KeyPosition, ResumePoint, limits, lineage, namespaces, recreate, waiting};
-use crate::client::{Client, ScanOptions};
+use crate::client::Client;
 use crate::common::env::Env;
 use crate::model::hash::ClusterHash;
 use crate::model::keyspace::Keyspace;
-use crate::model::record;
 use crate::model::types::{Consistency, Namespace};
+use crate::model::{internal_key, record};
 use crate::storage;
 use crate::wire::backup::{BackupReply, BackupRequest, MergeRequest};
 use crate::wire::blob::Blob;
+use crate::wire::load::LoadRecord;
 
-/// The number of batches in flight.
-const CONCURRENCY: usize = 8;
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The backup and the keys to restore. A checkpoint applies only to a restore with the same selection.
@@ -56,7 +61,7 @@ pub(crate) struct Selection {
 }
 
 /// The result of a restore.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct RestoreReport {
     pub(crate) keys: u64,
     pub(crate) bytes: u64,
@@ -64,17 +69,21 @@ pub(crate) struct RestoreReport {
     pub(crate) deleted_since: u64,
     /// Whether an interrupted restore was resumed. The counts omit the keys that were restored before the interruption.
     pub(crate) resumed: bool,
+    /// The collections that were not restored because the backup lacks some of their pages.
+    pub(crate) broken: Vec<Corruption>,
 }
 
 /// Restores the selected keys from `reader` with the write quorum `w`, calling `on_progress` after each batch. A
-/// restore from a single file has no directory for a checkpoint, and cannot be resumed.
+/// restore from a single file has no directory for a checkpoint, and cannot be resumed. `replace` allows atomic
+/// namespaces that are not empty.
 pub(crate) async fn restore(
     env: &Env,
     client: &Client,
     w: Option<Consistency>,
     reader: &mut BackupReader,
     selection: &Selection,
-    mut on_progress: impl FnMut(Progress) -> anyhow::Result<()>,
+    replace: bool,
+    on_progress: impl FnMut(Progress) -> anyhow::Result<()>,
 ) -> anyhow::Result<RestoreReport> {
     let metadata = reader.metadata.clone();
     recreate::require_all(client, &metadata).await?;
@@ -91,26 +100,9 @@ pub(crate) async fn restore(
     // checkpoint.
     let name = format!("restoring-{}.json", lineages.first().map_or("", String::as_str));
     let path = reader.directory.as_ref().map(|dir| dir.join(name));
-    let mut checkpoint = Checkpoint { path, selection, keyspaces: keyspaces.clone(), last_restored: None };
-    let mut report = RestoreReport::default();
-    // An atomic namespace starts over, because the pages whose key was not reached may have been freed since.
-    let resume = checkpoint.load()?.map(|resume| match metadata.atomic.contains(&resume.namespace) {
-        true => ResumePoint { bucket: 0, after: None, ..resume },
-        false => resume,
-    });
-    for name in &metadata.namespaces {
-        let is_past = |resume: &ResumePoint| (&resume.namespace, resume.after.is_some()) > (name, false);
-        let has_started = resume.as_ref().is_some_and(is_past);
-        check_atomic(client, &metadata, name, &selection.prefix, has_started).await?;
-    }
-    if let Some(resume) = resume {
-        report.resumed = true;
-        while reader.peek()?.is_some_and(|position| resume.includes(position)) {
-            reader.next()?;
-        }
-    }
-
-    let mut batcher = Batcher {
+    let checkpoint = Checkpoint { path, selection, keyspaces: keyspaces.clone(), last_restored: None };
+    let atomic = atomic_targets(client, &metadata, &selection.prefix)?;
+    let batcher = Batcher {
         reader,
         selection,
         target_hash: *client.view().hash(),
@@ -118,46 +110,133 @@ pub(crate) async fn restore(
         originals,
         carried_over: None,
     };
-    let batches = std::iter::from_fn(|| batcher.next().transpose());
-    let requests = stream::iter(batches.enumerate()).map(|(node_index, batch)| async move {
-        let Batch { namespace, items, last, bytes } = batch?;
-        let (sent, bytes) = (u64::try_from(items.len())?, u64::try_from(bytes)?);
-        // Nodes use this flag only to skip keys that were deleted and garbage-collected after the backup.
-        let is_same_cluster = originals.contains(&namespace) && !selection.include_deleted;
-        let request = BackupRequest::Merge(MergeRequest { namespace, items, w, is_same_cluster });
-        let BackupReply::Merged { skipped: left_out } = client.backup(node_index, &request).await? else {
-            bail!("a node sent an unexpected response type; upgrade the node or this program");
-        };
-        let deleted_since = u64::from(left_out);
-        anyhow::Ok((last, RestoreReport { keys: sent - deleted_since, bytes, deleted_since, resumed: false }))
-    });
+    let mut job = RestoreJob {
+        client,
+        w,
+        metadata: &metadata,
+        batcher,
+        checkpoint,
+        report: RestoreReport::default(),
+        on_progress,
+    };
 
+    let mut loaders = BTreeMap::new();
     let result = async {
-        // `buffered` yields results in order, so every key up to `last` has been restored.
-        let mut results = std::pin::pin!(requests.buffered(CONCURRENCY));
-        let mut saved_at = Instant::now();
-        while let Some((last, batch)) = waiting::explain(client, results.try_next()).await? {
-            report.keys += batch.keys;
-            report.bytes += batch.bytes;
-            report.deleted_since += batch.deleted_since;
-            let fraction = fraction_before(&metadata, &last.namespace, last.bucket.0);
-            on_progress(Progress { fraction, keys: report.keys, bytes: report.bytes })?;
-
-            checkpoint.last_restored = Some(last);
-            if saved_at.elapsed() >= CHECKPOINT_INTERVAL {
-                checkpoint.save()?;
-                saved_at = Instant::now();
+        for name in &atomic {
+            let failure = || format!("failed to restore namespace {name}");
+            let loader = Loader::acquire(client, name).await.with_context(failure)?;
+            loaders.entry(name).or_insert(loader).lock(&selection.prefix, replace).await.with_context(failure)?;
+        }
+        let resume = job.checkpoint.load()?;
+        for name in &metadata.namespaces {
+            match loaders.get(name) {
+                Some(loader) => job.replace(env, name, loader).await.with_context(|| unfinished(name))?,
+                None => job.merge(name, resume.as_ref()).await?,
             }
+        }
+        ensure!(job.batcher.reader.peek()?.is_none(), "the namespaces of the backup are out of order");
+        for (name, loader) in &loaders {
+            loader.commit_restore().await.with_context(|| unfinished(name))?;
         }
         anyhow::Ok(())
     }
     .await;
+    join_all(loaders.into_values().map(Loader::release)).await;
 
     match result {
-        Ok(()) => checkpoint.remove()?,
-        Err(_) => checkpoint.save()?,
+        Ok(()) => job.checkpoint.remove()?,
+        Err(_) => job.checkpoint.save()?,
     }
-    result.map(|()| report)
+    result.map(|()| job.report)
+}
+
+fn unfinished(name: &Namespace) -> String {
+    format!("failed to restore namespace {name} (repeat the command, or run `dynamomini backup abandon {name}`)")
+}
+
+/// A restore in progress.
+struct RestoreJob<'a, F> {
+    client: &'a Client,
+    w: Option<Consistency>,
+    metadata: &'a BackupMetadata,
+    batcher: Batcher<'a>,
+    checkpoint: Checkpoint<'a>,
+    report: RestoreReport,
+    on_progress: F,
+}
+
+impl<F: FnMut(Progress) -> anyhow::Result<()>> RestoreJob<'_, F> {
+    /// Merges the records of an ordinary namespace, except for those up to `resume`.
+    async fn merge(&mut self, name: &Namespace, resume: Option<&ResumePoint>) -> anyhow::Result<()> {
+        let Self { client, w, metadata, .. } = *self;
+        if let Some(resume) = resume {
+            self.report.resumed = true;
+            while self
+                .batcher
+                .reader
+                .peek()?
+                .is_some_and(|next| next.namespace == name.as_str() && resume.includes(next))
+            {
+                self.batcher.reader.next()?;
+            }
+        }
+
+        // Nodes use this flag only to skip keys that were deleted and garbage-collected after the backup.
+        let is_same_cluster = self.batcher.originals.contains(name) && !self.batcher.selection.include_deleted;
+        let batches = std::iter::from_fn(|| self.batcher.next(name).transpose());
+        let requests = stream::iter(batches.enumerate()).map(|(node_index, batch)| async move {
+            let Batch { items, last, bytes } = batch?;
+            let sent = items.len() as u64;
+            let request = BackupRequest::Merge(MergeRequest { namespace: name.clone(), items, w, is_same_cluster });
+            let BackupReply::Merged { skipped } = client.backup(node_index, &request).await? else {
+                bail!("a node sent an unexpected response type; upgrade the node or this program");
+            };
+            let deleted_since = u64::from(skipped);
+            let keys = sent - deleted_since;
+            anyhow::Ok((last, RestoreReport { keys, bytes: bytes as u64, deleted_since, ..RestoreReport::default() }))
+        });
+
+        // `buffered` yields results in order, so every key up to `last` has been restored.
+        let mut results = std::pin::pin!(requests.buffered(limits::RESTORE_CONCURRENCY));
+        let mut saved_at = Instant::now();
+        while let Some((last, batch)) = waiting::explain(client, results.try_next()).await? {
+            self.report.keys += batch.keys;
+            self.report.bytes += batch.bytes;
+            self.report.deleted_since += batch.deleted_since;
+            let fraction = fraction_before(metadata, &last.namespace, last.bucket.0);
+            (self.on_progress)(Progress { fraction, keys: self.report.keys, bytes: self.report.bytes })?;
+
+            self.checkpoint.last_restored = Some(last);
+            if saved_at.elapsed() >= CHECKPOINT_INTERVAL {
+                self.checkpoint.save()?;
+                saved_at = Instant::now();
+            }
+        }
+        self.checkpoint.save()
+    }
+
+    /// Replaces the data of an atomic namespace that `loader` has locked.
+    async fn replace(&mut self, env: &Env, name: &Namespace, loader: &Loader) -> anyhow::Result<()> {
+        let now_ms = env.wall_ms();
+        let mut next_record = || {
+            while let Some(saved) = self.batcher.reader.next_record_in(Some(name), &self.batcher.selection.prefix)? {
+                let SavedRecord { position, record, state, .. } = saved;
+                let Some(live) = state.latest(now_ms) else { continue };
+                self.report.keys += u64::from(!internal_key::is_internal(&position.key));
+                self.report.bytes += record.len() as u64;
+                let fraction = fraction_before(self.metadata, &position.namespace, position.bucket.0);
+                (self.on_progress)(Progress { fraction, keys: self.report.keys, bytes: self.report.bytes })?;
+
+                let value = live.value.clone().map(Blob);
+                return Ok(Some(LoadRecord { key: Blob(position.key), value, expires_at: live.expires_at }));
+            }
+            anyhow::Ok(None)
+        };
+        let broken = loader.replace_records(std::iter::from_fn(|| next_record().transpose())).await?;
+        self.report.keys = self.report.keys.saturating_sub(broken.len() as u64);
+        self.report.broken.extend(broken.iter().map(|key| Corruption::of_collection(name, key)));
+        Ok(())
+    }
 }
 
 /// The contents of a checkpoint file.
@@ -223,7 +302,6 @@ impl Checkpoint<'_> {
 
 /// The records of one merge request, which all belong to the same namespace.
 struct Batch {
-    namespace: Namespace,
     /// Keys with their encoded records.
     items: Vec<(Blob, Blob)>,
     last: KeyPosition,
@@ -244,21 +322,17 @@ struct Batcher<'a> {
 }
 
 impl Batcher<'_> {
-    fn next(&mut self) -> anyhow::Result<Option<Batch>> {
+    fn next(&mut self, name: &Namespace) -> anyhow::Result<Option<Batch>> {
         let mut batch: Option<Batch> = None;
-        while let Some((position, record)) = self.next_record()? {
+        while let Some((position, record)) = self.next_record(name)? {
             let fits = batch.as_ref().is_none_or(|batch| {
-                batch.namespace.as_str() == position.namespace
-                    && batch.items.len() < limits::RESTORED_RECORDS_MAX
-                    && batch.bytes < limits::RESTORED_BYTES
+                batch.items.len() < limits::RESTORED_RECORDS_MAX && batch.bytes < limits::RESTORED_BYTES
             });
             if !fits {
                 self.carried_over = Some((position, record));
                 break;
             }
-            let namespace = Namespace::new(&position.namespace)?;
-            let batch =
-                batch.get_or_insert_with(|| Batch { namespace, items: Vec::new(), last: position.clone(), bytes: 0 });
+            let batch = batch.get_or_insert_with(|| Batch { items: Vec::new(), last: position.clone(), bytes: 0 });
             batch.bytes += record.len();
             batch.items.push((Blob(position.key.clone()), Blob(record)));
             batch.last = position;
@@ -266,19 +340,18 @@ impl Batcher<'_> {
         Ok(batch)
     }
 
-    fn next_record(&mut self) -> anyhow::Result<Option<(KeyPosition, Bytes)>> {
+    fn next_record(&mut self, name: &Namespace) -> anyhow::Result<Option<(KeyPosition, Bytes)>> {
         if let Some(carried_over) = self.carried_over.take() {
             return Ok(Some(carried_over));
         }
-        let Some(saved) = self.reader.next_record(&self.selection.prefix)? else {
+        let Some(saved) = self.reader.next_record_in(Some(name), &self.selection.prefix)? else {
             return Ok(None);
         };
         let SavedRecord { position, storage_key, record, state } = saved;
-        let name = Namespace::new(&position.namespace)?;
         let [from, to] = [&self.reader.metadata.keyspaces, self.keyspaces]
-            .map(|keyspaces| keyspaces.get(&name).cloned().unwrap_or_else(|| Keyspace::configured(&name)));
+            .map(|keyspaces| keyspaces.get(name).cloned().unwrap_or_else(|| Keyspace::configured(name)));
 
-        let record = if !self.originals.contains(&name) {
+        let record = if !self.originals.contains(name) {
             // Ballots and counters order writes only within the cluster and the keyspace that issued them, so they must
             // not be compared with those of the target.
             let lineage = self.reader.metadata.lineages.first().map_or("", String::as_str);
@@ -295,32 +368,26 @@ impl Batcher<'_> {
     }
 }
 
-/// Checks that a namespace can be restored, if it is or was atomic. A restore into an atomic namespace replaces values
-/// instead of merging them, and a mixture of two states would break its invariants and its paged collections.
-async fn check_atomic(
+/// Returns the namespaces of a backup that are atomic in the cluster. Fails if one that was atomic cannot be restored.
+pub(crate) fn atomic_targets(
     client: &Client,
     metadata: &BackupMetadata,
-    name: &Namespace,
     prefix: &[u8],
-    has_started: bool,
-) -> anyhow::Result<()> {
-    let (was_atomic, is_atomic) = (metadata.atomic.contains(name), client.view().is_atomic(name));
-    if was_atomic && !is_atomic {
-        bail!(
-            "namespace {name} was atomic; run `dynamomini namespace set {name} --atomic true`, or export the backup and import it"
+) -> anyhow::Result<Vec<Namespace>> {
+    let view = client.view();
+    // The requests to a namespace that is being converted wait until it is atomic.
+    let is_atomic = |name: &Namespace| view.is_atomic(name) || view.layout().last_placement().is_atomic(name);
+    for name in metadata.namespaces.iter().filter(|name| metadata.atomic.contains(*name)) {
+        ensure!(
+            is_atomic(name) || view.policy(name).is_none(),
+            "namespace {name} was atomic; run `dynamomini namespace set {name} --atomic true`, or export the backup \
+             and import it"
+        );
+        ensure!(
+            prefix.is_empty(),
+            "namespace {name} is atomic and can only be restored as a whole; export the keys with the prefix and \
+             import them"
         );
     }
-    if was_atomic && !prefix.is_empty() {
-        bail!(
-            "namespace {name} is atomic and can only be restored as a whole; export the keys with the prefix and import them"
-        );
-    }
-    let client = client.in_namespace(name.clone());
-    if is_atomic
-        && !has_started
-        && client.scan(Bytes::copy_from_slice(prefix), ScanOptions::default()).next().await?.is_some()
-    {
-        bail!("the atomic namespace {name} is not empty; empty it with FLUSHDB first");
-    }
-    Ok(())
+    Ok(metadata.namespaces.iter().filter(|name| is_atomic(name)).cloned().collect())
 }

@@ -1,13 +1,20 @@
-//! Verifies backups without a cluster: manifests, the links between backups, and every block and record.
+//! Verifies backups without a cluster: manifests, the links between backups, every block and record, and the pages of
+//! every collection.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::ensure;
 
 use crate::backup::data_file::{Corruption, DataReader};
 use crate::backup::directory::{Backup, BackupDirectory};
+use crate::model::collection::Inventory;
 use crate::model::hash::ClusterHash;
-use crate::model::record;
+use crate::model::types::Namespace;
+use crate::model::{internal_key, record};
+
+/// The paged collections of each atomic namespace, as a restore of some backup would find them.
+type Inventories = BTreeMap<Namespace, Inventory>;
 
 /// The result of a verification.
 #[derive(Default)]
@@ -15,7 +22,7 @@ pub(crate) struct VerifyReport {
     pub(crate) backups: u64,
     pub(crate) files: u64,
     pub(crate) keys: u64,
-    /// Corrupt files, and backups that are unfinished or cannot be restored.
+    /// Corrupt files, incomplete collections, and backups that are unfinished or cannot be restored.
     pub(crate) problems: Vec<Corruption>,
 }
 
@@ -29,12 +36,16 @@ pub(crate) fn verify(path: &Path, number: Option<u32>) -> anyhow::Result<VerifyR
     if !path.is_dir() {
         ensure!(number.is_none(), "--run requires a backup directory, but {} is not a directory", path.display());
         report.backups = 1;
-        report.add_file(path, Ok(DataReader::open(path)?));
+        let mut inventories = Inventories::new();
+        report.add_file(path, Ok(DataReader::open(path)?), &mut inventories);
+        if report.problems.is_empty() {
+            report.add_collections(path, &inventories);
+        }
         return Ok(report);
     }
 
     let (directory, number) = BackupDirectory::open(path, number)?;
-    let backups = match number {
+    let mut backups = match number {
         Some(number) => directory.chain(directory.get(number)?).backups,
         None if directory.newest_number() == 0 => return Err(directory.no_complete_backup()),
         None => {
@@ -42,44 +53,86 @@ pub(crate) fn verify(path: &Path, number: Option<u32>) -> anyhow::Result<VerifyR
             directory.backups.values().collect()
         }
     };
-    for backup in backups {
+    backups.sort_by_key(|backup| backup.number);
+
+    // Each intact backup passes its inventories on to the backup that builds on it, so a series is read only once.
+    let mut passed_on: BTreeMap<u32, Inventories> = BTreeMap::new();
+    for (index, backup) in backups.iter().enumerate() {
+        let earlier_problems = report.problems.len();
         if !backup.is_complete() {
             let reason = "the backup is unfinished; unless it is still running, repeat `backup create` to finish it";
             report.problems.push(Corruption::new(&backup.path, reason));
         }
         report.problems.extend(directory.parent(backup).err());
-        report.add_backup(backup);
+
+        let is_needed_later = |number| backups[index + 1..].iter().any(|later| later.manifest.parent == Some(number));
+        let inherited = match backup.manifest.parent {
+            None => Some(Inventories::new()),
+            Some(parent) if is_needed_later(parent) => passed_on.get(&parent).cloned(),
+            Some(parent) => passed_on.remove(&parent),
+        };
+        let has_intact_ancestors = inherited.is_some();
+        let mut inventories = inherited.unwrap_or_default();
+        report.add_backup(backup, &mut inventories);
+
+        // A corrupt or missing file has been reported, and would make most collections appear incomplete.
+        if has_intact_ancestors && report.problems.len() == earlier_problems {
+            let current = inventories.iter().filter(|(name, _)| backup.manifest.metadata.atomic.contains(*name));
+            report.add_collections(&backup.path, current);
+            if is_needed_later(backup.number) {
+                passed_on.insert(backup.number, inventories);
+            }
+        }
     }
     Ok(report)
 }
 
 impl VerifyReport {
     /// Verifies the data files of a backup.
-    pub(super) fn add_backup(&mut self, Backup { path, manifest, .. }: &Backup) {
+    pub(super) fn add_backup(&mut self, Backup { path, manifest, .. }: &Backup, inventories: &mut Inventories) {
         self.backups += 1;
         for file in &manifest.files {
-            self.add_file(&path.join(&file.name), DataReader::open_listed(path, &manifest.metadata, file));
+            self.add_file(&path.join(&file.name), DataReader::open_listed(path, &manifest.metadata, file), inventories);
         }
     }
 
-    fn add_file(&mut self, path: &Path, reader: Result<DataReader, Corruption>) {
+    /// Reports the incomplete collections of the backup at `path`.
+    fn add_collections<'a>(
+        &mut self,
+        path: &Path,
+        inventories: impl IntoIterator<Item = (&'a Namespace, &'a Inventory)>,
+    ) {
+        for (namespace, inventory) in inventories {
+            for key in inventory.audit().broken {
+                self.problems.push(Corruption::new(path, Corruption::of_collection(namespace, &key)));
+            }
+        }
+    }
+
+    fn add_file(&mut self, path: &Path, reader: Result<DataReader, Corruption>, inventories: &mut Inventories) {
         self.files += 1;
-        match reader.and_then(|reader| count_keys(path, reader)) {
+        match reader.and_then(|reader| read_records(path, reader, inventories)) {
             Ok(keys) => self.keys += keys,
             Err(corruption) => self.problems.push(corruption),
         }
     }
 }
 
-/// Checks every record of a data file, and returns the number of records.
-fn count_keys(path: &Path, mut reader: DataReader) -> Result<u64, Corruption> {
+/// Checks every record of a data file, and applies it to `inventories`. Returns the number of keys.
+fn read_records(path: &Path, mut reader: DataReader, inventories: &mut Inventories) -> Result<u64, Corruption> {
     let hash = ClusterHash::new(&reader.metadata.cluster);
+    for namespace in &reader.metadata.atomic {
+        inventories.entry(namespace.clone()).or_default();
+    }
     let mut keys = 0;
     while let Some(entries) = reader.next_block()? {
-        for (_, entry) in entries {
-            let Some(record) = entry.record else { continue };
-            record::decode(&hash, &entry.key, &record.0).map_err(|error| Corruption::new(path, error))?;
-            keys += 1;
+        for (position, entry) in entries {
+            let state = entry.record.map(|record| record::decode(&hash, &entry.key, &record.0));
+            let state = state.transpose().map_err(|error| Corruption::new(path, error))?;
+            if let Some(inventory) = inventories.get_mut(&*position.namespace) {
+                inventory.set(&position.key, state.as_ref().and_then(|state| state.latest(0)?.value.as_deref()));
+            }
+            keys += u64::from(state.is_some() && !internal_key::is_internal(&position.key));
         }
     }
     Ok(keys)

@@ -6,10 +6,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::backup::limits;
 use crate::client::{Client, ClientError};
 use crate::common::escape::join;
 use crate::common::meter::quantity;
 use crate::model::types::NodeName;
+use crate::wire::backup::BackupRequest;
 
 /// The time for which a request may be pending before the first warning is logged.
 const FIRST_WARNING: Duration = Duration::from_secs(5);
@@ -46,6 +48,15 @@ pub(super) async fn explain<T, E: Into<anyhow::Error>>(
     match &Box::pin(unresponsive_nodes(client)).await[..] {
         [] => Err(error),
         nodes => Err(error.context(format!("no response from {}", join(nodes)))),
+    }
+}
+
+/// Sends the request that ends a snapshot or a lease. A failure must not hide the result of the job, so it is only logged.
+pub(super) async fn release(client: &Client, request: BackupRequest) {
+    match timeout(limits::RELEASE_TIMEOUT, client.backup(0, &request)).await {
+        Ok(Ok(_)) => {}
+        Ok(Err(error)) => tracing::info!(?request, %error, "failed to release a snapshot or lease"),
+        Err(_) => tracing::info!(?request, "timed out releasing a snapshot or lease"),
     }
 }
 

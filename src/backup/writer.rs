@@ -16,6 +16,7 @@ use crate::backup::{
     BackupMetadata, BlockKind, DataFile, Entry, EntryCounts, FileDigest, MANIFEST_FILE, Manifest, ResumePoint,
     encode_block, file_header, limits,
 };
+use crate::model::record;
 use crate::storage;
 
 /// Encodes entries into the blocks of one file or stream.
@@ -27,20 +28,33 @@ struct BlockWriter<W> {
     /// The encoded size of `entries`.
     buffered_bytes: usize,
     counts: EntryCounts,
+    /// The part of `counts` that is pages of collections.
+    pages: EntryCounts,
 }
 
 impl<W: Write> BlockWriter<W> {
     fn begin(output: W, metadata: &BackupMetadata) -> anyhow::Result<Self> {
         let counts = EntryCounts::default();
-        let mut blocks =
-            Self { output, digest: FileDigest::default(), bytes: 0, entries: Vec::new(), buffered_bytes: 0, counts };
+        let mut blocks = Self {
+            output,
+            digest: FileDigest::default(),
+            bytes: 0,
+            entries: Vec::new(),
+            buffered_bytes: 0,
+            counts,
+            pages: counts,
+        };
         blocks.write(&file_header())?;
         blocks.write_json(BlockKind::Metadata, metadata)?;
         Ok(blocks)
     }
 
     fn size(&self) -> BackupSize {
-        BackupSize { keys: self.counts.keys, removed: self.counts.removed, bytes: self.bytes }
+        BackupSize {
+            keys: self.counts.keys - self.pages.keys,
+            removed: self.counts.removed - self.pages.removed,
+            bytes: self.bytes,
+        }
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -58,6 +72,12 @@ impl<W: Write> BlockWriter<W> {
         match entry.record {
             Some(_) => self.counts.keys += 1,
             None => self.counts.removed += 1,
+        }
+        if record::internal_kind(&entry.key).is_some() {
+            match entry.record {
+                Some(_) => self.pages.keys += 1,
+                None => self.pages.removed += 1,
+            }
         }
         self.buffered_bytes += entry.size();
         self.entries.push(entry);
@@ -227,6 +247,7 @@ impl DirWriter {
             sha256: current.digest.into_hex(),
             keys,
             removed,
+            pages: (current.pages != EntryCounts::default()).then_some(current.pages),
         });
         Ok(())
     }

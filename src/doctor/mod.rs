@@ -14,6 +14,7 @@ mod members;
 mod paths;
 mod redis_clients;
 mod replicas;
+mod restores;
 mod settings;
 mod sites;
 mod statuses;
@@ -151,6 +152,7 @@ fn examine(queries: &[QueryResult]) -> Vec<Finding> {
     findings.extend(jobs::find(queries, &findings));
     let explained: Vec<NodeName> = critical(&findings).flat_map(|finding| finding.nodes.iter().cloned()).collect();
     findings.extend(members::not_ready(queries, &explained));
+    findings.extend(restores::find(queries));
     findings.sort_by(|a, b| (a.severity, a.kind, &a.nodes).cmp(&(b.severity, b.kind, &b.nodes)));
     findings
 }

@@ -37,6 +37,8 @@ pub enum Kind {
     ReplicasDiffer,
     /// Garbage collection is blocked: tombstones that are old enough to be removed remain in the store.
     TombstonesBlocked,
+    /// An atomic namespace serves no clients, because its restore has not finished.
+    RestoreUnfinished,
     /// A background job keeps failing.
     JobFailing,
     /// Settings that must match differ between nodes.
@@ -53,7 +55,7 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds, in reporting order.
-    pub const ALL: [Self; 24] = [
+    pub const ALL: [Self; 25] = [
         Self::SiteUnreachable,
         Self::NoQuorum,
         Self::MemberDown,
@@ -72,6 +74,7 @@ impl Kind {
         Self::PortBlocked,
         Self::ReplicasDiffer,
         Self::TombstonesBlocked,
+        Self::RestoreUnfinished,
         Self::JobFailing,
         Self::SettingsDiffer,
         Self::RedisLimitation,
@@ -101,6 +104,7 @@ impl Kind {
             Self::PortBlocked => "port_blocked",
             Self::ReplicasDiffer => "replicas_differ",
             Self::TombstonesBlocked => "tombstones_blocked",
+            Self::RestoreUnfinished => "restore_unfinished",
             Self::JobFailing => "job_failing",
             Self::SettingsDiffer => "settings_differ",
             Self::RedisLimitation => "redis_limitation",

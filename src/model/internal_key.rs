@@ -14,7 +14,7 @@ pub const PREFIX: &[u8] = b"\xff\xffatomic\0";
 pub enum InternalKey {
     /// The consensus register of the namespace.
     Register = b'a',
-    /// The value that a key had when the current snapshot was taken.
+    /// The value that a key had when a snapshot was taken.
     BeforeImage = b'b',
     /// The writes of a native client that have been decided.
     ClientWrites = b'c',
@@ -82,4 +82,11 @@ pub fn upper_bound() -> Bytes {
 /// Returns the first number in an internal key.
 pub fn first_number(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(*key.get(PREFIX.len() + 1..)?.first_chunk()?))
+}
+
+/// Returns the ID of the collection and the number of the page, if the key is of the kind [`InternalKey::Page`].
+pub fn page_address(key: &[u8]) -> Option<(u64, u64)> {
+    let numbers = key.strip_prefix(PREFIX)?.strip_prefix(&[InternalKey::Page as u8])?;
+    let (&[id, page], []) = numbers.as_chunks() else { return None };
+    Some((u64::from_be_bytes(id), u64::from_be_bytes(page)))
 }

@@ -20,6 +20,7 @@ use crate::wire::catalog::{CatalogReply, CatalogRequest};
 use crate::wire::examine::ExamineRequest;
 use crate::wire::gossip::KeyringCommand;
 use crate::wire::layout::{ChangeRequest, LayoutReply, LayoutRequest, SafetyOverride};
+use crate::wire::load::LoadStep;
 use crate::wire::properties::Callers;
 use crate::wire::rpc::{Reply, Request, ServeError};
 use crate::wire::tasks::{TaskOrder, TasksRequest};
@@ -120,15 +121,26 @@ impl Action {
             Request::Backup(BackupRequest::Lineage(_)) => {
                 Self::repeated("identify the cluster for a backup or restore")
             }
-            Request::Backup(BackupRequest::Page(page)) => {
+            Request::Backup(BackupRequest::Page(page) | BackupRequest::SnapshotPage(_, page)) => {
                 Self::repeated(format!("back up namespace {}", page.namespace))
             }
-            Request::Backup(BackupRequest::Read(read)) => {
+            Request::Backup(BackupRequest::Read(read) | BackupRequest::SnapshotRead(_, read)) => {
                 Self::repeated(format!("back up namespace {}", read.namespace))
             }
             Request::Backup(BackupRequest::Merge(merge)) => {
                 Self::repeated(format!("restore namespace {}", merge.namespace))
             }
+            Request::Backup(BackupRequest::Load(namespace, _, LoadStep::BeginRestore { replace, .. })) => {
+                Self::change(format!("begin a restore of namespace {namespace} replace={replace}"))
+            }
+            Request::Backup(BackupRequest::Load(namespace, _, LoadStep::BeginAbandon)) => {
+                Self::change(format!("abandon the restore of namespace {namespace}"))
+            }
+            Request::Backup(
+                BackupRequest::AcquireLease(namespace)
+                | BackupRequest::Load(namespace, ..)
+                | BackupRequest::Clear(namespace, ..),
+            ) => Self::repeated(format!("load data into namespace {namespace}")),
             other => Self::change(other.label()),
         }
     }

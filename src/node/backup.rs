@@ -37,7 +37,7 @@ pub(crate) async fn serve(
             BackupRequest::Page(page) => records::page(&core.coordinator, page, scope).await,
             BackupRequest::Read(read) => records::read(&core.coordinator, read, scope).await,
             BackupRequest::Merge(merge) if core.atomic.serves(&core.view(), &merge.namespace) => {
-                core.atomic.restore(merge, scope).await
+                core.atomic.write_without_lease(merge, scope).await
             }
             BackupRequest::Merge(merge) => restore::merge(&core.coordinator, merge, scope).await,
             BackupRequest::StartSnapshot(namespace) => {
@@ -45,6 +45,15 @@ pub(crate) async fn serve(
             }
             BackupRequest::SnapshotPage(snapshot, page) => core.atomic.snapshot_page(snapshot, page, scope).await,
             BackupRequest::SnapshotRead(snapshot, read) => core.atomic.snapshot_read(snapshot, read, scope).await,
+            BackupRequest::AcquireLease(namespace) => {
+                core.atomic.acquire_lease(&namespace, scope).await.map(BackupReply::Lease)
+            }
+            BackupRequest::Load(namespace, lease, step) => {
+                core.atomic.load(&namespace, lease, step, scope).await.map(|()| BackupReply::Lease(lease))
+            }
+            BackupRequest::Clear(namespace, lease, cursor) => {
+                core.atomic.clear(&namespace, lease, cursor, scope).await.map(BackupReply::Cleared)
+            }
             BackupRequest::EndSnapshot(namespace, snapshot) => {
                 let ended = core.atomic.submit(&namespace, Transaction::EndSnapshot(snapshot), scope.deadline).await;
                 ended.map(|_| BackupReply::Snapshot(snapshot))

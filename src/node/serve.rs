@@ -452,12 +452,19 @@ impl Serve {
     }
 
     async fn scan(&self, mut scan: ScanRequest, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
-        if self.0.view().is_atomic(&scan.namespace) {
+        let namespace = scan.namespace.clone();
+        let is_atomic = self.0.view().is_atomic(&namespace);
+        if is_atomic {
             scan.r = None;
-            self.0.atomic.flush(&scan.namespace, scope.deadline).await?;
+            self.0.atomic.flush(&namespace, scope.deadline).await?;
         }
         let span = tracing::debug_span!("coordinate_scan", limit = scan.limit);
-        Box::pin(coordinate::scan(&self.0.coordinator, scan, scope).instrument(span)).await.map(Reply::Scan)
+        let page = Box::pin(coordinate::scan(&self.0.coordinator, scan, scope).instrument(span)).await?;
+        if is_atomic && page.next.is_none() {
+            // The scan must not appear complete if a restore has begun to delete keys meanwhile.
+            self.0.atomic.flush(&namespace, scope.deadline).await?;
+        }
+        Ok(Reply::Scan(page))
     }
 
     async fn changes(

@@ -190,6 +190,12 @@ pub const ATOMIC_QUEUED_MAX: usize = 64 * 1024;
 pub const ATOMIC_WAITERS_MAX: usize = 32 * 1024;
 /// The time for which a snapshot outlives the last request of its backup.
 pub const ATOMIC_SNAPSHOT_LEASE: Duration = Duration::from_secs(600);
+/// Maximum number of concurrent snapshots of one atomic namespace.
+pub const ATOMIC_SNAPSHOTS_MAX: usize = 16;
+/// The time for which the lease of an import outlives its last request.
+pub const ATOMIC_LOAD_LEASE: Duration = Duration::from_secs(600);
+/// Maximum number of leases of restores and imports in one atomic namespace.
+pub const ATOMIC_LEASES_MAX: usize = 64;
 
-const _: () = assert!(2 * VALUE_MAX < ATOMIC_CHANGED_BYTES_MAX, "a value must fit together with its before-image");
+const _: () = assert!(2 * VALUE_MAX < ATOMIC_CHANGED_BYTES_MAX, "a transaction must be able to swap two values");
 const _: () = assert!(2 * ATOMIC_CHANGED_BYTES_MAX < RECORD_MAX, "a batch must fit into the register");

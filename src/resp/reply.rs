@@ -129,6 +129,7 @@ impl CommandError {
     pub(super) fn from_read(error: &ServeError) -> Self {
         match error {
             ServeError::Forbidden(_) => Self::denied(error),
+            ServeError::Unavailable(text) if error.is_loading() => Self::prefixed("LOADING", text),
             error if error.retry_after().is_some() => Self::prefixed("RATELIMITED", error),
             error if error.is_full() || error.is_over_quota() => Self::prefixed("OOM", error),
             error if error.is_retryable() => Self::unavailable(error),

@@ -1,4 +1,4 @@
-//! The messages of atomic namespaces (see `docs/design/atomic.md`). All need protocol 4.
+//! The messages of atomic namespaces (see `docs/design/atomic.md`). All need at least protocol 4.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -9,6 +9,7 @@ use crate::model::version::{RequestId, Stamp};
 use crate::wire::blob::{self, Blob};
 use crate::wire::consensus::{KeyCommand, Write};
 use crate::wire::error::{self, ServeError};
+use crate::wire::load::{self, Lease, LeaseState, LoadRecord, LoadStep, Restore};
 
 /// The start of the error of a transaction that is too large.
 pub const TRANSACTION_LIMIT: &str = "the transaction would";
@@ -45,6 +46,15 @@ pub enum Relay {
 }
 
 impl Bundle {
+    /// Returns the earliest protocol version that has all of the transactions.
+    pub fn protocol(&self) -> u8 {
+        use Transaction::{AcquireLease, Clear, Load, StartClearing, StartSnapshot};
+        let needs_leases = |(transaction, _): &(Transaction, u64)| {
+            matches!(transaction, StartSnapshot | AcquireLease | Load(..) | StartClearing(_) | Clear { .. })
+        };
+        if self.transactions.iter().any(needs_leases) { load::PROTOCOL } else { 4 }
+    }
+
     /// Checks whether the sequencer must make sure that the bundle takes effect at most once.
     pub fn may_write(&self) -> bool {
         self.is_repeated || self.transactions.iter().any(|(transaction, _)| transaction.may_write())
@@ -82,18 +92,36 @@ pub enum Transaction {
     Put(Blob, Box<Write>),
     /// Completes when all earlier changes are stored as records, so that a scan finds them.
     Flush,
-    /// Frees some pages of the collection with this root key, if the collection was deleted.
+    /// Frees some pages of the collection with this root key, if the collection was deleted. Given the key of any other
+    /// page, frees that page if no root covers it.
     FreePages(Blob),
     /// Deletes an internal record if it still has this version.
     Forget(Blob, u64),
-    /// Starts a snapshot if the number is `None`, and otherwise extends the snapshot with that number.
+    /// Extends the snapshot with this number. `None` starts a snapshot as release 0.3.0 does, which ends all others.
     KeepSnapshot(Option<u64>),
     /// Ends the snapshot with this number.
     EndSnapshot(u64),
     /// Reads the value that a key had in the snapshot with this number. The key must have changed since.
     GetBefore(Blob, u64),
-    /// Writes a record from a backup: a key with its value and expiry.
+    /// Writes a key with its value and expiry for the command line of release 0.3.0, which holds no lease.
     Restore(Blob, Blob, Option<u64>),
+    /// Starts a snapshot, and returns its number.
+    StartSnapshot,
+    /// Creates a lease, and returns its number.
+    AcquireLease,
+    /// Takes a step under the lease with this number.
+    Load(u64, LoadStep),
+    /// Like `Flush`, for the restore with this lease. Returns the prefix of the keys to delete, unless none are left.
+    StartClearing(u64),
+    /// Deletes records that a restore replaces.
+    Clear {
+        /// The number of the restore's lease.
+        lease: u64,
+        /// The keys of the records.
+        keys: Vec<Blob>,
+        /// Whether no other records are left.
+        is_last: bool,
+    },
 }
 
 impl Transaction {
@@ -101,14 +129,22 @@ impl Transaction {
     pub fn may_write(&self) -> bool {
         match self {
             Self::Commands { may_write, .. } => *may_write,
-            Self::KeyCommand(..) | Self::Put(..) | Self::KeepSnapshot(None) | Self::Restore(..) => true,
+            Self::KeyCommand(..)
+            | Self::Put(..)
+            | Self::KeepSnapshot(None)
+            | Self::Restore(..)
+            | Self::StartSnapshot
+            | Self::AcquireLease => true,
             Self::Get(_)
             | Self::Flush
             | Self::FreePages(_)
             | Self::Forget(..)
             | Self::KeepSnapshot(Some(_))
             | Self::EndSnapshot(_)
-            | Self::GetBefore(..) => false,
+            | Self::GetBefore(..)
+            | Self::Load(..)
+            | Self::StartClearing(_)
+            | Self::Clear { .. } => false,
         }
     }
 
@@ -123,7 +159,14 @@ impl Transaction {
             Self::KeyCommand(key, command) => key.len() + command.encoded.len(),
             Self::Put(key, write) => key.len() + write.value.as_ref().map_or(0, |value| value.len()),
             Self::Restore(key, value, _) => key.len() + value.len(),
-            Self::Flush | Self::KeepSnapshot(_) | Self::EndSnapshot(_) => 0,
+            Self::Load(_, step) => step.records().iter().map(LoadRecord::size).sum(),
+            Self::Clear { keys, .. } => keys.iter().map(|key| key.len()).sum(),
+            Self::Flush
+            | Self::KeepSnapshot(_)
+            | Self::EndSnapshot(_)
+            | Self::StartSnapshot
+            | Self::AcquireLease
+            | Self::StartClearing(_) => 0,
         }
     }
 }
@@ -150,7 +193,7 @@ pub enum Output {
     Reply(Blob),
     /// The state of the key that was read.
     Entry(Entry),
-    /// The version that a write has created, or the number of a snapshot.
+    /// The version that a write has created, or the number of a snapshot or lease.
     Number(u64),
     /// The transaction has no result.
     Done,
@@ -179,15 +222,18 @@ pub enum BundleReply {
 }
 
 /// The fields of a register apart from its changes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct RegisterHeader {
     /// The number of the latest change. Numbers follow the wall clock where possible, so that they keep increasing even
     /// if every copy of the register is lost.
     pub number: u64,
-    /// The snapshot that a backup is reading.
-    pub snapshot: Option<Snapshot>,
-    /// No pages are freed before this time, because a restore may not have reached their key yet.
+    /// The snapshots that backups and exports are reading, oldest first.
+    pub snapshots: Vec<Snapshot>,
+    /// No pages are freed before this time. Only [`Transaction::Restore`] sets it.
     pub restoring_until_ms: u64,
+    /// The leases of restores and imports. They follow the other fields in format 2.
+    #[serde(skip)]
+    pub leases: Vec<Lease>,
 }
 
 /// A state of the namespace that a backup is reading.
@@ -202,18 +248,60 @@ pub struct Snapshot {
 }
 
 impl RegisterHeader {
-    /// The first byte of a register.
-    pub const FORMAT: u8 = 1;
+    /// The first byte of a register without leases and with at most one snapshot.
+    const FORMAT_1: u8 = 1;
+    /// The first byte of any other register. Release 0.3.0 rejects it, and therefore cannot ignore a lease.
+    const FORMAT_2: u8 = 2;
+
+    /// Encodes a register with this header, in the oldest format that can represent it.
+    pub fn encode_with(&self, changes: &impl Serialize) -> Blob {
+        if self.leases.is_empty() && self.snapshots.len() <= 1 {
+            blob::encode(&(Self::FORMAT_1, self, changes))
+        } else {
+            blob::encode(&(Self::FORMAT_2, self, &self.leases, changes))
+        }
+    }
 
     /// Decodes the start of a register.
     ///
     /// # Errors
     /// Fails if the register has an unknown format.
     pub fn decode(register: &Bytes) -> Result<Self, ServeError> {
-        let Ok(((Self::FORMAT, header), _)) = blob::decode_prefix::<(u8, Self)>(register) else {
-            return Err(Self::unknown_format());
-        };
-        Ok(header)
+        Self::split(register).map(|(header, _)| header)
+    }
+
+    /// Like [`Self::decode`], but also returns the encoded changes.
+    ///
+    /// # Errors
+    /// Fails if the register has an unknown format.
+    pub fn split(register: &Bytes) -> Result<(Self, Bytes), ServeError> {
+        match blob::decode_prefix::<(u8, Self)>(register) {
+            Ok(((Self::FORMAT_1, header), changes)) => Ok((header, changes)),
+            Ok(((Self::FORMAT_2, header), rest)) => {
+                let (leases, changes) = blob::decode_prefix(&rest).map_err(|_| Self::unknown_format())?;
+                Ok((Self { leases, ..header }, changes))
+            }
+            _ => Err(Self::unknown_format()),
+        }
+    }
+
+    /// Checks whether two headers differ in more than their change numbers.
+    pub fn differs_from(&self, other: &Self) -> bool {
+        let Self { number: _, snapshots, restoring_until_ms, leases } = self;
+        *snapshots != other.snapshots || *restoring_until_ms != other.restoring_until_ms || *leases != other.leases
+    }
+
+    /// Checks whether the snapshot with this number has started and not ended.
+    pub fn has_snapshot(&self, number: u64) -> bool {
+        self.snapshots.iter().any(|snapshot| snapshot.number == number)
+    }
+
+    /// Returns the restore that has locked the namespace, with its lease.
+    pub fn restore(&self) -> Option<(&Lease, &Restore)> {
+        self.leases.iter().find_map(|lease| match &lease.state {
+            LeaseState::Restoring(restore) => Some((lease, restore)),
+            _ => None,
+        })
     }
 
     /// Returns the error for a register that cannot be decoded.
@@ -237,4 +325,26 @@ pub fn check_key(key: &[u8]) -> Result<(), ServeError> {
         )));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn register_has_format_2_only_if_necessary() {
+        let snapshot = Snapshot { number: 4, started_ms: 5, until_ms: 6 };
+        let lease = Lease { number: 7, active_ms: 8, state: LeaseState::Committed };
+        for (snapshots, leases, bytes) in [
+            (vec![], vec![], &[1, 9, 0, 3, 99][..]),
+            (vec![snapshot], vec![], &[1, 9, 1, 4, 5, 6, 3, 99]),
+            (vec![snapshot; 2], vec![], &[2, 9, 2, 4, 5, 6, 4, 5, 6, 3, 0, 99]),
+            (vec![], vec![lease], &[2, 9, 0, 3, 1, 7, 8, 3, 99]),
+        ] {
+            let header = RegisterHeader { number: 9, snapshots, restoring_until_ms: 3, leases };
+            let encoded = header.encode_with(&99_u8).0;
+            assert_eq!(encoded, bytes);
+            assert_eq!(RegisterHeader::split(&encoded), Ok((header, Bytes::from_static(&[99]))));
+        }
+    }
 }

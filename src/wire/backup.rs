@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::types::{Consistency, Namespace};
 use crate::wire::blob::Blob;
 use crate::wire::data::ScanCursor;
+use crate::wire::load::LoadStep;
 use crate::wire::replica::Fetched;
 
 /// A backup or restore request.
@@ -21,7 +22,7 @@ pub enum BackupRequest {
     Read(ReadRequest),
     /// Merge records into the cluster.
     Merge(MergeRequest),
-    /// Protocol 4: start a snapshot of an atomic namespace, which ends any earlier one.
+    /// Protocol 4: start a snapshot of an atomic namespace.
     StartSnapshot(Namespace),
     /// Protocol 4: like `Page`, in the snapshot with this number. Deleted keys are left out.
     SnapshotPage(u64, RecordsPageRequest),
@@ -29,6 +30,12 @@ pub enum BackupRequest {
     SnapshotRead(u64, ReadRequest),
     /// Protocol 4: end the snapshot with this number.
     EndSnapshot(Namespace, u64),
+    /// Protocol 5: acquire a lease for a restore or an import into an atomic namespace.
+    AcquireLease(Namespace),
+    /// Protocol 5: take a step under the lease with this number.
+    Load(Namespace, u64, LoadStep),
+    /// Protocol 5: delete one page of the data that the restore with this lease replaces, from the cursor on.
+    Clear(Namespace, u64, Option<ScanCursor>),
 }
 
 /// A request for a page of whole records.
@@ -93,6 +100,10 @@ pub enum BackupReply {
     },
     /// The number of the snapshot that has started or ended.
     Snapshot(u64),
+    /// The number of the lease that was acquired, or under which a step was taken.
+    Lease(u64),
+    /// The cursor of the next page to delete, or `None` at the end.
+    Cleared(Option<ScanCursor>),
 }
 
 #[cfg(test)]
@@ -111,6 +122,9 @@ mod tests {
         assert_eq!(hex(&BackupRequest::Page(page)), "01016e010501016b0001");
         let read = ReadRequest { namespace: namespace.clone(), keys: vec![Blob::copy(b"k")], r: None };
         assert_eq!(hex(&BackupRequest::Read(read)), "02016e01016b00");
+        assert_eq!(hex(&BackupRequest::AcquireLease(namespace.clone())), "08016e");
+        assert_eq!(hex(&BackupRequest::Load(namespace.clone(), 7, LoadStep::Release)), "09016e0706");
+        assert_eq!(hex(&BackupRequest::Clear(namespace.clone(), 7, None)), "0a016e0700");
         let items = vec![(Blob::copy(b"k"), Blob::copy(b"r"))];
         let merge = MergeRequest { namespace, items, w: None, is_same_cluster: true };
         assert_eq!(hex(&BackupRequest::Merge(merge)), "03016e01016b01720001");

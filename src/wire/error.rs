@@ -21,6 +21,8 @@ pub(crate) const STORE_FULL: &str = "the store is full";
 pub(crate) const RECOVERY_DELAYED: &str = "its recovery is delayed";
 /// The start of the message with which a namespace at its quota rejects a write.
 pub(crate) const OVER_QUOTA: &str = "quota exceeded";
+/// The message with which an atomic namespace rejects requests during a restore.
+const LOADING: &str = "the namespace is being restored from a backup";
 
 /// The error of a request, or of one key in a request. The variants differ in how the client can react.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
@@ -96,6 +98,17 @@ impl ServeError {
     /// Returns whether a write was rejected because its namespace has reached its quota.
     pub fn is_over_quota(&self) -> bool {
         matches!(self, Self::Limit(message) if message.starts_with(OVER_QUOTA))
+    }
+
+    /// Returns the error of a request to an atomic namespace that is being restored.
+    #[cfg(feature = "server")]
+    pub(crate) fn loading() -> Self {
+        Self::Unavailable(LOADING.to_owned())
+    }
+
+    /// Returns whether a request was rejected because its atomic namespace is being restored.
+    pub fn is_loading(&self) -> bool {
+        matches!(self, Self::Unavailable(message) if message.starts_with(LOADING))
     }
 
     /// Returns whether a write may have been applied despite this error. Nodes and clients share this definition.

@@ -89,6 +89,10 @@ pub struct NodeDetails {
     pub accepted_findings: Vec<String>,
     /// The shortest round-trip time to each other site that the node is connected to, in microseconds.
     pub site_rtts_us: Vec<(Site, u64)>,
+    /// The atomic namespaces that a restore has locked, each with the milliseconds since the restore's latest step.
+    /// This is an [optional field](crate::wire::fields).
+    #[serde(skip)]
+    pub restores: Vec<(Namespace, u64)>,
 }
 
 /// Something that Redis clients have tried and that this server does not support.

@@ -18,6 +18,7 @@ use crate::wire::blob;
 use crate::wire::blob::Blob;
 use crate::wire::catalog::{CatalogOutcome, CatalogReply, CatalogRequest};
 use crate::wire::consensus::Prepared;
+use crate::wire::examine::ExamineReply;
 use crate::wire::layout::{LayoutReply, LayoutRequest, Update};
 use crate::wire::relay::Payload;
 use crate::wire::rpc::{Reply, Request, Traced};
@@ -39,6 +40,7 @@ const NAMESPACE_QUOTA: u16 = 10;
 const NAMESPACE_USAGE: u16 = 11;
 const SETTINGS_ATOMIC: u16 = 12;
 const NAMESPACE_ATOMIC: u16 = 13;
+const DETAILS_RESTORES: u16 = 14;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -142,6 +144,7 @@ impl Message for Reply {
                     fields.field(NAMESPACE_USAGE, item, &mut info.usage)
                 })
             }
+            Self::Examined(ExamineReply::Details(details)) => fields.field(DETAILS_RESTORES, 0, &mut details.restores),
             _ => Ok(()),
         }
     }

@@ -21,6 +21,7 @@ mod golden;
 pub mod gossip;
 pub mod hints;
 pub mod layout;
+pub mod load;
 pub mod normalize;
 pub mod properties;
 pub mod pubsub;

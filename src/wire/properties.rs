@@ -130,6 +130,9 @@ impl Request {
             Self::Backup(BackupRequest::SnapshotPage(..) | BackupRequest::SnapshotRead(..)) => {
                 (4, RequestKind::Backup, OwnershipChanges, Admins, PAGE_COST)
             }
+            Self::Backup(BackupRequest::AcquireLease(_) | BackupRequest::Load(..) | BackupRequest::Clear(..)) => {
+                (5, RequestKind::Backup, OwnershipChanges, Admins, PAGE_COST)
+            }
             Self::Backup(_) => (2, RequestKind::Backup, OwnershipChanges, Admins, PAGE_COST),
             Self::Tasks(tasks) if tasks.order == TaskOrder::List => (1, RequestKind::Tasks, Nothing, All, 0),
             Self::Tasks(_) => (1, RequestKind::Tasks, Nothing, Admins, 0),
@@ -184,7 +187,7 @@ impl Request {
             Self::Gc(_) => (3, RequestKind::Reap, Nothing, Members, 0),
             // The sequencer registers its own work, and a blocking command waits there without holding any record.
             Self::Bundle(Bundle { wait: Some(_), .. }) => (4, RequestKind::Watch, Nothing, Members, 0),
-            Self::Bundle(_) => (4, RequestKind::Put, Nothing, Members, 0),
+            Self::Bundle(bundle) => (bundle.protocol(), RequestKind::Put, Nothing, Members, 0),
             Self::IdleTimes(_) | Self::IsFull => (4, RequestKind::Upkeep, Nothing, Members, 0),
             Self::Clock => (3, RequestKind::Reap, Nothing, Members, 0),
             Self::FetchLivePage(_) => (3, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),

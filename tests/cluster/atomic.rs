@@ -1,12 +1,20 @@
 //! Atomic namespaces on real processes: restarts, grants, backups, exports and imports.
 
 use std::cell::Cell;
+use std::io::{Read, Write};
+use std::process::{Child, Stdio};
 
+use dynamomini::client::ErrorKind;
+use dynamomini::limits;
+use dynamomini::model::hash::ClusterHash;
+use dynamomini::types::Namespace;
+use dynamomini::wire::backup::BackupRequest;
+use rustix::process::Signal;
 use serde_json::json;
 use tokio::net::TcpStream;
 
 use crate::ownership::{cli, try_cli};
-use crate::processes::{Cluster, eventually, has_redis};
+use crate::processes::{Cluster, eventually, has_redis, output, program, send_signal, stderr};
 use crate::resp_client::{Connection, Reply};
 
 /// A size above the member limit of one value.
@@ -152,4 +160,97 @@ async fn export_and_import_keep_paged_collections() {
     assert!(status == Some(1), "{report}");
     let ordinary = cluster.client().await.in_namespace("ordinary".parse().unwrap());
     assert!(ordinary.get("paged").await.unwrap().exists() && !ordinary.get("large").await.unwrap().exists());
+}
+
+/// Starts a backup of all namespaces, and returns its first bytes. The backup then waits for its pipe to be read.
+fn start_backup(cluster: &Cluster) -> (Child, Vec<u8>) {
+    let mut command = program(&["backup", "create", "-", "--config", &cluster.client_config()]);
+    let mut backup = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut first_bytes = vec![0; 16 * 1024];
+    backup.stdout.as_mut().unwrap().read_exact(&mut first_bytes).unwrap();
+    (backup, first_bytes)
+}
+
+/// Writes a list that takes several requests to back up, and that does not fit into a pipe when compressed.
+async fn fill_jobs(client: &mut Connection) {
+    for part in 0..15_u64 {
+        let element = |n: u64| {
+            (0..60_u8).map(|word| format!("{:016x}", ClusterHash::member_order(part * 100 + n, &[word]))).collect()
+        };
+        let elements: Vec<String> = (0..100).map(element).collect();
+        assert!(!client.call(&format!("RPUSH jobs {}", elements.join(" "))).await.is_error());
+    }
+}
+
+#[tokio::test]
+async fn interrupted_restore_is_reported_and_can_be_repeated_or_abandoned() {
+    let cluster = start("memory", "1", &[]).await;
+    let client = &mut connect(&cluster, 0).await;
+    fill_jobs(client).await;
+    let config = cluster.client_config();
+    let backup = output(program(&["backup", "create", "-", "--config", &config])).await.stdout;
+    let half = &backup[..backup.len() / 2];
+    let file = cluster.dir().join("backup.dmb").display().to_string();
+
+    // Nothing is deleted without a confirmation, or for a file that is corrupt.
+    std::fs::write(&file, half).unwrap();
+    assert_eq!(try_cli(&cluster, &format!("backup restore {file} --replace")).await.0, Some(2));
+    assert_eq!(try_cli(&cluster, &format!("backup restore {file} --replace --yes")).await.0, Some(1));
+    assert_eq!(run(client, "RPUSH jobs later").await, "1501");
+    std::fs::write(&file, &backup).unwrap();
+
+    for (remedy, length) in [(&format!("backup restore {file}")[..], "1500"), ("backup abandon default --yes", "0")] {
+        let mut command = program(&["backup", "restore", "-", "--replace", "--yes", "--config", &config]);
+        let mut restore = command.stdin(Stdio::piped()).spawn().unwrap();
+        restore.stdin.as_mut().unwrap().write_all(half).unwrap();
+        restore.kill().unwrap();
+        restore.wait().unwrap();
+
+        let is_reported = async || try_cli(&cluster, "doctor").await.1.to_string().contains("restore_unfinished");
+        assert!(client.call("RPUSH jobs lost").await.is_error_with("LOADING"));
+        assert!(is_reported().await);
+        cli(&cluster, remedy).await;
+        assert_eq!(run(client, "LLEN jobs").await, length);
+        assert!(!is_reported().await);
+    }
+}
+
+#[tokio::test]
+async fn backup_survives_another_backup_and_dropped_namespaces() {
+    let cluster = start("memory", "1", &[]).await;
+    let dir = cluster.dir().display().to_string();
+    fill_jobs(&mut connect(&cluster, 0).await).await;
+    cli(&cluster, "namespace create later --atomic").await;
+    cli(&cluster, "namespace create ordinary --atomic false").await;
+
+    let (backup, first_bytes) = start_backup(&cluster);
+    assert_eq!(cli(&cluster, &format!("backup create {dir}/second")).await["keys"], 1);
+    cli(&cluster, "namespace drop later --yes").await;
+    cli(&cluster, "namespace drop ordinary --yes").await;
+    let rest = backup.wait_with_output().unwrap();
+    assert!(rest.status.success() && stderr(&rest).contains("later was dropped"), "{}", stderr(&rest));
+
+    std::fs::write(format!("{dir}/first.dmb"), [first_bytes, rest.stdout].concat()).unwrap();
+    assert_eq!(cli(&cluster, &format!("export {dir}/jobs.jsonl --backup {dir}/first.dmb")).await["keys"], 1);
+}
+
+#[tokio::test]
+async fn failed_backup_releases_its_snapshot() {
+    let cluster = start("memory", "1", &[]).await;
+    fill_jobs(&mut connect(&cluster, 0).await).await;
+    for signal in [Some(Signal::INT), Some(Signal::TERM), None] {
+        let (mut backup, _) = start_backup(&cluster);
+        match signal {
+            Some(signal) => send_signal(backup.id(), signal),
+            None => backup.stdout = None,
+        }
+        backup.wait_with_output().unwrap();
+    }
+
+    let admin = cluster.client().await;
+    let start = BackupRequest::StartSnapshot(Namespace::default());
+    for _ in 0..limits::ATOMIC_SNAPSHOTS_MAX {
+        admin.backup(0, &start).await.unwrap();
+    }
+    assert_eq!(admin.backup(0, &start).await.unwrap_err().kind(), ErrorKind::Limit);
 }

@@ -31,7 +31,7 @@ use crate::world::{Simulation, simulate};
 /// The time in which a blocking command reaches the sequencer.
 const ARRIVAL: Duration = Duration::from_millis(200);
 
-async fn start(simulation: Simulation, nodes: usize) -> Cluster {
+pub(crate) async fn start(simulation: Simulation, nodes: usize) -> Cluster {
     let setup = Setup { nodes, atomic: [Namespace::default()].into(), survives_crash: true, ..Setup::default() };
     Cluster::start_with(simulation, Conditions::default(), setup).await
 }
@@ -43,12 +43,12 @@ fn atomic() -> NamespaceSettings {
 }
 
 /// Sends commands that are separated by semicolons as one pipeline, and returns the last reply.
-async fn run(client: &mut Connection, commands: &str) -> String {
+pub(crate) async fn run(client: &mut Connection, commands: &str) -> String {
     client.pipeline(&commands.split("; ").collect::<Vec<_>>()).await.pop().unwrap().to_string()
 }
 
 /// Adds the members `m0` to `m{count - 1}` with a command in which `{}` stands for the number of a member.
-async fn fill(client: &mut Connection, command: &str, member: &str, count: usize) {
+pub(crate) async fn fill(client: &mut Connection, command: &str, member: &str, count: usize) {
     for start in (0..count).step_by(500) {
         let members: Vec<String> =
             (start..count.min(start + 500)).map(|n| member.replace("{}", &n.to_string())).collect();
@@ -58,14 +58,14 @@ async fn fill(client: &mut Connection, command: &str, member: &str, count: usize
 }
 
 /// Returns the live keys in a node's store that `select` accepts.
-async fn stored(cluster: &Cluster, node: usize, select: impl Fn(&[u8]) -> bool) -> usize {
+pub(crate) async fn stored(cluster: &Cluster, node: usize, select: impl Fn(&[u8]) -> bool) -> usize {
     let all = records(&cluster.engines()[&node], cluster.info.partitions.buckets()).await;
     let hash = *cluster.node(node).local().view().hash();
     let live = all.iter().filter(|((_, key), saved)| record::decode(&hash, key, saved).unwrap().latest(0).is_some());
     live.filter(|((_, key), _)| record::split_namespaced_key(key).is_some_and(|(_, key)| select(&key))).count()
 }
 
-fn is_page(key: &[u8]) -> bool {
+pub(crate) fn is_page(key: &[u8]) -> bool {
     InternalKey::of(key).is_some_and(InternalKey::is_user_data)
 }
 
@@ -631,7 +631,7 @@ fn deletes_succeed_while_most_owners_are_out_of_memory() {
 }
 
 #[derive(Debug)]
-struct NoPages;
+pub(crate) struct NoPages;
 
 impl PageSource for NoPages {
     fn page(&self, _: &[u8]) -> Option<Bytes> {
@@ -643,6 +643,7 @@ impl PageSource for NoPages {
     }
 }
 
+// The command line of release 0.3.0 imports without a lease.
 #[test]
 fn pages_of_an_interrupted_import_are_freed() {
     simulate(16, 0.0, |simulation| async move {

@@ -26,6 +26,7 @@ mod cluster;
 
 mod anti_entropy;
 mod atomic;
+mod atomic_restore;
 mod availability;
 mod batching;
 mod checker_tests;

@@ -44,7 +44,14 @@ fn format_is_pinned() {
 #[test]
 fn no_bit_flip_changes_a_manifest_unnoticed() {
     let mut manifest = Manifest::new(metadata(), Scope::All, Some(3));
-    manifest.files.push(DataFile { name: "000001.dmb".into(), bytes: 99, sha256: "ab".into(), keys: 5, removed: 1 });
+    manifest.files.push(DataFile {
+        name: "000001.dmb".into(),
+        bytes: 99,
+        sha256: "ab".into(),
+        keys: 5,
+        removed: 1,
+        pages: None,
+    });
     let encoded = manifest.encode();
     for bit in 0..8 * encoded.len() {
         let mut corrupt = encoded.clone();

@@ -1,5 +1,6 @@
 //! Tests of the backup format and of backup directories. Neither needs a cluster.
 
+mod collections;
 mod directory;
 mod format;
 

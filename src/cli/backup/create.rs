@@ -7,14 +7,15 @@ use std::time::Duration;
 use anyhow::bail;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::sync::CancellationToken;
 
-use crate::backup::Scope;
 use crate::backup::create::{BackupReport, Destination, create};
+use crate::backup::{Scope, limits};
 use crate::cli::backup::format_time;
 use crate::cli::backup::progress::ProgressDisplay;
 use crate::cli::connect::Connect;
 use crate::cli::{Context, output};
-use crate::common::env::millis;
+use crate::common::env::{Env, millis};
 use crate::common::escape::join;
 use crate::common::meter::quantity;
 
@@ -22,7 +23,8 @@ use crate::common::meter::quantity;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Saves one copy of each key. The copy includes all concurrent values (siblings), the version \
 metadata, the expiry time and any tombstone. The cluster keeps serving requests. Nodes throttle the backup, as they do \
-other background work. A backup is not a snapshot: different keys are read at different times.
+other background work. A backup holds one consistent state of each atomic namespace. In an ordinary namespace, \
+different keys are read at different times.
 
 If DIR already contains a backup of this cluster, only the changes since that backup are saved. If the earlier backups \
 are corrupt, a full backup is created instead. An interrupted backup resumes when you repeat the command. Requires an \
@@ -61,9 +63,10 @@ impl Args {
 
         let (report, elapsed) = connect.run(context, async |client, config| {
             let mut display = ProgressDisplay::new(context, !to_stdout);
-            let mut interrupt = signal(SignalKind::interrupt())?;
+            let interrupt = watch_signals(&context.env)?;
             let on_progress = |progress| display.update(progress);
-            let job = create(&context.env, client, scope.clone(), destination, config.r, interrupt.recv(), on_progress);
+            let job =
+                create(&context.env, client, scope.clone(), destination, config.r, interrupt.cancelled(), on_progress);
             let result = Box::pin(job).await;
             let elapsed = display.finish();
             Ok((result?, elapsed))
@@ -73,7 +76,7 @@ impl Args {
             "done": true, "run": report.number, "after": report.parent, "keys": report.size.keys,
             "gone": report.size.removed, "bytes": report.size.bytes, "took_ms": millis(elapsed),
             "namespaces": report.metadata.namespaces, "resumed": report.resumed, "unresponsive": report.unresponsive,
-            "omitted_namespaces": report.omitted,
+            "omitted_namespaces": report.omitted, "dropped_namespaces": report.dropped,
         });
         let text = summary_text(&path, &scope, &report, elapsed);
         // If the backup itself went to standard output, the summary goes to standard error.
@@ -90,6 +93,27 @@ impl Args {
         }
         Ok(())
     }
+}
+
+/// Returns a token that SIGINT and SIGTERM cancel, so that the backup can save its position and release its snapshot.
+fn watch_signals(env: &Env) -> anyhow::Result<CancellationToken> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let token = CancellationToken::new();
+    let cancelled = token.clone();
+    env.spawn("signals", async move {
+        tokio::select! {
+            biased;
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+        cancelled.cancel();
+        // The backup may be blocked, for example by a pipe that nothing reads.
+        tokio::time::sleep(2 * limits::RELEASE_TIMEOUT).await;
+        output::note("interrupted; the backup did not stop in time");
+        std::process::exit(1);
+    });
+    Ok(token)
 }
 
 fn summary_text(dir: &Path, scope: &Scope, report: &BackupReport, elapsed: Duration) -> String {
@@ -110,6 +134,9 @@ fn summary_text(dir: &Path, scope: &Scope, report: &BackupReport, elapsed: Durat
             "resumed a backup that started at {}; create another backup to include all changes since then\n",
             format_time(report.metadata.begun_ms)
         ));
+    }
+    for namespace in &report.dropped {
+        text.push_str(&format!("namespace {namespace} was dropped during the backup, which may lack its keys\n"));
     }
     if !report.unresponsive.is_empty() {
         text.push_str(&format!(

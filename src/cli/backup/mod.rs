@@ -1,5 +1,6 @@
 //! `dynamomini backup`: the arguments and output of the jobs in [`crate::backup`].
 
+mod abandon;
 mod create;
 mod list;
 mod namespaces;
@@ -37,6 +38,8 @@ enum Command {
     Verify(verify::Args),
     /// Restore a backup into the same or another cluster.
     Restore(restore::Args),
+    /// Abandon the unfinished restore of an atomic namespace.
+    Abandon(abandon::Args),
 }
 
 impl Args {
@@ -46,6 +49,7 @@ impl Args {
             Command::List(args) => args.run(context),
             Command::Verify(args) => args.run(context),
             Command::Restore(args) => args.run(context),
+            Command::Abandon(args) => args.run(context),
         }
     }
 }

@@ -1,37 +1,45 @@
-//! `dynamomini backup restore`: merges a backup into a cluster.
+//! `dynamomini backup restore`: restores a backup into a cluster.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use anyhow::{Context as _, bail};
 use serde_json::json;
 
 use crate::backup::reader::{BackupReader, ReadOptions};
-use crate::backup::restore::{RestoreReport, Selection, restore};
+use crate::backup::restore::{RestoreReport, Selection, atomic_targets, restore};
 use crate::cli::backup::progress::ProgressDisplay;
 use crate::cli::backup::{corruptions_json, describe_sources, namespaces, warn_if_partial};
 use crate::cli::connect::{Connect, KeyEncoding};
-use crate::cli::{Context, output};
+use crate::cli::{AlreadyReported, Context, confirm, output};
 use crate::common::env::millis;
+use crate::common::escape::join;
 
 /// Arguments of `backup restore`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Merges the backup into a running cluster. The target cluster may be serving requests. It does not \
+    after_help = "Restores the backup into a running cluster. The target cluster may be serving requests. It does not \
 need the same name, size or storage engine as the cluster that was backed up.
 
-Newer data is never overwritten. If a key's value in the backup and its value in the cluster were written \
+In an ordinary namespace, newer data is never overwritten. \
+If a key's value in the backup and its value in the cluster were written \
 independently, the key keeps both values (siblings). If you restore into the cluster that was backed up, keys that \
 were deleted after the backup stay deleted. To recover those keys, pipe the output of `dynamomini export --backup DIR` \
 into `dynamomini import -`.
 
+An atomic namespace is restored as a whole, and must be empty unless you pass --replace. It serves no clients until \
+the restore has finished or `dynamomini backup abandon` has been run. A collection whose pages are missing from the \
+backup is skipped and reported, and the exit status is then 1 unless you pass --force.
+
 Each namespace is restored from the newest complete backup that contains it. The output shows which backups were used.
 
-If a restore from a directory is interrupted, repeat the command to resume it. Requires an administrator certificate.
+If a restore is interrupted, repeat the command. Requires an administrator certificate.
 
 Examples:
   dynamomini backup restore /mnt/backups
   dynamomini backup restore /mnt/backups --config new-cluster.toml --create-namespaces
   dynamomini backup restore /mnt/backups --run 3 --namespace orders
   dynamomini backup restore /mnt/backups --prefix cart:
+  dynamomini backup restore /mnt/backups --namespace jobs --replace
   ssh elsewhere 'cat cluster.dmb' | dynamomini backup restore -"
 )]
 #[command(mut_arg("namespace", |arg| arg.help("Restore only this namespace. By default, all namespaces are restored")))]
@@ -58,6 +66,12 @@ pub(super) struct Args {
     /// the backup.
     #[arg(long)]
     create_namespaces: bool,
+    /// Delete the current keys of the atomic namespaces that are restored. Ordinary namespaces are still merged.
+    #[arg(long)]
+    replace: bool,
+    /// Do not ask for confirmation of --replace.
+    #[arg(long, short)]
+    yes: bool,
     #[command(flatten)]
     encoding: KeyEncoding,
     #[command(flatten)]
@@ -66,27 +80,54 @@ pub(super) struct Args {
 
 impl Args {
     pub(super) fn run(self, context: &Context) -> anyhow::Result<()> {
-        let Self { path, run: number, prefix, force, include_deleted, create_namespaces, encoding, connect } = self;
+        let Self {
+            path,
+            run: number,
+            prefix,
+            force,
+            include_deleted,
+            create_namespaces,
+            replace,
+            yes,
+            encoding,
+            connect,
+        } = self;
         let namespace = connect.namespace()?;
         warn_if_partial(&path);
-        let mut reader = BackupReader::open(&path, ReadOptions { number, namespace: namespace.as_ref(), force })?;
+        if replace {
+            confirm::check(context, yes, "--replace deletes the current keys of atomic namespaces")?;
+        }
+        let options = ReadOptions { number, namespace: namespace.as_ref(), force };
+        let mut reader = BackupReader::open(&path, options)?;
         let prefix = encoding.decode(&prefix)?.to_vec();
         let started_ms = reader.metadata.begun_ms;
         let numbers = reader.chosen.iter().map(|chosen| chosen.backup.number).collect();
-        let selection = Selection { numbers, namespace, prefix, started_ms, include_deleted, force };
+        let selection = Selection { numbers, namespace: namespace.clone(), prefix, started_ms, include_deleted, force };
 
         let (report, elapsed) = connect.run(context, async |client, config| {
+            let atomic = atomic_targets(client, &reader.metadata, &selection.prefix)?;
+            if replace && !atomic.is_empty() {
+                check_readable(&path, options).context("nothing was restored")?;
+                if !yes {
+                    output::note(describe_sources(&reader).trim_end());
+                    output::note(&format!("the backup will replace the current keys of: {}", join(&atomic)));
+                }
+                confirm::prompt(yes)?;
+            }
             if create_namespaces {
                 Box::pin(namespaces::create_missing(client, &reader.metadata)).await?;
             }
             let mut display = ProgressDisplay::new(context, true);
             let on_progress = |progress| display.update(progress);
-            let result = Box::pin(restore(&context.env, client, config.w, &mut reader, &selection, on_progress)).await;
+            let result =
+                Box::pin(restore(&context.env, client, config.w, &mut reader, &selection, replace, on_progress)).await;
             let elapsed = display.finish();
             Ok((result?, elapsed))
         })?;
 
-        let RestoreReport { keys, bytes, deleted_since, resumed } = report;
+        let RestoreReport { keys, bytes, deleted_since, resumed, broken } = report;
+        let broken_count = broken.len() as u64;
+        reader.corruptions.extend(broken);
         let runs =
             reader.chosen.iter().map(|chosen| json!({"run": chosen.backup.number, "namespaces": chosen.namespaces}));
         let value = json!({
@@ -111,6 +152,22 @@ impl Args {
                 text.push_str(&format!("skipped {keys} that the cluster has deleted since the backup; {advice}\n"));
             }
             text
-        })
+        })?;
+        if broken_count == 0 || force {
+            return Ok(());
+        }
+        if context.output.is_json() {
+            return Err(AlreadyReported.into());
+        }
+        bail!("skipped {}; all other keys were restored", output::count(broken_count, "incomplete collection"))
     }
+}
+
+/// Reads a whole backup, so that corruption is found before any key is deleted. A pipe can be read only once.
+fn check_readable(path: &Path, options: ReadOptions<'_>) -> anyhow::Result<()> {
+    if path != Path::new("-") && (path.is_dir() || path.is_file()) {
+        let mut reader = BackupReader::open(path, options)?;
+        while reader.next_record(b"")?.is_some() {}
+    }
+    Ok(())
 }

@@ -15,8 +15,8 @@ use crate::cli::{AlreadyReported, Context, output};
     after_help = "Reads every file and verifies the checksum of each block and record. If you give a directory, each \
 file is also checked against the SHA-256 hash in the backup's manifest (its list of files). No cluster is needed.
 
-The exit status is 1 if there is no backup. It is also 1 if a backup is corrupt, is unfinished, or depends on a \
-missing backup.
+The exit status is 1 if there is no backup. It is also 1 if a backup is corrupt, is unfinished, depends on a \
+missing backup, or lacks a page of a large collection. The output names the key of each such collection.
 
 Examples:
   dynamomini backup verify /mnt/backups

@@ -9,6 +9,7 @@
 //! the same interface to both forms.
 
 mod edit;
+mod inventory;
 mod paged;
 #[cfg(test)]
 mod paged_tests;
@@ -21,6 +22,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 pub use edit::{Edit, Entry, Position};
+pub use inventory::{Audit, Inventory};
 pub use paged::{Header, Pages, Root};
 
 use crate::model::collection::paged::Paged;

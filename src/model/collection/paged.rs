@@ -49,7 +49,8 @@ impl Header {
         Some(Self { kind, count: usize::try_from(u64::from_be_bytes(count)).ok()?, id: u64::from_be_bytes(id) })
     }
 
-    pub(super) fn encode(self) -> Bytes {
+    /// Returns the stored value.
+    pub fn encode(self) -> Bytes {
         let (count, id) = ((self.count as u64).to_be_bytes(), self.id.to_be_bytes());
         [&MAGIC[..], &[VERSION, self.kind as u8], &count, &id].concat().into()
     }
@@ -65,17 +66,23 @@ impl Header {
 pub struct Root {
     /// The key whose header refers to this page, unless the collection was deleted.
     pub owner: Bytes,
-    next_page: u64,
+    /// The lowest page number that the collection has never used.
+    pub next_page: u64,
     /// The members in the order in which commands see them.
-    primary: Tree,
+    pub(super) primary: Tree,
     /// The members of a sorted set by name. It is empty for the other types.
-    by_name: Tree,
+    pub(super) by_name: Tree,
 }
 
 impl Root {
     /// Decodes a root page.
     pub fn decode(page: &[u8]) -> Option<Self> {
         postcard::from_bytes(page).ok()
+    }
+
+    /// Checks whether an encoded root page may refer to the page with this number.
+    pub fn covers(root: &[u8], page: u64) -> bool {
+        Self::decode(root).is_none_or(|root| page < root.next_page)
     }
 
     fn encode(&self) -> Bytes {

@@ -67,7 +67,7 @@ impl Shape<'_> {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Tree {
     /// The number of levels between `children` and the leaves.
-    height: u8,
+    pub(super) height: u8,
     children: Vec<Child>,
 }
 
@@ -118,6 +118,26 @@ fn total(children: &[Child]) -> Option<usize> {
     children.iter().try_fold(0_usize, |sum, child| sum.checked_add(child.count).filter(|_| child.count > 0))
 }
 
+/// A reference to a page, without its sort key.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Link {
+    pub(super) page: u64,
+    /// The number of members in and below the page.
+    pub(super) count: usize,
+}
+
+/// Returns the links to `children`, or `None` if their counts are invalid.
+fn links(children: &[Child]) -> Option<Box<[Link]>> {
+    total(children)?;
+    Some(children.iter().map(|child| Link { page: child.page, count: child.count }).collect())
+}
+
+/// Returns the links in an inner page, or `None` if the bytes are not an inner page.
+pub(super) fn links_in(page: &[u8]) -> Option<Box<[Link]>> {
+    let (children, []) = postcard::take_from_bytes::<Vec<Child>>(page).ok()? else { return None };
+    links(&children)
+}
+
 /// The changes to one tree. Indices refer to the unchanged tree.
 #[derive(Debug, Default)]
 pub(super) struct Changes<'a> {
@@ -137,6 +157,11 @@ pub(super) struct PageWrites {
 }
 
 impl Tree {
+    /// Returns the links of the top level, or `None` if the tree is malformed.
+    pub(super) fn links(&self) -> Option<Box<[Link]>> {
+        links(&self.children).filter(|_| self.height < HEIGHT_MAX)
+    }
+
     /// Returns the number of members, or `None` if the tree is malformed.
     pub(super) fn len(&self) -> Option<usize> {
         total(&self.children).filter(|_| self.height < HEIGHT_MAX)

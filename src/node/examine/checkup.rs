@@ -50,7 +50,7 @@ pub(super) async fn build_report(core: &Core) -> NodeReport {
         peers: peers(core, others),
         repair: sync::repair_state(&core.repairer),
         gc: gc::status(&core.repairer).into(),
-        details: details(core),
+        details: details(core).await,
         siblings: core.meters.sibling_peak.read(),
         hints: core.replica.hint_budget().total(),
         tasks: tasks::list(&core.rebalancer)
@@ -62,7 +62,7 @@ pub(super) async fn build_report(core: &Core) -> NodeReport {
 }
 
 /// Returns the part of the health report that is sent separately.
-pub(super) fn details(core: &Core) -> NodeDetails {
+pub(super) async fn details(core: &Core) -> NodeDetails {
     let view = core.view();
     let mut site_rtts_us: BTreeMap<Site, u64> = BTreeMap::new();
     for node in view.others().filter(|node| core.peer(*node).is_connected()) {
@@ -75,6 +75,7 @@ pub(super) fn details(core: &Core) -> NodeDetails {
     NodeDetails {
         failing_jobs: failing_jobs(&core.env),
         redis_limitations: core.redis_limitations.report(),
+        restores: core.atomic.unfinished_restores().await,
         catalog_version: Some(view.catalog().version),
         crl_problems: crl_problems(&core.peers.endpoint().trust().material(), core.env.wall_ms()),
         accepted_findings: core.process.accepted_findings.iter().map(|kind| kind.as_str().to_owned()).collect(),

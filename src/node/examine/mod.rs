@@ -27,7 +27,7 @@ pub(crate) async fn serve(core: &Arc<Core>, request: ExamineRequest) -> Result<E
         ExamineRequest::Tombstones => Ok(ExamineReply::Tombstones(gc::status(&core.repairer).into())),
         ExamineRequest::Load => Ok(ExamineReply::Load(checkup::load(core))),
         ExamineRequest::RedisAddress => Ok(ExamineReply::RedisAddress(core.redis_address.get().cloned())),
-        ExamineRequest::Details => Ok(ExamineReply::Details(checkup::details(core))),
+        ExamineRequest::Details => Ok(ExamineReply::Details(checkup::details(core).await)),
         ExamineRequest::Hour => Ok(ExamineReply::Hour(core.activity.intervals())),
         ExamineRequest::Key { namespace, key } => key::state(core, &namespace, &key).await.map(ExamineReply::Key),
         // An `Explain` request from an administrator never gets here. It is unwrapped on arrival, so that admission

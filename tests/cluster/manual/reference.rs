@@ -247,6 +247,8 @@ fn check_atomic_limits() {
             ("Keys that one transaction lists", count(limits::ATOMIC_LISTED_MAX)),
             ("Transactions that wait on one node", count(limits::ATOMIC_QUEUED_MAX)),
             ("Blocked clients", count(limits::ATOMIC_WAITERS_MAX)),
+            ("Concurrent backups and exports", count(limits::ATOMIC_SNAPSHOTS_MAX)),
+            ("Concurrent imports of large collections", count(limits::ATOMIC_LEASES_MAX)),
         ],
     );
 }

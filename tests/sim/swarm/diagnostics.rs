@@ -166,6 +166,7 @@ impl<'a> Inspection<'a> {
             Kind::MemberFlaps => history.iter().any(|one| matches!(one.fault.layer(), Layer::Network | Layer::Process)),
             Kind::RecordsLost => named.iter().all(|node| self.injector.has_lost_data(*node)),
             Kind::RedisLimitation => self.plan.has(Feature::Ledger) && self.plan.converts_ledger(),
+            Kind::RestoreUnfinished => self.plan.has(Feature::Restores),
             Kind::TooManySiblings => self.plan.has(Feature::Carts) || self.plan.has(Feature::Locks),
             Kind::StorageUnhealthy if named.iter().all(|node| self.injector.has_lost_data(*node)) => true,
             Kind::StorageUnhealthy | Kind::DiskAlmostFull => has_recent(Layer::Disk) || has_recent(Layer::Memory),

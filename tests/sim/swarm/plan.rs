@@ -69,6 +69,8 @@ pub(super) enum Feature {
     Conversion,
     /// Clients use blocking pops.
     Queue,
+    /// Restores, imports and backups of an atomic namespace are interrupted and stalled.
+    Restores,
     OwnershipChange,
     /// A second round of faults begins while the nodes remove the tombstones of the first.
     GarbageCollection,
@@ -79,7 +81,7 @@ pub(super) enum Feature {
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 36] = [
+const FEATURES: [(Feature, u32); 37] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
@@ -112,6 +114,7 @@ const FEATURES: [(Feature, u32); 36] = [
     (Feature::Pages, 50),
     (Feature::Conversion, 25),
     (Feature::Queue, 20),
+    (Feature::Restores, 12),
     (Feature::OwnershipChange, 25),
     (Feature::GarbageCollection, 8),
     (Feature::Outage, 45),
@@ -128,6 +131,7 @@ pub(super) const COPY: &str = "copy";
 pub(super) const SHARED: &str = "shared";
 pub(super) const LEDGER: &str = "ledger";
 pub(super) const QUEUE: &str = "queue";
+pub(super) const RESTORED: &str = "restored";
 
 pub(super) fn namespace(name: &str) -> Namespace {
     Namespace::new(name).unwrap()
@@ -259,6 +263,7 @@ impl Plan {
             self.has(Feature::Atomic).then(Namespace::default),
             (self.has(Feature::Ledger) && !self.converts_ledger()).then(|| namespace(LEDGER)),
             self.has(Feature::Queue).then(|| namespace(QUEUE)),
+            self.has(Feature::Restores).then(|| namespace(RESTORED)),
         ];
         Setup {
             atomic: atomic.into_iter().flatten().collect(),
@@ -308,6 +313,7 @@ impl Plan {
             (Some(Feature::Backups), COPY, strict(Consistency::Quorum)),
             (Some(Feature::Ledger), LEDGER, strict(Consistency::Quorum)),
             (Some(Feature::Queue), QUEUE, strict(Consistency::Quorum)),
+            (Some(Feature::Restores), RESTORED, strict(Consistency::Quorum)),
             (None, SHARED, strict(Consistency::Quorum)),
         ];
         let used = namespaces.into_iter().filter(|(user, ..)| user.is_none_or(|feature| self.has(feature)));

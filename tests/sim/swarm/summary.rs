@@ -27,6 +27,8 @@ pub(super) enum Situation {
     TransactionOnSeveralKeys,
     Snapshot,
     BlockingPop,
+    WriteDuringRestore,
+    WriteAfterRestore,
 }
 
 thread_local! {
@@ -99,6 +101,8 @@ impl Summary {
                 Situation::TransactionOnSeveralKeys,
                 Situation::Snapshot,
                 Situation::BlockingPop,
+                Situation::WriteDuringRestore,
+                Situation::WriteAfterRestore,
             ] {
                 assert!(self.situations.contains_key(&situation), "no seed encountered {situation:?}");
             }

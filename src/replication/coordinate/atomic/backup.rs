@@ -1,4 +1,4 @@
-//! Backups and restores of atomic namespaces.
+//! Backups of atomic namespaces.
 //!
 //! A backup reads the records as they were when its *snapshot* started. While the snapshot lasts, the first change of
 //! each key also writes a before-image of it. A record that is newer than the snapshot is replaced with that image.
@@ -6,12 +6,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
 use crate::model::internal_key::InternalKey;
-use crate::model::record;
-use crate::model::types::Namespace;
+use crate::model::types::{Namespace, NodeName};
 use crate::model::version::Siblings;
 use crate::replication::coordinate::atomic::native::unexpected_output;
 use crate::replication::coordinate::atomic::sessions::AtomicNamespaces;
@@ -23,8 +22,9 @@ use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{get, keyspace, policy, quorum, ring};
 use crate::replication::limits;
 use crate::wire::atomic::{Output, Transaction};
-use crate::wire::backup::{BackupReply, MergeRequest, ReadRequest, RecordsPageRequest};
+use crate::wire::backup::{BackupReply, ReadRequest, RecordsPageRequest};
 use crate::wire::blob::Blob;
+use crate::wire::load;
 use crate::wire::rpc::{self, Fetched, ScanCursor, ServeError, Verb};
 
 /// The number of before-images that are read concurrently.
@@ -37,25 +37,39 @@ impl AtomicNamespaces {
         namespace: &Namespace,
         scope: RequestScope<'_>,
     ) -> Result<u64, ServeError> {
-        let Output::Number(number) = self.submit(namespace, Transaction::KeepSnapshot(None), scope.deadline).await?
-        else {
+        // Release 0.3.0 cannot read a register with several snapshots.
+        let is_upgraded = self.outdated_members().await?.is_empty();
+        let start = if is_upgraded { Transaction::StartSnapshot } else { Transaction::KeepSnapshot(None) };
+        let Output::Number(number) = self.submit(namespace, start, scope.deadline).await? else {
             return Err(unexpected_output());
         };
-        self.flush(namespace, scope.deadline).await.map(|()| number)
+        let flushed = self.flush(namespace, scope.deadline).await;
+        if flushed.is_err()
+            && let Err(error) = self.submit(namespace, Transaction::EndSnapshot(number), scope.deadline).await
+        {
+            tracing::debug!(%namespace, %error, "failed to end the snapshot; it will expire");
+        }
+        flushed.map(|()| number)
     }
 
-    /// Reads one page of a snapshot.
-    pub(crate) async fn snapshot_page(
-        self: &Arc<Self>,
-        snapshot: u64,
-        RecordsPageRequest { namespace, cursor, digest_only, .. }: RecordsPageRequest,
+    /// Returns the members that are known to run a release without leases and concurrent snapshots.
+    pub(super) async fn outdated_members(&self) -> Result<Vec<NodeName>, ServeError> {
+        let report = self.coordinator().gossip.report().await?;
+        Ok(load::outdated_members(&report, self.coordinator().view().layout()))
+    }
+
+    /// Reads one page of the records of keys and pages from a majority, including dead records.
+    pub(super) async fn scan_records(
+        &self,
+        namespace: &Namespace,
+        prefix: &[u8],
+        cursor: Option<ScanCursor>,
         scope: RequestScope<'_>,
-    ) -> Result<BackupReply, ServeError> {
+    ) -> Result<(Vec<(Blob, Siblings)>, Option<ScanCursor>), ServeError> {
         let (coordinator, view) = (self.coordinator(), self.coordinator().view());
-        let (ring, keyspace) = (ring(&view, &namespace)?, keyspace(&view, &namespace)?);
+        let (ring, keyspace) = (ring(&view, namespace)?, keyspace(&view, namespace)?);
         let (needed, prefix, limit) =
-            (quorum(&view, &namespace, Verb::Read, None)?, keyspace.key(b""), limits::SCAN_PAGE_MAX);
-        // A dead record may stand for a key that was live in the snapshot.
+            (quorum(&view, namespace, Verb::Read, None)?, keyspace.key(prefix), limits::SCAN_PAGE_MAX);
         let scan = Scan {
             coordinator,
             ring,
@@ -70,7 +84,21 @@ impl AtomicNamespaces {
         };
         let to_item =
             |_: &Bytes, key: &Bytes, state: &Siblings| is_user_data(key).then(|| (state.clone(), state.value_bytes()));
-        let (records, mut next) = scan.read(cursor, to_item).await?;
+        scan.read(cursor, to_item).await
+    }
+
+    /// Reads one page of a snapshot.
+    pub(crate) async fn snapshot_page(
+        self: &Arc<Self>,
+        snapshot: u64,
+        RecordsPageRequest { namespace, cursor, digest_only, .. }: RecordsPageRequest,
+        scope: RequestScope<'_>,
+    ) -> Result<BackupReply, ServeError> {
+        let coordinator = self.coordinator();
+        let view = coordinator.view();
+        let keyspace = keyspace(&view, &namespace)?;
+        // A dead record may stand for a key that was live in the snapshot.
+        let (records, mut next) = self.scan_records(&namespace, b"", cursor, scope).await?;
 
         let states = self.in_snapshot(&namespace, snapshot, &records, scope).await?;
         if let Some((last, _)) = records[..states.len()].last().filter(|_| states.len() < records.len()) {
@@ -153,34 +181,9 @@ impl AtomicNamespaces {
         self.submit(namespace, Transaction::KeepSnapshot(Some(snapshot)), scope.deadline).await?;
         Ok(states)
     }
-
-    /// Writes the live values of records from a backup, which replace the current values.
-    pub(crate) async fn restore(
-        self: &Arc<Self>,
-        request: MergeRequest,
-        scope: RequestScope<'_>,
-    ) -> Result<BackupReply, ServeError> {
-        let (coordinator, MergeRequest { namespace, items, .. }) = (self.coordinator(), request);
-        if items.len() > limits::RESTORED_RECORDS_MAX {
-            let text = format!("{} records in one request, the limit is {}", items.len(), limits::RESTORED_RECORDS_MAX);
-            return Err(ServeError::Limit(text));
-        }
-        let mut writes = Vec::with_capacity(items.len());
-        for (key, record) in items.into_iter().filter(|(key, _)| is_user_data(key)) {
-            rpc::check_key(&key)?;
-            let state =
-                record::decode(coordinator.locator.hash(), &record::namespaced_key(&namespace, &key), &record.0);
-            let state = state.map_err(|error| ServeError::Invalid(format!("invalid record in the backup: {error}")))?;
-            let live =
-                state.latest(coordinator.env.wall_ms()).and_then(|live| Some((live.value.clone()?, live.expires_at)));
-            writes.extend(live.map(|(value, expires_at)| Transaction::Restore(key, Blob(value), expires_at)));
-        }
-        let outcomes = join_all(writes.into_iter().map(|write| self.submit(&namespace, write, scope.deadline))).await;
-        outcomes.into_iter().try_for_each(|outcome| outcome.map(drop)).map(|()| BackupReply::Merged { skipped: 0 })
-    }
 }
 
 /// Checks whether a record belongs into a backup.
-fn is_user_data(key: &[u8]) -> bool {
+pub(super) fn is_user_data(key: &[u8]) -> bool {
     InternalKey::of(key).is_none_or(InternalKey::is_user_data)
 }

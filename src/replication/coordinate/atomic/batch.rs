@@ -279,7 +279,7 @@ impl Batch {
             (
                 draft.savepoint(),
                 draft.misses(),
-                draft.batch.header,
+                draft.batch.header.clone(),
                 draft.batch.changes.is_empty(),
                 draft.batch.transaction.seed,
             )
@@ -288,7 +288,7 @@ impl Batch {
 
         let draft = &mut *environment.draft.lock();
         let state = std::mem::take(&mut draft.batch.transaction);
-        let is_change = draft.savepoint() > savepoint || draft.batch.header.snapshot != header.snapshot;
+        let is_change = draft.savepoint() > savepoint || draft.batch.header.differs_from(&header);
         let (has_miss, is_over_limit) =
             (draft.misses() > misses, draft.batch.loaded_bytes > limits::ATOMIC_LOADED_BYTES_MAX);
         let undone = match (draft.batch.failure.take(), outcome) {
@@ -320,6 +320,9 @@ impl Batch {
                         if !self.waiters.is_empty() {
                             draft.written_since(savepoint).for_each(|key| self.waiters.wake(key));
                         }
+                        // Before-images can be stored only for a snapshot that has been chosen.
+                        self.is_closed |=
+                            matches!(transaction, Transaction::StartSnapshot | Transaction::KeepSnapshot(None));
                         draft.release_after(0);
                         self.work.completed += 1;
                         return Attempt::Ran(outcome, is_change);
@@ -344,7 +347,7 @@ impl Batch {
         let until = started + limits::SCRIPT_BATCH_TIME.saturating_sub(self.work.look_ahead_time);
         let (savepoint, header, paused) = {
             let mut draft = draft.lock();
-            (draft.savepoint(), draft.batch.header, std::mem::take(&mut draft.batch.transaction))
+            (draft.savepoint(), draft.batch.header.clone(), std::mem::take(&mut draft.batch.transaction))
         };
         let current = self.current.iter().map(|running| (&running.request.bundle, running.outcomes.len() + 1));
         let later = self.waiters.due().chain(&self.queue).map(|request| (&request.bundle, 0));

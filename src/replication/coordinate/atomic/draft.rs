@@ -11,7 +11,6 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::common::meter::quantity;
 use crate::model::collection;
-use crate::model::hash::ClusterHash;
 use crate::model::internal_key::{self, InternalKey, PageSource};
 use crate::model::version::{RequestId, Stamp};
 use crate::replication::coordinate::atomic::register::{self, Entries, Register};
@@ -56,6 +55,8 @@ pub(super) struct BatchState {
     undo: Vec<Undo>,
     /// The live keys of each listed prefix before this batch, or `None` if there are too many.
     listings: BTreeMap<Bytes, Option<Vec<Bytes>>>,
+    /// Whether each probed prefix had a live key before this batch.
+    pub(super) probes: BTreeMap<Bytes, bool>,
     pub(super) needs: Needs,
     pub(super) transaction: TransactionState,
     misses: usize,
@@ -99,6 +100,8 @@ pub(super) struct Needs {
     ahead: BTreeSet<Bytes>,
     /// The prefixes whose keys to list.
     pub(super) prefixes: BTreeSet<Bytes>,
+    /// The prefixes for which it only matters whether they have any key.
+    pub(super) probes: BTreeSet<Bytes>,
     /// Whether the register's changes must be stored as records.
     pub(super) flush: bool,
 }
@@ -131,10 +134,9 @@ impl From<Failure> for ServeError {
                  whole string; split the transaction",
                 quantity::bytes(limits::ATOMIC_WRITTEN_BYTES_MAX)
             )),
-            Failure::CorruptPage => Self::Invalid(
-                "a page of the collection is missing or corrupt; if no restore is in progress, delete the key"
-                    .to_owned(),
-            ),
+            Failure::CorruptPage => {
+                Self::Invalid("a page of the collection is missing or corrupt; delete the key".to_owned())
+            }
         }
     }
 }
@@ -165,22 +167,21 @@ impl DraftState {
 
     /// Starts a batch.
     pub(super) fn begin(&mut self, now_ms: u64, quota: Option<QuotaCheck>, records_reads: bool) {
-        let (header, reads) = (self.register.header, records_reads.then(Vec::new));
+        let (header, reads) = (self.register.header.clone(), records_reads.then(Vec::new));
         self.batch = BatchState { now_ms, quota, header, reads, ..BatchState::default() };
     }
 
     /// Checks whether the batch has changed the namespace.
     pub(super) fn is_changed(&self) -> bool {
         // A change that was undone has used up a number, which need not be stored.
-        !self.batch.changes.is_empty()
-            || RegisterHeader { number: self.register.header.number, ..self.batch.header } != self.register.header
+        !self.batch.changes.is_empty() || self.batch.header.differs_from(&self.register.header)
     }
 
     /// Ends a batch whose register was chosen, and returns what is left of its state.
     pub(super) fn commit(&mut self) -> BatchState {
         let (is_changed, mut batch) = (self.is_changed(), std::mem::take(&mut self.batch));
         if is_changed {
-            self.register.header = batch.header;
+            self.register.header = std::mem::take(&mut batch.header);
         }
         self.register.unapplied.append(std::mem::take(&mut batch.changes));
         self.trim_cache();
@@ -215,14 +216,12 @@ impl DraftState {
     /// because another majority could return another state of it. Returns false if the batch has no room for that.
     pub(super) fn load(&mut self, key: Bytes, entry: Entry, is_inherited: bool) -> bool {
         let size = register::size(&key, &entry);
-        // The snapshot may need a second copy.
-        if is_inherited && !self.batch.changes.is_empty() && self.batch.changes.bytes() + 2 * size > limits::VALUE_MAX {
+        if is_inherited && !self.batch.changes.is_empty() && self.batch.changes.bytes() + size > limits::VALUE_MAX {
             return false;
         }
         self.batch.loaded_bytes += size;
         self.cache(&key, &entry);
         if is_inherited {
-            self.save_before_image(&key);
             self.write(key, entry);
             self.batch.undo.clear();
         }
@@ -269,6 +268,22 @@ impl DraftState {
         }
     }
 
+    /// Returns the state that a key had before this batch, if it is in memory.
+    pub(super) fn committed(&self, key: &[u8]) -> Option<&Entry> {
+        self.register.unapplied.get(key).or_else(|| self.recent.get(key)).or_else(|| self.older.get(key))
+    }
+
+    /// Checks whether a key with this prefix existed before this batch, or exists now. This may count as a miss.
+    pub(super) fn has_keys(&mut self, prefix: &Bytes) -> bool {
+        let Some(had_keys) = self.batch.probes.get(prefix) else {
+            self.batch.needs.probes.insert(prefix.clone());
+            self.batch.misses += 1;
+            return true;
+        };
+        let mut written = self.batch.changes.iter().filter(|(_, entry)| entry.value.is_some());
+        *had_keys || written.any(|(key, _)| key.starts_with(prefix) && !internal_key::is_internal(key))
+    }
+
     /// Counts a miss unless all earlier changes are stored as records.
     pub(super) fn require_flush(&mut self) {
         if !self.register.unapplied.is_empty() {
@@ -283,9 +298,8 @@ impl DraftState {
         let kind = InternalKey::of(&key);
         let mut growth = (0, 0);
         if kind.is_none_or(InternalKey::is_user_data) {
-            self.save_before_image(&key);
             // A page is new unless the command has read it.
-            let old = if kind.is_none() && self.batch.quota.is_some() {
+            let old = if kind.is_none() && self.quota().is_some() {
                 Some(self.entry(&key))
             } else {
                 self.peek(&key).cloned()
@@ -343,19 +357,6 @@ impl DraftState {
         self.batch.header.number
     }
 
-    /// Keeps the value that a key has in the current snapshot, if this is the key's first change since.
-    fn save_before_image(&mut self, key: &[u8]) {
-        let Some(snapshot) = self.batch.header.snapshot else { return };
-        if snapshot.until_ms <= self.batch.now_ms {
-            self.batch.header.snapshot = None;
-            return;
-        }
-        let old = self.entry(key);
-        if old.version <= snapshot.number && old.value.is_some() {
-            self.write(before_image_key(key, snapshot.number), old);
-        }
-    }
-
     /// Remembers the collection that `old` refers to, unless the key's new value still does.
     fn note_orphan(&mut self, old: &Entry, new: Option<&Blob>) {
         let root_key = |value: &Blob| collection::Header::decode(value).map(collection::Header::root_key);
@@ -407,9 +408,14 @@ impl DraftState {
         keys > 0 || bytes > 0
     }
 
+    /// Returns the quota that applies to writes. A restore is exempt, and no client can write while it lasts.
+    fn quota(&self) -> Option<&QuotaCheck> {
+        self.batch.quota.as_ref().filter(|_| self.batch.header.restore().is_none())
+    }
+
     /// Checks that the namespace has room for the writes since a savepoint.
     pub(super) fn check_quota(&self, savepoint: usize) -> Result<(), ServeError> {
-        let Some(quota) = &self.batch.quota else { return Ok(()) };
+        let Some(quota) = self.quota() else { return Ok(()) };
         let ((keys, bytes), earlier) = (growth(&self.batch.undo[savepoint..]), growth(&self.batch.undo[..savepoint]));
         // The node's counts do not include the earlier transactions of this batch.
         let total = |own: i64, earlier: i64| if own > 0 { u64::try_from(own + earlier).unwrap_or(0) } else { 0 };
@@ -420,12 +426,6 @@ impl DraftState {
 /// Returns the keys and the bytes that writes add.
 fn growth(writes: &[Undo]) -> (i64, i64) {
     writes.iter().fold((0, 0), |(keys, bytes), undo| (keys + undo.growth.0, bytes + undo.growth.1))
-}
-
-/// Returns the internal key under which a snapshot keeps the value of a key.
-pub(super) fn before_image_key(key: &[u8], snapshot: u64) -> Bytes {
-    let [high, low] = ClusterHash::key_fingerprint(snapshot, key);
-    InternalKey::BeforeImage.key(&[snapshot, high, low])
 }
 
 impl PageSource for Draft {

@@ -8,7 +8,8 @@ use crate::model::collection::{self, EncodedValue, Root};
 use crate::model::internal_key::{self, InternalKey};
 use crate::model::types::Condition;
 use crate::model::version::Actor;
-use crate::replication::coordinate::atomic::draft::{Draft, before_image_key};
+use crate::replication::coordinate::atomic::draft::Draft;
+use crate::replication::coordinate::atomic::{before_images, leases};
 use crate::replication::limits;
 use crate::wire::atomic::{Entry, Outcome, Output, Snapshot, Transaction, check_key};
 use crate::wire::blob::Blob;
@@ -41,6 +42,16 @@ impl Environment {
     /// draft has had a miss.
     pub(super) fn execute(&self, transaction: &Transaction, seed: u64, has_blocked: bool) -> Option<Outcome> {
         let outcome = match transaction {
+            Transaction::Commands { .. }
+            | Transaction::KeyCommand(..)
+            | Transaction::Get(_)
+            | Transaction::Put(..)
+            | Transaction::Flush
+            | Transaction::Restore(..)
+                if self.draft.lock().batch.header.restore().is_some() =>
+            {
+                Err(ServeError::loading())
+            }
             Transaction::Commands { encoded, .. } => {
                 let Self { now_ms, default_expiry, .. } = *self;
                 let (commands, store) = (&encoded.0, self.draft.clone());
@@ -54,23 +65,40 @@ impl Environment {
                 self.draft.lock().require_flush();
                 Ok(Output::Done)
             }
-            Transaction::FreePages(root_key) => self.free_pages(root_key),
+            Transaction::FreePages(key) => self.free_pages(key),
             Transaction::Forget(key, version) => {
                 let draft = &mut *self.draft.lock();
+                // The absence of a before-image must not be cached while a batch may still store it.
+                if InternalKey::of(key) == Some(InternalKey::BeforeImage)
+                    && internal_key::first_number(key).is_some_and(|number| draft.batch.header.has_snapshot(number))
+                {
+                    return Some(Ok(Output::Done));
+                }
                 let entry = draft.entry(key);
                 if entry.version == *version && entry.value.is_some() {
                     draft.put(key.0.clone(), None, None);
                 }
                 Ok(Output::Done)
             }
-            Transaction::KeepSnapshot(number) => self.keep_snapshot(*number),
+            Transaction::StartSnapshot => self.start_snapshot(),
+            Transaction::KeepSnapshot(None) => {
+                self.draft.lock().batch.header.snapshots.clear();
+                self.start_snapshot()
+            }
+            Transaction::KeepSnapshot(Some(number)) => self.keep_snapshot(*number),
             Transaction::EndSnapshot(number) => {
-                self.draft.lock().batch.header.snapshot.take_if(|snapshot| snapshot.number == *number);
+                self.draft.lock().batch.header.snapshots.retain(|snapshot| snapshot.number != *number);
                 Ok(Output::Done)
             }
             Transaction::GetBefore(key, number) => self
-                .keep_snapshot(Some(*number))
-                .map(|_| Output::Entry(self.draft.lock().entry(&before_image_key(key, *number)))),
+                .keep_snapshot(*number)
+                .map(|_| Output::Entry(self.draft.lock().entry(&before_images::image_key(key, *number)))),
+            Transaction::AcquireLease => leases::acquire(&mut self.draft.lock()),
+            Transaction::Load(lease, step) => leases::step(&mut self.draft.lock(), *lease, step).map(|()| Output::Done),
+            Transaction::StartClearing(lease) => leases::start_clearing(&mut self.draft.lock(), *lease),
+            Transaction::Clear { lease, keys, is_last } => {
+                leases::clear(&mut self.draft.lock(), *lease, keys, *is_last)
+            }
             Transaction::Restore(key, value, expires_at) => {
                 let draft = &mut *self.draft.lock();
                 draft.batch.header.restoring_until_ms = self.now_ms + millis(limits::ATOMIC_SNAPSHOT_LEASE);
@@ -172,17 +200,28 @@ impl Environment {
         Ok(Output::Number(draft.put(key.0.clone(), value, Some(write.request))))
     }
 
-    /// Frees some pages of a deleted collection. The output is the number of changed pages, which is zero at the end.
-    fn free_pages(&self, root_key: &Blob) -> Outcome {
-        let id = internal_key::first_number(root_key).filter(|_| InternalKey::of(root_key) == Some(InternalKey::Root));
-        let root = self.draft.lock().entry(root_key).value.and_then(|page| Root::decode(&page));
-        let Some((id, root)) = id.zip(root) else { return Ok(Output::Number(0)) };
+    /// Frees some pages of the deleted collection with this root key, or one page that no root covers. The output is the
+    /// number of changed pages, which is zero at the end.
+    fn free_pages(&self, key: &Blob) -> Outcome {
+        let id =
+            internal_key::first_number(key).filter(|_| InternalKey::of(key).is_some_and(InternalKey::is_user_data));
+        let Some(id) = id.filter(|id| !leases::protects(&self.draft.lock().batch.header, *id, self.now_ms)) else {
+            return Ok(Output::Number(0));
+        };
+        let root = self.draft.lock().entry(&InternalKey::Root.key(&[id])).value;
+        if let Some((_, page)) = internal_key::page_address(key) {
+            let draft = &mut *self.draft.lock();
+            if draft.entry(key).value.is_none() || root.is_some_and(|root| Root::covers(&root, page)) {
+                return Ok(Output::Number(0));
+            }
+            draft.put(key.0.clone(), None, None);
+            return Ok(Output::Number(1));
+        }
+        let Some(root) = root.and_then(|page| Root::decode(&page)) else { return Ok(Output::Number(0)) };
 
         let owner = Some(&root.owner).filter(|owner| !owner.is_empty());
         let header = owner.and_then(|owner| collection::Header::decode(&self.draft.lock().entry(owner).value?));
-        if header.is_some_and(|header| header.id == id)
-            || self.now_ms < self.draft.lock().batch.header.restoring_until_ms
-        {
+        if header.is_some_and(|header| header.id == id) {
             return Ok(Output::Number(0));
         }
         let misses = self.draft.lock().misses();
@@ -202,22 +241,33 @@ impl Environment {
         Ok(Output::Number(count))
     }
 
-    fn keep_snapshot(&self, number: Option<u64>) -> Outcome {
-        let (draft, lease) = (&mut *self.draft.lock(), millis(limits::ATOMIC_SNAPSHOT_LEASE));
-        let until_ms = self.now_ms + lease;
-        let snapshot = match (number, draft.batch.header.snapshot) {
-            (None, _) => Snapshot { number: draft.next_number(), started_ms: self.now_ms, until_ms },
-            // An extension is a write, so it is made only when a tenth of the lease has passed.
-            (Some(number), Some(current)) if current.number == number && self.now_ms < current.until_ms => {
-                if current.until_ms + lease / 10 < until_ms { Snapshot { until_ms, ..current } } else { current }
-            }
-            (Some(_), _) => {
-                let text =
-                    "the snapshot has ended, because another backup has started or this one has paused for too long";
-                return Err(ServeError::Condition(text.to_owned()));
-            }
+    fn start_snapshot(&self) -> Outcome {
+        let draft = &mut *self.draft.lock();
+        leases::check_unlocked(&draft.batch.header)?;
+        if draft.batch.header.snapshots.len() >= limits::ATOMIC_SNAPSHOTS_MAX {
+            return Err(ServeError::Limit(format!(
+                "the namespace is at its limit of {} concurrent backups and exports",
+                limits::ATOMIC_SNAPSHOTS_MAX
+            )));
+        }
+        let number = draft.next_number();
+        let until_ms = self.now_ms + millis(limits::ATOMIC_SNAPSHOT_LEASE);
+        draft.batch.header.snapshots.push(Snapshot { number, started_ms: self.now_ms, until_ms });
+        Ok(Output::Number(number))
+    }
+
+    fn keep_snapshot(&self, number: u64) -> Outcome {
+        let snapshots = &mut self.draft.lock().batch.header.snapshots;
+        let Some(snapshot) = snapshots.iter_mut().find(|one| one.number == number && self.now_ms < one.until_ms) else {
+            let text = "the snapshot has ended, because this command has paused for too long, or because clients have \
+                        overwritten more data than the nodes could keep; repeat the command";
+            return Err(ServeError::Condition(text.to_owned()));
         };
-        draft.batch.header.snapshot = Some(snapshot);
-        Ok(Output::Number(snapshot.number))
+        // An extension is a write, so it is made only when a tenth of the lease has passed.
+        let lease = millis(limits::ATOMIC_SNAPSHOT_LEASE);
+        if snapshot.until_ms + lease / 10 < self.now_ms + lease {
+            snapshot.until_ms = self.now_ms + lease;
+        }
+        Ok(Output::Number(number))
     }
 }

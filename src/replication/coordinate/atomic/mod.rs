@@ -9,14 +9,18 @@
 //! 3. The sequencer commits the batch's changes with a conditional write of the namespace's [`register`], and responds.
 //! 4. [`storage`] later stores the changes as ordinary records.
 //!
-//! [`native`] and [`backup`] turn other requests into transactions, [`space`] protects owners that are full, and [`sweep`]
-//! deletes unused internal records.
+//! [`native`], [`backup`] and [`load`] turn other requests into transactions. [`before_images`] keeps the old values that
+//! backups read, and [`leases`] has the steps of restores and imports. [`space`] protects owners that are full, and
+//! [`sweep`] deletes unused internal records.
 
 mod backup;
 mod batch;
+mod before_images;
 mod delivery;
 mod draft;
 mod execute;
+mod leases;
+mod load;
 mod native;
 mod register;
 mod request;

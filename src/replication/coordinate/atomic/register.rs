@@ -19,20 +19,17 @@ pub(super) struct Register {
 
 impl Register {
     pub(super) fn decode(value: &Bytes) -> Result<Self, ServeError> {
-        let Ok((RegisterHeader::FORMAT, header, changes)) =
-            blob::decode::<(u8, RegisterHeader, Vec<(Blob, Entry)>)>(value)
-        else {
-            return Err(RegisterHeader::unknown_format());
-        };
+        let (header, changes) = RegisterHeader::split(value)?;
+        let changes: Vec<(Blob, Entry)> = blob::decode(&changes).map_err(|_| RegisterHeader::unknown_format())?;
         let mut unapplied = Entries::default();
         changes.into_iter().for_each(|(key, entry)| drop(unapplied.insert(key.0, entry)));
         Ok(Self { header, unapplied })
     }
 
     /// Encodes the register that results from adding `changes` and replacing the header.
-    pub(super) fn encode_with(&self, header: RegisterHeader, changes: &Entries) -> Blob {
+    pub(super) fn encode_with(&self, header: &RegisterHeader, changes: &Entries) -> Blob {
         let carried = self.unapplied.iter().filter(|(key, _)| changes.get(key).is_none());
-        blob::encode(&(RegisterHeader::FORMAT, header, carried.chain(changes.iter()).collect::<Vec<_>>()))
+        header.encode_with(&carried.chain(changes.iter()).collect::<Vec<_>>())
     }
 }
 

@@ -22,7 +22,8 @@ use crate::replication::coordinate::atomic::execute::Environment;
 use crate::replication::coordinate::atomic::register::Register;
 use crate::replication::coordinate::atomic::request::Request;
 use crate::replication::coordinate::atomic::space::{Space, SpaceMonitor};
-use crate::replication::coordinate::atomic::storage::{Place, Storage};
+use crate::replication::coordinate::atomic::storage::{CONCURRENT_READS, Place, Storage};
+use crate::replication::coordinate::atomic::{before_images, leases};
 use crate::replication::coordinate::{Coordinator, forward, policy};
 use crate::replication::limits;
 use crate::replication::replica::in_flight::WorkGuard;
@@ -38,8 +39,6 @@ const APPLY_DELAY: Duration = Duration::from_millis(50);
 const CARRIED_BYTES_MAX: usize = 64 * 1024;
 /// A register above this size is rewritten once its changes are stored, because every read-only batch reads it.
 const IDLE_REGISTER_BYTES_MAX: usize = 16 * 1024;
-/// The number of keys that are read concurrently.
-const CONCURRENT_READS: usize = 128;
 /// The size up to which a batch loads keys that only its later transactions need.
 const READ_AHEAD_BYTES: usize = 8 * 1024 * 1024;
 /// The time that a batch gets at least, in replica timeouts.
@@ -185,6 +184,9 @@ impl Sequencer {
         let space = self.space.check(&coordinator, &self.place, &storage.view).await;
         self.batch.lock().space = space;
         let environment = self.begin(&storage)?;
+        if space != Space::Full {
+            leases::expire(&mut self.draft.lock().batch.header, environment.now_ms);
+        }
         loop {
             match self.run_transactions(&environment, deadline).await? {
                 Pause::Done => break,
@@ -208,10 +210,13 @@ impl Sequencer {
             if self.draft.lock().register.unapplied.bytes() > CARRIED_BYTES_MAX {
                 self.flush(&storage, CARRIED_BYTES_MAX).await?;
             }
+            if !self.draft.lock().batch.header.snapshots.is_empty() {
+                Box::pin(before_images::store(&storage, &self.draft, coordinator.timeouts.replica)).await?;
+            }
             let value = {
                 let draft = self.draft.lock();
                 // A header must identify one state, so the numbers of undone changes are not stored on their own.
-                let header = if is_changed { draft.batch.header } else { draft.register.header };
+                let header = if is_changed { &draft.batch.header } else { &draft.register.header };
                 draft.register.encode_with(header, &draft.batch.changes)
             };
             self.is_bloated = value.len() > IDLE_REGISTER_BYTES_MAX;
@@ -278,11 +283,15 @@ impl Sequencer {
     async fn load(&mut self, storage: &Storage, required: usize) -> Result<(), ServeError> {
         let mut needs = std::mem::take(&mut self.draft.lock().batch.needs);
         let keys = needs.take_keys();
-        if needs.flush || !needs.prefixes.is_empty() {
+        if needs.flush || !needs.prefixes.is_empty() || !needs.probes.is_empty() {
             self.flush(storage, 0).await?;
         }
+        for prefix in needs.probes {
+            let has_keys = storage.list(&prefix, 0).await?.is_none();
+            self.draft.lock().batch.probes.insert(prefix, has_keys);
+        }
         for prefix in needs.prefixes {
-            let keys = storage.list(&prefix).await?;
+            let keys = storage.list(&prefix, limits::ATOMIC_LISTED_MAX).await?;
             self.draft.lock().load_listing(prefix, keys);
         }
 

@@ -37,6 +37,8 @@ use crate::wire::rpc::{KeyContext, ReplicaWrite, ScanRequest, ServeError, Verb};
 const MESSAGE_RECORDS: usize = limits::STORE_BATCH_MAX;
 /// The time that an owner gets to store a message, in replica timeouts, in addition to a microsecond per byte.
 const MESSAGE_TIMEOUTS: u32 = 4;
+/// The number of keys that are read concurrently.
+pub(super) const CONCURRENT_READS: usize = 128;
 /// Stands for the request of a change that no native client has sent.
 const NO_REQUEST: RequestId = RequestId { client: 0, sequence: 0 };
 
@@ -69,7 +71,7 @@ impl Place {
 /// A period of work on a namespace under one layout. Garbage collection and ownership changes wait for its end.
 pub(super) struct Storage {
     coordinator: Arc<Coordinator>,
-    place: Arc<Place>,
+    pub(super) place: Arc<Place>,
     pub(super) view: Arc<ClusterView>,
     pub(super) scope: OwnedScope,
     layout_guard: WorkGuard,
@@ -149,16 +151,16 @@ impl Storage {
         Ok((entry_of(&state), !state.versions().is_empty() && state.change_number() == 0))
     }
 
-    /// Lists the live records whose keys start with `prefix`. Returns `None` if there are too many.
-    pub(super) async fn list(&self, prefix: &Bytes) -> Result<Option<Vec<Bytes>>, ServeError> {
+    /// Lists the live records whose keys start with `prefix`. Returns `None` if there are more than `max`.
+    pub(super) async fn list(&self, prefix: &Bytes, max: usize) -> Result<Option<Vec<Bytes>>, ServeError> {
         let (mut keys, mut cursor) = (Vec::new(), None);
-        while keys.len() <= limits::ATOMIC_LISTED_MAX {
+        while keys.len() <= max {
             let (namespace, prefix) = (self.place.namespace.clone(), Blob(prefix.clone()));
             let request = ScanRequest {
                 namespace,
                 prefix,
                 cursor,
-                limit: u32::MAX,
+                limit: u32::try_from(max + 1).unwrap_or(u32::MAX),
                 r: Some(Consistency::Quorum),
                 keys_only: true,
             };
@@ -167,14 +169,15 @@ impl Storage {
             keys.extend(page.items.into_iter().map(|(key, _)| key.0));
             cursor = page.next;
             if cursor.is_none() {
-                return Ok(Some(keys).filter(|keys| keys.len() <= limits::ATOMIC_LISTED_MAX));
+                return Ok(Some(keys).filter(|keys| keys.len() <= max));
             }
         }
         Ok(None)
     }
 
-    /// Stores chosen changes as records on a majority of the owners. The other owners get them in the background.
-    pub(super) async fn apply(self, changes: &[(Bytes, Entry)]) -> Result<(), ServeError> {
+    /// Stores chosen changes or before-images as records on a majority of the owners. The other owners get them in the
+    /// background.
+    pub(super) async fn apply(&self, changes: &[(Bytes, Entry)]) -> Result<(), ServeError> {
         let (coordinator, majority) = (&self.coordinator, self.majority()?);
         let encode = |(key, entry): &(Bytes, Entry)| {
             let storage_key = coordinator.locator.locate(&self.place.keyspace, key).storage_key;

@@ -35,10 +35,20 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of records that are read at a time.
 const PAGE: (usize, usize) = (256, limits::SCAN_PAGE_BYTES);
+/// A sweep leaves the remaining pages to the next sweep once it has found this many in use, or has read this many bytes.
+const KEPT_PAGES_MAX: usize = 2048;
+const READ_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// The versions of the records of sessions and clients, with the times at which this node first saw them. A record that
 /// has not changed for longer than any request can be retried is not needed, whatever the wall clocks say.
 type Sightings = BTreeMap<Bytes, (u64, Instant)>;
+
+/// The position at which the search for stray pages continues.
+#[derive(Default)]
+struct PageCursor {
+    bucket: u32,
+    after: Option<Bytes>,
+}
 
 /// Frees the pages of the collections that this node's sequencers have deleted.
 pub(super) async fn free_orphans(atomic: Arc<AtomicNamespaces>, mut orphans: Orphans) {
@@ -59,9 +69,11 @@ impl AtomicNamespaces {
     /// Checks whether the usage of a namespace may still include collections that were deleted.
     pub(crate) async fn has_unfreed_pages(&self, keyspace: &Keyspace) -> Result<bool, ServeError> {
         let (base, queue) = (self.coordinator(), &self.delivery.orphans);
-        // The pages that a restore has kept from being freed wait for the next sweep.
-        let swept_ms = base.register_header(keyspace).await?.restoring_until_ms + millis(2 * SWEEP_INTERVAL);
-        Ok(base.env.wall_ms() < swept_ms
+        let header = base.register_header(keyspace).await?;
+        // The pages that a writer without a lease has kept from being freed wait for the next sweep.
+        let swept_ms = header.restoring_until_ms + millis(2 * SWEEP_INTERVAL);
+        Ok(header.restore().is_some()
+            || base.env.wall_ms() < swept_ms
             || queue.capacity() < queue.max_capacity()
             || self.is_freeing.load(Ordering::Relaxed))
     }
@@ -82,16 +94,19 @@ async fn free_pages(atomic: &Arc<AtomicNamespaces>, namespace: &Namespace, root_
 pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
     let coordinator = atomic.coordinator();
     let mut sightings = Sightings::new();
+    let mut cursors: BTreeMap<Keyspace, PageCursor> = BTreeMap::new();
     loop {
         let has_atomic = |view: &ClusterView| view.namespaces().any(|(namespace, _)| view.is_atomic(namespace));
         wait_idle(coordinator.views.wait_until(|view| has_atomic(view))).await;
         pause(SWEEP_INTERVAL).await;
 
         let (view, earlier) = (coordinator.view(), std::mem::take(&mut sightings));
+        cursors.retain(|keyspace, _| view.catalog().accepts(keyspace.as_str()));
         for (namespace, _) in view.namespaces().filter(|(namespace, _)| view.is_atomic(namespace)) {
             let Ok(place) = Place::new(coordinator, &view, namespace) else { continue };
+            let cursor = cursors.entry(place.keyspace.clone()).or_default();
             if preferred_owner(coordinator, place.owners(&view).read).is_some_and(|(_, node)| node == coordinator.id)
-                && let Err(error) = sweep(&atomic, &place, &earlier, &mut sightings).await
+                && let Err(error) = sweep(&atomic, &place, &earlier, &mut sightings, cursor).await
             {
                 tracing::debug!(%namespace, %error, "failed to sweep an atomic namespace; will retry");
             }
@@ -104,9 +119,10 @@ async fn sweep(
     place: &Place,
     earlier: &Sightings,
     sightings: &mut Sightings,
+    cursor: &mut PageCursor,
 ) -> Result<(), ServeError> {
     let (base, namespace) = (atomic.coordinator(), &place.namespace);
-    // This also stores the changes that a failed sequencer has left in the register.
+    // This also stores the changes that a failed sequencer has left in the register. It fails during a restore.
     atomic.flush(namespace, Instant::now() + STEP_TIMEOUT).await?;
     let header = base.register_header(&place.keyspace).await?;
 
@@ -135,7 +151,7 @@ async fn sweep(
                     InternalKey::BeforeImage => {
                         // A snapshot with a higher number may have started since the register was read.
                         let number = internal_key::first_number(&key).unwrap_or_default();
-                        number <= header.number && header.snapshot.is_none_or(|current| current.number != number)
+                        number <= header.number && !header.has_snapshot(number)
                     }
                     _ => {
                         let seen = earlier.get(&stored_key).filter(|(seen, _)| *seen == version);
@@ -153,7 +169,59 @@ async fn sweep(
             base.pace.throttle(&base.meters, started.elapsed()).await;
         }
     }
-    submit_all(atomic, namespace, obsolete).await
+    submit_all(atomic, namespace, obsolete).await?;
+    free_stray_pages(atomic, place, cursor).await
+}
+
+/// Frees the pages that cannot be found through a root, such as those that a restore of release 0.3.0 has left behind.
+/// They are rare and pages are most of the data, so each sweep examines only a part of a large namespace.
+async fn free_stray_pages(
+    atomic: &Arc<AtomicNamespaces>,
+    place: &Place,
+    cursor: &mut PageCursor,
+) -> Result<(), ServeError> {
+    let base = atomic.coordinator();
+    let prefix = place.keyspace.key(&InternalKey::Page.key(&[]));
+    let mut strays = Vec::new();
+    let mut kept_pages = 0;
+    let mut read_bytes = 0;
+    while kept_pages < KEPT_PAGES_MAX && read_bytes < READ_BYTES_MAX {
+        if cursor.bucket >= base.locator.buckets().count() {
+            *cursor = PageCursor::default();
+            break;
+        }
+        let started = Instant::now();
+        let mut walk = base.replica.walk_bucket(Bucket(cursor.bucket), &prefix, PAGE);
+        if let Some(after) = cursor.after.clone() {
+            walk.skip_to(after);
+        }
+        let records = walk.next().await.map_err(|error| storage_error(&error))?;
+        cursor.after = walk.cursor();
+        if cursor.after.is_none() {
+            cursor.bucket += 1;
+        }
+        let Some(records) = records else { continue };
+
+        for (stored_key, record) in records {
+            let Some((_, key)) = record::split_namespaced_key(&stored_key) else { continue };
+            let Some((id, page)) = internal_key::page_address(&key) else { continue };
+            read_bytes += record.len();
+            if !record::lifetime(&record).is_some_and(|lifetime| lifetime.is_live(0)) {
+                continue;
+            }
+            let root = base.local_value(&place.keyspace, &InternalKey::Root.key(&[id])).await?;
+            if root.is_some_and(|root| Root::covers(&root, page)) {
+                kept_pages += 1;
+            } else {
+                strays.push(Transaction::FreePages(Blob(key)));
+            }
+        }
+        if strays.len() >= PAGE.0 {
+            submit_all(atomic, &place.namespace, std::mem::take(&mut strays)).await?;
+        }
+        base.pace.throttle(&base.meters, started.elapsed()).await;
+    }
+    submit_all(atomic, &place.namespace, strays).await
 }
 
 async fn submit_all(

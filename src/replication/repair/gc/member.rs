@@ -348,8 +348,8 @@ async fn oldest_snapshot_ms(repairer: &Repairer) -> Result<Option<u64>, ServeErr
     let (view, mut started) = (repairer.view(), Vec::new());
     let atomic = view.namespaces().filter(|(namespace, _)| view.is_atomic(namespace));
     for keyspace in atomic.filter_map(|(namespace, _)| view.keyspace(namespace)).collect::<Vec<_>>() {
-        let snapshot = repairer.register_header(keyspace).await?.snapshot;
-        started.extend(snapshot.filter(|one| repairer.env.wall_ms() < one.until_ms).map(|one| one.started_ms));
+        let snapshots = repairer.register_header(keyspace).await?.snapshots.into_iter();
+        started.extend(snapshots.filter(|one| repairer.env.wall_ms() < one.until_ms).map(|one| one.started_ms));
     }
     // The clock of a later sequencer may be behind.
     Ok(started.into_iter().min().map(|started| started.saturating_sub(millis(limits::ATOMIC_SNAPSHOT_LEASE))))

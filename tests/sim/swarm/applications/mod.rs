@@ -14,6 +14,7 @@ mod queue;
 mod quotas;
 pub(super) mod registers;
 mod renames;
+mod restores;
 
 use std::cell::Cell;
 use std::fmt::Debug;
@@ -61,7 +62,7 @@ pub(super) struct RoundResult {
 
 /// Returns the selected applications that only check their own results.
 pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client) -> Vec<Box<dyn Application>> {
-    let applications: [(Feature, Box<dyn Application>); 10] = [
+    let applications: [(Feature, Box<dyn Application>); 11] = [
         (Feature::Carts, Box::new(carts::Carts::new(plan, cluster, client))),
         (Feature::Locks, Box::new(locks::Locks::new(client))),
         (Feature::PubSub, Box::new(pubsub::PubSub::new(plan, cluster))),
@@ -72,6 +73,7 @@ pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client) -> Vec<Box
         (Feature::Quotas, Box::new(quotas::Quotas::new(plan, client))),
         (Feature::Ledger, Box::new(ledger::Ledger::new(plan, cluster, client))),
         (Feature::Queue, Box::new(queue::Queue::new(plan, cluster))),
+        (Feature::Restores, Box::new(restores::Restores::new(plan, cluster, client))),
     ];
     applications.into_iter().filter(|(feature, _)| plan.has(*feature)).map(|(_, application)| application).collect()
 }

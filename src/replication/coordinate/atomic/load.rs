@@ -1,0 +1,144 @@
+//! Serves the requests of restores and imports, by turning them into the transactions of [`super::leases`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, timeout_at};
+
+use crate::model::types::Namespace;
+use crate::model::{internal_key, record};
+use crate::replication::coordinate::atomic::backup::is_user_data;
+use crate::replication::coordinate::atomic::native::unexpected_output;
+use crate::replication::coordinate::atomic::sessions::AtomicNamespaces;
+use crate::replication::coordinate::atomic::storage::Place;
+use crate::replication::coordinate::scope::RequestScope;
+use crate::replication::limits;
+use crate::wire::atomic::{Output, Transaction};
+use crate::wire::backup::{BackupReply, MergeRequest};
+use crate::wire::blob::Blob;
+use crate::wire::catalog::upgrade_incomplete;
+use crate::wire::load::LoadStep;
+use crate::wire::rpc::{self, ScanCursor, ServeError};
+
+/// The time for which a health report waits for the local store.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(200);
+
+impl AtomicNamespaces {
+    /// Creates a lease, and returns its number.
+    pub(crate) async fn acquire_lease(
+        self: &Arc<Self>,
+        namespace: &Namespace,
+        scope: RequestScope<'_>,
+    ) -> Result<u64, ServeError> {
+        let outdated = self.outdated_members().await?;
+        if !outdated.is_empty() {
+            return Err(ServeError::Invalid(upgrade_incomplete(&outdated)));
+        }
+        match self.submit(namespace, Transaction::AcquireLease, scope.deadline).await? {
+            Output::Number(number) => Ok(number),
+            _ => Err(unexpected_output()),
+        }
+    }
+
+    /// Takes a step under a lease.
+    pub(crate) async fn load(
+        self: &Arc<Self>,
+        namespace: &Namespace,
+        lease: u64,
+        step: LoadStep,
+        scope: RequestScope<'_>,
+    ) -> Result<(), ServeError> {
+        if let LoadStep::BeginRestore { prefix, .. } = &step
+            && !prefix.is_empty()
+        {
+            rpc::check_key(prefix)?;
+        }
+        check_count(step.records().len())?;
+        for record in step.records() {
+            rpc::check_key(&record.key)?;
+            if !is_user_data(&record.key) {
+                return Err(ServeError::Invalid(format!("the key '{}' is reserved", record.key.escape_ascii())));
+            }
+        }
+        self.submit(namespace, Transaction::Load(lease, step), scope.deadline).await.map(drop)
+    }
+
+    /// Deletes one page of the records that a restore replaces, and returns the cursor of the next page. The namespace is
+    /// locked, so no record can appear behind the cursor.
+    pub(crate) async fn clear(
+        self: &Arc<Self>,
+        namespace: &Namespace,
+        lease: u64,
+        cursor: Option<ScanCursor>,
+        scope: RequestScope<'_>,
+    ) -> Result<Option<ScanCursor>, ServeError> {
+        let Output::Reply(prefix) = self.submit(namespace, Transaction::StartClearing(lease), scope.deadline).await?
+        else {
+            return Ok(None);
+        };
+        let (records, next) = self.scan_records(namespace, &prefix, cursor, scope).await?;
+        let live = records.into_iter().filter(|(_, state)| state.latest(0).is_some()).map(|(key, _)| key);
+        // A page that happens to match a prefix may belong to any key.
+        let keys = live.filter(|key| prefix.is_empty() || !internal_key::is_internal(key)).collect();
+        self.submit(namespace, Transaction::Clear { lease, keys, is_last: next.is_none() }, scope.deadline).await?;
+        Ok(next)
+    }
+
+    /// Returns the namespaces that are locked according to the local replica, each with the milliseconds since the latest
+    /// step of its restore.
+    pub(crate) async fn unfinished_restores(&self) -> Vec<(Namespace, u64)> {
+        let base = self.coordinator();
+        let view = base.view();
+        let deadline = Instant::now() + REPORT_TIMEOUT;
+        let mut restores = Vec::new();
+        for (namespace, _) in view.namespaces().filter(|(namespace, _)| view.is_atomic(namespace)) {
+            let Ok(place) = Place::new(base, &view, namespace) else { continue };
+            if !place.owners(&view).read.contains(&base.id) {
+                continue;
+            }
+            // A node with a stalled disk must still report. The other owners know of the restore too.
+            let Ok(header) = timeout_at(deadline, base.register_header(&place.keyspace)).await else { break };
+            match header {
+                Ok(header) => {
+                    if let Some((lease, _)) = header.restore() {
+                        restores.push((namespace.clone(), base.env.wall_ms().saturating_sub(lease.active_ms)));
+                    }
+                }
+                Err(error) => tracing::debug!(%namespace, %error, "failed to read the register for the health report"),
+            }
+        }
+        restores
+    }
+
+    /// Overwrites keys and pages for the command line of release 0.3.0, which announces neither the start nor the end of
+    /// a restore or an import.
+    pub(crate) async fn write_without_lease(
+        self: &Arc<Self>,
+        request: MergeRequest,
+        scope: RequestScope<'_>,
+    ) -> Result<BackupReply, ServeError> {
+        let (coordinator, MergeRequest { namespace, items, .. }) = (self.coordinator(), request);
+        check_count(items.len())?;
+        let mut writes = Vec::with_capacity(items.len());
+        for (key, record) in items.into_iter().filter(|(key, _)| is_user_data(key)) {
+            rpc::check_key(&key)?;
+            let state =
+                record::decode(coordinator.locator.hash(), &record::namespaced_key(&namespace, &key), &record.0);
+            let state = state.map_err(|error| ServeError::Invalid(format!("invalid record in the backup: {error}")))?;
+            let live =
+                state.latest(coordinator.env.wall_ms()).and_then(|live| Some((live.value.clone()?, live.expires_at)));
+            writes.extend(live.map(|(value, expires_at)| Transaction::Restore(key, Blob(value), expires_at)));
+        }
+        let outcomes = join_all(writes.into_iter().map(|write| self.submit(&namespace, write, scope.deadline))).await;
+        outcomes.into_iter().try_for_each(|outcome| outcome.map(drop)).map(|()| BackupReply::Merged { skipped: 0 })
+    }
+}
+
+fn check_count(records: usize) -> Result<(), ServeError> {
+    if records > limits::RESTORED_RECORDS_MAX {
+        let text = format!("{records} records in one request, the limit is {}", limits::RESTORED_RECORDS_MAX);
+        return Err(ServeError::Limit(text));
+    }
+    Ok(())
+}
