@@ -58,18 +58,19 @@ cluster_line() {
     done
 }
 
-# cluster_read FILE: fills `nodes` and the attribute arrays.
+# cluster_read FILE [LABEL]: fills `nodes` and the attribute arrays. LABEL names the file in messages.
 cluster_read() {
-    local line fields text
+    local line fields text label=${2-$1}
     nodes=()
     addresses_of=() ports_of=() region_of=() ssh_of=() number_of=()
     text=$(rows "$1") || return
     while read -r line; do
         read -ra fields <<<"${line%%#*}"
-        cluster_line "${fields[@]}" || { usage_error "in $1: $line"; return; }
+        if [ "${#fields[@]}" = 0 ]; then continue; fi
+        cluster_line "${fields[@]}" || { usage_error "in $label: $line"; return; }
     done <<<"$text"
-    [ "${#nodes[@]}" -gt 1 ] || { usage_error "$1 lists fewer than two nodes"; return; }
-    [ "${#nodes[@]}" -le 250 ] || usage_error "$1 lists more than 250 nodes"
+    [ "${#nodes[@]}" -gt 1 ] || { usage_error "$label lists fewer than two nodes"; return; }
+    [ "${#nodes[@]}" -le 250 ] || usage_error "$label lists more than 250 nodes"
 }
 
 # set_nodes SET: prints the nodes of a set such as `n1,n2` or `all`, one per line, in cluster order.

@@ -13,10 +13,17 @@ fail() {
     return 1
 }
 
+# text_of FILE: prints a file with LF line ends and without a byte order mark.
+text_of() {
+    if [ ! -r "$1" ] || [ -d "$1" ]; then usage_error "failed to read $1"; return; fi
+    LC_ALL=C sed -e $'1s/^\xef\xbb\xbf//' -e $'s/\r$//' <"$1" | tr '\r' '\n'
+}
+
 # rows FILE: prints a file without its comments and blank lines.
 rows() {
-    [ -r "$1" ] || { usage_error "failed to read $1"; return; }
-    sed -e '/^[[:space:]]*#/d' -e '/^[[:space:]]*$/d' "$1"
+    local text
+    text=$(text_of "$1") || return
+    sed -e '/^[[:space:]]*#/d' -e '/^[[:space:]]*$/d' <<<"$text"
 }
 
 # Prints the seconds since boot. Unlike the wall clock, this time never jumps.

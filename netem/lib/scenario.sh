@@ -46,8 +46,7 @@ action_check() {
 # must read the cluster file first.
 scenario_lines() {
     local text line fields at last=0 number=0 out=()
-    [ -r "$1" ] || { usage_error "failed to read $1"; return; }
-    text=$(<"$1")
+    text=$(text_of "$1") || return
     while IFS= read -r line; do
         number=$((number + 1))
         read -ra fields <<<"${line%%#*}"

@@ -182,7 +182,7 @@ fn by_regions(nodes: usize, node_regions: &[String]) -> Result<Vec<LinkSpec>, St
 /// Returns the number of the invalid line and the reason.
 pub(crate) fn parse_scenario(text: &str, nodes: usize, node_regions: &[String]) -> Result<Vec<Step>, String> {
     let mut steps: Vec<Step> = Vec::new();
-    for (number, line) in text.lines().enumerate() {
+    for (number, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
         let line = line.split('#').next().unwrap_or_default().trim();
         if line.is_empty() {
             continue;

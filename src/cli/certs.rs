@@ -45,6 +45,9 @@ enum Command {
         /// Validity period in days.
         #[arg(long, default_value_t = 3650)]
         days: u32,
+        /// Use ECDSA P-256 for the CA and the keys that it issues, for Redis clients that lack Ed25519.
+        #[arg(long)]
+        ecdsa: bool,
     },
     /// Issue a node certificate and key.
     #[command(after_help = "Example:\n  dynamomini certs node n1 --host db1.example.org --host 10.0.0.5")]
@@ -197,8 +200,9 @@ impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let dir = CertDir { path: self.dir, force: self.force };
         match self.command {
-            Command::Init { name, days } => {
-                let ca = Authority::create(&context.env, &name, days)?;
+            Command::Init { name, days, ecdsa } => {
+                let algorithm = if ecdsa { Algorithm::Ecdsa } else { Algorithm::Ed25519 };
+                let ca = Authority::create_with(&context.env, &name, days, algorithm)?;
                 ca.save(&dir.path, dir.force)?;
                 let (cert, key) = (dir.path.join(authority::CA_CERT), dir.path.join(authority::CA_KEY));
                 print_written(context, &format!("CA of cluster {name}"), &[&cert, &key])

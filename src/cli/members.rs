@@ -24,6 +24,7 @@ DATA    ownership state: joining (owns no data yet), active, leaving (handing it
 HEALTH  the health of the member's storage engine
 RTT     the round-trip time between the queried node and the member
 CLOCK   how far the member's clock is ahead of (+) or behind (-) the other members' clocks
+GOSSIP  the member's gossip address, or \"never reached\" for an owner that gossip does not know
 
 Examples:
   dynamomini members
@@ -101,9 +102,9 @@ fn text(report: &MembersReport) -> String {
             &rtt,
             &clock,
             &member.zone,
-            &member.software,
+            if member.software.is_empty() { "-" } else { &member.software },
             &member.quic,
-            &member.gossip,
+            if member.gossip.is_empty() { "never reached" } else { &member.gossip },
         ]));
     }
     let mut text = table(&rows);

@@ -24,6 +24,7 @@ mod failure;
 mod get;
 mod hints;
 mod import;
+mod init;
 mod key;
 pub mod limits;
 mod log_level;
@@ -34,6 +35,7 @@ mod node;
 mod out_file;
 mod output;
 mod program;
+mod provision;
 mod put;
 mod rates;
 mod redraw;
@@ -106,6 +108,8 @@ enum Command {
     Node(node::Args),
     /// Run a local development cluster until Ctrl-C.
     Dev(dev::Args),
+    /// Write the certificates and configuration of a cluster on several hosts, or add a host.
+    Init(init::Args),
 
     /// Write a key, replacing its current value.
     Set(set::Args),
@@ -238,6 +242,7 @@ impl Cli {
         let result = match self.command {
             Command::Node(args) => args.run(&context),
             Command::Dev(args) => args.run(&context),
+            Command::Init(args) => args.run(&context),
 
             Command::Set(args) => args.run(&context),
             Command::Get(args) => args.run(&context),

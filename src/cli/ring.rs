@@ -25,8 +25,8 @@ down. The command checks whether each of these nodes is up. While the partition 
 and the new owners receive writes, so both are shown.
 
 Without a key, the command shows how many partitions each node and each zone owns. It also shows the ideal number, \
-which depends on the node weights and the zones. If namespaces have different replication factors (N), there is one \
-table for each factor.
+which depends on the node weights and the zones. Namespaces that have the same owners share one \
+table.
 
 Examples:
   dynamomini ring cart:7
@@ -193,6 +193,12 @@ fn rings(view: &ClusterView) -> Vec<&Ring> {
     view.rings().collect()
 }
 
+/// Returns the names of the namespaces that one of the view's rings places.
+fn namespaces_on<'a>(view: &'a ClusterView, ring: &Ring) -> Vec<&'a str> {
+    let is_on_ring = |name: &&Namespace| view.ring_of(name).is_some_and(|used| std::ptr::eq(used, ring));
+    view.namespaces().map(|(name, _)| name).filter(is_on_ring).map(Namespace::as_str).collect()
+}
+
 /// The summed load of a zone's nodes.
 #[derive(Default)]
 struct ZoneLoad {
@@ -234,6 +240,7 @@ fn balance_object(view: &ClusterView) -> Value {
         });
         json!({
             "n": ring.replicas(),
+            "namespaces": namespaces_on(view, ring),
             "max_over_mean": balance.max_over_mean,
             "first_max_over_mean": balance.first_max_over_mean,
             "nodes": nodes.collect::<Vec<_>>(),
@@ -243,7 +250,7 @@ fn balance_object(view: &ClusterView) -> Value {
     let namespaces = view.namespaces().map(|(name, policy)| {
         json!({
             "name": name.as_str(), "n": policy.n, "r": policy.r.to_string(), "w": policy.w.to_string(),
-            "conflict": policy.conflict.to_string(), "sloppy": policy.sloppy,
+            "conflict": policy.conflict.to_string(), "sloppy": policy.sloppy, "atomic": view.is_atomic(name),
             "ttl_s": policy.ttl.map(|ttl| ttl.as_secs()),
         })
     });
@@ -261,7 +268,8 @@ fn balance_text(view: &ClusterView) -> String {
         let NamespacePolicy { n, r, w, conflict, ttl, sloppy } = policy;
         let ttl = ttl.map_or_else(|| "never".to_owned(), span);
         let sloppy = if *sloppy { "yes" } else { "no" };
-        row([name.as_str(), &n.to_string(), &r.to_string(), &w.to_string(), &conflict.to_string(), sloppy, &ttl])
+        let conflict = if view.is_atomic(name) { "none (atomic)".to_owned() } else { conflict.to_string() };
+        row([name.as_str(), &n.to_string(), &r.to_string(), &w.to_string(), &conflict, sloppy, &ttl])
     }));
     let cluster = &view.info().cluster;
     let partitions = view.partitions().count();
@@ -292,5 +300,6 @@ fn ring_text(view: &ClusterView, ring: &Ring) -> String {
         }));
     }
     let (replicas, percent) = (ring.replicas(), 100.0 * balance.max_over_mean);
-    format!("N={replicas}: the fullest node has {percent:.1}% of its ideal share\n{}", table(&rows))
+    let namespaces = namespaces_on(view, ring).join(", ");
+    format!("N={replicas} ({namespaces}): the fullest node has {percent:.1}% of its ideal share\n{}", table(&rows))
 }

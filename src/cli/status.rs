@@ -31,7 +31,7 @@ COMPARED  how long ago anti-entropy last compared the node's partitions with the
           compared at different times, and the oldest comparison is shown. \"-\" means that some partition has not
           yet been compared with all of its other replicas, or that there are no other replicas
 PEERS     the number of nodes that this node is connected to, out of all other nodes
-GOSSIP    the number of live members, out of all members known to the node
+GOSSIP    the number of live members, out of all members. Nodes that have been removed are not counted
 
 Examples:
   dynamomini status

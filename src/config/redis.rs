@@ -3,6 +3,7 @@
 //! This module opens no connections.
 
 use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -212,6 +213,7 @@ pub(crate) fn build(merged: &mut MergedSettings) -> Option<RedisConfig> {
     }
 
     check_tls_files(merged, &url);
+    check_port_clash(merged, &url.endpoint);
     let identity = merged.path(&key("cert")).zip(merged.path(&key("key")));
     Some(RedisConfig {
         password: password(merged, url.password),
@@ -225,6 +227,21 @@ pub(crate) fn build(merged: &mut MergedSettings) -> Option<RedisConfig> {
         response_timeout: Duration::from_millis(merged.number(&key("response_timeout_ms"))),
         prefix: merged.text(&key("prefix")).unwrap_or_default().to_owned(),
     })
+}
+
+/// Reports a storage URL that leads to the node's own listener for Redis clients.
+fn check_port_clash(merged: &mut MergedSettings, endpoint: &RedisEndpoint) {
+    let (RedisEndpoint::Tcp(server) | RedisEndpoint::Tls(server)) = endpoint else { return };
+    let Some(listener) = merged.parsed::<SocketAddr>("listen.redis") else { return };
+    let ip = if server.host() == "localhost" { Ok(Ipv4Addr::LOCALHOST.into()) } else { server.host().parse() };
+    let is_covered = |ip: IpAddr| {
+        let is_wildcard = listener.ip().is_unspecified() && (ip.is_ipv4() || listener.is_ipv6());
+        ip == listener.ip() || (is_wildcard && ip.is_loopback())
+    };
+    if server.port() == listener.port() && ip.is_ok_and(is_covered) {
+        let message = format!("{listener} uses the same TCP port as the Redis server in storage.redis.url");
+        merged.report("listen.redis", message, "choose another port for one of them");
+    }
 }
 
 fn check_tls_files(merged: &mut MergedSettings, url: &RedisUrl) {

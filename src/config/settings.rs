@@ -13,7 +13,8 @@ use std::str::FromStr;
 pub use node::{NODE, log_level};
 #[cfg(feature = "cli")]
 pub(crate) use node::{
-    client_bytes, client_requests, databases, findings, namespace_bytes, namespace_requests, prefixes,
+    client_bytes, client_requests, databases, findings, namespace_bytes, namespace_requests, prefixes, sentinel_name,
+    zone_in_site,
 };
 
 use crate::common::limits;
@@ -32,6 +33,8 @@ pub enum Kind {
     Integer(u64, u64),
     /// Milliseconds within inclusive bounds, given as a number or as a duration such as `"5s"`.
     Millis(u64, u64),
+    /// MiB within inclusive bounds, given as a number or as a size such as `"2GiB"`.
+    Mebibytes(u64, u64),
     /// `true` or `false`.
     Bool,
     /// A duration such as `"30s"` or `"7d"`, or `"never"`.
@@ -60,6 +63,7 @@ impl Kind {
             Self::Choice(choices) => choices.join(" \\| "),
             Self::Integer(min, max) => format!("{min} to {max}"),
             Self::Millis(min, max) => format!("{min} to {max} ms"),
+            Self::Mebibytes(min, max) => format!("{min} to {max} MiB"),
             Self::Bool => "true \\| false".to_owned(),
             Self::Span => "duration such as 30s, 12h, 7d, or never".to_owned(),
             Self::Path => "path".to_owned(),
@@ -86,6 +90,7 @@ impl Kind {
             Self::Choice(_) => "CHOICE",
             Self::Integer(..) | Self::Number(..) => "NUMBER",
             Self::Millis(..) => "MS|DURATION",
+            Self::Mebibytes(..) => "MIB|SIZE",
             Self::Bool => "BOOL",
             Self::Span => "DURATION",
             Self::Path => "PATH",

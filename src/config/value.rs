@@ -10,7 +10,7 @@ use toml::de::DeValue;
 
 use crate::common::env::millis;
 use crate::config::settings::{Kind, closest};
-use crate::model::types::{Consistency, Invalid, parse_duration};
+use crate::model::types::{Consistency, Invalid, parse_duration, parse_size};
 
 /// A value that is valid for its setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,7 +69,7 @@ impl ValueError {
 /// Fails if the value has the wrong type or is not allowed.
 pub fn from_toml(kind: &Kind, value: &DeValue<'_>) -> Result<Value, ValueError> {
     match (kind, value) {
-        (Kind::Integer(..) | Kind::Millis(..), DeValue::Integer(number)) => {
+        (Kind::Integer(..) | Kind::Millis(..) | Kind::Mebibytes(..), DeValue::Integer(number)) => {
             match u64::from_str_radix(number.as_str(), number.radix()) {
                 Ok(number) => bounded(kind, number),
                 Err(_) => Err(out_of_bounds(kind, &number.to_string())),
@@ -109,6 +109,12 @@ pub fn from_text(kind: &Kind, text: &str) -> Result<Value, ValueError> {
         Kind::Millis(..) => match (text.parse(), parse_duration(text)) {
             (Ok(number), _) => bounded(kind, number),
             (_, Ok(span)) => bounded(kind, millis(span)),
+            _ => Err(out_of_bounds(kind, text)),
+        },
+        Kind::Mebibytes(..) => match (text.trim().parse(), parse_size(text)) {
+            (Ok(number), _) => bounded(kind, number),
+            // Round up, because a limit of 0 means no limit.
+            (_, Some(bytes)) => bounded(kind, bytes.div_ceil(1 << 20)).map_err(|_| out_of_bounds(kind, text)),
             _ => Err(out_of_bounds(kind, text)),
         },
         Kind::Bool => match text {
@@ -157,7 +163,9 @@ fn list(kind: &Kind, texts: &[&str]) -> Result<Value, ValueError> {
 
 fn bounded(kind: &Kind, number: u64) -> Result<Value, ValueError> {
     match kind {
-        Kind::Integer(min, max) | Kind::Millis(min, max) if !(*min..=*max).contains(&number) => {
+        Kind::Integer(min, max) | Kind::Millis(min, max) | Kind::Mebibytes(min, max)
+            if !(*min..=*max).contains(&number) =>
+        {
             Err(out_of_bounds(kind, &number.to_string()))
         }
         _ => Ok(Value::Integer(number)),
@@ -167,6 +175,7 @@ fn bounded(kind: &Kind, number: u64) -> Result<Value, ValueError> {
 fn out_of_bounds(kind: &Kind, given: &str) -> ValueError {
     let fix = match kind {
         Kind::Millis(min, max) => format!("use milliseconds from {min} to {max}, or a duration such as \"5s\""),
+        Kind::Mebibytes(min, max) => format!("use MiB from {min} to {max}, or a size such as \"512MiB\""),
         Kind::Integer(min, max) => format!("use an integer from {min} to {max}"),
         _ => String::new(),
     };
@@ -183,20 +192,26 @@ fn not_a_choice(given: &str, choices: &[&str]) -> ValueError {
 
 fn wrong_type(kind: &Kind, value: &DeValue<'_>) -> ValueError {
     let (expected, example) = match kind {
-        Kind::Integer(min, _) => ("an integer", min.to_string()),
+        Kind::Integer(min, max) => ("an integer", format!("a whole number from {min} to {max}")),
+        Kind::Mebibytes(..) => ("an integer of MiB or a string", "a whole number, or a size in quotes".to_owned()),
         Kind::Number(_, shape) => ("an integer", format!("a {shape}")),
         Kind::Millis(..) => ("an integer of milliseconds or a string", "500, or \"5s\"".to_owned()),
-        Kind::Bool => ("a boolean", "true".to_owned()),
+        Kind::Bool => ("a boolean", "true or false".to_owned()),
         Kind::HostPorts | Kind::Strings => ("an array of strings", "[\"host:7400\"]".to_owned()),
         Kind::Span => ("a string", "\"30s\"".to_owned()),
         Kind::Consistency => ("a string or an integer", "\"quorum\", or 2".to_owned()),
-        Kind::Choice(choices) => ("a string", format!("{:?}", choices.first().unwrap_or(&""))),
+        Kind::Choice(choices) => ("a string", format!("one of {choices:?}")),
         Kind::Listen => ("a string", "\"0.0.0.0:7400\"".to_owned()),
         Kind::HostPort => ("a string", "\"host:7400\"".to_owned()),
         Kind::Text(..) | Kind::Path | Kind::Secret => ("a string", "\"...\"".to_owned()),
     };
 
-    let fix = format!("write it as {example}");
+    // If only the quotes are wrong, keep the user's value: an example would change the meaning of the setting.
+    let fix = match value.as_str().map(|text| from_text(kind, text)) {
+        Some(Ok(Value::List(texts))) => format!("write it as {texts:?}"),
+        Some(Ok(intended)) => format!("write it as {intended}, without quotes"),
+        Some(Err(_)) | None => format!("write it as {example}"),
+    };
     ValueError::new(format!("must be {expected}, not {}", describe(value)), fix)
 }
 
@@ -275,6 +290,15 @@ mod tests {
         for bad in ["db1", "db1:", "db1:0", ":7400", "2001:db8::5:7400", "a b:1", "[x]:1", "db1:70000"] {
             assert!(bad.parse::<HostPort>().is_err(), "{bad:?} was accepted");
         }
+    }
+
+    #[test]
+    fn mebibytes_accept_number_or_size() {
+        let kind = Kind::Mebibytes(0, 4096);
+        for (text, mib) in [("2048", 2048), (" 2048", 2048), ("2gb", 2048), ("1.5GiB", 1536), ("1kb", 1)] {
+            assert_eq!(from_toml(&kind, &DeValue::String(text.into())), Ok(Value::Integer(mib)), "{text}");
+        }
+        assert_eq!(from_text(&kind, "5Gi"), Err(out_of_bounds(&kind, "5Gi")));
     }
 
     #[test]

@@ -27,7 +27,8 @@ pub(crate) use availability::Levels;
 pub use certificates::renewal_deadline;
 pub use clocks::describe_clock_skew;
 pub use finding::{Finding, Severity};
-pub use statuses::partial_reports;
+pub(crate) use paths::NEVER_HEARD_MS;
+pub use statuses::{partial_reports, sees_all_members};
 
 use crate::doctor::cuts::Cuts;
 pub use crate::model::finding_kind::Kind;

@@ -11,6 +11,8 @@ use crate::wire::gossip::MemberState;
 /// succeeded only through other members, and no datagram from the peer has arrived for `SILENT_MS`.
 const INDIRECT_PROBES: u32 = 3;
 const SILENT_MS: u64 = 30_000;
+/// The value of [`PeerReport::silent_ms`] for a member of the layout that gossip does not know.
+pub(crate) const NEVER_HEARD_MS: u64 = u64::MAX;
 
 /// Finds blocked paths. Members in `diagnosed` are skipped because they already have a finding.
 pub(super) fn find(queries: &[QueryResult], diagnosed: &[NodeName]) -> Vec<Finding> {
@@ -43,6 +45,7 @@ pub(super) fn find(queries: &[QueryResult], diagnosed: &[NodeName]) -> Vec<Findi
         let two_way: Vec<_> = two_way.into_iter().filter(|(peer, _)| **node < peer.name).collect();
         findings.extend(blocked(node, &two_way, false));
         findings.extend(gossip_blocked(node, report, diagnosed));
+        findings.extend(absent_from_gossip(node, report, &usable));
     }
     findings
 }
@@ -94,5 +97,34 @@ fn gossip_blocked(node: &NodeName, report: &NodeReport, diagnosed: &[NodeName]) 
             duration(longest)
         ),
         remedy: format!("open the UDP port of {} for {peers} in all firewalls between them", report.gossip),
+    })
+}
+
+/// Reports a member that its peers are connected to, but that their gossip has never reached.
+fn absent_from_gossip(node: &NodeName, report: &NodeReport, usable: &[(&NodeName, &NodeReport)]) -> Option<Finding> {
+    // Gossip takes a moment to start, and a node that is not ready has a finding of its own.
+    let has_started = |report: &NodeReport| report.uptime_s >= UNREACHABLE_MS / 1_000 && report.not_ready.is_empty();
+    let is_absent =
+        |peer: &PeerReport| peer.name == *node && peer.silent_ms == NEVER_HEARD_MS && peer.connect_failure.is_none();
+    let observers = usable.iter().filter(|(_, observer)| has_started(observer) && observer.peers.iter().any(is_absent));
+    let observers = names(observers.map(|(name, _)| *name));
+    if observers.is_empty() || !has_started(report) {
+        return None;
+    }
+
+    let mut evidence = format!("it is connected to {observers}, but gossip would not detect its failure");
+    if !report.gossip.is_empty() {
+        evidence += &format!("; it announces the gossip address {}", report.gossip);
+    }
+    Some(Finding {
+        kind: Kind::PortBlocked,
+        severity: Severity::Warning,
+        nodes: vec![node.clone()],
+        summary: format!("gossip from {observers} has never reached {node}"),
+        evidence,
+        remedy:
+            "open the UDP port for gossip between these nodes, and set advertise.gossip on each to an address that \
+                 the others can reach"
+                .to_owned(),
     })
 }

@@ -6,11 +6,18 @@
 use crate::doctor::QueryResult;
 use crate::doctor::format::UNKNOWN_MS;
 use crate::doctor::members::UNREACHABLE_MS;
+use crate::doctor::paths::NEVER_HEARD_MS;
 use crate::model::types::NodeName;
 use crate::placement::cluster_info::MemberInfo;
 use crate::wire::examine::{ConnectFailure, NodeReport, PeerReport, StorageState};
 use crate::wire::gossip::{MemberState, MemberStatus};
 use crate::wire::status::{NodeStatus, PeerStatus};
+
+/// Checks whether a node's gossip considers all members alive.
+pub fn sees_all_members(status: &NodeStatus) -> bool {
+    let counts = status.gossip.strip_suffix(" alive").and_then(|counts| counts.split_once('/'));
+    counts.is_none_or(|(alive, all)| alive == all)
+}
 
 /// Returns one partial report per response. `gossip` has the members as any one node sees them, and may be empty.
 pub fn partial_reports(
@@ -22,7 +29,20 @@ pub fn partial_reports(
         Some((member.state, member.since_ms))
     };
     let has_run_long = |status: &NodeStatus| status.uptime_s >= UNREACHABLE_MS / 1_000;
+    let is_unseen = |name: &NodeName| gossip.iter().any(|member| member.name == *name && member.gossip.is_empty());
     let peer_report = |observer: &NodeStatus, peer: &PeerStatus| {
+        // The nodes that gossip with each other know the same members.
+        if peer.state == "up" && !sees_all_members(observer) && is_unseen(&peer.name) && !is_unseen(&observer.node) {
+            return Some(PeerReport {
+                name: peer.name.clone(),
+                state: MemberState::Alive,
+                since_ms: 0,
+                connect_failure: None,
+                losses: 0,
+                indirect_probes: 0,
+                silent_ms: NEVER_HEARD_MS,
+            });
+        }
         let (_, response) = responses.iter().find(|(member, _)| peer.state != "up" && member.name == peer.name)?;
         // An observer that responds although gossip considers it down is on the other side of a partition. It considers
         // its peers on this side down in turn.

@@ -115,6 +115,19 @@ fn a_healthy_cluster_has_no_findings() {
 }
 
 #[test]
+fn member_that_gossip_has_never_reached() {
+    let findings = |uptime_s| {
+        examine_with(|queries| {
+            report(&mut queries[0]).peers.push(PeerReport { silent_ms: super::NEVER_HEARD_MS, ..observation("n3") });
+            report(&mut queries[2]).uptime_s = uptime_s;
+        })
+    };
+    let fragments = ["gossip from n1 has never reached n3", "n3:7401", "advertise.gossip"];
+    assert_finding(&only(findings(60)), Kind::PortBlocked, Severity::Warning, &["n3"], &fragments);
+    assert_eq!(findings(2), []);
+}
+
+#[test]
 fn down_member() {
     let finding = only(examine_with(|queries| {
         queries[2].report = Err("no response".to_owned());

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use crate::common::headroom::Headroom;
 use crate::common::log_limiter::LogLimiter;
+use crate::model::types::NodeId;
 use crate::node::activity::ActivityHistory;
 use crate::node::admission::Admission;
 use crate::node::audit::AuditLog;
@@ -55,6 +56,8 @@ pub(crate) struct Core {
     pub(crate) pubsub: Arc<Relay>,
     /// The `host:port` of the node's Redis listener. It is set when that listener starts serving.
     pub(crate) redis_address: OnceLock<String>,
+    /// The master that the Redis listener names to Sentinel clients.
+    pub(crate) sentinel_vote: parking_lot::Mutex<Option<NodeId>>,
     /// The client activity of the last hour.
     pub(crate) activity: ActivityHistory,
     /// The cached health and activity reports of all members.

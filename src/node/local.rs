@@ -32,7 +32,7 @@ use crate::node::redis_limitations::RedisLimitations;
 use crate::node::redis_meters::RedisMeters;
 use crate::node::request::Caller;
 use crate::node::serve::Serve;
-use crate::node::{key_count, limits, readiness};
+use crate::node::{key_count, limits, readiness, status};
 use crate::placement::catalog::{CatalogChange, CatalogError, NamespaceSettings};
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::{self, consensus};
@@ -78,6 +78,15 @@ pub enum RedisAddress {
     Disabled,
     /// The member runs a release that does not report the address.
     Unreported,
+}
+
+/// A member's part in the choice of the master for Sentinel clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SentinelVote {
+    /// Whether the member is ready.
+    pub is_ready: bool,
+    /// The master that the member names. Nodes of release 0.3.0 do not report it.
+    pub master: Option<NodeId>,
 }
 
 /// The resources that the node's process uses.
@@ -529,6 +538,36 @@ impl LocalClient {
             }
         };
         Ok(address.map_or(RedisAddress::Disabled, RedisAddress::At))
+    }
+
+    /// Sets the Sentinel master that this node reports to the other members.
+    pub fn set_sentinel_vote(&self, master: Option<NodeId>) {
+        *self.core().sentinel_vote.lock() = master;
+    }
+
+    /// Requests the readiness and the Sentinel master of another member.
+    ///
+    /// # Errors
+    /// Fails if the member does not respond within `timeout`.
+    pub async fn sentinel_vote(&self, node: NodeId, timeout: Duration) -> Result<SentinelVote, ServeError> {
+        match self.core().peers.request(node, Request::Status, CallOptions::internal(timeout)).await {
+            Ok(Reply::Status(status)) => {
+                let vote = status.counters.iter().find(|(name, _)| name == status::SENTINEL_VOTE);
+                Ok(SentinelVote { is_ready: status.not_ready.is_empty(), master: vote.map(|(_, id)| NodeId(*id)) })
+            }
+            Ok(other) => Err(into_error(other)),
+            Err(error) => Err(ServeError::Unavailable(error.reason)),
+        }
+    }
+
+    /// Checks whether this node lacks quorums because it is cut off from most members.
+    pub fn is_isolated(&self) -> bool {
+        !readiness::isolation(self.core(), &self.view()).is_empty()
+    }
+
+    /// Checks whether gossip considers a node down, and the node has had time to refute that.
+    pub fn is_declared_down(&self, node: NodeId) -> bool {
+        self.core().peer(node).is_declared_down()
     }
 
     /// Checks whether this node is a useful place to send requests, as `/health/ready` reports it.

@@ -387,7 +387,7 @@ fn peers(base: &NodeHandles) -> Vec<Family> {
 /// Returns the membership metrics, or nothing if gossip does not respond.
 async fn gossip(gossip: &Gossip) -> Vec<Family> {
     const SENT_BYTES: &str = "datagrams_sent_bytes";
-    let Ok(report) = gossip.report().await else { return Vec::new() };
+    let Ok(report) = gossip.counted_report().await else { return Vec::new() };
 
     let states = [MemberState::Alive, MemberState::Suspect, MemberState::Failed, MemberState::Left];
     let members = Family::new("dynamomini_gossip_members", "Members by state, as this node sees them.");

@@ -50,7 +50,7 @@ pub use audit::{AUDIT_TARGET, AuditOutcome};
 pub(crate) use examine::query_report;
 pub use exclusion::Exclusion;
 pub use key_count::KeyCount;
-pub use local::{LocalClient, Principal, RedisAddress, Resources};
+pub use local::{LocalClient, Principal, RedisAddress, Resources, SentinelVote};
 pub use observer::{Observer, Overview, Share};
 pub use process_host::{Host, NoHost, ProcessHost};
 pub use pubsub::{Coverage, Interest, Relay, Subscribers};
@@ -321,6 +321,7 @@ impl Node {
             redis_meters: Arc::default(),
             redis_limitations: Arc::default(),
             redis_address: OnceLock::new(),
+            sentinel_vote: parking_lot::Mutex::new(None),
             reports: ReportCache::default(),
             timeouts,
             started: tokio::time::Instant::now(),

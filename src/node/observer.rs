@@ -91,7 +91,7 @@ impl Observer {
             examine::examination(core),
             examine::activity(core),
             examine::loads(core),
-            status::members(core)
+            core.gossip.counted_report()
         );
 
         let view = core.view();

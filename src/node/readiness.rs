@@ -80,7 +80,7 @@ fn certificate_problem(link: &ChainLink, wall_ms: u64) -> Option<String> {
 
 /// Returns the quorum problems of a node that is alone or reaches less than half of the members, unless its own site
 /// still serves some namespace.
-fn isolation(base: &NodeHandles, view: &ClusterView) -> Vec<String> {
+pub(crate) fn isolation(base: &NodeHandles, view: &ClusterView) -> Vec<String> {
     let count = |counts: &dyn Fn(NodeId) -> bool| view.members().keys().filter(|node| counts(**node)).count();
     let is_connected = |node| base.peer(node).is_connected();
     let is_alone = !view.others().any(is_connected);

@@ -10,6 +10,7 @@ labels! {
         SlowSubscriber => "slow_subscriber",
         MissedMessages => "missed_messages",
         LateInput => "late_input",
+        Isolated => "isolated",
     }
 }
 

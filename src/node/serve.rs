@@ -378,7 +378,7 @@ impl Serve {
                 None => Err(ServeError::Invalid("watching the cluster view requires a QUIC connection".to_owned())),
             },
             Request::Changes(changes) => Box::pin(self.changes(caller, changes, scope)).await,
-            Request::Status => Ok(Reply::Status(Box::new(Box::pin(status::status(core)).await))),
+            Request::Status => Ok(Reply::Status(Box::new(Box::pin(status::status_for(core, caller.identity)).await))),
             Request::WasReplaced { storage_key, request } => {
                 core.replica.was_replaced(&core.locator.storage_key_of(storage_key)?, request).map(Reply::WasReplaced)
             }

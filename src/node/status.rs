@@ -7,6 +7,7 @@ use crate::common::meter::Distribution;
 use crate::membership::members::views::override_warnings;
 use crate::membership::swim::StorageHealth;
 use crate::model::types::NodeId;
+use crate::net::Identity;
 use crate::node::core::Core;
 use crate::node::readiness;
 use crate::placement::layout::Change;
@@ -21,6 +22,19 @@ use crate::wire::properties::RequestKind;
 use crate::wire::relay::SiteLag;
 use crate::wire::rpc::ServeError;
 use crate::wire::status::{ChangeStatus, LayoutStatus, NodeStatus};
+
+/// The entry of [`NodeStatus::counters`] that holds the ID of the node's Sentinel master. `NodeStatus` is part of
+/// the client API, so it cannot gain a field.
+pub(crate) const SENTINEL_VOTE: &str = "sentinel_master";
+
+/// Returns the status for the sender of a request. Only other nodes get [`SENTINEL_VOTE`].
+pub(crate) async fn status_for(core: &Core, caller: &Identity) -> NodeStatus {
+    let mut status = status(core).await;
+    if let (Identity::Node(_), Some(master)) = (caller, *core.sentinel_vote.lock()) {
+        status.counters.push((SENTINEL_VOTE.to_owned(), master.0));
+    }
+    status
+}
 
 /// Returns this node's current status.
 pub(crate) async fn status(core: &Core) -> NodeStatus {
@@ -56,7 +70,7 @@ pub(crate) async fn status(core: &Core) -> NodeStatus {
 
 /// Returns the members as this node sees them.
 pub(crate) async fn members(base: &NodeHandles) -> Result<MembersReport, ServeError> {
-    base.gossip.report().await
+    base.gossip.full_report().await
 }
 
 /// Returns this node's layout version, and its remaining work in any ownership change.

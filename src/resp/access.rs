@@ -40,6 +40,8 @@ pub(super) struct AccessControl {
 #[derive(Debug, Default)]
 struct Signal {
     is_raised: AtomicBool,
+    /// Whether the client should move to another node.
+    is_released: AtomicBool,
     waker: AtomicWaker,
 }
 
@@ -63,6 +65,14 @@ impl AccessControl {
             let (exclusion, version) = (self.local.exclusion(), users.version());
             self.connections.lock().values().for_each(|signal| signal.raise());
             wait_idle(select(pin!(self.local.exclusion_changed(exclusion)), pin!(users.changed_from(version)))).await;
+        }
+    }
+
+    /// Asks all open connections to close, so that their clients move to another node.
+    pub(super) fn release_clients(&self) {
+        for signal in self.connections.lock().values() {
+            signal.is_released.store(true, Ordering::Relaxed);
+            signal.raise();
         }
     }
 
@@ -147,6 +157,11 @@ impl Access {
     /// signal.
     pub(super) fn take_change(&self) -> bool {
         self.signal.is_raised.load(Ordering::Relaxed) && self.signal.is_raised.swap(false, Ordering::Acquire)
+    }
+
+    /// Returns whether [`AccessControl::release_clients`] has run since the last call of this method.
+    pub(super) fn take_release(&self) -> bool {
+        self.signal.is_released.swap(false, Ordering::Relaxed)
     }
 
     /// Waits until [`Access::take_change`] would return `true`. Cancel-safe.

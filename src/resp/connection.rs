@@ -126,9 +126,12 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
         pipeline_len: 0,
         hangup: CancellationToken::new(),
         blocking_until: 0,
+        is_released: false,
     };
 
     connection.session.server.local.wait_until_current().await;
+    // A release during that wait does not count, because the client has had no chance to ask for the master.
+    connection.session.access.take_release();
     let result = connection.run().await;
     connection.session.subscriber = None;
     connection.hangup.cancel();
@@ -163,6 +166,8 @@ struct Connection<S> {
     hangup: CancellationToken,
     /// A blocking command is in flight until `completed` reaches this number.
     blocking_until: u64,
+    /// Whether the connection closes once the commands that it has received have their replies.
+    is_released: bool,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
@@ -173,6 +178,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         loop {
             let stall = self.start_commands();
             self.session.closing |= stall == Stall::NeedsInput && self.input.has_ended();
+            self.session.closing |= self.is_released && (stall == Stall::NeedsInput || self.is_blocking());
             if self.is_blocking() && (self.session.closing || self.input.has_ended()) {
                 self.hangup.cancel();
             }
@@ -251,8 +257,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Closes the connection if the client is no longer allowed to be connected, or has lost a grant that one of its
-    /// subscriptions needs.
+    /// subscriptions needs. Also notices that the node releases its clients.
     fn check_access(&mut self) {
+        let is_new = self.session.state.connected_at.elapsed() < limits::REDIS_RELEASE_GRACE;
+        if self.session.access.take_release() && !is_new && !self.is_released {
+            // No error is sent, because an idle client would take it for the reply to its next command.
+            self.session.server.record_disconnect(self.session.state.address, DisconnectReason::Isolated);
+            self.is_released = true;
+        }
         if let Err(error) = self.session.check_access().and_then(|()| pubsub::check_subscriptions(&self.session)) {
             // Discard the subscriber's queued messages, because some may have been published after the client lost its
             // access.

@@ -2,6 +2,7 @@
 //! [`crate::node::RedisLimitations`]. The commands in [`crate::resp::unsupported`] have their own remedies.
 
 use crate::resp::limits;
+use crate::resp::remedy::with_atomic_remedy;
 use crate::resp::state::ConnectionState;
 
 pub(super) const UNKNOWN_COMMAND: &str =
@@ -15,14 +16,22 @@ pub(super) const CLUSTER_DETECTED: &str = "set redis.mode = \"standalone\", beca
      commands on several keys and other databases; if the application is written for Redis Cluster, set redis.mode = \
      \"cluster\" instead, in which SCAN and KEYS cover only one node's share of the keys, for every client";
 pub(super) const SENTINEL_DISABLED: &str = "set redis.sentinel_name to the master name that the application uses";
-pub(super) const TRANSACTION_KEYS: &str = "set redis.transactions = \"per-key\" to run the commands of each key as a \
-     separate transaction, use a pipeline without MULTI, or make the namespace atomic";
-pub(super) const TRANSACTION_COMMAND: &str = "send the command outside MULTI, or make the namespace atomic";
-pub(super) const WATCH_KEYS: &str = "watch one key and use only that key, or make the namespace atomic";
-pub(super) const SCRIPT_KEYS: &str = "a script can use only one key, even with hash tags; choose a mode of the library \
-     that uses one key, or make the namespace atomic";
-pub(super) const SCRIPT_COMMAND: &str = "a script can run only supported commands, and those on several keys only in an atomic \
-     namespace; make the namespace atomic, change the script, or keep its library on Redis";
+pub(super) const TRANSACTION_KEYS: &str = with_atomic_remedy!(
+    "set redis.transactions = \"per-key\" to run the commands of each key as a \
+     separate transaction, use a pipeline without MULTI, or make the namespace atomic"
+);
+pub(super) const TRANSACTION_COMMAND: &str =
+    with_atomic_remedy!("send the command outside MULTI, or make the namespace atomic");
+pub(super) const WATCH_KEYS: &str =
+    with_atomic_remedy!("watch one key and use only that key, or make the namespace atomic");
+pub(super) const SCRIPT_KEYS: &str = with_atomic_remedy!(
+    "a script can use only one key, even with hash tags; choose a mode of the library \
+     that uses one key, or make the namespace atomic"
+);
+pub(super) const SCRIPT_COMMAND: &str = with_atomic_remedy!(
+    "a script can run only supported commands, and those on several keys only in an atomic \
+     namespace; change the script, keep its library on Redis, or make the namespace atomic"
+);
 pub(super) const SCRIPT_GRANT: &str = "give the user the script grant, which * does not include: write *+script";
 pub(super) const SCRIPT_TIME: &str = "make the script do less work, or raise redis.script_timeout_ms";
 pub(super) const SCRIPT_MEMORY: &str = "make the script use less memory, or raise redis.script_memory_mib";

@@ -4,6 +4,10 @@ use std::time::Duration;
 
 pub use crate::common::limits::*;
 
+/// Maximum number of other nodes that a node asks for their Sentinel master.
+pub const SENTINEL_VOTERS_MAX: usize = 4;
+/// Time for which a node that releases its clients keeps a new connection, so that the client can ask for the master.
+pub const REDIS_RELEASE_GRACE: Duration = Duration::from_secs(2);
 // The Redis listener.
 
 /// Maximum number of commands of one connection that run concurrently. Further commands are not read until one

@@ -19,7 +19,7 @@ use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
 use crate::resp::subscriptions::{Subscriber, Topic};
 use crate::resp::topology::Mode;
-use crate::resp::{limitation, subcommands};
+use crate::resp::{limitation, sentinel_events, subcommands};
 use crate::wire::blob::Blob;
 use crate::wire::pubsub::{ChannelKind, Message, SubscriptionQuery};
 use crate::wire::rpc::check_value;
@@ -41,6 +41,17 @@ fn authorize(
         return Err(CommandError::err(format!("the channel or pattern has {length} bytes, the limit is {limit}")));
     }
     let principal = state.principal.as_ref().ok_or(CommandError::from_static("NOAUTH Authentication required."))?;
+    if server.failover.is_some() {
+        match permission {
+            Permission::Put if sentinel_events::is_channel(name) => {
+                let name = name.escape_ascii();
+                return Err(CommandError::denied(format!("the channel '{name}' is reserved for Sentinel events")));
+            }
+            Permission::Get if sentinel_events::is_channel(name) => return Ok(()),
+            Permission::Scan if sentinel_events::is_pattern(name) => return Ok(()),
+            _ => {}
+        }
+    }
     let Identity::Client { name: client, grants } = &principal.identity else { return Ok(()) };
 
     let is_pattern = permission == Permission::Scan;

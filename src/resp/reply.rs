@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use crate::model::collection::CollectionError;
 use crate::resp::limits;
+use crate::resp::remedy::MAKE_ATOMIC;
 use crate::wire::rpc::ServeError;
 
 /// The reply to a command.
@@ -175,7 +176,12 @@ impl CommandError {
 
 impl From<CollectionError> for CommandError {
     fn from(error: CollectionError) -> Self {
-        Self::err(error)
+        match error {
+            CollectionError::Members(_) | CollectionError::Bytes(_) => {
+                Self::err(format!("{error}; to store larger collections, {MAKE_ATOMIC}"))
+            }
+            _ => Self::err(error),
+        }
     }
 }
 

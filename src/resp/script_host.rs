@@ -13,6 +13,7 @@ use crate::resp::atomic::route;
 use crate::resp::envelope::{ChannelRule, DELETE_DENIED, PUT_DENIED, ScriptReport};
 use crate::resp::lua::{Abort, Host, Invocation, ScriptLimits};
 use crate::resp::member_index::IndexingRunner;
+use crate::resp::remedy::MAKE_ATOMIC;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::script::{Declared, EvalKind, ScriptState};
 use crate::resp::subcommands::Mistake;
@@ -247,6 +248,14 @@ fn parse(kind: EvalKind, args: &[Bytes]) -> Result<Parsed<'_>, CommandError> {
     }
 }
 
+/// Checks whether a script in an atomic namespace can run a command that is not a pure function of one key.
+fn runs_if_atomic(command: &Command, args: &[Bytes]) -> bool {
+    let uses_keys = command.access != KeyAccess::Nothing && !matches!(command.run, Run::Script);
+    // Of the blocking commands, Redis 7.0 allows only the two newest in a script.
+    let is_forbidden = command.is_blocking() && !command.name.ends_with("mpop");
+    uses_keys && !is_forbidden && route::is_supported(command, args)
+}
+
 fn message_size(message: &Message) -> usize {
     MESSAGE_OVERHEAD + message.channel.len() + message.payload.len()
 }
@@ -288,6 +297,9 @@ impl CommandHost {
             Err(CommandError::err("Wrong number of args calling Redis command from script"))
         } else if !self.can_run(command, args) && !publishes {
             self.report_command(&args[0]);
+            if runs_if_atomic(command, args) {
+                return Err(CommandError::err(format!("{NOT_ALLOWED}; {MAKE_ATOMIC}")));
+            }
             Err(CommandError::err(NOT_ALLOWED))
         } else if self.is_read_only && (command.access == KeyAccess::Write || publishes) {
             Err(CommandError::err("Write commands are not allowed from read-only scripts."))
@@ -297,14 +309,7 @@ impl CommandHost {
     }
 
     fn can_run(&self, command: &Command, args: &[Bytes]) -> bool {
-        let uses_keys = command.access != KeyAccess::Nothing && !matches!(command.run, Run::Script);
-        // Of the blocking commands, Redis 7.0 allows only the two newest in a script.
-        let is_forbidden = command.is_blocking() && !command.name.ends_with("mpop");
-        command.run.is_pure()
-            || matches!(self.keys, HostKeys::All { .. })
-                && uses_keys
-                && !is_forbidden
-                && route::is_supported(command, args)
+        command.run.is_pure() || matches!(self.keys, HostKeys::All { .. }) && runs_if_atomic(command, args)
     }
 
     /// Reports to the operator that the script needs a command that it cannot run. The listener cannot do that, because

@@ -3,34 +3,42 @@
 
 use crate::resp::args::is;
 use crate::resp::cluster::node_id;
+use crate::resp::limitation;
 use crate::resp::parse::Args;
 use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::topology::Shard;
-use crate::resp::{failover, limitation};
 
 pub(super) async fn sentinel(scope: CommandScope, args: Args) -> CommandResult {
     let server = &scope.server;
     // The command is off by default, because some libraries treat any server that answers it as a Sentinel only.
-    let Some(name) = server.settings.sentinel_name.as_deref().filter(|_| !limitation::probes_sentinel(&scope.state))
-    else {
+    let Some(failover) = server.failover.as_deref().filter(|_| !limitation::probes_sentinel(&scope.state)) else {
         if !limitation::probes_sentinel(&scope.state) {
             server.report_limitation(&scope.state, "SENTINEL", limitation::SENTINEL_DISABLED);
         }
         return Err(CommandError::err("unknown command 'sentinel': set redis.sentinel_name to enable it"));
     };
 
-    let listeners = server.topology.shards(&server.local).await;
-    let master = failover::master(&listeners, &server.local);
+    let name = failover.name.as_str();
+    let subcommand = &args[1];
+    let master = failover.master(&server.topology).await;
+    let master = master.as_ref();
+    let shows_flags = is(subcommand, "master") || is(subcommand, "masters");
+    let master_flags = match master {
+        // Without this flag, node-redis would wait for a master that has just crashed, and miss the failover.
+        Some(master) if shows_flags && !failover.responds(master).await => "master,s_down",
+        _ => "master",
+    };
+
+    let listeners = server.topology.known_shards(&server.local).await;
     let others = || listeners.iter().filter(|listener| !listener.is_self);
     let describe_master = |master: &Shard| {
-        let mut fields = describe(master, name, "master");
+        let mut fields = describe(master, name, "master", master_flags);
         fields.extend([field("num-slaves", 0), field("num-other-sentinels", others().count()), field("quorum", 1)]);
         Reply::Map(fields)
     };
     let unknown_master = || CommandError::from_static("ERR No such master with that name");
 
-    let subcommand = &args[1];
     match &args[2..] {
         [] if is(subcommand, "masters") => Ok(Reply::Array(master.map(describe_master).into_iter().collect())),
         [] if is(subcommand, "myid") => Ok(Reply::bulk_str(&node_id(&server.local.view().info().node))),
@@ -41,7 +49,7 @@ pub(super) async fn sentinel(scope: CommandScope, args: Args) -> CommandResult {
         }
         [wanted] if ["master", "sentinels", "replicas", "slaves"].iter().any(|known| is(subcommand, known)) => {
             let master = master.filter(|_| wanted == name).ok_or_else(unknown_master)?;
-            let sentinel = |other: &Shard| Reply::Map(describe(other, &node_id(&other.name), "sentinel"));
+            let sentinel = |other: &Shard| Reply::Map(describe(other, &node_id(&other.name), "sentinel", "sentinel"));
             Ok(match () {
                 () if is(subcommand, "master") => describe_master(master),
                 () if is(subcommand, "sentinels") => Reply::Array(others().map(sentinel).collect()),
@@ -58,13 +66,13 @@ pub(super) async fn sentinel(scope: CommandScope, args: Args) -> CommandResult {
 }
 
 /// Returns the fields that describe a listener in the given role.
-fn describe(listener: &Shard, name: &str, role: &str) -> Vec<(Reply, Reply)> {
+fn describe(listener: &Shard, name: &str, role: &str, flags: &str) -> Vec<(Reply, Reply)> {
     vec![
         field("name", name),
         field("ip", &listener.address.host),
         field("port", listener.address.port),
         field("runid", node_id(&listener.name)),
-        field("flags", role),
+        field("flags", flags),
         field("role-reported", role),
     ]
 }

@@ -15,6 +15,7 @@ use crate::common::meter::Gauge;
 use crate::model::types::Namespace;
 use crate::node::{DisconnectReason, LocalClient};
 use crate::resp::access::AccessControl;
+use crate::resp::failover::Failover;
 use crate::resp::lua::ScriptLimits;
 use crate::resp::measurements::Measurements;
 use crate::resp::script::ScriptState;
@@ -24,7 +25,7 @@ use crate::resp::stats::Stats;
 use crate::resp::subscriptions::Registry;
 use crate::resp::topology::{Mode, Topology};
 use crate::resp::users::Users;
-use crate::resp::{databases, failover, limitation};
+use crate::resp::{databases, limitation};
 use crate::wire::rpc::ServeError;
 
 /// Minimum interval between two warnings about HTTP requests.
@@ -102,6 +103,8 @@ pub(super) struct Server {
     /// The TCP port of the listener.
     pub(super) port: u16,
     pub(super) topology: Topology,
+    /// `None` if the listener does not answer Sentinel clients.
+    pub(super) failover: Option<Arc<Failover>>,
     pub(super) stats: Stats,
     pub(super) slowlog: Slowlog,
     pub(super) measurements: Measurements,
@@ -140,7 +143,9 @@ impl Server {
         let access = AccessControl::new(local.clone(), settings.users.clone());
         env.job("redis_access", access.clone().run());
         let settings = Settings { databases: databases::complete(settings.databases), ..settings };
+        let new_failover = |name| Arc::new(Failover::new(name, local.clone(), subscriptions.clone()));
         let server = Arc::new(Self {
+            failover: settings.sentinel_name.clone().map(new_failover),
             topology: Topology::new(&local, settings.address.as_deref(), port),
             stats: Stats::default(),
             slowlog: Slowlog::new(settings.slowlog_threshold),
@@ -169,11 +174,9 @@ impl Server {
             let server = server.clone();
             env.job("redis_slots", async move { server.topology.track_changes(&server.local).await });
         }
-        if let Some(name) = server.settings.sentinel_name.clone() {
+        if let Some(failover) = server.failover.clone() {
             let server = server.clone();
-            env.job("redis_sentinel", async move {
-                failover::announce_changes(&name, &server.topology, &server.local, &server.subscriptions).await
-            });
+            env.job("redis_sentinel", async move { failover.run(&server.topology, &server.access).await });
         }
         server
     }

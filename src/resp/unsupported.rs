@@ -1,16 +1,16 @@
 //! Redis commands that ordinary namespaces deliberately do not support, each with the reason and an alternative.
 
 use crate::resp::args::is;
+use crate::resp::remedy::MAKE_ATOMIC;
 use crate::resp::reply::CommandError;
+
+const BLOCKING: &str = "blocking commands need an atomic namespace; elsewhere, poll with LPOP or ZPOPMIN";
 
 /// Groups of command names, each with its reason and alternative.
 pub(super) const UNSUPPORTED: &[(&[&str], &str)] = &[
     (&["fcall", "fcall_ro"], "Redis functions are unavailable; use EVAL or EVALSHA"),
     (&["monitor"], "a node sees only the commands of its own clients; use `dynamomini top` or the metrics"),
-    (
-        &["blpop", "brpop", "blmove", "blmpop", "brpoplpush", "bzpopmin", "bzpopmax", "bzmpop"],
-        "blocking commands need an atomic namespace; see `dynamomini namespace set --help`, or poll with LPOP or ZPOPMIN",
-    ),
+    (&["blpop", "brpop", "blmove", "blmpop", "brpoplpush", "bzpopmin", "bzpopmax", "bzmpop"], BLOCKING),
     (
         &[
             "xadd",
@@ -57,9 +57,10 @@ pub(super) fn error(name: &[u8]) -> CommandError {
     let name = String::from_utf8_lossy(name).to_uppercase();
     match &*name {
         "RPOPLPUSH" | "LMOVE" | "MSETNX" => {
-            CommandError::cross_slot(format!("{name} is not supported on several keys: {reason}"))
+            CommandError::cross_slot(format!("{name} is not supported on several keys: {reason}; or {MAKE_ATOMIC}"))
         }
-        "SMOVE" => CommandError::cross_slot(format!("{name} is not supported: {reason}")),
+        "SMOVE" => CommandError::cross_slot(format!("{name} is not supported: {reason}; or {MAKE_ATOMIC}")),
+        _ if reason == BLOCKING => CommandError::err(format!("{name} is not supported: {reason}; or {MAKE_ATOMIC}")),
         _ => CommandError::err(format!("{name} is not supported: {reason}")),
     }
 }

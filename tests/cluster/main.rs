@@ -34,6 +34,7 @@ mod crashes;
 mod dev;
 mod doctor;
 mod exposition;
+mod init;
 mod key_commands;
 mod linearizable;
 mod manual;

@@ -4,10 +4,13 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::net::TcpStream;
+use tokio::process::{Child, ChildStdout};
 use tokio::time::timeout;
 
-use crate::processes::{Cluster, has_redis, output, report_skip, send_signal, stderr};
+use crate::processes::{Cluster, eventually, has_redis, output, report_skip, send_signal, stderr, unshared};
+use crate::resp_client::{Connection, Reply};
 
 /// The directory of the client scripts.
 const SCRIPTS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/resp");
@@ -129,36 +132,137 @@ async fn client_gets_no_wrong_reply_when_node_is_killed() {
     check_script(SCRIPT, &result.unwrap());
 }
 
-/// Kills the master of a Sentinel client, and then the next master. The script runs one burst of commands for each line
-/// of input.
+/// A script that uses a library's Sentinel client.
+struct SentinelClient {
+    library: &'static str,
+    process: Child,
+    lines: Lines<BufReader<ChildStdout>>,
+}
+
+/// A cluster with one Sentinel client for each library.
+struct SentinelTest {
+    cluster: Cluster,
+    clients: Vec<SentinelClient>,
+}
+
+impl SentinelTest {
+    async fn start(nodes: &str) -> Self {
+        let settings = ["--redis-sentinel-name", "mymaster", "--cluster-partitions", "16"];
+        let replicas = format!("namespaces.default.n={nodes}");
+        let cluster = Cluster::start(&[&["--nodes", nodes, "--", "--set", &replicas][..], &settings].concat()).await;
+        let mut test = Self { cluster, clients: Vec::new() };
+        test.agreed_master(&[]).await;
+
+        for (library, interpreter, script) in [
+            ("redis-py", "python3", "sentinel.py"),
+            ("ioredis", "node", "sentinel.js"),
+            ("redis", "node", "sentinel.js"),
+        ] {
+            let mut command = tokio::process::Command::from(script_command(&test.cluster, interpreter, script));
+            command.args((1..test.cluster.size()).map(|node| redis_port(&test.cluster, node))).env("LIBRARY", library);
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+            let mut process = command.spawn().unwrap();
+            let lines = BufReader::new(process.stdout.take().unwrap()).lines();
+            test.clients.push(SentinelClient { library, process, lines });
+        }
+        test
+    }
+
+    /// Waits until the nodes that have not failed name one of them as the master, and returns that node.
+    async fn agreed_master(&self, failed: &[usize]) -> usize {
+        let nodes: Vec<usize> = (0..self.cluster.size()).filter(|node| !failed.contains(node)).collect();
+        let named_by = async |node: usize| {
+            let mut redis = Connection::new(TcpStream::connect(self.cluster.field(node, "redis")).await.ok()?);
+            redis.send(&["SENTINEL get-master-addr-by-name mymaster"]).await.ok()?;
+            let Reply::Array(address) = redis.receive().await.ok()? else { return None };
+            nodes.iter().copied().find(|node| address[1] == Reply::bulk(redis_port(&self.cluster, *node)))
+        };
+        let mut masters = Vec::new();
+        eventually("the nodes agree on a master", async || {
+            masters = futures_util::future::join_all(nodes.iter().map(|node| named_by(*node))).await;
+            masters.iter().all(|master| master.is_some() && *master == masters[0])
+        })
+        .await;
+        masters[0].unwrap()
+    }
+
+    /// Lets each client run a burst of commands, checks that all end up on the master, and returns the master.
+    async fn burst(&mut self, phase: &str, failed: &[usize]) -> usize {
+        for client in &mut self.clients {
+            // If the script has exited, its status is checked below.
+            drop(client.process.stdin.as_mut().unwrap().write_all(format!("{phase}\n").as_bytes()).await);
+        }
+        let master = self.agreed_master(failed).await;
+        for mut client in std::mem::take(&mut self.clients) {
+            let library = client.library;
+            let next_port = async {
+                // node-redis prints its own messages.
+                loop {
+                    if let Some(port) = client.lines.next_line().await.unwrap()?.strip_prefix("port ") {
+                        return Some(port.to_owned());
+                    }
+                }
+            };
+            match timeout(TIMEOUT, next_port).await.unwrap_or_else(|_| panic!("{library} is stuck: {phase}")) {
+                Some(port) => {
+                    assert_eq!(port, redis_port(&self.cluster, master), "{library}: {phase}");
+                    self.clients.push(client);
+                }
+                None => assert!(!check_script(library, &client.process.wait_with_output().await.unwrap())),
+            }
+        }
+        master
+    }
+}
+
+/// Kills the master and then the next master, and restarts both.
 #[tokio::test]
 async fn sentinel_clients_fail_over() {
-    for (interpreter, script) in [("python3", "sentinel.py"), ("node", "sentinel.js")] {
-        let settings = ["--set", "redis.sentinel_name=mymaster", "--cluster-partitions", "16"];
-        let mut cluster =
-            Cluster::start(&[&["--nodes", "5", "--"][..], &settings, &["--set", "namespaces.default.n=5"]].concat())
-                .await;
-        cluster.wait_until_connected().await;
-        let mut command = tokio::process::Command::from(script_command(&cluster, interpreter, script));
-        command.args((1..5).map(|node| redis_port(&cluster, node)));
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-        let mut client = command.spawn().unwrap();
-        let (mut input, mut lines) =
-            (client.stdin.take().unwrap(), BufReader::new(client.stdout.take().unwrap()).lines());
-
-        let mut bursts = 0;
-        while timeout(TIMEOUT, lines.next_line()).await.expect("the client makes progress").unwrap().is_some() {
-            bursts += 1;
-            if bursts == 3 {
-                break;
-            }
-            cluster.kill(bursts - 1).await;
-            input.write_all(b"\n").await.unwrap();
-        }
-        drop(input);
-        let result = timeout(TIMEOUT, client.wait_with_output()).await.expect("the client exits");
-        assert!(!check_script(script, &result.unwrap()) || bursts == 3);
+    let mut test = SentinelTest::start("5").await;
+    let mut master = test.burst("start", &[]).await;
+    let mut killed = Vec::new();
+    for _ in 0..2 {
+        test.cluster.kill(master).await;
+        killed.push(master);
+        master = test.burst("kill", &killed).await;
     }
+
+    for node in killed {
+        test.cluster.launch(node);
+    }
+    test.agreed_master(&[]).await;
+    assert_eq!(test.burst("return", &[]).await, master);
+}
+
+#[tokio::test]
+async fn sentinel_clients_leave_isolated_master() {
+    // The test changes the firewall, so it runs itself in a network namespace of its own.
+    const INSIDE: &str = "SENTINEL_TEST_HAS_NAMESPACE";
+    if std::env::var_os(INSIDE).is_none() {
+        let setup = "ip link set lo up && nft add table inet cut";
+        let script = "exec \"$0\" --exact redis_clients::sentinel_clients_leave_isolated_master";
+        let Some(mut command) = unshared('n', setup, script, &std::env::current_exe().unwrap()) else { return };
+        command.envs(std::env::vars_os()).env(INSIDE, "1").stdout(Stdio::piped());
+        let result = tokio::process::Command::from(command).spawn().unwrap().wait_with_output().await.unwrap();
+        let printed = String::from_utf8_lossy(&result.stdout);
+        assert!(result.status.success() && printed.contains("1 passed"), "{printed}");
+        return;
+    }
+
+    let nft = |rules: &str| assert!(Command::new("nft").arg(rules).status().unwrap().success());
+    let mut test = SentinelTest::start("3").await;
+    let isolated = test.burst("start", &[]).await;
+    let ports = ["quic", "gossip"].map(|field| test.cluster.field(isolated, field).rsplit(':').next().unwrap());
+    let ports = ports.join(", ");
+    nft(&format!(
+        "add chain inet cut input {{ type filter hook input priority 0; }}; \
+         add rule inet cut input udp dport {{ {ports} }} drop; add rule inet cut input udp sport {{ {ports} }} drop"
+    ));
+    let master = test.burst("cut", &[isolated]).await;
+
+    nft("delete table inet cut");
+    test.agreed_master(&[]).await;
+    assert_eq!(test.burst("return", &[]).await, master);
 }
 
 #[tokio::test]

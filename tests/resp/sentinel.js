@@ -1,29 +1,43 @@
-// Runs ioredis's Sentinel client against the nodes on the given ports. Prints a line after every 50 writes and reads.
+// Like sentinel.py, for the library that LIBRARY names: `ioredis`, or `redis` for node-redis.
 
 const assert = require('node:assert');
 const readline = require('node:readline');
+const { setTimeout: sleep } = require('node:timers/promises');
 
-let Redis;
+const name = process.env.LIBRARY;
+let library;
 try {
-  Redis = require('ioredis');
+  library = require(name);
 } catch {
-  console.error('ioredis is not installed');
+  console.error(`${name} is not installed`);
   process.exit(77);
 }
 
 async function main() {
   const sentinels = process.argv.slice(2).map((port) => ({ host: '127.0.0.1', port: Number(port) }));
-  const client = new Redis({ sentinels, name: 'mymaster', maxRetriesPerRequest: null });
-  client.on('error', (error) => console.error(error.message));
-  const input = readline.createInterface({ input: process.stdin })[Symbol.asyncIterator]();
-  for (let number = 1; ; number++) {
-    await client.set('node', number);
-    assert.equal(await client.get('node'), String(number));
-    if (number % 50 === 0) {
-      console.log('progress');
-      if ((await input.next()).done) process.exit(0);
+  const client =
+    name === 'ioredis'
+      ? new library.Redis({ sentinels, name: 'mymaster', maxRetriesPerRequest: null })
+      : library.createSentinel({ sentinelRootNodes: sentinels, name: 'mymaster' });
+  client.on('error', (error) => console.error(error.message ?? error));
+  if (name !== 'ioredis') await client.connect();
+
+  let number = 0;
+  for await (const line of readline.createInterface({ input: process.stdin })) {
+    const end = number + 50;
+    while (number < end) {
+      try {
+        await client.set(name, String(number));
+        assert.equal(await client.get(name), String(number));
+        number++;
+      } catch (error) {
+        if (line !== 'cut' || error instanceof assert.AssertionError) throw error;
+        await sleep(100);
+      }
     }
+    console.log('port', (await client.info('server')).match(/tcp_port:(\d+)/)[1]);
   }
+  process.exit(0);
 }
 
 main();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dynamomini::common::env::Env;
-use dynamomini::node::{Node, RedisMeters};
+use dynamomini::node::{DisconnectReason, Node, RedisMeters};
 use dynamomini::resp::{ScriptLimits, Settings, StreamListener};
 
 use crate::linearizability::workload::Servers;
@@ -63,5 +63,9 @@ impl Servers for Listeners {
 
     async fn connect(&self, node: usize) -> io::Result<Connection> {
         Ok(self.connection(node))
+    }
+
+    fn has_released_clients(&self, node: usize) -> bool {
+        self.0.borrow().get(&node).is_some_and(|(_, meters)| meters.disconnects(DisconnectReason::Isolated).get() > 0)
     }
 }

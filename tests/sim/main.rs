@@ -16,6 +16,7 @@ mod provider;
 mod replicas;
 #[path = "../support/resp.rs"]
 mod resp_client;
+mod sentinel;
 mod serializability;
 #[path = "../support/steady.rs"]
 mod steady;

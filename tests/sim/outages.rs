@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use dynamomini::placement::layout::Change;
 use dynamomini::resp::Settings;
 use dynamomini::storage::{DiskFaults, Durability};
 use dynamomini::types::{Consistency, Namespace, NamespacePolicy};
@@ -242,5 +243,21 @@ fn contended_keys_avoid_a_distant_owner() {
             }
         };
         tokio::join!(increment(1), increment(2));
+    });
+}
+
+#[test]
+fn removed_node_is_not_counted() {
+    simulate(1, 0.0, |simulation| async move {
+        let mut cluster = start(simulation, Setup { nodes: 4, ..Setup::default() }).await;
+        cluster.crash(4);
+        sleep(SETTLE_TIME).await;
+        let observer = cluster.node(1).observer();
+        assert_eq!(observer.status().await.gossip, "3/4 alive");
+
+        cluster.change_layout(1, Change::Remove { name: "n4".parse().unwrap() }).await.unwrap();
+        sleep(4 * SETTLE_TIME).await;
+        assert_eq!(observer.status().await.gossip, "3/3 alive");
+        assert_eq!(observer.overview().await.unwrap().members.members.len(), 3);
     });
 }

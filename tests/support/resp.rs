@@ -4,6 +4,7 @@
 
 use std::{fmt, io};
 
+use futures_util::FutureExt;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 
 /// A RESP2 reply.
@@ -72,6 +73,11 @@ impl Connection {
             }
         }
         self.0.write_all(frames.as_bytes()).await
+    }
+
+    /// Checks without waiting whether the server has closed the connection and left nothing to read.
+    pub(crate) fn is_closed(&mut self) -> bool {
+        matches!(self.0.fill_buf().now_or_never(), Some(Ok([])))
     }
 
     /// Reads one reply. Not cancel-safe.

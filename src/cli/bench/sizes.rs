@@ -97,7 +97,7 @@ mod tests {
             assert_eq!(text.parse(), Ok(sizes), "{text}");
             assert_eq!(sizes.to_string().parse(), Ok(sizes), "{text}");
         }
-        for bad in ["", "x", "4kb", "uniform:9..1", "uniform:9", "normal:1..2", "99999999999999999999"] {
+        for bad in ["", "x", "4kbit", "uniform:9..1", "uniform:9", "normal:1..2", "99999999999999999999"] {
             assert!(bad.parse::<Sizes>().is_err(), "{bad:?} was accepted");
         }
     }

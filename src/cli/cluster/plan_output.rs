@@ -24,9 +24,10 @@ pub(super) fn text(plan: &Plan, snapshot: &ClusterSnapshot) -> String {
     for ring in &plan.rings {
         let (now, after) = ring.max_over_mean;
         text.push_str(&format!(
-            "N={}: {} replicas available now, at least {} during the change; the fullest node has {now:.3} times its \
-             ideal share now, and {after:.3} times afterwards\n",
+            "N={} ({}): {} replicas available now, at least {} during the change; the fullest node has {now:.3} \
+             times its ideal share now, and {after:.3} times afterwards\n",
             ring.copies,
+            ring.namespaces.join(", "),
             ring.live_now,
             min_available(ring)
         ));
@@ -119,7 +120,7 @@ pub(super) fn object(plan: &Plan, snapshot: &ClusterSnapshot) -> Value {
     });
     let rings = plan.rings.iter().map(|ring| {
         json!({
-            "n": ring.copies.now, "n_after": ring.copies.next, "live_now": ring.live_now,
+            "namespaces": ring.namespaces, "n": ring.copies.now, "n_after": ring.copies.next, "live_now": ring.live_now,
             "live_least": ring.min_live.0, "live_least_after": ring.min_live.1,
             "max_over_mean": ring.max_over_mean.0, "max_over_mean_after": ring.max_over_mean.1,
         })

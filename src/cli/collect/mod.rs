@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 
 use crate::client::{Client, ClientError, Unreachable};
 use crate::common::env::Env;
-use crate::doctor::{Examination, Kind, QueryResult, partial_reports};
+use crate::doctor::{Examination, Kind, QueryResult, partial_reports, sees_all_members};
 use crate::node::query_report;
 use crate::placement::view::ClusterView;
 use crate::wire::gossip::MemberStatus;
@@ -57,7 +57,8 @@ pub(crate) async fn examine_statuses(
     view: &ClusterView,
     responses: &[StatusResponse],
 ) -> Examination {
-    let is_connected = |status: &NodeStatus| status.peers.iter().all(|peer| peer.state == "up");
+    let is_connected =
+        |status: &NodeStatus| sees_all_members(status) && status.peers.iter().all(|peer| peer.state == "up");
     let all_connected = responses.iter().all(|(_, response)| response.as_ref().is_ok_and(is_connected));
     let members = if all_connected { Vec::new() } else { gossip_members(client, timeout).await };
     let mut reports = partial_reports(responses, &members);

@@ -346,7 +346,14 @@ impl Cluster {
         let ClusterFile { nodes, client_config } = file.clone();
         let redis_cli = self.redis_cli.clone();
         let dir = dir.to_owned();
-        self.events.emit(&Event::Ready { nodes, client_config, redis_cli, dir, default_dir });
+        self.events.emit(&Event::Ready {
+            nodes,
+            client_config,
+            redis_cli,
+            dir,
+            default_dir,
+            atomic: adder.spec.atomic,
+        });
         let mut poll = interval(add_request::POLL_INTERVAL);
         loop {
             tokio::select! {

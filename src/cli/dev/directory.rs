@@ -31,6 +31,9 @@ pub(super) struct Spec {
     pub(super) nodes: u16,
     pub(super) storage: Storage,
     pub(super) zones: u16,
+    /// Whether every Redis database is atomic.
+    #[serde(default)]
+    pub(super) atomic: bool,
     /// The base port of the previous run, or 0 before the first run.
     pub(super) base_port: u16,
     /// Settings of all nodes, as `KEY=VALUE`.
@@ -112,6 +115,7 @@ impl ClusterDir {
                 nodes: options.nodes.unwrap_or(3),
                 storage: options.storage.unwrap_or(Storage::Embedded),
                 zones: options.zones.unwrap_or(1),
+                atomic: options.atomic,
                 base_port: 0,
                 settings: options.settings.clone().unwrap_or_default(),
                 added: Vec::new(),
@@ -120,6 +124,15 @@ impl ClusterDir {
                 self.ensure_same("nodes", options.nodes, existing.nodes)?;
                 self.ensure_same("storage", options.storage.map(Storage::name), existing.storage.name())?;
                 self.ensure_same("zones", options.zones, existing.zones)?;
+                // The databases that have already been used would stay ordinary.
+                if options.atomic && !existing.atomic {
+                    bail!(
+                        "{} contains a cluster that was created without --atomic; choose another directory with --dir, \
+                         delete the directory and lose its data, or omit --atomic and convert each namespace with \
+                         `dynamomini namespace set NAME --atomic true`",
+                        self.root.display()
+                    );
+                }
                 let settings = options.settings.clone().unwrap_or_else(|| existing.settings.clone());
                 Spec { settings, ..existing.clone() }
             }
@@ -256,6 +269,7 @@ mod tests {
             ClusterOptions { nodes: Some(3), ..ClusterOptions::default() },
             ClusterOptions { storage: Some(Storage::Memory), ..ClusterOptions::default() },
             ClusterOptions { zones: Some(2), ..ClusterOptions::default() },
+            ClusterOptions { atomic: true, ..ClusterOptions::default() },
         ] {
             assert!(cluster_dir.resolve_spec(&other).unwrap_err().to_string().contains("delete the directory"));
         }

@@ -18,7 +18,14 @@ pub(super) enum Event {
     /// An operation is taking a while.
     Waiting { what: String },
     /// All nodes are ready.
-    Ready { nodes: Vec<NodeEntry>, client_config: PathBuf, redis_cli: String, dir: PathBuf, default_dir: bool },
+    Ready {
+        nodes: Vec<NodeEntry>,
+        client_config: PathBuf,
+        redis_cli: String,
+        dir: PathBuf,
+        default_dir: bool,
+        atomic: bool,
+    },
     /// A node was added and is starting.
     Added { node: NodeEntry },
     /// A process exited unexpectedly.
@@ -63,7 +70,7 @@ impl fmt::Display for Event {
                 write!(f, "starting {nodes} nodes{again}{zones}, {storage} storage, ports from {base_port}, in {dir}")
             }
             Self::Waiting { what } => write!(f, "waiting for {what}"),
-            Self::Ready { nodes, client_config, redis_cli, dir, default_dir } => {
+            Self::Ready { nodes, client_config, redis_cli, dir, default_dir, atomic } => {
                 write_ready(f, nodes)?;
                 let config = if *default_dir {
                     String::new()
@@ -71,6 +78,12 @@ impl fmt::Display for Event {
                     format!(" --config {}", program::shell_quote(client_config))
                 };
                 write_next_steps(f, nodes, &config, redis_cli)?;
+                if *atomic {
+                    writeln!(f, "\nEvery Redis database is atomic, as in a standalone Redis.")?;
+                } else {
+                    writeln!(f, "\nTo replace a standalone Redis, with job queues and scripts on several keys:")?;
+                    writeln!(f, "  {} dev --atomic --dir atomic", program::name())?;
+                }
                 let dir = if *default_dir { String::new() } else { format!(" --dir {}", program::shell_quote(dir)) };
                 write!(f, "\nCtrl-C stops the cluster; `{} dev{dir}` restarts it with its data.", program::name())
             }

@@ -12,7 +12,8 @@ use crate::cli::dev::paths::{ClusterPaths, node_name};
 use crate::cli::dev::ports::{NodePorts, Ports};
 use crate::cli::dev::process::ProcessKind;
 use crate::cli::dev::{Storage, directory, settings};
-use crate::cli::{Context, program};
+use crate::cli::provision::{ADMIN, CA_DAYS};
+use crate::cli::{Context, program, provision};
 use crate::common::limits;
 use crate::config;
 use crate::config::redis::RedisEndpoint;
@@ -20,16 +21,12 @@ use crate::config::settings::NODE;
 use crate::config::value::Value;
 use crate::model::types::{ClusterName, NodeName};
 use crate::net::TlsFiles;
-use crate::net::certs::{Authority, Subject, authority, store};
+use crate::net::certs::{Authority, Subject, authority};
 use crate::node::admin;
 use crate::storage::create_directory;
 
 /// The name of every dev cluster. Two dev clusters still cannot connect to each other, because each has its own CA.
 const CLUSTER: &str = "dev";
-/// The name of the administrator, which is the only client.
-const ADMIN: &str = "admin";
-/// Validity of certificates, in days.
-const DAYS: u32 = 3650;
 
 /// The maximum number of seeds in the configuration of each of the cluster's original nodes.
 const SEEDS: usize = 3;
@@ -64,16 +61,9 @@ fn available_mib() -> u64 {
     kib.unwrap_or(0) >> 10
 }
 
-/// Returns the TLS files of a node or client.
-fn identity(paths: &ClusterPaths, name: &str) -> TlsFiles {
-    let certs = paths.certs();
-    let [cert, key] = ["crt", "key"].map(|extension| certs.join(format!("{name}.{extension}")));
-    TlsFiles { ca: certs.join(authority::CA_CERT), cert, key }
-}
-
 /// Returns the TLS files of the administrator.
 pub(super) fn admin(paths: &ClusterPaths) -> TlsFiles {
-    identity(paths, ADMIN)
+    provision::tls_files(&paths.certs(), ADMIN)
 }
 
 /// Returns the `redis-cli` command line for the first node.
@@ -87,19 +77,13 @@ pub(super) fn redis_cli(paths: &ClusterPaths, ports: &Ports, tls: bool) -> Strin
     format!("{plain} --tls --cacert {ca} --cert {cert} --key {key}")
 }
 
-fn set_identity(table: &mut Table, files: &TlsFiles) {
-    for (key, path) in [("tls.ca", &files.ca), ("tls.cert", &files.cert), ("tls.key", &files.key)] {
-        set(table, key, path_value(path));
-    }
-}
-
 /// Creates the CA and any missing certificates.
 pub(super) fn create_certificates(context: &Context, paths: &ClusterPaths, spec: &Spec) -> anyhow::Result<()> {
     let dir = paths.certs();
     if !dir.join(authority::CA_CERT).exists() {
         // A CA key without a certificate is left over from an interrupted start. It has signed nothing, so it is safe
         // to overwrite.
-        Authority::create(&context.env, &CLUSTER.parse::<ClusterName>()?, DAYS)?.save(&dir, true)?;
+        Authority::create(&context.env, &CLUSTER.parse::<ClusterName>()?, CA_DAYS)?.save(&dir, true)?;
     }
     let authority = Authority::load(&dir)?;
     let mut subjects = vec![Subject::admin(ADMIN)?];
@@ -107,11 +91,7 @@ pub(super) fn create_certificates(context: &Context, paths: &ClusterPaths, spec:
         subjects.push(Subject::node(node_name(index), &["127.0.0.1", "localhost"])?);
     }
     for subject in subjects {
-        let files = identity(paths, subject.identity().name());
-        if !(files.cert.exists() && files.key.exists()) {
-            let issued = authority.issue(&context.env, &subject, DAYS)?;
-            store::write_pair((&files.cert, &issued.cert_pem), (&files.key, &issued.key_pem), true)?;
-        }
+        provision::issue(&context.env, &authority, &subject, &dir, CA_DAYS)?;
     }
     Ok(())
 }
@@ -134,12 +114,8 @@ pub(super) fn write_node_config(paths: &ClusterPaths, spec: &Spec, ports: &Ports
 
 /// Writes the client configuration.
 pub(super) fn write_client_config(paths: &ClusterPaths, spec: &Spec, ports: &Ports) -> anyhow::Result<()> {
-    let mut table = Table::new();
-    set(&mut table, "cluster.name", CLUSTER.into());
-    let nodes = (0..spec.total()).map(|index| loopback_address(ports.node(index).quic).into());
-    set(&mut table, "nodes", toml::Value::Array(nodes.collect()));
-    set_identity(&mut table, &admin(paths));
-    directory::write_atomically(&paths.client_config(), &toml::to_string(&table)?)
+    let nodes = (0..spec.total()).map(|index| loopback_address(ports.node(index).quic)).collect();
+    directory::write_atomically(&paths.client_config(), &provision::client_config(CLUSTER, nodes, &admin(paths)))
 }
 
 fn node_table(paths: &ClusterPaths, spec: &Spec, ports: &Ports, index: u16, values: &BTreeMap<String, Value>) -> Table {
@@ -150,8 +126,12 @@ fn node_table(paths: &ClusterPaths, spec: &Spec, ports: &Ports, index: u16, valu
         set(&mut table, key, integer(number));
     }
     // Cap N at the number of nodes, or no quorum could be reached.
-    set(&mut table, "namespaces.default.n", integer(u64::from(spec.nodes.min(3))));
+    set(&mut table, "namespaces.default.n", integer(u64::from(spec.nodes.min(provision::REPLICAS.into()))));
     set(&mut table, "gossip.preset", "local".into());
+    if spec.atomic {
+        set(&mut table, "namespaces.default.atomic", true.into());
+        set(&mut table, "redis.mode", "standalone".into());
+    }
     for (key, value) in values {
         set(&mut table, key, to_toml(key, value));
     }
@@ -174,7 +154,10 @@ fn node_table(paths: &ClusterPaths, spec: &Spec, ports: &Ports, index: u16, valu
     if spec.storage == Storage::Redis {
         set(&mut table, "storage.redis.url", RedisEndpoint::Unix(paths.redis_socket(&name)).to_string().into());
     }
-    set_identity(&mut table, &identity(paths, name.as_str()));
+    let tls = provision::tls_files(&paths.certs(), name.as_str());
+    for (key, path) in [("tls.ca", &tls.ca), ("tls.cert", &tls.cert), ("tls.key", &tls.key)] {
+        set(&mut table, key, path_value(path));
+    }
     match spec.added(index) {
         None => drop(table.insert("members".to_owned(), members(spec, ports))),
         Some(added) => {

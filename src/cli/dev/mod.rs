@@ -40,6 +40,10 @@ pub(crate) struct Args {
     /// new cluster. An existing cluster keeps its zones.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(1..=i64::from(limits::DEV_NODES_MAX)))]
     zones: Option<u16>,
+    /// Replace a standalone Redis: make every Redis database atomic, and announce a standalone server. An existing
+    /// cluster keeps this choice.
+    #[arg(long)]
+    atomic: bool,
     /// The cluster directory. If it already contains a cluster, that cluster is restarted with its data.
     #[arg(long, value_name = "DIR", default_value = ".dynamomini")]
     dir: PathBuf,
@@ -57,6 +61,7 @@ pub(crate) struct Args {
 
 const HELP: &str = "Examples:
   dynamomini dev
+  dynamomini dev --atomic
   dynamomini dev --nodes 5 --storage redis --dir trial
   dynamomini dev add
   dynamomini dev -- --redis-transactions per-key
@@ -104,6 +109,7 @@ struct ClusterOptions {
     nodes: Option<u16>,
     storage: Option<Storage>,
     zones: Option<u16>,
+    atomic: bool,
     base_port: Option<u16>,
     settings: Option<Vec<String>>,
 }
@@ -118,8 +124,8 @@ impl Args {
         }
         context.init_logging()?;
         let settings = if self.settings.is_empty() { None } else { Some(settings::parse(&self.settings)?) };
-        let Self { nodes, storage, zones, base_port, .. } = self;
-        let options = ClusterOptions { nodes, storage, zones, base_port, settings };
+        let Self { nodes, storage, zones, atomic, base_port, .. } = self;
+        let options = ClusterOptions { nodes, storage, zones, atomic, base_port, settings };
         context.block_on(Some(1), cluster::run(context, self.dir, options))
     }
 }

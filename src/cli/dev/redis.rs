@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::cli::dev::directory;
 use crate::cli::dev::paths::ClusterPaths;
-use crate::cli::limits;
+use crate::cli::{limits, provision};
 use crate::model::types::NodeName;
 
 /// The supported executables, in order of preference.
@@ -58,23 +58,12 @@ pub(super) fn configure(paths: &ClusterPaths, name: &NodeName, durability: Optio
         bail!("{path_text}: {length} bytes is too long for a Unix socket path; choose a shorter directory with --dir");
     }
     std::fs::create_dir_all(&dir)?;
-    // With either `appendfsync` value, the server writes the append-only file before each reply, so killing the server
-    // loses nothing. Compression would take most of the CPU time of each rewrite of that file.
-    let sync = if matches!(durability, None | Some("every-batch")) { "always" } else { "everysec" };
     let text = format!(
-        "# Written by `dynamomini dev` at each start.\nport 0\nunixsocket {socket}\nunixsocketperm 700\ndir {dir}\n\
-         logfile {log}\nappendonly yes\nappendfsync {sync}\nsave \"\"\nmaxmemory-policy noeviction\n\
-         rdbcompression no\ndaemonize no\n",
-        socket = quoted(&socket),
-        dir = quoted(&dir),
-        log = quoted(&paths.redis_log(name)),
+        "# Written by `dynamomini dev` at each start.\n{}logfile {}\n",
+        provision::redis_config(&socket, &dir, matches!(durability, None | Some("every-batch"))),
+        provision::redis_string(&paths.redis_log(name)),
     );
     directory::write_atomically(&paths.redis_config(name), &text)
-}
-
-fn quoted(path: &Path) -> String {
-    let text = path.display().to_string();
-    format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
 }
 
 /// Returns whether a server is listening on `socket`. This is checked before starting a server, because two servers

@@ -38,8 +38,8 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("storage.engine", Kind::Choice(&["embedded", "redis", "memory"]), Value("embedded"), "Storage engine: files in data_dir, a Redis server dedicated to this node, or memory (for tests)."),
     Setting::new("storage.durability", Kind::Choice(&["off", "interval", "every-batch"]), Value("every-batch"), "The fsync policy of the embedded engine. `off` leaves syncing to the operating system. `interval` syncs every storage.interval_ms. `every-batch` syncs each write before acknowledging it."),
     Setting::new("storage.interval_ms", Kind::Millis(1, 60_000), Value("100"), "Time between disk syncs if storage.durability is set to `interval`. A power failure can lose the writes since the last sync."),
-    Setting::new("storage.cache_mib", Kind::Integer(1, 1 << 20), Value("256"), "Size of the value cache in MiB. The embedded engine also keeps an index of all keys in memory."),
-    Setting::new("storage.memory_limit_mib", Kind::Integer(0, 1 << 30), Value("0"), "Memory limit of the process in MiB. The cgroup limit and the size of physical memory also apply, and the lowest limit wins. A value of 0 sets no additional limit. As memory usage nears the limit, the node shrinks its cache, then warns, then rejects new keys."),
+    Setting::new("storage.cache_mib", Kind::Mebibytes(1, 1 << 20), Value("256"), "Size of the value cache in MiB. The embedded engine also keeps an index of all keys in memory."),
+    Setting::new("storage.memory_limit_mib", Kind::Mebibytes(0, 1 << 30), Value("0"), "Memory limit of the process in MiB. The cgroup limit and the size of physical memory also apply, and the lowest limit wins. A value of 0 sets no additional limit. As memory usage nears the limit, the node shrinks its cache, then warns, then rejects new keys."),
     Setting::new("storage.reap_after_ms", Kind::Millis(0, 31_536_000_000), Value("600000"), "Minimum age at which tombstones and expired records are garbage collected. Collection also waits until every member confirms that no older version of the key remains. A value of 0 disables garbage collection. Any other value must be at least 600000."),
     Setting::new("storage.hints_max", Kind::Integer(0, limits::HINTS_PER_TARGET_MAX), Value("1000000"), "Maximum number of hints stored for each node that is down. A hint records one missed write. Once the limit is reached, whole partitions are marked for repair instead of individual writes."),
     Setting::new("storage.redis.url", Kind::Secret, Value("redis://127.0.0.1:6379"), "URL of the Redis server dedicated to this node: redis://, rediss:// (TLS) or unix://."),
@@ -66,7 +66,7 @@ const NODE_SETTINGS: &[Setting] = &[
     Setting::new("redis.transactions", Kind::Choice(&["single-key", "per-key"]), Value("single-key"), "Handling of a MULTI transaction that uses several keys. `single-key` rejects the transaction. `per-key` splits it into one transaction for each key."),
     Setting::new("redis.users", Kind::Path, Absent, "File that lists the Redis users. Each entry has a name, a SHA-256 password hash and permissions (grants). If no file is given and the listener does not use TLS, anyone who can connect has full access."),
     Setting::new("redis.script_timeout_ms", Kind::Millis(1, 60_000), Value("1000"), "Maximum running time of a Lua script on this node. A script that exceeds it writes nothing."),
-    Setting::new("redis.script_memory_mib", Kind::Integer(1, 1_024), Value("64"), "Maximum memory of a Lua script on this node in MiB. A script that exceeds it writes nothing."),
+    Setting::new("redis.script_memory_mib", Kind::Mebibytes(1, 1_024), Value("64"), "Maximum memory of a Lua script on this node in MiB. A script that exceeds it writes nothing."),
     Setting::new("redis.tls", Kind::Bool, Value("false"), "Whether the Redis listener uses TLS even on a loopback address."),
     Setting::new("redis.pipelines", Kind::Choice(&["concurrent", "ordered"]), Value("concurrent"), "Whether pipelined commands on different keys run concurrently, or one at a time in the order in which they were sent."),
     Setting::new("redis.missed_messages", Kind::Choice(&["count", "disconnect"]), Value("count"), "Action when subscribers may have missed messages because another node has failed. `count` keeps the subscribers connected, and counts the event in the metrics. `disconnect` also closes their connections."),
@@ -114,7 +114,7 @@ const MEMBER_SETTINGS: &[Setting] = &[
 
 const ZONE_IN_SITE: Kind = Kind::Text(zone_in_site, "zone name");
 
-fn zone_in_site(text: &str) -> Result<(), String> {
+pub(crate) fn zone_in_site(text: &str) -> Result<(), String> {
     match text.parse::<Zone>().map_err(|invalid| invalid.to_string())? {
         zone if zone.names_site() => Err(format!("zone {text:?} contains '/': name the site in its own setting")),
         _ => Ok(()),
@@ -144,7 +144,7 @@ pub(crate) fn findings(text: &str) -> Result<Vec<finding_kind::Kind>, String> {
 }
 
 /// Validates a master name. Sentinel's events separate it from the addresses with a space.
-fn sentinel_name(text: &str) -> Result<(), String> {
+pub(crate) fn sentinel_name(text: &str) -> Result<(), String> {
     let is_valid = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
     if is_valid {
         Ok(())

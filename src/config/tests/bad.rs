@@ -78,7 +78,11 @@ fn unknown_keys_get_a_suggestion() {
 #[test]
 fn invalid_values_report_allowed_range() {
     let cases = [
-        ("t1", "[net]\nlanes = \"4\"\n", "D/t1.toml:14: net.lanes: must be an integer, not a string; write it as 0"),
+        (
+            "t1",
+            "[net]\nlanes = \"4\"\n",
+            "D/t1.toml:14: net.lanes: must be an integer, not a string; write it as 4, without quotes",
+        ),
         ("t2", "[net]\nlanes = 99\n", "D/t2.toml:14: net.lanes: 99 is not allowed; use an integer from 0 to 16"),
         (
             "t3",
@@ -93,7 +97,7 @@ fn invalid_values_report_allowed_range() {
         (
             "t5",
             "[namespaces.default]\nsloppy = \"yes\"\n",
-            "D/t5.toml:14: namespaces.default.sloppy: must be a boolean, not a string; write it as true",
+            "D/t5.toml:14: namespaces.default.sloppy: must be a boolean, not a string; write it as true or false",
         ),
         (
             "t6",
@@ -466,4 +470,14 @@ fn non_utf8_paths_are_rejected() {
     let mut inputs = file("odd", NODE);
     inputs.env.insert("DYNAMOMINI_NODE_DATA_DIR".to_owned(), "a\u{fffd}".to_owned());
     assert!(problems(&inputs, HostChecks::None)[0].contains("node.data_dir: is not UTF-8"));
+}
+
+#[test]
+fn listener_must_not_use_the_storage_port() {
+    for (listener, clashes) in [("0.0.0.0:6379", true), ("127.0.0.1:6379", true), ("10.0.0.1:6379", false)] {
+        let mut inputs = file("port-clash", NODE);
+        inputs.sets = vec!["storage.engine=redis".to_owned(), format!("listen.redis={listener}")];
+        let result = load_node(&inputs, HostChecks::None, NOW_MS).into_result();
+        assert_eq!(result.is_err_and(|error| error.to_string().contains("the same TCP port")), clashes, "{listener}");
+    }
 }

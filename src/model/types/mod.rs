@@ -6,6 +6,7 @@ mod partition;
 mod quota;
 mod rate_limit;
 mod site;
+mod size;
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -18,6 +19,7 @@ pub use quota::{EvictionPolicy, NamespaceUsage, Quota};
 pub use rate_limit::RateLimit;
 use serde::{Deserialize, Deserializer, Serialize};
 pub(crate) use site::site_qualified;
+pub(crate) use size::parse_size;
 
 use crate::model::limits;
 
@@ -58,20 +60,6 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, Invalid> {
     span.map(Duration::from_millis).ok_or_else(|| {
         Invalid::new("duration", text, "use a whole number with a unit (ms, s, m, h, d or w), such as 30s or 7d")
     })
-}
-
-/// Parses a number of bytes: an integer, optionally followed by one of the units B, KiB, MiB or GiB.
-pub(crate) fn parse_size(text: &str) -> Option<u64> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let unit = match unit.trim() {
-        "" | "B" => 1,
-        "KiB" => 1 << 10,
-        "MiB" => 1 << 20,
-        "GiB" => 1 << 30,
-        _ => return None,
-    };
-    number.parse::<u64>().ok()?.checked_mul(unit)
 }
 
 /// Defines a validated name type that is cheap to clone.

@@ -59,7 +59,7 @@ mod tests {
         assert_eq!(RateLimit::parse_requests("500"), Ok(Some(500)));
         assert_eq!(RateLimit::parse_bytes("10MiB"), Ok(Some(10 << 20)));
         assert_eq!(RateLimit::parse_bytes("unlimited"), Ok(None));
-        for invalid in ["", "0", "-1", "1.5", "10MB", "99999999999999999999", "99999999999GiB"] {
+        for invalid in ["", "0", "-1", "1.5", "10Mbit", "99999999999999999999", "99999999999GiB"] {
             assert!(
                 RateLimit::parse_requests(invalid).is_err() && RateLimit::parse_bytes(invalid).is_err(),
                 "{invalid}"

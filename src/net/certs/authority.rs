@@ -54,8 +54,17 @@ pub struct SigningRequest {
 pub enum Algorithm {
     #[default]
     Ed25519,
-    /// ECDSA on the P-256 curve, for CAs that do not sign Ed25519 keys.
+    /// ECDSA on the P-256 curve, for CAs and TLS clients that do not support Ed25519.
     Ecdsa,
+}
+
+impl Algorithm {
+    fn generate(self) -> Result<KeyPair, rcgen::Error> {
+        KeyPair::generate_for(match self {
+            Self::Ed25519 => &PKCS_ED25519,
+            Self::Ecdsa => &PKCS_ECDSA_P256_SHA256,
+        })
+    }
 }
 
 /// The certificate authority of one cluster.
@@ -72,7 +81,15 @@ impl Authority {
     /// # Errors
     /// Fails if `days` is out of range.
     pub fn create(env: &Env, cluster: &ClusterName, days: u32) -> Result<Self, CertsError> {
-        let key = KeyPair::generate_for(&PKCS_ED25519)?;
+        Self::create_with(env, cluster, days, Algorithm::default())
+    }
+
+    /// Like [`Self::create`], with a key of the given algorithm.
+    ///
+    /// # Errors
+    /// Fails if `days` is out of range.
+    pub fn create_with(env: &Env, cluster: &ClusterName, days: u32, algorithm: Algorithm) -> Result<Self, CertsError> {
+        let key = algorithm.generate()?;
         let mut params = authority_params(&format!("dynamomini {cluster} authority"));
         set_validity_and_serial(&mut params, env, days, None)?;
         let cert_pem = params.self_signed(&key)?.pem();
@@ -149,7 +166,10 @@ impl Authority {
     /// # Errors
     /// Fails if `days` is out of range or the CA has expired.
     pub fn issue(&self, env: &Env, subject: &Subject, days: u32) -> Result<Issued, CertsError> {
-        let key = KeyPair::generate_for(&PKCS_ED25519)?;
+        // A client that can verify the CA's signature must also be able to use the new key.
+        let is_ecdsa = self.issuer.key().is_compatible(&PKCS_ECDSA_P256_SHA256);
+        let algorithm = if is_ecdsa { Algorithm::Ecdsa } else { Algorithm::Ed25519 };
+        let key = algorithm.generate()?;
         let cert_pem = self.sign(env, subject, &key, days)?;
         Ok(Issued { cert_pem, key_pem: portable_pem(&key) })
     }
@@ -250,10 +270,7 @@ pub fn request(subject: &Subject) -> Result<SigningRequest, CertsError> {
 /// # Errors
 /// Fails if the subject's names cannot be encoded in the request.
 pub fn request_with(subject: &Subject, algorithm: Algorithm) -> Result<SigningRequest, CertsError> {
-    let key = KeyPair::generate_for(match algorithm {
-        Algorithm::Ed25519 => &PKCS_ED25519,
-        Algorithm::Ecdsa => &PKCS_ECDSA_P256_SHA256,
-    })?;
+    let key = algorithm.generate()?;
     let csr_pem = subject.request_params()?.serialize_request(&key)?.pem()?;
     Ok(SigningRequest { csr_pem, key_pem: portable_pem(&key) })
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::common::env::{Env, PersistentFailure, millis};
 use crate::common::meter::{micros, quantity};
-use crate::doctor::renewal_deadline;
+use crate::doctor::{NEVER_HEARD_MS, renewal_deadline};
 use crate::membership::members::gossip::{GossipSummary, PeerSummary};
 use crate::membership::members::views;
 use crate::model::types::{NodeId, Site};
@@ -202,14 +202,17 @@ fn peers(base: &NodeHandles, summaries: Vec<PeerSummary>) -> Vec<PeerReport> {
             state: if unreached.is_some() { MemberState::Failed } else { MemberState::Alive },
             since_ms: unreached.as_ref().map_or(0, |disconnection| disconnection.duration_ms),
             indirect_acks: 0,
-            silent_ms: 0,
+            silent_ms: NEVER_HEARD_MS,
         };
 
         let PeerSummary { state, since_ms, indirect_acks: detours, silent_ms, .. } =
             summaries.get(&node).cloned().unwrap_or_else(from_connection_state);
         let losses = base.peers.recent_failures(node);
-        let is_healthy =
-            state == MemberState::Alive && unreached.is_none() && losses == 0 && detours < INDIRECT_PROBES_MIN;
+        let is_healthy = state == MemberState::Alive
+            && unreached.is_none()
+            && losses == 0
+            && detours < INDIRECT_PROBES_MIN
+            && silent_ms != NEVER_HEARD_MS;
         let name = view.name_of(node);
         (!is_healthy).then_some(PeerReport {
             name,

@@ -59,6 +59,8 @@ pub struct Plan {
 /// The effects of a change on the ring for one replica count.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RingPlan {
+    /// The names of the namespaces that the ring places.
+    pub namespaces: Vec<String>,
     /// The replica count before and after the change, summed over all sites.
     pub copies: Copies,
     /// The minimum number of live owners of any partition before the change begins.
@@ -176,6 +178,7 @@ fn transfer_time(bytes: u64, rate: u64) -> Duration {
 
 /// The current and next rings for one replica count.
 struct Rings<'a> {
+    copies: Copies,
     current: &'a Ring,
     next: &'a Ring,
 }
@@ -183,7 +186,7 @@ struct Rings<'a> {
 fn rings(view: &ClusterView) -> Vec<Rings<'_>> {
     let rings = view.all_copies().filter_map(|copies| {
         let current = view.ring(copies)?;
-        Some(Rings { current, next: view.other_ring(copies).unwrap_or(current) })
+        Some(Rings { copies, current, next: view.other_ring(copies).unwrap_or(current) })
     });
     rings.collect()
 }
@@ -221,7 +224,9 @@ fn ring_plan(view: &ClusterView, rings: &Rings<'_>, observations: &Observations)
     });
     let min_live_in = |ring: &Ring| min_over_partitions(&|partition| live(ring.preference_list(partition)));
     let max_over_mean = (rings.current.balance().max_over_mean, rings.next.balance().max_over_mean);
+    let namespaces = view.copies_of_each().filter(|(_, copies)| *copies == rings.copies);
     RingPlan {
+        namespaces: namespaces.map(|(name, _)| name.to_string()).collect(),
         copies: Copies { now: rings.current.replicas(), next: rings.next.replicas() },
         live_now,
         min_live: (min_live_in(rings.current), min_live_in(rings.next)),
@@ -241,7 +246,7 @@ fn nodes(view: &ClusterView, rings: &[Rings<'_>], observations: &Observations, p
         let mut owned = (0, 0);
         let mut gains = 0;
         let mut loses = 0;
-        for Rings { current, next } in rings {
+        for Rings { current, next, .. } in rings {
             let (before, owned_after): (BTreeSet<_>, BTreeSet<_>) =
                 (current.owned(node).collect(), next.owned(node).collect());
             owned = (owned.0 + count(before.len()), owned.1 + count(owned_after.len()));

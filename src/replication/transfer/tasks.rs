@@ -130,10 +130,19 @@ fn cleanup_task(rebalancer: &Rebalancer) -> Option<Task> {
     let progress = rebalancer.ownership.cleanup.progress()?;
     let name = rebalancer.own_name();
     let id = cleanup_id(progress.since, &name);
-    let state = if rebalancer.ownership.tasks.is_paused(&id) { TaskState::Paused } else { TaskState::Running };
+    let state = if rebalancer.ownership.tasks.is_paused(&id) {
+        TaskState::Paused
+    } else if rebalancer.view().layout().next.is_some() {
+        // Nothing is deleted during an ownership change.
+        TaskState::Pending
+    } else {
+        TaskState::Running
+    };
 
     let what = format!("{name} deletes the data that it no longer owns");
-    let unfinished = progress.done < progress.total;
+    // A later layout may have given the remaining data back to this node.
+    let is_superseded = rebalancer.ownership.state().cleaned_up > progress.since;
+    let unfinished = progress.done < progress.total && !is_superseded;
     let current = Task { what, state, ..task(rebalancer, id, TaskKind::Shed, progress.since) };
     unfinished.then(|| with_progress(current, progress))
 }

@@ -22,6 +22,7 @@ use crate::node::RedisLimitations;
 use crate::resp::args::{integer, is};
 use crate::resp::limits;
 use crate::resp::lua::{Abort, ScriptLimits};
+use crate::resp::remedy::MAKE_ATOMIC;
 use crate::resp::reply::CommandError;
 use crate::resp::script::cache::Cache;
 use crate::resp::script::clock::Clock;
@@ -159,7 +160,7 @@ pub(super) fn abort_error(reason: Abort, limits: ScriptLimits, other_key: Option
             let key = other_key.unwrap_or_default();
             format!(
                 "used a second key, '{}'; different keys have different owners, even with hash tags, so keep the \
-                 script's data in one key",
+                 script's data in one key, or {MAKE_ATOMIC}",
                 key[..key.len().min(KEY_SHOWN)].escape_ascii()
             )
         }

@@ -9,7 +9,9 @@ use dynamomini::placement::layout::Change;
 use dynamomini::storage::StorageKey;
 use dynamomini::types::{Bucket, Consistency, Namespace};
 use dynamomini::wire::blob::Blob;
+use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
 use dynamomini::wire::rpc::{ReplicaWrite, Reply, Request, StorageKeyRef};
+use dynamomini::wire::tasks::TaskKind;
 use tokio::time::sleep;
 
 use crate::anti_entropy::corrupt;
@@ -86,5 +88,37 @@ fn late_hint_for_former_member_is_removed() {
         sleep(Duration::from_secs(40)).await;
         assert!(!has_hint().await, "the hint remains");
         assert_eq!(cluster.node(1).observer().status().await.hints, 0);
+    });
+}
+
+/// A node leaves, fails to hand its data over, and gets the same partitions back.
+#[test]
+fn superseded_cleanup_is_not_listed() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start_cluster(&simulation, 4, false).await;
+        let client = cluster.client(1).await;
+        for index in 0..20 {
+            client.put(format!("key{index}"), "value", PutOptions::default()).await.unwrap();
+        }
+        let is_cleaning_up = async || {
+            let reply = cluster.request_as("admin/tasks", 4, Request::Examine(ExamineRequest::Node)).await;
+            let Ok(Reply::Examined(ExamineReply::Node(report))) = reply else { panic!("{reply:?}") };
+            report.tasks.iter().any(|task| task.kind == TaskKind::Shed)
+        };
+
+        commit_change(&cluster, 1, Change::Leave { name: node(4) }).await;
+        while cluster.layout_of(4).layout.current.has(&node(4)) {
+            sleep(Duration::from_millis(100)).await;
+        }
+        cluster.partition(&[4], &[3], true);
+        sleep(Duration::from_secs(15)).await;
+        assert!(is_cleaning_up().await);
+
+        commit_change(&cluster, 1, cluster.join(4)).await;
+        sleep(Duration::from_secs(5)).await;
+        cluster.partition(&[4], &[3], false);
+        wait_until_stable(&cluster).await;
+        sleep(Duration::from_secs(30)).await;
+        assert!(!is_cleaning_up().await);
     });
 }

@@ -466,6 +466,11 @@ pub(crate) trait Servers {
     fn nodes(&self) -> Vec<usize>;
 
     async fn connect(&self, node: usize) -> io::Result<Connection>;
+
+    /// Checks whether a node has closed connections to make Sentinel clients move.
+    fn has_released_clients(&self, _node: usize) -> bool {
+        false
+    }
 }
 
 /// A Redis client. It never resends a command.
@@ -487,6 +492,7 @@ impl<'a, S: Servers> RedisClient<'a, S> {
 
     /// Sends a random command, a transaction or a short pipeline of them, and waits for the replies.
     pub(crate) async fn step(&mut self) {
+        self.drop_released_connection();
         if self.watched.is_some() {
             return self.commit_watched().await;
         }
@@ -530,8 +536,20 @@ impl<'a, S: Servers> RedisClient<'a, S> {
         self.exchange(&pipeline).await;
     }
 
+    /// Like a client library, notices that the node has released the connection, instead of sending a command on it.
+    fn drop_released_connection(&mut self) {
+        if let Some((node, connection)) = &mut self.connection
+            && self.servers.has_released_clients(*node)
+            && connection.is_closed()
+        {
+            self.connection = None;
+            self.watched = None;
+        }
+    }
+
     /// Sends a transaction on the watched key.
     async fn commit_watched(&mut self) {
+        self.drop_released_connection();
         let Some((key, context)) = self.watched.take() else { return };
         if !self.workload.accepts_write(key) {
             self.connection = None;

@@ -26,6 +26,8 @@ pub(crate) enum DriverCommand {
     PortClosed(SocketAddr),
     /// Replace the state machine's seed addresses.
     Seeds(Vec<SocketAddr>),
+    /// A peer on another host has this gossip address, while the local node announces a loopback address.
+    RemotePeer(SocketAddr),
     /// Set a node's current process ID, which was learned over an authenticated connection.
     SetProcessId(NodeId, ProcessId),
     /// Apply a change to the keyring or the credentials.

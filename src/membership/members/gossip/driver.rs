@@ -11,13 +11,13 @@ use rand::RngExt;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep_until};
 
-use crate::common::env::{Backoff, PollScheduler};
+use crate::common::env::PollScheduler;
 use crate::membership::limits;
 use crate::membership::members::gossip::command::DriverCommand;
 use crate::membership::members::gossip::members::SavedMembers;
 use crate::membership::members::gossip::snapshot::MembershipSnapshot;
 use crate::membership::members::gossip::warn::Warnings;
-use crate::membership::members::gossip::{Gossip, GossipParts, LocalState, Prepared, name_conflict};
+use crate::membership::members::gossip::{Gossip, GossipParts, LocalState, Prepared, address, name_conflict};
 use crate::membership::members::outages::Contact;
 use crate::membership::members::peer::MemberHealth;
 use crate::membership::members::peers::CallOptions;
@@ -27,7 +27,7 @@ use crate::membership::swim::{Effect, Event, Input, MemberSnapshot, Record, Swim
 use crate::model::types::NodeId;
 use crate::net::datagram::PORT_PROBE;
 use crate::net::tls::TlsError;
-use crate::net::{Datagrams, TlsMaterial, link, newest_protocol};
+use crate::net::{Datagrams, TlsMaterial, newest_protocol};
 use crate::storage::StateFile;
 use crate::wire::blob::Blob;
 use crate::wire::gossip::{GossipReply, GossipRequest};
@@ -47,9 +47,6 @@ const DEFERRED_MAX_AGE: Duration = Duration::from_secs(3);
 /// Time to wait at startup for the storage check, which asks peers whether the local store was rolled back. If the
 /// check takes longer, its result is published in a later version of the member record.
 const STORAGE_CHECK_TIMEOUT: Duration = Duration::from_millis(200);
-/// Initial and maximum backoff for resolving the advertised gossip address.
-const RESOLVE_MIN: Duration = Duration::from_millis(100);
-const RESOLVE_MAX: Duration = Duration::from_secs(5);
 
 /// Runs gossip until the node shuts down. Returns early if another process is already using the node's name.
 pub(crate) async fn run(local_state: Arc<dyn LocalState>, gossip: Arc<Gossip>, prepared: Prepared) {
@@ -134,7 +131,7 @@ impl Driver {
         file: StateFile,
         saved: SavedMembers,
     ) -> Result<Self, crate::membership::swim::RecordError> {
-        let address = resolve_advertised_address(&parts, &gossip).await;
+        let address = address::resolve(&parts, &gossip).await;
         *gossip.address.lock() = Some(address);
         let record = local_record(local_state, &gossip, &parts, saved.incarnation, address);
 
@@ -318,6 +315,7 @@ impl Driver {
             }
             DriverCommand::PortClosed(address) => self.swim.handle(now, Input::Unreachable { address }),
             DriverCommand::Seeds(addresses) => self.swim.handle(now, Input::Seeds(&addresses)),
+            DriverCommand::RemotePeer(peer) => self.replace_local_address(now, peer),
             DriverCommand::SetProcessId(node, process_id) => self.opener.set_process_id(node, process_id, now),
             DriverCommand::KeysChanged => {
                 self.gossip.env.record_activity();
@@ -331,6 +329,30 @@ impl Driver {
             DriverCommand::Snapshot(reply) => drop(reply.send(MembershipSnapshot::capture(&self.swim, now))),
             DriverCommand::ActiveKey(reply) => drop(reply.send(self.sealer.key_id())),
             DriverCommand::Leave(reply) => drop(reply.send(self.swim.leave(now))),
+        }
+    }
+
+    /// Replaces a loopback address in the local record when the first peer on another host appears.
+    fn replace_local_address(&mut self, now: Duration, peer: SocketAddr) {
+        let current = self.swim.own().record().gossip;
+        if !address::is_local_only(current) {
+            return;
+        }
+        let address = match self.socket.local_addr().and_then(|bound| address::replacement(current, bound, peer)) {
+            Ok(address) => address,
+            Err(error) => {
+                tracing::warn!(%peer, %error, "failed to find a gossip address for a peer; check listen.gossip");
+                return;
+            }
+        };
+        match self.swim.update(now, |record| record.gossip = address) {
+            Ok(changed) => {
+                self.unsaved |= changed;
+                *self.gossip.address.lock() = Some(address);
+                // The peer has received the old address, so this node has to make the first contact.
+                self.swim.handle(now, Input::Seeds(&[peer]));
+            }
+            Err(error) => tracing::warn!(%error, "failed to update the local member record"),
         }
     }
 
@@ -619,35 +641,6 @@ fn health(member: &MemberSnapshot) -> MemberHealth {
 
 async fn receive(socket: &dyn Datagrams, buffer: &mut [u8]) -> std::io::Result<(usize, SocketAddr)> {
     std::future::poll_fn(|context| socket.poll_receive(context, buffer)).await
-}
-
-/// Resolves the advertised gossip address, retrying indefinitely. Prefers the address family of the local socket.
-async fn resolve_advertised_address(parts: &GossipParts, gossip: &Gossip) -> SocketAddr {
-    let is_ipv4 = parts.socket.local_addr().is_ok_and(|address| address.is_ipv4());
-    let mut backoff = Backoff::new(RESOLVE_MIN, RESOLVE_MAX);
-    let mut rng = gossip.env.rng("gossip/resolve");
-
-    loop {
-        match link::resolve(&parts.gossip).await {
-            Ok(addresses) => {
-                match addresses.iter().find(|address| address.is_ipv4() == is_ipv4).or(addresses.first()) {
-                    Some(address) => return *address,
-                    None => tracing::warn!(
-                        address = parts.gossip,
-                        "advertise.gossip did not resolve to any address; will retry"
-                    ),
-                }
-            }
-            Err(error) => {
-                tracing::warn!(address = parts.gossip, %error, "failed to resolve advertise.gossip; will retry")
-            }
-        }
-
-        tokio::time::sleep(backoff.next(&mut rng)).await;
-        if gossip.env.is_stopping() {
-            std::future::pending::<()>().await;
-        }
-    }
 }
 
 fn local_record(

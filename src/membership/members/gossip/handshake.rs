@@ -20,6 +20,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::common::env::{Backoff, pause, track};
 use crate::membership::limits;
+use crate::membership::members::gossip::address::is_local_only;
 use crate::membership::members::gossip::command::DriverCommand;
 use crate::membership::members::gossip::{Gossip, Handshake};
 use crate::membership::members::peers::{CallOptions, unexpected};
@@ -131,6 +132,13 @@ impl Gossip {
         self.try_send_command(DriverCommand::SetProcessId(node, ProcessId(hello.process_id)));
         if keyring_changed || !hello.credentials.is_empty() {
             self.try_send_command(DriverCommand::KeysChanged);
+        }
+        let announces_loopback = self.address.lock().is_some_and(is_local_only);
+        if announces_loopback
+            && let Ok(peer) = hello.gossip.parse()
+            && !is_local_only(peer)
+        {
+            self.try_send_command(DriverCommand::RemotePeer(peer));
         }
         Ok(ring.digest())
     }

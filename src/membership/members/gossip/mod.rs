@@ -8,6 +8,7 @@
 //!
 //! Membership decisions are made in [`crate::membership::swim`]. Data ownership is decided elsewhere.
 
+mod address;
 mod bootstrap;
 mod command;
 mod counters;

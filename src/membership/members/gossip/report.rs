@@ -68,6 +68,13 @@ pub(crate) fn ownership_phase(layout: &Layout, name: &NodeName, reported: Cluste
     }
 }
 
+/// Checks whether a node counts towards the size of the cluster: it is in the layout, or is running and waits to join.
+fn is_counted(layout: &Layout, member: &MemberStatus) -> bool {
+    let is_running = matches!(member.state, MemberState::Alive | MemberState::Suspect);
+    let is_waiting = is_running && member.ownership == phase_name(ClusterState::Joining);
+    is_waiting || layout.current.has(&member.name) || layout.last_placement().has(&member.name)
+}
+
 fn status(record: &Record, state: MemberState, since: Duration, rtt: Option<Duration>) -> MemberStatus {
     MemberStatus {
         name: record.name.clone(),
@@ -102,7 +109,7 @@ impl Gossip {
         })
     }
 
-    /// Builds the full membership report. The ownership phase of each peer is taken from the local layout, because the
+    /// Lists the nodes that gossip knows. The ownership phase of each peer is taken from the local layout, because the
     /// phase in the peer's own record may be outdated.
     pub(crate) async fn report(&self) -> Result<MembersReport, ServeError> {
         let snapshot = self.snapshot().await?;
@@ -130,6 +137,46 @@ impl Gossip {
         })
     }
 
+    /// Like [`Self::report`], but also lists the members of the layout that gossip has never reached. Such a member has
+    /// no gossip address, and is suspect if it is connected.
+    pub(crate) async fn full_report(&self) -> Result<MembersReport, ServeError> {
+        let mut report = self.report().await?;
+        let view = self.views.latest();
+        for (node, member) in view.members() {
+            let Err(index) = report.members.binary_search_by(|known| known.name.cmp(&member.name)) else { continue };
+            let is_down = self.peers.state(*node).is_declared_down();
+            let unseen = MemberStatus {
+                name: member.name.clone(),
+                state: if is_down { MemberState::Failed } else { MemberState::Suspect },
+                since_ms: self.peers.disconnection(*node).map_or(millis(self.now()), |failure| failure.duration_ms),
+                ownership: phase_name(ownership_phase(view.layout(), &member.name, ClusterState::Active)).to_owned(),
+                quic: member.quic.clone(),
+                gossip: String::new(),
+                zone: member.zone.to_string(),
+                weight: member.weight,
+                storage: "unknown".to_owned(),
+                software: String::new(),
+                protocol: 0,
+                rtt_us: None,
+                clock_offset_ms: None,
+                certificate_expires_s: 0,
+                config: 0,
+                incarnation: 0,
+                admin: None,
+            };
+            report.members.insert(index, unseen);
+        }
+        Ok(report)
+    }
+
+    /// Like [`Self::full_report`], with only the nodes that [count](is_counted).
+    pub(crate) async fn counted_report(&self) -> Result<MembersReport, ServeError> {
+        let mut report = self.full_report().await?;
+        let view = self.views.latest();
+        report.members.retain(|member| is_counted(view.layout(), member));
+        Ok(report)
+    }
+
     /// Returns a summary of each peer, or `None` if the driver does not respond.
     pub(crate) async fn peer_summaries(&self) -> Option<GossipSummary> {
         let snapshot = self.snapshot().await.ok()?;
@@ -148,10 +195,13 @@ impl Gossip {
         Some(GossipSummary { quic: snapshot.own.quic.clone(), gossip: snapshot.own.gossip.to_string(), peers })
     }
 
-    /// Returns the numbers of alive and known members, formatted for the status output.
+    /// Returns the numbers of alive members and of all members, formatted for the status output.
     pub(crate) async fn summary(&self) -> String {
-        match self.snapshot().await {
-            Ok(snapshot) => format!("{}/{} alive", snapshot.alive(), snapshot.members.len() + 1),
+        match self.counted_report().await {
+            Ok(MembersReport { members, .. }) => {
+                let alive = members.iter().filter(|member| member.state == MemberState::Alive).count();
+                format!("{alive}/{} alive", members.len())
+            }
             Err(error) => error.to_string(),
         }
     }

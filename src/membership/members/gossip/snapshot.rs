@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::membership::swim::{Counters, Liveness, MemberSnapshot, Record, Swim};
+use crate::membership::swim::{Counters, MemberSnapshot, Record, Swim};
 
 /// A snapshot of the state machine's view, taken at `now`.
 pub(crate) struct MembershipSnapshot {
@@ -22,10 +22,5 @@ impl MembershipSnapshot {
             counters: *swim.counters(),
             now,
         }
-    }
-
-    /// Returns the number of alive members, including the local one.
-    pub(super) fn alive(&self) -> usize {
-        1 + self.members.iter().filter(|member| member.liveness == Liveness::Alive).count()
     }
 }

@@ -321,15 +321,13 @@ function members() {
 }
 
 function totals({ members: all, availability: entries }) {
-  // Do not count a member as expected if it has left the cluster and owns no partitions.
-  const expected = all.filter((member) => member.state !== "left" || member.share !== null);
-  const alive = expected.filter((member) => member.state === "alive").length;
+  const alive = all.filter((member) => member.state === "alive").length;
   const reporting = all.filter((member) => !isMissing(member.keys));
   const sum = (read) => {
     const known = reporting.map(read).filter((value) => !isMissing(value));
     return known.length ? total(known) : null;
   };
-  const scope = reporting.length < expected.length ? `on ${reporting.length} of ${expected.length} nodes` : "all replicas";
+  const scope = reporting.length < all.length ? `on ${reporting.length} of ${all.length} nodes` : "all replicas";
   const failures = sum((member) => member.traffic?.failures_per_s);
   const hints = sum((member) => member.hints);
   const ages = reporting.filter((member) => member.share !== null).map((member) => member.verified_ms);
@@ -338,7 +336,7 @@ function totals({ members: all, availability: entries }) {
 
   // Each tile has a title, a value, a note and a severity.
   const tiles = [
-    ["Members alive", `${alive} of ${expected.length}`, "according to gossip", alive < expected.length ? outage : "good"],
+    ["Members alive", `${alive} of ${all.length}`, "according to gossip", alive < all.length ? outage : "good"],
     ["Operations", `${short(sum(({ traffic }) => traffic && traffic.gets_per_s + traffic.puts_per_s))}/s`, "keys read or written"],
     ["Quorum failures", `${short(failures)}/s`, "too few replicas replied", failures > 0 && "critical"],
     ["Records", short(sum((member) => member.keys)), `${bytes(sum((member) => member.bytes))}, ${scope}`],

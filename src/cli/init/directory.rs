@@ -1,0 +1,160 @@
+//! Reads and writes the directory of a cluster. The list of hosts is appended to, and every other file is written once.
+
+use std::fs::{self, DirBuilder, OpenOptions};
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+
+use anyhow::{Context as _, anyhow, bail};
+use ring::digest;
+use ring::rand::{SecureRandom, SystemRandom};
+
+use crate::cli::init::node_config::{self, REDIS_DIR, REDIS_SOCKET, USERS};
+use crate::cli::init::plan::{ExistingCluster, HostEntry, NewNode, Plan, Storage};
+use crate::cli::{limits, provision};
+use crate::common::env::Env;
+use crate::common::text;
+use crate::net::certs::authority::{Algorithm, CA_CERT};
+use crate::net::certs::{Authority, Subject, store};
+use crate::storage::create_directory;
+
+/// The administrator's client configuration.
+pub(super) const CLIENT_CONFIG: &str = "client.toml";
+/// The password of the Redis user.
+pub(super) const PASSWORD: &str = "redis.password";
+/// The name of the Redis user. Clients that give only a password get this user.
+pub(super) const REDIS_USER: &str = "default";
+/// The shared settings. This file is written last, so it marks a complete cluster.
+const SETTINGS: &str = "init.json";
+/// The nodes and their hosts, in the format of netem's cluster file.
+const HOSTS: &str = "hosts";
+/// The validity of the certificates of nodes and the administrator. Apple's TLS clients accept no longer period.
+const CERTIFICATE_DAYS: u32 = 825;
+/// The number of random bytes in the password.
+const PASSWORD_BYTES: usize = 24;
+
+/// Reads the cluster in a directory. Returns `None` if the directory is missing or empty.
+pub(super) fn read(dir: &Path) -> anyhow::Result<Option<ExistingCluster>> {
+    let entries = match fs::read_dir(dir).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        entries => entries.with_context(|| format!("failed to read the directory {}", dir.display()))?,
+    };
+    if entries.is_empty() {
+        return Ok(None);
+    }
+    let path = dir.join(SETTINGS);
+    if !path.exists() {
+        bail!("{} is not empty and has no {SETTINGS}; choose a new or empty directory with --dir", dir.display());
+    }
+
+    let settings =
+        serde_json::from_str(&read_text(&path)?).with_context(|| format!("{} is corrupt", path.display()))?;
+    let hosts = read_hosts(&dir.join(HOSTS))?;
+    let file_names = entries.iter().map(|entry| entry.file_name().to_string_lossy().into_owned());
+    let names = file_names.chain(hosts.iter().map(|entry| entry.name.to_string()));
+    let last_number = names.filter_map(|name| name.strip_prefix('n')?.parse().ok()).max().unwrap_or(0);
+    Ok(Some(ExistingCluster { settings, hosts, last_number }))
+}
+
+fn read_text(path: &Path) -> anyhow::Result<String> {
+    text::read_file(path, limits::CONFIG_FILE_MAX).with_context(|| format!("failed to read {}", path.display()))
+}
+
+fn read_hosts(path: &Path) -> anyhow::Result<Vec<HostEntry>> {
+    let mut hosts = Vec::new();
+    for (index, line) in read_text(path)?.lines().enumerate() {
+        let mut fields = line.split('#').next().unwrap_or_default().split_whitespace();
+        let Some(name) = fields.next() else { continue };
+        let location = || format!("{}, line {}", path.display(), index + 1);
+        let host = fields.next().and_then(|addresses| addresses.split(',').next()).unwrap_or_default();
+        hosts.push(HostEntry {
+            name: name.parse().with_context(location)?,
+            host: host.parse().map_err(anyhow::Error::msg).with_context(location)?,
+        });
+    }
+    if hosts.is_empty() {
+        bail!("{} lists no host; add a line such as `n1 db1.example.org` for each node", path.display());
+    }
+    Ok(hosts)
+}
+
+/// Writes the files of the new nodes, and those of the cluster if it is new.
+pub(super) fn write(env: &Env, dir: &Path, plan: &Plan) -> anyhow::Result<()> {
+    if plan.is_new_cluster() {
+        write_shared_files(env, dir, plan)?;
+    }
+
+    let ca = Authority::load(dir)?;
+    let users = read_text(&dir.join(USERS))?;
+    for node in &plan.nodes {
+        write_node(env, &dir.join(node.name.as_str()), plan, node, &ca, &users)?;
+    }
+    append_hosts(&dir.join(HOSTS), &plan.nodes)?;
+
+    if plan.is_new_cluster() {
+        store::write_public(&dir.join(SETTINGS), &serde_json::to_string_pretty(&plan.settings)?, false)?;
+    }
+    Ok(())
+}
+
+fn write_shared_files(env: &Env, dir: &Path, plan: &Plan) -> anyhow::Result<()> {
+    create_directory(dir).with_context(|| format!("failed to create the directory {}", dir.display()))?;
+    store::write_public(&dir.join(".gitignore"), "# This directory holds secrets.\n*\n", false)?;
+
+    // The TLS libraries of some Redis clients lack Ed25519.
+    let ca = Authority::create_with(env, &plan.settings.name, provision::CA_DAYS, Algorithm::Ecdsa)?;
+    ca.save(dir, false)?;
+    provision::issue(env, &ca, &Subject::admin(provision::ADMIN)?, dir, CERTIFICATE_DAYS)?;
+
+    let nodes = plan.nodes.iter().take(limits::SEEDS_MAX).map(|node| node.host.quic()).collect();
+    let admin = provision::tls_files(Path::new(""), provision::ADMIN);
+    let client_config = provision::client_config(plan.settings.name.as_str(), nodes, &admin);
+    store::write_public(&dir.join(CLIENT_CONFIG), &client_config, false)?;
+
+    let mut secret = [0; PASSWORD_BYTES];
+    SystemRandom::new().fill(&mut secret).map_err(|_| anyhow!("failed to get random bytes for the password"))?;
+    let password = hex(&secret);
+    let hash = hex(digest::digest(&digest::SHA256, password.as_bytes()).as_ref());
+    let users = format!("# Name, SHA-256 hash of the password, and grants.\n{REDIS_USER} {hash} *:*+script\n");
+    store::write_private(&dir.join(PASSWORD), &format!("{password}\n"), false)?;
+    store::write_private(&dir.join(USERS), &users, false)?;
+
+    let header = "# The nodes and their hosts, for `dynamomini init` and netem.\n";
+    Ok(store::write_public(&dir.join(HOSTS), header, false)?)
+}
+
+fn write_node(env: &Env, dir: &Path, plan: &Plan, node: &NewNode, ca: &Authority, users: &str) -> anyhow::Result<()> {
+    // This fails if the directory exists, so concurrent runs cannot give one name to two hosts.
+    DirBuilder::new().mode(0o700).create(dir).with_context(|| format!("failed to create {}", dir.display()))?;
+    let subject = Subject::node(node.name.clone(), &[node.host.to_string()])?;
+    provision::issue(env, ca, &subject, dir, CERTIFICATE_DAYS)?;
+    store::write_private(&dir.join(USERS), users, false)?;
+
+    let write = |name: &str, text: &str| store::write_public(&dir.join(name), text, false);
+    write(CA_CERT, ca.cert_pem())?;
+    write("node.toml", &node_config::text(plan, node))?;
+    write("install", include_str!("../../../deploy/install"))?;
+    if plan.settings.storage == Storage::Redis {
+        write("redis.conf", &provision::redis_config(Path::new(REDIS_SOCKET), Path::new(REDIS_DIR), true))?;
+        write("dynamomini-redis.service", include_str!("../../../deploy/dynamomini-redis.service"))?;
+    }
+    Ok(())
+}
+
+fn append_hosts(path: &Path, nodes: &[NewNode]) -> anyhow::Result<()> {
+    // An editor may have removed the last line break.
+    let mut lines = if read_text(path)?.ends_with('\n') { String::new() } else { "\n".to_owned() };
+    for NewNode { name, host, .. } in nodes {
+        lines += &format!("{name} {host} ssh={host}\n");
+    }
+    let append = || {
+        let mut file = OpenOptions::new().append(true).open(path)?;
+        file.write_all(lines.as_bytes())?;
+        file.sync_all()
+    };
+    append().with_context(|| format!("failed to write {}", path.display()))
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}

@@ -1,0 +1,87 @@
+//! Generates the `node.toml` of a host.
+
+use std::path::Path;
+
+use crate::cli::init::plan::{NewNode, Plan, SharedSettings, Storage};
+use crate::cli::provision::toml_string;
+use crate::cli::{limits, provision};
+
+/// The file of Redis users, next to `node.toml`.
+pub(super) const USERS: &str = "redis.users";
+/// The socket and the data directory of a node's Redis server. `dynamomini-redis.service` creates both directories.
+pub(super) const REDIS_SOCKET: &str = "/run/dynamomini-redis/socket";
+pub(super) const REDIS_DIR: &str = "/var/lib/dynamomini-redis";
+
+pub(super) fn text(plan: &Plan, node: &NewNode) -> String {
+    let settings = &plan.settings;
+    let mut text = format!("# The node on {}. `dynamomini config keys` lists all settings.\n", node.host);
+    text += &format!("\n[cluster]\nname = {}\n", toml_string(&settings.name));
+    if !plan.is_new_cluster() {
+        let seeds: Vec<String> = plan.existing.iter().take(limits::SEEDS_MAX).map(|entry| entry.host.quic()).collect();
+        text += &format!("# The node joins through any of these nodes.\nseeds = {}\n", toml::Value::from(seeds));
+    }
+
+    text += &format!("\n[node]\nname = {}\ndata_dir = \"/var/lib/dynamomini\"\n", toml_string(&node.name));
+    if !plan.is_new_cluster() {
+        text += &location(node);
+        text += &format!("\n[advertise]\nquic = {}\n", toml_string(node.host.quic()));
+    }
+
+    text += &format!("\n{}", provision::tls_table(&provision::tls_files(Path::new(""), node.name.as_str())));
+    text += &listeners(settings);
+    if settings.storage == Storage::Redis {
+        text += "\n[storage]\nengine = \"redis\"\n# The server that redis.conf describes.\n";
+        text += &format!("redis.url = \"unix://{REDIS_SOCKET}\"\n");
+    }
+    if node.site.is_some() {
+        text += "\n[gossip]\n# Timings for the links between sites.\npreset = \"wan\"\n";
+    }
+    if plan.is_new_cluster() {
+        text += &founding_settings(plan);
+    }
+    text
+}
+
+fn listeners(settings: &SharedSettings) -> String {
+    let mut text = "\n[listen]\n".to_owned();
+    if settings.ipv6 {
+        text += "quic = \"[::]:7400\"\ngossip = \"[::]:7401\"\n";
+    }
+    let wildcard = if settings.ipv6 { "[::]" } else { "0.0.0.0" };
+    text += &format!("# Redis clients connect with TLS.\nredis = \"{wildcard}:{}\"\n", settings.redis_port);
+
+    text += &format!("\n[redis]\nusers = \"{USERS}\"\n");
+    if settings.atomic {
+        text += "mode = \"standalone\"\n";
+    }
+    if let Some(name) = &settings.sentinel {
+        text += &format!("sentinel_name = {}\n", toml_string(name));
+    }
+    text
+}
+
+/// Returns the settings that later nodes learn from their seeds.
+fn founding_settings(plan: &Plan) -> String {
+    let mut text = format!("\n[namespaces.default]\n# The replicas of a key in each site.\nn = {}\n", plan.replicas());
+    if plan.settings.atomic {
+        text += "# The other Redis databases inherit this setting.\natomic = true\n";
+    }
+
+    text += "\n# The founding members. The list stays the same when nodes join or leave.";
+    for member in &plan.nodes {
+        let quic = toml_string(member.host.quic());
+        text += &format!("\n[[members]]\nname = {}\nquic = {quic}\n{}", toml_string(&member.name), location(member));
+    }
+    text
+}
+
+fn location(node: &NewNode) -> String {
+    let mut text = String::new();
+    if let Some(site) = &node.site {
+        text += &format!("site = {}\n", toml_string(site));
+    }
+    if let Some(zone) = &node.zone {
+        text += &format!("zone = {}\n", toml_string(zone));
+    }
+    text
+}

@@ -1,0 +1,247 @@
+//! Combines the arguments with the existing cluster, and decides which nodes to create.
+
+use serde::{Deserialize, Serialize};
+
+use crate::cli::init::host::Host;
+use crate::cli::{Usage, limits, provision};
+use crate::config::settings::{sentinel_name, zone_in_site};
+use crate::model::types::{ClusterName, Invalid, Namespace, NodeName, Site, Zone};
+use crate::placement::layout::{Placement, Role};
+
+/// The default port for Redis clients.
+const REDIS_PORT: u16 = 6379;
+/// The default port with Redis storage. Installing Redis often starts a server on [`REDIS_PORT`].
+const ALTERNATE_REDIS_PORT: u16 = 6380;
+/// The default port of `listen.admin`.
+const ADMIN_PORT: u16 = 7402;
+
+/// The hosts and settings on the command line.
+#[derive(Debug, clap::Args)]
+pub(super) struct Options {
+    /// The DNS names or IP addresses at which nodes and clients reach the hosts. Each host runs one node.
+    #[arg(required = true, value_name = "HOST", value_delimiter = ',')]
+    hosts: Vec<Host>,
+    /// The name of the cluster. Defaults to dynamomini.
+    #[arg(long)]
+    name: Option<ClusterName>,
+    /// Replace a standalone Redis: make every Redis database atomic, and announce a standalone server.
+    #[arg(long)]
+    atomic: bool,
+    /// Answer Sentinel clients under this master name, such as mymaster.
+    #[arg(long, value_name = "NAME", value_parser = |text: &str| sentinel_name(text).map(|()| text.to_owned()))]
+    sentinel: Option<String>,
+    /// The storage engine. Defaults to embedded.
+    #[arg(long, value_enum)]
+    storage: Option<Storage>,
+    /// The failure zones, such as racks: one for each host, or one for all of them.
+    #[arg(long, alias = "zones", value_name = "ZONE,...", value_delimiter = ',', value_parser = parse_zone)]
+    zone: Vec<Zone>,
+    /// The sites, such as data centers: one for each host, or one for all of them.
+    #[arg(long, alias = "sites", value_name = "SITE,...", value_delimiter = ',')]
+    site: Vec<Site>,
+    /// The TCP port for Redis clients. Defaults to 6379, or to 6380 with --storage redis.
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1024..))]
+    redis_port: Option<u16>,
+    /// Listen on IPv6 as well as IPv4. This is implied if a host is an IPv6 address.
+    #[arg(long)]
+    ipv6: bool,
+}
+
+fn parse_zone(text: &str) -> Result<Zone, String> {
+    zone_in_site(text)?;
+    text.parse().map_err(|invalid: Invalid| invalid.to_string())
+}
+
+/// The storage engine of the nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Storage {
+    /// Files in each node's data directory.
+    Embedded,
+    /// A dedicated redis-server on each host.
+    Redis,
+}
+
+/// The settings that all nodes share. They are fixed when the cluster is created.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SharedSettings {
+    pub(super) name: ClusterName,
+    pub(super) atomic: bool,
+    pub(super) sentinel: Option<String>,
+    pub(super) storage: Storage,
+    pub(super) redis_port: u16,
+    pub(super) ipv6: bool,
+    has_zones: bool,
+    has_sites: bool,
+}
+
+/// A node and its host.
+#[derive(Debug)]
+pub(super) struct HostEntry {
+    pub(super) name: NodeName,
+    pub(super) host: Host,
+}
+
+/// A cluster that an earlier run has written.
+#[derive(Debug)]
+pub(super) struct ExistingCluster {
+    pub(super) settings: SharedSettings,
+    pub(super) hosts: Vec<HostEntry>,
+    /// The highest number in the name of any node, including nodes that are no longer listed.
+    pub(super) last_number: u32,
+}
+
+/// A node to create.
+#[derive(Debug)]
+pub(super) struct NewNode {
+    pub(super) name: NodeName,
+    pub(super) host: Host,
+    pub(super) zone: Option<Zone>,
+    pub(super) site: Option<Site>,
+}
+
+/// The validated work of one run.
+#[derive(Debug)]
+pub(super) struct Plan {
+    pub(super) settings: SharedSettings,
+    /// The hosts of earlier runs. The list is empty only for a new cluster.
+    pub(super) existing: Vec<HostEntry>,
+    /// The nodes to create. The list is never empty.
+    pub(super) nodes: Vec<NewNode>,
+}
+
+impl Plan {
+    pub(super) fn new(options: &Options, existing: Option<ExistingCluster>) -> anyhow::Result<Self> {
+        options.check()?;
+        let cluster = match existing {
+            Some(cluster) => {
+                options.check_matches(&cluster.settings)?;
+                cluster
+            }
+            None => ExistingCluster { settings: options.settings()?, hosts: Vec::new(), last_number: 0 },
+        };
+
+        let mut nodes = Vec::new();
+        let mut number = u64::from(cluster.last_number);
+        for (index, host) in options.hosts.iter().enumerate() {
+            // The user may repeat the original command with one more host.
+            if cluster.hosts.iter().any(|entry| entry.host == *host) {
+                continue;
+            }
+            number += 1;
+            nodes.push(NewNode {
+                name: NodeName::new(format!("n{number}"))?,
+                host: host.clone(),
+                zone: options.zone.get(index).or(options.zone.first()).cloned(),
+                site: options.site.get(index).or(options.site.first()).cloned(),
+            });
+        }
+        if nodes.is_empty() {
+            anyhow::bail!("the cluster already has these hosts; name a new host, or another directory with --dir");
+        }
+        if cluster.hosts.len() + nodes.len() > limits::MEMBERS_MAX {
+            return Err(Usage(format!("a cluster has at most {} hosts", limits::MEMBERS_MAX)).into());
+        }
+
+        let plan = Self { settings: cluster.settings, existing: cluster.hosts, nodes };
+        plan.check_sites()?;
+        Ok(plan)
+    }
+
+    pub(super) fn is_new_cluster(&self) -> bool {
+        self.existing.is_empty()
+    }
+
+    /// Returns the replication factor of a new cluster. With more replicas than nodes, no quorum could be reached.
+    pub(super) fn replicas(&self) -> u8 {
+        let site_size = |node: &NewNode| self.nodes.iter().filter(|other| other.site == node.site).count();
+        let largest = self.nodes.iter().map(site_size).max().unwrap_or(1);
+        u8::try_from(largest).unwrap_or(u8::MAX).min(provision::REPLICAS)
+    }
+
+    /// Applies the limits on sites that a node would otherwise report when it starts.
+    fn check_sites(&self) -> anyhow::Result<()> {
+        let mut placement = Placement::default();
+        placement.copies.insert(Namespace::default(), self.replicas());
+        for node in &self.nodes {
+            let zone = node.zone.clone().map_or_else(|| "default".parse(), Ok)?;
+            let zone = zone.in_site(&node.site.clone().unwrap_or_default())?;
+            let role = Role { quic: node.host.quic(), zone, weight: 1, seat: node.name.clone() };
+            placement.roles.insert(node.name.clone(), role);
+        }
+        if placement.sites().len() > 1 {
+            placement.check_sites().map_err(Usage)?;
+        }
+        Ok(())
+    }
+}
+
+impl Options {
+    fn check(&self) -> Result<(), Usage> {
+        let hosts = self.hosts.len();
+        for (flag, count) in [("--zone", self.zone.len()), ("--site", self.site.len())] {
+            if count > 1 && count != hosts {
+                let fix = "give one name for each host, or one for all of them";
+                return Err(Usage(format!("{flag} has {count} names, but the number of hosts is {hosts}; {fix}")));
+            }
+        }
+        for (index, host) in self.hosts.iter().enumerate() {
+            if self.hosts[..index].contains(host) {
+                return Err(Usage(format!("{host} is listed twice; each host runs one node")));
+            }
+        }
+        if self.redis_port == Some(ADMIN_PORT) {
+            return Err(Usage(format!("--redis-port {ADMIN_PORT} is the port of the status page; choose another")));
+        }
+        Ok(())
+    }
+
+    fn needs_ipv6(&self) -> bool {
+        self.ipv6 || self.hosts.iter().any(Host::is_ipv6)
+    }
+
+    /// Returns the settings of a new cluster.
+    fn settings(&self) -> Result<SharedSettings, Invalid> {
+        let storage = self.storage.unwrap_or(Storage::Embedded);
+        let default_port = if storage == Storage::Redis { ALTERNATE_REDIS_PORT } else { REDIS_PORT };
+        Ok(SharedSettings {
+            name: self.name.clone().map_or_else(|| "dynamomini".parse(), Ok)?,
+            atomic: self.atomic,
+            sentinel: self.sentinel.clone(),
+            storage,
+            redis_port: self.redis_port.unwrap_or(default_port),
+            ipv6: self.needs_ipv6(),
+            has_zones: !self.zone.is_empty(),
+            has_sites: !self.site.is_empty(),
+        })
+    }
+
+    /// Checks that the new hosts fit into an existing cluster.
+    fn check_matches(&self, settings: &SharedSettings) -> Result<(), Usage> {
+        let name = &settings.name;
+        for (flag, differs) in [
+            ("--name", self.name.as_ref().is_some_and(|given| given != name)),
+            ("--atomic", self.atomic && !settings.atomic),
+            ("--sentinel", self.sentinel.is_some() && self.sentinel != settings.sentinel),
+            ("--storage", self.storage.is_some_and(|given| given != settings.storage)),
+            ("--redis-port", self.redis_port.is_some_and(|given| given != settings.redis_port)),
+            ("--ipv6", self.needs_ipv6() && !settings.ipv6),
+            // The only node of a second zone would get a replica of every key.
+            ("--zone", !self.zone.is_empty() && !settings.has_zones),
+        ] {
+            if differs {
+                return Err(Usage(format!(
+                    "the existing cluster {name} was created with a different setting of {flag}; omit {flag} to add \
+                     hosts to it, or create another cluster with --dir"
+                )));
+            }
+        }
+        if settings.has_zones && self.zone.is_empty() {
+            return Err(Usage(format!("cluster {name} has zones; give the zone of each new host with --zone")));
+        }
+        if settings.has_sites && self.site.is_empty() {
+            return Err(Usage(format!("cluster {name} has sites; give the site of each new host with --site")));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,112 @@
+//! The output of `init`: the files that it has written, and the commands that start the nodes and connect to them.
+
+use std::fmt;
+use std::path::Path;
+
+use serde::Serialize;
+
+use crate::cli::init::directory::{CLIENT_CONFIG, PASSWORD, REDIS_USER};
+use crate::cli::init::plan::{NewNode, Plan, Storage};
+use crate::cli::program::shell_quote;
+use crate::cli::{output, program, provision};
+use crate::net::certs::authority::{CA_CERT, CA_KEY};
+
+/// The result of a run. The field names appear in the JSON output, and must not change.
+#[derive(Debug, Serialize)]
+pub(super) struct Summary {
+    cluster: String,
+    /// Whether the cluster is new.
+    created: bool,
+    dir: String,
+    client_config: String,
+    storage: Storage,
+    redis_port: u16,
+    redis_user: &'static str,
+    redis_password_file: String,
+    nodes: Vec<NodeSummary>,
+    /// The commands that check the running cluster.
+    connect: Vec<String>,
+    notes: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct NodeSummary {
+    id: String,
+    host: String,
+    dir: String,
+    /// The commands that install and start the node.
+    commands: Vec<String>,
+}
+
+impl Summary {
+    pub(super) fn new(dir: &Path, plan: &Plan) -> Self {
+        let settings = &plan.settings;
+        let path = |name: &str| dir.join(name).display().to_string();
+        let summarize = |NewNode { name, host, .. }: &NewNode| {
+            let dir = path(name.as_str());
+            let target = shell_quote(format!("{}:", host.bracketed()));
+            let commands =
+                vec![format!("scp -r {} {target}", shell_quote(&dir)), format!("ssh -t {host} sudo sh {name}/install")];
+            NodeSummary { id: name.to_string(), host: host.to_string(), dir, commands }
+        };
+
+        let mut connect = vec![format!("{} doctor --config {}", program::name(), shell_quote(path(CLIENT_CONFIG)))];
+        if let Some(node) = plan.nodes.first() {
+            connect.push(format!(
+                "REDISCLI_AUTH=$(cat {}) redis-cli -h {} -p {} --tls --cacert {} ping",
+                shell_quote(path(PASSWORD)),
+                node.host,
+                settings.redis_port,
+                shell_quote(path(CA_CERT)),
+            ));
+        }
+
+        let mut notes = Vec::new();
+        if plan.is_new_cluster() {
+            notes.push(format!("Keep {} secret, and do not copy it to the hosts.", path(CA_KEY)));
+            if plan.replicas() < provision::REPLICAS {
+                let replicas = output::count(plan.replicas().into(), "replica");
+                notes.push(format!("A key has only {replicas} per site. After adding hosts, run `cluster copies`."));
+            }
+            if !settings.atomic {
+                notes.push("To replace a standalone Redis, create the cluster with --atomic instead.".to_owned());
+            }
+        }
+
+        Self {
+            cluster: settings.name.to_string(),
+            created: plan.is_new_cluster(),
+            dir: dir.display().to_string(),
+            client_config: path(CLIENT_CONFIG),
+            storage: settings.storage,
+            redis_port: settings.redis_port,
+            redis_user: REDIS_USER,
+            redis_password_file: path(PASSWORD),
+            nodes: plan.nodes.iter().map(summarize).collect(),
+            connect,
+            notes,
+        }
+    }
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { cluster, dir, redis_port, .. } = self;
+        let hosts = output::count(self.nodes.len() as u64, if self.created { "host" } else { "new host" });
+        writeln!(f, "wrote the files for {hosts} of cluster {cluster} to the directory {dir}")?;
+
+        let programs = if self.storage == Storage::Redis { "dynamomini and redis-server" } else { "dynamomini" };
+        writeln!(f, "\nInstall {programs} on each host, and open UDP 7400 and 7401 and TCP {redis_port}. Then run:")?;
+        for command in self.nodes.iter().flat_map(|node| &node.commands) {
+            writeln!(f, "  {command}")?;
+        }
+        writeln!(f, "\nWhen all nodes have started:")?;
+        for command in &self.connect {
+            writeln!(f, "  {command}")?;
+        }
+        for note in &self.notes {
+            write!(f, "\n{note}")?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,69 @@
+//! The parts of a new cluster that `init` and `dev` both generate.
+
+use std::path::Path;
+
+use crate::common::env::Env;
+use crate::net::TlsFiles;
+use crate::net::certs::{Authority, CertsError, Subject, authority, store};
+
+/// The name of the administrator.
+pub(super) const ADMIN: &str = "admin";
+/// The validity of a CA, in days.
+pub(super) const CA_DAYS: u32 = 3650;
+/// The replication factor, if there are enough nodes.
+pub(super) const REPLICAS: u8 = 3;
+
+/// Returns the TLS files of a node or client in a directory.
+pub(super) fn tls_files(dir: &Path, name: &str) -> TlsFiles {
+    TlsFiles {
+        ca: dir.join(authority::CA_CERT),
+        cert: dir.join(format!("{name}.crt")),
+        key: dir.join(format!("{name}.key")),
+    }
+}
+
+/// Writes a certificate and its key to a directory, unless both exist.
+pub(super) fn issue(env: &Env, ca: &Authority, subject: &Subject, dir: &Path, days: u32) -> Result<(), CertsError> {
+    let files = tls_files(dir, subject.identity().name());
+    if files.cert.exists() && files.key.exists() {
+        return Ok(());
+    }
+    let issued = ca.issue(env, subject, days)?;
+    store::write_pair((&files.cert, &issued.cert_pem), (&files.key, &issued.key_pem), true)
+}
+
+/// Quotes text as a TOML string.
+pub(super) fn toml_string(text: impl ToString) -> String {
+    toml::Value::String(text.to_string()).to_string()
+}
+
+/// Returns the `[tls]` table of a node or client.
+pub(super) fn tls_table(files: &TlsFiles) -> String {
+    let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|path| toml_string(path.display()));
+    format!("[tls]\nca = {ca}\ncert = {cert}\nkey = {key}\n")
+}
+
+/// Returns a client configuration for the nodes at these QUIC addresses.
+pub(super) fn client_config(cluster: &str, nodes: Vec<String>, files: &TlsFiles) -> String {
+    let nodes = toml::Value::from(nodes);
+    format!("nodes = {nodes}\n\n[cluster]\nname = {}\n\n{}", toml_string(cluster), tls_table(files))
+}
+
+/// Returns the configuration of a Redis server that stores one node's data. The server uses no TCP port.
+pub(super) fn redis_config(socket: &Path, dir: &Path, syncs_every_write: bool) -> String {
+    // With either `appendfsync` value, the server writes the append-only file before each reply, so killing the server
+    // loses nothing. Compression would take most of the CPU time of each rewrite of that file.
+    let sync = if syncs_every_write { "always" } else { "everysec" };
+    format!(
+        "port 0\nunixsocket {}\nunixsocketperm 700\ndir {}\nappendonly yes\nappendfsync {sync}\nsave \"\"\n\
+         maxmemory-policy noeviction\nrdbcompression no\ndaemonize no\n",
+        redis_string(socket),
+        redis_string(dir),
+    )
+}
+
+/// Quotes a path for a Redis configuration.
+pub(super) fn redis_string(path: &Path) -> String {
+    let text = path.display().to_string();
+    format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
+}
