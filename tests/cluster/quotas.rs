@@ -33,6 +33,16 @@ async fn fill(redis: &mut Connection, keys: usize, key_len: usize, value_len: us
     }
 }
 
+/// Waits until all three nodes report this usage. Each node enforces the quota by its own count.
+async fn wait_for_usage(cluster: &Cluster, usage: &str) {
+    let expected = format!("max_keys=100,max_bytes=0,{usage}");
+    for node in 0..3 {
+        let mut redis = Connection::new(TcpStream::connect(cluster.field(node, "redis")).await.unwrap());
+        eventually("the keys are counted", async || redis.call("INFO memory").await.to_string().contains(&expected))
+            .await;
+    }
+}
+
 async fn assert_evicted_only_from_the_cache(redis: &mut Connection) {
     let stats = redis.call("INFO stats").await.to_string();
     assert!(stats.contains("evicted_keys:") && !stats.contains("evicted_keys:0"), "{stats}");
@@ -47,12 +57,10 @@ async fn full_namespace_rejects_writes_until_it_becomes_a_cache() {
     for storage in ["embedded"].into_iter().chain(has_redis().then_some("redis")) {
         let (cluster, mut redis) = start(storage, "3", &[]).await;
         cli(&cluster, "namespace create limited --max-keys 100").await;
+        wait_for_usage(&cluster, "keys=0,bytes=0").await;
         fill(&mut redis, 100, 3, 7).await;
-        eventually("the keys are counted", async || {
-            redis.call("INFO memory").await.to_string().contains("max_keys=100,max_bytes=0,keys=100,bytes=1000")
-        })
-        .await;
-        eventually("the usage is listed", async || listed(&cluster).await["keys"] == 100).await;
+        wait_for_usage(&cluster, "keys=100,bytes=1000").await;
+        assert_eq!(listed(&cluster).await["keys"], 100);
         let reply = redis.call("SET 000 longer-value").await;
         assert_eq!(reply, Reply::ok());
         let reply = redis.call("SET new v").await;
@@ -60,7 +68,7 @@ async fn full_namespace_rejects_writes_until_it_becomes_a_cache() {
 
         let changed = cli(&cluster, "namespace set limited --eviction allkeys-lru").await;
         assert_eq!((&changed["max_keys"], &changed["eviction"]), (&json!(100), &json!("allkeys-lru")));
-        eventually("the cache takes a new key", async || redis.call("SET new v").await == Reply::ok()).await;
+        assert_eq!(redis.call("SET new v").await, Reply::ok());
         assert!(redis.call("CONFIG GET maxmemory-policy").await.to_string().contains("allkeys-lru"));
         fill(&mut redis, 1_000, 4, 7).await;
         let fits = async || matches!(redis.call("DBSIZE").await, Reply::Integer(50..=100));

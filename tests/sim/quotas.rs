@@ -102,7 +102,6 @@ fn key_quota_rejects_only_new_keys_of_its_namespace() {
         assert_eq!(redis.call("SET limited:new v").await, Reply::ok());
 
         client.alter_namespace(limited(), settings(Some(u64::MAX), None, "noeviction")).await.unwrap();
-        sleep(SETTLE_TIME).await;
         set_all(&mut redis, "limited:more", 10, "").await;
     });
 }

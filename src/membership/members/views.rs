@@ -18,14 +18,14 @@ use crate::wire::rpc::{ClusterInfo, MemberInfo};
 /// A callback that receives each new view before the view is published.
 type ViewListener = Box<dyn Fn(&ClusterView) + Send + Sync>;
 
-/// A callback that receives each new catalog before the catalog is published.
-type CatalogListener = Box<dyn Fn(&Arc<Catalog>) + Send + Sync>;
+/// A callback that receives the previous view, if there is one, and the new view before it is published.
+type ChangeListener = Box<dyn Fn(Option<&ClusterView>, &ClusterView) + Send + Sync>;
 
 /// Holds the current cluster view. The view is replaced atomically, and a request keeps the view that it started with.
 pub(crate) struct Views {
     latest: RwLock<Arc<ClusterView>>,
-    /// The catalog listeners. The lock also serializes updates: it is held while a view is computed and published.
-    changing: Mutex<Vec<CatalogListener>>,
+    /// The change listeners. The lock also serializes updates: it is held while a view is computed and published.
+    changing: Mutex<Vec<ChangeListener>>,
     changed: Notify,
     /// The namespaces that were dropped and then recreated, each with the time at which this node learned of the new
     /// namespace.
@@ -64,12 +64,22 @@ impl Views {
         self.latest.read().catalog().clone()
     }
 
-    /// Calls `listener` now with the current catalog, and later with each new catalog. The listener sees a new catalog
-    /// before this node acknowledges it or uses it to serve a request. The listener must not block or change the view.
-    pub(crate) fn on_catalog(&self, listener: impl Fn(&Arc<Catalog>) + Send + Sync + 'static) {
+    /// Calls `listener` now with the current view, and later with the previous and the new view of each change. The
+    /// listener sees a new view before this node acknowledges it or uses it to serve a request. The listener must not
+    /// block or change the view.
+    pub(crate) fn on_change(&self, listener: impl Fn(Option<&ClusterView>, &ClusterView) + Send + Sync + 'static) {
         let mut listeners = self.changing.lock();
-        listener(&self.catalog());
+        listener(None, &self.latest());
         listeners.push(Box::new(listener));
+    }
+
+    /// Like [`Self::on_change`], for changes of the catalog.
+    pub(crate) fn on_catalog(&self, listener: impl Fn(&Arc<Catalog>) + Send + Sync + 'static) {
+        self.on_change(move |previous, view| {
+            if previous.is_none_or(|previous| previous.catalog().version != view.catalog().version) {
+                listener(view.catalog());
+            }
+        });
     }
 
     /// Returns a member's name from gossip or, failing that, from the view.
@@ -113,7 +123,7 @@ impl Views {
         &self,
         derive: impl FnOnce(&ClusterView) -> Result<Option<ClusterView>, ViewError>,
     ) -> Result<bool, ViewError> {
-        let catalog_listeners = self.changing.lock();
+        let listeners = self.changing.lock();
         let current = self.latest();
         let Some(next) = derive(&current)?.map(Arc::new) else { return Ok(false) };
 
@@ -126,7 +136,9 @@ impl Views {
         (self.listener)(&next);
         if next.catalog().version != current.catalog().version {
             self.record_recreations(&current, &next);
-            catalog_listeners.iter().for_each(|listener| listener(next.catalog()));
+        }
+        for listener in listeners.iter() {
+            listener(Some(&current), &next);
         }
         self.replace(next);
         Ok(true)

@@ -10,7 +10,7 @@ use crate::common::env::{pause, track, wait_idle};
 use crate::model::keyspace::Keyspace;
 use crate::model::types::PartitionId;
 use crate::replication::base::NodeHandles;
-use crate::replication::quota::{revision, tracked};
+use crate::replication::quota::revision;
 use crate::storage::StoreError;
 
 /// The time between two passes.
@@ -23,18 +23,14 @@ const SLEEP_FACTOR: u32 = 9;
 /// Runs the loop that counts.
 pub(super) async fn run(base: NodeHandles) {
     let usage = base.replica.usage();
-    let (mut epoch, mut known) = (base.replica.epoch(), None);
+    let mut epoch = base.replica.epoch();
     loop {
         // In a new epoch, the store's contents may have changed arbitrarily.
         let current = base.replica.epoch();
         if std::mem::replace(&mut epoch, current) != current {
-            usage.track(Vec::new());
-            known = None;
+            usage.forget_counts();
         }
         let view = base.view();
-        if known.replace(revision(&view)) != Some(revision(&view)) {
-            usage.track(tracked(&base, &view));
-        }
         base.replica.grow_access_times();
 
         let mut worked = Duration::ZERO;

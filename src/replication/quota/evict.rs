@@ -69,7 +69,7 @@ pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
             (view, caches) = (coordinator.view(), None);
         }
         let caches = caches.get_or_insert_with(|| {
-            Vec::from_iter(tracked(coordinator, &view).into_iter().filter(|tracked| tracked.quota.is_cache()))
+            Vec::from_iter(tracked(coordinator.id, &view).into_iter().filter(|tracked| tracked.quota.is_cache()))
         });
         evictors.retain(|keyspace, _| caches.iter().any(|cache| cache.keyspace == *keyspace));
         if caches.is_empty() {

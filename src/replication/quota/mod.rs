@@ -12,23 +12,31 @@ mod evict;
 
 use std::sync::Arc;
 
-use crate::model::types::PartitionId;
+use crate::model::types::{NodeId, PartitionId};
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::atomic::AtomicNamespaces;
 use crate::replication::replica::usage::Tracked;
 
-/// Starts the jobs.
+/// Starts to enforce quotas.
 pub(crate) fn start(atomic: &Arc<AtomicNamespaces>) {
     let coordinator = atomic.coordinator();
+    let usage = coordinator.replica.usage().clone();
+    let node = coordinator.id;
+    // A quota must be in force when its change is acknowledged, however busy the jobs are.
+    coordinator.views.on_change(move |previous, view| {
+        if previous.map(revision) != Some(revision(view)) {
+            usage.track(tracked(node, view));
+        }
+    });
     coordinator.env.job("usage", count::run(NodeHandles::clone(coordinator)));
     coordinator.env.job("eviction", evict::run(atomic.clone()));
 }
 
-/// Returns the namespaces with a quota or an eviction policy of which this node owns a part.
-fn tracked(base: &NodeHandles, view: &ClusterView) -> Vec<Tracked> {
+/// Returns the namespaces with a quota or an eviction policy of which a node owns a part.
+fn tracked(node: NodeId, view: &ClusterView) -> Vec<Tracked> {
     let tracked = view.catalog().quotas.iter().filter_map(|(namespace, quota)| {
-        let owned: Vec<PartitionId> = view.ring_of(namespace)?.owned(base.id).collect();
+        let owned: Vec<PartitionId> = view.ring_of(namespace)?.owned(node).collect();
         let keyspace = view.keyspace(namespace).filter(|_| !owned.is_empty())?.clone();
         Some(Tracked { keyspace, quota: *quota, partitions: view.partitions(), owned })
     });

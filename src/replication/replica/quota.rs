@@ -3,6 +3,8 @@
 //! Only the node that coordinates a write checks it. Replication and repair ignore quotas, so replicas never differ
 //! because of one.
 
+use std::sync::Arc;
+
 use crate::common::meter::quantity;
 use crate::model::record;
 use crate::model::types::{NamespaceUsage, Quota};
@@ -71,7 +73,7 @@ impl QuotaCheck {
 }
 
 impl Replica {
-    pub(crate) fn usage(&self) -> &UsageTable {
+    pub(crate) fn usage(&self) -> &Arc<UsageTable> {
         &self.usage
     }
 

@@ -67,6 +67,8 @@ struct KeyspaceUsage {
     counted: u64,
     /// Whether all owned partitions have been counted at some time. Until then, the sample is too small.
     is_known: bool,
+    /// The partition that is being scanned. [`UsageTable::track`] resets it, because the result may no longer apply.
+    counting: Option<PartitionId>,
     /// Whether a cache is unable to evict keys, and must therefore reject writes at its quota.
     is_stuck: bool,
     /// Whether a cache is being written faster than it evicts, so that its writes must wait.
@@ -197,6 +199,7 @@ impl UsageTable {
                 total: NamespaceUsage::default(),
                 counted: 0,
                 is_known: old.as_ref().is_some_and(|old| old.is_known),
+                counting: None,
                 is_stuck: false,
                 is_behind: false,
             };
@@ -211,6 +214,19 @@ impl UsageTable {
             recency.times = AccessTimes::default();
         }
         recency.keyspaces = lru;
+    }
+
+    /// Discards all counts, so that every partition is scanned again.
+    pub(crate) fn forget_counts(&self) {
+        for usage in self.keyspaces.lock().values_mut() {
+            for partition in usage.owned.values_mut() {
+                *partition = PartitionUsage::default();
+            }
+            usage.add_up();
+            usage.is_known = false;
+            usage.is_stuck = false;
+            usage.is_behind = false;
+        }
     }
 
     /// Returns the estimated usage of a keyspace in the whole cluster, or `None` if it has not been counted.
@@ -327,7 +343,9 @@ impl UsageTable {
     /// Starts the count of a partition. Returns `None` if the partition is no longer tracked.
     pub(crate) fn begin_count(&self, keyspace: &Keyspace, id: PartitionId, wall_ms: u64) -> Option<Count> {
         let mut keyspaces = self.keyspaces.lock();
-        let partition = keyspaces.get_mut(keyspace)?.owned.get_mut(&id)?;
+        let usage = keyspaces.get_mut(keyspace)?;
+        let partition = usage.owned.get(&id)?;
+        usage.counting = Some(id);
         Some(Count { before: *partition, wall_ms, usage: NamespaceUsage::default(), next_expiry: u64::MAX })
     }
 
@@ -335,6 +353,9 @@ impl UsageTable {
     pub(crate) fn end_count(&self, keyspace: &Keyspace, id: PartitionId, count: Count) {
         let mut keyspaces = self.keyspaces.lock();
         let Some(usage) = keyspaces.get_mut(keyspace) else { return };
+        if usage.counting.take() != Some(id) {
+            return;
+        }
         let Some(partition) = usage.owned.get_mut(&id) else { return };
         // The scan may or may not have seen the concurrent changes, so the next quiet moment corrects the count.
         let is_exact = count.before.ended == partition.begun;
