@@ -91,7 +91,7 @@ install_for() {
             install_packages redis-server npm
             pip_install 'redis>=6,<9' 'limits>=5,<6' 'django-redis>=6,<8'
             npm install --silent --no-audit --no-fund --ignore-scripts --prefix "$tools" \
-                ioredis@6 redlock@4 rate-limiter-flexible@11
+                ioredis@6 redis@5 redlock@4 rate-limiter-flexible@11
             ;;
         browser) install_packages chromium ;;
         netem) install_packages redis-server iproute2 nftables python3 ;;

@@ -30,7 +30,7 @@ scripts_are_clean() {
     shellcheck --external-sources --source-path=SCRIPTDIR --check-sourced netem/netem tests/run
     shellcheck --external-sources --source-path=SCRIPTDIR \
         .ci/run benches/report/run tests/compat/{released,rustdoc} tests/resp/{session.sh,suite} netem/test/{all,vocabulary,dry-runs,hosts,kernel,lab-kernel} \
-        tests/containers/run deploy/{deb,check,kubernetes/restart} deploy/debian/* netem/lab netem/test/fakes/* netem/test/uml/guest-{hello,links,cluster,lab,unit}
+        tests/containers/run deploy/{deb,check,install,kubernetes/restart} deploy/debian/* netem/lab netem/test/fakes/* netem/test/uml/guest-{hello,links,cluster,lab,unit}
 }
 
 # Lints and type-checks the benchmark report.

@@ -76,6 +76,12 @@ skips_are_expected() {
     fi
 }
 
+# failure_excerpt LOG: prints the failed tests with their panic messages, or else the end of the log.
+failure_excerpt() {
+    grep --text --max-count=30 -E 'FAILED|^error' "$1" || tail -n 5 "$1"
+    grep --text --max-count=5 --after-context=4 ' panicked at ' "$1" || true
+}
+
 # Prints the times, the skipped checks and the failures. Fails if a step has failed.
 summarize() {
     local name skipped failures
@@ -97,7 +103,7 @@ summarize() {
     mapfile -t failures < <(awk -F'\t' '$1 { print $3 }' "$logs/steps.tsv")
     for name in "${failures[@]}"; do
         printf '\nFAILED: %s (see %s)\n' "$name" "$logs/$name.log"
-        { grep --text --max-count=30 -E 'FAILED|^error' "$logs/$name.log" || tail -n 5 "$logs/$name.log"; } | sed 's/^/    /'
+        failure_excerpt "$logs/$name.log" | cut -c -300 | sed 's/^/    /'
     done
     printf '\n%d of %d steps passed in %d s; skipped checks: %d\n' \
         "$(grep -c '^0' "$logs/steps.tsv")" "$(wc -l <"$logs/steps.tsv")" "$SECONDS" ${#skipped[@]}
