@@ -126,6 +126,25 @@ fn isolated_node_releases_its_clients() {
     }
 }
 
+/// After a timeout, redis-py repeats its command on the same node, so only an error lets it ask for the master.
+#[test]
+fn isolated_node_does_not_wait_for_fallback_nodes() {
+    for nodes in [3, 5] {
+        simulate(1, 0.0, move |simulation| async move {
+            let setup = Setup { nodes, strict: false, ..Setup::default() };
+            let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+            sleep(Duration::from_secs(5)).await;
+            cluster.isolate(1, true);
+            sleep(2 * SETTLE_TIME).await;
+            let mut client = cluster.listeners.connection(1);
+            for key in 0..8 {
+                let reply = timeout(Duration::from_secs(1), client.call(&format!("SET {key} v"))).await.unwrap();
+                assert!(reply.is_error(), "{reply}");
+            }
+        });
+    }
+}
+
 #[test]
 fn events_need_no_grant_and_cannot_be_published() {
     simulate(1, 0.0, |simulation| async move {

@@ -218,8 +218,11 @@ pub(crate) fn is_hopeless(
         ServeError::Quorum(quorum) => quorum.recovering_nodes().map(ClusterHash::node_id).collect(),
         _ => Vec::new(),
     };
+    let owners = Owners::at(&view, namespace, base.locator.hash().position(namespace, key));
     // Fallback nodes may take the place of owners that are down. They were already tried for the owners that are full.
-    let has_fallbacks = policy.sloppy && !needs_consensus;
+    let is_sloppy = policy.sloppy && !needs_consensus;
+    let is_fallback = |node: &NodeId| !owners.read.contains(node) && !base.peer(*node).is_known_down();
+    let has_fallbacks = is_sloppy && view.members().keys().any(is_fallback);
     // An owner that is catching up still stores the writes that bypass consensus.
     let needs_votes = needs_consensus || verb == Verb::Read || !needed[0].is_local() && needed[0].size() > policy.n / 2;
     let counts = |node: &NodeId| {
@@ -231,9 +234,10 @@ pub(crate) fn is_hopeless(
         } else {
             peer.is_long_behind() || recovering.contains(node)
         };
-        !is_full && (has_fallbacks || !(peer.is_known_down() || is_behind && needs_votes))
+        let is_missing = peer.is_known_down() && !has_fallbacks;
+        let cannot_vote = is_behind && needs_votes && !is_sloppy;
+        !is_full && !is_missing && !cannot_vote
     };
-    let owners = Owners::at(&view, namespace, base.locator.hash().position(namespace, key));
     !has_quorums(owners, joint_quorums(needed, owners), counts)
         || needs_consensus && !has_quorums(owners, consensus::majority(&view, namespace, policy, owners), counts)
 }
