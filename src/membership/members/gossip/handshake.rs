@@ -12,6 +12,7 @@
 //! address is skipped while the node is already connected to the member at that address.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -312,7 +313,7 @@ pub(crate) async fn run(gossip: Arc<Gossip>) {
 }
 
 /// The node that responded at each address of a seed, and the time of the response.
-type SeedResponders = BTreeMap<std::net::SocketAddr, (NodeId, Instant)>;
+type SeedResponders = BTreeMap<SocketAddr, (NodeId, Instant)>;
 
 /// Contacts a seed indefinitely: first to discover the cluster, and later to rejoin it after a network partition.
 pub(crate) async fn contact_seed(gossip: Arc<Gossip>, seed: String) {
@@ -373,16 +374,16 @@ async fn visit_seed(gossip: &Gossip, seed: &str, responders: &mut SeedResponders
     !responders.is_empty()
 }
 
-async fn handshake_at(gossip: &Gossip, address: std::net::SocketAddr) -> Result<NodeId, String> {
+async fn handshake_at(gossip: &Gossip, address: SocketAddr) -> Result<NodeId, String> {
     let connection = gossip.peers.endpoint().connect(address, &Expect::AnyNode, 1).await;
     let connection = connection.map_err(|error| error.to_string())?;
-    let outcome = handshake_over(&connection, gossip).await;
+    let outcome = handshake_over(&connection, address, gossip).await;
     connection.close();
     outcome
 }
 
 /// Performs a handshake over `connection`, and returns the peer's ID.
-async fn handshake_over(connection: &Connection, gossip: &Gossip) -> Result<NodeId, String> {
+async fn handshake_over(connection: &Connection, address: SocketAddr, gossip: &Gossip) -> Result<NodeId, String> {
     let Identity::Node(name) = connection.peer().identity().clone() else {
         return Err("the peer is not a node".to_owned());
     };
@@ -394,6 +395,7 @@ async fn handshake_over(connection: &Connection, gossip: &Gossip) -> Result<Node
     let node = crate::model::hash::ClusterHash::node_id(&name);
     let sent_digest = gossip.keys.digest();
     let hello = gossip.hello_to(node, true);
+    let has_sent_address = !hello.gossip.is_empty();
     let timing = (hello.wall_ms, Instant::now());
     let request = Request::Gossip(GossipRequest::Hello(Box::new(hello)));
     let response = connection.request(HANDSHAKE_TIMEOUT, |frame| blob::append(&Traced::untraced(request), frame)).await;
@@ -402,6 +404,10 @@ async fn handshake_over(connection: &Connection, gossip: &Gossip) -> Result<Node
     match fields::decode(&response) {
         Ok(Reply::Gossip(GossipReply::Hello(hello))) => {
             gossip.complete_handshake(node, &name, &hello, sent_digest, (timing.0, timing.1.elapsed())).await;
+            // The first node of a cluster finds its own address through that of its first peer on another host.
+            if !has_sent_address && !is_local_only(address) && hello.gossip.parse().is_ok_and(is_local_only) {
+                return Err("the seed announces a loopback address, and this node has no address yet".to_owned());
+            }
             Ok(node)
         }
         Ok(Reply::Error(error)) => {
