@@ -221,8 +221,9 @@ pub(crate) fn is_hopeless(
     let owners = Owners::at(&view, namespace, base.locator.hash().position(namespace, key));
     // Fallback nodes may take the place of owners that are down. They were already tried for the owners that are full.
     let is_sloppy = policy.sloppy && !needs_consensus;
-    let is_fallback = |node: &NodeId| !owners.read.contains(node) && !base.peer(*node).is_known_down();
-    let has_fallbacks = is_sloppy && view.members().keys().any(is_fallback);
+    let up = || view.members().keys().filter(|node| !base.peer(**node).is_known_down());
+    let has_fallbacks =
+        is_sloppy && up().count() >= usize::from(needed[0].size()) && up().any(|node| !owners.read.contains(node));
     // An owner that is catching up still stores the writes that bypass consensus.
     let needs_votes = needs_consensus || verb == Verb::Read || !needed[0].is_local() && needed[0].size() > policy.n / 2;
     let counts = |node: &NodeId| {
