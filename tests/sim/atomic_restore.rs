@@ -32,13 +32,13 @@ pub(crate) fn element(number: u64) -> String {
 }
 
 /// Returns a paged list whose elements are all equal.
-pub(crate) fn list(key: &'static str, id: u64, number: u64) -> EncodedValue {
+pub(crate) fn list(key: &str, id: u64, number: u64) -> EncodedValue {
     let value = Value::List((0..ELEMENTS).map(|_| element(number).into()).collect());
-    EncodedValue::paged(&value, id, key.into(), Arc::new(NoPages))
+    EncodedValue::paged(&value, id, key.to_owned().into(), Arc::new(NoPages))
 }
 
 /// Returns the leaves, the root and the header of a [`list`], in this order.
-pub(crate) fn list_records(key: &'static str, id: u64, number: u64) -> Vec<LoadRecord> {
+pub(crate) fn list_records(key: &str, id: u64, number: u64) -> Vec<LoadRecord> {
     let list = list(key, id, number);
     let pages = list.unsaved_pages().iter().map(|(key, page)| plain(key, page.as_ref().unwrap()));
     pages.chain([plain(key.as_bytes(), list.stored())]).collect()

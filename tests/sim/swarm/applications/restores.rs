@@ -26,6 +26,11 @@ use crate::swarm::violation::Violation;
 /// The time within which unreferenced pages must be freed. It covers two sweeps.
 const FREEING_TIME: Duration = Duration::from_secs(140);
 
+/// Returns a key that the Redis listener routes to the namespace. The prefix stays part of the key.
+fn routed(name: &str) -> String {
+    format!("{RESTORED}:{name}")
+}
+
 pub(super) struct Restores {
     admin: Client,
     listeners: Listeners,
@@ -66,7 +71,7 @@ impl Restores {
     /// All restores use the same collection IDs, as the backups of one namespace do.
     async fn restore(&self) -> anyhow::Result<()> {
         let number = self.next_number();
-        let records = [("a", 1), ("b", 2), ("log", 3)].map(|(key, id)| list_records(key, id, number)).concat();
+        let records = [("a", 1), ("b", 2), ("log", 3)].map(|(key, id)| list_records(&routed(key), id, number)).concat();
         let loader = self.acquire().await?;
         loader.lock(b"", true).await?;
         loader.replace_records(records.into_iter().map(Ok)).await?;
@@ -75,7 +80,8 @@ impl Restores {
 
     async fn import(&self) -> anyhow::Result<()> {
         let number = self.next_number();
-        self.acquire().await?.import(&"imported".into(), &list("imported", number, number), None).await
+        let key = routed("imported");
+        self.acquire().await?.import(&key.clone().into(), &list(&key, number, number), None).await
     }
 
     async fn abandon(&self) -> anyhow::Result<()> {
@@ -91,15 +97,27 @@ impl Restores {
         Ok(audit(&read_snapshot(&self.admin, &namespace(RESTORED), snapshot).await?))
     }
 
-    async fn administer(&self, round: &Round, mut rng: StdRng) -> Result<(), Violation> {
+    /// Runs random jobs. A restore takes many bursts, so it would rarely end if both administrators often started one.
+    async fn administer(&self, round: &Round, mut rng: StdRng, is_main: bool) -> Result<(), Violation> {
+        let must_repeat = Cell::new(is_main);
         while round.next_burst(&mut rng).await {
-            let choice = rng.random_range(0..12);
+            let choice = if must_repeat.take() && rng.random_bool(0.8) {
+                0
+            } else if is_main || rng.random_bool(0.1) {
+                rng.random_range(0..12)
+            } else {
+                rng.random_range(3..12)
+            };
             // Any job may fail, because of a fault or of the other administrator.
             let mut job = Box::pin(async {
                 match choice {
-                    0..2 => drop(self.restore().await),
-                    2..4 => drop(self.import().await),
-                    4 => drop(self.abandon().await),
+                    0..2 => {
+                        must_repeat.set(is_main);
+                        self.restore().await.ok()?;
+                        must_repeat.set(false);
+                    }
+                    2 => drop(self.abandon().await),
+                    3..5 => drop(self.import().await),
                     5..8 => return self.back_up().await.ok(),
                     _ => {}
                 }
@@ -110,7 +128,7 @@ impl Restores {
                 for _ in 0..rng.random_range(0..3) {
                     round.next_burst(&mut rng).await;
                 }
-                outcome = timeout(CLIENT_TIMEOUT, job).await;
+                outcome = timeout(4 * CLIENT_TIMEOUT, job).await;
             }
             if let Ok(Some(Audit { broken, .. })) = outcome {
                 ensure(broken.is_empty(), || format!("a backup lacks pages of {broken:?}"))?;
@@ -168,8 +186,8 @@ impl Restores {
 impl Application for Restores {
     fn run<'a>(&'a mut self, round: &'a Round) -> Verdict<'a> {
         Box::pin(async move {
-            let first = self.administer(round, round.rng("first administrator"));
-            let second = self.administer(round, round.rng("second administrator"));
+            let first = self.administer(round, round.rng("first administrator"), true);
+            let second = self.administer(round, round.rng("second administrator"), false);
             tokio::try_join!(biased; first, second, self.append(round, round.rng("log")))?;
 
             for loader in self.loaders.take() {
