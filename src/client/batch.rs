@@ -17,7 +17,8 @@ use crate::client::{CausalContext, Client, ClientError, Found, GetOptions, Unrea
 use crate::model::types::{Condition, Consistency, Namespace, NamespacePolicy};
 use crate::placement::view::ClusterView;
 use crate::wire::blob::Blob;
-use crate::wire::rpc::{self, GetRequest, PutItem, PutRequest, Reply, Request, ServeError};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{self, GetRequest, PutItem, PutRequest, Reply, Request};
 
 /// Maximum number of concurrent requests for one batch.
 pub(super) const CONCURRENT_REQUESTS_MAX: usize = 16;
@@ -206,10 +207,10 @@ fn item_error(general: &ClientError, last_error: Option<ServeError>, may_have_ap
     match (last_error, general) {
         (Some(ServeError::Quorum(mut quorum)), general) if general.is_retryable() => {
             quorum.may_appear |= may_have_applied;
-            ClientError::Quorum(quorum)
+            ServeError::Quorum(quorum).into()
         }
         (Some(last_error), ClientError::Rejected(error)) if !may_have_applied && error.is_retryable() => {
-            ClientError::Rejected(last_error)
+            ClientError::Rejected(last_error.into_public())
         }
         (_, ClientError::Unreachable(unreachable)) => {
             ClientError::Unreachable(Unreachable { maybe: may_have_applied, ..unreachable.clone() })
@@ -249,7 +250,7 @@ impl<B: Batch> Operation for BatchOperation<B> {
     ) -> Result<Option<ServeError>, ClientError> {
         let outcomes = match reply {
             Reply::Error(error) if error.is_retryable() => {
-                let may_have_applied = B::WRITES && ClientError::from(error.clone()).may_have_applied();
+                let may_have_applied = B::WRITES && error.may_have_applied();
                 self.retry |= may_have_applied;
                 for item in self.pending() {
                     item.may_have_applied |= may_have_applied;
@@ -281,7 +282,7 @@ impl<B: Batch> Operation for BatchOperation<B> {
                     retry_error = Some(ServeError::Unavailable(text.to_owned()));
                 }
                 Err(error) if error.is_retryable() => {
-                    item.may_have_applied |= B::WRITES && ClientError::from(error.clone()).may_have_applied();
+                    item.may_have_applied |= B::WRITES && error.may_have_applied();
                     self.retry |= item.may_have_applied;
                     item.last_error = Some(error.clone());
                     // An item that does not fit must not end the retries of the other items.
@@ -348,7 +349,7 @@ impl Client {
                 let can_split = group.len() > 1;
                 for (index, outcome) in group.into_iter().zip(found) {
                     match outcome {
-                        Err(ClientError::Rejected(ServeError::Limit(_))) if can_split => remaining.push(index),
+                        Err(ClientError::Rejected(rpc::ServeError::Limit(_))) if can_split => remaining.push(index),
                         outcome => {
                             let resolve = |found| resolve::apply(self.resolver.as_deref(), &keys[index], found);
                             outcomes.insert(index, outcome.map(resolve));
@@ -430,7 +431,8 @@ mod tests {
     use super::*;
     use crate::model::types::{Epoch, NodeId};
     use crate::model::version::{Actor, Dot, RequestId};
-    use crate::wire::rpc::{KeyContext, PutAck, QuorumError, Verb};
+    use crate::wire::error::QuorumFailure;
+    use crate::wire::rpc::{KeyContext, PutAck, Verb};
 
     fn request_id(sequence: u64) -> RequestId {
         RequestId { client: 1, sequence }
@@ -460,7 +462,7 @@ mod tests {
     }
 
     fn quorum_error(may_appear: bool) -> Result<PutAck, ServeError> {
-        let error = QuorumError { verb: Verb::Write, needed: 2, got: vec![], missing: vec![], may_appear, trace: None };
+        let error = QuorumFailure { verb: Verb::Write, needed: 2, got: vec![], missing: vec![], may_appear };
         Err(ServeError::Quorum(Box::new(error)))
     }
 
@@ -477,13 +479,13 @@ mod tests {
         let outcomes = operation.finish(Err(ClientError::Unreachable(general)));
         assert_eq!(outcomes[0].as_ref().unwrap().dot.counter, 1);
         assert!(matches!(&outcomes[1], Err(ClientError::Quorum(error)) if !error.may_appear));
-        assert!(matches!(&outcomes[2], Err(ClientError::Rejected(error)) if *error == limit));
+        assert!(matches!(&outcomes[2], Err(ClientError::Rejected(error)) if *error == limit.clone().into_public()));
     }
 
     #[test]
     fn any_uncertain_item_flags_the_retry() {
         let mut operation = puts(2);
-        let full = ServeError::Unavailable("the store is full".into());
+        let full = ServeError::store_full("no space");
         let reply = Reply::Put(vec![quorum_error(true), Err(full)]);
         let retry_error = operation.on_reply(&None, AttemptOrder::Latest, reply).unwrap().unwrap();
         assert!(!retry_error.is_full());

@@ -34,7 +34,8 @@ use crate::common::meter::micros;
 use crate::model::types::{Namespace, TraceId};
 use crate::net::NetError;
 use crate::net::link::LinkState;
-use crate::wire::rpc::{Reply, Request, ServeError, Traced};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{Reply, Request, Traced};
 
 /// Minimum time to wait for a node that is not connected yet, before another node is tried. The time is short so that a
 /// dead node does not stall a new client.
@@ -685,7 +686,7 @@ impl Failures {
     }
 
     fn record_error_reply(&mut self, target: &Target, error: ServeError) {
-        self.may_have_applied |= ClientError::from(error.clone()).may_have_applied();
+        self.may_have_applied |= error.may_have_applied();
         self.record_failure(target, error.to_string());
         self.last_error = Some(error);
     }
@@ -700,10 +701,10 @@ impl Failures {
         match self.last_error {
             Some(ServeError::Quorum(mut error)) => {
                 error.may_appear |= self.may_have_applied;
-                ClientError::Quorum(error)
+                ServeError::Quorum(error).into()
             }
             Some(error) if !self.may_have_applied && (self.tried.len() == 1 || error.retry_after().is_some()) => {
-                ClientError::Rejected(error)
+                ClientError::Rejected(error.into_public())
             }
             _ => {
                 let Self { may_have_applied, tried, .. } = self;

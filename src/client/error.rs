@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::model::types::{Invalid, TraceId};
 use crate::net::tls::TlsError;
 use crate::placement::view::ViewError;
+use crate::wire;
 use crate::wire::rpc::{QuorumError, ServeError};
 
 /// The error of a failed operation. [`ClientError::is_retryable`] indicates whether a retry may succeed, and
@@ -236,6 +237,12 @@ impl From<ServeError> for ClientError {
             ServeError::Condition(text) => Self::Condition(text),
             error => Self::Rejected(error),
         }
+    }
+}
+
+impl From<wire::error::ServeError> for ClientError {
+    fn from(error: wire::error::ServeError) -> Self {
+        error.into_public().into()
     }
 }
 

@@ -8,8 +8,9 @@ use crate::client::choose::Strategy;
 use crate::client::{CausalContext, Client, ClientError, Found, GetOptions, SetOptions, Written};
 use crate::model::types::{Consistency, Namespace, NamespacePolicy};
 use crate::wire::blob::Blob;
+use crate::wire::error::ServeError;
 use crate::wire::examine::{ExamineReply, ExamineRequest, ExplainableRequest, Explained, ExplainedOutcome};
-use crate::wire::rpc::{self, Reply, Request, ServeError};
+use crate::wire::rpc::{self, Reply, Request};
 
 /// Wraps a batch in an explain request. If the node reports that the operation failed, the failure and its explanation
 /// are returned to the caller, and the operation is not retried.

@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::common::headroom::Headroom;
 use crate::common::meter::{Counter, Gauge, GaugeGuard};
 use crate::node::limits;
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// The admission limits for one class of requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -17,12 +17,13 @@ use crate::net::Identity;
 use crate::node::limits;
 use crate::wire::backup::BackupRequest;
 use crate::wire::catalog::{CatalogReply, CatalogRequest};
+use crate::wire::error::ServeError;
 use crate::wire::examine::ExamineRequest;
 use crate::wire::gossip::KeyringCommand;
 use crate::wire::layout::{ChangeRequest, LayoutReply, LayoutRequest, SafetyOverride};
 use crate::wire::load::LoadStep;
 use crate::wire::properties::Callers;
-use crate::wire::rpc::{Reply, Request, ServeError};
+use crate::wire::rpc::{Reply, Request};
 use crate::wire::tasks::{TaskOrder, TasksRequest};
 
 /// The log target of audit lines.

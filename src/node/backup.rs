@@ -12,7 +12,7 @@ use crate::replication::coordinate::{records, restore};
 use crate::replication::replica::storage_error;
 use crate::wire::atomic::Transaction;
 use crate::wire::backup::{BackupReply, BackupRequest, ReadRequest, RecordsPageRequest};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// Serves a request as throttled background work.
 pub(crate) async fn serve(

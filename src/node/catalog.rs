@@ -10,7 +10,7 @@ use crate::node::core::Core;
 use crate::placement::catalog::CatalogChange;
 use crate::replication::transfer::discard;
 use crate::wire::catalog::{CatalogReply, CatalogRequest, NamespaceInfo, NamespacesReport};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// Handles a catalog request. The caller must already have authorized it.
 pub(super) async fn serve(

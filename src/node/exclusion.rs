@@ -11,8 +11,8 @@ use tokio::sync::Notify;
 use crate::common::env::wait_idle;
 use crate::net::trust::Trust;
 use crate::replication::transfer::Rebalancer;
+use crate::wire::error::ServeError;
 use crate::wire::properties::RequestKind;
-use crate::wire::rpc::ServeError;
 
 /// The interval at which the links are checked while a peer rejects this node's certificate.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

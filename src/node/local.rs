@@ -41,11 +41,11 @@ use crate::wire::atomic::{Output, Transaction};
 use crate::wire::blob::Blob;
 use crate::wire::command::{CommandRequest, Inputs, Interpreter};
 use crate::wire::consensus::Applied;
+use crate::wire::error::ServeError;
 use crate::wire::examine::{ExamineReply, ExamineRequest};
 use crate::wire::properties::{PAGE_COST, RequestKind};
 use crate::wire::rpc::{
-    GetRequest, KeyRead, PutAck, PutRequest, Reply, Request, ScanReply, ScanRequest, ServeError, Traced, Verb,
-    WriteMode,
+    GetRequest, KeyRead, PutAck, PutRequest, Reply, Request, ScanReply, ScanRequest, Traced, Verb, WriteMode,
 };
 use crate::wire::script::ScriptRequest;
 use crate::wire::status::ProcessUsage;
@@ -256,7 +256,7 @@ impl LocalClient {
             match response {
                 Ok(Reply::Script(Some(source))) => return Some(source.0),
                 Ok(_) => {}
-                Err(error) => tracing::debug!(error = error.reason, "failed to reach the script cache of a member"),
+                Err(error) => tracing::debug!(%error, "failed to reach the script cache of a member"),
             }
         }
         None
@@ -534,7 +534,7 @@ impl LocalClient {
             match core.peers.request(node, request, CallOptions::internal(timeout)).await {
                 Ok(Reply::Examined(ExamineReply::RedisAddress(address))) => address,
                 Ok(other) => return Err(into_error(other)),
-                Err(error) => return Err(ServeError::Unavailable(error.reason)),
+                Err(error) => return Err(ServeError::unavailable(error.reason)),
             }
         };
         Ok(address.map_or(RedisAddress::Disabled, RedisAddress::At))
@@ -556,7 +556,7 @@ impl LocalClient {
                 Ok(SentinelVote { is_ready: status.not_ready.is_empty(), master: vote.map(|(_, id)| NodeId(*id)) })
             }
             Ok(other) => Err(into_error(other)),
-            Err(error) => Err(ServeError::Unavailable(error.reason)),
+            Err(error) => Err(ServeError::unavailable(error.reason)),
         }
     }
 

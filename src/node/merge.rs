@@ -15,7 +15,8 @@ use crate::replication::coordinate::{Coordinator, dedup};
 use crate::replication::replica::{Apply, Merged};
 use crate::storage::StorageKey;
 use crate::wire::consensus::{Accept, Vote};
-use crate::wire::rpc::{ReplicaWrite, ServeError};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::ReplicaWrite;
 
 /// The information about a write that is needed after its record was merged.
 struct PendingMerge {

@@ -99,9 +99,10 @@ use crate::replication::replica::{Replica, ReplicaSettings};
 use crate::replication::stats::Meters;
 use crate::replication::transfer::{self, JoinRole, Ownership, Rebalancer};
 use crate::storage::{Engine, MemoryProbe, MemoryUsage, StoreError};
+use crate::wire::error::ServeError;
 use crate::wire::gossip::MembersReport;
 use crate::wire::layout::LayoutReport;
-use crate::wire::rpc::{ClusterInfo, ServeError};
+use crate::wire::rpc::ClusterInfo;
 
 /// The earlier name of [`ProcessHost`].
 #[deprecated(note = "use `ProcessHost`")]

@@ -5,9 +5,10 @@ use crate::model::types::{Namespace, NodeName};
 use crate::net::{Identity, Permission};
 use crate::replication::base::NodeHandles;
 use crate::wire::consensus::Submission;
+use crate::wire::error::ServeError;
 use crate::wire::layout::{LayoutRequest, Update};
 use crate::wire::properties::Callers;
-use crate::wire::rpc::{Request, ServeError};
+use crate::wire::rpc::Request;
 
 /// Rejects a request that the caller's certificate does not allow.
 pub(crate) fn check(base: &NodeHandles, from: &Identity, request: &Request) -> Result<(), ServeError> {

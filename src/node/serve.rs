@@ -29,9 +29,10 @@ use crate::replication::replica::fetch::FetchOptions;
 use crate::wire::atomic::Bundle;
 use crate::wire::blob::Blob;
 use crate::wire::changes::ChangesRequest;
+use crate::wire::error::ServeError;
 use crate::wire::normalize::{ClientWrite, Normalized};
 use crate::wire::properties::Callers;
-use crate::wire::rpc::{Fetched, PageRequest, Reply, Request, ScanRequest, ServeError, StorageKeyRef, Traced};
+use crate::wire::rpc::{Fetched, PageRequest, Reply, Request, ScanRequest, StorageKeyRef, Traced};
 use crate::wire::script::ScriptRequest;
 use crate::wire::{blob, fields};
 

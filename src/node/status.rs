@@ -17,10 +17,10 @@ use crate::replication::replica::health_status;
 use crate::replication::stats::StorageCall;
 use crate::replication::transfer::tasks;
 use crate::storage::Health;
+use crate::wire::error::ServeError;
 use crate::wire::gossip::MembersReport;
 use crate::wire::properties::RequestKind;
 use crate::wire::relay::SiteLag;
-use crate::wire::rpc::ServeError;
 use crate::wire::status::{ChangeStatus, LayoutStatus, NodeStatus};
 
 /// The entry of [`NodeStatus::counters`] that holds the ID of the node's Sentinel master. `NodeStatus` is part of

@@ -14,7 +14,8 @@ use crate::node::limits;
 use crate::replication::base::NodeHandles;
 use crate::replication::repair::sync;
 use crate::replication::transfer::tasks;
-use crate::wire::rpc::{Reply, Request, ServeError};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{Reply, Request};
 use crate::wire::tasks::{Task, TaskOrder, TasksReport, TasksRequest};
 
 /// How long to wait for the response of each other member.
@@ -71,7 +72,7 @@ async fn broadcast(base: &NodeHandles, order: TaskOrder, timeout: Duration, repo
                 report.found |= peer_report.found;
                 report.tasks.extend(peer_report.tasks);
             }
-            Err(error) => report.silent.push((name, error.reason)),
+            Err(error) => report.silent.push((name, error.reason.text)),
         }
     }
 }

@@ -11,7 +11,8 @@ use crate::net::{ConnectionNumber, Peer};
 use crate::node::limits;
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
-use crate::wire::rpc::{Reply, ServeError};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::Reply;
 use crate::wire::{fields, relay};
 
 /// Returns the form of a view that the caller's release can decode.

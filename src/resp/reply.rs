@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::model::collection::CollectionError;
 use crate::resp::limits;
 use crate::resp::remedy::MAKE_ATOMIC;
-use crate::wire::rpc::ServeError;
+use crate::wire::error::{ErrorCode, ServeError};
 
 /// The reply to a command.
 #[derive(Debug, Clone, PartialEq)]
@@ -58,6 +58,8 @@ pub(super) enum ErrorKind {
     Denied,
     /// The command cannot run on several keys.
     CrossSlot,
+    /// The transaction exceeds a limit of an atomic namespace.
+    TooLarge,
     /// Any other error, including every error reply that an owner of the key has produced.
     Other,
 }
@@ -130,7 +132,10 @@ impl CommandError {
     pub(super) fn from_read(error: &ServeError) -> Self {
         match error {
             ServeError::Forbidden(_) => Self::denied(error),
-            ServeError::Unavailable(text) if error.is_loading() => Self::prefixed("LOADING", text),
+            error if error.code() == Some(ErrorCode::Loading) => Self::prefixed("LOADING", error.bare_reason()),
+            error if error.code() == Some(ErrorCode::TransactionTooLarge) => {
+                Self { kind: ErrorKind::TooLarge, ..Self::err(error) }
+            }
             error if error.retry_after().is_some() => Self::prefixed("RATELIMITED", error),
             error if error.is_full() || error.is_over_quota() => Self::prefixed("OOM", error),
             error if error.is_retryable() => Self::unavailable(error),

@@ -30,9 +30,8 @@ use crate::resp::{envelope, late, limits};
 use crate::wire::blob;
 use crate::wire::blob::Blob;
 use crate::wire::command::{CommandRequest, Expiry, LiveValue, Watch};
-use crate::wire::rpc::{
-    GetRequest, KeyContext, KeyRead, PutItem, PutRequest, ServeError, Verb, WriteMode, check_key, check_value,
-};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{GetRequest, KeyContext, KeyRead, PutItem, PutRequest, Verb, WriteMode, check_key, check_value};
 
 /// Upper bound of the delay before the first retry. It doubles with each further retry.
 const BACKOFF_MIN: Duration = Duration::from_millis(2);
@@ -480,7 +479,7 @@ impl CommandScope {
                 // Report an uncertain outcome if an earlier attempt may have written something. This also applies to a
                 // failed condition, because the earlier attempt may itself have made the condition fail.
                 let is_misleading = (any_written || retry) && !error.may_have_applied();
-                return Err(if is_misleading { ServeError::Uncertain(error.to_string()) } else { error });
+                return Err(if is_misleading { ServeError::uncertain(error.reason()) } else { error });
             }
             // The owners need to remember only the attempts that may have been applied.
             if !retry {

@@ -26,7 +26,7 @@ use crate::resp::subscriptions::Registry;
 use crate::resp::topology::{Mode, Topology};
 use crate::resp::users::Users;
 use crate::resp::{databases, limitation};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// Minimum interval between two warnings about HTTP requests.
 const HTTP_WARNING_INTERVAL: Duration = Duration::from_secs(60);

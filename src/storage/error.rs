@@ -22,8 +22,7 @@ pub enum StoreError {
     /// The disk failed to read one of the requested records. Nothing was written, and other records may be readable.
     #[error("failed to read from the disk: {0}")]
     ReadFailed(String),
-    /// The store is out of space. Nothing was written, and reads still work. Retry on another node. Coordinators and
-    /// clients recognize this error by the start of its message.
+    /// The store is out of space. Nothing was written, and reads still work. Retry on another node.
     #[error("the store is full: {0}")]
     Full(String),
     /// The store rejects writes for another reason. Nothing was written, and reads still work. Retry on another node.

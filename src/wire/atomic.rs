@@ -11,9 +11,6 @@ use crate::wire::consensus::{KeyCommand, Write};
 use crate::wire::error::{self, ServeError};
 use crate::wire::load::{self, Lease, LeaseState, LoadRecord, LoadStep, Restore};
 
-/// The start of the error of a transaction that is too large.
-pub const TRANSACTION_LIMIT: &str = "the transaction would";
-
 /// Transactions that a node sends to the sequencer of their namespace, which runs them in order.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Bundle {

@@ -1,121 +1,201 @@
-//! Errors that nodes return, and validation of key and value sizes.
+//! The errors of requests as nodes and clients handle them, and validation of key and value sizes.
+//!
+//! Decisions depend on the variant of a [`ServeError`] and on its [`ErrorCode`], never on its message. An error is
+//! encoded in its [public form](ServeError::into_public), and its codes follow in an
+//! [optional field](crate::wire::fields). Without that field, as from release 0.3.0 or from a stored record, the public
+//! form derives the codes.
 
+use std::fmt;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::common::limits;
-use crate::model::types::{NodeName, TraceId};
+use crate::model::types::NodeName;
+pub use crate::wire::error_code::{ErrorCode, Reason};
+use crate::wire::public_error::{
+    LOADING, OVER_QUOTA, QuorumError, RATE_LIMITED, RECOVERY_DELAYED, RETRY_AFTER, STORE_FULL,
+    ServeError as PublicError, TRANSACTION_LIMIT, Verb, replica_code,
+};
 
-/// The message prefix that marks a [`ServeError::Overloaded`] as a rate limit error. The cause and the retry delay are
-/// part of the message text because a new enum variant would break existing clients: released binaries could not decode
-/// it, and code that matches on the enum would no longer compile.
-const RATE_LIMITED: &str = "rate limit exceeded: ";
-/// The text before the delay in such a message.
-const RETRY_AFTER: &str = "; retry after ";
-/// The text that marks the rejection of a write by a store that is out of memory or disk space. It is part of the
-/// message for the same reason, and because a [`QuorumError`] holds only the messages of the replicas.
-pub(crate) const STORE_FULL: &str = "the store is full";
-/// The text that marks the rejection of a read or a vote by a node that has been recovering for longer than a restart takes.
-#[cfg(feature = "server")]
-pub(crate) const RECOVERY_DELAYED: &str = "its recovery is delayed";
-/// The start of the message with which a namespace at its quota rejects a write.
-pub(crate) const OVER_QUOTA: &str = "quota exceeded";
-/// The message with which an atomic namespace rejects requests during a restore.
-const LOADING: &str = "the namespace is being restored from a backup";
-
-/// The error of a request, or of one key in a request. The variants differ in how the client can react.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
+/// The error of a request, or of one key in a request. The variants differ in how the caller can react.
+#[derive(Debug, Clone, PartialEq)]
 pub enum ServeError {
     /// The request is invalid and will never succeed unchanged.
-    #[error("{0}")]
     Invalid(String),
     /// A limit was exceeded. The message names the limit.
-    #[error("{0}")]
     Limit(String),
     /// The certificate does not permit the request.
-    #[error("not permitted: {0}")]
     Forbidden(String),
     /// Too few replicas responded.
-    #[error(transparent)]
-    Quorum(#[from] Box<QuorumError>),
+    Quorum(Box<QuorumFailure>),
     /// The node cannot serve the request now, but another node may.
-    #[error("{0}; try another node")]
     Unavailable(String),
     /// The deadline passed; a write may have been applied.
-    #[error("deadline exceeded: {0}")]
     Deadline(String),
     /// An internal error, which indicates a bug in the server. A write may have been applied.
-    #[error("internal error, please report: {0}")]
     Internal(String),
     /// A write failed partway and may have been applied.
-    #[error("{0}; the write may still appear")]
     Uncertain(String),
     /// The condition of a write did not hold, and nothing was written.
-    #[error("{0}")]
     Condition(String),
-    /// The node is overloaded and did not execute the request. Retry later or on another node. If the cause is a rate
-    /// limit, [`ServeError::retry_after`] returns a delay.
-    #[error("{}", describe_overload(.0))]
+    /// The node is overloaded and did not execute the request. Retry later or on another node.
     Overloaded(String),
     /// The request was not executed, because the sender's layout is older than the given version.
-    #[error("the coordinator's layout is older than version {0}; retry the request")]
     OldLayout(u64),
+    /// The cause has an [`ErrorCode`]. Each code has a constructor, such as [`ServeError::store_full`].
+    Coded(Box<CodedError>),
+}
+
+/// An error whose cause has a code.
+#[derive(Debug, Clone, PartialEq)]
+pub struct CodedError {
+    /// The cause.
+    pub code: ErrorCode,
+    message: String,
+    may_have_applied: bool,
+}
+
+/// Details of a failure to reach a quorum.
+#[derive(Debug, Clone, PartialEq)]
+pub struct QuorumFailure {
+    /// Whether the operation was a read or a write.
+    pub verb: Verb,
+    /// The number of responses required.
+    pub needed: u8,
+    /// The nodes that responded successfully.
+    pub got: Vec<NodeName>,
+    /// The nodes that failed or did not respond, each with the reason.
+    pub missing: Vec<(NodeName, Reason)>,
+    /// Whether a write may still become visible, because some replica has or may have stored it.
+    pub may_appear: bool,
+}
+
+impl QuorumFailure {
+    /// Returns the nodes that have failed with this code.
+    pub fn nodes_with(&self, code: ErrorCode) -> impl Iterator<Item = &NodeName> {
+        self.missing.iter().filter(move |(_, reason)| reason.code == Some(code)).map(|(node, _)| node)
+    }
+}
+
+impl Reason {
+    /// Returns the reason why a write is not sent to a node that has reported that its store rejects writes.
+    pub fn read_only() -> Self {
+        Self { text: format!("{STORE_FULL} or read-only"), code: Some(ErrorCode::StoreFull) }
+    }
 }
 
 impl ServeError {
+    fn coded(code: ErrorCode, message: String) -> Self {
+        Self::Coded(Box::new(CodedError { code, message, may_have_applied: false }))
+    }
+
+    /// Creates the error for a write that a store has no memory or disk space for.
+    pub fn store_full(detail: &str) -> Self {
+        Self::coded(ErrorCode::StoreFull, format!("storage: {STORE_FULL}: {detail}"))
+    }
+
+    /// Creates the error of a node that has been recovering for longer than a restart takes.
+    pub fn recovery_delayed(rejection: &str) -> Self {
+        Self::coded(ErrorCode::RecoveryDelayed, format!("{rejection}, and {RECOVERY_DELAYED}"))
+    }
+
+    /// Creates the error for a request to an atomic namespace that is being restored.
+    pub fn loading() -> Self {
+        Self::coded(ErrorCode::Loading, LOADING.to_owned())
+    }
+
+    /// Creates the error for a write to a namespace that has reached its quota.
+    pub fn over_quota(detail: &str) -> Self {
+        Self::coded(ErrorCode::OverQuota, format!("{OVER_QUOTA}: {detail}"))
+    }
+
+    /// Creates the error for a transaction that is too large. `excess` continues the sentence "the transaction would".
+    pub fn transaction_too_large(excess: &str) -> Self {
+        Self::coded(ErrorCode::TransactionTooLarge, format!("{TRANSACTION_LIMIT} {excess}"))
+    }
+
     /// Creates the error for a rate-limited request. `limit` describes the limit that was exceeded.
-    #[cfg(feature = "server")]
-    pub(crate) fn rate_limited(limit: &str, retry_after: Duration) -> Self {
-        let delay_ms = retry_after.as_nanos().div_ceil(1_000_000);
-        Self::Overloaded(format!("{RATE_LIMITED}{limit}{RETRY_AFTER}{delay_ms} ms"))
+    pub fn rate_limited(limit: &str, retry_after: Duration) -> Self {
+        let delay_ms = u32::try_from(retry_after.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX);
+        Self::coded(ErrorCode::RateLimited { delay_ms }, format!("{RATE_LIMITED}{limit}{RETRY_AFTER}{delay_ms} ms"))
+    }
+
+    /// Like [`Self::Unavailable`], for an error that results from another failure, whose code it keeps.
+    pub fn unavailable(reason: Reason) -> Self {
+        Self::Unavailable(reason.text).with_code(reason.code)
+    }
+
+    /// Like [`Self::Uncertain`], for an error that results from another failure, whose code it keeps.
+    pub fn uncertain(reason: Reason) -> Self {
+        Self::Uncertain(reason.text).with_code(reason.code)
+    }
+
+    /// Returns the code, if the cause has one. The nodes in a quorum failure have their own codes.
+    pub fn code(&self) -> Option<ErrorCode> {
+        match self {
+            Self::Coded(coded) => Some(coded.code),
+            _ => None,
+        }
+    }
+
+    /// Describes this error as the reason for another failure.
+    pub fn reason(&self) -> Reason {
+        let code = match self {
+            Self::Quorum(quorum) => [ErrorCode::StoreFull, ErrorCode::RecoveryDelayed]
+                .into_iter()
+                .find(|code| quorum.nodes_with(*code).next().is_some()),
+            _ => self.code().filter(|code| code.describes_replica()),
+        };
+        Reason { text: self.to_string(), code }
+    }
+
+    /// Like [`Self::reason`], but omits the advice to try another node and the warning that a write may still appear.
+    pub fn bare_reason(&self) -> Reason {
+        match self {
+            Self::Unavailable(message) | Self::Overloaded(message) | Self::Uncertain(message) => {
+                message.as_str().into()
+            }
+            Self::Coded(coded) => {
+                Reason { text: coded.message.clone(), code: self.code().filter(|code| code.describes_replica()) }
+            }
+            _ => self.reason(),
+        }
     }
 
     /// Returns the time to wait before a retry if the request exceeded a rate limit, and `None` for any other error.
     pub fn retry_after(&self) -> Option<Duration> {
-        let Self::Overloaded(message) = self else { return None };
-        let (_, delay) = message.strip_prefix(RATE_LIMITED)?.rsplit_once(RETRY_AFTER)?;
-        let (delay_ms, _) = delay.split_once(" ms")?;
-        delay_ms.parse::<u32>().ok().map(|delay_ms| Duration::from_millis(delay_ms.into()))
+        self.code()?.retry_after()
     }
 
-    /// Returns whether a write failed only because stores are out of memory or disk space. Other nodes may have space, but
-    /// repeating the write at the same nodes does not help until data is deleted.
+    /// Checks whether a write failed only because stores are out of memory or disk space.
     pub fn is_full(&self) -> bool {
         match self {
-            Self::Unavailable(message) | Self::Uncertain(message) => message.contains(STORE_FULL),
-            Self::Quorum(quorum) => !quorum.missing.is_empty() && quorum.full_nodes().count() == quorum.missing.len(),
-            _ => false,
+            Self::Quorum(quorum) => {
+                !quorum.missing.is_empty() && quorum.nodes_with(ErrorCode::StoreFull).count() == quorum.missing.len()
+            }
+            _ => self.code() == Some(ErrorCode::StoreFull),
         }
     }
 
-    /// Returns whether a full store is among the reasons for this error.
-    #[cfg(feature = "server")]
-    pub(crate) fn has_full_owner(&self) -> bool {
-        self.is_full() || matches!(self, Self::Quorum(quorum) if quorum.full_nodes().next().is_some())
+    /// Checks whether a full store is among the reasons for this error.
+    pub fn has_full_owner(&self) -> bool {
+        match self {
+            Self::Quorum(quorum) => quorum.nodes_with(ErrorCode::StoreFull).next().is_some(),
+            _ => self.is_full(),
+        }
     }
 
-    /// Returns whether a write was rejected because its namespace has reached its quota.
+    /// Checks whether a write was rejected because its namespace has reached its quota.
     pub fn is_over_quota(&self) -> bool {
-        matches!(self, Self::Limit(message) if message.starts_with(OVER_QUOTA))
+        self.code() == Some(ErrorCode::OverQuota)
     }
 
-    /// Returns the error of a request to an atomic namespace that is being restored.
-    #[cfg(feature = "server")]
-    pub(crate) fn loading() -> Self {
-        Self::Unavailable(LOADING.to_owned())
-    }
-
-    /// Returns whether a request was rejected because its atomic namespace is being restored.
-    pub fn is_loading(&self) -> bool {
-        matches!(self, Self::Unavailable(message) if message.starts_with(LOADING))
-    }
-
-    /// Returns whether a write may have been applied despite this error. Nodes and clients share this definition.
-    #[cfg(feature = "client")]
-    pub(crate) fn may_have_applied(&self) -> bool {
+    /// Checks whether a write may have been applied despite this error.
+    pub fn may_have_applied(&self) -> bool {
         match self {
             Self::Quorum(quorum) => quorum.may_appear,
+            Self::Coded(coded) => coded.may_have_applied,
             Self::Deadline(_) | Self::Uncertain(_) | Self::Internal(_) => true,
             Self::Invalid(_)
             | Self::Limit(_)
@@ -127,9 +207,10 @@ impl ServeError {
         }
     }
 
-    /// Returns whether the same request may succeed later or on another node.
+    /// Checks whether the same request may succeed later or on another node.
     pub fn is_retryable(&self) -> bool {
         match self {
+            Self::Coded(coded) => !matches!(coded.code, ErrorCode::OverQuota | ErrorCode::TransactionTooLarge),
             Self::Quorum(_)
             | Self::Unavailable(_)
             | Self::Deadline(_)
@@ -139,13 +220,136 @@ impl ServeError {
             Self::Invalid(_) | Self::Limit(_) | Self::Forbidden(_) | Self::Internal(_) | Self::Condition(_) => false,
         }
     }
+
+    /// Checks whether the node has not executed the request, for a temporary reason other than its load.
+    pub fn is_unavailable(&self) -> bool {
+        match self {
+            Self::Coded(coded) => {
+                !coded.may_have_applied && (coded.code.describes_replica() || coded.code == ErrorCode::Loading)
+            }
+            _ => matches!(self, Self::Unavailable(_)),
+        }
+    }
+
+    /// Adds a code. A code that does not fit the variant is ignored, so it never changes whether a retry is safe.
+    fn with_code(self, code: Option<ErrorCode>) -> Self {
+        let Some(code) = code else { return self };
+        match (self, code) {
+            (Self::Uncertain(message), _) if code.describes_replica() => {
+                Self::Coded(Box::new(CodedError { code, message, may_have_applied: true }))
+            }
+            (Self::Unavailable(message), ErrorCode::StoreFull | ErrorCode::RecoveryDelayed | ErrorCode::Loading)
+            | (Self::Limit(message), ErrorCode::OverQuota | ErrorCode::TransactionTooLarge)
+            | (Self::Overloaded(message), ErrorCode::RateLimited { .. }) => Self::coded(code, message),
+            (error, _) => error,
+        }
+    }
+
+    /// Reverses [`Self::with_code`].
+    fn without_code(self) -> Self {
+        let Self::Coded(coded) = self else { return self };
+        match coded.code {
+            _ if coded.may_have_applied => Self::Uncertain(coded.message),
+            ErrorCode::StoreFull | ErrorCode::RecoveryDelayed | ErrorCode::Loading => Self::Unavailable(coded.message),
+            ErrorCode::OverQuota | ErrorCode::TransactionTooLarge => Self::Limit(coded.message),
+            ErrorCode::RateLimited { .. } => Self::Overloaded(coded.message),
+        }
+    }
+
+    /// Returns the value of the optional field: one entry for each message that could have a code.
+    pub(super) fn codes(&self) -> Vec<Option<ErrorCode>> {
+        match self {
+            Self::Quorum(quorum) => quorum.missing.iter().map(|(_, reason)| reason.code).collect(),
+            Self::Coded(_) | Self::Limit(_) | Self::Unavailable(_) | Self::Uncertain(_) | Self::Overloaded(_) => {
+                vec![self.code()]
+            }
+            Self::Invalid(_)
+            | Self::Forbidden(_)
+            | Self::Deadline(_)
+            | Self::Internal(_)
+            | Self::Condition(_)
+            | Self::OldLayout(_) => Vec::new(),
+        }
+    }
+
+    /// Replaces the derived codes with those that the sender's [`Self::codes`] has returned.
+    pub(super) fn set_codes(&mut self, codes: &[Option<ErrorCode>]) {
+        if let Self::Quorum(quorum) = self {
+            for ((_, reason), code) in quorum.missing.iter_mut().zip(codes) {
+                reason.code = *code;
+            }
+        } else if let [code] = codes
+            && *code != self.code()
+        {
+            *self = self.clone().without_code().with_code(*code);
+        }
+    }
+
+    /// Converts the error to the type that the client library returns.
+    pub fn into_public(self) -> PublicError {
+        match self {
+            Self::Invalid(message) => PublicError::Invalid(message),
+            Self::Limit(message) => PublicError::Limit(message),
+            Self::Forbidden(message) => PublicError::Forbidden(message),
+            Self::Unavailable(message) => PublicError::Unavailable(message),
+            Self::Deadline(message) => PublicError::Deadline(message),
+            Self::Internal(message) => PublicError::Internal(message),
+            Self::Uncertain(message) => PublicError::Uncertain(message),
+            Self::Condition(message) => PublicError::Condition(message),
+            Self::Overloaded(message) => PublicError::Overloaded(message),
+            Self::OldLayout(version) => PublicError::OldLayout(version),
+            Self::Coded(_) => self.without_code().into_public(),
+            Self::Quorum(quorum) => {
+                let QuorumFailure { verb, needed, got, missing, may_appear } = *quorum;
+                let missing = missing.into_iter().map(|(node, reason)| (node, reason.text)).collect();
+                PublicError::Quorum(Box::new(QuorumError { verb, needed, got, missing, may_appear, trace: None }))
+            }
+        }
+    }
+
+    fn from_public(public: PublicError) -> Self {
+        let code = public.code();
+        let error = match public {
+            PublicError::Invalid(message) => Self::Invalid(message),
+            PublicError::Limit(message) => Self::Limit(message),
+            PublicError::Forbidden(message) => Self::Forbidden(message),
+            PublicError::Unavailable(message) => Self::Unavailable(message),
+            PublicError::Deadline(message) => Self::Deadline(message),
+            PublicError::Internal(message) => Self::Internal(message),
+            PublicError::Uncertain(message) => Self::Uncertain(message),
+            PublicError::Condition(message) => Self::Condition(message),
+            PublicError::Overloaded(message) => Self::Overloaded(message),
+            PublicError::OldLayout(version) => Self::OldLayout(version),
+            PublicError::Quorum(quorum) => {
+                let QuorumError { verb, needed, got, missing, may_appear, .. } = *quorum;
+                let missing = missing
+                    .into_iter()
+                    .map(|(node, text)| (node, Reason { code: replica_code(&text), text }))
+                    .collect();
+                Self::Quorum(Box::new(QuorumFailure { verb, needed, got, missing, may_appear }))
+            }
+        };
+        error.with_code(code)
+    }
 }
 
-fn describe_overload(message: &str) -> String {
-    if message.starts_with(RATE_LIMITED) {
-        message.to_owned()
-    } else {
-        format!("overloaded: {message}; try another node, or later")
+impl std::error::Error for ServeError {}
+
+impl fmt::Display for ServeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.clone().into_public().fmt(f)
+    }
+}
+
+impl Serialize for ServeError {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.clone().into_public().serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for ServeError {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        PublicError::deserialize(deserializer).map(Self::from_public)
     }
 }
 
@@ -175,114 +379,60 @@ pub fn check_value(len: usize) -> Result<(), ServeError> {
     Ok(())
 }
 
-/// Details of a failure to reach a quorum.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct QuorumError {
-    /// Whether the operation was a read or a write.
-    pub verb: Verb,
-    /// The number of responses required.
-    pub needed: u8,
-    /// The nodes that responded successfully.
-    pub got: Vec<NodeName>,
-    /// The nodes that failed or did not respond, each with the reason.
-    pub missing: Vec<(NodeName, String)>,
-    /// Whether a write may still become visible, because some replica has or may have stored it.
-    pub may_appear: bool,
-    /// The trace ID of the failed request. The client fills it in; it is not sent on the wire.
-    #[serde(skip)]
-    pub trace: Option<TraceId>,
-}
-
-impl QuorumError {
-    /// Returns the nodes that have rejected the request because their recovery is delayed.
-    #[cfg(feature = "server")]
-    pub(crate) fn recovering_nodes(&self) -> impl Iterator<Item = &NodeName> {
-        self.missing.iter().filter(|(_, reason)| reason.contains(RECOVERY_DELAYED)).map(|(node, _)| node)
-    }
-
-    /// Returns the nodes that have rejected the write for lack of memory or disk space.
-    pub(crate) fn full_nodes(&self) -> impl Iterator<Item = &NodeName> {
-        self.missing.iter().filter(|(_, reason)| reason.contains(STORE_FULL)).map(|(node, _)| node)
-    }
-}
-
-/// The kind of operation: a read or a write.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Verb {
-    /// A read.
-    Read,
-    /// A write.
-    Write,
-}
-
-impl std::error::Error for QuorumError {}
-
-impl std::fmt::Display for QuorumError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let verb = match self.verb {
-            Verb::Read => "read",
-            Verb::Write => "write",
-        };
-
-        write!(f, "{verb} quorum not met: needed {}, got {}", self.needed, self.got.len())?;
-        for (index, node) in self.got.iter().enumerate() {
-            write!(f, "{}{node}", if index == 0 { " from " } else { ", " })?;
-        }
-        for (index, (node, reason)) in self.missing.iter().enumerate() {
-            write!(f, "{}{node} ({reason})", if index == 0 { "; not from " } else { ", " })?;
-        }
-
-        match (self.verb, self.may_appear) {
-            (Verb::Write, true) => f.write_str("; the write may still appear")?,
-            (Verb::Write, false) => f.write_str("; the write was not applied anywhere")?,
-            (Verb::Read, _) => {}
-        }
-        self.trace.iter().try_for_each(|trace| write!(f, " (request {trace})"))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn quorum(reasons: Vec<Reason>) -> ServeError {
+        let missing = reasons.into_iter().map(|reason| (NodeName::new("n").unwrap(), reason)).collect();
+        ServeError::Quorum(Box::new(QuorumFailure {
+            verb: Verb::Write,
+            needed: 2,
+            got: vec![],
+            missing,
+            may_appear: false,
+        }))
+    }
+
     #[test]
-    fn rate_limit_is_an_overload_with_a_delay() {
-        let error = ServeError::rate_limited("the limit", Duration::from_micros(1_001));
-        // Clients parse this text, so it is part of the protocol.
-        assert_eq!(error, ServeError::Overloaded("rate limit exceeded: the limit; retry after 2 ms".to_owned()));
-        assert_eq!(error.retry_after(), Some(Duration::from_millis(2)));
-        for other in ["busy; retry after 2 ms", "rate limit exceeded: ; retry after 99999999999999999999 ms"] {
-            assert_eq!(ServeError::Overloaded(other.to_owned()).retry_after(), None);
+    fn public_form_has_the_released_phrases() {
+        let full = "storage: the store is full: x";
+        for (error, public) in [
+            (ServeError::store_full("x"), PublicError::Unavailable(full.into())),
+            (ServeError::uncertain(ServeError::store_full("x").bare_reason()), PublicError::Uncertain(full.into())),
+            (ServeError::recovery_delayed("x"), PublicError::Unavailable("x, and its recovery is delayed".into())),
+            (ServeError::loading(), PublicError::Unavailable("the namespace is being restored from a backup".into())),
+            (ServeError::over_quota("x"), PublicError::Limit("quota exceeded: x".into())),
+            (ServeError::transaction_too_large("x"), PublicError::Limit("the transaction would x".into())),
+            (
+                ServeError::rate_limited("x", Duration::from_micros(1_001)),
+                PublicError::Overloaded("rate limit exceeded: x; retry after 2 ms".into()),
+            ),
+        ] {
+            assert_eq!(error.clone().into_public(), public);
+            assert_eq!(error.is_retryable(), public.is_retryable(), "{error}");
+            assert_eq!(error.may_have_applied(), public.may_have_applied(), "{error}");
+            assert_eq!(error.is_unavailable(), matches!(public, PublicError::Unavailable(_)), "{error}");
+            assert_eq!(ServeError::from_public(public), error);
         }
     }
 
     #[test]
-    fn quorum_error_is_full_only_without_other_causes() {
-        let is_full = |reasons: &[&str]| {
-            let missing = reasons.iter().map(|reason| (NodeName::new("n").unwrap(), (*reason).to_owned())).collect();
-            let error =
-                QuorumError { verb: Verb::Write, needed: 2, got: vec![], missing, may_appear: false, trace: None };
-            ServeError::Quorum(Box::new(error)).is_full()
-        };
-        let full = "storage: the store is full: no space left on device";
-        assert_eq!([is_full(&[full, full]), is_full(&[full, "is down"]), is_full(&[])], [true, false, false]);
+    fn replica_codes_survive_nesting() {
+        let mixed = quorum(vec![Reason::read_only(), "is down".into()]);
+        assert!(mixed.has_full_owner() && !mixed.is_full());
+        assert_eq!(ServeError::from_public(mixed.clone().into_public()), mixed);
+        assert!(quorum(vec![mixed.reason().prefixed("failed: ")]).is_full());
+        assert!(!quorum(Vec::new()).is_full());
+        assert_eq!(ServeError::over_quota("x").reason().code, None);
     }
 
     #[test]
-    fn quorum_error_lists_every_node() {
-        let name = |name| NodeName::new(name).unwrap();
-        let error = QuorumError {
-            verb: Verb::Write,
-            needed: 2,
-            got: vec![name("n1")],
-            missing: vec![(name("n2"), "connection lost".into()), (name("n3"), "timed out".into())],
-            may_appear: true,
-            trace: Some(TraceId(0xab)),
-        };
-        assert_eq!(
-            error.to_string(),
-            "write quorum not met: needed 2, got 1 from n1; not from n2 (connection lost), n3 (timed out); \
-             the write may still appear (request 00000000000000ab)"
-        );
+    fn code_cannot_make_an_uncertain_error_definite() {
+        for code in [ErrorCode::StoreFull, ErrorCode::Loading, ErrorCode::OverQuota] {
+            let mut error = ServeError::Uncertain("x".into());
+            error.set_codes(&[Some(code)]);
+            assert!(error.may_have_applied() && error.is_retryable());
+        }
     }
 }

@@ -14,14 +14,16 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::placement::catalog::{Catalog, CatalogChange};
-use crate::wire::blob;
+use crate::wire::atomic::BundleReply;
 use crate::wire::blob::Blob;
 use crate::wire::catalog::{CatalogOutcome, CatalogReply, CatalogRequest};
-use crate::wire::consensus::Prepared;
-use crate::wire::examine::ExamineReply;
+use crate::wire::consensus::{Applied, Prepared};
+use crate::wire::error::ServeError;
+use crate::wire::examine::{ExamineReply, ExplainedOutcome};
 use crate::wire::layout::{LayoutReply, LayoutRequest, Update};
 use crate::wire::relay::Payload;
 use crate::wire::rpc::{Reply, Request, Traced};
+use crate::wire::{blob, error_code};
 
 /// The first protocol version that has optional fields.
 pub const PROTOCOL: u8 = 4;
@@ -41,6 +43,7 @@ const NAMESPACE_USAGE: u16 = 11;
 const SETTINGS_ATOMIC: u16 = 12;
 const NAMESPACE_ATOMIC: u16 = 13;
 const DETAILS_RESTORES: u16 = 14;
+const ERROR_CODES: u16 = 15;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -68,6 +71,29 @@ impl Fields {
             self.list.extend((*value != T::default()).then(|| Field { tag, item, value: blob::encode(value) }));
         } else if let Ok(index) = self.list.binary_search_by_key(&(tag, item), |field| (field.tag, field.item)) {
             *value = blob::decode(&self.list[index].value.0)?;
+        }
+        Ok(())
+    }
+
+    /// Copies the codes of an error.
+    fn error(&mut self, item: usize, error: &mut ServeError) -> Result<(), postcard::Error> {
+        if !self.is_decoding {
+            return self.field(ERROR_CODES, item, &mut error.codes());
+        }
+        // A later release may send a code that this one cannot decode. The error is still valid without it.
+        let mut codes = Vec::new();
+        if self.field(ERROR_CODES, item, &mut codes).is_ok() {
+            error.set_codes(&codes);
+        }
+        Ok(())
+    }
+
+    /// Copies the codes of the errors in a batch.
+    fn outcomes<T>(&mut self, outcomes: &mut [Result<T, ServeError>]) -> Result<(), postcard::Error> {
+        for (item, outcome) in outcomes.iter_mut().enumerate() {
+            if let Err(error) = outcome {
+                self.error(item, error)?;
+            }
         }
         Ok(())
     }
@@ -145,6 +171,21 @@ impl Message for Reply {
                 })
             }
             Self::Examined(ExamineReply::Details(details)) => fields.field(DETAILS_RESTORES, 0, &mut details.restores),
+            Self::Error(error) => fields.error(0, error),
+            Self::Put(outcomes) => fields.outcomes(outcomes),
+            Self::Get(outcomes) => fields.outcomes(outcomes),
+            Self::Apply(outcomes) => fields.outcomes(outcomes),
+            Self::Fetch(outcomes) => fields.outcomes(outcomes),
+            Self::Replaced(outcomes) => fields.outcomes(outcomes),
+            Self::Votes(outcomes) => fields.outcomes(outcomes),
+            Self::Relayed(outcomes) => fields.outcomes(outcomes),
+            Self::Applied(Applied::Replies { replies, .. }) => fields.outcomes(replies),
+            Self::Bundle(BundleReply::Done(outcomes)) => fields.outcomes(outcomes),
+            Self::Examined(ExamineReply::Explained(explained)) => match &mut explained.outcome {
+                ExplainedOutcome::Get(outcomes) => fields.outcomes(outcomes),
+                ExplainedOutcome::Put(outcomes) => fields.outcomes(outcomes),
+                ExplainedOutcome::Failed(error) => fields.error(0, error),
+            },
             _ => Ok(()),
         }
     }
@@ -154,10 +195,13 @@ impl Message for Reply {
 /// message is not changed.
 pub fn trailer(message: &mut impl Message, protocol: u8) -> Bytes {
     let mut fields = Fields { list: Vec::new(), is_decoding: false };
-    match protocol >= PROTOCOL && message.visit(&mut fields).is_ok() && !fields.list.is_empty() {
-        true => blob::encode(&fields.list).0,
-        false => Bytes::new(),
+    if protocol < PROTOCOL || message.visit(&mut fields).is_err() {
+        return Bytes::new();
     }
+    if protocol < error_code::PROTOCOL {
+        fields.list.retain(|field| field.tag != ERROR_CODES);
+    }
+    if fields.list.is_empty() { Bytes::new() } else { blob::encode(&fields.list).0 }
 }
 
 /// Decodes a message with its optional fields. Its blobs are slices of the frame.
@@ -177,11 +221,12 @@ pub fn decode<T: Message>(frame: &Bytes) -> Result<T, postcard::Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::types::{Bucket, TraceId};
+    use crate::model::types::{Bucket, NodeName, TraceId};
     use crate::model::version::{Ballot, RequestId};
     use crate::wire::consensus::{Accept, Attempt, AttemptInfo};
+    use crate::wire::error::{ErrorCode, QuorumFailure, Reason};
     use crate::wire::golden::hex;
-    use crate::wire::rpc::StorageKeyRef;
+    use crate::wire::rpc::{StorageKeyRef, Verb};
 
     /// Returns two proposals, the second of which has the given attempt number as an optional field.
     fn proposals(number: Option<u8>) -> Traced {
@@ -195,7 +240,7 @@ mod tests {
         Traced::untraced(Request::Accept(vec![accept(None), accept(number)]))
     }
 
-    fn frame(message: &Traced, trailer: &[u8]) -> Bytes {
+    fn frame(message: &impl Message, trailer: &[u8]) -> Bytes {
         [&blob::encode(message)[..], trailer].concat().into()
     }
 
@@ -208,6 +253,33 @@ mod tests {
         }
         assert_eq!(hex(&message), hex(&proposals(None)), "the positional part is that of protocol 3");
         assert!(trailer(&mut proposals(None), PROTOCOL).is_empty());
+    }
+
+    #[test]
+    fn error_codes_override_the_text() {
+        let reworded = Reason { text: "no space".into(), code: Some(ErrorCode::StoreFull) };
+        let misleading = Reason::from("the key 'the store is full' is locked");
+        let node = NodeName::new("n").unwrap();
+        let missing = vec![(node.clone(), reworded.clone()), (node, misleading.clone())];
+        let quorum = QuorumFailure { verb: Verb::Write, needed: 2, got: vec![], missing, may_appear: false };
+        let mut reply = Reply::Apply(vec![
+            Ok(()),
+            Err(ServeError::uncertain(reworded)),
+            Err(ServeError::unavailable(misleading)),
+            Err(ServeError::Quorum(Box::new(quorum))),
+        ]);
+        let trailer = trailer(&mut reply, error_code::PROTOCOL);
+        assert_eq!(decode::<Reply>(&frame(&reply, &trailer)).unwrap(), reply);
+    }
+
+    #[test]
+    fn missing_or_unknown_error_code_is_derived() {
+        let mut reply = Reply::Error(ServeError::over_quota("x"));
+        assert_eq!(trailer(&mut reply, error_code::PROTOCOL)[..], [1, 15, 0, 3, 1, 1, 3]);
+        assert!(trailer(&mut reply, error_code::PROTOCOL - 1).is_empty());
+        for trailer in [&[][..], &[1, 15, 0, 3, 1, 1, 99]] {
+            assert_eq!(decode::<Reply>(&frame(&reply, trailer)).unwrap(), reply);
+        }
     }
 
     #[test]

@@ -7,9 +7,10 @@ use crate::wire::atomic::Bundle;
 use crate::wire::backup::BackupRequest;
 use crate::wire::catalog::CatalogRequest;
 use crate::wire::consensus::{Operation, Submission};
+use crate::wire::error::ServeError;
 use crate::wire::examine::ExamineRequest;
 use crate::wire::layout::{LayoutRequest, Update};
-use crate::wire::rpc::{ExpiringPutRequest, Reply, Request, ServeError, Traced};
+use crate::wire::rpc::{ExpiringPutRequest, Reply, Request, Traced};
 use crate::wire::tasks::TaskOrder;
 
 /// The cost of a page of records, in keys. Reading adjacent records is cheaper than reading each separately.

@@ -21,11 +21,14 @@ pub use crate::wire::data::{
     ScanReply, ScanRequest, SiblingInfo, WriteMode,
 };
 use crate::wire::direct::{DirectGet, DirectRead, DuplicatesReply, DuplicatesRequest};
-pub use crate::wire::error::{QuorumError, ServeError, Verb, check_key, check_value};
+use crate::wire::error;
+pub use crate::wire::error::{check_key, check_value};
 use crate::wire::examine::{ExamineReply, ExamineRequest, ExplainableRequest, ExplainedOutcome};
 use crate::wire::gc::{GcReply, GcRequest};
 use crate::wire::gossip::{GossipReply, GossipRequest, KeyringCommand, KeysReport, MembersReport};
 use crate::wire::layout::{LayoutReply, LayoutRequest};
+// Programs import the errors of the client library from here. Nodes and clients use `error::ServeError`.
+pub use crate::wire::public_error::{QuorumError, ServeError, Verb};
 use crate::wire::pubsub::{PubsubReply, PubsubRequest};
 use crate::wire::reap::{ReapReply, ReapRequest};
 use crate::wire::recovery::{Checkpoint, DroppedReply, DroppedRequest, LastSeen};
@@ -220,9 +223,9 @@ pub enum Request {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
     /// One outcome for each write, in order.
-    Put(Vec<Result<PutAck, ServeError>>),
+    Put(Vec<Result<PutAck, error::ServeError>>),
     /// One outcome for each key, in order.
-    Get(Vec<Result<KeyRead, ServeError>>),
+    Get(Vec<Result<KeyRead, error::ServeError>>),
     /// A page of a scan.
     Scan(ScanReply),
     /// The description of the cluster.
@@ -230,9 +233,9 @@ pub enum Reply {
     /// The node's status.
     Status(Box<NodeStatus>),
     /// One outcome for each record, in order.
-    Apply(Vec<Result<(), ServeError>>),
+    Apply(Vec<Result<(), error::ServeError>>),
     /// One outcome for each key, in order.
-    Fetch(Vec<Result<Fetched, ServeError>>),
+    Fetch(Vec<Result<Fetched, error::ServeError>>),
     /// A page of a partition.
     FetchPage {
         /// The namespaced keys and their records, in order.
@@ -241,7 +244,7 @@ pub enum Reply {
         more: bool,
     },
     /// The request as a whole was rejected or failed.
-    Error(ServeError),
+    Error(error::ServeError),
     /// The reply to a reservation in releases before protocol 3: the record's context, or `None` if another write holds
     /// the reservation.
     Reserved(Option<Context>),
@@ -276,7 +279,7 @@ pub enum Reply {
     Tasks(Box<TasksReport>),
     /// One outcome for each record, in order. A successful outcome identifies the replica's existing versions that the
     /// new record does not supersede. It is `None` if the new record supersedes all existing versions.
-    Replaced(Vec<Result<Option<Context>, ServeError>>),
+    Replaced(Vec<Result<Option<Context>, error::ServeError>>),
     /// Whether the write was replaced.
     WasReplaced(bool),
     /// The requested diagnostics.
@@ -288,7 +291,7 @@ pub enum Reply {
     /// The vote on a prepare.
     Prepared(Prepared),
     /// One vote for each proposal, in order.
-    Votes(Vec<Result<Vote, ServeError>>),
+    Votes(Vec<Result<Vote, error::ServeError>>),
     /// The result of a submitted operation.
     Applied(Applied),
     /// The reply to [`Request::Fence`]: the node now rejects all ballots up to the given one.
@@ -306,7 +309,7 @@ pub enum Reply {
     /// The response to [`Request::Script`]: the source code, if it was requested and is cached.
     Script(Option<Blob>),
     /// The receipts for each relayed record, in order.
-    Relayed(Vec<Result<Receipts, ServeError>>),
+    Relayed(Vec<Result<Receipts, error::ServeError>>),
     /// The reply to [`Request::DirectGet`].
     DirectRead(DirectRead),
     /// The reply to [`Request::Duplicates`].
@@ -335,7 +338,7 @@ impl From<Reply> for ExplainedOutcome {
             Reply::Get(outcomes) => Self::Get(outcomes),
             Reply::Put(outcomes) => Self::Put(outcomes),
             Reply::Error(error) => Self::Failed(error),
-            _ => Self::Failed(ServeError::Internal("unexpected reply type".to_owned())),
+            _ => Self::Failed(error::ServeError::Internal("unexpected reply type".to_owned())),
         }
     }
 }
@@ -382,7 +385,7 @@ mod tests {
         assert_eq!(hex(&Request::Watch { digest: 300 }), "0eac02");
         assert_eq!(hex(&Reply::Unchanged), "0f");
         assert_eq!(hex(&Reply::Fetch(vec![Ok(Fetched::Digest(1))])), "0601000201");
-        assert_eq!(hex(&Reply::Error(ServeError::Invalid("x".into()))), "08000178");
+        assert_eq!(hex(&Reply::Error(error::ServeError::Invalid("x".into()))), "08000178");
         assert_eq!(hex(&Traced { trace: TraceId(300), layout: Some(5), request: Request::View }), "ac02010503");
         assert_eq!(hex(&Request::Log(Some("info".into()))), "0d0104696e666f");
         assert_eq!(hex(&Reply::Log("info".into())), "0e04696e666f");

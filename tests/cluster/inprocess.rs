@@ -24,7 +24,7 @@ use dynamomini::node::{AdmissionLimits, Node, OwnershipParts, Parts, ProcessHost
 use dynamomini::placement::layout::Layout;
 use dynamomini::storage::{Durability, Engine, RedisConfig, StoreConfig, StoreIdentity};
 use dynamomini::types::{ClusterName, Namespace, NamespacePolicy, NodeName, Partitions, TraceId, Zone};
-use dynamomini::wire::blob;
+use dynamomini::wire::fields;
 use dynamomini::wire::rpc::{ClusterInfo, MemberInfo, Reply, Request, Traced};
 use dynamomini::wire::sync::RepairRequest;
 use quinn::udp::{RecvMeta, Transmit};
@@ -394,7 +394,7 @@ impl RawLink {
         let encode = |frame: &mut BytesMut| {
             postcard::to_io(&traced, frame.writer()).unwrap();
         };
-        blob::decode(&self.0.request(TIMEOUT, encode).await.unwrap()).unwrap()
+        fields::decode(&self.0.request(TIMEOUT, encode).await.unwrap()).unwrap()
     }
 }
 

@@ -41,9 +41,9 @@ fn get(keys: Vec<Blob>) -> Request {
 /// Returns the first error in a reply.
 fn error(reply: Reply) -> ServeError {
     match reply {
-        Reply::Error(error) => error,
-        Reply::Put(outcomes) => outcomes.into_iter().find_map(Result::err).unwrap(),
-        Reply::Get(outcomes) => outcomes.into_iter().find_map(Result::err).unwrap(),
+        Reply::Error(error) => error.into_public(),
+        Reply::Put(outcomes) => outcomes.into_iter().find_map(Result::err).unwrap().into_public(),
+        Reply::Get(outcomes) => outcomes.into_iter().find_map(Result::err).unwrap().into_public(),
         other => panic!("{other:?}"),
     }
 }

@@ -196,7 +196,8 @@ fn shapes(json: &Path) -> BTreeSet<String> {
         if !(is_promised(&path.join("::")) || PROMISED.iter().any(is_reexported)) {
             continue;
         }
-        if item["attrs"].to_string().contains("non_exhaustive") {
+        // The internal `ServeError` shares only its name with the promised one.
+        if item["attrs"].to_string().contains("non_exhaustive") || path.starts_with(&["wire", "error"]) {
             continue;
         }
         let plain = &item["inner"]["struct"]["kind"]["plain"];

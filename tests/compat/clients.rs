@@ -9,11 +9,12 @@ use dynamomini::types::Condition;
 use dynamomini::version::RequestId;
 use dynamomini::wire::blob::{self, Blob};
 use dynamomini::wire::catalog::CatalogRequest;
+use dynamomini::wire::error::ServeError;
 use dynamomini::wire::layout::LayoutRequest;
 use dynamomini::wire::properties::Callers;
 use dynamomini::wire::rpc::{
     ClusterInfo, ExpiringPutRequest, GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest, Reply, Request,
-    ScanRequest, ServeError, Traced,
+    ScanRequest, Traced,
 };
 use serde_json::Value;
 

@@ -26,7 +26,7 @@ use dynamomini::storage::{
     StoreIdentity, awaited,
 };
 use dynamomini::types::{ConflictPolicy, Consistency, Namespace, NamespacePolicy, NodeName, Partitions, Site, Zone};
-use dynamomini::wire::blob;
+use dynamomini::wire::fields;
 use dynamomini::wire::gossip::MemberState;
 use dynamomini::wire::layout::{ChangeRequest, LayoutReply, LayoutReport, LayoutRequest, SafetyOverride};
 use dynamomini::wire::rpc::{ClusterInfo, MemberInfo, Reply, Request, Traced};
@@ -577,7 +577,7 @@ impl Cluster {
         let response = link.request(Duration::from_secs(12), encode).await.map_err(|error| error.to_string());
         self.network.close(from);
         world.crash();
-        Ok(blob::decode(&response?).unwrap())
+        Ok(fields::decode(&response?).unwrap())
     }
 
     /// Returns one of a node's gossip counters.

@@ -127,7 +127,8 @@ fn batches_and_responses_are_charged() {
         // A client of an earlier release gets `Overloaded`, an error that it understands and retries.
         let get = GetRequest { namespace: Namespace::default(), keys: vec![Blob::copy(b"k")], r: None, strict: false };
         let reply = cluster.request_as("admin/c1", 1, Request::Get(get)).await.unwrap();
-        assert!(matches!(reply, WireReply::Error(ServeError::Overloaded(_))), "{reply:?}");
+        let WireReply::Error(error) = reply else { panic!("{reply:?}") };
+        assert!(matches!(error.clone().into_public(), ServeError::Overloaded(_)), "{error:?}");
 
         sleep(by_bytes.get("large").await.unwrap_err().retry_after().unwrap()).await;
         by_bytes.set("rejected", "value").await.unwrap();

@@ -23,9 +23,10 @@ use crate::net::link::{Link, LinkSettings, LinkState};
 use crate::net::{Endpoint, NetError};
 use crate::placement::view::ClusterView;
 use crate::wire::consensus::Fenced;
+use crate::wire::error::{Reason, ServeError};
 use crate::wire::examine::ConnectFailure;
 use crate::wire::recovery::{DroppedReply, DroppedRequest};
-use crate::wire::rpc::{Fetched, ReplicaWrite, Reply, Request, ServeError, StorageKeyRef, Traced};
+use crate::wire::rpc::{Fetched, ReplicaWrite, Reply, Request, StorageKeyRef, Traced};
 use crate::wire::status::PeerStatus;
 use crate::wire::{blob, fields};
 
@@ -33,8 +34,7 @@ use crate::wire::{blob, fields};
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{reason}")]
 pub(crate) struct PeerError {
-    /// The reason, for use in error messages.
-    pub(crate) reason: String,
+    pub(crate) reason: Reason,
     /// Whether the request may have been executed.
     pub(crate) maybe_executed: bool,
 }
@@ -47,13 +47,13 @@ impl From<NetError> for PeerError {
             NetError::Unanswered { reason, .. } => format!("no response: {reason}"),
             other => other.to_string(),
         };
-        Self { reason, maybe_executed }
+        Self { reason: reason.into(), maybe_executed }
     }
 }
 
 impl From<ServeError> for PeerError {
     fn from(error: ServeError) -> Self {
-        Self { reason: error.to_string(), maybe_executed: error.may_have_applied() }
+        Self { reason: error.reason(), maybe_executed: error.may_have_applied() }
     }
 }
 
@@ -305,7 +305,11 @@ impl Peers {
         let link = &self.get(node)?.link;
         let LinkState::Down { since, error } = link.state() else { return None };
         let address = link.addresses().into_iter().next().unwrap_or_default();
-        Some(ConnectFailure { address, error: PeerError::from(error).reason, duration_ms: millis(since.elapsed()) })
+        Some(ConnectFailure {
+            address,
+            error: PeerError::from(error).reason.text,
+            duration_ms: millis(since.elapsed()),
+        })
     }
 
     /// Returns the call recorder. It collects a request's peer calls if the client asked for a step-by-step trace.
@@ -392,7 +396,7 @@ impl Peers {
         match self.request(node, Request::Dropped(request), options).await? {
             Reply::Dropped(response) if response.dropped.len() == keys => Ok(response),
             Reply::Dropped(_) => {
-                Err(PeerError { reason: "responded with the wrong number of keys".to_owned(), maybe_executed: false })
+                Err(PeerError { reason: "responded with the wrong number of keys".into(), maybe_executed: false })
             }
             other => Err(unexpected(other)),
         }
@@ -411,14 +415,14 @@ impl Peers {
         let response = self.send(node, request, options).instrument(span).await;
         self.call_recorder.call_completed(options.trace, index, || match &response {
             Ok(reply) => reply.error().map(ToString::to_string),
-            Err(error) => Some(error.reason.clone()),
+            Err(error) => Some(error.to_string()),
         });
         response
     }
 
     /// Like [`Self::request`], for a caller that traces and records the call itself.
     pub(crate) async fn send(&self, node: NodeId, request: Request, options: CallOptions) -> Result<Reply, PeerError> {
-        let not_a_member = || PeerError { reason: "is not a member".to_owned(), maybe_executed: false };
+        let not_a_member = || PeerError { reason: "is not a member".into(), maybe_executed: false };
         let peer = self.get(node).ok_or_else(not_a_member)?;
 
         let mut traced = Traced { trace: options.trace, layout: options.layout, request };
@@ -437,7 +441,7 @@ impl Peers {
         let response = response?;
 
         let reply = fields::decode(&response).map_err(|error| PeerError {
-            reason: format!("sent an undecodable response: {error}"),
+            reason: format!("sent an undecodable response: {error}").into(),
             maybe_executed: true,
         })?;
         match reply {
@@ -459,7 +463,7 @@ impl Peers {
         request: Request,
         deadline: Instant,
     ) -> Result<(Reply, Traffic), PeerError> {
-        let not_a_member = || PeerError { reason: "is not a member".to_owned(), maybe_executed: false };
+        let not_a_member = || PeerError { reason: "is not a member".into(), maybe_executed: false };
         let peer = self.get(node).ok_or_else(not_a_member)?;
 
         let protocol = request.protocol();
@@ -469,7 +473,7 @@ impl Peers {
         let response = peer.link.request_in_bulk(protocol, deadline - Instant::now(), body.freeze()).await?;
 
         let reply = fields::decode(&response).map_err(|error| PeerError {
-            reason: format!("sent an undecodable response: {error}"),
+            reason: format!("sent an undecodable response: {error}").into(),
             maybe_executed: true,
         })?;
         match reply {
@@ -488,13 +492,13 @@ fn fallback_address(quic: &str, gossip: SocketAddr) -> Option<SocketAddr> {
 
 /// Returns the error for a reply that lacks the requested result.
 pub(crate) fn empty_response() -> PeerError {
-    PeerError { reason: "sent an empty response".to_owned(), maybe_executed: true }
+    PeerError { reason: "sent an empty response".into(), maybe_executed: true }
 }
 
 /// Converts an error reply, or a reply of the wrong type, into an error.
 pub(crate) fn unexpected(reply: Reply) -> PeerError {
     match reply {
         Reply::Error(error) => error.into(),
-        _ => PeerError { reason: "sent an unexpected response type".to_owned(), maybe_executed: true },
+        _ => PeerError { reason: "sent an unexpected response type".into(), maybe_executed: true },
     }
 }

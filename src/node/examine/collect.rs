@@ -92,8 +92,8 @@ pub(crate) async fn query_report<F: Future<Output = Result<ExamineReply, String>
 async fn query_member(peers: &Peers, node: NodeId, request: ExamineRequest) -> Result<ExamineReply, String> {
     match peers.request_in_bulk(node, Request::Examine(request), Instant::now() + MEMBER_TIMEOUT).await {
         Ok((Reply::Examined(examined), _)) => Ok(examined),
-        Ok((other, _)) => Err(unexpected(other).reason),
-        Err(error) => Err(error.reason),
+        Ok((other, _)) => Err(unexpected(other).reason.text),
+        Err(error) => Err(error.reason.text),
     }
 }
 

@@ -8,8 +8,9 @@ use crate::replication::coordinate;
 use crate::replication::replica::hint_record;
 use crate::replication::replica::locator::{KeyLocation, KeyLocator, Owners};
 use crate::storage::StorageKey;
+use crate::wire::error::ServeError;
 use crate::wire::examine::{KeyContent, KeyState, StoredVersion};
-use crate::wire::rpc::{self, ServeError};
+use crate::wire::rpc;
 
 /// Returns the key's local record, and the owners for which this node holds a hint.
 pub(super) async fn state(base: &NodeHandles, namespace: &Namespace, key: &[u8]) -> Result<KeyState, ServeError> {

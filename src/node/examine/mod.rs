@@ -17,8 +17,9 @@ pub(crate) use explain::{ExplainGuard, unwrap_explain};
 use crate::node::activity;
 use crate::node::core::Core;
 use crate::replication::repair::gc;
+use crate::wire::error::ServeError;
 use crate::wire::examine::{ExamineReply, ExamineRequest};
-use crate::wire::rpc::{Request, ServeError};
+use crate::wire::rpc::Request;
 
 /// Serves a diagnostic request. The caller must already have authorized it.
 pub(crate) async fn serve(core: &Arc<Core>, request: ExamineRequest) -> Result<ExamineReply, ServeError> {

@@ -20,8 +20,9 @@ use crate::model::types::NodeId;
 use crate::node::limits;
 use crate::replication::base::NodeHandles;
 use crate::wire::blob::Blob;
+use crate::wire::error::ServeError;
 use crate::wire::pubsub::{Batch, Cursor, Message, PubsubReply, PubsubRequest, SubscriptionQuery};
-use crate::wire::rpc::{Reply, Request, ServeError};
+use crate::wire::rpc::{Reply, Request};
 
 /// The interval at which new members are discovered.
 const DISCOVERY_INTERVAL: Duration = Duration::from_millis(500);
@@ -278,7 +279,7 @@ impl Following {
                     } else if Instant::now() >= due || state == SourceState::Attaching && peer.is_down() {
                         if state == SourceState::Current {
                             coverage::reached(Branch::PubsubPeerLost);
-                            self.report_gap(node, 0, &error.reason);
+                            self.report_gap(node, 0, &error.reason.text);
                         }
                         self.set_state(node, &mut state, SourceState::Lost);
                     }
@@ -338,7 +339,7 @@ impl Following {
         let unfollow = |node| peers.request(node, Request::Pubsub(PubsubRequest::Unfollow), options);
         for error in join_all(peers.linked().into_iter().map(unfollow)).await.into_iter().filter_map(Result::err) {
             tracing::debug!(
-                reason = error.reason,
+                reason = %error,
                 "failed to tell a peer to stop waiting for pub/sub acknowledgements; its wait will time out"
             );
         }

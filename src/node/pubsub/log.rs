@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use crate::model::types::NodeId;
 use crate::node::limits;
+use crate::wire::error::ServeError;
 use crate::wire::pubsub::{Batch, Cursor, Message};
-use crate::wire::rpc::ServeError;
 
 /// The approximate memory of an entry without its channel and payload.
 const ENTRY_OVERHEAD: usize = 256;

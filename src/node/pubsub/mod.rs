@@ -30,8 +30,9 @@ use crate::node::pubsub::follow::Following;
 use crate::node::pubsub::log::MessageLog;
 use crate::replication::base::NodeHandles;
 use crate::wire::blob::Blob;
+use crate::wire::error::ServeError;
 use crate::wire::pubsub::{Batch, Cursor, Message, PubsubReply, PubsubRequest, SubscriptionQuery};
-use crate::wire::rpc::{Reply, Request, ServeError};
+use crate::wire::rpc::{Reply, Request};
 
 /// The pub/sub service of a node.
 pub struct Relay {

@@ -21,7 +21,8 @@ use crate::model::types::{Namespace, RateLimit};
 use crate::net::Identity;
 use crate::node::rate_limit::buckets::{Buckets, Exhausted};
 use crate::wire::blob::Blob;
-use crate::wire::rpc::{KeyRead, Reply, ServeError};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{KeyRead, Reply};
 
 /// The minimum time between two warnings about rejected requests.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);

@@ -11,8 +11,9 @@ use crate::replication::replica::voting::LocalRecord;
 use crate::replication::replica::{Mint, MintProgress, MintReply, Proposal};
 use crate::storage::StorageKey;
 use crate::wire::consensus::{Accept, Applied, Prepare, Prepared, Vote};
+use crate::wire::error::ServeError;
 use crate::wire::relay::{Receipt, Receipts, RelayItem};
-use crate::wire::rpc::{ReplicaWrite, Reply, Request, ServeError, StorageKeyRef};
+use crate::wire::rpc::{ReplicaWrite, Reply, Request, StorageKeyRef};
 
 /// A call to another node. The [outbox](super::outbox) combines concurrent calls of one kind into one message.
 pub(super) enum PeerCall {

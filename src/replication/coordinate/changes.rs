@@ -46,7 +46,8 @@ use crate::wire::blob::Blob;
 use crate::wire::changes::{
     ChangesReply, ChangesRequest, Continuation, JournalOffset, NodeCursor, RecordScan, WatchPosition, Watermark,
 };
-use crate::wire::rpc::{KeyRead, ScanCursor, ServeError};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{KeyRead, ScanCursor};
 
 /// The time to wait after a change before responding. Further changes can join the same response, which reduces the
 /// number of responses under load.

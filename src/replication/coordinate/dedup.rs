@@ -121,7 +121,7 @@ async fn send_to_owners(coordinator: Arc<Coordinator>, storage_key: StorageKey) 
     {
         let write = ReplicaWrite::new(key_ref(&storage_key), record.clone());
         if let Err(error) = coordinator.peers.apply(owner, vec![write], options).await {
-            tracing::debug!(node = %owner, error = error.reason, "failed to send a deduplicated record to an owner");
+            tracing::debug!(node = %owner, %error, "failed to send a deduplicated record to an owner");
         }
     }
 }

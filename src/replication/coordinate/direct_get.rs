@@ -14,8 +14,9 @@ use crate::replication::limits;
 use crate::replication::replica::fetch::FetchOptions;
 use crate::replication::replica::locator::Owners;
 use crate::wire::direct::{DirectGet, DirectRead, DuplicatesReply, DuplicatesRequest};
+use crate::wire::error::ServeError;
 use crate::wire::rpc;
-use crate::wire::rpc::{Fetched, ServeError};
+use crate::wire::rpc::Fetched;
 
 /// Returns this owner's state of a key. After an error, the client repeats the read through a coordinator.
 pub(crate) async fn direct_get(

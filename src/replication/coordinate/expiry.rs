@@ -20,7 +20,8 @@ use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::replica::locator::KeyLocation;
 use crate::storage::StorageKey;
 use crate::wire::consensus::{Applied, Operation, Write};
-use crate::wire::rpc::{KeyContext, KeyRead, ServeError};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{KeyContext, KeyRead};
 
 /// A key that expired at most this many milliseconds ago is treated as contended.
 const JUST_EXPIRED_MS: u64 = 1_000;
@@ -88,7 +89,9 @@ impl ExpiredRead<'_> {
                 tracing::debug!(%error, "failed to delete an expired key; the next read will retry");
                 return Ok(read);
             }
-            return Err(ServeError::Unavailable(format!("the key has expired, but could not be deleted: {error}")));
+            return Err(ServeError::unavailable(
+                error.reason().prefixed("the key has expired, but could not be deleted: "),
+            ));
         }
     }
 }

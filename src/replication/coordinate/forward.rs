@@ -21,7 +21,8 @@ use crate::replication::coordinate::machine::{Event, Step};
 use crate::replication::coordinate::quorum_error;
 use crate::replication::quorum::ReplicaFailure;
 use crate::wire::consensus::Applied;
-use crate::wire::rpc::{QuorumError, Reply, Request, ServeError, Verb};
+use crate::wire::error::{ErrorCode, QuorumFailure, ServeError};
+use crate::wire::rpc::{Reply, Request, Verb};
 
 /// The time between probes, in addition to two round trips. An owner that stops is left within two intervals.
 const PROBE_INTERVAL: Duration = Duration::from_millis(60);
@@ -134,8 +135,8 @@ impl Forwarding {
         let error = match reply {
             Ok(reply) => match reply.error().cloned() {
                 None => return Forward::Finish(Ok(reply)),
-                Some(ServeError::Unavailable(reason) | ServeError::Overloaded(reason)) => {
-                    PeerError { reason, maybe_executed: false }
+                Some(error) if error.is_unavailable() || matches!(error, ServeError::Overloaded(_)) => {
+                    PeerError { reason: error.bare_reason(), maybe_executed: false }
                 }
                 // A failed condition was decided by consensus, which has also ruled out the earlier attempts.
                 Some(error @ ServeError::Condition(_)) => return Forward::Finish(Err(error)),
@@ -151,13 +152,13 @@ impl Forwarding {
                     // The next owner would find the same stores full.
                     if let ServeError::Quorum(quorum) = &error
                         && error.is_full()
-                        && quorum.full_nodes().any(|full| ClusterHash::node_id(full) != node)
+                        && quorum.nodes_with(ErrorCode::StoreFull).any(|full| ClusterHash::node_id(full) != node)
                     {
-                        let quorum = QuorumError { may_appear: true, ..(**quorum).clone() };
+                        let quorum = QuorumFailure { may_appear: true, ..(**quorum).clone() };
                         return Forward::Finish(Err(ServeError::Quorum(Box::new(quorum))));
                     }
                     if !error.is_retryable() {
-                        return Forward::Finish(Err(ServeError::Uncertain(error.to_string())));
+                        return Forward::Finish(Err(ServeError::uncertain(error.reason())));
                     }
                     error.into()
                 }
@@ -186,7 +187,7 @@ impl Forwarding {
 
         coverage::reached(Branch::ForwardAbandoned);
         step.shared.peers.avoid(node);
-        self.leave(node, PeerError { reason: "did not respond in time".to_owned(), maybe_executed: true }, step)
+        self.leave(node, PeerError { reason: "did not respond in time".into(), maybe_executed: true }, step)
     }
 
     /// Records why an owner did not complete the request, and tries the next owner if that is safe.

@@ -24,8 +24,9 @@ use crate::replication::replica::locator::KeyLocation;
 use crate::replication::replica::stopped_midway;
 use crate::storage::StorageKey;
 use crate::wire::blob::Blob;
+use crate::wire::error::ServeError;
 use crate::wire::rpc;
-use crate::wire::rpc::{GetRequest, KeyContext, KeyRead, ServeError, SiblingInfo, Verb};
+use crate::wire::rpc::{GetRequest, KeyContext, KeyRead, SiblingInfo, Verb};
 
 /// The number of a request's keys that are read concurrently.
 const CONCURRENCY: usize = 16;

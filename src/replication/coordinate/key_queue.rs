@@ -13,7 +13,7 @@ use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::limits;
 use crate::replication::replica::locator::KeyLocation;
 use crate::wire::consensus::{Applied, Attempt, Operation, Submission};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// The callback that receives the result of an operation. If the node shuts down first, the callback is dropped without
 /// being called.

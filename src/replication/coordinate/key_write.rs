@@ -22,8 +22,9 @@ use crate::replication::replica::locator::{KeyLocation, Owners};
 use crate::replication::replica::{Mint, Minted};
 use crate::storage::Health;
 use crate::wire::consensus::{Attempt, Forwarded, Operation, Submission, Write};
+use crate::wire::error::ServeError;
 use crate::wire::rpc;
-use crate::wire::rpc::{KeyContext, PutItem, PutRequest, Request, ServeError, WriteMode};
+use crate::wire::rpc::{KeyContext, PutItem, PutRequest, Request, WriteMode};
 use crate::wire::sync::TreeId;
 
 /// The coordinator's state for writing one key.

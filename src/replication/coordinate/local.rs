@@ -16,7 +16,7 @@ use crate::replication::limits;
 use crate::replication::replica::{Proposal, Replica, op};
 use crate::storage::Health;
 use crate::wire::consensus::Vote;
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// The local calls that wait for the disk, for a server or for another thread.
 #[derive(Default)]

@@ -20,7 +20,7 @@ use crate::replication::coordinate::call::{LocalCall, PeerCall, Response};
 use crate::replication::coordinate::inbox::Inbox;
 use crate::replication::coordinate::key_queue::Queues;
 use crate::replication::coordinate::shared::Shared;
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// A read, a write, a consensus batch or a part of one of them.
 pub(super) trait StateMachine: Send {

@@ -71,8 +71,8 @@ use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::quorum::{ReplicaFailure, Tally};
 use crate::replication::replica::locator::Owners;
-use crate::wire::error::STORE_FULL;
-use crate::wire::rpc::{QuorumError, ServeError, Verb};
+use crate::wire::error::{ErrorCode, QuorumFailure, Reason, ServeError};
+use crate::wire::rpc::Verb;
 
 /// The error for an unknown namespace lists at most this many existing namespaces.
 const LISTED_NAMESPACES_MAX: usize = 20;
@@ -210,12 +210,12 @@ pub(crate) fn is_hopeless(
         return false;
     };
     let rejected: Vec<NodeId> = match error {
-        ServeError::Quorum(quorum) => quorum.full_nodes().map(ClusterHash::node_id).collect(),
+        ServeError::Quorum(quorum) => quorum.nodes_with(ErrorCode::StoreFull).map(ClusterHash::node_id).collect(),
         _ => error.is_full().then_some(base.id).into_iter().collect(),
     };
     // Gossip reports a node that is both full and catching up only as full.
     let recovering: Vec<NodeId> = match error {
-        ServeError::Quorum(quorum) => quorum.recovering_nodes().map(ClusterHash::node_id).collect(),
+        ServeError::Quorum(quorum) => quorum.nodes_with(ErrorCode::RecoveryDelayed).map(ClusterHash::node_id).collect(),
         _ => Vec::new(),
     };
     let owners = Owners::at(&view, namespace, base.locator.hash().position(namespace, key));
@@ -244,19 +244,19 @@ pub(crate) fn is_hopeless(
 }
 
 /// Returns the reason why a node is not sent a write, or `None` if it is. A full store still accepts deletes.
-fn write_obstacle(base: &NodeHandles, node: NodeId, may_be_delete: bool) -> Option<String> {
+fn write_obstacle(base: &NodeHandles, node: NodeId, may_be_delete: bool) -> Option<Reason> {
     let peer = base.peer(node);
     if !peer.accepts_deletes() {
-        return Some("is down".to_owned());
+        return Some("is down".into());
     }
-    (!may_be_delete && peer.is_read_only()).then(|| format!("{STORE_FULL} or read-only"))
+    (!may_be_delete && peer.is_read_only()).then(Reason::read_only)
 }
 
 /// Returns the failures of a request that has stopped waiting. `is_write` is whether the nodes that have not responded
 /// may still apply it.
 fn failures_at_deadline(tally: &Tally, is_write: bool) -> Vec<ReplicaFailure> {
     let reason = "did not respond before the deadline";
-    let late = tally.waiting().map(|node| ReplicaFailure { node, reason: reason.to_owned(), maybe_applied: is_write });
+    let late = tally.waiting().map(|node| ReplicaFailure { node, reason: reason.into(), maybe_applied: is_write });
     tally.failures().iter().cloned().chain(late).collect()
 }
 
@@ -274,5 +274,5 @@ fn quorum_error(
     let missing = failures.iter().map(|failure| (view.name_of(failure.node), failure.reason.clone())).collect();
     let responded = responded.into_iter().map(|node| view.name_of(node)).collect();
     let needed = needed.size();
-    ServeError::Quorum(Box::new(QuorumError { verb, needed, got: responded, missing, may_appear, trace: None }))
+    ServeError::Quorum(Box::new(QuorumFailure { verb, needed, got: responded, missing, may_appear }))
 }

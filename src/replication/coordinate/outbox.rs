@@ -19,8 +19,9 @@ use crate::replication::coordinate::call::{PeerCall, Response};
 use crate::replication::coordinate::machine::{Input, Outgoing, Token};
 use crate::replication::limits;
 use crate::replication::replica::fetch::{FetchOptions, FetchedRecord};
+use crate::wire::error::ServeError;
 use crate::wire::relay::RelayRequest;
-use crate::wire::rpc::{Fetched, Reply, Request, ServeError};
+use crate::wire::rpc::{Fetched, Reply, Request};
 
 /// The maximum number of calls in a message.
 const CALLS_MAX: usize = limits::PROPOSALS_PER_MESSAGE_MAX;
@@ -315,7 +316,7 @@ impl Callers<'_> {
                 Ok(items) => items.next().ok_or_else(empty_response).and_then(|item| Ok(item?)),
                 Err(error) => Err(error.clone()),
             };
-            let error = || result.as_ref().err().map(|error| error.reason.clone());
+            let error = || result.as_ref().err().map(ToString::to_string);
             self.peers.call_recorder().call_completed(trace, recorded, error);
             self.inputs.push(Input::Response(token, self.node, response(result)));
         }

@@ -32,7 +32,7 @@ use crate::model::version::Context;
 use crate::replication::coordinate::key_write::KeyWrite;
 use crate::replication::coordinate::peer_read;
 use crate::replication::replica::{Apply, Minted};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// Stores a version again, with a context that also covers the versions that the coordinator had missed.
 pub(super) async fn rewrite(write: &KeyWrite, missed: &Context, minted: Minted) -> Result<Minted, ServeError> {
@@ -56,6 +56,8 @@ pub(super) async fn rewrite(write: &KeyWrite, missed: &Context, minted: Minted) 
     let stored = stored.unwrap_or_else(|_| Err(ServeError::Deadline("the storage is slow".to_owned())));
     // A quorum already stores the write, as a sibling of the versions that it should have replaced.
     stored.map_err(|error| {
-        ServeError::Uncertain(format!("the write was stored but did not replace all existing versions: {error}"))
+        ServeError::uncertain(
+            error.reason().prefixed("the write was stored but did not replace all existing versions: "),
+        )
     })
 }

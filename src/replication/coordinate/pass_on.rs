@@ -23,8 +23,8 @@ use crate::replication::quorum::{PutQuorum, Tally};
 use crate::replication::replica::{Apply, Merged, Minted, stopped_midway};
 use crate::storage::StorageKey;
 use crate::wire::consensus::{Accept, Vote};
+use crate::wire::error::ServeError;
 use crate::wire::relay::{Payload, Receipt, Receipts, RelayItem, RelayRequest, RelayedWrite};
-use crate::wire::rpc::ServeError;
 
 /// Serves a relay request. Returns the receipts for each record, in order.
 pub(crate) async fn pass_on(
@@ -164,7 +164,7 @@ impl StateMachine for SiteVote {
                     step.set_timer(deadline.min(step.now + shared.timeouts.hedge));
                 }
                 // The other owners may store the proposal even if this node fails to.
-                Some(Err(error)) => return self.finish(Err(ServeError::Uncertain(error.to_string()))),
+                Some(Err(error)) => return self.finish(Err(ServeError::uncertain(error.reason()))),
                 None => {
                     let receipts = std::mem::take(&mut self.receipts);
                     return self.finish(Ok(receipts));

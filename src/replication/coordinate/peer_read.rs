@@ -17,7 +17,7 @@ use crate::replication::coordinate::{dedup, has_quorums};
 use crate::replication::replica::Apply;
 use crate::replication::replica::locator::key_ref;
 use crate::replication::stats::Stage;
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// The read may use at most `1 / TIME_DIVISOR` of the time left until the request's deadline.
 const TIME_DIVISOR: u32 = 3;
@@ -82,7 +82,7 @@ pub(super) async fn read_peers(write: &KeyWrite, request: Option<RequestId>) -> 
                 }
             }
             Ok(None) => None,
-            Err(error) => Some(error.reason),
+            Err(error) => Some(error.reason.text),
         };
         if let Some(error) = &failure {
             tracing::debug!(request = %scope.trace, %node, error, "failed to read from an owner before a write");

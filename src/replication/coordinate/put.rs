@@ -9,7 +9,8 @@ use crate::replication::coordinate::scope::{OwnedScope, Respond};
 use crate::replication::coordinate::write::QuorumWrite;
 use crate::replication::stats::Stage;
 use crate::wire::consensus::Applied;
-use crate::wire::rpc::{PutAck, PutItem, ServeError};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{PutAck, PutItem};
 
 /// Starts writing the items of a request. Items for the same key are applied in order. `respond` receives one outcome
 /// per item, in the same order.

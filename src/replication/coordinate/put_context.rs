@@ -16,7 +16,8 @@ use crate::replication::coordinate::shared::Shared;
 use crate::replication::coordinate::{ClientKind, level, policy, quorums};
 use crate::replication::limits;
 use crate::replication::replica::{OverwriteCutoff, stopped_midway};
-use crate::wire::rpc::{PutAck, PutItem, PutRequest, ServeError, Verb, WriteMode};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{PutAck, PutItem, PutRequest, Verb, WriteMode};
 
 /// The maximum number of keys that one request reads from the other owners at the same time.
 const PEER_READ_CONCURRENCY: usize = 16;

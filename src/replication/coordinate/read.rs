@@ -35,7 +35,8 @@ use crate::replication::replica::stored::decode_one;
 use crate::replication::stats::Stage;
 use crate::storage::StorageKey;
 use crate::wire::consensus::Operation;
-use crate::wire::rpc::{Fetched, ReplicaWrite, ServeError, Verb};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{Fetched, ReplicaWrite, Verb};
 
 /// The state of one read.
 pub(super) struct Read {
@@ -213,7 +214,7 @@ impl Read {
             Fetched::Digest(digest) => Ok(Some(digest)),
             Fetched::Unconfirmed => {
                 self.is_unconfirmed = true;
-                Err("has a consensus round in progress".to_owned())
+                Err("has a consensus round in progress".into())
             }
             // An unreadable record counts as a failure. It must not be mistaken for a missing key.
             Fetched::Record(record) => {
@@ -300,8 +301,7 @@ impl Read {
         if !state.is_empty() || self.quorum.replies().iter().any(|(node, _)| self.owners.contains(node)) {
             return Ok(state);
         }
-        let failure =
-            |node: &NodeId| ReplicaFailure { node: *node, reason: "is down".to_owned(), maybe_applied: false };
+        let failure = |node: &NodeId| ReplicaFailure { node: *node, reason: "is down".into(), maybe_applied: false };
         let failures: Vec<ReplicaFailure> = self.owners.iter().map(failure).collect();
         Err(quorum_error(shared, Verb::Read, self.level.needed, [], &failures, false))
     }
@@ -373,8 +373,8 @@ impl Read {
             Ok(_) => holders.agree(node),
             Err(PeerError { reason, .. }) => {
                 let request = self.scope.trace;
-                tracing::debug!(%request, %node, error = reason, "read repair failed; the next read will retry");
-                holders.fail(node, format!("could not be repaired: {reason}"), false);
+                tracing::debug!(%request, %node, error = %reason, "read repair failed; the next read will retry");
+                holders.fail(node, reason.prefixed("could not be repaired: "), false);
             }
         }
         if holders.is_waiting() {

@@ -11,7 +11,7 @@ use crate::replication::coordinate::shared::Shared;
 use crate::replication::coordinate::{consensus, policy};
 use crate::replication::quorum::{Candidates, Role};
 use crate::replication::replica::locator::Owners;
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// The consistency level of a read.
 #[derive(Debug, Clone, Copy)]

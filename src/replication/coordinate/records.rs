@@ -21,7 +21,8 @@ use crate::replication::coordinate::{Coordinator, get, keyspace, policy, quorum,
 use crate::replication::replica::locator::KeyLocator;
 use crate::wire::backup::{BackupReply, ReadRequest, RecordsPageRequest};
 use crate::wire::blob::Blob;
-use crate::wire::rpc::{self, Fetched, ServeError, Verb};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{self, Fetched, Verb};
 
 /// Returns the read quorum for a backup. The default is at least a majority, because any one replica may lag. If the
 /// namespace uses per-site levels, a whole site may lag, so the default is a majority in every site.

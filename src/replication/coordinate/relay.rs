@@ -133,7 +133,7 @@ impl SiteDelivery {
     fn finish(&mut self, reason: &str, step: &mut Step<'_>) -> Status {
         let fail = |owner: NodeId| {
             let as_relay = self.relays.failures().iter().find(|failure| failure.node == owner);
-            let reason = as_relay.map_or(reason, |failure| &failure.reason).to_owned();
+            let reason = as_relay.map_or_else(|| reason.into(), |failure| failure.reason.clone());
             (owner, Err(PeerError { reason, maybe_executed: self.relays.may_be_applied() }))
         };
         if self.receipts.is_waiting() {

@@ -38,8 +38,9 @@ use crate::replication::replica::locator::{KeyLocation, Owners, key_ref};
 use crate::storage::StorageKey;
 use crate::wire::backup::{BackupReply, MergeRequest};
 use crate::wire::blob::Blob;
+use crate::wire::error::ServeError;
 use crate::wire::recovery::{DroppedReply, DroppedRequest, KeyVersions};
-use crate::wire::rpc::{self, Fetched, ReplicaWrite, ServeError, Verb};
+use crate::wire::rpc::{self, Fetched, ReplicaWrite, Verb};
 use crate::wire::sync::TreeId;
 
 /// The number of whole records that are read from an owner in one request.
@@ -155,8 +156,9 @@ pub(crate) async fn merge(
                 Ok(()) => drop(stored_by[*index].insert(*node)),
                 // Retrying cannot help a record that exceeds a limit.
                 Err(error @ (ServeError::Limit(_) | ServeError::Invalid(_))) => return Err(error),
+                Err(error) if error.is_over_quota() => return Err(error),
                 Err(error) if failures.iter().all(|failure| failure.node != *node) => {
-                    failures.push(ReplicaFailure { node: *node, reason: error.to_string(), maybe_applied: true });
+                    failures.push(ReplicaFailure { node: *node, reason: error.reason(), maybe_applied: true });
                 }
                 Err(_) => {}
             }
@@ -293,7 +295,7 @@ async fn send(
     match base.peers.apply(node, writes, options).await {
         Ok(outcomes) if outcomes.len() == count => outcomes,
         Ok(_) => vec![Err(ServeError::Unavailable("returned the wrong number of results".to_owned())); count],
-        Err(error) => vec![Err(ServeError::Unavailable(error.reason)); count],
+        Err(error) => vec![Err(ServeError::unavailable(error.reason)); count],
     }
 }
 
@@ -361,7 +363,7 @@ async fn query_collected(
             return base.replica.dropped(&view, request).await.map_err(PeerError::from);
         }
         if base.peer(*owner).is_down() {
-            return Err(PeerError { reason: "is down".to_owned(), maybe_executed: false });
+            return Err(PeerError { reason: "is down".into(), maybe_executed: false });
         }
         base.peers.query_dropped_versions(*owner, request, scope.call_options(scope.deadline)).await
     });

@@ -31,9 +31,9 @@ use crate::replication::replica::{check_keyspace, storage_error};
 use crate::replication::stats::StorageCall;
 use crate::storage::{ScanPage, StorageKey, StoreError};
 use crate::wire::blob::Blob;
+use crate::wire::error::ServeError;
 use crate::wire::rpc::{
-    Fetched, LivePage, LivePageRequest, PageRequest, Reply, Request, ScanCursor, ScanReply, ScanRequest, ServeError,
-    Verb,
+    Fetched, LivePage, LivePageRequest, PageRequest, Reply, Request, ScanCursor, ScanReply, ScanRequest, Verb,
 };
 
 /// The maximum number of buckets that are read concurrently.
@@ -310,7 +310,7 @@ impl Scan<'_> {
 
         if records.len() != keys.len() {
             return Err(PeerError {
-                reason: "returned a different number of records than requested".to_owned(),
+                reason: "returned a different number of records than requested".into(),
                 maybe_executed: false,
             });
         }
@@ -371,9 +371,10 @@ impl Scan<'_> {
         let decode =
             |(key, record): (Bytes, Bytes)| match record::decode(self.coordinator.locator.hash(), &key, &record) {
                 Ok(state) => Ok((key, state)),
-                Err(error) => {
-                    Err(PeerError { reason: format!("has an unreadable record: {error}"), maybe_executed: false })
-                }
+                Err(error) => Err(PeerError {
+                    reason: format!("has an unreadable record: {error}").into(),
+                    maybe_executed: false,
+                }),
             };
         records.into_iter().map(decode).collect()
     }

@@ -11,7 +11,8 @@ use crate::model::types::TraceId;
 use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::replica::stopped_midway;
 use crate::replication::stats::Stage;
-use crate::wire::rpc::{Request, ServeError, Traced};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{Request, Traced};
 
 /// The trace IDs to log for a message. A batch message uses the IDs of the requests that it contains, and any other
 /// message uses its own ID.

@@ -24,8 +24,8 @@ use crate::replication::replica::locator::KeyLocation;
 use crate::replication::stats::Stage;
 use crate::wire::command::Interpreter;
 use crate::wire::consensus::Submission;
+use crate::wire::error::ServeError;
 use crate::wire::relay::SiteLag;
-use crate::wire::rpc::ServeError;
 
 /// After a conflict on a key, the key's operations are forwarded to its preferred owner for this long.
 const CONTENDED_FOR: Duration = Duration::from_secs(2);

@@ -20,7 +20,8 @@ use crate::replication::coordinate::machine::{Deferred, Event, StateMachine, Sta
 use crate::replication::coordinate::{overwrite, peer_read};
 use crate::replication::replica::{Mint, MintProgress, MintReply, MintResult, Minted, stopped_midway};
 use crate::replication::stats::Stage;
-use crate::wire::rpc::{KeyContext, PutAck, PutItem, Reply, ServeError};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{KeyContext, PutAck, PutItem, Reply};
 
 /// The state of one write.
 pub(super) struct QuorumWrite {
@@ -157,7 +158,7 @@ impl QuorumWrite {
                 self.record_stage(Stage::PutForward, step);
                 return match *reply? {
                     Reply::Put(mut outcomes) if outcomes.len() == 1 => outcomes.remove(0).map(Some),
-                    other => Err(ServeError::Uncertain(unexpected(other).reason)),
+                    other => Err(ServeError::uncertain(unexpected(other).reason)),
                 };
             }
         }

@@ -5,6 +5,7 @@ use smallvec::SmallVec;
 
 use crate::model::types::NodeId;
 use crate::replication::quorum::{Tally, Verdict};
+use crate::wire::error::Reason;
 
 /// The next action after a reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,7 +77,7 @@ impl GetQuorum {
     }
 
     /// Records a failure or timeout. Returns the next step and the replica to query instead, if any.
-    pub fn fail(&mut self, node: NodeId, reason: impl Into<String>) -> (GetStep, Option<NodeId>) {
+    pub fn fail(&mut self, node: NodeId, reason: impl Into<Reason>) -> (GetStep, Option<NodeId>) {
         self.tally.fail(node, reason, false);
         let verdict = self
             .tally

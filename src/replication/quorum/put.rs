@@ -7,6 +7,7 @@ use smallvec::{SmallVec, smallvec};
 use crate::model::types::NodeId;
 use crate::placement::quorum::Quorum;
 use crate::replication::quorum::{Tally, Verdict};
+use crate::wire::error::Reason;
 
 /// An instruction to send the record to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,7 +55,7 @@ impl PutQuorum {
     pub fn start(
         needed: [Quorum; 2],
         [owners, others]: [&[NodeId]; 2],
-        obstacle: impl Fn(NodeId) -> Option<String>,
+        obstacle: impl Fn(NodeId) -> Option<Reason>,
         is_remote: impl Fn(NodeId) -> bool,
         fallbacks: impl FnOnce() -> Vec<NodeId>,
     ) -> (Self, Vec<SendTo>) {
@@ -100,7 +101,7 @@ impl PutQuorum {
     pub fn fail(
         &mut self,
         node: NodeId,
-        reason: impl Into<String>,
+        reason: impl Into<Reason>,
         maybe_applied: bool,
         fallbacks: impl FnOnce() -> Vec<NodeId>,
     ) -> (PutStep, Option<SendTo>) {
@@ -172,8 +173,8 @@ mod tests {
         put.tally().agreed_for().map(|(to, owner)| SendTo { to, hint: (to != owner).then_some(owner) }).collect()
     }
 
-    fn down_unless(is_up: impl Fn(NodeId) -> bool) -> impl Fn(NodeId) -> Option<String> {
-        move |node| (!is_up(node)).then(|| "is down".to_owned())
+    fn down_unless(is_up: impl Fn(NodeId) -> bool) -> impl Fn(NodeId) -> Option<Reason> {
+        move |node| (!is_up(node)).then(|| "is down".into())
     }
 
     fn start(

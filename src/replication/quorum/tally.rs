@@ -4,14 +4,15 @@
 use smallvec::SmallVec;
 
 use crate::model::types::NodeId;
+use crate::wire::error::Reason;
 
 /// A node that did not contribute to a quorum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaFailure {
     /// The node.
     pub node: NodeId,
-    /// The reason, for error messages.
-    pub reason: String,
+    /// The reason for the failure.
+    pub reason: Reason,
     /// Whether the node may have applied the write anyway.
     pub maybe_applied: bool,
 }
@@ -73,7 +74,7 @@ impl Tally {
 
     /// Records that a node failed to respond, or that it cannot be asked. If the node was asked, returns the owner for
     /// which its response would have counted.
-    pub fn fail(&mut self, node: NodeId, reason: impl Into<String>, maybe_applied: bool) -> Option<NodeId> {
+    pub fn fail(&mut self, node: NodeId, reason: impl Into<Reason>, maybe_applied: bool) -> Option<NodeId> {
         self.failures.push(ReplicaFailure { node, reason: reason.into(), maybe_applied });
         self.resolve(node, State::Failed)
     }

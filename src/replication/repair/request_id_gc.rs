@@ -96,12 +96,12 @@ async fn all_have_delivered(base: &NodeHandles) -> Result<(), String> {
 
 async fn has_delivered(peers: &Peers, member: NodeId) -> Result<(), String> {
     let send = async |request| {
-        peers.request(member, request, CallOptions::internal(REQUEST_TIMEOUT)).await.map_err(|error| error.reason)
+        peers.request(member, request, CallOptions::internal(REQUEST_TIMEOUT)).await.map_err(|error| error.reason.text)
     };
 
     let status = match send(Request::Status).await? {
         Reply::Status(status) => status,
-        other => return Err(unexpected(other).reason),
+        other => return Err(unexpected(other).reason.text),
     };
     if !status.hints_counted || status.hints_for.iter().any(|hints| hints.oldest_ms >= millis(HINT_AGE)) {
         return Err("still has undelivered hints".to_owned());
@@ -109,7 +109,7 @@ async fn has_delivered(peers: &Peers, member: NodeId) -> Result<(), String> {
 
     let report = match send(Request::Tasks(TasksRequest { order: TaskOrder::List, all_nodes: false })).await? {
         Reply::Tasks(report) => report,
-        other => return Err(unexpected(other).reason),
+        other => return Err(unexpected(other).reason.text),
     };
     if report.tasks.iter().any(|task| task.kind == TaskKind::Shed && !task.state.has_ended()) {
         return Err("has not finished the cleanup after an ownership change".to_owned());

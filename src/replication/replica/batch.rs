@@ -38,7 +38,7 @@ use crate::replication::replica::system_changes::SystemChanges;
 use crate::replication::stats::siblings;
 use crate::storage::{MemoryPressure, MemoryState, Mutation, StorageKey, StoreError};
 use crate::wire::consensus::{Unprepared, Vote};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// The node state that planning reads and updates.
 pub(crate) struct PlanContext<'a> {

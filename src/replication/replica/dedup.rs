@@ -56,7 +56,7 @@ use crate::replication::replica::dedup_store::{
     self, DedupStore, DedupStoreUpdate, Fingerprint, FingerprintSet, retry_marker,
 };
 use crate::storage::StorageKey;
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// A shared handle to a replica's deduplication table. Each commit updates the table, and any task may query it.
 #[derive(Debug, Clone)]

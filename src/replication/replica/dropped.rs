@@ -25,8 +25,8 @@ use crate::replication::replica::Replica;
 use crate::replication::replica::errors::storage_error;
 use crate::replication::replica::locator::Owners;
 use crate::storage::StorageKey;
+use crate::wire::error::ServeError;
 use crate::wire::recovery::{DroppedReply, DroppedRequest};
-use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
 
 impl Replica {

@@ -3,7 +3,7 @@
 use crate::model::record;
 use crate::placement::catalog::Catalog;
 use crate::storage::StoreError;
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// Returns the error for a request that arrives during shutdown.
 pub(super) fn shutting_down() -> ServeError {
@@ -12,7 +12,10 @@ pub(super) fn shutting_down() -> ServeError {
 
 /// Converts a storage error from an operation that wrote nothing.
 pub(crate) fn storage_error(error: &StoreError) -> ServeError {
-    ServeError::Unavailable(format!("storage: {error}"))
+    match error {
+        StoreError::Full(detail) => ServeError::store_full(detail),
+        _ => ServeError::Unavailable(format!("storage: {error}")),
+    }
 }
 
 /// Checks whether a batch may have been applied despite this error.

@@ -10,7 +10,8 @@ use crate::replication::replica::acceptor::Ticket;
 use crate::replication::replica::{Replica, check_keyspace, storage_error};
 use crate::storage::{StorageKey, StoredValue};
 use crate::wire::blob::Blob;
-use crate::wire::rpc::{Fetched, ServeError};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::Fetched;
 
 /// The options of a read from one replica.
 #[derive(Debug, Clone, Copy)]

@@ -7,7 +7,7 @@ use crate::model::types::Epoch;
 use crate::replication::replica::Replica;
 use crate::replication::replica::read_gate::ReadGate;
 use crate::storage::{EpochLineage, StorageKey, StoreError};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 use crate::wire::sync::TreeId;
 
 impl Replica {

@@ -11,7 +11,8 @@ use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 use crate::storage::{StorageKey, StoreError};
 use crate::wire::blob::Blob;
-use crate::wire::rpc::{ServeError, StorageKeyRef};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::StorageKeyRef;
 use crate::wire::sync::TreeId;
 
 /// A key's position in the hash space and its storage key.

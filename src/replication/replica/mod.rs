@@ -99,7 +99,7 @@ use crate::replication::replica::writes::Writer;
 use crate::replication::stats::Meters;
 use crate::storage::{Engine, ScanFilter, ScanPage, StorageKey, StoreError, StoredValue};
 use crate::wire::changes::{JournalOffset, Watermark};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// A cheaply cloneable handle to the local replica.
 #[derive(Debug, Clone)]

@@ -14,7 +14,7 @@ use crate::replication::limits;
 use crate::replication::replica::hint_record;
 use crate::storage::StorageKey;
 use crate::wire::consensus::{AttemptInfo, Unprepared, Vote};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// The maximum number of storage keys that one operation touches.
 pub(crate) const KEYS_MAX: usize = 128;

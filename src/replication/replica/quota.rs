@@ -12,7 +12,7 @@ use crate::replication::limits;
 use crate::replication::replica::usage::{self, QuotaState, UsageTable};
 use crate::replication::replica::{Replica, storage_error};
 use crate::storage::{MemoryPressure, MemoryState, Shortage, StoreError};
-use crate::wire::error::{OVER_QUOTA, ServeError};
+use crate::wire::error::ServeError;
 
 /// The limits that apply to a write of one key.
 #[derive(Debug, Clone)]
@@ -65,8 +65,8 @@ impl QuotaCheck {
         };
         let eviction =
             if quota.is_cache() { format!(", and {} finds no key to evict", quota.eviction) } else { String::new() };
-        Err(ServeError::Limit(format!(
-            "{OVER_QUOTA}: namespace {namespace} is limited to {exceeded}{eviction}; delete keys, or raise the limit with \
+        Err(ServeError::over_quota(&format!(
+            "namespace {namespace} is limited to {exceeded}{eviction}; delete keys, or raise the limit with \
              `dynamomini namespace set`"
         )))
     }

@@ -17,9 +17,8 @@ use crate::model::types::Epoch;
 use crate::replication::limits;
 use crate::replication::replica::trees::Trees;
 use crate::storage::{Engine, StorageKey, StoreError};
-use crate::wire::error::RECOVERY_DELAYED;
+use crate::wire::error::ServeError;
 use crate::wire::recovery::Checkpoint;
-use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
 
 /// The time for which requests wait for a gate that is closed. It covers the startup check and a restart's catching up.
@@ -345,8 +344,8 @@ impl ReadGate {
             }
             RecoveryPhase::Serving => "the storage epoch changed during the read; please retry",
         };
-        let delay = if self.is_long_closed() { format!(", and {RECOVERY_DELAYED}") } else { String::new() };
-        ServeError::Unavailable(format!("this node cannot serve reads now: {reason}{delay}"))
+        let text = format!("this node cannot serve reads now: {reason}");
+        if self.is_long_closed() { ServeError::recovery_delayed(&text) } else { ServeError::Unavailable(text) }
     }
 }
 

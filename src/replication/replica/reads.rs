@@ -13,7 +13,7 @@ use crate::replication::replica::op::ReplyTo;
 use crate::replication::replica::writes::{EPOCH_ATTEMPTS, next};
 use crate::replication::stats::{Meters, Stage, StorageCall};
 use crate::storage::{Engine, StorageKey, StoreError, StoredValue};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// A queued read.
 pub(super) struct QueuedRead {

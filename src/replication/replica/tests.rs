@@ -29,7 +29,7 @@ use crate::replication::replica::write_queues::QueuedWrite;
 use crate::replication::replica::writes::gather;
 use crate::replication::replica::{hint_record, system};
 use crate::storage::{MemoryPressure, MemoryState, Mutation, StorageKey, StoredValue, UNREADABLE};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// A batch planner with an in-memory store.
 pub(crate) struct TestReplica {

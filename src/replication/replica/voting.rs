@@ -21,7 +21,7 @@ use crate::replication::replica::{Apply, Replica, storage_error};
 use crate::storage::{StorageKey, StoredValue};
 use crate::wire::blob::Blob;
 use crate::wire::consensus::{Accept, Fenced, Prepare, Prepared, Promise, Unprepared, Vote};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// This replica's record of a key, as read by the proposer on the same node.
 pub(crate) struct LocalRecord {

@@ -12,7 +12,7 @@ use crate::model::types::Bucket;
 use crate::replication::replica::errors::{shutting_down, stopped_midway};
 use crate::replication::replica::op::{Op, ReplyTo};
 use crate::replication::replica::shards::Shards;
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// A queued write.
 pub(super) struct QueuedWrite {

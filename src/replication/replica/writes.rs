@@ -34,7 +34,7 @@ use crate::replication::replica::write_queues::QueuedWrite;
 use crate::replication::replica::{hint_record, stored};
 use crate::replication::stats::{Stage, StorageCall};
 use crate::storage::{Health, StorageKey, StoreError};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// A batch is closed once it touches this many keys, which leaves space for the keys of the batch's last operation.
 const KEYS_MAX: usize = commit::MUTATIONS_MAX - op::KEYS_MAX;

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use crate::common::meter::{Counter, Gauge, Histogram, labels};
 use crate::replication::stats::siblings::SiblingPeak;
+use crate::wire::error::{ErrorCode, ServeError};
 use crate::wire::properties::RequestKind;
-use crate::wire::rpc::{Reply, ServeError};
+use crate::wire::rpc::Reply;
 
 labels! {
     /// The outcome of a request. For a request with several keys, this is the outcome of the first key that failed, if
@@ -66,7 +67,12 @@ impl RequestOutcome {
             Some(ServeError::Forbidden(_)) => Self::Refused,
             Some(ServeError::Invalid(_)) => Self::Invalid,
             Some(ServeError::Limit(_)) => Self::Limit,
-            Some(error) if error.retry_after().is_some() => Self::RateLimited,
+            Some(error @ ServeError::Coded(coded)) => match coded.code {
+                _ if error.may_have_applied() => Self::Uncertain,
+                ErrorCode::StoreFull | ErrorCode::RecoveryDelayed | ErrorCode::Loading => Self::Unavailable,
+                ErrorCode::OverQuota | ErrorCode::TransactionTooLarge => Self::Limit,
+                ErrorCode::RateLimited { .. } => Self::RateLimited,
+            },
             Some(ServeError::Overloaded(_)) => Self::Overloaded,
             Some(ServeError::Internal(_)) => Self::Error,
         }

@@ -8,7 +8,7 @@ use crate::placement::catalog::Catalog;
 use crate::placement::layout::Layout;
 use crate::replication::transfer::state_file::{SavedLayout, SavedVote, WriteGuard, save};
 use crate::replication::transfer::{ABSTAIN_PERIOD, Rebalancer, check_soundness, tasks};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 impl Rebalancer {
     /// Persists a layout and a catalog, and starts using them. Each of the two is ignored unless it is newer than the

@@ -18,9 +18,9 @@ use crate::replication::transfer::exchange::EXCHANGE_TIMEOUT;
 use crate::replication::transfer::propose::{self, ProposeError, Rejection, VOTE_TIMEOUT};
 use crate::replication::transfer::{PROBE_VERSION, Rebalancer, request_by_name};
 use crate::wire::catalog::CatalogOutcome;
+use crate::wire::error::ServeError;
 use crate::wire::gossip::MemberStatus;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
-use crate::wire::rpc::ServeError;
 
 /// The timeout for catching up with a majority of the voters before proposing a change.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);

@@ -202,7 +202,7 @@ async fn enforcing_owners(rebalancer: &Rebalancer, view: &ClusterView, gained: &
             Err(error) => Err(error),
         };
 
-        let enforced = response.map_err(|error| error.reason).and_then(|reply| match reply {
+        let enforced = response.map_err(|error| error.reason.text).and_then(|reply| match reply {
             LayoutReply::Report(report) if report.confirmed >= view.version() => Ok(()),
             _ => Err("the owner has not enforced the layout yet".to_owned()),
         });

@@ -21,7 +21,7 @@ use crate::replication::replica::walk::Walk;
 use crate::replication::replica::{hint_record, storage_error, system};
 use crate::replication::transfer::{Rebalancer, orphans, poll_interval, wait_for_change};
 use crate::storage::StorageKey;
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// Runs the loop that deletes the data of dropped namespaces.
 pub(super) async fn run(rebalancer: Arc<Rebalancer>) {

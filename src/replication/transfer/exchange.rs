@@ -20,8 +20,9 @@ use crate::model::hash::ClusterHash;
 use crate::model::types::NodeId;
 use crate::placement::layout::Report;
 use crate::replication::transfer::{Rebalancer, poll_interval, request_node, wait_for_change};
+use crate::wire::error::ServeError;
 use crate::wire::layout::{LayoutReply, LayoutRequest, Update, Versions};
-use crate::wire::rpc::{Reply, ServeError};
+use crate::wire::rpc::Reply;
 
 /// The timeout for one message of an exchange.
 pub(super) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -120,7 +121,7 @@ impl Rebalancer {
         });
         let reason = match learned.await {
             Ok(Ok(())) => return Ok(()),
-            Ok(Err(error)) => error.reason,
+            Ok(Err(error)) => error.reason.text,
             Err(_) => "timed out".to_owned(),
         };
         Err(ServeError::Unavailable(format!("failed to fetch layout version {version}: {reason}")))

@@ -19,7 +19,7 @@ use crate::model::types::NodeName;
 use crate::placement::layout::{Change, ChangeError, Layout};
 use crate::replication::transfer::Rebalancer;
 use crate::replication::transfer::propose::{ProposeError, announce};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// Imposes the layout that `make` returns, without a vote. If the previous change is still in its final stage, this
 /// only marks the lost member as dead, so that the previous change can complete.

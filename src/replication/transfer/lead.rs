@@ -165,7 +165,7 @@ impl Leader {
             } else {
                 let response =
                     request_by_name(rebalancer, name, LayoutRequest::Enforce(version), ENFORCE_TIMEOUT).await;
-                response.map(drop).map_err(|error| error.reason)
+                response.map(drop).map_err(|error| error.reason.text)
             };
 
             track("make a member enforce the layout", name, &outcome);

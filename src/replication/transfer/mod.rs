@@ -59,8 +59,9 @@ use crate::replication::repair::{OwnershipChanges, Repairer};
 use crate::replication::transfer::progress::ProgressTracker;
 use crate::replication::transfer::state_file::{Files, SavedLayout, SavedVote, save};
 use crate::replication::transfer::task_file::Tasks;
+use crate::wire::error::ServeError;
 use crate::wire::layout::{LayoutReply, LayoutReport, LayoutRequest};
-use crate::wire::rpc::{ClusterInfo, Reply, Request, ServeError};
+use crate::wire::rpc::{ClusterInfo, Reply, Request};
 
 /// After losing its vote file, a node abstains for this long. Any ballot in which it may have voted is assumed to be
 /// decided or abandoned by then.

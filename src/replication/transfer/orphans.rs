@@ -12,7 +12,7 @@ use crate::replication::limits;
 use crate::replication::replica::hint_record::{self, HintRecord};
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::{RemoveHint, Replica, storage_error};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// Redirects all hints for removed members to the current owners. Returns `true` if all of them were redirected.
 pub(super) async fn redirect(base: &NodeHandles, view: &ClusterView) -> bool {

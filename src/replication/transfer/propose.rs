@@ -29,8 +29,8 @@ use crate::placement::plan::{Observations, Plan, PlanError};
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::replication::transfer::{Rebalancer, request_by_name};
+use crate::wire::error::ServeError;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
-use crate::wire::rpc::ServeError;
 
 /// The timeout for one vote.
 pub(super) const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -265,7 +265,9 @@ impl Attempt<'_> {
                     .await
                     .map_err(|error| error.to_string())
             } else {
-                request_by_name(rebalancer, name, request.clone(), VOTE_TIMEOUT).await.map_err(|error| error.reason)
+                request_by_name(rebalancer, name, request.clone(), VOTE_TIMEOUT)
+                    .await
+                    .map_err(|error| error.reason.text)
             };
             // This must run as part of the request, not in the loop below. Adopting a layout waits for the lock that
             // this node's own vote may hold, and that vote makes progress only while the loop polls it.
@@ -310,7 +312,7 @@ async fn reconcile(rebalancer: &Rebalancer, voter: &NodeName, rejection: &VoteRe
 
 async fn pull(rebalancer: &Rebalancer, name: &NodeName) {
     if let Err(error) = rebalancer.pull(ClusterHash::node_id(name)).await {
-        tracing::warn!(member = %name, error = error.reason, "failed to adopt a member's layout; will retry");
+        tracing::warn!(member = %name, %error, "failed to adopt a member's layout; will retry");
     }
 }
 
@@ -341,6 +343,6 @@ pub(super) async fn announce(
 
 async fn push(rebalancer: &Rebalancer, name: &NodeName) {
     if let Err(error) = rebalancer.push(ClusterHash::node_id(name), VOTE_TIMEOUT).await {
-        tracing::debug!(member = %name, error = error.reason, "failed to send the layout to a member; it will poll for it");
+        tracing::debug!(member = %name, %error, "failed to send the layout to a member; it will poll for it");
     }
 }

@@ -8,8 +8,8 @@ use crate::placement::catalog::Proposal;
 use crate::placement::layout::{ChangeError, Layout};
 use crate::replication::transfer::propose::ProposeError;
 use crate::replication::transfer::{Rebalancer, impose, propose};
+use crate::wire::error::ServeError;
 use crate::wire::layout::{ChangeRequest, LayoutReply, LayoutRequest, SafetyOverride};
-use crate::wire::rpc::ServeError;
 
 impl Rebalancer {
     /// Handles a layout request. The caller must already have authorized it.

@@ -16,7 +16,7 @@ use crate::model::types::Epoch;
 use crate::placement::catalog::Catalog;
 use crate::placement::layout::{Layout, Vote};
 use crate::storage::StateFile;
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// The contents of the layout file.
 #[derive(Debug, Clone, PartialEq, Serialize)]

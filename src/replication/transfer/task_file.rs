@@ -14,7 +14,7 @@ use crate::replication::base::NodeHandles;
 use crate::replication::limits;
 use crate::replication::transfer::state_file::save;
 use crate::storage::StateFile;
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 use crate::wire::tasks::Task;
 
 /// The contents of the task file.

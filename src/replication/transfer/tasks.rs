@@ -10,7 +10,7 @@ use crate::replication::base::NodeHandles;
 use crate::replication::transfer::progress::Progress;
 use crate::replication::transfer::task_file::{change_id, cleanup_id, copy_id};
 use crate::replication::transfer::{Rebalancer, copy};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 use crate::wire::tasks::{Task, TaskKind, TaskState};
 
 /// Returns whether this node's cleanup for this layout version is paused.

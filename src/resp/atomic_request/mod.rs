@@ -10,11 +10,10 @@ use crate::net::Permission;
 use crate::resp::args::is;
 use crate::resp::atomic_request::access::Access;
 use crate::resp::atomic_request::message::{Body, Message, to_blobs};
-use crate::resp::reply::{CommandError, CommandResult, Reply};
+use crate::resp::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::server::Server;
 use crate::resp::{databases, envelope, limits};
-use crate::wire::atomic::TRANSACTION_LIMIT;
 
 /// The error of a command that would have to list more keys than one transaction may.
 pub(super) const TOO_MANY_KEYS: CommandError = CommandError::from_static(
@@ -39,8 +38,7 @@ pub(super) async fn run_on_all_keys(
         return None;
     }
     let encoded = send(scope, namespace, Body::Command(to_blobs(args)), is(&args[0], "flushdb"), true).await;
-    let is_too_large =
-        |error: &CommandError| error.text == TOO_MANY_KEYS.text || error.text.contains(TRANSACTION_LIMIT);
+    let is_too_large = |error: &CommandError| error.text == TOO_MANY_KEYS.text || error.kind == ErrorKind::TooLarge;
     Some(encoded.and_then(Reply::from_encoded)).filter(|result| !result.as_ref().is_err_and(is_too_large))
 }
 

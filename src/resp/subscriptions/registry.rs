@@ -14,8 +14,8 @@ use crate::resp::limits;
 use crate::resp::reply::{CommandError, Reply};
 use crate::resp::subscriptions::mailbox::{Frame, Mailbox, QueuedBytes};
 use crate::wire::blob::Blob;
+use crate::wire::error::ServeError;
 use crate::wire::pubsub::{ChannelKind, Message, SubscriptionQuery};
-use crate::wire::rpc::ServeError;
 
 /// The approximate number of bytes that a subscription takes in memory, excluding its channel name or pattern.
 const SUBSCRIPTION_OVERHEAD: usize = 256;

@@ -7,11 +7,10 @@ use dynamomini::client::PutOptions;
 use dynamomini::model::version::RequestId;
 use dynamomini::net::{Expect, Link, LinkSettings};
 use dynamomini::types::Condition;
-use dynamomini::wire::blob::{self, Blob};
+use dynamomini::wire::blob::Blob;
+use dynamomini::wire::error::ServeError;
 use dynamomini::wire::fields;
-use dynamomini::wire::rpc::{
-    GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest, Reply, Request, ServeError, Traced,
-};
+use dynamomini::wire::rpc::{GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest, Reply, Request, Traced};
 use futures_util::{StreamExt, stream};
 use tokio::time::sleep;
 
@@ -38,7 +37,7 @@ async fn request_on(link: &Link, request: &Request) -> Reply {
         postcard::to_io(&traced, frame.writer()).unwrap();
         frame.put(fields::trailer(&mut traced, fields::PROTOCOL));
     };
-    blob::decode(&link.request(Duration::from_secs(10), encode).await.unwrap()).unwrap()
+    fields::decode(&link.request(Duration::from_secs(10), encode).await.unwrap()).unwrap()
 }
 
 fn put(key: &str, value: String, context: KeyContext, sequence: u64, retry: bool) -> Request {

@@ -478,7 +478,7 @@ impl Driver {
                     Ok(Reply::Gossip(GossipReply::Pong(bytes) | GossipReply::Sync(bytes))) => Some(bytes.0),
                     Ok(_) => None,
                     Err(error) => {
-                        tracing::trace!(%peer, reason = error.reason, "gossip request over QUIC failed");
+                        tracing::trace!(%peer, reason = %error, "gossip request over QUIC failed");
                         None
                     }
                 };

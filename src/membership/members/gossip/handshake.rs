@@ -29,9 +29,10 @@ use crate::membership::seal::{EpochKeyring, ProcessId};
 use crate::model::types::{NodeId, NodeName};
 use crate::net::{Connection, Expect, Identity, link};
 use crate::wire::blob::{self, Blob};
+use crate::wire::error::ServeError;
 use crate::wire::fields;
 use crate::wire::gossip::{GossipReply, GossipRequest, Hello, SecretBlob};
-use crate::wire::rpc::{Reply, Request, ServeError, Traced};
+use crate::wire::rpc::{Reply, Request, Traced};
 
 /// The name of the job that performs the handshakes.
 pub(super) const JOB: &str = "greet";
@@ -249,8 +250,8 @@ impl Gossip {
         let hello = match response {
             Ok(Reply::Gossip(GossipReply::Hello(hello))) => Ok(hello),
             Ok(Reply::Error(error)) => Err(error.to_string()),
-            Ok(other) => Err(unexpected(other).reason),
-            Err(error) => Err(error.reason),
+            Ok(other) => Err(unexpected(other).reason.text),
+            Err(error) => Err(error.reason.text),
         };
         track("complete a gossip handshake", node, &hello);
         let Ok(hello) = hello else { return false };

@@ -9,8 +9,8 @@ use crate::membership::members::gossip::snapshot::MembershipSnapshot;
 use crate::membership::swim::{ClusterState, Counters, Liveness, MemberSnapshot, Record};
 use crate::model::types::{NodeId, NodeName};
 use crate::placement::layout::Layout;
+use crate::wire::error::ServeError;
 use crate::wire::gossip::{MemberState, MemberStatus, MembersReport};
-use crate::wire::rpc::ServeError;
 
 /// A summary of gossip's view of one peer.
 #[derive(Debug, Clone)]

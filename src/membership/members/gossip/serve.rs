@@ -11,8 +11,8 @@ use crate::membership::seal::{KeyId, KeyringError};
 use crate::model::hash::ClusterHash;
 use crate::model::types::{NodeId, NodeName};
 use crate::wire::blob::Blob;
+use crate::wire::error::ServeError;
 use crate::wire::gossip::{GossipReply, GossipRequest, KeyringCommand, KeysReport};
-use crate::wire::rpc::ServeError;
 
 /// Timeout for sending the keyring to a member.
 const DISTRIBUTE_TIMEOUT: Duration = Duration::from_secs(3);

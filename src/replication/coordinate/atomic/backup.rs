@@ -24,8 +24,9 @@ use crate::replication::limits;
 use crate::wire::atomic::{Output, Transaction};
 use crate::wire::backup::{BackupReply, ReadRequest, RecordsPageRequest};
 use crate::wire::blob::Blob;
+use crate::wire::error::ServeError;
 use crate::wire::load;
-use crate::wire::rpc::{self, Fetched, ScanCursor, ServeError, Verb};
+use crate::wire::rpc::{self, Fetched, ScanCursor, Verb};
 
 /// The number of before-images that are read concurrently.
 const CONCURRENCY: usize = 4;

@@ -19,10 +19,10 @@ use crate::replication::coordinate::atomic::request::{Request, SessionRecord};
 use crate::replication::coordinate::atomic::space::Space;
 use crate::replication::coordinate::atomic::waiters::{Ticket, Waiters};
 use crate::replication::limits;
-use crate::wire::atomic::{Bundle, BundleReply, Outcome, Output, RegisterHeader, TRANSACTION_LIMIT, Transaction, Wait};
+use crate::wire::atomic::{Bundle, BundleReply, Outcome, Output, RegisterHeader, Transaction, Wait};
 use crate::wire::blob;
 use crate::wire::command::LiveValue;
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// A batch takes no further transaction once its changes have this size.
 const BATCH_BYTES: usize = 1024 * 1024;
@@ -299,9 +299,8 @@ impl Batch {
             _ if has_miss => {
                 self.is_closed = true;
                 let limit = quantity::bytes(limits::ATOMIC_LOADED_BYTES_MAX as u64);
-                let text =
-                    format!("{TRANSACTION_LIMIT} read more than {limit} in an atomic namespace; read it in parts");
-                Attempt::Ran(Err(ServeError::Limit(text)), false)
+                let text = format!("read more than {limit} in an atomic namespace; read it in parts");
+                Attempt::Ran(Err(ServeError::transaction_too_large(&text)), false)
             }
             (Some(failure), _) => Attempt::Ran(Err(failure.into()), false),
             (None, None) => Attempt::Blocks,
@@ -410,8 +409,7 @@ impl Batch {
     /// Fails all requests. `error` says whether the batch may have been applied, which does not concern the requests
     /// that it has not reached.
     pub(super) fn fail(&mut self, error: &ServeError) {
-        let unapplied =
-            if error.may_have_applied() { ServeError::Unavailable(error.to_string()) } else { error.clone() };
+        let unapplied = if error.may_have_applied() { ServeError::unavailable(error.reason()) } else { error.clone() };
         self.finished.drain(..).for_each(|(mut request, _)| request.respond(Err(error.clone())));
         let current = self.current.take().map(|running| running.request);
         current.into_iter().chain(self.queue.drain(..)).for_each(|mut request| request.respond(Err(unapplied.clone())));

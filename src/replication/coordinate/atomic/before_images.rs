@@ -17,7 +17,7 @@ use crate::replication::coordinate::atomic::draft::Draft;
 use crate::replication::coordinate::atomic::register;
 use crate::replication::coordinate::atomic::storage::{CONCURRENT_READS, Storage};
 use crate::wire::atomic::{Entry, Snapshot};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// A chunk of before-images is stored once it has this size, or once this many keys have been examined for it.
 const CHUNK_BYTES: usize = 4 * 1024 * 1024;

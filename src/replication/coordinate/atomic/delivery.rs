@@ -24,7 +24,8 @@ use crate::replication::coordinate::consensus::{Fitness, fitness};
 use crate::replication::coordinate::{Coordinator, forward, is_hopeless};
 use crate::replication::limits;
 use crate::wire::atomic::{Bundle, BundleReply, Relay, Transaction};
-use crate::wire::rpc::{self, Reply, ServeError, Verb};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{self, Reply, Verb};
 
 /// The bounds of the delay after every owner has failed.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
@@ -172,8 +173,8 @@ impl Delivery {
             Ok(other) => unexpected(other),
             Err(error) => error,
         };
-        let text = format!("the sequencer {} {}", view.name_of(node), error.reason);
-        Err(if error.maybe_executed { ServeError::Uncertain(text) } else { ServeError::Unavailable(text) })
+        let reason = error.reason.prefixed(&format!("the sequencer {} ", view.name_of(node)));
+        Err(if error.maybe_executed { ServeError::uncertain(reason) } else { ServeError::unavailable(reason) })
     }
 
     /// Serves a bundle on this node, or passes it on to the preferred owner.

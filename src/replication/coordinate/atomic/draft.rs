@@ -16,10 +16,10 @@ use crate::model::version::{RequestId, Stamp};
 use crate::replication::coordinate::atomic::register::{self, Entries, Register};
 use crate::replication::limits;
 use crate::replication::replica::quota::QuotaCheck;
-use crate::wire::atomic::{Entry, RegisterHeader, TRANSACTION_LIMIT};
+use crate::wire::atomic::{Entry, RegisterHeader};
 use crate::wire::blob::Blob;
 use crate::wire::command::{LiveValue, Store};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// The size of each of the cache's two generations between batches.
 const CACHE_GENERATION_BYTES: usize = 4 * 1024 * 1024;
@@ -125,12 +125,12 @@ pub(super) enum Failure {
 impl From<Failure> for ServeError {
     fn from(failure: Failure) -> Self {
         match failure {
-            Failure::TooLarge => Self::Limit(format!(
-                "{TRANSACTION_LIMIT} change more than {} in an atomic namespace; split it",
+            Failure::TooLarge => Self::transaction_too_large(&format!(
+                "change more than {} in an atomic namespace; split it",
                 quantity::bytes(limits::ATOMIC_CHANGED_BYTES_MAX as u64)
             )),
-            Failure::TooManyRewrites => Self::Limit(format!(
-                "{TRANSACTION_LIMIT} write more than {} in total; a change to a string counts as a write of the \
+            Failure::TooManyRewrites => Self::transaction_too_large(&format!(
+                "write more than {} in total; a change to a string counts as a write of the \
                  whole string; split the transaction",
                 quantity::bytes(limits::ATOMIC_WRITTEN_BYTES_MAX)
             )),

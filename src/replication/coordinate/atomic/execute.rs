@@ -15,7 +15,7 @@ use crate::wire::atomic::{Entry, Outcome, Output, Snapshot, Transaction, check_k
 use crate::wire::blob::Blob;
 use crate::wire::command::{Inputs, Interpreter, KeyChange, LiveValue, Store, TransactionInputs};
 use crate::wire::consensus::{KeyCommand, Write};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// The number of a client's consecutive request IDs that one record covers.
 const WRITES_PER_RECORD: u64 = 1024;

@@ -11,8 +11,8 @@ use crate::replication::limits;
 use crate::wire::atomic::{Outcome, Output, RegisterHeader, check_key};
 use crate::wire::blob::Blob;
 use crate::wire::command::LiveValue;
+use crate::wire::error::ServeError;
 use crate::wire::load::{Lease, LeaseState, LoadRecord, LoadStep, Restore, RestoreStage};
-use crate::wire::rpc::ServeError;
 
 /// Ends the snapshots and leases whose holders have been silent for too long.
 pub(super) fn expire(header: &mut RegisterHeader, now_ms: u64) {

@@ -18,8 +18,9 @@ use crate::wire::atomic::{Output, Transaction};
 use crate::wire::backup::{BackupReply, MergeRequest};
 use crate::wire::blob::Blob;
 use crate::wire::catalog::upgrade_incomplete;
+use crate::wire::error::ServeError;
 use crate::wire::load::LoadStep;
-use crate::wire::rpc::{self, ScanCursor, ServeError};
+use crate::wire::rpc::{self, ScanCursor};
 
 /// The time for which a health report waits for the local store.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(200);

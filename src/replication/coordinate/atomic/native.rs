@@ -19,7 +19,8 @@ use crate::replication::limits;
 use crate::wire::atomic::{Output, Transaction};
 use crate::wire::blob::Blob;
 use crate::wire::consensus::{Applied, Operation, Submission, Write};
-use crate::wire::rpc::{GetRequest, KeyContext, KeyRead, PutAck, ServeError};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{GetRequest, KeyContext, KeyRead, PutAck};
 
 /// The number of a request's keys that are read concurrently.
 const CONCURRENT_READS: usize = 64;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::replication::limits;
 use crate::wire::atomic::{Entry, RegisterHeader};
 use crate::wire::blob::{self, Blob};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// The state of a namespace is that of its records, with the register's changes on top.
 #[derive(Debug, Clone, Default)]

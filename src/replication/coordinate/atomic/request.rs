@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::wire::atomic::{Bundle, BundleReply, Outcome};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 pub(super) struct Request {
     pub(super) bundle: Bundle,

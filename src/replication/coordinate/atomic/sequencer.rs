@@ -29,7 +29,8 @@ use crate::replication::limits;
 use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::replica::stopped_midway;
 use crate::wire::atomic::{Entry, RegisterHeader};
-use crate::wire::rpc::{KeyContext, ServeError};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::KeyContext;
 
 /// The register's changes are stored as records once they have this size, or after [`APPLY_DELAY`]. Until then, every
 /// batch carries them along, which is cheaper than a second round of messages for each small batch.

@@ -25,7 +25,7 @@ use crate::replication::coordinate::atomic::storage::Place;
 use crate::replication::limits;
 use crate::wire::atomic::{Bundle, BundleReply, Outcome, Relay, Transaction, Wait};
 use crate::wire::blob::Blob;
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// A bundle takes no further transaction once it has this many, or this many bytes.
 const BUNDLE_TRANSACTIONS: usize = 1024;
@@ -271,8 +271,7 @@ fn next_bundle(place: &Place, session: &mut Session, transactions: Vec<(Transact
 fn final_error(error: &ServeError, may_have_applied: bool) -> ServeError {
     match error {
         _ if error.may_have_applied() == may_have_applied => error.clone(),
-        ServeError::Uncertain(text) => ServeError::Unavailable(text.clone()),
-        _ if may_have_applied => ServeError::Uncertain(error.to_string()),
-        _ => ServeError::Unavailable(error.to_string()),
+        _ if may_have_applied => ServeError::uncertain(error.bare_reason()),
+        _ => ServeError::unavailable(error.bare_reason()),
     }
 }

@@ -17,9 +17,9 @@ use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::atomic::storage::Place;
 use crate::replication::coordinate::{Coordinator, consensus, has_quorums, policy};
-use crate::replication::replica::storage_error;
-use crate::storage::{Health, StoreError};
-use crate::wire::rpc::{Reply, Request, ServeError};
+use crate::storage::Health;
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{Reply, Request};
 
 /// The time between two polls of the owners, while the namespace is in use.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ pub(super) enum Space {
 
 impl Space {
     pub(super) fn error() -> ServeError {
-        storage_error(&StoreError::Full("too many owners of the atomic namespace reject writes".to_owned()))
+        ServeError::store_full("too many owners of the atomic namespace reject writes")
     }
 }
 

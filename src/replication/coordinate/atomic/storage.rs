@@ -31,7 +31,8 @@ use crate::storage::StorageKey;
 use crate::wire::atomic::Entry;
 use crate::wire::blob::Blob;
 use crate::wire::consensus::{Applied, Operation, Submission, Write};
-use crate::wire::rpc::{KeyContext, ReplicaWrite, ScanRequest, ServeError, Verb};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{KeyContext, ReplicaWrite, ScanRequest, Verb};
 
 /// The number of records in one message to an owner.
 const MESSAGE_RECORDS: usize = limits::STORE_BATCH_MAX;
@@ -196,7 +197,7 @@ impl Storage {
         };
         let mut sends: FuturesUnordered<_> = up.iter().map(store).collect();
         let failure = |node, reason| ReplicaFailure { node, reason, maybe_applied: false };
-        let mut failures: Vec<_> = down.iter().map(|node| failure(*node, "is down".to_owned())).collect();
+        let mut failures: Vec<_> = down.iter().map(|node| failure(*node, "is down".into())).collect();
         let mut stored = Vec::new();
         while !has_quorums(owners, majority, |node| stored.contains(node)) {
             match sends.next().await {
@@ -293,7 +294,7 @@ fn unapplied(error: ServeError) -> ServeError {
             quorum.may_appear = false;
             ServeError::Quorum(quorum)
         }
-        error if error.may_have_applied() => ServeError::Unavailable(error.to_string()),
+        error if error.may_have_applied() => ServeError::unavailable(error.reason()),
         error => error,
     }
 }

@@ -27,7 +27,7 @@ use crate::replication::limits;
 use crate::replication::replica::storage_error;
 use crate::wire::atomic::{Entry, Output, Transaction};
 use crate::wire::blob::Blob;
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// The time between two sweeps.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);

@@ -14,7 +14,7 @@ use crate::common::env::millis;
 use crate::replication::coordinate::atomic::request::Request;
 use crate::replication::limits;
 use crate::wire::atomic::BundleReply;
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// The place of a waiter: the time at which its command arrived, and its session.
 pub(super) type Ticket = (Instant, u64);

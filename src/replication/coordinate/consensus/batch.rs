@@ -17,7 +17,7 @@ use crate::replication::replica::voting::LocalRecord;
 use crate::wire::blob;
 use crate::wire::blob::Blob;
 use crate::wire::consensus::{Attempt, AttemptInfo, Operation, ProposedReplies, Write};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// The size above which the replies of forwarded commands are not sent to the other owners. If the proposer fails
 /// before it responds, such commands end as uncertain.
@@ -197,13 +197,10 @@ impl Batch {
                     quorum.may_appear = may_be_applied;
                     ServeError::Quorum(quorum)
                 }
-                ServeError::Overloaded(text) | ServeError::Unavailable(text) | ServeError::Uncertain(text)
-                    if may_be_applied =>
-                {
-                    ServeError::Uncertain(text)
+                error if may_be_applied => ServeError::uncertain(error.bare_reason()),
+                error @ (ServeError::Uncertain(_) | ServeError::Coded(_)) if error.may_have_applied() => {
+                    ServeError::unavailable(error.bare_reason())
                 }
-                error if may_be_applied => ServeError::Uncertain(error.to_string()),
-                ServeError::Uncertain(text) => ServeError::Unavailable(text),
                 error => error,
             }));
         }

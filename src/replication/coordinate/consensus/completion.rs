@@ -18,7 +18,7 @@ use crate::replication::quorum::{PutQuorum, Verdict};
 use crate::replication::replica::{Apply, Minted};
 use crate::wire::blob::Blob;
 use crate::wire::consensus::Applied;
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// The result that a majority has chosen for a batch.
 pub(super) struct Decision {
@@ -156,7 +156,7 @@ impl Completion {
             match failure.filter(|failure| failure.maybe_applied || node == shared.id) {
                 _ if holders.contains(&node) => None,
                 Some(failure) => Some(failure.reason.clone()),
-                None if node == shared.id => Some("failed to store the proposal".to_owned()),
+                None if node == shared.id => Some("failed to store the proposal".into()),
                 None => write_obstacle(shared, node, false),
             }
         };

@@ -11,8 +11,9 @@ use crate::replication::replica::quota::QuotaCheck;
 use crate::wire::blob::Blob;
 use crate::wire::command::{Effect, Inputs, Interpreter, KeyChange, LiveValue, Watch};
 use crate::wire::consensus::{KeyCommand, Operation, Submission, Write};
+use crate::wire::error::ServeError;
 use crate::wire::rpc;
-use crate::wire::rpc::{KeyContext, ServeError};
+use crate::wire::rpc::KeyContext;
 
 /// The size of the replies above which the remaining commands of a forwarded batch are left for a later one.
 const REPLIES_BYTES_MAX: usize = 1024 * 1024;

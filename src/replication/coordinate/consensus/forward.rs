@@ -22,7 +22,8 @@ use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::locator::Owners;
 use crate::replication::stats::Stage;
 use crate::wire::consensus::{Applied, Attempt, Forwarded, Operation, Submission};
-use crate::wire::rpc::{Reply, Request, ServeError, Verb};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{Reply, Request, Verb};
 
 /// The size above which no further command joins a forwarded batch.
 const BATCH_BYTES_MAX: usize = limits::LANE_FRAME_MAX / 2;
@@ -65,7 +66,7 @@ impl StateMachine for Forwarder {
                 step.shared.meters.record_stage(Stage::PutForward, step.since(self.started));
                 let applied = reply.and_then(|reply| match *reply {
                     Reply::Applied(applied) => Ok(applied),
-                    other => Err(ServeError::Uncertain(unexpected(other).reason)),
+                    other => Err(ServeError::uncertain(unexpected(other).reason)),
                 });
                 return self.finish(applied, step);
             }
@@ -94,7 +95,7 @@ impl Forwarder {
         if !needed.is_met(owners.read, is_up) {
             let verb = if *self.operations[0].operation() == Operation::Read { Verb::Read } else { Verb::Write };
             let (up, down): (Vec<NodeId>, Vec<NodeId>) = owners.read.iter().copied().partition(is_up);
-            let failure = |node| ReplicaFailure { node, reason: "is down".to_owned(), maybe_applied: false };
+            let failure = |node| ReplicaFailure { node, reason: "is down".into(), maybe_applied: false };
             return Err(quorum_error(
                 shared,
                 verb,

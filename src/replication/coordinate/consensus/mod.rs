@@ -30,8 +30,9 @@ use crate::replication::coordinate::{check_not_recreated, keyspace, policy, quor
 use crate::replication::replica::locator::Owners;
 use crate::wire::command::CommandRequest;
 use crate::wire::consensus::{Applied, KeyCommand, Operation, Submission};
+use crate::wire::error::ServeError;
 use crate::wire::rpc;
-use crate::wire::rpc::{ServeError, Verb};
+use crate::wire::rpc::Verb;
 
 /// Converts a Redis command into an operation for consensus.
 pub(crate) fn command(base: &NodeHandles, request: CommandRequest) -> Result<Submission, ServeError> {

@@ -20,6 +20,7 @@ use crate::replication::replica::locator::key_ref;
 use crate::replication::stats;
 use crate::wire::blob::Blob;
 use crate::wire::consensus::{Attempt, AttemptInfo, Prepare, Prepared, Promise, ProposedReplies};
+use crate::wire::error::Reason;
 
 /// The promises that the owners have given for one ballot.
 pub(super) struct Promises {
@@ -103,7 +104,7 @@ impl Promises {
         passed
     }
 
-    fn add(&mut self, round: &Round, node: NodeId, prepared: Prepared, step: &Step<'_>) -> Result<(), String> {
+    fn add(&mut self, round: &Round, node: NodeId, prepared: Prepared, step: &Step<'_>) -> Result<(), Reason> {
         let promise = match prepared {
             Prepared::Promised(promise) => promise,
             Prepared::PromisedKnown(promise) => {

@@ -44,7 +44,8 @@ use crate::replication::replica::quota::QuotaCheck;
 use crate::replication::replica::read_gate::RecoveryPhase;
 use crate::replication::replica::voting::LocalRecord;
 use crate::wire::consensus::{Operation, Unprepared};
-use crate::wire::rpc::{Fetched, ServeError, Verb};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{Fetched, Verb};
 
 /// The maximum number of times that a fast round is retried after finding another write to the key in progress. Such a
 /// round has sent no proposal.

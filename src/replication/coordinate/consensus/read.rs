@@ -12,7 +12,7 @@ use crate::replication::coordinate::policy;
 use crate::storage::StorageKey;
 use crate::wire::blob::Blob;
 use crate::wire::consensus::{Applied, Operation, Submission};
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 
 /// Builds the submission of an operation on behalf of a read, with the quorum of that read.
 pub(in crate::replication::coordinate) fn submission(

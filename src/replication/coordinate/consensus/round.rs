@@ -29,8 +29,9 @@ use crate::replication::replica::{Apply, Proposal};
 use crate::storage::StorageKey;
 use crate::wire::blob::Blob;
 use crate::wire::consensus::{Accept, AttemptInfo, Operation, Unprepared, Vote};
+use crate::wire::error::ServeError;
 use crate::wire::relay::{Payload, Receipt, RelayItem};
-use crate::wire::rpc::{ServeError, Verb};
+use crate::wire::rpc::Verb;
 use crate::wire::sync::TreeId;
 
 /// The reason why a phase failed.

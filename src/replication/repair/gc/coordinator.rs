@@ -102,7 +102,7 @@ impl Members for Cluster<'_> {
             match self.send(node, request.clone()).await {
                 Ok(GcReply::Rejected(reason)) => break reason,
                 Ok(reply) => return Ok(reply),
-                Err(error) if attempt == ATTEMPTS => break error.reason,
+                Err(error) if attempt == ATTEMPTS => break error.reason.text,
                 Err(_) => attempt += 1,
             }
             pause(RETRY_DELAY.min(self.grace / ATTEMPTS)).await;

@@ -20,8 +20,8 @@ use crate::replication::repair::{Repairer, recovery};
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::{PURGED_KEYS_MAX, storage_error};
 use crate::storage::Health;
+use crate::wire::error::ServeError;
 use crate::wire::gc::{GcReply, GcRequest, GcStep};
-use crate::wire::rpc::ServeError;
 use crate::wire::sync::TreeId;
 
 /// After this time, the sync step starts no further anti-entropy exchanges. The trees that are not yet synchronized

@@ -23,7 +23,8 @@ use crate::replication::replica::hint_record::{self, HintRecord};
 use crate::replication::replica::locator::{Owners, key_ref};
 use crate::storage::StorageKey;
 use crate::wire::blob::Blob;
-use crate::wire::rpc::{Fetched, ReplicaWrite, Reply, Request, ServeError};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{Fetched, ReplicaWrite, Reply, Request};
 
 /// The timeout for one message of hinted records.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -66,7 +67,7 @@ pub(super) async fn deliver_page(
             track("deliver a hint", target, &outcome);
             match outcome {
                 Ok(()) => counts.delivered += 1,
-                Err(ServeError::Unavailable(_)) => counts.failed += 1,
+                Err(error) if error.is_unavailable() => counts.failed += 1,
                 // The error concerns only this record, so the remaining records can still be delivered.
                 Err(error) => tracing::warn!(%target, %error, "the target rejected a hinted record; will retry"),
             }
@@ -154,8 +155,8 @@ async fn deliver_message(
 
         let outcomes = match repairer.peers.request_in_bulk(target, writes, Instant::now() + DELIVERY_TIMEOUT).await {
             Ok((Reply::Apply(outcomes), _)) if outcomes.len() == sent.len() => outcomes,
-            Ok((other, _)) => vec![Err(ServeError::Unavailable(unexpected(other).reason)); sent.len()],
-            Err(error) => vec![Err(ServeError::Unavailable(error.reason)); sent.len()],
+            Ok((other, _)) => vec![Err(ServeError::unavailable(unexpected(other).reason)); sent.len()],
+            Err(error) => vec![Err(ServeError::unavailable(error.reason)); sent.len()],
         };
         let failed =
             sent.iter().zip(outcomes).filter_map(|(hint, outcome)| Some((hint.storage_key.clone(), outcome.err()?)));

@@ -17,7 +17,8 @@ use crate::replication::repair::Repairer;
 use crate::replication::replica::locator::{Owners, key_ref};
 use crate::replication::replica::{Apply, check_keyspace, storage_error};
 use crate::storage::StorageKey;
-use crate::wire::rpc::{Fetched, ServeError};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::Fetched;
 
 /// Runs the loop that waits for an accepted loss on a node that serves reads. A node that is catching up replaces its
 /// corrupt records as its last step instead.

@@ -154,10 +154,10 @@ async fn check_layout(base: &NodeHandles, version: u64, members: &BTreeSet<NodeI
     let check = |member: NodeId| async move {
         let request = Request::Layout(LayoutRequest::Show);
         let reply = base.peers.request(member, request, CallOptions::internal(REQUEST_TIMEOUT)).await;
-        match reply.map_err(|error| error.reason)? {
+        match reply.map_err(|error| error.reason.text)? {
             Reply::Layout(LayoutReply::Show(shown)) if shown.layout.version <= version => Ok(()),
             Reply::Layout(LayoutReply::Show(_)) => Err("another member has a newer layout".to_owned()),
-            other => Err(unexpected(other).reason),
+            other => Err(unexpected(other).reason.text),
         }
     };
     try_join_all(members.iter().copied().map(check)).await.map(drop)
@@ -398,5 +398,5 @@ async fn query_removed(
     peers
         .query_dropped_versions(peer, request, CallOptions::internal(REQUEST_TIMEOUT))
         .await
-        .map_err(|error| error.reason)
+        .map_err(|error| error.reason.text)
 }

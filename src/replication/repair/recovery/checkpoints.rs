@@ -26,8 +26,9 @@ use crate::replication::replica::read_gate::{GateSnapshot, RecoveryPhase};
 use crate::replication::replica::storage_error;
 use crate::replication::replica::system::OwnCheckpoint;
 use crate::storage::{EpochLineage, StoreError};
+use crate::wire::error::ServeError;
 use crate::wire::recovery::{Checkpoint, LastSeen, SeenWrite};
-use crate::wire::rpc::{Reply, Request, ServeError};
+use crate::wire::rpc::{Reply, Request};
 
 /// The longest time for which requests wait while the other members report what they have seen in this node's store
 /// (the startup query).

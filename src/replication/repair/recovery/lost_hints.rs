@@ -10,7 +10,7 @@ use crate::replication::limits;
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::storage_error;
 use crate::storage::StorageKey;
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 use crate::wire::sync::TreeId;
 
 /// Finds the records that this node holds but does not own, and creates a hint for each of their owners.

@@ -111,5 +111,5 @@ async fn fence(base: &NodeHandles, nodes: &BTreeSet<NodeId>, ballot: Ballot) -> 
     let replies = join_all(nodes.iter().map(|node| base.peers.fence(*node, ballot, options))).await;
     replies
         .into_iter()
-        .try_fold(Ballot::NONE, |highest, reply| Ok(highest.max(reply.map_err(|error| error.reason)?.highest)))
+        .try_fold(Ballot::NONE, |highest, reply| Ok(highest.max(reply.map_err(|error| error.reason.text)?.highest)))
 }

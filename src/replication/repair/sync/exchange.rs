@@ -31,7 +31,8 @@ use crate::replication::replica::locator::key_ref;
 use crate::replication::replica::pace::Priority;
 use crate::storage::{StorageKey, StoreError};
 use crate::wire::blob::Blob;
-use crate::wire::rpc::{ReplicaWrite, Reply, Request, ServeError};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{ReplicaWrite, Reply, Request};
 use crate::wire::sync::{RecordsPage, RecordsRequest, RootVerdict, SumsRequest, TreeId, TreeRoot};
 
 /// The timeout for a page of records. It allows for the peer scanning part of its store.
@@ -53,7 +54,7 @@ pub(crate) enum SyncError {
 
 impl From<PeerError> for SyncError {
     fn from(error: PeerError) -> Self {
-        Self::Peer(error.reason)
+        Self::Peer(error.reason.text)
     }
 }
 

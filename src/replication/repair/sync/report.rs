@@ -10,8 +10,8 @@ use crate::model::types::NodeId;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::sync::schedule::Progress;
 use crate::replication::repair::sync::state::RequestedRepair;
+use crate::wire::error::ServeError;
 use crate::wire::examine::RepairState;
-use crate::wire::rpc::ServeError;
 use crate::wire::sync::{PeerSync, RepairProgress, RepairRequest, SyncStatus, TreeAge, TreeId};
 use crate::wire::tasks::{Task, TaskKind, TaskState};
 

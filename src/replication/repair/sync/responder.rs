@@ -18,7 +18,7 @@ use crate::replication::repair::sync::records::{LeafRange, walk};
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::storage_error;
 use crate::wire::blob::Blob;
-use crate::wire::rpc::ServeError;
+use crate::wire::error::ServeError;
 use crate::wire::sync::{RecordsPage, RecordsRequest, RootVerdict, SumsRequest, TreeId, TreeRoot};
 
 /// Compares a peer's roots with this node's.
