@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use crate::common::env::millis;
 use crate::common::headroom::Headroom;
 use crate::membership::members::outages::OutageLog;
+use crate::membership::members::peer::PeerState;
 use crate::membership::members::peers::CallOptions;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{Bucket, Consistency, Namespace, NamespaceUsage, NodeId, NodeName, TraceId};
@@ -464,7 +465,7 @@ impl LocalClient {
         deadline: Instant,
     ) -> Result<(), ServeError> {
         let view = self.view();
-        let is_down = |name: &&NodeName| self.core().peer(ClusterHash::node_id(name)).is_known_down();
+        let is_down = |name: &&NodeName| self.core().peer(ClusterHash::node_id(name)).state().has_failed();
         let (voters, down) = (view.layout().voters().count(), view.layout().voters().filter(is_down).count());
         if down > 0 && 2 * down >= voters {
             return Err(ServeError::Unavailable(format!("{down} of the {voters} voting members are down")));
@@ -567,7 +568,7 @@ impl LocalClient {
 
     /// Checks whether gossip considers a node down, and the node has had time to refute that.
     pub fn is_declared_down(&self, node: NodeId) -> bool {
-        self.core().peer(node).is_declared_down()
+        self.core().peer(node).state() == PeerState::Down
     }
 
     /// Checks whether this node is a useful place to send requests, as `/health/ready` reports it.
@@ -577,7 +578,7 @@ impl LocalClient {
 
     /// Checks whether a node is connected and has recently responded in time.
     pub fn is_up(&self, node: NodeId) -> bool {
-        self.core().peer(node).is_responsive()
+        self.core().peer(node).state() == PeerState::Responsive
     }
 }
 

@@ -4,6 +4,7 @@
 //! counts only if other nodes are likely to be better off.
 
 use crate::doctor::Levels;
+use crate::membership::members::peer::Access;
 use crate::model::types::{Namespace, NodeId};
 use crate::net::ChainLink;
 use crate::node::core::Core;
@@ -20,7 +21,7 @@ const REASONS_MAX: usize = 8;
 pub(crate) fn not_ready_reasons(core: &Core) -> Vec<String> {
     let view = core.view();
     // A node with a full disk still serves reads and deletes, and forwards other writes.
-    let writable = || view.others().filter(|node| core.peer(*node).accepts_writes()).count();
+    let writable = || view.others().filter(|node| core.peer(*node).accepts(Access::Write)).count();
     reasons(core, || 2 * writable() > view.members().len(), isolation(core, &view))
 }
 

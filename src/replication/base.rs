@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::common::env::Env;
 use crate::membership::members::gossip::Gossip;
-use crate::membership::members::peer::PeerState;
+use crate::membership::members::peer::PeerSnapshot;
 use crate::membership::members::peers::Peers;
 use crate::membership::members::views::Views;
 use crate::model::internal_key::InternalKey;
@@ -53,8 +53,8 @@ impl NodeHandles {
     }
 
     /// Returns the current state of a peer.
-    pub(crate) fn peer(&self, node: NodeId) -> PeerState {
-        self.peers.state(node)
+    pub(crate) fn peer(&self, node: NodeId) -> PeerSnapshot {
+        self.peers.snapshot(node)
     }
 
     pub(crate) fn own_name(&self) -> NodeName {

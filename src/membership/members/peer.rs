@@ -36,6 +36,14 @@ impl Peer {
         self.avoided.set_for(AVOID_DURATION);
     }
 
+    /// Returns the time for which the link has been down, unless it is up or making its first attempt to connect.
+    fn down_for(&self) -> Option<Duration> {
+        match self.link.state() {
+            LinkState::Down { since, .. } => Some(since.elapsed()),
+            LinkState::Idle | LinkState::Connecting | LinkState::Up => None,
+        }
+    }
+
     pub(super) fn is_up(&self) -> bool {
         matches!(self.link.state(), LinkState::Up)
     }
@@ -68,14 +76,78 @@ impl MemberHealth {
     }
 }
 
-/// A snapshot of a member's state. The local node always appears connected and healthy here.
-pub(crate) struct PeerState {
+/// The reachability of a member, according to gossip and to this node's connection.
+///
+/// | Gossip | Link up | Link connecting | Link failed |
+/// |---|---|---|---|
+/// | Alive | `Responsive` or `Unresponsive` | `Reconnecting` | `Unreachable` |
+/// | Suspect | `Unresponsive` | `Reconnecting` | `Unreachable` |
+/// | Dead or left, within [`REFUTATION_GRACE`] | `Missing` | `Missing` | `PresumedDown` |
+/// | Dead or left | `Down` | `Down` | `Down` |
+/// | No report | `Responsive` or `Unresponsive` | `Missing` | `PresumedDown`, and `Down` after [`RECONNECT_GRACE`] |
+///
+/// If gossip has reported on the member, its link counts as connecting until it has been down for [`RECONNECT_GRACE`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PeerState {
+    /// The member is connected and responds. Such members are tried first.
+    Responsive,
+    /// The member is connected, but it is suspect or has recently left a request unanswered.
+    Unresponsive,
+    /// The member may be restarting, so requests wait for its connection.
+    Reconnecting,
+    /// The member is running, but this node cannot connect to it. A link that fails in one direction has this effect.
+    Unreachable,
+    /// Nothing shows that the member is running, but it may yet connect or refute its death.
+    Missing,
+    /// Like `Missing`, but connecting to the member has failed.
+    PresumedDown,
+    /// The member is down, and has had time to show otherwise.
+    Down,
+}
+
+impl PeerState {
+    /// Checks whether the member seems to be gone for the whole cluster, and not only for this node.
+    pub(crate) fn is_absent(self) -> bool {
+        matches!(self, Self::Missing | Self::PresumedDown | Self::Down)
+    }
+
+    /// Checks whether it is pointless for this node to wait for the member.
+    pub(crate) fn has_failed(self) -> bool {
+        matches!(self, Self::Unreachable | Self::PresumedDown | Self::Down)
+    }
+
+    /// Returns the state of a member that is not connected. `link_down_for` is `None` unless the link is down.
+    fn disconnected(health: Option<MemberHealth>, link_down_for: Option<Duration>) -> Self {
+        let has_link_failed = link_down_for.is_some_and(|duration| duration >= RECONNECT_GRACE);
+        match health {
+            Some(health) if health.is_reachable() && has_link_failed => Self::Unreachable,
+            Some(health) if health.is_reachable() => Self::Reconnecting,
+            Some(health) if health.since.elapsed() >= REFUTATION_GRACE => Self::Down,
+            Some(_) if has_link_failed => Self::PresumedDown,
+            // Gossip never mentions a member that went down before this node started, so the link decides.
+            None if has_link_failed => Self::Down,
+            None if link_down_for.is_some() => Self::PresumedDown,
+            Some(_) | None => Self::Missing,
+        }
+    }
+}
+
+/// The kind of a request to a member's store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    Read,
+    Write,
+    Delete,
+}
+
+/// This node's knowledge of a member. The local node always appears connected and healthy here.
+pub(crate) struct PeerSnapshot {
     pub(super) is_local: bool,
     pub(super) peer: Option<Arc<Peer>>,
     pub(super) health: Option<MemberHealth>,
 }
 
-impl PeerState {
+impl PeerSnapshot {
     /// Returns whether the connection is up and gossip does not report that the member is dead or has left. A slow
     /// connection counts as up. A member that has never responded is not connected.
     pub(crate) fn is_connected(&self) -> bool {
@@ -83,52 +155,37 @@ impl PeerState {
             || self.peer.as_ref().is_some_and(|peer| peer.is_up()) && self.health.is_none_or(MemberHealth::is_reachable)
     }
 
-    /// Returns whether the member is connected, is not suspect and has no recent unanswered request. Such members are
-    /// tried first.
-    pub(crate) fn is_responsive(&self) -> bool {
-        self.is_connected()
-            && self.health.is_none_or(|health| health.liveness == Liveness::Alive)
-            && !self.peer.as_ref().is_some_and(|peer| peer.avoided.is_set())
+    /// Returns the member's reachability.
+    pub(crate) fn state(&self) -> PeerState {
+        if !self.is_connected() {
+            return PeerState::disconnected(self.health, self.peer.as_ref().and_then(|peer| peer.down_for()));
+        }
+        let is_suspect = self.health.is_some_and(|health| health.liveness == Liveness::Suspect);
+        let is_avoided = self.peer.as_ref().is_some_and(|peer| peer.avoided.is_set());
+        if is_suspect || is_avoided { PeerState::Unresponsive } else { PeerState::Responsive }
+    }
+
+    /// Returns whether the member is connected, and its store serves this kind of request.
+    pub(crate) fn accepts(&self, access: Access) -> bool {
+        let is_served = match self.storage() {
+            StorageHealth::Ok | StorageHealth::Slow | StorageHealth::LosingData => true,
+            // A full disk still accepts deletes.
+            StorageHealth::ReadOnly => access != Access::Write,
+            StorageHealth::CatchingUp => access != Access::Read,
+            StorageHealth::Down => false,
+        };
+        is_served && self.is_connected()
     }
 
     /// Returns whether the member is unresponsive although gossip considers it alive, as it is behind a cut link.
     pub(crate) fn may_be_cut_off(&self) -> bool {
-        self.health.is_some_and(|health| health.liveness == Liveness::Alive) && !self.is_responsive()
-    }
-
-    /// Returns whether gossip considers the member down. If gossip does not know the member, returns whether it is
-    /// disconnected.
-    pub(crate) fn is_down(&self) -> bool {
-        self.health.map_or_else(|| !self.is_connected(), |health| !health.is_reachable())
-    }
-
-    /// Returns whether waiting for the member is pointless: gossip considers it down, or this node has been unable to
-    /// connect to it for some time. The second case covers a link that fails in only one direction, through which
-    /// gossip still learns that the member is alive.
-    pub(crate) fn is_known_down(&self) -> bool {
-        let grace = if self.health.is_some() { RECONNECT_GRACE } else { Duration::ZERO };
-        self.is_declared_down() || self.is_link_down_for(grace)
-    }
-
-    /// Returns whether gossip considers the member down, and the member has had time to refute that. Gossip never
-    /// mentions a member that went down before this node started, so in that case the link decides.
-    pub(crate) fn is_declared_down(&self) -> bool {
-        match self.health {
-            Some(health) => !health.is_reachable() && health.since.elapsed() >= REFUTATION_GRACE,
-            None => self.is_link_down_for(RECONNECT_GRACE),
-        }
-    }
-
-    fn is_link_down_for(&self, duration: Duration) -> bool {
-        self.peer.as_ref().is_some_and(|peer| match peer.link.state() {
-            LinkState::Down { since, .. } => since.elapsed() >= duration,
-            LinkState::Idle | LinkState::Connecting | LinkState::Up => false,
-        })
+        self.health.is_some_and(|health| health.liveness == Liveness::Alive) && self.state() != PeerState::Responsive
     }
 
     /// Returns whether the member has been catching up for longer than a restart takes.
     pub(crate) fn is_long_behind(&self) -> bool {
-        self.is_catching_up() && self.health.is_some_and(|health| health.since.elapsed() >= RECONNECT_GRACE)
+        self.storage() == StorageHealth::CatchingUp
+            && self.health.is_some_and(|health| health.since.elapsed() >= RECONNECT_GRACE)
     }
 
     /// Returns whether a round trip to the member takes at least half of the timeout for a request to a replica.
@@ -139,27 +196,6 @@ impl PeerState {
     /// Returns whether the member is connected, but has reported that its store rejects writes.
     pub(crate) fn is_read_only(&self) -> bool {
         self.is_connected() && self.storage() == StorageHealth::ReadOnly
-    }
-
-    /// Returns whether the member can serve reads.
-    pub(crate) fn accepts_reads(&self) -> bool {
-        self.is_connected() && !matches!(self.storage(), StorageHealth::Down | StorageHealth::CatchingUp)
-    }
-
-    /// Returns whether the member can accept deletes. Unlike other writes, deletes are accepted when the disk is full.
-    pub(crate) fn accepts_deletes(&self) -> bool {
-        self.is_connected() && self.storage() != StorageHealth::Down
-    }
-
-    /// Returns whether the member can accept writes.
-    pub(crate) fn accepts_writes(&self) -> bool {
-        self.is_connected() && !matches!(self.storage(), StorageHealth::ReadOnly | StorageHealth::Down)
-    }
-
-    /// Returns whether the member is still fetching data that it is missing (catching up), and therefore serves no
-    /// reads.
-    pub(crate) fn is_catching_up(&self) -> bool {
-        self.storage() == StorageHealth::CatchingUp
     }
 
     /// Returns the member's storage health, which is assumed to be `Ok` if unknown.
@@ -181,5 +217,31 @@ impl PeerState {
     /// connection distributes requests over several lanes.
     pub(crate) fn accepts_batches(&self) -> bool {
         !self.peer.as_ref().is_some_and(|peer| peer.link.uses_multiple_lanes())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn state_of_disconnected_member() {
+        use PeerState::{Down, Missing, PresumedDown, Reconnecting, Unreachable};
+
+        let earlier = Instant::now();
+        tokio::time::advance(REFUTATION_GRACE).await;
+        let report =
+            |liveness, since| Some(MemberHealth { liveness, storage: StorageHealth::Ok, process_id: 1, since });
+        for (health, expected) in [
+            (report(Liveness::Alive, earlier), [Reconnecting, Reconnecting, Unreachable]),
+            (report(Liveness::Suspect, earlier), [Reconnecting, Reconnecting, Unreachable]),
+            (report(Liveness::Dead, Instant::now()), [Missing, Missing, PresumedDown]),
+            (report(Liveness::Dead, earlier), [Down, Down, Down]),
+            (report(Liveness::Left, earlier), [Down, Down, Down]),
+            (None, [Missing, PresumedDown, Down]),
+        ] {
+            let links = [None, Some(Duration::ZERO), Some(RECONNECT_GRACE)];
+            assert_eq!(links.map(|down_for| PeerState::disconnected(health, down_for)), expected, "{health:?}");
+        }
     }
 }

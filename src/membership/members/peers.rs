@@ -15,7 +15,7 @@ use crate::common::env::{Env, millis};
 use crate::common::limits;
 use crate::membership::members::call_recorder::CallRecorder;
 use crate::membership::members::failures::FailureHistory;
-use crate::membership::members::peer::{MemberHealth, Peer, PeerState};
+use crate::membership::members::peer::{MemberHealth, Peer, PeerSnapshot};
 use crate::membership::swim::Record;
 use crate::model::types::{NodeId, NodeName, TraceId};
 use crate::model::version::Ballot;
@@ -276,12 +276,16 @@ impl Peers {
     }
 
     /// Returns a snapshot of a member's state.
-    pub(crate) fn state(&self, node: NodeId) -> PeerState {
+    pub(crate) fn snapshot(&self, node: NodeId) -> PeerSnapshot {
         if node == self.local_node {
-            return PeerState { is_local: true, peer: None, health: None };
+            return PeerSnapshot { is_local: true, peer: None, health: None };
         }
         let table = self.table();
-        PeerState { is_local: false, peer: table.peers.get(&node).cloned(), health: table.health.get(&node).copied() }
+        PeerSnapshot {
+            is_local: false,
+            peer: table.peers.get(&node).cloned(),
+            health: table.health.get(&node).copied(),
+        }
     }
 
     /// Returns whether the connection to a member has the given remote address.

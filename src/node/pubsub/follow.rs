@@ -272,11 +272,11 @@ impl Following {
                 }
                 Err(error) => {
                     let peer = self.base.peer(node);
-                    if matches!(cursor, Cursor::Start(_)) && peer.is_down() {
+                    if matches!(cursor, Cursor::Start(_)) && peer.state().is_absent() {
                         // The peer has shut down cleanly and publishes nothing while it is down, so no message can be
                         // missed. Keep extending its deadline until it is running again.
                         due = Instant::now() + limits::PUBSUB_SILENCE_MAX;
-                    } else if Instant::now() >= due || state == SourceState::Attaching && peer.is_down() {
+                    } else if Instant::now() >= due || state == SourceState::Attaching && peer.state().is_absent() {
                         if state == SourceState::Current {
                             coverage::reached(Branch::PubsubPeerLost);
                             self.report_gap(node, 0, &error.reason.text);

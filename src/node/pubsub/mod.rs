@@ -115,7 +115,7 @@ impl Relay {
     fn check_not_isolated(&self) -> Result<(), ServeError> {
         let view = self.base.view();
         let members = view.members().len();
-        let down = view.members().keys().filter(|node| self.base.peer(**node).is_down()).count();
+        let down = view.members().keys().filter(|node| self.base.peer(**node).state().is_absent()).count();
         if 2 * down > members {
             return Err(ServeError::Unavailable(format!("failed to publish: {down} of {members} members are down")));
         }

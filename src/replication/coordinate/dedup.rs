@@ -9,6 +9,7 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
+use crate::membership::members::peer::Access;
 use crate::membership::members::peers::{CallOptions, Peers};
 use crate::model::record;
 use crate::model::types::NodeId;
@@ -117,7 +118,7 @@ async fn send_to_owners(coordinator: Arc<Coordinator>, storage_key: StorageKey) 
 
     let options = CallOptions::internal(coordinator.timeouts.replica);
     for owner in
-        owners.into_iter().filter(|owner| *owner != coordinator.id && coordinator.peer(*owner).accepts_writes())
+        owners.into_iter().filter(|owner| *owner != coordinator.id && coordinator.peer(*owner).accepts(Access::Write))
     {
         let write = ReplicaWrite::new(key_ref(&storage_key), record.clone());
         if let Err(error) = coordinator.peers.apply(owner, vec![write], options).await {

@@ -15,6 +15,7 @@ use tracing::Span;
 
 use crate::common::coverage;
 use crate::common::coverage::Branch;
+use crate::membership::members::peer::Access;
 use crate::membership::members::peers::{PeerError, empty_response};
 use crate::model::types::{Copies, NodeId, PartitionId, Site};
 use crate::model::version::Context;
@@ -58,7 +59,7 @@ impl Fallbacks {
             *node != base.id
                 && !owners.contains(node)
                 && !self.view.is_remote(*node)
-                && base.peer(*node).accepts_writes()
+                && base.peer(*node).accepts(Access::Write)
         };
         let others = candidates.into_iter().filter(is_available);
         self.includes_self.then_some(base.id).into_iter().chain(others).collect()

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use crate::common::env::millis;
-use crate::membership::members::peer::PeerState;
+use crate::membership::members::peer::{Access, PeerSnapshot, PeerState};
+use crate::membership::swim::StorageHealth;
 use crate::model::types::{Consistency, NodeId};
 use crate::placement::cluster_info::MemberInfo;
 use crate::placement::quorum::Quorum;
@@ -99,7 +100,7 @@ impl KeyWrite {
     fn has_sloppy_quorum(&self) -> bool {
         let shared = &self.request.shared;
         let owners = self.owners().read;
-        let is_up = |owner: &NodeId| shared.peer(*owner).accepts_writes();
+        let is_up = |owner: &NodeId| shared.peer(*owner).accepts(Access::Write);
         let coverable = owners.iter().filter(|owner| !is_up(owner) && !self.request.settings.view.is_remote(**owner));
         let covered: Vec<&NodeId> = coverable.take(self.fallbacks().reachable(shared).len()).collect();
         self.needed()[0].is_met(owners, |owner| is_up(owner) || covered.contains(&owner))
@@ -212,21 +213,23 @@ impl KeyWrite {
         let mut others: SmallVec<[NodeId; 3]> =
             self.coordinators().iter().copied().filter(|owner| *owner != shared.id).collect();
         others.sort_by_key(|owner| {
-            let state = shared.peer(*owner);
-            let is_healthy = state.is_responsive() && state.accepts_writes() && !state.is_catching_up();
+            let peer = shared.peer(*owner);
+            let is_healthy = peer.state() == PeerState::Responsive
+                && peer.accepts(Access::Write)
+                && peer.storage() != StorageHealth::CatchingUp;
             (!is_healthy, settings.view.is_remote(*owner))
         });
         others
     }
 
     /// Checks whether another owner that may coordinate the write satisfies a condition.
-    fn has_other_coordinator(&self, condition: impl Fn(PeerState) -> bool) -> bool {
+    fn has_other_coordinator(&self, condition: impl Fn(PeerSnapshot) -> bool) -> bool {
         let shared = &self.request.shared;
         self.coordinators().iter().any(|owner| *owner != shared.id && condition(shared.peer(*owner)))
     }
 
     fn has_caught_up_owner(&self) -> bool {
-        self.has_other_coordinator(|owner| owner.is_connected() && !owner.is_catching_up())
+        self.has_other_coordinator(|owner| owner.is_connected() && owner.storage() != StorageHealth::CatchingUp)
     }
 
     /// Checks whether this owner should leave the write to another one, because of the state of its store.
@@ -236,7 +239,9 @@ impl KeyWrite {
             && (self.is_delete || !replica.is_full());
         // A store that is catching up may hold stale versions, which a write would replicate to the other owners.
         !replica.is_caught_up() && self.has_caught_up_owner()
-            || !is_writable && !self.request.is_forwarded && self.has_other_coordinator(|owner| owner.accepts_writes())
+            || !is_writable
+                && !self.request.is_forwarded
+                && self.has_other_coordinator(|owner| owner.accepts(Access::Write))
     }
 
     /// Checks whether this node coordinates the write as a fallback node, because no owner is connected. A node stores

@@ -61,6 +61,7 @@ pub(crate) use put_context::ClientPut;
 pub(crate) use scan::{live_page, page, scan};
 pub(crate) use shared::ReplicaTimeouts;
 
+use crate::membership::members::peer::Access;
 use crate::model::hash::ClusterHash;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{Consistency, Namespace, NamespacePolicy, NodeId};
@@ -221,7 +222,7 @@ pub(crate) fn is_hopeless(
     let owners = Owners::at(&view, namespace, base.locator.hash().position(namespace, key));
     // Fallback nodes may take the place of owners that are down. They were already tried for the owners that are full.
     let is_sloppy = policy.sloppy && !needs_consensus;
-    let up = || view.members().keys().filter(|node| !base.peer(**node).is_known_down());
+    let up = || view.members().keys().filter(|node| !base.peer(**node).state().has_failed());
     let has_fallbacks =
         is_sloppy && up().count() >= usize::from(needed[0].size()) && up().any(|node| !owners.read.contains(node));
     // An owner that is catching up still stores the writes that bypass consensus.
@@ -235,7 +236,7 @@ pub(crate) fn is_hopeless(
         } else {
             peer.is_long_behind() || recovering.contains(node)
         };
-        let is_missing = peer.is_known_down() && !has_fallbacks;
+        let is_missing = peer.state().has_failed() && !has_fallbacks;
         let cannot_vote = is_behind && needs_votes && !is_sloppy;
         !is_full && !is_missing && !cannot_vote
     };
@@ -246,7 +247,7 @@ pub(crate) fn is_hopeless(
 /// Returns the reason why a node is not sent a write, or `None` if it is. A full store still accepts deletes.
 fn write_obstacle(base: &NodeHandles, node: NodeId, may_be_delete: bool) -> Option<Reason> {
     let peer = base.peer(node);
-    if !peer.accepts_deletes() {
+    if !peer.accepts(Access::Delete) {
         return Some("is down".into());
     }
     (!may_be_delete && peer.is_read_only()).then(Reason::read_only)

@@ -85,7 +85,7 @@ struct Caller {
 impl Outbox {
     pub(super) fn push(&mut self, peers: &Peers, outgoing: Outgoing, now: Instant) {
         let node = outgoing.node;
-        self.add(outgoing, now, || if peers.state(node).accepts_batches() { CALLS_MAX } else { 1 });
+        self.add(outgoing, now, || if peers.snapshot(node).accepts_batches() { CALLS_MAX } else { 1 });
     }
 
     /// Adds a call to the latest message that can take it. `capacity` returns the number of calls for a new message.

@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::membership::members::peer::Access;
 use crate::model::types::NodeId;
 use crate::placement::quorum::Quorum;
 use crate::replication::coordinate::call::{PeerCall, Response};
@@ -142,7 +143,7 @@ impl StateMachine for SiteVote {
         let is_timeout = matches!(event, Event::Timeout);
         match event {
             Event::Start => {
-                for &node in self.targets.iter().filter(|node| shared.peer(**node).accepts_reads()) {
+                for &node in self.targets.iter().filter(|node| shared.peer(**node).accepts(Access::Read)) {
                     self.voters.ask(node);
                     step.call(node, PeerCall::Accept(self.accept.clone()), self.scope.borrow().call_options(deadline));
                 }

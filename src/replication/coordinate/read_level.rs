@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::membership::members::peer::PeerState;
+use crate::membership::swim::StorageHealth;
 use crate::model::types::{Namespace, NamespacePolicy, NodeId, PartitionId};
 use crate::placement::quorum::Quorum;
 use crate::placement::ring::Ring;
@@ -99,10 +101,13 @@ impl<'a> Replicas<'a> {
             // Fallback nodes stand in only for the owners in their own site.
             let view = shared.view();
             let is_missing = |node: &&NodeId| {
-                **node != shared.id && !shared.peer(**node).is_catching_up() && !view.is_remote(**node)
+                **node != shared.id
+                    && shared.peer(**node).storage() != StorageHealth::CatchingUp
+                    && !view.is_remote(**node)
             };
             let missing_owners = down.iter().filter(is_missing).count();
-            let is_usable = |node: &NodeId| shared.peer(*node).is_responsive() && !view.is_remote(*node);
+            let is_usable =
+                |node: &NodeId| shared.peer(*node).state() == PeerState::Responsive && !view.is_remote(*node);
             let fallbacks = self.ring.fallback_nodes(self.partition).into_iter().filter(is_usable);
             candidates.extend(fallbacks.take(missing_owners).map(|node| (node, Role::Fallback)));
         }

@@ -17,6 +17,7 @@ use futures_util::FutureExt;
 
 use crate::common::coverage;
 use crate::common::coverage::Branch;
+use crate::membership::members::peer::{Access, PeerState};
 use crate::membership::members::peers::{CallOptions, PeerError};
 use crate::model::types::{NodeId, Site};
 use crate::placement::view::ClusterView;
@@ -89,7 +90,7 @@ impl SiteDelivery {
         // A relay that fails to store the record returns no receipts, so its site would need a second round trip.
         reachable.sort_by_key(|owner| {
             let peer = shared.peer(*owner);
-            (!peer.accepts_writes(), !peer.is_responsive())
+            (!peer.accepts(Access::Write), peer.state() != PeerState::Responsive)
         });
         let mut receipts = Tally::default();
         reachable.iter().for_each(|owner| receipts.ask(*owner));

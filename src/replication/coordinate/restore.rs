@@ -22,6 +22,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 
 use crate::common::limits;
+use crate::membership::members::peer::Access;
 use crate::membership::members::peers::{CallOptions, PeerError};
 use crate::model::record;
 use crate::model::types::{Copies, NodeId};
@@ -226,7 +227,7 @@ async fn read_owner(
                     options.deadline,
                 )
                 .await
-        } else if base.peer(node).accepts_reads() {
+        } else if base.peer(node).accepts(Access::Read) {
             base.peers.fetch(node, keys.map(key_ref).collect(), digest_only, options).await.unwrap_or_default()
         } else {
             Vec::new()
@@ -289,7 +290,7 @@ async fn send(
     let writes: Vec<ReplicaWrite> = records.map(write).collect();
     let count = writes.len();
 
-    if !base.peer(node).accepts_writes() {
+    if !base.peer(node).accepts(Access::Write) {
         return vec![Err(ServeError::Unavailable("does not accept writes".to_owned())); count];
     }
     match base.peers.apply(node, writes, options).await {
@@ -362,7 +363,7 @@ async fn query_collected(
         if *owner == base.id {
             return base.replica.dropped(&view, request).await.map_err(PeerError::from);
         }
-        if base.peer(*owner).is_down() {
+        if base.peer(*owner).state().is_absent() {
             return Err(PeerError { reason: "is down".into(), maybe_executed: false });
         }
         base.peers.query_dropped_versions(*owner, request, scope.call_options(scope.deadline)).await

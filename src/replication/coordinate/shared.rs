@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::common::env::{WorkerError, Workers};
 use crate::membership::members::expiring_flag::ExpiringFlag;
+use crate::membership::members::peer::{Access, PeerState};
 use crate::model::types::NodeId;
 use crate::model::version::RequestId;
 use crate::replication::base::NodeHandles;
@@ -182,8 +183,9 @@ impl Shared {
             let rank = (health_status(&self.replica.health()).read_rank(), false, false, None);
             return self.replica.gate().catching_up().is_none().then_some(rank);
         }
-        let state = self.peer(node);
-        state.accepts_reads().then(|| (state.storage().read_rank(), true, !state.is_responsive(), state.rtt()))
+        let peer = self.peer(node);
+        peer.accepts(Access::Read)
+            .then(|| (peer.storage().read_rank(), true, peer.state() != PeerState::Responsive, peer.rtt()))
     }
 }
 

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
+use crate::membership::members::peer::PeerState;
 use crate::membership::members::peers::CallOptions;
 use crate::model::keyspace::Keyspace;
 use crate::model::record;
@@ -176,7 +177,7 @@ async fn add_remote_reads(base: &NodeHandles, ring: &Ring, candidates: &mut [Can
         let others = ring.preference_list(candidate.partition).iter().filter(|owner| **owner != base.id);
         others.for_each(|owner| by_owner.entry(*owner).or_default().push(index));
     }
-    by_owner.retain(|owner, _| base.peer(*owner).is_responsive());
+    by_owner.retain(|owner, _| base.peer(*owner).state() == PeerState::Responsive);
 
     let request = |(owner, indexes): (&NodeId, &Vec<usize>)| {
         let hashes = indexes.iter().map(|index| access_times::hash(&candidates[*index].key)).collect();

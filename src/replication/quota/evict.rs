@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::{pause, track, wait_idle};
+use crate::membership::members::peer::Access;
 use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{EvictionPolicy, Namespace, NamespaceUsage, NodeId, PartitionId, Quota, TraceId};
@@ -159,7 +160,7 @@ impl Evictor {
         // only this node. The pages of a key are in any partitions, so one owner leads all those of an atomic namespace.
         let is_up = |owner: &&NodeId| {
             let peer = coordinator.peer(**owner);
-            peer.accepts_reads() && peer.accepts_writes()
+            peer.accepts(Access::Read) && peer.accepts(Access::Write)
         };
         let leads = |partition: &PartitionId| {
             ring.preference_list(register.unwrap_or(*partition)).iter().find(is_up) == Some(&coordinator.id)

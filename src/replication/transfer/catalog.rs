@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::membership::members::peer::PeerState;
 use crate::model::hash::ClusterHash;
 use crate::model::types::NodeName;
 use crate::net::tls::{OLDEST_NODE_PROTOCOL, too_old_message};
@@ -119,7 +120,7 @@ impl Rebalancer {
 
     fn no_majority(&self) -> ServeError {
         let view = self.view();
-        let is_silent = |name: &&NodeName| !self.peer(ClusterHash::node_id(name)).is_responsive();
+        let is_silent = |name: &&NodeName| self.peer(ClusterHash::node_id(name)).state() != PeerState::Responsive;
         let silent: Vec<&str> = view.layout().voters().filter(is_silent).map(NodeName::as_str).collect();
         ServeError::Unavailable(format!(
             "failed to reach a majority of the {} voting members (no response from: {}); nothing was changed",

@@ -124,7 +124,7 @@ impl Leader {
         let down_members: Vec<NodeName> = view
             .members()
             .iter()
-            .filter(|(node, _)| rebalancer.peer(**node).is_down())
+            .filter(|(node, _)| rebalancer.peer(**node).state().is_absent())
             .map(|(_, member)| member.name.clone())
             .collect();
         let gains = |name: &&NodeName| !copy::gained(ClusterHash::node_id(name), &view).is_empty();
@@ -190,7 +190,7 @@ async fn advance(rebalancer: &Arc<Rebalancer>, from: &Layout, next: Layout) {
 /// Returns the leader: the connected voter with the lowest node ID.
 fn leader_of(peers: &Peers, view: &ClusterView) -> Option<NodeId> {
     let voters = view.layout().voters().map(ClusterHash::node_id);
-    voters.filter(|node| peers.state(*node).is_connected()).min()
+    voters.filter(|node| peers.snapshot(*node).is_connected()).min()
 }
 
 /// Checks whether the `down` members form a read or write quorum among the previous owners of some partition.

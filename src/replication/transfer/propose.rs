@@ -103,7 +103,7 @@ pub(super) async fn change(
 /// request, but other clients might not.
 pub(super) fn check_safety(base: &NodeHandles, change: &Change) -> Result<(), ChangeError> {
     let view = base.view();
-    let is_up = |name: &&NodeName| !base.peer(ClusterHash::node_id(name)).is_down();
+    let is_up = |name: &&NodeName| !base.peer(ClusterHash::node_id(name)).state().is_absent();
     let new = match change {
         Change::Join { name, .. } | Change::Replace { new: name, .. } => Some(name),
         _ => None,

@@ -60,7 +60,7 @@ const FULL_HANDSHAKES: u64 = 3;
 impl Gossip {
     /// Returns whether any other member of the cluster view is connected.
     fn has_connected_peer(&self) -> bool {
-        self.views.latest().others().any(|peer| self.peers.state(peer).is_connected())
+        self.views.latest().others().any(|peer| self.peers.snapshot(peer).is_connected())
     }
 
     fn hello(&self, want_all: bool) -> Hello {
@@ -357,7 +357,7 @@ async fn visit_seed(gossip: &Gossip, seed: &str, responders: &mut SeedResponders
 
     responders.retain(|address, (node, at)| {
         let is_current = gossip.peers.is_at(*node, *address) || at.elapsed() < SEED_RECHECK_INTERVAL;
-        addresses.contains(address) && is_current && gossip.peers.state(*node).is_connected()
+        addresses.contains(address) && is_current && gossip.peers.snapshot(*node).is_connected()
     });
 
     for address in addresses.into_iter().take(limits::ADDRESSES_MAX) {

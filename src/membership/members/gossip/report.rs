@@ -6,6 +6,7 @@ use crate::common::env::millis;
 use crate::membership::members::gossip::Gossip;
 use crate::membership::members::gossip::command::DriverCommand;
 use crate::membership::members::gossip::snapshot::MembershipSnapshot;
+use crate::membership::members::peer::PeerState;
 use crate::membership::swim::{ClusterState, Counters, Liveness, MemberSnapshot, Record};
 use crate::model::types::{NodeId, NodeName};
 use crate::placement::layout::Layout;
@@ -144,7 +145,7 @@ impl Gossip {
         let view = self.views.latest();
         for (node, member) in view.members() {
             let Err(index) = report.members.binary_search_by(|known| known.name.cmp(&member.name)) else { continue };
-            let is_down = self.peers.state(*node).is_declared_down();
+            let is_down = self.peers.snapshot(*node).state() == PeerState::Down;
             let unseen = MemberStatus {
                 name: member.name.clone(),
                 state: if is_down { MemberState::Failed } else { MemberState::Suspect },

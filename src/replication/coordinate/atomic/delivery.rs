@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::Backoff;
+use crate::membership::members::peer::PeerState;
 use crate::membership::members::peers::{CallOptions, unexpected};
 use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::Keyspace;
@@ -99,7 +100,7 @@ impl Delivery {
             {
                 return Err(error);
             }
-            let is_candidate = |node: &NodeId| !tried.contains(node) && !coordinator.peer(*node).is_known_down();
+            let is_candidate = |node: &NodeId| !tried.contains(node) && !coordinator.peer(*node).state().has_failed();
             let has_candidate = !tried.is_empty() && place.owners(&view).read.iter().any(is_candidate);
             let delay = if has_candidate { Duration::ZERO } else { backoff.next(&mut coordinator.env.rng("backoff")) };
             if Instant::now() + delay + BACKOFF.0 >= retry_until || coordinator.env.is_stopping() {
@@ -231,7 +232,8 @@ impl Delivery {
         // that owner's for as long as the cut lasts, so a third owner decides. An owner that is merely unresponsive may
         // be paused, so the detour then needs a conflict as evidence.
         let first = coordinator.peer(owners[0]);
-        let is_unresponsive = first.may_be_cut_off() || first.is_responsive() && self.was_silent(owners[0]);
+        let is_unresponsive =
+            first.may_be_cut_off() || first.state() == PeerState::Responsive && self.was_silent(owners[0]);
         let is_cut = is_unresponsive && (is_contended || !first.is_connected());
         let is_third =
             |node: &&NodeId| ![coordinator.id, sender].contains(node) && self.fitness(**node) == Fitness::Healthy;

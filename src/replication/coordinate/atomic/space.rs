@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::membership::members::peer::PeerState;
 use crate::membership::members::peers::CallOptions;
 use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
@@ -76,7 +77,10 @@ impl SpaceMonitor {
 
         if self.polled_at.is_none_or(|at| at.elapsed() >= POLL_INTERVAL) {
             self.polled_at = Some(Instant::now());
-            let others = owners.iter().filter(|node| *node != base.id && base.peer(*node).is_responsive()).collect();
+            let others = owners
+                .iter()
+                .filter(|node| *node != base.id && base.peer(*node).state() == PeerState::Responsive)
+                .collect();
             let poll = poll(base.clone(), others, self.responses.clone());
             // Wait for the poll if old responses would reject the batch, or could contradict gossip about a full disk.
             let has_full_disk = owners.iter().any(|node| base.peer(node).is_read_only());

@@ -8,6 +8,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout_at};
 
+use crate::membership::members::peer::Access;
 use crate::membership::members::peers::{CallOptions, PeerError};
 use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::Keyspace;
@@ -188,7 +189,7 @@ impl Storage {
         let records: Arc<[(StorageKey, Bytes)]> = changes.iter().map(encode).collect();
         let owners = self.place.owners(&self.view);
         let (up, down): (Vec<NodeId>, Vec<NodeId>) =
-            owners.iter().partition(|node| *node == coordinator.id || coordinator.peer(*node).accepts_deletes());
+            owners.iter().partition(|node| *node == coordinator.id || coordinator.peer(*node).accepts(Access::Delete));
 
         let (layout, fence_count) = ((self.view.version(), self.scope.trace), coordinator.replica.fence_count());
         let store = |node: &NodeId| {

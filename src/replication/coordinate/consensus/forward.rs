@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use crate::common::env::millis;
 use crate::common::limits;
+use crate::membership::members::peer::PeerState;
 use crate::membership::members::peers::{CallOptions, unexpected};
 use crate::model::types::NodeId;
 use crate::model::version::RequestId;
@@ -91,7 +92,7 @@ impl Forwarder {
         let Pending { trace, deadline, .. } = self.operations[0];
 
         // An owner that has just started would only find out after its startup check that the others are down.
-        let is_up = |owner: &NodeId| !shared.peer(*owner).is_declared_down();
+        let is_up = |owner: &NodeId| shared.peer(*owner).state() != PeerState::Down;
         if !needed.is_met(owners.read, is_up) {
             let verb = if *self.operations[0].operation() == Operation::Read { Verb::Read } else { Verb::Write };
             let (up, down): (Vec<NodeId>, Vec<NodeId>) = owners.read.iter().copied().partition(is_up);

@@ -1,5 +1,6 @@
 //! Decides which owners of a key can vote, and which of them should propose.
 
+use crate::membership::members::peer::{Access, PeerState};
 use crate::membership::swim::StorageHealth;
 use crate::model::types::{Namespace, NamespacePolicy, NodeId};
 use crate::placement::quorum::Quorum;
@@ -43,7 +44,7 @@ pub(super) fn can_vote(base: &NodeHandles, node: NodeId) -> bool {
         let gate = base.replica.gate();
         return base.replica.is_caught_up() || gate.is_startup_check_pending() && !gate.is_check_overdue();
     }
-    base.peer(node).accepts_reads()
+    base.peer(node).accepts(Access::Read)
 }
 
 /// The suitability of a node as proposer, best first.
@@ -66,7 +67,7 @@ pub(in crate::replication::coordinate) fn fitness(shared: &Shared, node: NodeId)
         };
     }
     let peer = shared.peer(node);
-    if !(peer.accepts_reads() && peer.accepts_writes() && peer.is_responsive()) {
+    if !(peer.accepts(Access::Read) && peer.accepts(Access::Write) && peer.state() == PeerState::Responsive) {
         Fitness::Unhealthy
     } else if peer.storage() == StorageHealth::Slow || peer.is_distant(shared.timeouts.replica) {
         Fitness::Slow

@@ -7,7 +7,9 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use tracing::Span;
 
+use crate::membership::members::peer::PeerState;
 use crate::membership::members::peers::{PeerError, empty_response};
+use crate::membership::swim::StorageHealth;
 use crate::model::record;
 use crate::model::types::{Copies, NamespacePolicy, NodeId};
 use crate::model::version::{Ballot, RequestId, Siblings};
@@ -104,7 +106,8 @@ impl Round {
             sites.and(Quorum::any(first.submission.replicas))
         });
         let requested = joint_quorums(requested, owners);
-        let reason = |node| if shared.peer(node).is_catching_up() { "is catching up" } else { "is down" };
+        let reason =
+            |node| if shared.peer(node).storage() == StorageHealth::CatchingUp { "is catching up" } else { "is down" };
         let absent = owners.iter().filter(|node| !can_vote(shared, *node)).map(|node| (node, reason(node))).collect();
         let is_read = batch.iter().all(|pending| *pending.operation() == Operation::Read);
         let scope = OwnedScope {
@@ -205,7 +208,7 @@ impl Round {
 
     /// Like [`Self::start_grace_period`], but does not wait for owners that have recently failed to respond.
     pub(super) fn await_responsive(&self, tally: &Tally, step: &mut Step<'_>) {
-        if tally.waiting().any(|node| step.shared.peer(node).is_responsive()) {
+        if tally.waiting().any(|node| step.shared.peer(node).state() == PeerState::Responsive) {
             self.start_grace_period(step);
         } else {
             step.shorten_timer(step.now);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::common::env::millis;
 use crate::common::meter::labels;
-use crate::membership::members::peer::PeerState;
+use crate::membership::members::peer::PeerSnapshot;
 use crate::membership::swim::StorageHealth;
 use crate::replication::repair::Repairer;
 use crate::wire::gc::GcReport;
@@ -47,7 +47,7 @@ pub(crate) fn status(repairer: &Repairer) -> GcStatus {
 /// Returns the first obstacle that this node can see.
 fn obstacle(repairer: &Repairer) -> Option<(Blocker, String)> {
     let view = repairer.view();
-    let find = |blocker, problem: &str, applies: fn(&PeerState) -> bool| {
+    let find = |blocker, problem: &str, applies: fn(&PeerSnapshot) -> bool| {
         let member = view.others().find(|member| applies(&repairer.peer(*member)))?;
         Some((blocker, format!("{} {problem}", view.name_of(member))))
     };

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 
+use crate::membership::members::peer::Access;
 use crate::membership::members::peers::CallOptions;
 use crate::model::record::{self, RecordError};
 use crate::model::version::Siblings;
@@ -85,7 +86,7 @@ async fn replacement(repairer: &Repairer, storage_key: &StorageKey) -> Siblings 
     let view = repairer.view();
     let tree = repairer.locator.tree_of(&view, storage_key);
     let mut owners = tree.map(|tree| Owners::of(&view, tree).all()).unwrap_or_default();
-    owners.retain(|owner| *owner != repairer.id && repairer.peer(*owner).accepts_reads());
+    owners.retain(|owner| *owner != repairer.id && repairer.peer(*owner).accepts(Access::Read));
 
     let options = CallOptions::internal(repairer.replica_timeout);
     let fetches = owners.iter().map(|owner| repairer.peers.fetch(*owner, vec![key_ref(storage_key)], false, options));

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use crate::common::env::{pause, wait_idle};
 use crate::common::limits;
+use crate::membership::members::peer::Access;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{NodeId, NodeName};
 use crate::replication::repair::Repairer;
@@ -56,7 +57,7 @@ pub(crate) fn not_ready_reason(repairer: &Repairer) -> Option<String> {
         let awaited = awaited(repairer);
         if awaited.is_empty() { String::new() } else { format!("; waiting for {}", list(&awaited)) }
     };
-    let is_about_to_report = |member: &NodeId| repairer.peer(*member).accepts_reads();
+    let is_about_to_report = |member: &NodeId| repairer.peer(*member).accepts(Access::Read);
 
     match gate.phase() {
         // Without other members, the check is over at once.

@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use crate::common::coverage::{self, Branch};
 use crate::common::env::{pause, run_concurrently, track, wait_idle};
 use crate::common::limits;
+use crate::membership::members::peer::Access;
 use crate::membership::members::peers::{CallOptions, Peers, unexpected};
 use crate::membership::swim::StorageHealth;
 use crate::model::record;
@@ -132,7 +133,7 @@ async fn fence(base: &Repairer, began: Instant, start_id: u64) -> Result<(), Str
     loop {
         check_same_start(&base.replica, start_id)?;
         // An owner that cannot write cannot store the fence either.
-        let is_excused = |owner: NodeId| is_overdue_precaution(base, began) && !base.peer(owner).accepts_writes();
+        let is_excused = |owner: NodeId| is_overdue_precaution(base, began) && !base.peer(owner).accepts(Access::Write);
         let is_awaited = |owner: &NodeId| is_needed(base, *owner, began) && !is_excused(*owner);
         let version = base.view().version();
         let sources = layout_sources(base).into_iter().filter(is_awaited).collect();

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::{pause, track};
+use crate::membership::members::peer::Access;
 use crate::membership::members::peers::CallOptions;
 use crate::model::types::NodeId;
 use crate::model::version::Ballot;
@@ -62,7 +63,7 @@ async fn recover(repairer: &Arc<Repairer>, pending_recovery: &PendingRecovery) -
         if !repairer.replica.is_caught_up() || repairer.replica.epoch() != epoch {
             return Err("this node is catching up".to_owned());
         }
-        let unavailable = owners.iter().find(|owner| !repairer.peer(**owner).accepts_reads());
+        let unavailable = owners.iter().find(|owner| !repairer.peer(**owner).accepts(Access::Read));
         unavailable.map_or(Ok(()), |owner| Err(format!("{} is down or catching up", view.name_of(*owner))))
     };
 

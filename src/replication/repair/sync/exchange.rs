@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use crate::common::coverage::{self, Branch};
 use crate::common::env::track;
 use crate::membership::members::peers::{PeerError, unexpected};
+use crate::membership::swim::StorageHealth;
 use crate::model::record;
 use crate::model::types::NodeId;
 use crate::replication::base::NodeHandles;
@@ -97,7 +98,8 @@ pub(crate) enum Purpose {
 /// Returns the priority of an exchange with `peer`. It is urgent while a replica is missing: when either node is
 /// catching up, or when the data of a dead member is being restored.
 pub(super) fn priority(base: &NodeHandles, peer: NodeId) -> Priority {
-    let is_catching_up = base.replica.gate().catching_up().is_some() || base.peer(peer).is_catching_up();
+    let is_catching_up =
+        base.replica.gate().catching_up().is_some() || base.peer(peer).storage() == StorageHealth::CatchingUp;
     Priority::urgent_if(is_catching_up || base.view().layout().dead().next().is_some())
 }
 

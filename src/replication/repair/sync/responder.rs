@@ -7,6 +7,7 @@ use bytes::Bytes;
 use rand::RngExt;
 use tokio::time::Instant;
 
+use crate::membership::swim::StorageHealth;
 use crate::model::hash::ClusterHash;
 use crate::model::types::NodeId;
 use crate::net::Identity;
@@ -44,7 +45,8 @@ fn verdict(repairer: &Repairer, peer: NodeId, root: &TreeRoot) -> RootVerdict {
         Some(_)
             if repairer.replica.epoch_if_sendable(tree).is_some()
                 && !repairer.sync.locks.is_taken(tree.partition, peer)
-                && (!repairer.replica.hint_budget().is_delivering(peer) || repairer.peer(peer).is_catching_up()) =>
+                && (!repairer.replica.hint_budget().is_delivering(peer)
+                    || repairer.peer(peer).storage() == StorageHealth::CatchingUp) =>
         {
             RootVerdict::Differs
         }

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::common::env::pause;
 use crate::common::limits;
+use crate::membership::swim::StorageHealth;
 use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
 use crate::replication::repair::Repairer;
@@ -56,7 +57,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
                 connected.get(&peer).is_some_and(|since| since.elapsed() >= CONNECT_DELAY + delay);
             let is_usable = is_past_connect_delay
                 && !is_catching_up
-                && !repairer.peer(peer).is_catching_up()
+                && repairer.peer(peer).storage() != StorageHealth::CatchingUp
                 && !repairer.replica.hint_budget().is_delivering(peer);
             is_usable.then_some(delay)
         };
