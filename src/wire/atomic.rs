@@ -52,6 +52,11 @@ impl Bundle {
         if self.transactions.iter().any(needs_leases) { load::PROTOCOL } else { 4 }
     }
 
+    /// Checks whether the bundle repeats a blocking command that is already waiting.
+    pub fn is_poll(&self) -> bool {
+        self.wait.as_ref().is_some_and(|wait| wait.has_blocked)
+    }
+
     /// Checks whether the sequencer must make sure that the bundle takes effect at most once.
     pub fn may_write(&self) -> bool {
         self.is_repeated || self.transactions.iter().any(|(transaction, _)| transaction.may_write())

@@ -26,9 +26,17 @@ impl ExpiringFlag {
         self.until_ms.store(millis(self.created.elapsed() + duration), Ordering::Relaxed);
     }
 
+    /// Clears the flag. This writes no shared memory if the flag is already clear.
+    pub(crate) fn clear(&self) {
+        if self.until_ms.load(Ordering::Relaxed) != 0 {
+            self.until_ms.store(0, Ordering::Relaxed);
+        }
+    }
+
     /// Returns whether the flag is currently set.
     pub(crate) fn is_set(&self) -> bool {
-        millis(self.created.elapsed()) < self.until_ms.load(Ordering::Relaxed)
+        let until_ms = self.until_ms.load(Ordering::Relaxed);
+        until_ms != 0 && millis(self.created.elapsed()) < until_ms
     }
 }
 

@@ -13,6 +13,10 @@ use crate::net::link::{Link, LinkState};
 /// Time for which a peer is deprioritized after a request to it went unanswered.
 const AVOID_DURATION: Duration = Duration::from_secs(1);
 
+/// Time for which a peer counts as silent after it has ignored a probe, unless it responds to a request. Gossip never
+/// reports a link that is cut, and each further attempt on that link would delay all requests that are queued behind it.
+pub(super) const SILENCE_DURATION: Duration = Duration::from_secs(5);
+
 /// Time for which requests wait for the connection to a member that gossip considers alive. It covers a restart.
 const RECONNECT_GRACE: Duration = Duration::from_secs(3);
 
@@ -24,11 +28,13 @@ pub(super) struct Peer {
     pub(super) link: Link,
     /// Set while the peer is deprioritized because of an unanswered request.
     avoided: ExpiringFlag,
+    /// Set from an ignored probe until the next response.
+    pub(super) silent: ExpiringFlag,
 }
 
 impl Peer {
     pub(super) fn new(link: Link) -> Self {
-        Self { link, avoided: ExpiringFlag::unset() }
+        Self { link, avoided: ExpiringFlag::unset(), silent: ExpiringFlag::unset() }
     }
 
     /// Deprioritizes the peer briefly after an unanswered request.
@@ -177,9 +183,17 @@ impl PeerSnapshot {
         is_served && self.is_connected()
     }
 
-    /// Returns whether the member is unresponsive although gossip considers it alive, as it is behind a cut link.
+    /// Returns whether the member does not respond although gossip considers it alive, as it is behind a cut link.
     pub(crate) fn may_be_cut_off(&self) -> bool {
-        self.health.is_some_and(|health| health.liveness == Liveness::Alive) && self.state() != PeerState::Responsive
+        match self.state() {
+            PeerState::Responsive => self.is_silent(),
+            _ => self.health.is_some_and(|health| health.liveness == Liveness::Alive),
+        }
+    }
+
+    /// Returns whether the member has recently ignored a probe, and has not responded to any request since.
+    pub(crate) fn is_silent(&self) -> bool {
+        self.peer.as_ref().is_some_and(|peer| peer.silent.is_set())
     }
 
     /// Returns whether the member has been catching up for longer than a restart takes.

@@ -15,7 +15,7 @@ use crate::common::env::{Env, millis};
 use crate::common::limits;
 use crate::membership::members::call_recorder::CallRecorder;
 use crate::membership::members::failures::FailureHistory;
-use crate::membership::members::peer::{MemberHealth, Peer, PeerSnapshot};
+use crate::membership::members::peer::{MemberHealth, Peer, PeerSnapshot, SILENCE_DURATION};
 use crate::membership::swim::Record;
 use crate::model::types::{NodeId, NodeName, TraceId};
 use crate::model::version::Ballot;
@@ -214,6 +214,13 @@ impl Peers {
     pub(crate) fn avoid(&self, node: NodeId) {
         if let Some(peer) = self.get(node) {
             peer.avoid();
+        }
+    }
+
+    /// Records that a peer has ignored a probe.
+    pub(crate) fn mark_silent(&self, node: NodeId) {
+        if let Some(peer) = self.get(node) {
+            peer.silent.set_for(SILENCE_DURATION);
         }
     }
 
@@ -443,6 +450,7 @@ impl Peers {
             peer.avoid();
         }
         let response = response?;
+        peer.silent.clear();
 
         let reply = fields::decode(&response).map_err(|error| PeerError {
             reason: format!("sent an undecodable response: {error}").into(),

@@ -1,10 +1,5 @@
 //! Lets another owner coordinate a request, and moves on to the next owner if that one fails or falls silent.
-//!
-//! A slow response does not show whether the owner is busy or gone, and repeating the request at a busy owner would
-//! only add load. A request that can be repeated therefore probes its owner while it waits. It moves on when a probe
-//! stays unanswered, or when the owner has used half of the remaining time.
-
-use std::time::Duration;
+//! [`failover`] decides how long to wait for each owner.
 
 use smallvec::SmallVec;
 use tokio::time::Instant;
@@ -15,17 +10,14 @@ use crate::membership::members::peers::{CallOptions, PeerError};
 use crate::model::hash::ClusterHash;
 use crate::model::types::{NodeId, TraceId};
 use crate::placement::quorum::Quorum;
-use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::call::{PeerCall, Response};
+use crate::replication::coordinate::failover::{self, Action, TimeLimit, Watchdog};
 use crate::replication::coordinate::machine::{Event, Step};
 use crate::replication::coordinate::quorum_error;
 use crate::replication::quorum::ReplicaFailure;
 use crate::wire::consensus::Applied;
 use crate::wire::error::{ErrorCode, QuorumFailure, ServeError};
-use crate::wire::rpc::{Reply, Request, Verb};
-
-/// The time between probes, in addition to two round trips. An owner that stops is left within two intervals.
-const PROBE_INTERVAL: Duration = Duration::from_millis(60);
+use crate::wire::rpc::{Reply, Verb};
 
 /// The action after an owner has received a request and has not responded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,9 +63,8 @@ pub(super) struct Forwarding {
     outstanding: u8,
     /// The number of earlier sends that may have had an effect or may still have one.
     abandoned: u8,
-    /// The owner of the latest send, and the time until which it may be slow. `None` once it has replied.
-    current: Option<(NodeId, Instant)>,
-    is_probing: bool,
+    /// The watchdog of the latest send, or `None` once its owner has replied.
+    current: Option<Watchdog>,
     failures: Vec<ReplicaFailure>,
 }
 
@@ -85,7 +76,6 @@ impl Forwarding {
         trace: TraceId,
         deadline: Instant,
     ) -> Self {
-        let (sends, outstanding, abandoned, current, is_probing, failures) = Default::default();
         Self {
             owners,
             failover,
@@ -93,12 +83,11 @@ impl Forwarding {
             trace,
             deadline,
             may_run_long: false,
-            sends,
-            outstanding,
-            abandoned,
-            current,
-            is_probing,
-            failures,
+            sends: 0,
+            outstanding: 0,
+            abandoned: 0,
+            current: None,
+            failures: Vec::new(),
         }
     }
 
@@ -121,7 +110,9 @@ impl Forwarding {
                 }
             }
             Event::Response(node, Response::Probed { is_alive }) => {
-                self.is_probing &= !(is_alive && self.current.is_some_and(|(current, _)| current == node));
+                if is_alive && let Some(watchdog) = &mut self.current {
+                    watchdog.on_probe_response(node);
+                }
                 Forward::Wait
             }
             Event::Response(..) => Forward::Wait,
@@ -169,25 +160,20 @@ impl Forwarding {
     }
 
     fn on_timeout(&mut self, step: &mut Step<'_>) -> Forward {
-        let Some((node, slow_at)) = self.current else { return Forward::Wait };
-        let is_silent = self.is_probing;
-        if !is_silent && (step.now < slow_at || self.may_run_long) {
-            if node == step.shared.id {
-                return Forward::Wait;
+        let Some(watchdog) = &mut self.current else { return Forward::Wait };
+        let node = watchdog.node;
+        match watchdog.on_timer(step.now) {
+            Action::Probe => {
+                let options = CallOptions { trace: self.trace, deadline: step.replica_deadline(), layout: None };
+                step.call(node, PeerCall::Probe, options);
+                set_timer(watchdog, step);
+                Forward::Wait
             }
-            self.is_probing = true;
-            step.call(
-                node,
-                PeerCall::Probe,
-                CallOptions { trace: self.trace, deadline: step.replica_deadline(), layout: None },
-            );
-            step.set_timer(step.now + probe_interval(step.shared, node));
-            return Forward::Wait;
+            Action::Abandon(stall) => {
+                coverage::reached(Branch::ForwardAbandoned);
+                self.leave(node, failover::abandon(step.shared, node, stall), step)
+            }
         }
-
-        coverage::reached(Branch::ForwardAbandoned);
-        step.shared.peers.avoid(node);
-        self.leave(node, PeerError { reason: "did not respond in time".into(), maybe_executed: true }, step)
     }
 
     /// Records why an owner did not complete the request, and tries the next owner if that is safe.
@@ -207,18 +193,15 @@ impl Forwarding {
 
         let node = self.owners[usize::from(self.sends) % self.owners.len()];
         let remaining = self.deadline.saturating_duration_since(step.now);
-        let slow_at = step.now + remaining / 2;
+        let limit = if self.may_run_long { TimeLimit::Unlimited } else { TimeLimit::HalfUntil(self.deadline) };
+        let watchdog = Watchdog::new(node, step.shared.id, limit, step.now);
         self.sends += 1;
         self.outstanding += 1;
-        (self.current, self.is_probing) = (Some((node, slow_at)), false);
+        self.current = Some(watchdog);
         let deadline = match self.failover {
             Failover::LeaveToClient => step.now + remaining / 2,
             Failover::Repeat | Failover::Supersede | Failover::LeaveToSender => {
-                step.set_timer(if node == step.shared.id {
-                    slow_at
-                } else {
-                    step.now + probe_interval(step.shared, node)
-                });
+                set_timer(&watchdog, step);
                 self.deadline
             }
         };
@@ -237,14 +220,11 @@ impl Forwarding {
     }
 }
 
-pub(super) fn probe_interval(base: &NodeHandles, node: NodeId) -> Duration {
-    PROBE_INTERVAL + 2 * base.peer(node).rtt().unwrap_or_default()
-}
-
-/// Checks whether a node responds within one probe interval.
-pub(super) async fn probe(base: &NodeHandles, node: NodeId) -> bool {
-    let options = CallOptions::internal(probe_interval(base, node));
-    base.peers.send(node, Request::Clock, options).await.is_ok()
+fn set_timer(watchdog: &Watchdog, step: &mut Step<'_>) {
+    match watchdog.timer(failover::probe_interval(step.shared, watchdog.node)) {
+        Some(timer) => step.set_timer(timer),
+        None => step.cancel_timer(),
+    }
 }
 
 /// Checks whether the reply to an abandoned attempt is still valid. That is so if a later attempt finds the request's ID

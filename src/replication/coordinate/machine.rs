@@ -220,6 +220,10 @@ impl Step<'_> {
         self.shard.note_timer(at);
     }
 
+    pub(super) fn cancel_timer(&mut self) {
+        *self.timer = None;
+    }
+
     /// Lets the operation's timer expire at `at`, unless it expires earlier anyway.
     pub(super) fn shorten_timer(&mut self, at: Instant) {
         self.set_timer(self.timer.map_or(at, |timer| timer.min(at)));

@@ -24,6 +24,7 @@ pub(crate) mod dedup;
 mod direct_get;
 mod driver;
 mod expiry;
+mod failover;
 mod fanout;
 mod forward;
 mod get;

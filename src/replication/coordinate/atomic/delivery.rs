@@ -1,4 +1,6 @@
 //! Delivers a bundle to a sequencer, and repeats it at another owner if that one fails.
+//!
+//! Owners are ranked by [`fitness`] and abandoned by [`failover`], as for the operations on a single key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,12 +10,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::Backoff;
-use crate::membership::members::peer::PeerState;
-use crate::membership::members::peers::{CallOptions, unexpected};
+use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
 use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{Consistency, NodeId, TraceId};
@@ -22,7 +23,8 @@ use crate::replication::coordinate::atomic::request::{Request, Response};
 use crate::replication::coordinate::atomic::sequencer::Sequencer;
 use crate::replication::coordinate::atomic::storage::Place;
 use crate::replication::coordinate::consensus::{Fitness, fitness};
-use crate::replication::coordinate::{Coordinator, forward, is_hopeless};
+use crate::replication::coordinate::failover::{self, TimeLimit};
+use crate::replication::coordinate::{Coordinator, is_hopeless};
 use crate::replication::limits;
 use crate::wire::atomic::{Bundle, BundleReply, Relay, Transaction};
 use crate::wire::error::ServeError;
@@ -35,33 +37,17 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_
 const RETRY_TIMEOUTS: u32 = 10;
 /// The time for which a sequencer holds the request of a command that keeps waiting.
 pub(super) const POLL_TIME: Duration = Duration::from_secs(1);
-/// The time between the probes of such a request. There may be thousands of these requests.
-const POLL_PROBE_INTERVAL: Duration = Duration::from_millis(600);
-
-/// The time for which an owner that has ignored a probe counts as slow. Gossip never reports a link that is cut, and each
-/// further attempt on that link would delay all queued transactions.
-const SILENT_OWNER_PENALTY: Duration = Duration::from_secs(5);
 
 /// The sequencers of this node, and the way to those of the other nodes.
 pub(super) struct Delivery {
     pub(super) coordinator: Arc<Coordinator>,
     sequencers: Mutex<BTreeMap<Keyspace, mpsc::Sender<Request>>>,
-    /// The owner that has most recently ignored a probe, and the time at which it did.
-    silent: Mutex<Option<(NodeId, Instant)>>,
     pub(super) orphans: mpsc::Sender<(Arc<Place>, Bytes)>,
 }
 
 impl Delivery {
     pub(super) fn new(coordinator: Arc<Coordinator>, orphans: mpsc::Sender<(Arc<Place>, Bytes)>) -> Self {
-        Self { coordinator, sequencers: Mutex::default(), silent: Mutex::default(), orphans }
-    }
-
-    fn was_silent(&self, node: NodeId) -> bool {
-        self.silent.lock().is_some_and(|(silent, at)| silent == node && at.elapsed() < SILENT_OWNER_PENALTY)
-    }
-
-    fn fitness(&self, node: NodeId) -> Fitness {
-        fitness(&self.coordinator, node).max(if self.was_silent(node) { Fitness::Slow } else { Fitness::Healthy })
+        Self { coordinator, sequencers: Mutex::default(), orphans }
     }
 
     /// Sends a bundle to one owner after another until a sequencer responds. After a failure, `bundle.is_repeated`
@@ -80,7 +66,7 @@ impl Delivery {
             let view = coordinator.view();
             place.check(&view)?;
             let untried = place.owners(&view).read.iter().filter(|node| !tried.contains(*node));
-            let result = match untried.min_by_key(|node| self.fitness(**node)) {
+            let result = match untried.min_by_key(|node| fitness(coordinator, **node)) {
                 Some(node) if view.is_atomic(&place.namespace) => {
                     tried.push(*node);
                     self.attempt(place, &view, *node, bundle, deadline).await
@@ -113,8 +99,7 @@ impl Delivery {
         }
     }
 
-    /// Sends a bundle to one owner. An owner that responds to probes but not to the bundle gets half of the remaining
-    /// time, unless a script may be the reason.
+    /// Sends a bundle to one owner, which may be this node.
     async fn attempt(
         &self,
         place: &Arc<Place>,
@@ -123,59 +108,59 @@ impl Delivery {
         bundle: &Bundle,
         deadline: Instant,
     ) -> Result<BundleReply, ServeError> {
-        let (coordinator, now) = (&self.coordinator, Instant::now());
-        let is_script = |(transaction, _): &(Transaction, u64)| match (transaction, coordinator.interpreter.get()) {
-            (Transaction::Commands { encoded, .. }, Some(interpreter)) => interpreter.is_expensive(encoded),
-            _ => false,
-        };
-        let remaining = deadline.saturating_duration_since(now);
+        let coordinator = &self.coordinator;
+        // The response to an abandoned attempt is discarded, so moving on must leave another owner enough time.
+        let remaining = deadline.saturating_duration_since(Instant::now());
         let is_last = remaining < 2 * coordinator.timeouts.replica || place.owners(view).read.len() == 1;
-        let is_patient = is_last || bundle.wait.is_some() || bundle.transactions.iter().any(is_script);
-        let response = async {
-            match node == coordinator.id {
-                true => self.serve(place, bundle.clone(), node, deadline).await,
-                false => self.call(view, node, bundle.clone(), deadline).await,
-            }
+        let limit = if is_last || bundle.wait.is_some() || self.has_script(bundle) {
+            TimeLimit::Unlimited
+        } else {
+            TimeLimit::HalfUntil(deadline)
         };
-        let response = timeout_at(if is_patient { deadline } else { now + remaining / 2 }, response).await;
-        response.unwrap_or_else(|_| Err(no_response(view, node)))
+
+        if node != coordinator.id {
+            return self.call(view, node, bundle.clone(), limit, deadline).await;
+        }
+        tokio::select! {
+            biased;
+            response = self.serve(place, bundle.clone(), node, deadline) => response,
+            error = failover::watch(coordinator, node, limit) => Err(sequencer_error(view, node, error)),
+        }
     }
 
-    /// Sends a bundle to another node, and gives up as soon as that node ignores a probe.
+    fn has_script(&self, bundle: &Bundle) -> bool {
+        let Some(interpreter) = self.coordinator.interpreter.get() else { return false };
+        bundle.transactions.iter().any(|(transaction, _)| match transaction {
+            Transaction::Commands { encoded, .. } => interpreter.is_expensive(encoded),
+            _ => false,
+        })
+    }
+
+    /// Sends a bundle to another node, and waits until that node responds or is abandoned.
     async fn call(
         &self,
         view: &ClusterView,
         node: NodeId,
         bundle: Bundle,
+        limit: TimeLimit,
         deadline: Instant,
     ) -> Result<BundleReply, ServeError> {
         let coordinator = &self.coordinator;
-        let is_poll = bundle.wait.as_ref().is_some_and(|wait| wait.has_blocked);
-        let watch = async {
-            loop {
-                let interval = forward::probe_interval(coordinator, node);
-                sleep(if is_poll { interval.max(POLL_PROBE_INTERVAL) } else { interval }).await;
-                if !forward::probe(coordinator, node).await {
-                    *self.silent.lock() = Some((node, Instant::now()));
-                    return;
-                }
-            }
-        };
+        debug_assert_ne!(node, coordinator.id, "a node does not send messages to itself");
+        let limit = if bundle.is_poll() { TimeLimit::LongPoll } else { limit };
         let trace = TraceId(bundle.session.wrapping_add(bundle.sequence));
         let options = CallOptions { trace, deadline, layout: Some(view.version()) };
         let response = tokio::select! {
             biased;
             response = coordinator.peers.request(node, rpc::Request::Bundle(bundle), options) => response,
-            () = watch => return Err(no_response(view, node)),
+            error = failover::watch(coordinator, node, limit) => Err(error),
         };
-        let error = match response {
-            Ok(Reply::Bundle(reply)) => return Ok(reply),
-            Ok(Reply::Error(error)) => return Err(error),
-            Ok(other) => unexpected(other),
-            Err(error) => error,
-        };
-        let reason = error.reason.prefixed(&format!("the sequencer {} ", view.name_of(node)));
-        Err(if error.maybe_executed { ServeError::uncertain(reason) } else { ServeError::unavailable(reason) })
+        match response {
+            Ok(Reply::Bundle(reply)) => Ok(reply),
+            Ok(Reply::Error(error)) => Err(error),
+            Ok(other) => Err(sequencer_error(view, node, unexpected(other))),
+            Err(error) => Err(sequencer_error(view, node, error)),
+        }
     }
 
     /// Serves a bundle on this node, or passes it on to the preferred owner.
@@ -191,14 +176,14 @@ impl Delivery {
             return Err(ServeError::Unavailable(format!("namespace {} is not atomic yet", place.namespace)));
         }
 
-        let is_poll = bundle.wait.as_ref().is_some_and(|wait| wait.has_blocked);
+        let is_poll = bundle.is_poll();
         // The lease of a waiter ends soon after its sender fails to repeat it.
         let lease = if bundle.wait.is_some() { deadline.min(Instant::now() + 3 * POLL_TIME) } else { deadline };
         // A repeated bundle has probably failed at the preferred owner, so it first gets a chance here.
         let mut is_contended = !bundle.is_repeated && coordinator.is_contended(&place.register);
         loop {
             if let Some((node, relay)) = self.next_hop(place.owners(&view).read, bundle.relay, sender, is_contended) {
-                return self.call(&view, node, Bundle { relay, ..bundle }, deadline).await;
+                return self.call(&view, node, Bundle { relay, ..bundle }, TimeLimit::Unlimited, deadline).await;
             }
 
             let (respond, response) = oneshot::channel();
@@ -222,21 +207,21 @@ impl Delivery {
         if relay == Relay::Never || *owners.first()? == coordinator.id && !is_contended && relay != Relay::Always {
             return None;
         }
-        let preferred = *owners.iter().min_by_key(|node| self.fitness(**node))?;
+        let preferred = *owners.iter().min_by_key(|node| fitness(coordinator, **node))?;
         if preferred != coordinator.id {
             let is_wanted = relay == Relay::Always || is_contended && preferred != sender;
-            return (is_wanted && self.fitness(preferred) != Fitness::Unhealthy).then_some((preferred, Relay::Never));
+            return (is_wanted && fitness(coordinator, preferred) != Fitness::Unhealthy)
+                .then_some((preferred, Relay::Never));
         }
 
         // This node may prefer itself only because its link to the first owner is cut. Its sequencer would compete with
         // that owner's for as long as the cut lasts, so a third owner decides. An owner that is merely unresponsive may
         // be paused, so the detour then needs a conflict as evidence.
         let first = coordinator.peer(owners[0]);
-        let is_unresponsive =
-            first.may_be_cut_off() || first.state() == PeerState::Responsive && self.was_silent(owners[0]);
-        let is_cut = is_unresponsive && (is_contended || !first.is_connected());
-        let is_third =
-            |node: &&NodeId| ![coordinator.id, sender].contains(node) && self.fitness(**node) == Fitness::Healthy;
+        let is_cut = first.may_be_cut_off() && (is_contended || !first.is_connected());
+        let is_third = |node: &&NodeId| {
+            ![coordinator.id, sender].contains(node) && fitness(coordinator, **node) == Fitness::Healthy
+        };
         owners
             .iter()
             .find(is_third)
@@ -268,6 +253,11 @@ impl Delivery {
         self.coordinator.env.spawn("sequencer", sequencer.run(requests));
         Ok(())
     }
+}
+
+fn sequencer_error(view: &ClusterView, node: NodeId, error: PeerError) -> ServeError {
+    let reason = error.reason.prefixed(&format!("the sequencer {} ", view.name_of(node)));
+    if error.maybe_executed { ServeError::uncertain(reason) } else { ServeError::unavailable(reason) }
 }
 
 fn no_response(view: &ClusterView, node: NodeId) -> ServeError {

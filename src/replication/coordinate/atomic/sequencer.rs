@@ -24,7 +24,7 @@ use crate::replication::coordinate::atomic::request::Request;
 use crate::replication::coordinate::atomic::space::{Space, SpaceMonitor};
 use crate::replication::coordinate::atomic::storage::{CONCURRENT_READS, Place, Storage};
 use crate::replication::coordinate::atomic::{before_images, leases};
-use crate::replication::coordinate::{Coordinator, forward, policy};
+use crate::replication::coordinate::{Coordinator, failover, policy};
 use crate::replication::limits;
 use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::replica::stopped_midway;
@@ -317,7 +317,7 @@ impl Sequencer {
 
     /// Finds out whether a node still responds.
     async fn probe(&self, node: NodeId) {
-        let is_responsive = forward::probe(&self.coordinator, node).await;
+        let is_responsive = failover::probe(&self.coordinator, node).await;
         self.batch.lock().responsive.insert(node, is_responsive);
     }
 

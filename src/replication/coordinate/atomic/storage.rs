@@ -8,7 +8,6 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout_at};
 
-use crate::membership::members::peer::Access;
 use crate::membership::members::peers::{CallOptions, PeerError};
 use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::Keyspace;
@@ -21,10 +20,10 @@ use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::read_level::{ReadLevel, ReadMode};
 use crate::replication::coordinate::scope::{OwnedScope, StageTimings};
 use crate::replication::coordinate::{
-    Coordinator, consensus, get, has_quorums, keyspace, policy, quorum_error, recreated, ring, scan,
+    Coordinator, consensus, get, has_quorums, keyspace, policy, quorum_error, recreated, ring, scan, write_obstacle,
 };
 use crate::replication::limits;
-use crate::replication::quorum::ReplicaFailure;
+use crate::replication::quorum::{Tally, Verdict};
 use crate::replication::replica::Apply;
 use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::replica::locator::{KeyLocation, Owners, key_ref};
@@ -188,23 +187,46 @@ impl Storage {
         };
         let records: Arc<[(StorageKey, Bytes)]> = changes.iter().map(encode).collect();
         let owners = self.place.owners(&self.view);
-        let (up, down): (Vec<NodeId>, Vec<NodeId>) =
-            owners.iter().partition(|node| *node == coordinator.id || coordinator.peer(*node).accepts(Access::Delete));
+        let mut tally = Tally::default();
+        let mut down = Vec::new();
+        for node in owners.iter() {
+            // A chosen change must be stored, so it is offered to a full owner too.
+            if let Some(reason) = write_obstacle(coordinator, node, true) {
+                tally.fail(node, reason, false);
+                down.push(node);
+            } else {
+                tally.ask(node);
+            }
+        }
 
-        let (layout, fence_count) = ((self.view.version(), self.scope.trace), coordinator.replica.fence_count());
-        let store = |node: &NodeId| {
-            let (node, base, records, down) = (*node, coordinator.clone(), records.clone(), down.clone());
-            async move { (node, store_on(&base, node, &records, &down, layout).await) }
-        };
-        let mut sends: FuturesUnordered<_> = up.iter().map(store).collect();
-        let failure = |node, reason| ReplicaFailure { node, reason, maybe_applied: false };
-        let mut failures: Vec<_> = down.iter().map(|node| failure(*node, "is down".into())).collect();
-        let mut stored = Vec::new();
-        while !has_quorums(owners, majority, |node| stored.contains(node)) {
+        let fence_count = coordinator.replica.fence_count();
+        let layout = self.view.version();
+        let trace = self.scope.trace;
+        let mut sends = FuturesUnordered::new();
+        for node in tally.waiting() {
+            let coordinator = coordinator.clone();
+            let records = records.clone();
+            let down = down.clone();
+            sends.push(async move { (node, store_on(&coordinator, node, &records, &down, layout, trace).await) });
+        }
+
+        // Even if the majority is out of reach, wait for all responses. The guards must outlast the records in flight.
+        while tally.verdict(|counts| has_quorums(owners, majority, |node| counts(*node))) != Verdict::Met {
             match sends.next().await {
-                Some((node, Ok(()))) => stored.push(node),
-                Some((node, Err(error))) => failures.push(failure(node, error.reason)),
-                None => return Err(quorum_error(coordinator, Verb::Write, majority[0], stored, &failures, false)),
+                Some((node, Ok(()))) => tally.agree(node),
+                Some((node, Err(error))) => {
+                    tally.fail(node, error.reason, error.maybe_executed);
+                }
+                None => {
+                    return Err(quorum_error(
+                        coordinator,
+                        Verb::Write,
+                        majority[0],
+                        tally.agreed(),
+                        tally.failures(),
+                        false,
+                    ));
+                }
             }
         }
 
@@ -231,7 +253,8 @@ async fn store_on(
     node: NodeId,
     records: &[(StorageKey, Bytes)],
     down: &[NodeId],
-    (layout, trace): (u64, TraceId),
+    layout: u64,
+    trace: TraceId,
 ) -> Result<(), PeerError> {
     for chunk in records.chunks(MESSAGE_RECORDS) {
         let bytes: usize = chunk.iter().map(|(_, record)| record.len()).sum();

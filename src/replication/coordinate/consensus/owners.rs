@@ -47,7 +47,7 @@ pub(super) fn can_vote(base: &NodeHandles, node: NodeId) -> bool {
     base.peer(node).accepts(Access::Read)
 }
 
-/// The suitability of a node as proposer, best first.
+/// The suitability of a node as proposer or sequencer, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::replication::coordinate) enum Fitness {
     /// The node votes, stores writes and responds promptly.
@@ -69,7 +69,7 @@ pub(in crate::replication::coordinate) fn fitness(shared: &Shared, node: NodeId)
     let peer = shared.peer(node);
     if !(peer.accepts(Access::Read) && peer.accepts(Access::Write) && peer.state() == PeerState::Responsive) {
         Fitness::Unhealthy
-    } else if peer.storage() == StorageHealth::Slow || peer.is_distant(shared.timeouts.replica) {
+    } else if peer.storage() == StorageHealth::Slow || peer.is_silent() || peer.is_distant(shared.timeouts.replica) {
         Fitness::Slow
     } else {
         Fitness::Healthy

@@ -1,0 +1,181 @@
+//! Decides when to give up on the owner to which a request was forwarded. This applies to the
+//! [operations on a key](super::forward) and to the bundles of [atomic namespaces](super::atomic).
+//!
+//! A slow response does not show whether the owner is busy or gone, and repeating the request at a busy owner would
+//! only add load. A request that can be repeated therefore probes its owner while it waits. It moves on when a probe
+//! stays unanswered, or when the owner has used half of the remaining time.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+
+use crate::membership::members::peers::{CallOptions, PeerError};
+use crate::model::types::NodeId;
+use crate::replication::base::NodeHandles;
+use crate::wire::rpc::Request;
+
+/// The time between probes, in addition to two round trips. An owner that stops is left within two intervals.
+const PROBE_INTERVAL: Duration = Duration::from_millis(60);
+/// The shortest time between the probes of a long poll. There may be thousands of these requests.
+const POLL_PROBE_INTERVAL: Duration = Duration::from_millis(600);
+
+/// The time that an owner gets for a request, as long as it responds to probes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum TimeLimit {
+    /// Half of the time until this deadline, which leaves the other half to the next owner.
+    HalfUntil(Instant),
+    /// All of the time, because the request would not finish sooner elsewhere.
+    Unlimited,
+    /// Like `Unlimited`, with fewer probes, because the owner holds the request on purpose.
+    LongPoll,
+}
+
+/// The reason to give up on an owner.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stall {
+    IgnoredProbe,
+    OutOfTime,
+}
+
+/// The action after a watchdog's timer has expired.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Send a probe, and set the timer again.
+    Probe,
+    Abandon(Stall),
+}
+
+/// Monitors one attempt of a request at one owner.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Watchdog {
+    pub(super) node: NodeId,
+    is_local: bool,
+    is_long_poll: bool,
+    is_probing: bool,
+    slow_at: Option<Instant>,
+    /// The time at which the request or the latest probe was sent.
+    sent_at: Instant,
+}
+
+impl Watchdog {
+    pub(super) fn new(node: NodeId, local_node: NodeId, limit: TimeLimit, now: Instant) -> Self {
+        let slow_at = match limit {
+            TimeLimit::HalfUntil(deadline) => Some(now + deadline.saturating_duration_since(now) / 2),
+            TimeLimit::Unlimited | TimeLimit::LongPoll => None,
+        };
+        Self {
+            node,
+            is_local: node == local_node,
+            is_long_poll: limit == TimeLimit::LongPoll,
+            is_probing: false,
+            slow_at,
+            sent_at: now,
+        }
+    }
+
+    /// Returns the time at which [`Self::on_timer`] must be called, given the owner's [`probe_interval`].
+    pub(super) fn timer(&self, interval: Duration) -> Option<Instant> {
+        if self.is_local {
+            self.slow_at
+        } else if self.is_long_poll && !self.is_probing {
+            Some(self.sent_at + interval.max(POLL_PROBE_INTERVAL))
+        } else {
+            Some(self.sent_at + interval)
+        }
+    }
+
+    pub(super) fn on_timer(&mut self, now: Instant) -> Action {
+        if self.is_probing {
+            return Action::Abandon(Stall::IgnoredProbe);
+        }
+        if self.slow_at.is_some_and(|slow_at| slow_at <= now) {
+            return Action::Abandon(Stall::OutOfTime);
+        }
+        debug_assert!(!self.is_local, "the only timer for the local node is its time limit");
+        self.is_probing = true;
+        self.sent_at = now;
+        Action::Probe
+    }
+
+    /// Records the response to a probe, which may come from the owner of an earlier attempt.
+    pub(super) fn on_probe_response(&mut self, node: NodeId) {
+        if node == self.node {
+            self.is_probing = false;
+        }
+    }
+}
+
+/// Makes later requests prefer other owners, and returns the error of the abandoned attempt.
+pub(super) fn abandon(base: &NodeHandles, node: NodeId, stall: Stall) -> PeerError {
+    base.peers.avoid(node);
+    if stall == Stall::IgnoredProbe {
+        base.peers.mark_silent(node);
+    }
+    PeerError { reason: "did not respond in time".into(), maybe_executed: true }
+}
+
+/// Drives a [`Watchdog`] for a request outside the state machine. Completes only if the owner is abandoned.
+pub(super) async fn watch(base: &NodeHandles, node: NodeId, limit: TimeLimit) -> PeerError {
+    let mut watchdog = Watchdog::new(node, base.id, limit, Instant::now());
+    while let Some(timer) = watchdog.timer(probe_interval(base, node)) {
+        sleep_until(timer).await;
+        if let Action::Abandon(stall) = watchdog.on_timer(Instant::now()) {
+            return abandon(base, node, stall);
+        }
+        // Few requests take long enough for a probe, so its future should not enlarge all of them.
+        if Box::pin(probe(base, node)).await {
+            watchdog.on_probe_response(node);
+        }
+    }
+    std::future::pending().await
+}
+
+pub(super) fn probe_interval(base: &NodeHandles, node: NodeId) -> Duration {
+    PROBE_INTERVAL + 2 * base.peer(node).rtt().unwrap_or_default()
+}
+
+/// Checks whether a node responds within one probe interval.
+pub(super) async fn probe(base: &NodeHandles, node: NodeId) -> bool {
+    let options = CallOptions::internal(probe_interval(base, node));
+    base.peers.send(node, Request::Clock, options).await.is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LOCAL: NodeId = NodeId(1);
+    const OWNER: NodeId = NodeId(2);
+
+    /// Runs a watchdog whose probes `responder` answers. Returns the reason and the time of giving up, if it does.
+    fn run(node: NodeId, limit: TimeLimit, responder: NodeId, start: Instant) -> Option<(Stall, Duration)> {
+        let mut watchdog = Watchdog::new(node, LOCAL, limit, start);
+        for _ in 0..100 {
+            let now = watchdog.timer(PROBE_INTERVAL)?;
+            match watchdog.on_timer(now) {
+                Action::Probe => watchdog.on_probe_response(responder),
+                Action::Abandon(stall) => return Some((stall, now - start)),
+            }
+        }
+        None
+    }
+
+    #[test]
+    fn silent_owner_is_left_after_one_probe() {
+        for (limit, first_probe) in [(TimeLimit::Unlimited, PROBE_INTERVAL), (TimeLimit::LongPoll, POLL_PROBE_INTERVAL)]
+        {
+            let expected = (Stall::IgnoredProbe, first_probe + PROBE_INTERVAL);
+            assert_eq!(run(OWNER, limit, NodeId(3), Instant::now()), Some(expected));
+        }
+    }
+
+    #[test]
+    fn busy_owner_gets_its_time_limit() {
+        let start = Instant::now();
+        let limit = TimeLimit::HalfUntil(start + 20 * PROBE_INTERVAL);
+        for node in [OWNER, LOCAL] {
+            assert_eq!(run(node, limit, node, start), Some((Stall::OutOfTime, 10 * PROBE_INTERVAL)));
+            assert_eq!(run(node, TimeLimit::Unlimited, node, start), None);
+        }
+    }
+}
