@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::common::meter::quantity;
 use crate::model::internal_key::InternalKey;
 use crate::model::types::NodeId;
-use crate::replication::coordinate::atomic::draft::{Draft, Failure};
+use crate::replication::coordinate::atomic::draft::{Draft, DraftState, Failure};
 use crate::replication::coordinate::atomic::execute::Environment;
 use crate::replication::coordinate::atomic::request::{Request, SessionRecord};
 use crate::replication::coordinate::atomic::space::Space;
@@ -46,11 +46,50 @@ pub(super) enum Pause {
 
 /// The result of trying a transaction.
 enum Attempt {
-    /// The outcome, and whether the transaction has changed a key.
-    Ran(Outcome, bool),
+    Ran {
+        outcome: Outcome,
+        is_change: bool,
+    },
     /// The blocking command must wait.
     Blocks,
     Paused(Pause),
+}
+
+impl Attempt {
+    fn failed(error: ServeError) -> Self {
+        Self::Ran { outcome: Err(error), is_change: false }
+    }
+}
+
+/// The state of the draft before a transaction.
+struct Baseline {
+    savepoint: usize,
+    misses: usize,
+    header: RegisterHeader,
+    has_changes: bool,
+}
+
+impl Baseline {
+    fn of(draft: &DraftState) -> Self {
+        Self {
+            savepoint: draft.savepoint(),
+            misses: draft.misses(),
+            header: draft.batch.header.clone(),
+            has_changes: !draft.batch.changes.is_empty(),
+        }
+    }
+
+    /// Checks whether a key or the header has been written since.
+    fn differs_from(&self, draft: &DraftState) -> bool {
+        draft.savepoint() > self.savepoint || draft.batch.header.differs_from(&self.header)
+    }
+
+    /// Undoes all later writes. Their numbers are not reused, because an expiry among them is not undone.
+    fn restore(self, draft: &mut DraftState) {
+        debug_assert!(self.header.number <= draft.batch.header.number, "change numbers never decrease");
+        draft.roll_back(self.savepoint);
+        draft.batch.header = RegisterHeader { number: draft.batch.header.number, ..self.header };
+    }
 }
 
 /// A bundle with the outcomes of the transactions that have run so far.
@@ -91,20 +130,37 @@ struct Work {
 
 impl Batch {
     pub(super) fn new(rng: StdRng) -> Self {
-        let (queue, waiters, current, finished, blocked, responsive, space, is_closed, work) = Default::default();
-        Self { queue, waiters, rng, current, finished, blocked, responsive, space, is_closed, work }
+        Self {
+            queue: VecDeque::new(),
+            waiters: Waiters::default(),
+            rng,
+            current: None,
+            finished: Vec::new(),
+            blocked: Vec::new(),
+            responsive: BTreeMap::new(),
+            space: Space::Available,
+            is_closed: false,
+            work: Work::default(),
+        }
+    }
+
+    /// Checks whether some request has started to run, and waits for the end of the batch.
+    fn is_running(&self) -> bool {
+        self.current.is_some() || !self.finished.is_empty()
     }
 
     pub(super) fn has_work(&self) -> bool {
         !self.queue.is_empty() || self.waiters.has_work()
     }
 
-    /// Adds a request. This must not be called during a batch.
+    /// Adds a request for the next batch.
     pub(super) fn push(&mut self, request: Request, now: Instant) {
+        debug_assert!(!self.is_running(), "requests are added only between batches");
         let Bundle { session, sequence, .. } = request.bundle;
         if request.bundle.wait.is_some() && request.bundle.transactions.len() == 1 {
             return self.waiters.insert(request, now);
         }
+        // Any other bundle of a session cancels its blocking command.
         if self.waiters.get(session).is_some_and(|waiter| waiter.bundle.sequence <= sequence) {
             self.waiters.remove(session);
         }
@@ -113,7 +169,8 @@ impl Batch {
 
     /// Runs transactions until the batch is complete or needs something.
     pub(super) fn run(&mut self, environment: &Environment) -> Pause {
-        let (draft, slice_end) = (&environment.draft, Instant::now() + limits::SCRIPT_BATCH_TIME);
+        let draft = &environment.draft;
+        let slice_end = Instant::now() + limits::SCRIPT_BATCH_TIME;
         loop {
             let now = Instant::now();
             let is_full =
@@ -159,31 +216,32 @@ impl Batch {
         };
 
         let index = running.outcomes.len();
-        let attempt = match running.request.bundle.transactions.get(index) {
-            Some(_) if running.output_bytes >= OUTPUT_BYTES => None,
-            Some(_) if running.request.is_overdue(index, now) => {
-                let text = "timed out waiting for earlier transactions in the atomic namespace".to_owned();
-                Some(Attempt::Ran(Err(ServeError::Overloaded(text)), false))
-            }
-            Some((transaction, _)) => Some(self.attempt(environment, transaction, false, None)),
-            None => None,
+        let transactions = &running.request.bundle.transactions;
+        if index == transactions.len() || running.output_bytes >= OUTPUT_BYTES {
+            self.finish(running, &environment.draft);
+            return None;
+        }
+
+        let attempt = if running.request.is_overdue(index, now) {
+            let text = "timed out waiting for earlier transactions in the atomic namespace".to_owned();
+            Attempt::failed(ServeError::Overloaded(text))
+        } else {
+            self.attempt(environment, &transactions[index].0, false, None)
         };
         match attempt {
-            Some(Attempt::Ran(outcome, is_change)) => {
+            Attempt::Ran { outcome, is_change } => {
                 running.output_bytes += outcome.as_ref().map_or(0, Output::size);
                 running.outcomes.push(outcome);
-                running.changing = if is_change { index + 1 } else { running.changing };
+                if is_change {
+                    running.changing = index + 1;
+                }
             }
-            Some(Attempt::Blocks) => {
+            Attempt::Blocks => {
                 running.outcomes.push(Err(ServeError::Invalid("the command cannot block here".to_owned())));
             }
-            Some(Attempt::Paused(pause)) => {
+            Attempt::Paused(pause) => {
                 self.current = Some(running);
                 return Some(pause);
-            }
-            None => {
-                self.finish(running, &environment.draft);
-                return None;
             }
         }
         self.current = Some(running);
@@ -201,11 +259,13 @@ impl Batch {
 
     /// Records a bundle's outcomes in its session if another attempt of the bundle must not run.
     fn finish(&mut self, Running { request, outcomes, changing, .. }: Running, draft: &Draft) {
+        debug_assert!(changing <= outcomes.len() && outcomes.len() <= request.bundle.transactions.len());
         let Bundle { session, sequence, is_repeated, .. } = request.bundle;
         // A repeated bundle is recorded even if it changes nothing. Otherwise a delayed earlier attempt could still
         // change a key after the client has received its reply.
         if is_repeated && self.space == Space::Full {
-            return self.finished.push((request, Err(Space::error())));
+            self.finished.push((request, Err(Space::error())));
+            return;
         }
         if is_repeated || changing > 0 && request.bundle.may_write() {
             let recorded = |outcome: &Outcome| match outcome {
@@ -226,7 +286,8 @@ impl Batch {
 
     /// Tries a blocking command, which either completes or keeps waiting.
     fn try_waiter(&mut self, ticket: Ticket, environment: &Environment, now: Instant) -> Option<Pause> {
-        let (session, draft) = (ticket.1, &environment.draft);
+        let session = ticket.session;
+        let draft = &environment.draft;
         let request = self.waiters.get(session)?;
         let Wait { node: sender, has_blocked, .. } = *request.bundle.wait.as_ref()?;
         let transaction = request.bundle.transactions[0].0.clone();
@@ -249,9 +310,11 @@ impl Batch {
             Attempt::Paused(pause) => return Some(pause),
             Attempt::Blocks => {
                 self.waiters.mark_tried(ticket);
-                self.blocked.extend((!has_blocked).then_some(session));
+                if !has_blocked {
+                    self.blocked.push(session);
+                }
             }
-            Attempt::Ran(outcome, _) => {
+            Attempt::Ran { outcome, .. } => {
                 // The outcome is always recorded, because the command may also be waiting at another sequencer.
                 let mut request = self.waiters.remove(session)?;
                 request.bundle.is_repeated |= self.space != Space::Full;
@@ -271,83 +334,110 @@ impl Batch {
         has_blocked: bool,
         unverified: Option<NodeId>,
     ) -> Attempt {
-        let (savepoint, misses, header, is_first, seed) = {
-            let mut draft = environment.draft.lock();
-            if draft.batch.transaction.earlier_runs == 0 {
-                draft.batch.transaction.seed = self.rng.next_u64();
-            }
-            (
-                draft.savepoint(),
-                draft.misses(),
-                draft.batch.header.clone(),
-                draft.batch.changes.is_empty(),
-                draft.batch.transaction.seed,
-            )
-        };
+        let mut draft = environment.draft.lock();
+        debug_assert_eq!(draft.batch.failure, None, "a failure ends with its transaction");
+        if draft.batch.transaction.earlier_runs == 0 {
+            draft.batch.transaction.seed = self.rng.next_u64();
+        }
+        let seed = draft.batch.transaction.seed;
+        let baseline = Baseline::of(&draft);
+        drop(draft);
+
         let outcome = environment.execute(transaction, seed, has_blocked);
 
         let draft = &mut *environment.draft.lock();
         let state = std::mem::take(&mut draft.batch.transaction);
-        let is_change = draft.savepoint() > savepoint || draft.batch.header.differs_from(&header);
-        let (has_miss, is_over_limit) =
-            (draft.misses() > misses, draft.batch.loaded_bytes > limits::ATOMIC_LOADED_BYTES_MAX);
-        let undone = match (draft.batch.failure.take(), outcome) {
-            _ if has_miss && !is_over_limit => Attempt::Paused(Pause::Load { required: draft.batch.needs.keys.len() }),
-            // A transaction that reaches a limit gets the next batch to itself.
-            _ if has_miss && self.work.completed > 0 => Attempt::Paused(Pause::Done),
-            (Some(Failure::TooLarge), _) if !is_first => Attempt::Paused(Pause::Done),
-            _ if has_miss => {
-                self.is_closed = true;
-                let limit = quantity::bytes(limits::ATOMIC_LOADED_BYTES_MAX as u64);
-                let text = format!("read more than {limit} in an atomic namespace; read it in parts");
-                Attempt::Ran(Err(ServeError::transaction_too_large(&text)), false)
-            }
-            (Some(failure), _) => Attempt::Ran(Err(failure.into()), false),
-            (None, None) => Attempt::Blocks,
-            (None, Some(_)) if let Some(node) = unverified => Attempt::Paused(Pause::Probe(node)),
-            // A failed condition may have been recorded.
-            (None, Some(Err(error))) if !matches!(error, ServeError::Condition(_)) => Attempt::Ran(Err(error), false),
-            (None, Some(outcome)) => {
-                let is_rejected = match self.space {
-                    Space::Available => false,
-                    Space::OutOfMemory => draft.grows_since(savepoint),
-                    Space::Full => is_change,
-                };
-                match if is_rejected { Err(Space::error()) } else { draft.check_quota(savepoint) } {
-                    Err(error) => Attempt::Ran(Err(error), false),
-                    Ok(()) => {
-                        if !self.waiters.is_empty() {
-                            draft.written_since(savepoint).for_each(|key| self.waiters.wake(key));
-                        }
-                        // Before-images can be stored only for a snapshot that has been chosen.
-                        self.is_closed |=
-                            matches!(transaction, Transaction::StartSnapshot | Transaction::KeepSnapshot(None));
-                        draft.release_after(0);
-                        self.work.completed += 1;
-                        return Attempt::Ran(outcome, is_change);
+        match self.validate(draft, &baseline, outcome, unverified) {
+            Ok(outcome) => {
+                let is_change = baseline.differs_from(draft);
+                if !self.waiters.is_empty() {
+                    for key in draft.written_since(baseline.savepoint) {
+                        self.waiters.wake(key);
                     }
                 }
+                // Before-images can be stored only for a snapshot that has been chosen.
+                if matches!(transaction, Transaction::StartSnapshot | Transaction::KeepSnapshot(None)) {
+                    self.is_closed = true;
+                }
+                draft.release_after(0);
+                self.work.completed += 1;
+                Attempt::Ran { outcome, is_change }
             }
-        };
-        draft.roll_back(savepoint);
-        draft.batch.header = RegisterHeader { number: draft.batch.header.number, ..header };
-        match undone {
-            Attempt::Ran(..) => self.work.completed += 1,
-            Attempt::Paused(_) => draft.batch.transaction = state.for_next_run(),
-            Attempt::Blocks => {}
+            Err(undone) => {
+                baseline.restore(draft);
+                match undone {
+                    Attempt::Ran { .. } => self.work.completed += 1,
+                    Attempt::Paused(_) => draft.batch.transaction = state.for_next_run(),
+                    Attempt::Blocks => {}
+                }
+                undone
+            }
         }
-        undone
+    }
+
+    /// Returns the outcome of a transaction whose writes may stay in the draft. If the writes must be undone, fails with
+    /// the result of the attempt.
+    fn validate(
+        &mut self,
+        draft: &mut DraftState,
+        baseline: &Baseline,
+        outcome: Option<Outcome>,
+        unverified: Option<NodeId>,
+    ) -> Result<Outcome, Attempt> {
+        // After a miss, the outcome is meaningless.
+        let failure = draft.batch.failure.take();
+        let has_miss = draft.misses() > baseline.misses;
+        if has_miss && draft.batch.loaded_bytes <= limits::ATOMIC_LOADED_BYTES_MAX {
+            return Err(Attempt::Paused(Pause::Load { required: draft.batch.needs.keys.len() }));
+        }
+
+        // A transaction that reaches a limit gets the next batch to itself, and fails only if it reaches the limit there.
+        let shares_read_limit = has_miss && self.work.completed > 0;
+        let shares_write_limit = failure == Some(Failure::TooLarge) && baseline.has_changes;
+        if shares_read_limit || shares_write_limit {
+            return Err(Attempt::Paused(Pause::Done));
+        }
+        if has_miss {
+            self.is_closed = true;
+            let limit = quantity::bytes(limits::ATOMIC_LOADED_BYTES_MAX as u64);
+            let text = format!("read more than {limit} in an atomic namespace; read it in parts");
+            return Err(Attempt::failed(ServeError::transaction_too_large(&text)));
+        }
+        if let Some(failure) = failure {
+            return Err(Attempt::failed(failure.into()));
+        }
+
+        let Some(outcome) = outcome else { return Err(Attempt::Blocks) };
+        if let Some(node) = unverified {
+            return Err(Attempt::Paused(Pause::Probe(node)));
+        }
+        match outcome {
+            // A failed condition may have been recorded.
+            Ok(_) | Err(ServeError::Condition(_)) => {}
+            Err(error) => return Err(Attempt::failed(error)),
+        }
+
+        let fits = match self.space {
+            Space::Available => true,
+            Space::OutOfMemory => !draft.grows_since(baseline.savepoint),
+            Space::Full => !baseline.differs_from(draft),
+        };
+        if !fits {
+            return Err(Attempt::failed(Space::error()));
+        }
+        draft.check_quota(baseline.savepoint).map_err(Attempt::failed)?;
+        Ok(outcome)
     }
 
     /// Runs the later transactions too, only to find the keys that they need, so that one load serves them all. All
     /// calls in a batch share one time limit.
     fn look_ahead(&mut self, environment: &Environment) {
-        let (draft, started) = (&environment.draft, Instant::now());
+        let draft = &environment.draft;
+        let started = Instant::now();
         let until = started + limits::SCRIPT_BATCH_TIME.saturating_sub(self.work.look_ahead_time);
-        let (savepoint, header, paused) = {
-            let mut draft = draft.lock();
-            (draft.savepoint(), draft.batch.header.clone(), std::mem::take(&mut draft.batch.transaction))
-        };
+        let baseline = Baseline::of(&draft.lock());
+        let paused = std::mem::take(&mut draft.lock().batch.transaction);
+
         let current = self.current.iter().map(|running| (&running.request.bundle, running.outcomes.len() + 1));
         let later = self.waiters.due().chain(&self.queue).map(|request| (&request.bundle, 0));
         'bundles: for (bundle, skipped) in current.chain(later) {
@@ -360,9 +450,9 @@ impl Batch {
             }
         }
         let draft = &mut *draft.lock();
-        draft.roll_back(savepoint);
-        draft.batch.header = RegisterHeader { number: draft.batch.header.number, ..header };
-        (draft.batch.failure, draft.batch.transaction) = (None, paused);
+        baseline.restore(draft);
+        draft.batch.failure = None;
+        draft.batch.transaction = paused;
         self.work.look_ahead_time += started.elapsed();
     }
 
@@ -381,10 +471,15 @@ impl Batch {
 
     /// Sends the responses of a batch whose register was chosen or confirmed. Returns the number of its transactions.
     pub(super) fn commit(&mut self) -> usize {
-        self.finished.drain(..).for_each(|(mut request, response)| request.respond(response));
+        debug_assert!(self.current.is_none(), "a complete batch has ended its last bundle");
+        for (mut request, response) in self.finished.drain(..) {
+            request.respond(response);
+        }
         for session in self.blocked.drain(..) {
             let Some(request) = self.waiters.get_mut(session) else { continue };
-            request.bundle.wait.iter_mut().for_each(|wait| wait.has_blocked = true);
+            if let Some(wait) = &mut request.bundle.wait {
+                wait.has_blocked = true;
+            }
             request.respond(Ok(BundleReply::Waiting));
         }
         self.reset()
@@ -395,14 +490,19 @@ impl Batch {
         let current = self.current.take().map(|running| running.request);
         let started: Vec<Request> = self.finished.drain(..).map(|(request, _)| request).chain(current).collect();
         let queued = std::mem::take(&mut self.queue);
-        started.into_iter().chain(queued).for_each(|request| self.push(request, now));
+        for request in started.into_iter().chain(queued) {
+            self.push(request, now);
+        }
         self.waiters.wake_all();
         self.reset();
     }
 
-    /// Hands back the requests that wait for a batch. This must not be called during a batch.
+    /// Hands back the requests that wait for a batch.
     pub(super) fn hand_back(&mut self) {
-        self.queue.drain(..).for_each(Request::hand_back);
+        debug_assert!(!self.is_running(), "requests are handed back only between batches");
+        for request in self.queue.drain(..) {
+            request.hand_back();
+        }
         self.waiters.hand_back_new();
     }
 
@@ -410,15 +510,22 @@ impl Batch {
     /// that it has not reached.
     pub(super) fn fail(&mut self, error: &ServeError) {
         let unapplied = if error.may_have_applied() { ServeError::unavailable(error.reason()) } else { error.clone() };
-        self.finished.drain(..).for_each(|(mut request, _)| request.respond(Err(error.clone())));
-        let current = self.current.take().map(|running| running.request);
-        current.into_iter().chain(self.queue.drain(..)).for_each(|mut request| request.respond(Err(unapplied.clone())));
+        for (mut request, _) in self.finished.drain(..) {
+            request.respond(Err(error.clone()));
+        }
+        if let Some(mut running) = self.current.take() {
+            running.request.respond(Err(unapplied.clone()));
+        }
+        for mut request in self.queue.drain(..) {
+            request.respond(Err(unapplied.clone()));
+        }
         self.waiters.fail_all(&unapplied);
         self.reset();
     }
 
     /// Prepares for the next batch, and returns the number of transactions that this one has completed.
     fn reset(&mut self) -> usize {
+        debug_assert!(!self.is_running(), "every started request has a response or is queued again");
         self.blocked.clear();
         self.responsive.clear();
         self.is_closed = false;

@@ -59,7 +59,8 @@ impl Delivery {
         deadline: Instant,
     ) -> Result<BundleReply, ServeError> {
         let coordinator = &self.coordinator;
-        let (mut backoff, mut tried) = (Backoff::new(BACKOFF.0, BACKOFF.1), Vec::new());
+        let mut backoff = Backoff::new(BACKOFF.0, BACKOFF.1);
+        let mut tried = Vec::new();
         let retry_until = deadline.min(Instant::now() + RETRY_TIMEOUTS * coordinator.timeouts.replica);
         let verb = if bundle.may_write() { Verb::Write } else { Verb::Read };
         loop {
@@ -86,6 +87,8 @@ impl Delivery {
             {
                 return Err(error);
             }
+
+            // Try the next owner at once. After the last one, back off and start another round.
             let is_candidate = |node: &NodeId| !tried.contains(node) && !coordinator.peer(*node).state().has_failed();
             let has_candidate = !tried.is_empty() && place.owners(&view).read.iter().any(is_candidate);
             let delay = if has_candidate { Duration::ZERO } else { backoff.next(&mut coordinator.env.rng("backoff")) };
@@ -171,7 +174,8 @@ impl Delivery {
         sender: NodeId,
         deadline: Instant,
     ) -> Result<BundleReply, ServeError> {
-        let (coordinator, view) = (&self.coordinator, self.coordinator.view());
+        let coordinator = &self.coordinator;
+        let view = self.coordinator.view();
         if !view.is_atomic(&place.namespace) {
             return Err(ServeError::Unavailable(format!("namespace {} is not atomic yet", place.namespace)));
         }
@@ -196,7 +200,10 @@ impl Delivery {
             };
             match response.ok_or_else(|| no_response(&view, coordinator.id))? {
                 Response::Reply(reply) => return reply,
-                Response::Returned(returned) => (bundle, is_contended) = (returned, true),
+                Response::Returned(returned) => {
+                    bundle = returned;
+                    is_contended = true;
+                }
             }
         }
     }
@@ -219,14 +226,12 @@ impl Delivery {
         // be paused, so the detour then needs a conflict as evidence.
         let first = coordinator.peer(owners[0]);
         let is_cut = first.may_be_cut_off() && (is_contended || !first.is_connected());
-        let is_third = |node: &&NodeId| {
-            ![coordinator.id, sender].contains(node) && fitness(coordinator, **node) == Fitness::Healthy
-        };
-        owners
-            .iter()
-            .find(is_third)
-            .filter(|_| is_cut && relay == Relay::IfContended)
-            .map(|node| (*node, Relay::Always))
+        if !is_cut || relay != Relay::IfContended {
+            return None;
+        }
+        let mut others = owners.iter().copied().filter(|node| *node != coordinator.id && *node != sender);
+        let third = others.find(|node| fitness(coordinator, *node) == Fitness::Healthy)?;
+        Some((third, Relay::Always))
     }
 
     /// Hands a request to the namespace's sequencer, which is started if necessary.

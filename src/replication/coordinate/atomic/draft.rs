@@ -95,7 +95,8 @@ impl TransactionState {
 pub(super) struct Needs {
     /// The keys to load, in the order of their first use.
     pub(super) keys: Vec<Bytes>,
-    listed: BTreeSet<Bytes>,
+    /// The same keys as a set.
+    requested: BTreeSet<Bytes>,
     /// Further keys to load if there is room.
     ahead: BTreeSet<Bytes>,
     /// The prefixes whose keys to list.
@@ -110,7 +111,7 @@ impl Needs {
     /// Returns the keys to load, followed by those that may be needed later.
     pub(super) fn take_keys(&mut self) -> Vec<Bytes> {
         let mut keys = std::mem::take(&mut self.keys);
-        keys.extend(self.ahead.difference(&self.listed).cloned());
+        keys.extend(self.ahead.difference(&self.requested).cloned());
         keys
     }
 }
@@ -147,10 +148,27 @@ struct Undo {
     key: Bytes,
     /// The batch's earlier change of the key, if any.
     previous: Option<Entry>,
-    /// The keys and bytes by which the write has grown the namespace. It is computed only under a quota.
-    growth: (i64, i64),
+    /// The growth is exact only under a quota, because the key's old value is not loaded otherwise.
+    growth: Growth,
     /// The total size of `previous` in this entry and all earlier entries.
     kept_bytes: usize,
+}
+
+/// The keys and bytes that writes add to a namespace. Both may be negative.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Growth {
+    keys: i64,
+    bytes: i64,
+}
+
+impl Growth {
+    fn of(writes: &[Undo]) -> Self {
+        writes.iter().fold(Self::default(), |sum, undo| sum.plus(undo.growth))
+    }
+
+    fn plus(self, other: Self) -> Self {
+        Self { keys: self.keys + other.keys, bytes: self.bytes + other.bytes }
+    }
 }
 
 impl Draft {
@@ -167,7 +185,8 @@ impl DraftState {
 
     /// Starts a batch.
     pub(super) fn begin(&mut self, now_ms: u64, quota: Option<QuotaCheck>, records_reads: bool) {
-        let (header, reads) = (self.register.header.clone(), records_reads.then(Vec::new));
+        let header = self.register.header.clone();
+        let reads = records_reads.then(Vec::new);
         self.batch = BatchState { now_ms, quota, header, reads, ..BatchState::default() };
     }
 
@@ -179,7 +198,9 @@ impl DraftState {
 
     /// Ends a batch whose register was chosen, and returns what is left of its state.
     pub(super) fn commit(&mut self) -> BatchState {
-        let (is_changed, mut batch) = (self.is_changed(), std::mem::take(&mut self.batch));
+        debug_assert!(self.register.header.number <= self.batch.header.number, "the batch builds on this register");
+        let is_changed = self.is_changed();
+        let mut batch = std::mem::take(&mut self.batch);
         if is_changed {
             self.register.header = std::mem::take(&mut batch.header);
         }
@@ -215,6 +236,7 @@ impl DraftState {
     /// Adds a record that was read from a majority. A record from before the namespace became atomic is written again,
     /// because another majority could return another state of it. Returns false if the batch has no room for that.
     pub(super) fn load(&mut self, key: Bytes, entry: Entry, is_inherited: bool) -> bool {
+        debug_assert!(!is_inherited || entry.version == 0, "an inherited record has no change number");
         let size = register::size(&key, &entry);
         if is_inherited && !self.batch.changes.is_empty() && self.batch.changes.bytes() + size > limits::VALUE_MAX {
             return false;
@@ -222,7 +244,7 @@ impl DraftState {
         self.batch.loaded_bytes += size;
         self.cache(&key, &entry);
         if is_inherited {
-            self.write(key, entry);
+            self.write(key, entry, Growth::default());
             self.batch.undo.clear();
         }
         true
@@ -259,7 +281,7 @@ impl DraftState {
             Some(entry) => entry,
             None => {
                 let key = Bytes::copy_from_slice(key);
-                if self.batch.needs.listed.insert(key.clone()) {
+                if self.batch.needs.requested.insert(key.clone()) {
                     self.batch.needs.keys.push(key);
                 }
                 self.batch.misses += 1;
@@ -296,7 +318,7 @@ impl DraftState {
     pub(super) fn put(&mut self, key: Bytes, value: Option<LiveValue>, request: Option<RequestId>) -> u64 {
         let (value, expires_at) = value.map_or((None, None), |live| (Some(Blob(live.value)), live.expires_at));
         let kind = InternalKey::of(&key);
-        let mut growth = (0, 0);
+        let mut growth = Growth::default();
         if kind.is_none_or(InternalKey::is_user_data) {
             // A page is new unless the command has read it.
             let old = if kind.is_none() && self.quota().is_some() {
@@ -307,15 +329,14 @@ impl DraftState {
             let old = old.unwrap_or_default();
             let size =
                 |value: &Option<Blob>| value.as_ref().map_or(0, |value| (key.len() + value.len()).cast_signed() as i64);
-            let keys = i64::from(value.is_some()) - i64::from(old.value.is_some());
-            growth = (if kind.is_none() { keys } else { 0 }, size(&value) - size(&old.value));
+            growth.bytes = size(&value) - size(&old.value);
             if kind.is_none() {
+                growth.keys = i64::from(value.is_some()) - i64::from(old.value.is_some());
                 self.note_orphan(&old, value.as_ref());
             }
         }
 
-        let version = self.write(key, Entry { value, expires_at, request, ..Entry::default() });
-        self.batch.undo.last_mut().into_iter().for_each(|undo| undo.growth = growth);
+        let version = self.write(key, Entry { value, expires_at, request, ..Entry::default() }, growth);
         if self.batch.changes.bytes() > limits::ATOMIC_CHANGED_BYTES_MAX {
             self.batch.failure.get_or_insert(Failure::TooLarge);
         }
@@ -325,16 +346,16 @@ impl DraftState {
         version
     }
 
-    fn write(&mut self, key: Bytes, entry: Entry) -> u64 {
+    fn write(&mut self, key: Bytes, entry: Entry, growth: Growth) -> u64 {
         let entry = self.stamped(entry);
         let version = entry.version;
         self.batch.transaction.written_bytes += register::size(&key, &entry) as u64;
         let previous = self.batch.changes.insert(key.clone(), entry);
-        self.push_undo(key, previous, (0, 0));
+        self.push_undo(key, previous, growth);
         version
     }
 
-    fn push_undo(&mut self, key: Bytes, previous: Option<Entry>, growth: (i64, i64)) {
+    fn push_undo(&mut self, key: Bytes, previous: Option<Entry>, growth: Growth) {
         let size = previous.as_ref().map_or(0, |previous| register::size(&key, previous));
         let kept_bytes = self.kept_before(self.savepoint()) + size;
         self.batch.undo.push(Undo { key, previous, growth, kept_bytes });
@@ -346,7 +367,8 @@ impl DraftState {
 
     /// Assigns the next number to a change.
     fn stamped(&mut self, entry: Entry) -> Entry {
-        let (now, number) = (Stamp::at(self.batch.now_ms), self.next_number());
+        let now = Stamp::at(self.batch.now_ms);
+        let number = self.next_number();
         // One clock that was far ahead must not keep all later tombstones from being collected.
         let is_plausible = Stamp(number).wall_ms() <= now.wall_ms().saturating_add(STAMP_LEAD_MAX_MS);
         Entry { version: number, stamp: if is_plausible { Stamp(number) } else { now }, ..entry }
@@ -391,7 +413,7 @@ impl DraftState {
         for Undo { key, previous, growth, .. } in self.batch.undo.split_off(savepoint) {
             let index = *indices.entry(key.clone()).or_insert(self.batch.undo.len());
             match self.batch.undo.get_mut(index) {
-                Some(first) => first.growth = (first.growth.0 + growth.0, first.growth.1 + growth.1),
+                Some(first) => first.growth = first.growth.plus(growth),
                 None => self.push_undo(key, previous, growth),
             }
         }
@@ -404,8 +426,8 @@ impl DraftState {
 
     /// Checks whether the writes since a savepoint may add keys or bytes.
     pub(super) fn grows_since(&self, savepoint: usize) -> bool {
-        let (keys, bytes) = growth(&self.batch.undo[savepoint..]);
-        keys > 0 || bytes > 0
+        let growth = Growth::of(&self.batch.undo[savepoint..]);
+        growth.keys > 0 || growth.bytes > 0
     }
 
     /// Returns the quota that applies to writes. A restore is exempt, and no client can write while it lasts.
@@ -416,16 +438,12 @@ impl DraftState {
     /// Checks that the namespace has room for the writes since a savepoint.
     pub(super) fn check_quota(&self, savepoint: usize) -> Result<(), ServeError> {
         let Some(quota) = self.quota() else { return Ok(()) };
-        let ((keys, bytes), earlier) = (growth(&self.batch.undo[savepoint..]), growth(&self.batch.undo[..savepoint]));
+        let own = Growth::of(&self.batch.undo[savepoint..]);
+        let earlier = Growth::of(&self.batch.undo[..savepoint]);
         // The node's counts do not include the earlier transactions of this batch.
         let total = |own: i64, earlier: i64| if own > 0 { u64::try_from(own + earlier).unwrap_or(0) } else { 0 };
-        quota.admit_growth(total(keys, earlier.0), total(bytes, earlier.1))
+        quota.admit_growth(total(own.keys, earlier.keys), total(own.bytes, earlier.bytes))
     }
-}
-
-/// Returns the keys and the bytes that writes add.
-fn growth(writes: &[Undo]) -> (i64, i64) {
-    writes.iter().fold((0, 0), |(keys, bytes), undo| (keys + undo.growth.0, bytes + undo.growth.1))
 }
 
 impl PageSource for Draft {
@@ -456,7 +474,9 @@ impl PageSource for Draft {
 impl Store for Draft {
     fn get(&self, key: &[u8]) -> Option<LiveValue> {
         let mut state = self.lock();
-        state.batch.reads.iter_mut().for_each(|reads| reads.push(Bytes::copy_from_slice(key)));
+        if let Some(reads) = &mut state.batch.reads {
+            reads.push(Bytes::copy_from_slice(key));
+        }
         let Entry { value, expires_at, .. } = state.entry(key);
         Some(LiveValue { value: value?.0, expires_at })
     }
@@ -518,6 +538,41 @@ mod tests {
     use super::*;
 
     #[test]
+    fn change_stays_in_register_until_its_version_is_stored() {
+        let mut state = DraftState::default();
+        let mut changes = Vec::new();
+        // The clock goes back between the two batches.
+        for now_ms in [2_000, 1_000] {
+            state.begin(now_ms, None, false);
+            state.put("k".into(), Some(LiveValue { value: "v".into(), expires_at: None }), None);
+            state.commit();
+            changes.push((Bytes::from("k"), state.entry(b"k")));
+        }
+        assert!(changes[0].1.version < changes[1].1.version);
+
+        state.mark_applied(&changes[..1]);
+        assert!(!state.register.unapplied.is_empty());
+        state.mark_applied(&changes[1..]);
+        assert!(state.register.unapplied.is_empty());
+        assert_eq!(state.entry(b"k"), changes[1].1);
+    }
+
+    #[test]
+    fn expiry_survives_rollback() {
+        let mut state = DraftState::default();
+        state.begin(1_000, None, false);
+        let entry = Entry { version: 1, value: Some(Blob::copy(b"v")), expires_at: Some(1_000), ..Entry::default() };
+        state.load("k".into(), entry, false);
+        assert_eq!(state.entry(b"k").value, None);
+        state.roll_back(0);
+        state.commit();
+
+        state.begin(999, None, false);
+        assert_eq!(state.entry(b"k").value, None);
+        assert_eq!(state.misses(), 0);
+    }
+
+    #[test]
     fn overwritten_values_are_freed_and_rollback_still_works() {
         let mut state = DraftState::default();
         let put = |state: &mut DraftState, value: &Bytes| {
@@ -530,10 +585,12 @@ mod tests {
             state.release_after(savepoint);
             assert!(state.batch.undo.len() <= 2 + (OVERWRITTEN_BYTES_MAX >> 20));
         }
-        assert_eq!(growth(&state.batch.undo[savepoint..]), (0, (1 << 20) - 6));
+        assert_eq!(Growth::of(&state.batch.undo[savepoint..]), Growth { keys: 0, bytes: (1 << 20) - 6 });
         assert_eq!(state.batch.failure, None);
 
-        (0..48).for_each(|_| _ = put(&mut state, &large));
+        for _ in 0..48 {
+            put(&mut state, &large);
+        }
         assert_eq!(state.batch.failure, Some(Failure::TooManyRewrites));
         state.roll_back(savepoint);
         assert_eq!(state.entry(b"k").value.unwrap().0, "before");

@@ -54,7 +54,8 @@ impl Environment {
             }
             Transaction::Commands { encoded, .. } => {
                 let Self { now_ms, default_expiry, .. } = *self;
-                let (commands, store) = (&encoded.0, self.draft.clone());
+                let commands = &encoded.0;
+                let store = self.draft.clone();
                 let inputs = TransactionInputs { commands, store, now_ms, seed, default_expiry, has_blocked };
                 self.interpret(|interpreter| interpreter.transact(inputs)).transpose()?.map(Blob).map(Output::Reply)
             }
@@ -170,9 +171,11 @@ impl Environment {
 
         // The client may have sent the write to several nodes, so the session of the bundle does not identify it.
         let draft = &mut *self.draft.lock();
-        let (record, index) = (write.request.sequence / WRITES_PER_RECORD, write.request.sequence % WRITES_PER_RECORD);
+        let record = write.request.sequence / WRITES_PER_RECORD;
+        let index = write.request.sequence % WRITES_PER_RECORD;
         let record = InternalKey::ClientWrites.key(&[write.request.client, record]);
-        let (byte, shift) = (usize::try_from(index / 4).unwrap_or_default(), index % 4 * 2);
+        let byte = usize::try_from(index / 4).unwrap_or_default();
+        let shift = index % 4 * 2;
         let mut decisions = draft.entry(&record).value.map_or_else(Vec::new, |bits| bits.to_vec());
         decisions.resize(decisions.len().max(byte + 1), 0);
 
@@ -189,7 +192,8 @@ impl Environment {
             None => None,
         };
         if failure.is_none() || write.retry {
-            decisions[byte] |= (if failure.is_none() { Decision::Applied } else { Decision::Rejected } as u8) << shift;
+            let decision = if failure.is_none() { Decision::Applied } else { Decision::Rejected };
+            decisions[byte] |= (decision as u8) << shift;
             draft.put(record, Some(LiveValue { value: decisions.into(), expires_at: None }), None);
         }
         if let Some(text) = failure {

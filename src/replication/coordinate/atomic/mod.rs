@@ -29,6 +29,8 @@ mod sessions;
 mod space;
 mod storage;
 mod sweep;
+#[cfg(test)]
+mod tests;
 mod waiters;
 
 use std::sync::Arc;

@@ -33,7 +33,8 @@ impl AtomicNamespaces {
         scope: OwnedScope,
         respond: impl Respond<Vec<Result<KeyRead, ServeError>>>,
     ) {
-        let (atomic, GetRequest { namespace, keys, .. }) = (self.clone(), request);
+        let atomic = self.clone();
+        let GetRequest { namespace, keys, .. } = request;
         let read_all = async move |deadline: Instant| {
             let coordinator = atomic.coordinator();
             if keys.len() > limits::BATCH_KEYS_MAX {
@@ -70,7 +71,8 @@ impl AtomicNamespaces {
             Ok(settings) => settings,
             Err(error) => return respond(Err(error), &scope),
         };
-        let (acks, deadline) = (settings.policy.n / 2 + 1, scope.deadline);
+        let acks = settings.policy.n / 2 + 1;
+        let deadline = scope.deadline;
         let (request, items) = PutContext::new(&coordinator.shared, settings, put, scope, Box::new(respond));
 
         let mut writes = Vec::with_capacity(items.len());
@@ -94,13 +96,16 @@ impl AtomicNamespaces {
             });
         }
         coordinator.env.spawn("put", async move {
-            join_all(writes).await.into_iter().enumerate().for_each(|(index, ack)| request.finish(index, ack));
+            for (index, ack) in join_all(writes).await.into_iter().enumerate() {
+                request.finish(index, ack);
+            }
         });
     }
 
     /// Runs a command that was encoded for an ordinary namespace.
     pub(crate) fn command(self: &Arc<Self>, submission: Submission, scope: OwnedScope, respond: impl Respond<Applied>) {
-        let (coordinator, Submission { namespace, key, operation, forwarded, .. }) = (self.coordinator(), submission);
+        let coordinator = self.coordinator();
+        let Submission { namespace, key, operation, forwarded, .. } = submission;
         let (Operation::Command(command), None) = (operation, forwarded) else {
             return respond(Err(ServeError::Unavailable(format!("namespace {namespace} has become atomic"))), &scope);
         };

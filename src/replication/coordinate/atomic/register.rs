@@ -22,12 +22,18 @@ impl Register {
         let (header, changes) = RegisterHeader::split(value)?;
         let changes: Vec<(Blob, Entry)> = blob::decode(&changes).map_err(|_| RegisterHeader::unknown_format())?;
         let mut unapplied = Entries::default();
-        changes.into_iter().for_each(|(key, entry)| drop(unapplied.insert(key.0, entry)));
+        for (key, entry) in changes {
+            unapplied.insert(key.0, entry);
+        }
         Ok(Self { header, unapplied })
     }
 
     /// Encodes the register that results from adding `changes` and replacing the header.
     pub(super) fn encode_with(&self, header: &RegisterHeader, changes: &Entries) -> Blob {
+        debug_assert!(
+            changes.iter().all(|(_, entry)| self.header.number < entry.version && entry.version <= header.number),
+            "new changes are numbered between the old and the new header"
+        );
         let carried = self.unapplied.iter().filter(|(key, _)| changes.get(key).is_none());
         header.encode_with(&carried.chain(changes.iter()).collect::<Vec<_>>())
     }
@@ -71,7 +77,9 @@ impl Entries {
     }
 
     pub(super) fn remove(&mut self, key: &[u8]) -> Option<(Bytes, Entry)> {
-        self.entries.remove_entry(key).inspect(|(key, old)| self.bytes -= size(key, old))
+        let (key, old) = self.entries.remove_entry(key)?;
+        self.bytes -= size(&key, &old);
+        Some((key, old))
     }
 
     /// Moves all keys of `later` into this set.
@@ -79,7 +87,9 @@ impl Entries {
         if self.is_empty() {
             *self = later;
         } else {
-            later.entries.into_iter().for_each(|(key, entry)| drop(self.insert(key, entry)));
+            for (key, entry) in later.entries {
+                self.insert(key, entry);
+            }
         }
     }
 }

@@ -51,6 +51,14 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 type Changes = Vec<(Bytes, Entry)>;
 
+/// The pending work of storing the register's changes as records.
+struct Unapplied {
+    /// A guard from before the register was last known to be current. It keeps the tombstone of any later change from
+    /// being collected, so that storing an outdated change cannot bring a key back.
+    guard: WorkGuard,
+    due: Instant,
+}
+
 pub(super) struct Sequencer {
     coordinator: Arc<Coordinator>,
     place: Arc<Place>,
@@ -60,13 +68,12 @@ pub(super) struct Sequencer {
     batch: Arc<Mutex<Batch>>,
     /// The context of the register in `draft`, or `None` if the register must be read.
     context: Option<KeyContext>,
-    /// A guard from before the register was last known to be current, and the time at which its changes are due to be
-    /// stored as records. The guard keeps the tombstone of any later change from being collected, so that storing an
-    /// outdated change cannot bring a key back.
-    unapplied: Option<(WorkGuard, Instant)>,
+    unapplied: Option<Unapplied>,
+    /// The result of the task that is storing changes as records.
     applying: Option<oneshot::Receiver<Result<Changes, ServeError>>>,
     /// Whether the register should be rewritten once it has no changes.
     is_bloated: bool,
+    /// The number of batches that have lost to another sequencer since the last success.
     conflicts: u32,
     space: SpaceMonitor,
 }
@@ -78,19 +85,33 @@ impl Sequencer {
         orphans: mpsc::Sender<(Arc<Place>, Bytes)>,
     ) -> Self {
         let batch = Arc::new(Mutex::new(Batch::new(coordinator.env.rng("sequencer"))));
-        let (draft, context, unapplied, applying, is_bloated, conflicts, space) = Default::default();
-        Self { coordinator, place, orphans, draft, batch, context, unapplied, applying, is_bloated, conflicts, space }
+        Self {
+            coordinator,
+            place,
+            orphans,
+            draft: Arc::default(),
+            batch,
+            context: None,
+            unapplied: None,
+            applying: None,
+            is_bloated: false,
+            conflicts: 0,
+            space: SpaceMonitor::default(),
+        }
     }
 
     /// Serves requests until the node stops or the sequencer has been idle for a while.
     pub(super) async fn run(mut self, mut inbox: mpsc::Receiver<Request>) {
         let env = self.coordinator.env.clone();
-        let (mut idle_at, mut expiry_due) = (Instant::now() + IDLE_TIMEOUT, Instant::now());
+        let mut idle_at = Instant::now() + IDLE_TIMEOUT;
+        let mut expiry_due = Instant::now();
         loop {
             let now = Instant::now();
             let has_work = {
                 let batch = &mut *self.batch.lock();
-                std::iter::from_fn(|| inbox.try_recv().ok()).for_each(|request| batch.push(request, now));
+                while let Ok(request) = inbox.try_recv() {
+                    batch.push(request, now);
+                }
                 if expiry_due <= now {
                     batch.waiters.remove_expired(now);
                     expiry_due = now + EXPIRY_INTERVAL;
@@ -107,7 +128,7 @@ impl Sequencer {
                 continue;
             }
 
-            let apply_at = self.unapplied.as_ref().filter(|_| self.applying.is_none()).map(|(_, due)| *due);
+            let apply_at = self.unapplied.as_ref().filter(|_| self.applying.is_none()).map(|unapplied| unapplied.due);
             tokio::select! {
                 biased;
                 request = inbox.recv() => match request {
@@ -128,11 +149,15 @@ impl Sequencer {
 
     /// Runs one batch, and responds to its requests or queues them again.
     async fn complete_batch(&mut self) {
-        let (started, meters) = (Instant::now(), self.coordinator.meters.clone());
+        let started = Instant::now();
+        let meters = self.coordinator.meters.clone();
         let result = self.run_batch().await;
         if result.is_err() {
             // Without the register, nothing is known about the other keys.
-            (self.context, self.unapplied, self.applying, self.is_bloated) = (None, None, None, false);
+            self.context = None;
+            self.unapplied = None;
+            self.applying = None;
+            self.is_bloated = false;
         }
         match result {
             Ok(()) => {
@@ -166,6 +191,10 @@ impl Sequencer {
     /// replacing the register on the condition that it is unchanged, or by reading it again if nothing has changed.
     /// Fails with [`ServeError::Condition`] if another sequencer has changed the register.
     async fn run_batch(&mut self) -> Result<(), ServeError> {
+        debug_assert!(
+            self.context.is_some() || self.unapplied.is_none() && self.applying.is_none(),
+            "only the changes of a known register are stored as records"
+        );
         let coordinator = self.coordinator.clone();
         let earliest = Instant::now() + BATCH_TIMEOUTS_MIN * coordinator.timeouts.replica;
         let deadline = self.batch.lock().queue.iter().map(|request| request.deadline).fold(earliest, Instant::max);
@@ -201,13 +230,15 @@ impl Sequencer {
         if space == Space::Full {
             self.is_bloated = false;
             if self.draft.lock().is_changed() {
-                (self.unapplied, self.applying) = (None, None);
+                self.unapplied = None;
+                self.applying = None;
                 return self.confirm(&storage).await.map(drop);
             }
         }
 
         let is_changed = self.draft.lock().is_changed();
         let context = if is_changed || self.should_shrink() {
+            debug_assert_ne!(space, Space::Full, "a failed write of the register would block reads");
             if self.draft.lock().register.unapplied.bytes() > CARRIED_BYTES_MAX {
                 self.flush(&storage, CARRIED_BYTES_MAX).await?;
             }
@@ -227,36 +258,47 @@ impl Sequencer {
         };
 
         self.context = Some(context);
-        let (batch, has_unapplied) = {
-            let mut draft = self.draft.lock();
-            (draft.commit(), !draft.register.unapplied.is_empty())
-        };
-        // A quota is enforced with the counts of the records, so they should not lag.
-        let due = Instant::now() + if batch.quota.is_some() { Duration::ZERO } else { APPLY_DELAY };
-        let due = self.unapplied.take().map_or(due, |(_, earlier)| earlier.min(due));
-        self.unapplied = has_unapplied.then(|| (storage.scope.work.clone(), due));
-        for key in batch.reads.into_iter().flatten() {
-            coordinator.replica.record_read(&self.place.keyspace.key(&key));
-        }
-        // If the queue is full, the periodic sweep finds the collection.
-        batch.orphans.into_iter().for_each(|root_key| drop(self.orphans.try_send((self.place.clone(), root_key))));
+        self.commit_draft(&storage);
         Ok(())
+    }
+
+    /// Ends a batch whose register was chosen or confirmed, and schedules the work that follows from it.
+    fn commit_draft(&mut self, storage: &Storage) {
+        let batch = self.draft.lock().commit();
+
+        // A quota is enforced with the counts of the records, so they should not lag.
+        let mut due = Instant::now() + if batch.quota.is_some() { Duration::ZERO } else { APPLY_DELAY };
+        if let Some(earlier) = self.unapplied.take() {
+            due = due.min(earlier.due);
+        }
+        if !self.draft.lock().register.unapplied.is_empty() {
+            self.unapplied = Some(Unapplied { guard: storage.scope.work.clone(), due });
+        }
+
+        for key in batch.reads.into_iter().flatten() {
+            self.coordinator.replica.record_read(&self.place.keyspace.key(&key));
+        }
+        for root_key in batch.orphans {
+            // If the queue is full, the periodic sweep finds the collection.
+            drop(self.orphans.try_send((self.place.clone(), root_key)));
+        }
     }
 
     /// Checks that the register is unchanged, and returns its current context.
     async fn confirm(&self, storage: &Storage) -> Result<KeyContext, ServeError> {
         let (value, context) = storage.read_register().await?;
         let header = value.as_ref().map_or_else(|| Ok(RegisterHeader::default()), RegisterHeader::decode)?;
-        match header == self.draft.lock().register.header {
-            true => Ok(context),
-            false => Err(ServeError::Condition("another sequencer has changed the register".to_owned())),
+        if header != self.draft.lock().register.header {
+            return Err(ServeError::Condition("another sequencer has changed the register".to_owned()));
         }
+        Ok(context)
     }
 
     /// Starts a batch in the draft.
     fn begin(&self, storage: &Storage) -> Result<Environment, ServeError> {
         let Self { coordinator, place, .. } = self;
-        let (view, now_ms) = (&storage.view, coordinator.env.wall_ms());
+        let view = &storage.view;
+        let now_ms = coordinator.env.wall_ms();
         let policy = policy(view, &place.namespace)?;
         let quota = coordinator.replica.quota_check(&place.register.storage_key.key);
         self.draft.lock().begin(now_ms, quota, view.catalog().quota(&place.namespace).eviction.is_lru());
@@ -276,7 +318,8 @@ impl Sequencer {
         if !self.batch.lock().is_expensive(environment) {
             return Ok(self.batch.lock().run(environment));
         }
-        let (batch, environment) = (self.batch.clone(), environment.clone());
+        let batch = self.batch.clone();
+        let environment = environment.clone();
         self.coordinator.run_scripts(deadline, move || batch.lock().run(&environment)).await
     }
 
@@ -284,6 +327,8 @@ impl Sequencer {
     async fn load(&mut self, storage: &Storage, required: usize) -> Result<(), ServeError> {
         let mut needs = std::mem::take(&mut self.draft.lock().batch.needs);
         let keys = needs.take_keys();
+        debug_assert!(required <= keys.len(), "looking ahead only adds keys");
+        // A scan reads only records, so it would miss the changes in the register.
         if needs.flush || !needs.prefixes.is_empty() || !needs.probes.is_empty() {
             self.flush(storage, 0).await?;
         }
@@ -323,13 +368,17 @@ impl Sequencer {
 
     /// Starts storing the register's changes as records in the background, if they are due.
     fn apply_if_due(&mut self, now: Instant) {
-        let is_large = || self.draft.lock().register.unapplied.bytes() >= APPLY_BYTES;
-        if self.applying.is_none() && self.unapplied.as_ref().is_some_and(|(_, due)| *due <= now || is_large()) {
-            self.unapplied.take().into_iter().for_each(|(work, _)| self.start_applying(work));
+        if self.applying.is_some() {
+            return;
+        }
+        let is_large = self.draft.lock().register.unapplied.bytes() >= APPLY_BYTES;
+        if let Some(unapplied) = self.unapplied.take_if(|unapplied| is_large || unapplied.due <= now) {
+            self.start_applying(unapplied.guard);
         }
     }
 
     fn start_applying(&mut self, work: WorkGuard) {
+        debug_assert!(self.applying.is_none(), "one task at a time stores changes");
         let changes: Changes =
             self.draft.lock().register.unapplied.iter().map(|(key, entry)| (key.clone(), entry.clone())).collect();
         if changes.is_empty() {
@@ -368,9 +417,12 @@ impl Sequencer {
             return Ok(());
         }
         let work = match self.unapplied.take() {
-            Some((work, _)) => work,
+            Some(unapplied) => unapplied.guard,
             // The changes may be stored only under a guard from before the register was last known to be current.
-            None => self.confirm(storage).await.map(|_| storage.scope.work.clone())?,
+            None => {
+                self.confirm(storage).await?;
+                storage.scope.work.clone()
+            }
         };
         self.start_applying(work);
         self.finish_applying().await

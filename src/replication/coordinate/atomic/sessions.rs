@@ -72,8 +72,13 @@ impl AtomicNamespaces {
     pub(super) fn new(coordinator: Arc<Coordinator>) -> (Arc<Self>, Orphans) {
         let (sender, orphans) = mpsc::channel(ORPHANS_QUEUED_MAX);
         let delivery = Delivery::new(coordinator, sender);
-        let (outboxes, configured, is_freeing) = Default::default();
-        (Arc::new(Self { delivery, outboxes, configured, is_freeing }), orphans)
+        let atomic = Self {
+            delivery,
+            outboxes: Mutex::default(),
+            configured: OnceLock::new(),
+            is_freeing: AtomicBool::new(false),
+        };
+        (Arc::new(atomic), orphans)
     }
 
     pub(crate) fn coordinator(&self) -> &Arc<Coordinator> {
@@ -108,7 +113,8 @@ impl AtomicNamespaces {
     }
 
     fn with_outbox<T>(&self, namespace: &Namespace, f: impl FnOnce(&mut Outbox) -> T) -> Result<T, ServeError> {
-        let (coordinator, view) = (self.coordinator(), self.coordinator().view());
+        let coordinator = self.coordinator();
+        let view = self.coordinator().view();
         let mut outboxes = self.outboxes.lock();
         if let Some(outbox) = view.keyspace(namespace).and_then(|keyspace| outboxes.get_mut(keyspace)) {
             return Ok(f(outbox));
@@ -131,7 +137,8 @@ impl AtomicNamespaces {
         transaction: Transaction,
         deadline: Instant,
     ) -> impl Future<Output = Outcome> + Send + use<> {
-        let (may_write, (respond, outcome)) = (transaction.may_write(), oneshot::channel());
+        let may_write = transaction.may_write();
+        let (respond, outcome) = oneshot::channel();
         let queued = self.with_outbox(namespace, |outbox| {
             if outbox.queue.len() >= limits::ATOMIC_QUEUED_MAX {
                 let text = format!("{} transactions are waiting for namespace {namespace}", limits::ATOMIC_QUEUED_MAX);
@@ -164,12 +171,15 @@ impl AtomicNamespaces {
             {
                 let mut outboxes = self.outboxes.lock();
                 let Some(outbox) = outboxes.get_mut(&place.keyspace) else { return };
+                debug_assert!(outbox.session.is_none(), "one task at a time sends the bundles of a queue");
                 taken.retain(|queued| now < queued.deadline);
                 let mut bytes: usize = taken.iter().map(|queued| queued.transaction.size()).sum();
                 while taken.len() < BUNDLE_TRANSACTIONS && bytes < BUNDLE_BYTES {
                     let Some(queued) = outbox.queue.pop_front() else { break };
                     bytes += queued.transaction.size();
-                    taken.extend((now < queued.deadline).then_some(queued));
+                    if now < queued.deadline {
+                        taken.push_back(queued);
+                    }
                 }
                 if taken.is_empty() && outbox.queue.is_empty() {
                     outbox.session = Some(session);
@@ -184,7 +194,9 @@ impl AtomicNamespaces {
             match self.delivery.deliver(&place, &mut bundle, deadline).await {
                 Ok(BundleReply::Done(outcomes)) => {
                     let done = taken.drain(..outcomes.len().min(taken.len()));
-                    done.zip(outcomes).for_each(|(queued, outcome)| drop(queued.respond.send(outcome)));
+                    for (queued, outcome) in done.zip(outcomes) {
+                        drop(queued.respond.send(outcome));
+                    }
                 }
                 result => {
                     let error = result.err().unwrap_or_else(|| ServeError::Internal("a bundle is waiting".to_owned()));
@@ -211,7 +223,8 @@ impl AtomicNamespaces {
                 Ok(found) => found,
                 Err(error) => return Some(Err(error)),
             };
-        let (mut session, arrived) = (spare.unwrap_or_else(|| self.new_session()), Instant::now());
+        let mut session = spare.unwrap_or_else(|| self.new_session());
+        let arrived = Instant::now();
         let mut bundle =
             next_bundle(&place, &mut session, vec![(Transaction::Commands { encoded, may_write: true }, 0)]);
         bundle.wait = Some(Wait { node: self.coordinator().id, keys, age_ms: 0, has_blocked: false });
@@ -221,10 +234,10 @@ impl AtomicNamespaces {
             on_blocked();
             let mut until = pin!(until);
             while response == Ok(BundleReply::Waiting) {
-                bundle
-                    .wait
-                    .iter_mut()
-                    .for_each(|wait| (wait.age_ms, wait.has_blocked) = (millis(arrived.elapsed()), true));
+                if let Some(wait) = &mut bundle.wait {
+                    wait.age_ms = millis(arrived.elapsed());
+                    wait.has_blocked = true;
+                }
                 bundle.is_repeated = false;
                 let deadline = Instant::now() + timeout + POLL_TIME;
                 tokio::select! {
@@ -240,16 +253,16 @@ impl AtomicNamespaces {
         // served in the meantime, in which case the response has its outcome.
         let mut failure = None;
         if bundle.is_repeated && !matches!(response, Ok(BundleReply::Done(_))) {
-            (failure, bundle.wait, bundle.transactions) = (response.err(), None, Vec::new());
+            failure = response.err();
+            bundle.wait = None;
+            bundle.transactions = Vec::new();
             response = self.delivery.deliver(&place, &mut bundle, Instant::now() + timeout).await;
         }
         match response {
             Ok(reply) => {
-                self.outboxes
-                    .lock()
-                    .get_mut(&place.keyspace)
-                    .into_iter()
-                    .for_each(|outbox| outbox.spare_sessions.push(session));
+                if let Some(outbox) = self.outboxes.lock().get_mut(&place.keyspace) {
+                    outbox.spare_sessions.push(session);
+                }
                 let outcome = if let BundleReply::Done(mut outcomes) = reply { outcomes.pop() } else { None };
                 outcome.or_else(|| failure.map(|error| Err(final_error(&error, false))))
             }
@@ -263,15 +276,24 @@ impl AtomicNamespaces {
 
 fn next_bundle(place: &Place, session: &mut Session, transactions: Vec<(Transaction, u64)>) -> Bundle {
     session.sequence += 1;
-    let (namespace, Session { id, sequence }) = (place.namespace.clone(), *session);
-    Bundle { namespace, session: id, sequence, is_repeated: false, relay: Relay::IfContended, wait: None, transactions }
+    Bundle {
+        namespace: place.namespace.clone(),
+        session: session.id,
+        sequence: session.sequence,
+        is_repeated: false,
+        relay: Relay::IfContended,
+        wait: None,
+        transactions,
+    }
 }
 
 /// Returns the error for a transaction whose last attempt has failed with `error`.
 fn final_error(error: &ServeError, may_have_applied: bool) -> ServeError {
-    match error {
-        _ if error.may_have_applied() == may_have_applied => error.clone(),
-        _ if may_have_applied => ServeError::uncertain(error.bare_reason()),
-        _ => ServeError::unavailable(error.bare_reason()),
+    if error.may_have_applied() == may_have_applied {
+        error.clone()
+    } else if may_have_applied {
+        ServeError::uncertain(error.bare_reason())
+    } else {
+        ServeError::unavailable(error.bare_reason())
     }
 }

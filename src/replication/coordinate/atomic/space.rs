@@ -55,23 +55,27 @@ pub(super) struct SpaceMonitor {
 impl SpaceMonitor {
     /// Returns the changes that a majority of the owners can store.
     pub(super) async fn check(&mut self, base: &Arc<Coordinator>, place: &Place, view: &ClusterView) -> Space {
-        let (Ok(policy), owners) = (policy(view, &place.namespace), place.owners(view)) else {
-            return Space::Available;
-        };
+        let Ok(policy) = policy(view, &place.namespace) else { return Space::Available };
+        let owners = place.owners(view);
         let majority = consensus::majority(view, &place.namespace, policy, owners);
         let known_space = || {
             let responses = self.responses.lock();
-            let is_writable = |node: &NodeId| match *node == base.id {
-                true => !matches!(base.replica.health(), Health::ReadOnly { .. }),
-                false => !base.peer(*node).is_read_only() || responses.get(node) == Some(&false),
+            let is_writable = |node: &NodeId| {
+                if *node == base.id {
+                    !matches!(base.replica.health(), Health::ReadOnly { .. })
+                } else {
+                    !base.peer(*node).is_read_only() || responses.get(node) == Some(&false)
+                }
             };
             let is_full = |node: &NodeId| {
                 if *node == base.id { base.replica.is_full() } else { responses.get(node) == Some(&true) }
             };
-            match has_quorums(owners, majority, is_writable) {
-                true if has_quorums(owners, majority, |node| is_writable(node) && !is_full(node)) => Space::Available,
-                true => Space::OutOfMemory,
-                false => Space::Full,
+            if !has_quorums(owners, majority, is_writable) {
+                Space::Full
+            } else if has_quorums(owners, majority, |node| is_writable(node) && !is_full(node)) {
+                Space::Available
+            } else {
+                Space::OutOfMemory
             }
         };
 

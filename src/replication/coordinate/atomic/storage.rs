@@ -88,7 +88,9 @@ impl Storage {
     ) -> Result<Self, ServeError> {
         // Read the view only after taking the guard, so that an ownership change cannot miss this work.
         let layout_guard = coordinator.layout_users.begin();
-        let (view, arrived, stages) = (coordinator.view(), Instant::now(), StageTimings::default());
+        let view = coordinator.view();
+        let arrived = Instant::now();
+        let stages = StageTimings::default();
         place.check(&view)?;
         // A trace ID marks the requests as ones that clients wait for.
         let id = coordinator.next_id();
@@ -103,14 +105,16 @@ impl Storage {
     }
 
     async fn read(&self, key: &StorageKey, level: ReadLevel) -> Result<Siblings, ServeError> {
-        let (ring, policy) = (ring(&self.view, &self.place.namespace)?, policy(&self.view, &self.place.namespace)?);
+        let ring = ring(&self.view, &self.place.namespace)?;
+        let policy = policy(&self.view, &self.place.namespace)?;
         get::read(&self.coordinator, ring, policy, key, level, self.scope.borrow()).await.map_err(unapplied)
     }
 
     /// Reads the register linearizably. Returns its value, and the context for a conditional write.
     pub(super) async fn read_register(&self) -> Result<(Option<Bytes>, KeyContext), ServeError> {
         let Self { coordinator, place, view, .. } = self;
-        let (location, needed) = (&place.register, self.majority()?[0]);
+        let location = &place.register;
+        let needed = self.majority()?[0];
         let level = ReadLevel::strongest(coordinator, view, &place.namespace, location.position, needed, true)?;
         let state = self.read(&location.storage_key, level).await?;
         let mut read = get::to_get_result(ConflictPolicy::LastWriteWins, location, &state, 0);
@@ -119,7 +123,8 @@ impl Storage {
 
     /// Replaces the register if it is unchanged since `context` was obtained. Returns the context of the new value.
     pub(super) async fn write_register(&self, value: Blob, context: KeyContext) -> Result<KeyContext, ServeError> {
-        let (position, request) = (context.position, self.coordinator.next_id());
+        let position = context.position;
+        let request = self.coordinator.next_id();
         let write = Write::if_current(request, Some(value), context);
         let submission = Submission {
             namespace: self.place.namespace.clone(),
@@ -154,9 +159,11 @@ impl Storage {
 
     /// Lists the live records whose keys start with `prefix`. Returns `None` if there are more than `max`.
     pub(super) async fn list(&self, prefix: &Bytes, max: usize) -> Result<Option<Vec<Bytes>>, ServeError> {
-        let (mut keys, mut cursor) = (Vec::new(), None);
+        let mut keys = Vec::new();
+        let mut cursor = None;
         while keys.len() <= max {
-            let (namespace, prefix) = (self.place.namespace.clone(), Blob(prefix.clone()));
+            let namespace = self.place.namespace.clone();
+            let prefix = Blob(prefix.clone());
             let request = ScanRequest {
                 namespace,
                 prefix,
@@ -179,7 +186,8 @@ impl Storage {
     /// Stores chosen changes or before-images as records on a majority of the owners. The other owners get them in the
     /// background.
     pub(super) async fn apply(&self, changes: &[(Bytes, Entry)]) -> Result<(), ServeError> {
-        let (coordinator, majority) = (&self.coordinator, self.majority()?);
+        let coordinator = &self.coordinator;
+        let majority = self.majority()?;
         let encode = |(key, entry): &(Bytes, Entry)| {
             let storage_key = coordinator.locator.locate(&self.place.keyspace, key).storage_key;
             let record = record::encode(coordinator.locator.hash(), &storage_key.key, &state_of(entry));
@@ -307,7 +315,8 @@ pub(super) fn state_of(entry: &Entry) -> Siblings {
     if entry.version == 0 {
         return Siblings::new();
     }
-    let (value, request) = (entry.value.clone().map(|value| value.0), entry.request.unwrap_or(NO_REQUEST));
+    let value = entry.value.clone().map(|value| value.0);
+    let request = entry.request.unwrap_or(NO_REQUEST);
     Siblings::atomic(entry.version, entry.stamp, request, value, entry.expires_at)
 }
 

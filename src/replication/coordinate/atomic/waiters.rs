@@ -16,8 +16,12 @@ use crate::replication::limits;
 use crate::wire::atomic::BundleReply;
 use crate::wire::error::ServeError;
 
-/// The place of a waiter: the time at which its command arrived, and its session.
-pub(super) type Ticket = (Instant, u64);
+/// The position of a waiter in the order of service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Ticket {
+    arrived: Instant,
+    pub(super) session: u64,
+}
 
 #[derive(Default)]
 pub(super) struct Waiters {
@@ -41,14 +45,16 @@ impl Waiters {
 
     /// Adds a waiter, or renews one that keeps its place.
     pub(super) fn insert(&mut self, mut request: Request, now: Instant) {
-        let (session, sequence) = (request.bundle.session, request.bundle.sequence);
+        debug_assert!(request.bundle.wait.is_some() && request.bundle.transactions.len() == 1);
+        let session = request.bundle.session;
+        let sequence = request.bundle.sequence;
         if self.get(session).is_some_and(|known| known.bundle.sequence > sequence) {
             return request.respond(Ok(BundleReply::Done(Vec::new())));
         }
         let renewed = self.waiters.get(&session).filter(|(_, known)| known.bundle.sequence == sequence);
         let Some(wait) = &request.bundle.wait else { return };
         let arrived = now.checked_sub(Duration::from_millis(wait.age_ms)).unwrap_or(now);
-        let ticket = renewed.map_or((arrived, session), |(ticket, _)| *ticket);
+        let ticket = renewed.map_or(Ticket { arrived, session }, |(ticket, _)| *ticket);
 
         self.remove(session);
         if self.waiters.len() >= limits::ATOMIC_WAITERS_MAX {
@@ -68,7 +74,7 @@ impl Waiters {
 
     /// Iterates over the waiters that have yet to be tried after their arrival or repetition.
     pub(super) fn due(&self) -> impl Iterator<Item = &Request> {
-        self.due.iter().filter_map(|(_, session)| self.get(*session))
+        self.due.iter().filter_map(|ticket| self.get(ticket.session))
     }
 
     pub(super) fn get_mut(&mut self, session: u64) -> Option<&mut Request> {
@@ -79,10 +85,16 @@ impl Waiters {
         let (ticket, request) = self.waiters.remove(&session)?;
         self.due.remove(&ticket);
         for key in request.bundle.wait.iter().flat_map(|wait| &wait.keys) {
-            if self.by_key.get_mut(&key.0).is_some_and(|tickets| tickets.remove(&ticket) && tickets.is_empty()) {
+            let Some(tickets) = self.by_key.get_mut(&key.0) else { continue };
+            tickets.remove(&ticket);
+            if tickets.is_empty() {
                 self.by_key.remove(&key.0);
             }
         }
+        debug_assert!(
+            !self.is_empty() || self.by_key.is_empty() && self.due.is_empty(),
+            "no ticket outlives its waiter"
+        );
         Some(request)
     }
 
@@ -96,21 +108,24 @@ impl Waiters {
 
     /// Removes and hands back the commands that have not blocked yet. The others are repeated by their senders anyway.
     pub(super) fn hand_back_new(&mut self) {
-        let is_new = |request: &Request| request.bundle.wait.as_ref().is_some_and(|wait| !wait.has_blocked);
-        let new = self.waiters.iter().filter(|(_, (_, request))| is_new(request));
+        let new = self.waiters.iter().filter(|(_, (_, request))| !request.bundle.is_poll());
         let mut tickets: Vec<Ticket> = new.map(|(_, (ticket, _))| *ticket).collect();
         tickets.sort_unstable();
-        for (arrived, session) in tickets {
+        for Ticket { arrived, session } in tickets {
             let Some(mut request) = self.remove(session) else { continue };
             // The age keeps the command's position among the waiters of the next sequencer.
-            request.bundle.wait.iter_mut().for_each(|wait| wait.age_ms = millis(arrived.elapsed()));
+            if let Some(wait) = &mut request.bundle.wait {
+                wait.age_ms = millis(arrived.elapsed());
+            }
             request.hand_back();
         }
     }
 
     /// Removes all waiters. Their senders receive the error.
     pub(super) fn fail_all(&mut self, error: &ServeError) {
-        std::mem::take(self).waiters.into_values().for_each(|(_, mut request)| request.respond(Err(error.clone())));
+        for (_, mut request) in std::mem::take(self).waiters.into_values() {
+            request.respond(Err(error.clone()));
+        }
     }
 
     /// Notes that a key was written.
@@ -141,6 +156,9 @@ impl Waiters {
 
     pub(super) fn mark_tried(&mut self, ticket: Ticket) {
         self.due.remove(&ticket);
-        self.ready.front_mut().into_iter().for_each(|(_, tried)| *tried = Some(ticket));
+        if let Some((_, tried)) = self.ready.front_mut() {
+            debug_assert!(*tried < Some(ticket), "the waiters of a key are tried in order");
+            *tried = Some(ticket);
+        }
     }
 }

@@ -1,0 +1,258 @@
+//! Runs batches against an empty store, with the test in the role of the sequencer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::model::types::{Namespace, NodeId};
+use crate::replication::coordinate::atomic::batch::{Batch, Pause};
+use crate::replication::coordinate::atomic::draft::DraftState;
+use crate::replication::coordinate::atomic::execute::Environment;
+use crate::replication::coordinate::atomic::register::Register;
+use crate::replication::coordinate::atomic::request::{Request, Response};
+use crate::replication::coordinate::atomic::space::Space;
+use crate::wire::atomic::{Bundle, BundleReply, Entry, Output, Relay, Transaction, Wait};
+use crate::wire::blob::Blob;
+use crate::wire::command::{Effect, Inputs, Interpreter, LiveValue, TransactionInputs};
+use crate::wire::error::ServeError;
+use crate::wire::script::ScriptRequest;
+
+const LIVE_NODE: NodeId = NodeId(1);
+const STOPPED_NODE: NodeId = NodeId(2);
+
+/// Interprets commands on counters, and replies with the new count. `+k` increments the key `k`, `?k` reads it, and
+/// `-k` decrements it or blocks.
+struct Counters;
+
+impl Interpreter for Counters {
+    fn transact(&self, inputs: TransactionInputs<'_>) -> Option<Bytes> {
+        let key = inputs.commands.slice(1..);
+        let old = inputs.store.get(&key).map_or(0, |live| live.value[0]);
+        let new = match inputs.commands[0] {
+            b'+' => old + 1,
+            b'-' => old.checked_sub(1)?,
+            _ => old,
+        };
+        let value = Bytes::from(vec![new]);
+        if new != old {
+            inputs.store.put(key, Some(LiveValue { value: value.clone(), expires_at: None }));
+        }
+        Some(value)
+    }
+
+    fn interpret(&self, _: Inputs<'_>) -> Effect {
+        unreachable!("the tests send only transactions")
+    }
+
+    fn is_expensive(&self, _: &[u8]) -> bool {
+        false
+    }
+
+    fn serve_script(&self, _: ScriptRequest) -> Option<Bytes> {
+        None
+    }
+}
+
+struct Fixture {
+    batch: Batch,
+    environment: Environment,
+    loads: usize,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let environment = Environment {
+            draft: Arc::default(),
+            interpreter: Some(Arc::new(Counters)),
+            now_ms: 1_000,
+            default_expiry: None,
+        };
+        Self { batch: Batch::new(StdRng::seed_from_u64(1)), environment, loads: 0 }
+    }
+
+    fn push(&mut self, bundle: Bundle) -> oneshot::Receiver<Response> {
+        let (sender, response) = oneshot::channel();
+        let now = Instant::now();
+        self.batch.push(Request { bundle, deadline: now + Duration::from_secs(1), respond: Some(sender) }, now);
+        response
+    }
+
+    /// Runs a batch up to the point at which the register would be written.
+    fn run(&mut self) {
+        self.environment.draft.lock().begin(self.environment.now_ms, None, false);
+        loop {
+            match self.batch.run(&self.environment) {
+                Pause::Done => return,
+                Pause::Probe(node) => {
+                    self.batch.responsive.insert(node, node == LIVE_NODE);
+                }
+                Pause::Load { .. } => {
+                    self.loads += 1;
+                    let mut draft = self.environment.draft.lock();
+                    for key in std::mem::take(&mut draft.batch.needs).take_keys() {
+                        draft.load(key, Entry::default(), false);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Commits the batch. The next batch knows only the encoded register, as another sequencer would.
+    fn commit(&mut self) {
+        let mut draft = self.environment.draft.lock();
+        let value = draft.register.encode_with(&draft.batch.header, &draft.batch.changes);
+        *draft = DraftState::new(Register::decode(&value.0).unwrap());
+        self.batch.commit();
+    }
+
+    fn send(&mut self, bundle: Bundle) -> Result<BundleReply, ServeError> {
+        let response = self.push(bundle);
+        self.run();
+        self.commit();
+        reply(response)
+    }
+}
+
+fn bundle(session: u64, commands: &[&str]) -> Bundle {
+    let mut transactions = Vec::new();
+    for command in commands {
+        let encoded = Blob::copy(command.as_bytes());
+        transactions.push((Transaction::Commands { encoded, may_write: !command.starts_with('?') }, 0));
+    }
+    Bundle {
+        namespace: Namespace::default(),
+        session,
+        sequence: 1,
+        is_repeated: false,
+        relay: Relay::Never,
+        wait: None,
+        transactions,
+    }
+}
+
+fn repeated(bundle: Bundle) -> Bundle {
+    Bundle { is_repeated: true, ..bundle }
+}
+
+fn waiter(session: u64, node: NodeId, age_ms: u64) -> Bundle {
+    let wait = Wait { node, keys: vec![Blob::copy(b"k")], age_ms, has_blocked: true };
+    Bundle { wait: Some(wait), ..bundle(session, &["-k"]) }
+}
+
+fn reply(mut response: oneshot::Receiver<Response>) -> Result<BundleReply, ServeError> {
+    match response.try_recv().unwrap() {
+        Response::Reply(reply) => reply,
+        Response::Returned(_) => panic!("the bundle was handed back"),
+    }
+}
+
+fn counts(counts: &[u8]) -> Result<BundleReply, ServeError> {
+    Ok(BundleReply::Done(counts.iter().map(|count| Ok(Output::Reply(Blob::copy(&[*count])))).collect()))
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_load_serves_the_whole_batch() {
+    let mut fixture = Fixture::new();
+    let first = fixture.push(bundle(1, &["+a", "+b", "+a"]));
+    assert_eq!(fixture.send(bundle(2, &["?a", "+c"])), counts(&[2, 1]));
+    assert_eq!(reply(first), counts(&[1, 1, 2]));
+    assert_eq!(fixture.loads, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_bundle_gets_recorded_outcomes() {
+    let mut fixture = Fixture::new();
+    assert_eq!(fixture.send(bundle(1, &["+k", "?k"])), counts(&[1, 1]));
+    // The read after the last change is not recorded, so its sender sends it again.
+    assert_eq!(fixture.send(repeated(bundle(1, &["+k", "?k"]))), counts(&[1]));
+    assert_eq!(fixture.send(bundle(2, &["?k"])), counts(&[1]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn delayed_bundle_does_not_run_after_its_successor() {
+    let mut fixture = Fixture::new();
+    assert_eq!(fixture.send(Bundle { sequence: 2, ..bundle(1, &["+k"]) }), counts(&[1]));
+    assert!(fixture.send(bundle(1, &["+k"])).unwrap_err().may_have_applied());
+    assert_eq!(fixture.send(bundle(2, &["?k"])), counts(&[1]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn conflict_runs_bundles_again_in_order() {
+    let mut fixture = Fixture::new();
+    let first = fixture.push(bundle(1, &["+k"]));
+    let second = fixture.push(bundle(2, &["+k"]));
+    fixture.run();
+    fixture.batch.retry(Instant::now());
+    assert!(first.is_empty() && second.is_empty());
+
+    assert_eq!(fixture.send(bundle(3, &["+k"])), counts(&[3]));
+    assert_eq!([reply(first), reply(second)], [counts(&[1]), counts(&[2])]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failure_is_uncertain_only_for_bundles_that_ran() {
+    let mut fixture = Fixture::new();
+    // The start of a snapshot ends the batch.
+    let first = fixture.push(Bundle { transactions: vec![(Transaction::StartSnapshot, 0)], ..bundle(1, &[]) });
+    let second = fixture.push(bundle(2, &["+k"]));
+    fixture.run();
+    fixture.batch.fail(&ServeError::uncertain(Space::error().reason()));
+    assert!(reply(first).unwrap_err().may_have_applied());
+    let error = reply(second).unwrap_err();
+    assert!(!error.may_have_applied() && error.is_full());
+}
+
+#[tokio::test(start_paused = true)]
+async fn overdue_transaction_does_not_run() {
+    let mut fixture = Fixture::new();
+    let response = fixture.push(bundle(1, &["+k"]));
+    tokio::time::advance(Duration::from_secs(1)).await;
+    assert_eq!(fixture.send(bundle(2, &["?k"])), counts(&[0]));
+    let Ok(BundleReply::Done(outcomes)) = reply(response) else { panic!("the bundle has failed") };
+    assert!(matches!(outcomes[..], [Err(ServeError::Overloaded(_))]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn owners_without_space_still_serve_reads() {
+    let mut fixture = Fixture::new();
+    let rejected = Ok(BundleReply::Done(vec![Err(Space::error())]));
+    assert_eq!(fixture.send(bundle(1, &["+k"])), counts(&[1]));
+
+    fixture.batch.space = Space::OutOfMemory;
+    assert_eq!(fixture.send(bundle(2, &["+new"])), rejected);
+    assert_eq!(fixture.send(bundle(3, &["+k"])), counts(&[2]));
+
+    fixture.batch.space = Space::Full;
+    assert_eq!(fixture.send(bundle(4, &["+k"])), rejected);
+    assert_eq!(fixture.send(bundle(5, &["?k", "?new"])), counts(&[2, 0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn oldest_waiter_of_a_live_node_is_served() {
+    let mut fixture = Fixture::new();
+    let newer = fixture.push(waiter(1, LIVE_NODE, 10));
+    let older = fixture.push(waiter(2, LIVE_NODE, 20));
+    let stopped = fixture.push(waiter(3, STOPPED_NODE, 30));
+    assert_eq!(fixture.send(bundle(4, &["+k", "?k"])), counts(&[1, 0]));
+    assert_eq!(reply(stopped), Ok(BundleReply::Waiting));
+    assert_eq!(reply(older), counts(&[0]));
+    assert!(newer.is_empty());
+    // A cancellation that comes too late returns the outcome.
+    assert_eq!(fixture.send(repeated(bundle(2, &[]))), counts(&[0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancelled_waiter_takes_nothing() {
+    let mut fixture = Fixture::new();
+    drop(fixture.push(waiter(1, LIVE_NODE, 0)));
+    assert_eq!(fixture.send(repeated(bundle(1, &[]))), counts(&[]));
+    assert_eq!(fixture.send(bundle(2, &["+k"])), counts(&[1]));
+    // A delayed duplicate of the command arrives.
+    assert_eq!(fixture.send(waiter(1, LIVE_NODE, 0)), counts(&[]));
+    assert_eq!(fixture.send(bundle(3, &["?k"])), counts(&[1]));
+}
