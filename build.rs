@@ -1,7 +1,7 @@
-//! Compiles the Lua interpreter that runs Redis scripts, with the change in `src/resp/lua/full_hash.h`.
+//! Compiles the Lua interpreter that runs Redis scripts, with the change in `src/commands/lua/full_hash.h`.
 
 fn main() -> std::io::Result<()> {
-    println!("cargo::rerun-if-changed=src/resp/lua/full_hash.h");
+    println!("cargo::rerun-if-changed=src/commands/lua/full_hash.h");
     #[cfg(feature = "cli")]
     compile_lua()?;
     Ok(())
@@ -16,7 +16,7 @@ fn compile_lua() -> std::io::Result<()> {
     // program therefore runs itself again, with an argument.
     if env::args_os().len() == 1 {
         let mut flags = env::var_os("CFLAGS").unwrap_or_default();
-        flags.push(" -Isrc/resp/lua -DLUA_USER_H=<full_hash.h>");
+        flags.push(" -Isrc/commands/lua -DLUA_USER_H=<full_hash.h>");
         let status = Command::new(env::current_exe()?).arg("lua").env("CFLAGS", flags).status()?;
         return if status.success() { Ok(()) } else { Err(std::io::Error::other("failed to compile Lua")) };
     }

@@ -48,6 +48,9 @@ pub mod placement;
 #[doc(hidden)]
 pub mod wire;
 
+#[cfg(feature = "cli")]
+mod commands;
+
 /// The client's TLS certificates and connection settings.
 #[cfg(feature = "client")]
 pub mod net;

@@ -65,6 +65,7 @@ const MOVED_TARGETS: &[(&str, &str)] = &[
     ("members", "membership::members"),
     ("repair", "replication::repair"),
     ("replica", "replication::replica"),
+    ("resp::script_host", "resp::script_state"),
     ("store", "storage"),
     ("transfer", "replication::transfer"),
 ];

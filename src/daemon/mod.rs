@@ -196,7 +196,7 @@ async fn start(
         Some((listener, settings)) => listener.serve(node.local(), settings, &redis_tasks),
         // A node without a Redis listener still needs a Redis command interpreter, because other nodes forward Redis
         // commands to the owners of a key.
-        None => drop(crate::resp::CommandInterpreter::register(&node.local(), redis::script_limits(config), env)),
+        None => drop(crate::resp::register_interpreter(&node.local(), redis::script_limits(config), env)),
     }
     // Keep the words "node serves" in this message: scripts written for earlier releases wait for them in the log.
     tracing::info!(

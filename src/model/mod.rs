@@ -10,6 +10,7 @@ pub mod hash;
 pub mod internal_key;
 pub mod keyspace;
 pub mod limits;
+pub mod permission;
 #[cfg(feature = "server")]
 pub mod rate_limits;
 #[cfg(feature = "server")]

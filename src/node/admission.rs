@@ -89,7 +89,7 @@ pub(crate) struct Admitted {
 
 impl Drop for Admitted {
     fn drop(&mut self) {
-        if self.admission.work.available_permits() == 0 {
+        if self.units > 0 && self.admission.work.available_permits() == 0 {
             self.admission.record_duration(self.started.elapsed());
         }
         self.admission.bytes.release(self.bytes);
@@ -147,6 +147,15 @@ impl Admission {
             Ok(permit) => Ok(self.admitted(permit.map_err(|_| self.reject(Overload::Full))?, bytes_guard, bytes)),
             Err(_) => Err(self.reject(Overload::Expired)),
         }
+    }
+
+    /// Admits a request that waits in a bounded queue of its own, so that only its size is limited here.
+    ///
+    /// # Errors
+    /// Returns [`ServeError::Overloaded`] if the node has no memory for the request.
+    pub(crate) fn enter_unqueued(self: &Arc<Self>, bytes: usize) -> Result<Admitted, ServeError> {
+        self.hold_bytes(bytes).ok_or_else(|| self.reject(Overload::Bytes))?.keep();
+        Ok(Admitted { admission: self.clone(), units: 0, bytes, started: Instant::now() })
     }
 
     fn hold_bytes(&self, bytes: usize) -> Option<GaugeGuard<'_>> {

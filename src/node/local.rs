@@ -31,11 +31,12 @@ use crate::node::pubsub::Relay;
 use crate::node::rate_limit::{Receipt, Usage};
 use crate::node::redis_limitations::RedisLimitations;
 use crate::node::redis_meters::RedisMeters;
-use crate::node::request::Caller;
+use crate::node::request::{Caller, RequestTracker};
 use crate::node::serve::Serve;
 use crate::node::{key_count, limits, readiness, status};
 use crate::placement::catalog::{CatalogChange, CatalogError, NamespaceSettings};
 use crate::placement::view::ClusterView;
+use crate::replication::coordinate::scope::StageTimings;
 use crate::replication::coordinate::{self, consensus};
 use crate::replication::replica::{stopped_midway, storage_error};
 use crate::wire::atomic::{Output, Transaction};
@@ -67,6 +68,20 @@ impl Principal {
     pub fn new(identity: Identity, address: SocketAddr) -> Self {
         let label = format!("{identity} at {address}");
         Self { identity, label, verdict: Verdict::default() }
+    }
+
+    /// Describes the client as the caller of a request of this size that arrives now.
+    fn caller(&self, bytes: usize, deadline: Instant) -> Caller<'_> {
+        Caller {
+            identity: &self.identity,
+            label: &self.label,
+            peer: None,
+            verdict: &self.verdict,
+            arrived: Instant::now(),
+            sent: None,
+            deadline,
+            bytes,
+        }
     }
 }
 
@@ -309,9 +324,11 @@ impl LocalClient {
         (encoded, may_write): (Bytes, bool),
         deadline: Instant,
     ) -> Result<Bytes, ServeError> {
-        self.begin_transaction(principal, may_write)?;
+        let admitted = self.0.serve.admit_transaction(principal.caller(encoded.len(), deadline), may_write)?;
         let transaction = Transaction::Commands { encoded: Blob(encoded), may_write };
-        into_reply(self.core().atomic.submit(namespace, transaction, deadline).await?)
+        let result = self.core().atomic.submit(namespace, transaction, deadline).await.and_then(into_reply);
+        admitted.end(&principal.label, Ok(summary(&result)), &StageTimings::default());
+        result
     }
 
     /// Like [`LocalClient::transact`], for a command that may wait for one of `keys` to be written. `on_blocked` is
@@ -328,21 +345,28 @@ impl LocalClient {
         on_blocked: impl FnOnce(),
         until: impl Future<Output = ()>,
     ) -> Result<Option<Bytes>, ServeError> {
-        self.begin_transaction(principal, true)?;
-        let outcome = self.core().atomic.block(namespace, (Blob(encoded), keys), timeout, on_blocked, until).await;
-        outcome.map(|outcome| into_reply(outcome?)).transpose()
-    }
+        let caller = principal.caller(encoded.len(), Instant::now() + timeout);
+        let mut admitted = Some(self.0.serve.admit_transaction(caller, true)?);
+        let stages = StageTimings::default();
 
-    /// Counts a transaction, and checks that the node serves its client.
-    fn begin_transaction(&self, principal: &Principal, may_write: bool) -> Result<(), ServeError> {
-        let core = self.core();
-        core.env.record_activity();
-        if may_write { &core.meters.puts } else { &core.meters.gets }.increment();
-        core.exclusion.check(RequestKind::Put)?;
-        principal
-            .verdict
-            .distrust()
-            .map_or(Ok(()), |reason| Err(ServeError::Forbidden(reason.message(&principal.identity))))
+        // The first attempt counts as a write. The wait counts as a long poll, so that it does not look like a slow write.
+        let mut waiting = None;
+        let on_blocked = || {
+            if let Some(admitted) = admitted.take() {
+                admitted.end(&principal.label, Ok(Reply::Done), &stages);
+            }
+            waiting = Some(RequestTracker::new(self.core(), RequestKind::Watch, Instant::now()));
+            on_blocked();
+        };
+        let outcome = self.core().atomic.block(namespace, (Blob(encoded), keys), timeout, on_blocked, until).await;
+        let result = outcome.map(|outcome| into_reply(outcome?)).transpose();
+
+        if let Some(admitted) = admitted {
+            admitted.end(&principal.label, Ok(summary(&result)), &stages);
+        } else if let Some(waiting) = waiting {
+            waiting.end(&principal.label, &summary(&result), &stages);
+        }
+        result
     }
 
     /// Reads one page of a namespace. The page is charged to the rate limits here, because [`LocalClient::admit`]
@@ -366,16 +390,7 @@ impl LocalClient {
 
     async fn serve(&self, principal: &Principal, request: Request, bytes: usize, deadline: Instant) -> Reply {
         let trace = TraceId(self.0.session.wrapping_add(self.0.sequence.fetch_add(1, Ordering::Relaxed)));
-        let caller = Caller {
-            identity: &principal.identity,
-            label: &principal.label,
-            peer: None,
-            verdict: &principal.verdict,
-            arrived: Instant::now(),
-            sent: None,
-            deadline,
-            bytes,
-        };
+        let caller = principal.caller(bytes, deadline);
         let (serve, traced) = (&self.0.serve, Traced { trace, layout: None, request });
         let Some((admitted, scope)) = serve.admit_now(caller, &traced) else {
             return Box::pin(serve.answer(caller, Ok(traced))).await;
@@ -579,6 +594,14 @@ impl LocalClient {
     /// Checks whether a node is connected and has recently responded in time.
     pub fn is_up(&self, node: NodeId) -> bool {
         self.core().peer(node).state() == PeerState::Responsive
+    }
+}
+
+/// Returns a reply with the same outcome as a transaction, for the metrics and the log.
+fn summary<T>(result: &Result<T, ServeError>) -> Reply {
+    match result {
+        Ok(_) => Reply::Done,
+        Err(error) => Reply::Error(error.clone()),
     }
 }
 

@@ -101,13 +101,12 @@ pub(super) struct RequestTracker {
     /// Whether the request is a long poll.
     is_long_poll: bool,
     /// While this guard exists, an ownership change waits for this request to finish.
-    _layout_guard: Option<WorkGuard>,
+    layout_guard: Option<WorkGuard>,
 }
 
 impl RequestTracker {
-    /// Starts tracking a request. `traced` is `None` if the request could not be decoded.
-    pub(super) fn begin(core: &Arc<Core>, caller: &Caller<'_>, traced: Option<&Traced>) -> (Self, OwnedScope) {
-        let kind = traced.map_or(RequestKind::Unreadable, Traced::kind);
+    /// Starts measuring a request, without making any background work wait for it.
+    pub(super) fn new(core: &Arc<Core>, kind: RequestKind, arrived: Instant) -> Self {
         // A `Watch` request is a long poll that mostly waits, so it does not count as in flight.
         if kind != RequestKind::Watch {
             core.meters.requests_in_flight.hold().keep();
@@ -126,17 +125,19 @@ impl RequestTracker {
             core.env.record_activity();
         }
 
+        let is_long_poll = kind == RequestKind::Watch;
+        Self { core: core.clone(), kind, trace_ids: TraceIds::NONE, arrived, is_long_poll, layout_guard: None }
+    }
+
+    /// Starts tracking a request. `traced` is `None` if the request could not be decoded.
+    pub(super) fn begin(core: &Arc<Core>, caller: &Caller<'_>, traced: Option<&Traced>) -> (Self, OwnedScope) {
+        let kind = traced.map_or(RequestKind::Unreadable, Traced::kind);
         let awaited = traced.map_or(AwaitedBy::GarbageCollection, |traced| traced.request.properties().awaited_by);
-        let is_long_poll = awaited == AwaitedBy::Nothing;
-        let work = if is_long_poll { WorkGuard::default() } else { core.in_flight.begin() };
-        let tracker = Self {
-            core: core.clone(),
-            kind,
-            trace_ids: traced.map_or(TraceIds::NONE, TraceIds::batched),
-            arrived: caller.arrived,
-            is_long_poll,
-            _layout_guard: (awaited == AwaitedBy::OwnershipChanges).then(|| core.layout_users.begin()),
-        };
+        let mut tracker = Self::new(core, kind, caller.arrived);
+        tracker.trace_ids = traced.map_or(TraceIds::NONE, TraceIds::batched);
+        tracker.is_long_poll = awaited == AwaitedBy::Nothing;
+        let work = if tracker.is_long_poll { WorkGuard::default() } else { core.in_flight.begin() };
+        tracker.layout_guard = (awaited == AwaitedBy::OwnershipChanges).then(|| core.layout_users.begin());
 
         let scope = OwnedScope {
             trace: traced.map_or(TraceId::NONE, |traced| traced.trace),

@@ -31,7 +31,7 @@ use crate::wire::blob::Blob;
 use crate::wire::changes::ChangesRequest;
 use crate::wire::error::ServeError;
 use crate::wire::normalize::{ClientWrite, Normalized};
-use crate::wire::properties::Callers;
+use crate::wire::properties::{Callers, RequestKind};
 use crate::wire::rpc::{Fetched, PageRequest, Reply, Request, ScanRequest, StorageKeyRef, Traced};
 use crate::wire::script::ScriptRequest;
 use crate::wire::{blob, fields};
@@ -113,6 +113,29 @@ impl Serve {
             self.check_after_admission(&caller, request, scope.deadline)
         });
         Some((admitted, checked.map(|()| scope)))
+    }
+
+    /// Like [`Serve::admit_now`], for Redis commands in an atomic namespace. A rejection is recorded here. The executor
+    /// checks the grants, because a script reveals its keys only as it runs.
+    ///
+    /// The commands wait in the queue of their namespace instead of the node's. That keeps them in order, and a slow
+    /// namespace cannot take the capacity of the others.
+    pub(super) fn admit_transaction(&self, caller: Caller<'_>, may_write: bool) -> Result<AdmittedRequest, ServeError> {
+        let core = &self.0;
+        let kind = if may_write { RequestKind::Put } else { RequestKind::Get };
+        let tracker = RequestTracker::new(core, kind, caller.arrived);
+        let checked = core.exclusion.check(kind).and_then(|()| self.check_caller(&caller, may_write, caller.deadline));
+        match checked.and_then(|()| self.admission(&caller).enter_unqueued(caller.bytes)) {
+            Ok(permit) => {
+                let counter = if may_write { &core.meters.puts } else { &core.meters.gets };
+                counter.increment();
+                Ok(AdmittedRequest { tracker, receipt: None, _permit: permit })
+            }
+            Err(error) => {
+                tracker.end(caller.label, &Reply::Error(error.clone()), &StageTimings::default());
+                Err(error)
+            }
+        }
     }
 
     /// Passes a request that [`Serve::admit_now`] has admitted to the coordinator. `respond` must not block.
@@ -303,8 +326,17 @@ impl Serve {
         request: &Request,
         deadline: Instant,
     ) -> Result<(), ServeError> {
+        self.check_caller(caller, request.starts_write(), deadline)?;
+        match request {
+            Request::Submit(submission) if caller.peer.is_none() => rights::check_command(caller.identity, submission),
+            request => rights::check(&self.0, caller.identity, request),
+        }
+    }
+
+    /// Checks that the caller still waits for the response, and is still trusted.
+    fn check_caller(&self, caller: &Caller<'_>, starts_write: bool, deadline: Instant) -> Result<(), ServeError> {
         // The sender has given up on an overdue write, and may have written or deleted the key since.
-        if request.starts_write() && deadline <= Instant::now() {
+        if starts_write && deadline <= Instant::now() {
             coverage::reached(Branch::OverdueWrite);
             self.0.meters.overdue_writes.increment();
             let text = "the write was delayed beyond its timeout, and was not applied";
@@ -315,10 +347,7 @@ impl Serve {
         if let Some(reason) = caller.verdict.distrust() {
             return Err(ServeError::Forbidden(reason.message(caller.identity)));
         }
-        match request {
-            Request::Submit(submission) if caller.peer.is_none() => rights::check_command(caller.identity, submission),
-            request => rights::check(&self.0, caller.identity, request),
-        }
+        Ok(())
     }
 
     /// Checks a data request from a QUIC client against the rate limits, and charges it. Other callers are not charged

@@ -14,6 +14,7 @@ use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 
+use crate::commands::reply::CommandError;
 use crate::common::env::wait_idle;
 use crate::net::grants::{Grant, Permission, Permissions};
 use crate::net::identity::{Certificate, IdentityError};
@@ -21,7 +22,6 @@ use crate::net::tls::KeyUsage;
 use crate::net::trust::{Monitor, Verdict};
 use crate::net::{Grants, Identity};
 use crate::node::{LocalClient, Principal};
-use crate::resp::reply::CommandError;
 use crate::resp::users::{Login, Users};
 
 /// The identity name of clients on a listener without authentication.

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
+use crate::commands::reply::CommandError;
 use crate::resp::limits;
-use crate::resp::reply::CommandError;
 use crate::resp::server::Server;
 
 /// Allocations up to this size are not counted.
@@ -32,6 +32,8 @@ pub(super) struct MemoryBudget {
     /// The sequence number of the next command to be answered.
     next_sequence: AtomicU64,
     advanced: Notify,
+    /// The sequence number of the first command that has started with the client's current grants.
+    first_authorized: AtomicU64,
 }
 
 impl MemoryBudget {
@@ -43,6 +45,7 @@ impl MemoryBudget {
             output_bytes: AtomicUsize::new(0),
             next_sequence: AtomicU64::new(0),
             advanced: Notify::new(),
+            first_authorized: AtomicU64::new(0),
         })
     }
 
@@ -119,6 +122,16 @@ impl MemoryBudget {
             }
             advanced.await;
         }
+    }
+
+    /// Records that the commands before this one have started with grants that no longer apply.
+    pub(super) fn revoke_turns_before(&self, sequence: u64) {
+        self.first_authorized.store(sequence, Ordering::Relaxed);
+    }
+
+    /// Checks whether a command that has waited for its turn must not use the store any more.
+    pub(super) fn is_turn_revoked(&self, sequence: u64) -> bool {
+        sequence < self.first_authorized.load(Ordering::Relaxed)
     }
 
     /// Checks that `bytes` more fit within the server's limit. The connection's limit is ignored, so use this only for

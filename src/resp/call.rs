@@ -5,11 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::resp::reply::Reply;
+use crate::commands::command::{Command, Run};
+use crate::commands::reply::Reply;
+use crate::commands::table;
 use crate::resp::server::Server;
 use crate::resp::slowlog::Excerpt;
 use crate::resp::state::ConnectionState;
-use crate::resp::table::{Command, Run};
 
 /// The measurement of a command that has started but not finished.
 pub(super) struct Call {
@@ -31,7 +32,12 @@ impl Call {
     pub(super) fn end(self, server: &Server, client: &ConnectionState, reply: &Reply) {
         // As in Redis, the time for which a command is blocked does not count.
         let duration = if self.command.is_blocking() { Duration::ZERO } else { self.started.elapsed() };
-        server.stats.record_call(self.command.index(), self.command.name, duration, matches!(reply, Reply::Error(_)));
+        server.stats.record_call(
+            table::index_of(self.command),
+            self.command.name,
+            duration,
+            matches!(reply, Reply::Error(_)),
+        );
         server.slowlog.record(&self.excerpt, duration, client, || server.env.wall_ms());
     }
 }

@@ -2,11 +2,10 @@
 
 use ring::digest;
 
+use crate::commands::args::{Args, is};
+use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::model::types::NodeName;
-use crate::resp::args::is;
 use crate::resp::limitation;
-use crate::resp::parse::Args;
-use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::topology::{Address, Mode, SLOTS, Shard, slot};
 

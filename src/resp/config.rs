@@ -3,10 +3,9 @@
 
 use bytes::Bytes;
 
+use crate::commands::args::{Args, glob_matches, integer, is};
+use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::model::types::EvictionPolicy;
-use crate::resp::args::{glob_matches, integer, is};
-use crate::resp::parse::Args;
-use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::server::Server;
 use crate::resp::session::Session;
 use crate::resp::{limitation, limits};

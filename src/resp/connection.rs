@@ -9,8 +9,8 @@
 use std::collections::VecDeque;
 use std::future::{pending, poll_fn};
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -20,11 +20,15 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::task::{unconstrained, yield_now};
 use tokio::time::{Instant, sleep_until, timeout};
-use tokio_util::sync::CancellationToken;
 
+use crate::commands::args::Args;
+use crate::commands::command::{Command, Flag, KeyAccess, Run};
+use crate::commands::reply::{CommandError, CommandResult, Reply};
+use crate::commands::{subcommands, table, unsupported};
 use crate::model::types::Namespace;
 use crate::node::{DisconnectReason, Receipt};
-use crate::resp::atomic::{self, route};
+use crate::resp::atomic::blocking::BlockingCommand;
+use crate::resp::atomic::route;
 use crate::resp::budget::MemoryBudget;
 use crate::resp::call::Call;
 use crate::resp::input::{Input, ReadMode};
@@ -32,14 +36,12 @@ use crate::resp::late::Arrival;
 use crate::resp::metered::Metered;
 use crate::resp::order::Claim;
 use crate::resp::output::Output;
-use crate::resp::parse::{Args, ParseError};
-use crate::resp::reply::{CommandError, CommandResult, Reply};
+use crate::resp::parse::ParseError;
 use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
 use crate::resp::state::ReplyMode;
-use crate::resp::table::{Command, Run};
 use crate::resp::transaction::{Action, Transaction};
-use crate::resp::{dispatch, limitation, limits, pubsub, rate_limit, subcommands, table, unsupported};
+use crate::resp::{atomic, dispatch, limitation, limits, pubsub, rate_limit};
 
 /// The number of commands that are parsed before the connection lets other tasks run.
 const COMMANDS_PER_TURN: usize = 1024;
@@ -124,8 +126,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
         waiting: None,
         completed: 0,
         pipeline_len: 0,
-        hangup: CancellationToken::new(),
-        blocking_until: 0,
+        blocking: Weak::new(),
         is_released: false,
     };
 
@@ -134,7 +135,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
     connection.session.access.take_release();
     let result = connection.run().await;
     connection.session.subscriber = None;
-    connection.hangup.cancel();
+    connection.cancel_blocking();
     // Commands that have started run to completion even if the client has disconnected.
     loop {
         connection.output = Output::default();
@@ -162,10 +163,8 @@ struct Connection<S> {
     budget: Arc<MemoryBudget>,
     /// The running timeout and its deadline.
     timer: Option<(Timeout, Instant)>,
-    /// Cancelled when the client is gone or the connection is closing, which ends the wait of a blocking command.
-    hangup: CancellationToken,
-    /// A blocking command is in flight until `completed` reaches this number.
-    blocking_until: u64,
+    /// The blocking command in flight, if any. There is at most one, because such a command runs alone.
+    blocking: Weak<BlockingCommand>,
     /// Whether the connection closes once the commands that it has received have their replies.
     is_released: bool,
 }
@@ -179,8 +178,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             let stall = self.start_commands();
             self.session.closing |= stall == Stall::NeedsInput && self.input.has_ended();
             self.session.closing |= self.is_released && (stall == Stall::NeedsInput || self.is_blocking());
-            if self.is_blocking() && (self.session.closing || self.input.has_ended()) {
-                self.hangup.cancel();
+            if self.session.closing || self.input.has_ended() {
+                self.cancel_blocking();
             }
             self.serve_subscriber()?;
             self.charge_buffers(stall);
@@ -257,7 +256,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Closes the connection if the client is no longer allowed to be connected, or has lost a grant that one of its
-    /// subscriptions needs. Also notices that the node releases its clients.
+    /// subscriptions needs. Keeps waiting commands from using old grants. Also notices
+    /// that the node releases its clients.
     fn check_access(&mut self) {
         let is_new = self.session.state.connected_at.elapsed() < limits::REDIS_RELEASE_GRACE;
         if self.session.access.take_release() && !is_new && !self.is_released {
@@ -265,7 +265,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.session.server.record_disconnect(self.session.state.address, DisconnectReason::Isolated);
             self.is_released = true;
         }
-        if let Err(error) = self.session.check_access().and_then(|()| pubsub::check_subscriptions(&self.session)) {
+
+        let before = self.session.state.clone();
+        let checked = self.session.check_access();
+        if checked.is_err() || self.session.state.principal != before.principal {
+            self.budget.revoke_turns_before(self.next_sequence());
+            if let Some(blocking) = self.blocking.upgrade()
+                && let Some(old) = &before.principal
+                && let Some(new) = &self.session.state.principal
+            {
+                blocking.on_grants_changed(&old.identity, &new.identity);
+            }
+        }
+        if let Err(error) = checked.and_then(|()| pubsub::check_subscriptions(&self.session)) {
             // Discard the subscriber's queued messages, because some may have been published after the client lost its
             // access.
             self.session.subscriber = None;
@@ -280,7 +292,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if !self.in_flight.is_empty() && (!self.budget.fits(claim.bytes) || conflicts()) {
             return Some(Stall::Busy);
         }
-        (command.subscribes() && !pubsub::prepare_subscription(&mut self.session)).then_some(Stall::AwaitingForwarding)
+        (command.has(Flag::Subscribes) && !pubsub::prepare_subscription(&mut self.session))
+            .then_some(Stall::AwaitingForwarding)
     }
 
     /// Moves published messages from the subscriber's mailbox to the output, until the output reaches `output_max`
@@ -323,7 +336,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.session
             .subscriber
             .take_if(|subscriber| !subscriber.is_subscribed() && subscriber.mailbox.closed().is_none());
-        if matches!(command.name, "auth" | "hello")
+        if command.has(Flag::LogsIn)
             && let Err(error) = pubsub::check_subscriptions(&self.session)
         {
             self.close_with(error);
@@ -331,7 +344,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     fn is_blocking(&self) -> bool {
-        self.completed < self.blocking_until
+        self.blocking.strong_count() > 0
+    }
+
+    /// Ends the wait of the blocking command, if there is one.
+    fn cancel_blocking(&self) {
+        if let Some(blocking) = self.blocking.upgrade() {
+            blocking.cancel();
+        }
+    }
+
+    /// Returns the sequence number of the next command to start.
+    fn next_sequence(&self) -> u64 {
+        self.completed + self.claims.len() as u64
     }
 
     fn is_authenticated(&self) -> bool {
@@ -425,7 +450,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             // Clients use `PING` to learn that they have received all earlier messages.
             self.queue_messages(usize::MAX);
             let command = found.as_ref().ok();
-            if let Some(reply) = command.and_then(|command| pubsub::intercept(&self.session, command.name, &args)) {
+            if let Some(reply) = command.and_then(|command| pubsub::intercept(&self.session, command, &args)) {
                 return self.queue_reply(reply);
             }
         }
@@ -439,15 +464,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
         };
 
-        let allowed_without_auth = ["auth", "hello", "quit", "reset"].contains(&command.name);
-        if !self.is_authenticated() && !allowed_without_auth {
+        if !self.is_authenticated() && !command.has(Flag::NoAuth) {
             let error = self.transaction.reject(&args[0], CommandError::from_static("NOAUTH Authentication required."));
             return self.queue_reply(Reply::Error(error));
         }
 
-        let (server, claim) = (&self.session.server, Claim::for_command(command, &args));
+        let server = &self.session.server;
+        let claim = Claim::for_command(command, &args);
         let atomic = route::namespace_of(server, self.session.state.database, command, &args);
-        let atomic = atomic.filter(|_| command.name != "watch" && !route::covers_database(command));
+        let atomic = atomic.filter(|_| command.access != KeyAccess::Nothing && !command.has(Flag::WholeDatabase));
         let claim = match atomic {
             None => claim,
             Some(namespace) if atomic::listener::can_pipeline(server, namespace, command, &args) => {
@@ -474,7 +499,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let args = match self.transaction.intercept(&mut self.session, &self.budget, command, args) {
             Action::Run(args) => args,
             Action::Reply(reply) => {
-                if command.subscribes() {
+                if command.has(Flag::Subscribes) {
                     // A transaction has rejected the command, so the subscriber that was prepared for it is not needed.
                     self.update_subscriber(command);
                 }
@@ -495,8 +520,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
 
         match command.run {
-            Run::Immediate(run) => {
-                let result = run(&mut self.session, &args);
+            Run::Immediate(action) => {
+                let result = dispatch::run_on_session(action, &mut self.session, &args);
                 self.end_call(call, result.into());
                 if self.session.subscriber.is_some() {
                     self.update_subscriber(command);
@@ -514,12 +539,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                         self.submit(claim, receipt, call, |scope| dispatch::run(command, scope, args))
                     }
                     (Ok(receipt), Some(namespace)) => {
-                        let hangup = self.hangup.clone();
-                        self.submit(claim, receipt, call, |scope| {
-                            atomic::listener::run(scope, namespace, command, args, hangup)
-                        });
-                        if command.is_blocking() {
-                            self.blocking_until = self.completed + self.claims.len() as u64;
+                        if let Run::Blocking(form, _) = command.run {
+                            debug_assert!(!self.is_blocking(), "a blocking command runs alone");
+                            let blocking = BlockingCommand::new(namespace, command.keys_of(&args).cloned().collect());
+                            self.blocking = Arc::downgrade(&blocking);
+                            self.submit(claim, receipt, call, |scope| Box::pin(blocking.run(scope, form, args)));
+                        } else {
+                            self.submit(claim, receipt, call, |scope| {
+                                atomic::listener::run(scope, namespace, command, args)
+                            });
                         }
                     }
                 }
@@ -555,7 +583,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let resp3 = state.resp3;
         let wants_reply = self.wants_reply();
         let budget = self.budget.clone();
-        let sequence = self.completed + self.claims.len() as u64;
+        let sequence = self.next_sequence();
 
         budget.add(claim.bytes);
         let result = run(CommandScope {
@@ -769,7 +797,7 @@ fn find_command(args: &Args) -> Result<&'static Command, CommandError> {
     if !command.accepts_arity(args.len()) {
         return Err(CommandError::wrong_arity(command.name));
     }
-    subcommands::check(command.name, args).map_err(|mistake| mistake.error(command.name, &args[1]))?;
+    subcommands::check(command.subcommands, args).map_err(|mistake| mistake.error(command.name, &args[1]))?;
     Ok(command)
 }
 

@@ -1,62 +1,124 @@
-//! Runs a command against the store, in the way that its row in the command table prescribes.
+//! Chooses the requests for a command that runs alone, unless it goes to the sequencer of an atomic namespace.
 //!
 //! A command whose keys are all the same key is atomic: it is one read, one write, or one update at an owner.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use crate::resp::parse::Args;
-use crate::resp::reply::{CommandError, CommandResult, ErrorKind, Reply};
+use crate::commands::args::Args;
+use crate::commands::command::{Command, Flag, Handler, Run, SessionCommand};
+use crate::commands::remedy::MAKE_ATOMIC;
+use crate::commands::reply::{CommandError, CommandResult};
+use crate::commands::update::{KeyState, Put, Write};
+use crate::commands::{executor, table, unsupported};
+use crate::resp::handlers::{keys, pops, rename, strings};
 use crate::resp::scope::CommandScope;
 use crate::resp::server::Server;
+use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
-use crate::resp::table::{Command, Run};
-use crate::resp::update::{KeyState, Put};
-use crate::resp::{eval, limits, unsupported};
-use crate::wire::command::Expiry;
+use crate::resp::{cluster, config, eval, info, pubsub, sentinel, session};
+
+type Started = BoxFuture<'static, CommandResult>;
 
 /// Starts a command whose number of arguments has been checked. Commands that need the connection's session cannot run
 /// here; the caller must handle them.
-pub(super) fn run(command: &'static Command, scope: CommandScope, args: Args) -> BoxFuture<'static, CommandResult> {
+pub(super) fn run(command: &'static Command, scope: CommandScope, args: Args) -> Started {
+    if let Some(handler) = command.handler {
+        return function_of(handler)(scope, args);
+    }
     match command.run {
-        Run::Async(run) | Run::Composite(run, _) => run(scope, args),
-        Run::Script => Box::pin(eval::eval(scope, args)),
+        Run::Script(_) => Box::pin(eval::eval(scope, args)),
+        Run::Publish(kind) => Box::pin(pubsub::publish(&scope, kind, &args[1], &args[2])),
         Run::Keyless(run) => Box::pin(async move { run(&args, keyless_time(&scope.server, command)) }),
         Run::Read(read) => Box::pin(async move {
-            let current = scope.read(&args[1]).await?;
+            let current = read_key(&scope, command, &args[1]).await?;
             scope.server.stats.record_lookup(current.value.is_some());
             read(&args, scope.context(), current)
         }),
-        Run::ReadAll(read) => Box::pin(async move {
-            let states = read_keys(&scope, command, &args).await?;
-            for state in &states {
+        Run::ReadAll(_) => Box::pin(async move {
+            let sources = read_sources(&scope, command, &args).await?;
+            for state in &sources {
                 scope.server.stats.record_lookup(state.value.is_some());
             }
-            read(&args, states)
+            executor::combine_sources(command, &args, sources).map(|(_, reply)| reply)
         }),
-        Run::Store(compute) => Box::pin(async move {
+        Run::Store(_) => Box::pin(async move {
             if let Some(key) = command.only_key(&args) {
                 return scope.update(key, &args).await;
             }
-            let sources: Vec<Bytes> = command.keys_of(&args).skip(1).cloned().collect();
-            let value = compute(&args, scope.read_all(&sources).await?)?;
-            let size = Reply::count(value.len());
-            scope.set(&args[1], value, Expiry::NamespaceDefault).await?;
-            Ok(size)
+            let sources = read_sources(&scope, command, &args).await?;
+            let (write, reply) = executor::combine_sources(command, &args, sources)?;
+            if let Write::Replace(value, expiry) = write {
+                scope.set(&args[1], value, expiry).await?;
+            }
+            Ok(reply)
         }),
-        Run::Put(parse) => Box::pin(async move {
-            let parsed = parse(&args, scope.now_ms()).inspect_err(|error| report_several_keys(&scope, command, error));
-            put(&scope, &args[1], parsed?).await
-        }),
+        Run::Put(parse) => Box::pin(async move { put(&scope, &args[1], parse(&args, scope.now_ms())?).await }),
         Run::Update(parse) => Box::pin(async move {
             // Argument errors are reported without contacting an owner.
-            parse(&args).map(drop).inspect_err(|error| report_several_keys(&scope, command, error))?;
+            parse(&args).map(drop)?;
             scope.update(&args[1], &args).await
         }),
-        Run::Atomic => Box::pin(async move { Err(reject_in_ordinary_namespace(&scope.server, &scope.state, command)) }),
-        Run::Immediate(_) | Run::Transaction(_) => Box::pin(async move {
+        Run::OnKeys(_) | Run::Blocking(..) => {
+            Box::pin(async move { Err(reject_in_ordinary_namespace(&scope.server, &scope.state, command)) })
+        }
+        Run::Immediate(_) | Run::Transaction(_) | Run::Listener => Box::pin(async move {
             Err(CommandError::err(format!("'{}' can only run directly on a client connection", command.name)))
         }),
+    }
+}
+
+fn function_of(handler: Handler) -> fn(CommandScope, Args) -> Started {
+    match handler {
+        Handler::Cluster => |scope, args| Box::pin(cluster::cluster(scope, args)),
+        Handler::Copy => |scope, args| Box::pin(keys::copy(scope, args)),
+        Handler::Dbsize => |scope, args| Box::pin(keys::dbsize(scope, args)),
+        Handler::Del => |scope, args| Box::pin(keys::del(scope, args)),
+        Handler::Flushall => |scope, args| Box::pin(keys::flushall(scope, args)),
+        Handler::Flushdb => |scope, args| Box::pin(keys::flushdb(scope, args)),
+        Handler::Getex => |scope, args| Box::pin(strings::getex(scope, args)),
+        Handler::Info => |scope, args| Box::pin(info::info(scope, args)),
+        Handler::Keys => |scope, args| Box::pin(keys::keys(scope, args)),
+        Handler::Lmove => |scope, args| Box::pin(pops::lmove(scope, args)),
+        Handler::Lmpop => |scope, args| Box::pin(pops::lmpop(scope, args)),
+        Handler::Mset => |scope, args| Box::pin(strings::mset(scope, args)),
+        Handler::Msetnx => |scope, args| Box::pin(strings::msetnx(scope, args)),
+        Handler::Pubsub => |scope, args| Box::pin(pubsub::pubsub(scope, args)),
+        Handler::Randomkey => |scope, args| Box::pin(keys::randomkey(scope, args)),
+        Handler::Rename => |scope, args| Box::pin(rename::rename(scope, args)),
+        Handler::Renamenx => |scope, args| Box::pin(rename::renamenx(scope, args)),
+        Handler::Scan => |scope, args| Box::pin(keys::scan(scope, args)),
+        Handler::Script => |scope, args| Box::pin(eval::script(scope, args)),
+        Handler::Sentinel => |scope, args| Box::pin(sentinel::sentinel(scope, args)),
+        Handler::Set => |scope, args| Box::pin(strings::set(scope, args)),
+        Handler::Wait => |scope, args| Box::pin(keys::wait(scope, args)),
+        Handler::Zmpop => |scope, args| Box::pin(pops::zmpop(scope, args)),
+    }
+}
+
+/// Runs a command that needs the connection's session.
+pub(super) fn run_on_session(command: SessionCommand, session: &mut Session, args: &Args) -> CommandResult {
+    match command {
+        SessionCommand::Auth => session::auth(session, args),
+        SessionCommand::Client => session::client(session, args),
+        SessionCommand::Config => config::config(session, args),
+        SessionCommand::Consistency => session::consistency(session, args),
+        SessionCommand::Describe => table::describe(args),
+        SessionCommand::Function => session::function(session, args),
+        SessionCommand::Hello => session::hello(session, args),
+        SessionCommand::Latency => info::latency(session, args),
+        SessionCommand::NoEffect => session::ok(session, args),
+        SessionCommand::Psubscribe => pubsub::psubscribe(session, args),
+        SessionCommand::Punsubscribe => pubsub::punsubscribe(session, args),
+        SessionCommand::Quit => session::quit(session, args),
+        SessionCommand::Reset => session::reset(session, args),
+        SessionCommand::Role => info::role(session, args),
+        SessionCommand::Select => session::select(session, args),
+        SessionCommand::Slowlog => info::slowlog(session, args),
+        SessionCommand::Ssubscribe => pubsub::ssubscribe(session, args),
+        SessionCommand::Subscribe => pubsub::subscribe(session, args),
+        SessionCommand::Sunsubscribe => pubsub::sunsubscribe(session, args),
+        SessionCommand::Unsubscribe => pubsub::unsubscribe(session, args),
     }
 }
 
@@ -67,36 +129,31 @@ pub(super) fn reject_in_ordinary_namespace(
     command: &Command,
 ) -> CommandError {
     let name = command.name.as_bytes();
-    server.report_limitation(client, &command.name.to_uppercase(), unsupported::reason_for(name).unwrap_or_default());
+    server.report_limitation(
+        client,
+        &command.name.to_uppercase(),
+        unsupported::reason_for(name).unwrap_or(MAKE_ATOMIC),
+    );
     unsupported::error(name)
 }
 
-/// Reports to the operator that a command such as `LMOVE` was rejected, if the cause is that it has several keys.
-fn report_several_keys(scope: &CommandScope, command: &Command, error: &CommandError) {
-    if error.kind == ErrorKind::CrossSlot
-        && let Some(remedy) = unsupported::reason_for(command.name.as_bytes())
-    {
-        let subject = format!("{} on several keys", command.name.to_uppercase());
-        scope.server.report_limitation(&scope.state, &subject, remedy);
-    }
-}
-
-/// Returns the time in microseconds for a command without a key. Only `TIME` uses it, and reading the clock takes a lock.
+/// Returns the time in microseconds for a command without a key, if the command uses it. Reading the clock takes a lock.
 pub(super) fn keyless_time(server: &Server, command: &Command) -> u64 {
-    if command.name == "time" { server.scripts.clock.next_us() } else { 0 }
+    if command.has(Flag::ReadsClock) { server.scripts.clock.next_us() } else { 0 }
 }
 
-/// Returns the state of each key argument. If they all name the same key, they all get the same state.
-async fn read_keys(scope: &CommandScope, command: &Command, args: &[Bytes]) -> Result<Vec<KeyState>, CommandError> {
-    let Some(key) = command.only_key(args) else {
-        let keys: Vec<Bytes> = command.keys_of(args).cloned().collect();
-        return scope.read_all(&keys).await;
-    };
-    let (state, count) = (scope.read(key).await?, command.keys_of(args).count());
-    if count.saturating_mul(state.size()) > limits::REDIS_REPLY_MAX {
-        return Err(CommandError::values_too_large());
+async fn read_key(scope: &CommandScope, command: &Command, key: &Bytes) -> Result<KeyState, CommandError> {
+    if command.has(Flag::HeaderOnly) { scope.read_header(key).await } else { scope.read(key).await }
+}
+
+/// Returns the state of each source key. If all keys of the command are the same, they all get the same state.
+async fn read_sources(scope: &CommandScope, command: &Command, args: &[Bytes]) -> Result<Vec<KeyState>, CommandError> {
+    if let Some(key) = command.only_key(args) {
+        let state = read_key(scope, command, key).await?;
+        return Ok(vec![state; command.sources_of(args).count()]);
     }
-    Ok(vec![state; count])
+    let keys: Vec<Bytes> = command.sources_of(args).cloned().collect();
+    if command.has(Flag::HeaderOnly) { scope.read_headers(&keys).await } else { scope.read_all(&keys).await }
 }
 
 async fn put(scope: &CommandScope, key: &Bytes, put: Put) -> CommandResult {

@@ -6,18 +6,18 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use futures_util::future::join_all;
 
+use crate::commands::args::{Args, is};
+use crate::commands::envelope::{Caller, ChannelRule, CommandOutput, ScriptedReply, ScriptedTransaction};
+use crate::commands::lua::Abort;
+use crate::commands::reply::{CommandError, CommandResult, Reply};
+use crate::commands::{envelope, lua, script, table};
 use crate::model::types::Namespace;
 use crate::net::{Identity, Permission};
 use crate::node::ScriptAbortReason;
-use crate::resp::args::is;
-use crate::resp::envelope::{Caller, ChannelRule, CommandOutput, ScriptedReply, ScriptedTransaction};
-use crate::resp::lua::Abort;
-use crate::resp::parse::Args;
-use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
-use crate::resp::script::{EvalKind, Origin};
+use crate::resp::script_state::Origin;
 use crate::resp::server::Server;
-use crate::resp::{envelope, limitation, lua, pubsub, script};
+use crate::resp::{limitation, pubsub};
 use crate::wire::blob;
 use crate::wire::blob::Blob;
 use crate::wire::command::Watch;
@@ -67,7 +67,7 @@ async fn eval_with_restarts(scope: CommandScope, mut args: Args, restarts: usize
 
     let commands = [args];
     let outputs =
-        run(&scope, key, &commands, None, restarts).await.map_err(|error| match EvalKind::of(&commands[0]) {
+        run(&scope, key, &commands, None, restarts).await.map_err(|error| match table::eval_kind(&commands[0]) {
             Some(kind) if kind.is_read_only && error.is_uncertain() => CommandError::READ_UNAVAILABLE,
             _ => error,
         })?;
@@ -100,7 +100,7 @@ pub(super) async fn transact(
     on_other_key: OnOtherKey,
 ) -> Result<Option<Vec<CommandOutput>>, CommandError> {
     let may_restart = on_other_key == OnOtherKey::Restart;
-    debug_assert!(!may_restart || watch.is_none() && commands.iter().all(|args| EvalKind::of(args).is_some()));
+    debug_assert!(!may_restart || watch.is_none() && commands.iter().all(|args| table::eval_kind(args).is_some()));
     let mut commands = commands.to_vec();
     for args in &mut commands {
         // If an `EVALSHA` names an unknown script, the command is left unchanged. It fails when the transaction
@@ -134,7 +134,7 @@ async fn run(
         // So far, the script has waited only for those earlier commands of the connection that use the script's
         // declared keys. Earlier commands on `first_key` may still be in flight, so wait for them before restarting the
         // script.
-        scope = Cow::Owned(scope.after_earlier_commands().await);
+        scope = Cow::Owned(scope.after_earlier_commands().await?);
         (key, restarts) = (Some(first_key), restarts - 1);
     }
 }
@@ -158,8 +158,9 @@ fn has_script_grant(scope: &CommandScope) -> Result<bool, CommandError> {
 
 /// Caches the script of an `EVAL`, and rewrites an `EVALSHA` as an `EVAL`. Returns false if the script is unknown.
 pub(super) async fn resolve(scope: &CommandScope, args: &mut Args) -> bool {
-    let Some(kind) = EvalKind::of(args) else { return true };
-    let (cache, meters) = (&scope.server.scripts.cache, scope.server.local.redis_meters());
+    let Some(kind) = table::eval_kind(args) else { return true };
+    let cache = &scope.server.scripts.cache;
+    let meters = scope.server.local.redis_meters();
     meters.scripts.increment();
     if !kind.is_by_id {
         // Cache the script now, without waiting for it to compile, because the next command in the client's pipeline
@@ -185,7 +186,7 @@ pub(super) async fn resolve(scope: &CommandScope, args: &mut Args) -> bool {
 
 /// Checks whether [`resolve`] would find a command's script, if it has one, without asking other nodes.
 pub(super) fn is_cached(server: &Server, args: &[Bytes]) -> bool {
-    let is_by_id = EvalKind::of(args).is_some_and(|kind| kind.is_by_id);
+    let is_by_id = table::eval_kind(args).is_some_and(|kind| kind.is_by_id);
     !is_by_id || parse_id(&args[1]).is_none_or(|id| server.scripts.cache.get(&id).is_some())
 }
 
@@ -304,7 +305,7 @@ fn report_abort(scope: &CommandScope, commands: &[Args], reason: Abort) {
         Abort::OtherKey => ("used a second key", limitation::SCRIPT_KEYS),
         Abort::Killed => return,
     };
-    let mut scripts = commands.iter().filter(|args| EvalKind::of(args).is_some());
+    let mut scripts = commands.iter().filter(|args| table::eval_kind(args).is_some());
     let subject = match (scripts.next(), scripts.next()) {
         (Some(args), None) => format!("script {:.8} {problem}", lua::hex(&lua::sha1(&args[1]))),
         _ => format!("a script inside MULTI {problem}"),
@@ -364,7 +365,9 @@ pub(super) async fn script(scope: CommandScope, args: Args) -> CommandResult {
 async fn load(scope: &CommandScope, source: Bytes) -> CommandResult {
     authorize(scope, None)?;
     script::check_header(&source)?;
-    let (local, limits, compiled) = (&scope.server.local, scope.server.scripts.limits, source.clone());
+    let local = &scope.server.local;
+    let limits = scope.server.scripts.limits;
+    let compiled = source.clone();
     let checked = local.run_scripts(scope.deadline, move || lua::check_syntax(&compiled, limits)).await;
     let checked = checked.map_err(|error| CommandError::from_read(&error))?;
     checked.map_err(|reason| script::abort_error(reason, limits, None))??;

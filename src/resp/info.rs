@@ -7,11 +7,10 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
+use crate::commands::args::{Args, is};
+use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::node::KeyCount;
-use crate::resp::args::is;
 use crate::resp::limits;
-use crate::resp::parse::Args;
-use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::server::Server;
 use crate::resp::session::{REDIS_VERSION, Session};

@@ -10,9 +10,10 @@ use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::time::Instant;
 
+use crate::commands::args::Args;
 use crate::resp::late::Arrival;
 use crate::resp::limits;
-use crate::resp::parse::{Args, ParseError, Parser};
+use crate::resp::parse::{ParseError, Parser};
 
 /// The size of one read from the socket, except within large arguments.
 const READ_CHUNK: usize = 16 * 1024;

@@ -1,8 +1,8 @@
 //! The limitations that the listener reports to the operator, with their remedies. See
-//! [`crate::node::RedisLimitations`]. The commands in [`crate::resp::unsupported`] have their own remedies.
+//! [`crate::node::RedisLimitations`]. The commands in [`crate::commands::unsupported`] have their own remedies.
 
+use crate::commands::remedy::with_atomic_remedy;
 use crate::resp::limits;
-use crate::resp::remedy::with_atomic_remedy;
 use crate::resp::state::ConnectionState;
 
 pub(super) const UNKNOWN_COMMAND: &str =

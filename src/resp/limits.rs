@@ -1,8 +1,8 @@
-//! The limits of the Redis listener, together with the [shared limits](crate::common::limits).
+//! The limits of the Redis listener, together with those of commands and the [shared limits](crate::common::limits).
 
 use std::time::Duration;
 
-pub use crate::common::limits::*;
+pub use crate::commands::limits::*;
 
 /// Maximum number of other nodes that a node asks for their Sentinel master.
 pub const SENTINEL_VOTERS_MAX: usize = 4;
@@ -15,10 +15,6 @@ pub const REDIS_RELEASE_GRACE: Duration = Duration::from_secs(2);
 pub const REDIS_IN_FLIGHT_MAX: usize = 128;
 /// Maximum length of an inline command.
 pub const REDIS_INLINE_MAX: usize = 64 * 1024;
-/// Maximum number of arguments of a command.
-pub const REDIS_ARGS_MAX: usize = 1024 * 1024;
-/// Maximum size of a command.
-pub const REDIS_COMMAND_MAX: usize = BATCH_BYTES_MAX + 1024 * 1024;
 /// Maximum number of arguments of a command before authentication.
 pub const REDIS_UNAUTHENTICATED_ARGS_MAX: usize = 10;
 /// Maximum length of an argument before authentication.
@@ -40,20 +36,10 @@ pub const REDIS_CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 pub const REDIS_BUFFERS_MAX: usize = 256 * 1024 * 1024;
 /// Size up to which replies are coalesced before they are sent.
 pub const REDIS_FLUSH_BYTES: usize = 64 * 1024;
-/// Maximum size of a reply.
-pub const REDIS_REPLY_MAX: usize = 64 * 1024 * 1024;
 /// Maximum number of commands in a transaction.
 pub const REDIS_TRANSACTION_COMMANDS_MAX: usize = 100_000;
-/// A transaction with at most this many commands on one key runs directly on a network thread. A longer transaction
-/// runs on a worker thread, like a script.
-pub const REDIS_TRANSACTION_INLINE_MAX: usize = 32;
 /// Maximum size of the commands in a transaction. Each argument counts for 32 bytes more than its length.
 pub const REDIS_TRANSACTION_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Maximum size of the replies to the commands in a transaction.
-pub const REDIS_TRANSACTION_REPLY_MAX: usize = 32 * 1024 * 1024;
-/// Maximum number of bytes that a transaction scans or copies for one key. Each command is charged the size of the
-/// key's whole value.
-pub const REDIS_TRANSACTION_WORK_MAX: u64 = 2 * 1024 * 1024 * 1024;
 /// Number of databases that exist even if `redis.databases` lists fewer.
 pub const REDIS_DATABASES: usize = 16;
 /// Maximum number of entries in a node's `SLOWLOG`.
@@ -62,8 +48,6 @@ pub const REDIS_SLOWLOG_MAX: usize = 1024;
 pub const REDIS_RENAME_ATTEMPTS_MAX: usize = 16;
 /// Maximum number of bytes that are kept of the name of such a command or client.
 pub const REDIS_LIMITATION_NAME_MAX: usize = 64;
-/// Maximum number of keys in a reply.
-pub const REDIS_LISTED_MAX: usize = 1_000_000;
 
 // Pub/sub.
 
@@ -80,22 +64,12 @@ pub const PUBSUB_QUERY_STEPS: usize = 128 * 1024 * 1024;
 
 // Lua scripts.
 
-/// Maximum size of a script's source code.
-pub const SCRIPT_SOURCE_MAX: usize = 256 * 1024;
-/// Maximum size of a script's reply, and of the messages that the script publishes.
-pub const SCRIPT_OUTPUT_MAX: usize = 16 * 1024 * 1024;
-/// Maximum nesting depth of a table that a script returns, encodes or decodes.
-pub const SCRIPT_NESTING_MAX: usize = 128;
-/// Maximum number of nested repetitions and captures in a Lua pattern.
-pub const SCRIPT_PATTERN_DEPTH_MAX: usize = 200;
 /// Maximum number of scripts in a node's cache. The least recently used script is evicted.
 pub const SCRIPT_CACHE_COUNT_MAX: usize = 4096;
 /// Maximum total size of the scripts in a node's cache.
 pub const SCRIPT_CACHE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Memory that a script gets at first if the node is too close to its memory limit to promise it more.
 pub const SCRIPT_MEMORY_MIN: usize = 512 * 1024;
-/// Memory that a thread's Lua state may keep between scripts, mostly as compiled code. A larger state is discarded.
-pub const SCRIPT_IDLE_STATE_MAX: usize = 2 * 1024 * 1024;
 /// Maximum number of messages from `redis.log` that a node logs per second.
 pub const SCRIPT_LOGGED_PER_SECOND: u32 = 10;
 
@@ -105,5 +79,4 @@ pub const SCRIPT_LOGGED_PER_SECOND: u32 = 10;
 pub const USERS_FILE_MAX: u64 = 64 * 1024 * 1024;
 
 const _: () = assert!(REDIS_TRANSACTION_BYTES_MAX <= FRAME_MAX / 2 && REDIS_TRANSACTION_REPLY_MAX <= FRAME_MAX / 2);
-const _: () = assert!(2 * SCRIPT_OUTPUT_MAX < FRAME_MAX, "the reply and the messages of a script must fit in a frame");
 const _: () = assert!(SCRIPT_SOURCE_MAX <= SCRIPT_CACHE_BYTES_MAX, "the largest script must fit in the cache");

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::common::env::Env;
 use crate::node::{DisconnectReason, LocalClient};
 use crate::resp::access::Access;
-use crate::resp::interpreter::CommandInterpreter;
+use crate::resp::script_state::register_interpreter;
 use crate::resp::server::{Server, Settings};
 use crate::resp::session::Session;
 use crate::resp::state::{ConnectionState, ReplyMode};
@@ -120,8 +120,8 @@ impl StreamListener {
 
 /// Registers an interpreter with the node, and creates the state that the connections share.
 fn new_server(node: LocalClient, settings: Settings, port: u16, env: &Env) -> Arc<Server> {
-    let interpreter = CommandInterpreter::register(&node, settings.scripts, env);
-    Server::new(node, interpreter.scripts.clone(), settings, port, env)
+    let scripts = register_interpreter(&node, settings.scripts, env);
+    Server::new(node, scripts, settings, port, env)
 }
 
 async fn accept(redis: RespListener, server: Arc<Server>) {

@@ -6,9 +6,9 @@
 
 use bytes::Bytes;
 
+use crate::commands::args::Args;
+use crate::commands::command::{Command, Flag, KeyAccess, Run};
 use crate::model::types::Namespace;
-use crate::resp::parse::Args;
-use crate::resp::table::{Command, KeyAccess};
 
 /// The keys or other shared state that a command uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,11 +42,12 @@ impl Claim {
 
     pub(super) fn for_command(command: &Command, args: &Args) -> Self {
         let bytes = args.iter().map(Bytes::len).sum();
+        if command.has(Flag::Barrier) || command.changes_subscriptions() {
+            return Self::barrier(bytes);
+        }
         let mut keys = command.keys_of(args);
-        let footprint = match (command.name, command.access, keys.next(), keys.next()) {
-            ("exec" | "script" | "wait" | "watch", ..) => return Self::barrier(bytes),
-            ("publish" | "spublish", ..) => Footprint::Publish,
-            (_, KeyAccess::Nothing, ..) if command.changes_subscriptions() => return Self::barrier(bytes),
+        let footprint = match (command.run, command.access, keys.next(), keys.next()) {
+            (Run::Publish(_), ..) => Footprint::Publish,
             (_, KeyAccess::Nothing, ..) => Footprint::Nothing,
             (_, _, Some(key), None) => Footprint::Key(key.clone()),
             _ => Footprint::ManyKeys,
@@ -82,7 +83,7 @@ impl Claim {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::resp::table;
+    use crate::commands::table;
 
     fn claim(line: &str) -> Claim {
         let args: Args = line.split(' ').map(|arg| Bytes::copy_from_slice(arg.as_bytes())).collect();

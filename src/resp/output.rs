@@ -8,8 +8,8 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, Bytes};
 use tokio::io::AsyncWrite;
 
+use crate::commands::reply::{Reply, write_header};
 use crate::resp::limits;
-use crate::resp::reply::{Reply, write_header};
 
 /// The size threshold for strings in pub/sub messages. A string of at least this size is sent from its shared buffer
 /// instead of being copied.

@@ -5,10 +5,8 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
+use crate::commands::args::{Args, parse_integer};
 use crate::resp::limits;
-
-/// The arguments of a command, starting with its name. Never empty.
-pub(super) type Args = Vec<Bytes>;
 
 /// Input that is not a Redis command. The connection must be closed without parsing the rest of its input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -178,28 +176,6 @@ fn take_line(input: &mut BytesMut, limit: usize, too_long: &str) -> Result<Optio
         line.truncate(end - 1);
     }
     Ok(Some(line))
-}
-
-/// Parses a decimal integer strictly, as Redis does: no plus sign, leading zeros or whitespace.
-pub(super) fn parse_integer(digits: &[u8]) -> Option<i64> {
-    let (negative, rest) = match digits {
-        [b'-', rest @ ..] => (true, rest),
-        rest => (false, rest),
-    };
-
-    let well_formed = match rest {
-        [b'0'] => !negative,
-        [b'1'..=b'9', more @ ..] => more.len() < 19 && more.iter().all(u8::is_ascii_digit),
-        _ => false,
-    };
-    if !well_formed {
-        return None;
-    }
-
-    // Accumulate as a negative number, because `i64::MIN` has no positive counterpart.
-    let negated =
-        rest.iter().try_fold(0_i64, |sum, digit| sum.checked_mul(10)?.checked_sub(i64::from(digit - b'0')))?;
-    if negative { Some(negated) } else { negated.checked_neg() }
 }
 
 /// Splits an inline command into arguments, with shell-like quoting: `"..."` allows escapes and `'...'` does not.

@@ -8,18 +8,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use crate::commands::args::{Args, literal_prefix};
+use crate::commands::command::{Command, Flag, Run};
+use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::common::limits;
 use crate::net::{Identity, Permission};
-use crate::resp::args::{is, literal_prefix};
-use crate::resp::parse::Args;
-use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::server::Server;
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
 use crate::resp::subscriptions::{Subscriber, Topic};
 use crate::resp::topology::Mode;
-use crate::resp::{limitation, sentinel_events, subcommands};
+use crate::resp::{limitation, sentinel_events};
 use crate::wire::blob::Blob;
 use crate::wire::pubsub::{ChannelKind, Message, SubscriptionQuery};
 use crate::wire::rpc::check_value;
@@ -85,28 +85,27 @@ pub(super) fn check_subscriptions(session: &Session) -> Result<(), CommandError>
 /// Handles the commands that behave differently while a RESP2 connection is subscribed. Returns the reply, or `None` if
 /// the command should run as usual. Only a few commands are allowed, because a RESP2 client cannot tell replies from
 /// published messages.
-pub(super) fn intercept(session: &Session, name: &str, args: &Args) -> Option<Reply> {
+pub(super) fn intercept(session: &Session, command: &Command, args: &Args) -> Option<Reply> {
     if session.subscriber.is_none() || session.state.resp3 {
         return None;
     }
-    match name {
-        "ping" if args.len() <= 2 => {
-            Some(Reply::bulk_array([Bytes::from_static(b"pong"), args.get(1).cloned().unwrap_or_default()]))
+    if command.has(Flag::WhileSubscribed) || command.changes_subscriptions() {
+        // Among these commands, only `PING` is keyless. Its reply takes the shape of a message.
+        if matches!(command.run, Run::Keyless(_)) && args.len() <= 2 {
+            return Some(Reply::bulk_array([Bytes::from_static(b"pong"), args.get(1).cloned().unwrap_or_default()]));
         }
-        "ping" | "quit" | "reset" => None,
-        _ if name.ends_with("subscribe") => None,
-        _ => {
-            let has_subcommands = !subcommands::of(name).is_empty();
-            let name = match args.get(1).filter(|_| has_subcommands) {
-                Some(subcommand) => format!("{name}|{:.128}", String::from_utf8_lossy(subcommand)).to_ascii_lowercase(),
-                None => name.to_owned(),
-            };
-            Some(Reply::Error(CommandError::err(format!(
-                "Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in \
-                 this context"
-            ))))
-        }
+        return None;
     }
+
+    let name = match args.get(1).filter(|_| !command.subcommands.is_empty()) {
+        Some(subcommand) => {
+            format!("{}|{:.128}", command.name, String::from_utf8_lossy(subcommand)).to_ascii_lowercase()
+        }
+        None => command.name.to_owned(),
+    };
+    Some(Reply::Error(CommandError::err(format!(
+        "Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
+    ))))
 }
 
 /// Prepares the connection for a subscription, and returns whether the subscription may be confirmed now. A result of
@@ -186,12 +185,6 @@ pub(super) fn publish(
         Ok(receivers)
     });
     async move { Ok(count(published?.await)) }
-}
-
-/// Runs `PUBLISH` and `SPUBLISH`.
-pub(super) fn publish_command(scope: CommandScope, args: Args) -> impl Future<Output = CommandResult> + Send {
-    let kind = if is(&args[0], "spublish") { ChannelKind::Shard } else { ChannelKind::Plain };
-    publish(&scope, kind, &args[1], &args[2])
 }
 
 fn count(number: u64) -> Reply {

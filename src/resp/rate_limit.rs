@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
+use crate::commands::reply::CommandError;
 use crate::model::types::Namespace;
 use crate::node::Receipt;
-use crate::resp::reply::CommandError;
 use crate::resp::server::Server;
 use crate::resp::state::ConnectionState;
 

@@ -5,7 +5,9 @@
 //!
 //! If a write fails with an error that does not start with `UNCERTAIN`, no key was changed.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::convert::identity;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +15,11 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
+use crate::commands::args::Args;
+use crate::commands::envelope;
+use crate::commands::envelope::{Caller, CommandOutput, TransactionReply};
+use crate::commands::reply::{CommandError, CommandResult, ErrorKind, Reply};
+use crate::commands::update::{KeyState, UpdateContext};
 use crate::common::env::Backoff;
 use crate::model::collection::Value;
 use crate::model::types::{Condition, Consistency, Namespace};
@@ -20,13 +27,9 @@ use crate::net::{Identity, Permission};
 use crate::node::{AuditOutcome, Principal};
 use crate::placement::quorum::Quorum;
 use crate::resp::budget::MemoryBudget;
-use crate::resp::envelope::{Caller, CommandOutput, TransactionReply};
-use crate::resp::parse::Args;
-use crate::resp::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use crate::resp::server::Server;
 use crate::resp::state::ConnectionState;
-use crate::resp::update::{KeyState, UpdateContext};
-use crate::resp::{envelope, late, limits};
+use crate::resp::{late, limits};
 use crate::wire::blob;
 use crate::wire::blob::Blob;
 use crate::wire::command::{CommandRequest, Expiry, LiveValue, Watch};
@@ -40,7 +43,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(100);
 
 /// Maximum number of keys in one request of a multi-key write.
 const WRITE_BATCH_KEYS: usize = 64;
-/// Number of concurrent reads when the keys of a command do not fit into one request.
+/// Number of concurrent reads when the keys of a command are in several namespaces.
 const CONCURRENT_READS: usize = 16;
 
 /// The context in which one command of a client runs.
@@ -96,7 +99,8 @@ impl CommandScope {
 
     /// Checks whether the connection's writes of a key are acknowledged without waiting for the other sites.
     pub(super) fn writes_locally(&self, key: &[u8]) -> bool {
-        let (view, namespace) = (self.server.local.view(), self.namespace(key));
+        let view = self.server.local.view();
+        let namespace = self.namespace(key);
         // An overwrite without an explicit W also waits for the namespace's R.
         let reads_locally = || {
             view.policy(namespace)
@@ -179,27 +183,47 @@ impl CommandScope {
         // The value does not fit in the connection's memory budget. Drop the value, and read it again after all earlier
         // commands are answered. The reply can then be sent immediately.
         drop(state);
-        let state = self.after_earlier_commands().await.fetch(key).await?;
+        let state = self.after_earlier_commands().await?.fetch(key).await?;
         self.budget.check_server_limit(state.size())?;
         Ok(state)
     }
 
     /// Like [`Self::read`], for several keys. The states are in the order of the keys.
     pub(super) async fn read_all(&self, keys: &[Bytes]) -> Result<Vec<KeyState>, CommandError> {
-        let states = self.fetch_all(keys).await?;
+        let states = self.fetch_all(keys, identity).await?;
         if self.budget.fits(total_size(&states)) {
             return Ok(states);
         }
 
         drop(states);
-        let states = self.after_earlier_commands().await.fetch_all(keys).await?;
+        let states = self.after_earlier_commands().await?.fetch_all(keys, identity).await?;
         self.budget.check_server_limit(total_size(&states))?;
         Ok(states)
     }
 
-    /// Waits until all earlier commands of the connection are answered, and returns a scope with a new deadline.
-    pub(super) async fn after_earlier_commands(&self) -> Self {
+    /// Reads the existence, type and expiry of a key. The value is dropped at once, so it needs no memory budget.
+    pub(super) async fn read_header(&self, key: &Bytes) -> Result<KeyState, CommandError> {
+        self.fetch(key).await.map(KeyState::into_header)
+    }
+
+    /// Like [`Self::read_header`], for several keys. Their values may have any total size.
+    pub(super) async fn read_headers(&self, keys: &[Bytes]) -> Result<Vec<KeyState>, CommandError> {
+        self.fetch_all(keys, KeyState::into_header).await
+    }
+
+    /// Waits until all earlier commands of the connection are answered, and returns a scope with a new deadline. A client
+    /// can prolong that wait by not reading its replies, so this fails if its grants have changed in the meantime.
+    pub(super) async fn after_earlier_commands(&self) -> Result<Self, CommandError> {
         self.budget.wait_for_turn(self.sequence).await;
+        if self.budget.is_turn_revoked(self.sequence) {
+            return Err(CommandError::unavailable(
+                "the client's grants changed while the command waited; send it again",
+            ));
+        }
+        Ok(self.with_new_deadline())
+    }
+
+    fn with_new_deadline(&self) -> Self {
         Self { deadline: Instant::now() + self.server.settings.timeout, ..self.clone() }
     }
 
@@ -208,18 +232,14 @@ impl CommandScope {
         key_state(outcome.unwrap_or_else(|| Err(missing_outcome())))
     }
 
-    async fn fetch_all(&self, keys: &[Bytes]) -> Result<Vec<KeyState>, CommandError> {
-        let Some(namespace) = keys.first().map(|key| self.namespace(key)) else { return Ok(Vec::new()) };
-        if keys.len() <= limits::BATCH_KEYS_MAX && keys.iter().all(|key| self.namespace(key) == namespace) {
-            let outcomes = self.get(namespace, &keys.iter().cloned().map(Blob).collect::<Vec<_>>()).await?;
-            return outcomes.into_iter().map(key_state).collect();
-        }
-
+    /// Reads keys in as many steps as their number and size need, and keeps the part of each state that `keep` returns.
+    async fn fetch_all(&self, keys: &[Bytes], keep: fn(KeyState) -> KeyState) -> Result<Vec<KeyState>, CommandError> {
         let mut states = Vec::with_capacity(keys.len());
         let mut size = 0;
-        for chunk in keys.chunks(CONCURRENT_READS) {
-            for state in join_all(chunk.iter().map(|key| self.fetch(key))).await {
-                let state = state?;
+        while states.len() < keys.len() {
+            let scope = if states.is_empty() { Cow::Borrowed(self) } else { Cow::Owned(self.with_new_deadline()) };
+            for outcome in scope.get_some(&keys[states.len()..]).await? {
+                let state = keep(key_state(outcome)?);
                 size += state.size();
                 states.push(state);
             }
@@ -230,6 +250,27 @@ impl CommandScope {
         Ok(states)
     }
 
+    /// Reads the first of these keys, and as many of the following keys as fit into one step.
+    async fn get_some(&self, keys: &[Bytes]) -> Result<Vec<Result<KeyRead, ServeError>>, CommandError> {
+        debug_assert!(!keys.is_empty());
+        let keys = &keys[..keys.len().min(limits::BATCH_KEYS_MAX)];
+        let namespace = self.namespace(&keys[0]);
+        if keys.iter().any(|key| self.namespace(key) != namespace) {
+            let keys = &keys[..keys.len().min(CONCURRENT_READS)];
+            let reads = join_all(keys.iter().map(|key| self.get_one(key))).await;
+            return reads.into_iter().map(|read| read.map(Ok)).collect();
+        }
+
+        let mut outcomes = self.get(namespace, &keys.iter().cloned().map(Blob).collect::<Vec<_>>()).await?;
+        outcomes.resize_with(keys.len(), || Err(missing_outcome()));
+        // The keys that no longer fit into the response have a limit error, and are left for the next step. A key that
+        // exceeds a limit by itself is then the first one, and keeps its error.
+        if let Some(index) = outcomes.iter().position(|outcome| matches!(outcome, Err(ServeError::Limit(_)))) {
+            outcomes.truncate(index.max(1));
+        }
+        Ok(outcomes)
+    }
+
     async fn get(
         &self,
         namespace: &Namespace,
@@ -237,7 +278,8 @@ impl CommandScope {
     ) -> Result<Vec<Result<KeyRead, ServeError>>, CommandError> {
         let strict = self.state.is_watching;
         let r = if strict && self.state.r != Some(Consistency::All) { Some(Consistency::Quorum) } else { self.state.r };
-        let (principal, local) = (self.principal()?, &self.server.local);
+        let principal = self.principal()?;
+        let local = &self.server.local;
         self.open(principal, namespace, Permission::Get).await.map_err(|error| CommandError::from_read(&error))?;
 
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
@@ -305,11 +347,7 @@ impl CommandScope {
     /// If `error` is an owner's `NOPERM` reply, replaces it with a message that lists the client's grants. The owner
     /// cannot write that message itself, because it does not know the grants.
     pub(super) fn explain(&self, key: &[u8], error: CommandError) -> CommandError {
-        let permission = match () {
-            () if error == envelope::PUT_DENIED => Permission::Put,
-            () if error == envelope::DELETE_DENIED => Permission::Delete,
-            () => return error,
-        };
+        let Some(permission) = envelope::denied_permission(&error) else { return error };
         self.authorize(permission, self.namespace(key), key).err().unwrap_or(error)
     }
 
@@ -472,7 +510,8 @@ impl CommandScope {
             // A permanent error takes precedence, because it makes further attempts pointless.
             let Some(error) = errors.into_iter().min_by_key(ServeError::is_retryable) else { return Ok(()) };
             let is_hopeless = |item: &PutItem| {
-                let (key, level) = ((namespace, &*item.key), (Verb::Write, self.state.w));
+                let key = (namespace, &*item.key);
+                let level = (Verb::Write, self.state.w);
                 self.server.local.is_hopeless(key, level, item.condition.is_some(), &error)
             };
             if pending.iter().any(is_hopeless) || !self.wait_to_retry(&error, &mut backoff, deadline).await {

@@ -1,11 +1,10 @@
 //! The `SENTINEL` command, which presents the choice of [`crate::resp::failover`] in the formats of Redis Sentinel. Each
 //! listener acts as both a Sentinel and a server.
 
-use crate::resp::args::is;
+use crate::commands::args::{Args, is};
+use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::resp::cluster::node_id;
 use crate::resp::limitation;
-use crate::resp::parse::Args;
-use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::topology::Shard;
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
+use crate::commands::lua::ScriptLimits;
 use crate::common::env::Env;
 use crate::common::log_limiter::LogLimiter;
 use crate::common::meter::Gauge;
@@ -16,9 +17,8 @@ use crate::model::types::Namespace;
 use crate::node::{DisconnectReason, LocalClient};
 use crate::resp::access::AccessControl;
 use crate::resp::failover::Failover;
-use crate::resp::lua::ScriptLimits;
 use crate::resp::measurements::Measurements;
-use crate::resp::script::ScriptState;
+use crate::resp::script_state::ScriptState;
 use crate::resp::slowlog::Slowlog;
 use crate::resp::state::ConnectionState;
 use crate::resp::stats::Stats;

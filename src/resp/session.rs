@@ -5,16 +5,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::commands::args::{Args, integer, is};
+use crate::commands::reply::{CommandError, CommandResult, Reply};
+use crate::commands::unsupported;
 use crate::model::types::Consistency;
 use crate::resp::access::Access;
-use crate::resp::args::{integer, is};
-use crate::resp::parse::Args;
-use crate::resp::reply::{CommandError, CommandResult, Reply};
 use crate::resp::server::Server;
 use crate::resp::state::{ConnectionState, ReplyMode};
 use crate::resp::subscriptions::Subscriber;
 use crate::resp::topology::Mode;
-use crate::resp::{databases, limitation, unsupported, users};
+use crate::resp::{databases, limitation, users};
 
 /// The Redis version that is emulated and reported to clients.
 pub(super) const REDIS_VERSION: &str = "7.0.15";

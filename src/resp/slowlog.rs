@@ -10,8 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::resp::args::{integer, is};
-use crate::resp::reply::{CommandError, CommandResult, Reply};
+use crate::commands::args::{integer, is};
+use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::resp::state::ConnectionState;
 
 /// The initial capacity, as in Redis.

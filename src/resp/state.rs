@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::commands::reply::CommandError;
 use crate::model::types::Consistency;
 use crate::net::{Identity, Permission};
 use crate::node::Principal;
-use crate::resp::reply::CommandError;
 
 /// The state of a connection. An in-flight command keeps the state that was current when the command started.
 #[derive(Debug, Clone)]

@@ -3,10 +3,8 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use crate::commands::table::COMMANDS;
 use crate::common::meter::Counter;
-
-/// An upper bound of the number of rows in the command table.
-pub(super) const COMMANDS_MAX: usize = 256;
 
 /// The activity of one listener since it started.
 #[derive(Debug)]
@@ -42,7 +40,7 @@ impl Default for Stats {
             error_replies: Counter::default(),
             hits: Counter::default(),
             misses: Counter::default(),
-            commands: (0..COMMANDS_MAX).map(|_| OnceLock::new()).collect(),
+            commands: COMMANDS.iter().map(|_| OnceLock::new()).collect(),
         }
     }
 }

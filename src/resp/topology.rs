@@ -15,11 +15,11 @@ use parking_lot::RwLock;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use crate::commands::reply::CommandError;
 use crate::common::env::pause;
 use crate::model::types::{NodeId, NodeName};
 use crate::node::{LocalClient, RedisAddress};
 use crate::placement::view::ClusterView;
-use crate::resp::reply::CommandError;
 
 /// The number of hash slots in Redis Cluster.
 pub(super) const SLOTS: u16 = 16_384;

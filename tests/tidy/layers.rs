@@ -18,6 +18,7 @@ pub(crate) const LAYERS: &[Layer] = &[
     Layer { name: "model", uses: &[] },
     Layer { name: "placement", uses: &[] },
     Layer { name: "wire", uses: &[] },
+    Layer { name: "commands", uses: &["wire"] },
     Layer { name: "net", uses: &[] },
     Layer { name: "storage", uses: &[] },
     Layer { name: "doctor", uses: &["wire"] },
@@ -26,7 +27,7 @@ pub(crate) const LAYERS: &[Layer] = &[
     Layer { name: "membership", uses: &["wire", "net", "storage", "doctor"] },
     Layer { name: "replication", uses: &["wire", "net", "storage", "membership"] },
     Layer { name: "node", uses: &["wire", "net", "storage", "doctor", "membership", "replication"] },
-    Layer { name: "resp", uses: &["wire", "net", "node"] },
+    Layer { name: "resp", uses: &["wire", "commands", "net", "node"] },
     Layer { name: "backup", uses: &["wire", "storage", "client"] },
     Layer { name: "daemon", uses: &["wire", "net", "storage", "membership", "replication", "node", "resp", "config"] },
     Layer {
@@ -55,6 +56,7 @@ const PURE: &[&str] = &[
     "model",
     "placement",
     "wire",
+    "commands",
     "doctor",
     "membership::limits",
     "membership::swim",
@@ -81,6 +83,17 @@ const IMPURE: &[&str] = &[
     "std::thread",
     "Instant::now",
     "SystemTime::now",
+];
+
+/// Entries of [`IMPURE`] that one module may use nevertheless.
+const EXEMPT: &[(&str, &str)] = &[
+    // The generators are seeded by the caller. Clippy forbids those that seed themselves.
+    ("commands", "rand"),
+    // This is the name of Lua's library, not the crate.
+    ("commands::lua", "redis"),
+    // Only a clock can enforce the time limit of a script.
+    ("commands::lua::budget", "tokio"),
+    ("commands::lua::budget", "Instant::now"),
 ];
 
 fn is_pure(path: &str) -> bool {
@@ -113,10 +126,14 @@ pub(crate) fn illegal_imports(source: &Source) -> Vec<Violation> {
 
 /// Finds I/O, clocks and randomness in pure modules.
 pub(crate) fn impurities(source: &Source) -> Vec<Violation> {
-    if !is_pure(&source.module("src")) {
+    let module = source.module("src");
+    if !is_pure(&module) {
         return Vec::new();
     }
-    let uses = IMPURE.iter().flat_map(|token| source.find_token(token).map(move |offset| (token, offset)));
+    let is_exempt =
+        |token: &str| EXEMPT.iter().any(|(exempt, allowed)| is_within(&module, exempt) && token == *allowed);
+    let forbidden = IMPURE.iter().filter(|token| !is_exempt(token));
+    let uses = forbidden.flat_map(|token| source.find_token(token).map(move |offset| (token, offset)));
     uses.filter(|(_, offset)| !source.is_test(*offset))
         .map(|(token, offset)| source.violation(offset, format!("a pure module must not use {token}")))
         .collect()
@@ -135,6 +152,7 @@ fn illegal_imports_are_detected() {
     assert_eq!(count(ring, "use crate::model::hash::ClusterHash;\nuse super::layout;"), 0);
     assert_eq!(count(ring, "//! See [`crate::node`].\nconst X: &str = \"crate::node\";"), 0);
     assert_eq!(count("src/replication/replica/mod.rs", "use crate::net::Endpoint;"), 1);
+    assert_eq!(count("src/commands/executor.rs", "use crate::{common::env, net, replication};"), 3);
     assert_eq!(count("src/unknown/mod.rs", ""), 1);
 }
 
@@ -144,6 +162,8 @@ fn impurities_are_detected() {
     for token in IMPURE {
         assert_eq!(count("src/model/hash.rs", &format!("const X: u8 = {token};")), 1, "{token}");
     }
+    assert_eq!(count("src/commands/lua/budget.rs", "use tokio::time::Instant; use std::fs;"), 1);
+    assert_eq!(count("src/commands/executor.rs", "use tokio::time::Instant;"), 1);
     assert_eq!(count("src/net/lane.rs", "use std::fs;"), 0);
     assert_eq!(count("src/model/hash.rs", "#[cfg(test)]\nmod tests {\n    use std::fs;\n}\n"), 0);
 }

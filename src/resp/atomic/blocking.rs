@@ -1,57 +1,97 @@
-//! The arguments of the commands that wait for an element, such as `BLPOP`.
+//! The listener's part of a command that waits for an element, such as `BLPOP`.
 
-use std::time::Duration;
+use std::future::pending;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
-use crate::model::collection::ValueKind;
-use crate::resp::args::float;
-use crate::resp::parse::Args;
-use crate::resp::reply::CommandError;
-use crate::resp::table::Command;
+use crate::commands::args::Args;
+use crate::commands::message::{Body, to_blobs};
+use crate::commands::reply::{CommandError, CommandResult, Reply};
+use crate::commands::types::blocking::BlockingForm;
+use crate::model::types::Namespace;
+use crate::net::{Identity, Permission};
+use crate::resp::atomic_request::prepare;
+use crate::resp::scope::CommandScope;
 
-/// The collections from which a command pops.
-pub(super) struct Source {
-    pub(super) kind: ValueKind,
-    /// The command that does the same without waiting.
-    pub(super) command: &'static str,
+/// A blocking command in flight. Its connection can end the wait.
+#[derive(Debug)]
+pub(in crate::resp) struct BlockingCommand {
+    namespace: Namespace,
+    keys: Vec<Bytes>,
+    cancelled: CancellationToken,
+    /// The error that replaces the null reply, if the wait has ended because of a lost grant.
+    denial: OnceLock<CommandError>,
 }
 
-impl Source {
-    pub(super) fn of(command: &Command) -> Self {
-        let command = command.name.strip_prefix('b').unwrap_or(command.name);
-        Self { kind: if command.starts_with('z') { ValueKind::SortedSet } else { ValueKind::List }, command }
+impl BlockingCommand {
+    pub(in crate::resp) fn new(namespace: Namespace, keys: Vec<Bytes>) -> Arc<Self> {
+        Arc::new(Self { namespace, keys, cancelled: CancellationToken::new(), denial: OnceLock::new() })
     }
-}
 
-fn timeout_index(command: &Command, args: &[Bytes]) -> usize {
-    if command.name.ends_with("mpop") { 1 } else { args.len() - 1 }
-}
-
-/// Returns the time for which a command waits, or `None` if it waits indefinitely.
-pub(super) fn timeout(command: &Command, args: &[Bytes]) -> Result<Option<Duration>, CommandError> {
-    /// Redis adds the timeout to the current time in milliseconds, which must fit into 63 bits.
-    const SECONDS_MAX: f64 = 9e15;
-    /// A longer timeout is treated as none, because timers have a limited range.
-    const TIMER_SECONDS_MAX: f64 = 1e9;
-    match float(&args[timeout_index(command, args)]) {
-        None => Err(CommandError::from_static("ERR timeout is not a float or out of range")),
-        Some(..0.0) => Err(CommandError::from_static("ERR timeout is negative")),
-        Some(SECONDS_MAX..) => Err(CommandError::from_static("ERR timeout is out of range")),
-        Some(seconds) => Ok((seconds > 0.0 && seconds < TIMER_SECONDS_MAX).then(|| Duration::from_secs_f64(seconds))),
+    /// Ends the wait as if it had timed out. An element that has already been popped is still returned.
+    pub(in crate::resp) fn cancel(&self) {
+        self.cancelled.cancel();
     }
-}
 
-/// Returns the name and the arguments of the command that does the same without waiting.
-pub(super) fn without_timeout(command: &Command, args: &[Bytes]) -> Args {
-    let mut args = args.to_vec();
-    args.remove(timeout_index(command, &args));
-    args[0] = Bytes::from_static(Source::of(command).command.as_bytes());
-    args
-}
+    /// Ends the wait if the client has lost a grant for one of the keys, because the sequencer knows only the grants
+    /// with which the command has started. After any other change, the client keeps its position among the waiters.
+    pub(in crate::resp) fn on_grants_changed(&self, old: &Identity, new: &Identity) {
+        let Identity::Client { name, grants } = new else { return };
+        for key in &self.keys {
+            for permission in [Permission::Get, Permission::Put, Permission::Delete] {
+                let was_allowed = match old {
+                    Identity::Client { grants, .. } => grants.allows(permission, &self.namespace, key),
+                    Identity::Node(_) | Identity::Admin(_) => true,
+                };
+                if was_allowed && !grants.allows(permission, &self.namespace, key) {
+                    let message = grants.denial_message(name, permission, &self.namespace);
+                    self.denial.get_or_init(|| CommandError::denied(message));
+                    return self.cancel();
+                }
+            }
+        }
+    }
 
-/// Returns the keys whose changes may end the wait.
-pub(super) fn awaited_keys<'a>(command: &Command, args: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> {
-    let is_move = matches!(command.name, "blmove" | "brpoplpush");
-    command.keys_of(args).take(if is_move { 1 } else { usize::MAX })
+    /// Runs the command until it finds an element, its timeout passes or it is cancelled.
+    pub(in crate::resp) async fn run(
+        self: Arc<Self>,
+        scope: CommandScope,
+        form: BlockingForm,
+        args: Args,
+    ) -> CommandResult {
+        let timeout = form.timeout(&args)?;
+        let encoded = prepare(&scope, &self.namespace, Body::Blocking(to_blobs(&args)), false).await?;
+        let keys = to_blobs(form.awaited_keys(&self.keys));
+        let timer = async {
+            match timeout {
+                Some(timeout) => sleep(timeout.saturating_sub(scope.started.elapsed())).await,
+                None => pending().await,
+            }
+        };
+        let until = async {
+            self.cancelled.run_until_cancelled(timer).await;
+        };
+
+        let server = &scope.server;
+        let mut blocked = None;
+        let on_blocked = || blocked = Some(server.blocked_clients.hold());
+        let reply = server.local.block(
+            scope.principal()?,
+            &self.namespace,
+            (encoded, keys),
+            server.settings.timeout,
+            on_blocked,
+            until,
+        );
+        if let Some(encoded) = reply.await.map_err(|error| CommandError::from_write(&error))? {
+            return Reply::from_encoded(encoded);
+        }
+        match self.denial.get() {
+            Some(denial) => Err(denial.clone()),
+            None => Ok(Reply::NullArray),
+        }
+    }
 }

@@ -3,24 +3,19 @@
 //! The commands of a connection must reach the namespace's queue in order. A function here therefore waits for nothing
 //! before it queues its command, provided that [`can_pipeline`] was true. Any other command runs alone.
 
-use std::future::pending;
-
 use bytes::Bytes;
-use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
 
+use crate::commands::args::Args;
+use crate::commands::command::{Command, Flag, KeyAccess};
+use crate::commands::envelope::{CommandOutput, ScriptedReply};
+use crate::commands::message::{Body, to_blobs};
+use crate::commands::reply::{CommandError, CommandResult, Reply};
+use crate::commands::{script, table};
 use crate::model::types::Namespace;
-use crate::resp::atomic::blocking;
-use crate::resp::atomic_request::message::{Body, to_blobs};
-use crate::resp::atomic_request::{prepare, send};
-use crate::resp::envelope::{CommandOutput, ScriptedReply};
-use crate::resp::parse::Args;
-use crate::resp::reply::{CommandError, CommandResult, Reply};
+use crate::resp::atomic_request::send;
 use crate::resp::scope::CommandScope;
-use crate::resp::script::EvalKind;
 use crate::resp::server::Server;
-use crate::resp::table::{self, Command, KeyAccess, Run};
-use crate::resp::{eval, limits, script};
+use crate::resp::{eval, limits};
 use crate::wire::blob::{self, Blob};
 
 /// The number of arguments above which a write is not queued together with other commands of its connection. Each
@@ -30,23 +25,21 @@ const PIPELINED_ARGUMENTS_MAX: usize = 64;
 /// Checks whether a command can be queued behind the earlier commands of its connection, before they have completed.
 pub(in crate::resp) fn can_pipeline(server: &Server, namespace: &Namespace, command: &Command, args: &[Bytes]) -> bool {
     let is_large = command.access == KeyAccess::Write && args.len() > PIPELINED_ARGUMENTS_MAX;
-    let has_to_wait = server.is_unused(namespace) || !server.local.is_current() || !eval::is_cached(server, args);
+    let has_to_wait = server.is_unused(namespace)
+        || !server.local.is_current()
+        || command.is_script() && !eval::is_cached(server, args);
     !(command.is_blocking() || is_large || has_to_wait)
 }
 
-/// Runs a command that is not part of a transaction. `hangup` is cancelled when the client is gone.
+/// Runs a command that is not part of a transaction and does not block.
 pub(in crate::resp) async fn run(
     scope: CommandScope,
     namespace: Namespace,
     command: &'static Command,
     args: Args,
-    hangup: CancellationToken,
 ) -> CommandResult {
-    if matches!(command.run, Run::Script) {
+    if command.is_script() {
         return Box::pin(run_script(&scope, &namespace, args)).await;
-    }
-    if command.is_blocking() {
-        return Box::pin(block(&scope, &namespace, command, &args, &hangup)).await;
     }
 
     let may_write = command.access == KeyAccess::Write;
@@ -54,7 +47,7 @@ pub(in crate::resp) async fn run(
     if !may_write {
         scope.budget.check_server_limit(encoded.len())?;
     }
-    if command.name == "get" {
+    if command.has(Flag::NullIfAbsent) {
         scope.server.stats.record_lookup(encoded.starts_with(b"$") && !encoded.starts_with(b"$-"));
     }
     Reply::from_encoded(encoded)
@@ -80,7 +73,7 @@ pub(in crate::resp) async fn transact(
     mut commands: Vec<Args>,
     watched: Vec<(Blob, u64)>,
 ) -> Result<Option<Vec<CommandOutput>>, CommandError> {
-    for args in commands.iter_mut().filter(|args| EvalKind::of(args).is_some()) {
+    for args in commands.iter_mut().filter(|args| table::eval_kind(args).is_some()) {
         eval::authorize(scope, None)?;
         // An unknown script fails when the transaction reaches it.
         eval::resolve(scope, args).await;
@@ -94,7 +87,7 @@ async fn submit(
     commands: &[Args],
     watched: Vec<(Blob, u64)>,
 ) -> Result<Option<Vec<CommandOutput>>, CommandError> {
-    let has_script = commands.iter().any(|args| EvalKind::of(args).is_some());
+    let has_script = commands.iter().any(|args| table::eval_kind(args).is_some());
     let may_write = commands.iter().any(|args| table::find(&args[0]).is_some_and(Command::has_effects));
     let channels = if has_script { eval::channel_rules(scope)? } else { Vec::new() };
     let body = Body::Transaction { commands: commands.iter().map(|args| to_blobs(args)).collect(), watched, channels };
@@ -114,32 +107,4 @@ pub(in crate::resp) async fn versions(
     let encoded = send(scope, namespace, Body::Watch(to_blobs(keys)), false, false).await?;
     let versions: Result<Vec<u64>, String> = blob::decode(&encoded).map_err(|_| CommandError::MALFORMED_REPLY)?;
     versions.map_err(CommandError::verbatim)
-}
-
-/// Runs a blocking command until it finds an element, its timeout passes or its client is gone.
-async fn block(
-    scope: &CommandScope,
-    namespace: &Namespace,
-    command: &Command,
-    args: &[Bytes],
-    hangup: &CancellationToken,
-) -> CommandResult {
-    let timeout = blocking::timeout(command, args)?;
-    let encoded = prepare(scope, namespace, Body::Blocking(to_blobs(args)), false).await?;
-    let keys = blocking::awaited_keys(command, args).cloned().map(Blob).collect();
-    let until = async {
-        let timer = async {
-            match timeout {
-                Some(timeout) => sleep(timeout.saturating_sub(scope.started.elapsed())).await,
-                None => pending().await,
-            }
-        };
-        hangup.run_until_cancelled(timer).await;
-    };
-
-    let (server, mut blocked) = (&scope.server, None);
-    let on_blocked = || blocked = Some(server.blocked_clients.hold());
-    let reply =
-        server.local.block(scope.principal()?, namespace, (encoded, keys), server.settings.timeout, on_blocked, until);
-    reply.await.map_err(|error| CommandError::from_write(&error))?.map_or(Ok(Reply::NullArray), Reply::from_encoded)
 }

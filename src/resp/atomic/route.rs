@@ -2,11 +2,13 @@
 
 use bytes::Bytes;
 
+use crate::commands::args::Args;
+use crate::commands::command::{Command, Control, Handler, KeyAccess, Run};
+use crate::commands::types::keys::CopyOptions;
 use crate::model::types::Namespace;
-use crate::resp::args::is;
 use crate::resp::atomic_request::is_atomic;
+use crate::resp::databases;
 use crate::resp::server::Server;
-use crate::resp::table::{Command, KeyAccess, Run};
 
 /// Returns the atomic namespace in which a command can run as a whole, if there is one.
 pub(in crate::resp) fn namespace_of<'a>(
@@ -15,29 +17,32 @@ pub(in crate::resp) fn namespace_of<'a>(
     command: &Command,
     args: &[Bytes],
 ) -> Option<&'a Namespace> {
-    if command.access == KeyAccess::Nothing && command.name != "watch" {
+    if command.access == KeyAccess::Nothing && !matches!(command.run, Run::Transaction(Control::Watch)) {
         return None;
     }
     let mut namespaces = command.keys_of(args).map(|key| server.namespace(database, key));
     let namespace = namespaces.next().unwrap_or_else(|| server.database(database));
-    // A script may declare keys that it does not use.
-    let is_routed = is_atomic(server, namespace)
-        && is_supported(command, args)
-        && (matches!(command.run, Run::Script) || namespaces.all(|other| other == namespace));
+    if !is_atomic(server, namespace) {
+        return None;
+    }
+    let is_routed = match command.run {
+        // A script may declare keys that it does not use.
+        Run::Script(_) => true,
+        Run::Transaction(_) => namespaces.all(|other| other == namespace),
+        _ => command.runs_on_all_keys(args) && namespaces.all(|other| other == namespace),
+    };
     is_routed.then_some(namespace)
 }
 
-/// Checks whether a command that uses keys can run on a [`Database`](super::database::Database).
-pub(in crate::resp) fn is_supported(command: &Command, args: &[Bytes]) -> bool {
-    match command.name {
-        "flushall" => false,
-        "copy" => !args[3..].iter().any(|arg| is(arg, "db")),
-        _ => true,
+/// Removes the `DB` option of a `COPY` if it names the selected database, so that a sequencer can run the command.
+pub(in crate::resp) fn omit_selected_database(server: &Server, selected: usize, command: &Command, args: &mut Args) {
+    if command.handler == Some(Handler::Copy)
+        && let Ok(CopyOptions { replaces, database: Some(number) }) = CopyOptions::parse(args)
+        && databases::parse_number(number, &server.settings.databases) == Ok(selected)
+    {
+        args.truncate(3);
+        if replaces {
+            args.push(Bytes::from_static(b"replace"));
+        }
     }
-}
-
-/// Checks whether a command covers a whole database. Outside of transactions and scripts, such a command keeps its
-/// usual handler, which can work through any number of keys in steps.
-pub(in crate::resp) fn covers_database(command: &Command) -> bool {
-    matches!(command.name, "dbsize" | "flushdb" | "keys" | "randomkey" | "scan")
 }

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::commands::reply::Reply;
 use crate::common::limits;
 use crate::node::DisconnectReason;
-use crate::resp::reply::Reply;
 
 /// The approximate number of bytes that a frame takes in memory, excluding its strings.
 const FRAME_OVERHEAD: usize = 256;

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::commands::args::{glob_matches, literal_prefix};
+use crate::commands::reply::{CommandError, Reply};
 use crate::common::headroom::Headroom;
 use crate::node::{RedisMeters, Subscribers};
-use crate::resp::args::{glob_matches, literal_prefix};
 use crate::resp::limits;
-use crate::resp::reply::{CommandError, Reply};
 use crate::resp::subscriptions::mailbox::{Frame, Mailbox, QueuedBytes};
 use crate::wire::blob::Blob;
 use crate::wire::error::ServeError;

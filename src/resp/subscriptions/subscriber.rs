@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::commands::reply::CommandError;
 use crate::node::{Coverage, Interest, Relay};
-use crate::resp::reply::CommandError;
 use crate::resp::subscriptions::mailbox::Mailbox;
 use crate::resp::subscriptions::registry::{Registry, Topic};
 

@@ -10,17 +10,18 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
+use crate::commands::command::{Combine, Handler, Run};
+use crate::commands::envelope;
+use crate::commands::envelope::CommandOutput;
+use crate::commands::reply::{CommandError, Reply};
 use crate::net::Permission;
-use crate::resp::envelope::CommandOutput;
 use crate::resp::eval::OnOtherKey;
-use crate::resp::reply::{CommandError, Reply};
 use crate::resp::scope::CommandScope;
 use crate::resp::state::ConnectionState;
-use crate::resp::table::Run;
 use crate::resp::transaction::aborted;
-use crate::resp::transaction::plan::{AtomicUnit, Combine, Plan, Step, Unit};
+use crate::resp::transaction::plan::{AtomicUnit, Plan, Step, Unit};
 use crate::resp::transaction::watch::Watched;
-use crate::resp::{atomic, dispatch, envelope, eval, limits, pubsub};
+use crate::resp::{atomic, dispatch, eval, limits, pubsub};
 
 /// The number of keys of one transaction that are committed concurrently.
 const CONCURRENT_UNITS: usize = 32;
@@ -34,7 +35,7 @@ pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<R
     for step in &mut plan.steps {
         // `SCRIPT` runs first, because it may load a script that is needed by an `EVALSHA` in the same transaction.
         if let Step::Deferred(command, args, state) = step
-            && command.name == "script"
+            && command.handler == Some(Handler::Script)
         {
             let result = dispatch::run(command, scope_for(scope, state), std::mem::take(args)).await;
             *step = Step::from_early_result(result).map_err(|error| aborted(&error))?;
@@ -65,7 +66,7 @@ pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<R
     for step in plan.steps {
         let reply: Reply = match step {
             Step::Done(reply) => reply,
-            Step::Deferred(command, args, state) if matches!(command.run, Run::Script) => {
+            Step::Deferred(command, args, state) if command.is_script() => {
                 Box::pin(eval::eval_without_keys(scope_for(scope, &state), args)).await.into()
             }
             Step::Deferred(command, args, state) => dispatch::run(command, scope_for(scope, &state), args).await.into(),
@@ -105,7 +106,8 @@ fn exec_error(error: CommandError) -> CommandError {
 fn scope_for(scope: &CommandScope, state: &Arc<ConnectionState>) -> CommandScope {
     let deadline = Instant::now() + scope.server.settings.timeout;
     // The client may have lost grants, or changed the protocol version, since it sent `WATCH`.
-    let (principal, resp3) = (&scope.state.principal, scope.state.resp3);
+    let principal = &scope.state.principal;
+    let resp3 = scope.state.resp3;
     let state = match state.principal == *principal && state.resp3 == resp3 {
         true => state.clone(),
         false => Arc::new(ConnectionState { principal: principal.clone(), resp3, ..ConnectionState::clone(state) }),
@@ -119,9 +121,9 @@ fn authorize(scope: &CommandScope, plan: &Plan) -> Result<(), CommandError> {
     plan.units.iter().try_for_each(|unit| authorize_unit(scope, unit))?;
     for step in &plan.steps {
         let Step::Deferred(command, args, state) = step else { continue };
-        if matches!(command.name, "publish" | "spublish") {
+        if matches!(command.run, Run::Publish(_)) {
             pubsub::check_publish(&scope_for(scope, state), &args[1])?;
-        } else if matches!(command.run, Run::Script) {
+        } else if command.is_script() {
             eval::authorize(scope, None)?;
         }
     }
@@ -129,7 +131,8 @@ fn authorize(scope: &CommandScope, plan: &Plan) -> Result<(), CommandError> {
 }
 
 fn authorize_unit(scope: &CommandScope, unit: &Unit) -> Result<(), CommandError> {
-    let (scope, key) = (scope_for(scope, &unit.state), &unit.key);
+    let scope = scope_for(scope, &unit.state);
+    let key = &unit.key;
     scope.validate(key, &[Permission::Get])?;
     if unit.has_script {
         eval::authorize(&scope, Some(key))?;
@@ -219,7 +222,8 @@ async fn commit_together(
 /// Commits each unit as a transaction of its own. No further units start after a failure.
 async fn commit_separately(scope: &CommandScope, units: &[Unit]) -> Result<UnitOutputs, CommandError> {
     let mut committed = Vec::with_capacity(units.len());
-    let (mut written, mut size) = (0, 0);
+    let mut written = 0;
+    let mut size = 0;
 
     for batch in units.chunks(CONCURRENT_UNITS) {
         let mut errors = Vec::new();

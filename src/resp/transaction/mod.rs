@@ -16,22 +16,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
+use crate::commands::args::{Args, is};
+use crate::commands::command::{Command, Control, KeyAccess, Run, SessionCommand};
+use crate::commands::reply::{CommandError, CommandResult, ErrorKind, Reply};
+use crate::commands::{access, unsupported};
 use crate::model::types::Namespace;
 use crate::node::Receipt;
-use crate::resp::args::is;
 use crate::resp::atomic::route;
-use crate::resp::atomic_request::access;
+use crate::resp::atomic_request::is_atomic;
 use crate::resp::budget::MemoryBudget;
-use crate::resp::parse::Args;
-use crate::resp::reply::{CommandError, CommandResult, ErrorKind, Reply};
+use crate::resp::limits;
 use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
-use crate::resp::table::{Command, Control, KeyAccess, Run};
 use crate::resp::transaction::plan::{AtomicUnit, Plan};
 use crate::resp::transaction::single_key::SingleKey;
 use crate::resp::transaction::watch::WatchState;
-use crate::resp::{limits, unsupported};
 
 const PREVIOUS_ERRORS: CommandError =
     CommandError::from_static("EXECABORT Transaction discarded because of previous errors.");
@@ -79,7 +79,8 @@ impl Transaction {
         if let Some(Undo { state, is_committed }) = self.undo.take()
             && !is_committed.load(Ordering::Relaxed)
         {
-            let (principal, reply_mode) = (session.state.principal.clone(), session.state.reply_mode);
+            let principal = session.state.principal.clone();
+            let reply_mode = session.state.reply_mode;
             session.state = Arc::new(ConnectionState { principal, reply_mode, ..Arc::unwrap_or_clone(state) });
         }
 
@@ -122,12 +123,12 @@ impl Transaction {
                 return self.watch.add(session, &args[1..], atomic);
             }
             (Run::Transaction(Control::Watch), Some(_)) => Err(CommandError::err("WATCH inside MULTI is not allowed")),
-            _ if command.name == "reset" => {
+            (Run::Immediate(SessionCommand::Reset), _) => {
                 *self = Self::default();
                 return Action::Run(args);
             }
-            (_, Some(queue)) if command.name != "quit" => queue.push(session, command, args),
-            _ => return Action::Run(args),
+            (Run::Immediate(SessionCommand::Quit), _) | (_, None) => return Action::Run(args),
+            (_, Some(queue)) => queue.push(session, command, args),
         };
         Action::Reply(result.into())
     }
@@ -219,7 +220,8 @@ impl Queue {
         Ok(Reply::Simple("QUEUED"))
     }
 
-    fn try_push(&mut self, session: &Session, command: &'static Command, args: Args) -> Result<(), CommandError> {
+    fn try_push(&mut self, session: &Session, command: &'static Command, mut args: Args) -> Result<(), CommandError> {
+        route::omit_selected_database(&session.server, self.single_key.selected, command, &mut args);
         let is_atomic = self.admit_atomic(session, command, &args)?;
         if !is_atomic {
             plan::check_allowed(session, command, &args)?;
@@ -231,7 +233,8 @@ impl Queue {
         }
 
         let added: usize = args.iter().map(|arg| size_of::<Bytes>() + arg.len()).sum();
-        let (commands_max, bytes_max) = (limits::REDIS_TRANSACTION_COMMANDS_MAX, limits::REDIS_TRANSACTION_BYTES_MAX);
+        let commands_max = limits::REDIS_TRANSACTION_COMMANDS_MAX;
+        let bytes_max = limits::REDIS_TRANSACTION_BYTES_MAX;
         if commands.len() == commands_max || self.bytes + added > bytes_max {
             return Err(CommandError::err(format!(
                 "a transaction is limited to {commands_max} commands and {bytes_max} bytes; split it"
@@ -250,8 +253,16 @@ impl Queue {
         if command.access == KeyAccess::Nothing || self.single_key.has_keys() {
             return Ok(false);
         }
-        let namespace = route::namespace_of(&session.server, self.single_key.selected, command, args);
-        self.atomic = self.atomic.take().or_else(|| namespace.cloned());
+        let server = &session.server;
+        let selected = self.single_key.selected;
+        let namespace = route::namespace_of(server, selected, command, args);
+        // A command such as `FLUSHALL` reaches other databases. The advice to make this one atomic would be wrong.
+        if !command.is_script() && !command.runs_on_all_keys(args) && is_atomic(server, server.database(selected)) {
+            return Err(access::other_namespace());
+        }
+        if self.atomic.is_none() {
+            self.atomic = namespace.cloned();
+        }
         if self.atomic.as_ref() == namespace { Ok(namespace.is_some()) } else { Err(access::other_namespace()) }
     }
 

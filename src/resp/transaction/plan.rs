@@ -5,17 +5,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::commands::args::{Args, is};
+use crate::commands::command::{Combine, Command, Control, Flag, KeyAccess, Run, SessionCommand};
+use crate::commands::envelope;
+use crate::commands::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use crate::model::types::Namespace;
 use crate::node::Receipt;
-use crate::resp::args::is;
-use crate::resp::parse::Args;
-use crate::resp::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
-use crate::resp::table::{Command, Control, KeyAccess, Run};
 use crate::resp::transaction::single_key::SingleKey;
 use crate::resp::transaction::watch::{Watched, WatchedVersions};
-use crate::resp::{dispatch, envelope, limitation, limits, rate_limit};
+use crate::resp::{dispatch, limitation, limits, rate_limit};
 
 pub(super) const NOT_ALLOWED: CommandError = CommandError::from_static("ERR Command not allowed inside a transaction");
 
@@ -80,17 +80,6 @@ impl Step {
     }
 }
 
-/// The way to build the reply to a multi-key command, such as `MGET`, from the replies for its individual keys.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Combine {
-    /// Concatenates the replies, each of which is an array with one element.
-    Concatenate,
-    /// Adds up the replies, each of which is 0 or 1.
-    Count,
-    /// Replies `OK`.
-    Acknowledge,
-}
-
 /// A transaction that is ready to commit.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
@@ -107,37 +96,27 @@ pub(super) struct Plan {
     indices: BTreeMap<(Namespace, Bytes), usize>,
 }
 
-/// For a multi-key command that can be split into one command per key, returns how to combine the replies and how many
-/// arguments belong to each key.
-fn splitting(command: &Command) -> Option<(Combine, usize)> {
-    match command.name {
-        "mget" => Some((Combine::Concatenate, 1)),
-        "del" | "unlink" | "exists" | "touch" => Some((Combine::Count, 1)),
-        "mset" => Some((Combine::Acknowledge, 2)),
-        _ => None,
-    }
-}
-
 /// Checks that a command may be queued.
 pub(super) fn check_allowed(session: &Session, command: &Command, args: &[Bytes]) -> Result<(), CommandError> {
-    let changes_protocol = matches!(command.name, "auth" | "hello")
-        || command.name == "client" && is(&args[1], "reply")
+    let changes_protocol = command.has(Flag::LogsIn)
+        || matches!(command.run, Run::Immediate(SessionCommand::Client)) && is(&args[1], "reply")
         || command.changes_subscriptions();
     if changes_protocol {
         return Err(NOT_ALLOWED);
     }
-    if command.access == KeyAccess::Nothing || matches!(command.run, Run::Script) {
+    if command.access == KeyAccess::Nothing || command.is_script() {
         return Ok(());
     }
-    if matches!(command.run, Run::Atomic) {
+    if command.is_atomic_only() {
         return Err(dispatch::reject_in_ordinary_namespace(&session.server, &session.state, command));
     }
 
     let mut keys = command.keys_of(args);
     let first = keys.next();
     let has_several_keys = keys.any(|key| Some(key) != first);
-    if !command.run.is_pure() || has_several_keys && splitting(command).is_none() {
-        let (name, remedy) = (command.name.to_uppercase(), limitation::TRANSACTION_COMMAND);
+    if !command.runs_on_one_key() || has_several_keys && command.combine.is_none() {
+        let name = command.name.to_uppercase();
+        let remedy = limitation::TRANSACTION_COMMAND;
         let reason = match first {
             None => "it covers a whole database, whose keys have different owners",
             Some(_) if has_several_keys => "atomic changes of several keys are not supported",
@@ -169,7 +148,7 @@ impl Plan {
         let mut reply_size = 0;
         for (command, args) in commands {
             let step = match command.run {
-                Run::Immediate(run) => Step::from_early_result(run(session, &args))?,
+                Run::Immediate(action) => Step::from_early_result(dispatch::run_on_session(action, session, &args))?,
                 // `EXEC` checks the watched key before it runs any command, so `UNWATCH` has no effect.
                 Run::Transaction(Control::Unwatch) => Step::Done(Reply::OK),
                 _ => plan.assign(session, command, args, single_key),
@@ -210,13 +189,14 @@ impl Plan {
             return Step::Unit(0);
         }
         let key = match command.run {
-            Run::Script => single_key.key_for_script(session, command, &args),
+            Run::Script(_) => single_key.key_for_script(session, command, &args),
             _ => command.keys_of(&args).next().filter(|_| command.access != KeyAccess::Nothing).cloned(),
         };
         let Some(key) = key else { return Step::Deferred(command, args, session.state.clone()) };
-        let splitting = splitting(command).filter(|_| command.keys_of(&args).any(|other| *other != key));
-        let Some((combine, width)) = splitting else { return Step::Unit(self.push(session, key, command, args)) };
+        let combine = command.combine.filter(|_| command.keys_of(&args).any(|other| *other != key));
+        let Some(combine) = combine else { return Step::Unit(self.push(session, key, command, args)) };
 
+        let width = command.arguments_per_key();
         if !args[1..].len().is_multiple_of(width) {
             return Step::Done(Reply::Error(CommandError::wrong_arity(command.name)));
         }
@@ -239,8 +219,8 @@ impl Plan {
 
         let unit = &mut self.units[index];
         unit.commands.push(args);
-        unit.has_script |= matches!(command.run, Run::Script);
-        unit.is_key_guessed &= matches!(command.run, Run::Script) && unit.state.database == session.state.database;
+        unit.has_script |= command.is_script();
+        unit.is_key_guessed &= command.is_script() && unit.state.database == session.state.database;
         unit.may_write |= command.access == KeyAccess::Write;
         index
     }

@@ -5,14 +5,16 @@
 
 use bytes::Bytes;
 
+use crate::commands::command::{Command, KeyAccess, Run, SessionCommand};
+use crate::commands::reply::CommandError;
+use crate::commands::script;
 use crate::common::limits;
 use crate::net::{Identity, Permission};
-use crate::resp::reply::CommandError;
 use crate::resp::server::TransactionMode;
 use crate::resp::session::Session;
-use crate::resp::table::{Command, KeyAccess, Run};
-use crate::resp::transaction::watch::{self, Watched};
-use crate::resp::{databases, limitation, script};
+use crate::resp::transaction::watch;
+use crate::resp::transaction::watch::Watched;
+use crate::resp::{databases, limitation};
 
 /// The number of a script's declared keys that are considered as the key of its transaction.
 const CANDIDATES_MAX: usize = 16;
@@ -50,11 +52,11 @@ impl SingleKey {
     /// Narrows the candidates to those that suit a command. Fails if none remains and a single key is required.
     pub(super) fn admit(&mut self, session: &Session, command: &Command, args: &[Bytes]) -> Result<(), CommandError> {
         let server = &session.server;
-        if command.name == "select" {
+        if matches!(command.run, Run::Immediate(SessionCommand::Select)) {
             // An invalid `SELECT` fails when it runs, and leaves the database as it is.
             self.selected = databases::parse_number(&args[1], &server.settings.databases).unwrap_or(self.selected);
         }
-        let is_script = matches!(command.run, Run::Script);
+        let is_script = command.is_script();
         let keys = || command.keys_of(args).filter(|key| !is_script || script::is_usable_key(key));
         if command.access == KeyAccess::Nothing || command.keys_of(args).next().is_none() {
             return Ok(());
@@ -72,7 +74,8 @@ impl SingleKey {
             self.candidates.extend(keys().take(if is_script { CANDIDATES_MAX } else { 1 }).cloned());
             self.database = self.selected;
         }
-        let (database, selected) = (self.database, self.selected);
+        let database = self.database;
+        let selected = self.selected;
         self.candidates.retain(|candidate| {
             let is_named =
                 if is_script { keys().any(|key| key == candidate) } else { keys().all(|key| key == candidate) };

@@ -9,11 +9,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::commands::access;
+use crate::commands::reply::{CommandError, Reply};
 use crate::common::limits;
 use crate::model::types::Namespace;
 use crate::resp::atomic::listener;
-use crate::resp::atomic_request::access;
-use crate::resp::reply::{CommandError, Reply};
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
 use crate::resp::transaction::{Action, Task};
@@ -179,7 +179,8 @@ fn add_versions(
     }
     let receipt = rate_limit::admit(&session.server, &session.state, keys.iter(), bytes)?;
 
-    let (namespace, watched) = (namespace.clone(), watched.clone());
+    let namespace = namespace.clone();
+    let watched = watched.clone();
     let task: Task = Box::new(move |scope| {
         Box::pin(async move {
             let started = Instant::now();

@@ -1,0 +1,301 @@
+//! The format in which a read-modify-write command travels to an owner of its key.
+//!
+//! Nodes of different versions exchange this format, so it must not change. A command is the postcard encoding of a
+//! [`Header`], followed by each argument as a postcard byte string. The owner encodes the reply as RESP, in the
+//! client's protocol version. The listener passes that reply on to the client without parsing it.
+//!
+//! A transaction is a [`Header`] followed by the list of its commands, and its reply is a [`TransactionReply`]. If
+//! the commands include a script, the header is followed by a [`ScriptedTransaction`], and the reply is a
+//! [`ScriptedReply`].
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::commands::args::Args;
+use crate::commands::limits;
+use crate::commands::lua::Abort;
+use crate::commands::reply::{CommandError, ErrorKind, Reply};
+use crate::model::permission::Permission;
+use crate::wire::blob;
+use crate::wire::blob::Blob;
+use crate::wire::pubsub::Message;
+
+/// The reply to a command that would write a value although [`Caller::may_put`] is false.
+pub(crate) const PUT_DENIED: CommandError = CommandError { text: Cow::Borrowed("NOPERM put"), kind: ErrorKind::Denied };
+/// The reply to a command that would delete its key although [`Caller::may_delete`] is false.
+pub(crate) const DELETE_DENIED: CommandError =
+    CommandError { text: Cow::Borrowed("NOPERM delete"), kind: ErrorKind::Denied };
+
+/// Returns the missing permission if an error is [`PUT_DENIED`] or [`DELETE_DENIED`]. Their texts are part of the format.
+pub(crate) fn denied_permission(error: &CommandError) -> Option<Permission> {
+    if error.text == PUT_DENIED.text {
+        Some(Permission::Put)
+    } else if error.text == DELETE_DENIED.text {
+        Some(Permission::Delete)
+    } else {
+        None
+    }
+}
+
+/// Upper bound for the size of the header and of a length prefix.
+const OVERHEAD: usize = 4;
+
+/// The properties of the client that affect the outcome of a command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Caller {
+    pub(crate) resp3: bool,
+    /// Whether the client has the `put` grant for the key.
+    pub(crate) may_put: bool,
+    /// Whether the client has the `delete` grant for the key.
+    pub(crate) may_delete: bool,
+}
+
+/// The start of an encoded command. A new format gets a new variant at the end.
+#[derive(Debug, Serialize, Deserialize)]
+enum Header {
+    V1(Caller),
+    Transaction(Caller),
+    Scripted(Caller),
+    /// A message for the sequencer of an atomic namespace follows.
+    Atomic {
+        is_expensive: bool,
+    },
+}
+
+/// The decoded contents of an envelope.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Payload {
+    Command(Args),
+    /// Commands on one key that run atomically.
+    Transaction(Vec<Args>),
+    Scripted(ScriptedTransaction),
+}
+
+/// Commands that run atomically and include at least one script.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ScriptedTransaction {
+    /// The only key that the commands may use.
+    pub(crate) key: Option<Blob>,
+    pub(crate) channels: Vec<ChannelRule>,
+    pub(crate) commands: Vec<Vec<Blob>>,
+}
+
+/// A rule that says whether scripts may publish to the channels whose names start with `prefix`.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ChannelRule {
+    pub(crate) prefix: Blob,
+    pub(crate) is_allowed: bool,
+}
+
+impl ChannelRule {
+    /// Returns whether scripts may publish to a channel, according to the first rule that matches it. If no rule
+    /// matches, publishing is denied.
+    pub(crate) fn allow(rules: &[Self], channel: &[u8]) -> bool {
+        rules.iter().find(|rule| channel.starts_with(&rule.prefix)).is_some_and(|rule| rule.is_allowed)
+    }
+}
+
+/// The outcome of a [`ScriptedTransaction`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ScriptedReply {
+    pub(crate) outcome: TransactionReply,
+    pub(crate) report: ScriptReport,
+}
+
+/// Information from a transaction's scripts. The listener handles this information and does not send it to the client.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct ScriptReport {
+    /// The messages to publish.
+    pub(crate) messages: Vec<Message>,
+    pub(crate) abort: Option<Abort>,
+    /// The first key that the aborted script accessed. It is set only if it differs from the transaction's key.
+    pub(crate) first_key: Option<Blob>,
+}
+
+/// The outcome of a transaction.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum TransactionReply {
+    /// The RESP encoding of each command's reply. If there are several commands and their scripts have published
+    /// messages, one more element follows: the postcard encoding of a list with the index of each message's command.
+    Committed(Vec<Blob>),
+    /// The error that prevented the transaction from changing anything.
+    Aborted(String),
+}
+
+impl TransactionReply {
+    pub(crate) fn into_replies(self) -> Result<Vec<Reply>, CommandError> {
+        match self {
+            Self::Committed(replies) => {
+                Ok(replies.into_iter().map(|reply| Reply::from_encoded(reply.0).into()).collect())
+            }
+            Self::Aborted(error) => Err(CommandError::verbatim(error)),
+        }
+    }
+}
+
+/// The result of one command of a committed transaction.
+#[derive(Debug)]
+pub(crate) struct CommandOutput {
+    pub(crate) reply: Reply,
+    /// The messages that the listener must still publish, if the command is a script.
+    pub(crate) messages: Vec<Message>,
+}
+
+impl From<Reply> for CommandOutput {
+    fn from(reply: Reply) -> Self {
+        Self { reply, messages: Vec::new() }
+    }
+}
+
+impl ScriptedReply {
+    /// Creates a reply. `publishers` has the index of the command that published each of the report's messages.
+    pub(crate) fn new(mut outcome: TransactionReply, report: ScriptReport, publishers: &[usize]) -> Self {
+        if let TransactionReply::Committed(replies) = &mut outcome
+            && replies.len() > 1
+            && !publishers.is_empty()
+        {
+            // Encoding into a `Vec` cannot fail.
+            replies.push(Blob(postcard::to_extend(publishers, Vec::new()).unwrap_or_default().into()));
+        }
+        Self { outcome, report }
+    }
+
+    /// Returns the output of each of the transaction's commands, or the error that aborted the transaction.
+    pub(crate) fn into_outputs(self, commands: &[Args]) -> Result<Vec<CommandOutput>, CommandError> {
+        let publishers: Vec<usize> = match &self.outcome {
+            TransactionReply::Committed(replies) if replies.len() > commands.len() => {
+                blob::decode(&replies[commands.len()].0).map_err(|_| CommandError::MALFORMED_REPLY)?
+            }
+            _ => Vec::new(),
+        };
+        let replies = self.outcome.into_replies()?.into_iter().take(commands.len());
+        let mut outputs: Vec<CommandOutput> = replies.map(CommandOutput::from).collect();
+
+        // The reply to a single command has no list of publishers.
+        let publishers = publishers.into_iter().chain(std::iter::repeat(0));
+        for (message, index) in self.report.messages.into_iter().zip(publishers) {
+            outputs.get_mut(index).ok_or(CommandError::MALFORMED_REPLY)?.messages.push(message);
+        }
+        Ok(outputs)
+    }
+}
+
+/// Returns the error for a transaction whose replies exceed their limit.
+pub(crate) fn replies_too_large() -> CommandError {
+    let limit = limits::REDIS_TRANSACTION_REPLY_MAX;
+    CommandError::err(format!("the replies of the transaction exceed the limit of {limit} bytes; request less data"))
+}
+
+/// Encodes a command.
+pub(crate) fn encode(caller: Caller, args: &[Bytes]) -> Result<Bytes, postcard::Error> {
+    let size: usize = args.iter().map(|argument| OVERHEAD + argument.len()).sum();
+    let mut encoded = postcard::to_extend(&Header::V1(caller), Vec::with_capacity(OVERHEAD + size))?;
+    for argument in args {
+        encoded = postcard::to_extend(argument, encoded)?;
+    }
+    Ok(encoded.into())
+}
+
+/// Encodes a transaction.
+pub(crate) fn encode_transaction(caller: Caller, commands: &[Args]) -> Result<Bytes, postcard::Error> {
+    let size: usize = commands.iter().flatten().map(|argument| OVERHEAD + argument.len()).sum();
+    let buffer = Vec::with_capacity(2 * OVERHEAD + size);
+    Ok(postcard::to_extend(&(Header::Transaction(caller), commands), buffer)?.into())
+}
+
+/// Encodes a transaction with scripts.
+pub(crate) fn encode_scripted(caller: Caller, transaction: &ScriptedTransaction) -> Result<Bytes, postcard::Error> {
+    let size: usize = transaction.commands.iter().flatten().map(|argument| OVERHEAD + argument.len()).sum();
+    let buffer = Vec::with_capacity(4 * OVERHEAD + transaction.key.as_ref().map_or(0, |key| key.len()) + size);
+    Ok(postcard::to_extend(&(Header::Scripted(caller), transaction), buffer)?.into())
+}
+
+/// Encodes a message for the sequencer of an atomic namespace.
+pub(crate) fn encode_atomic(message: &impl Serialize, is_expensive: bool) -> Bytes {
+    blob::encode(&(Header::Atomic { is_expensive }, message)).0
+}
+
+/// Decodes the result of [`encode_atomic`].
+pub(crate) fn decode_atomic<T: DeserializeOwned>(encoded: &Bytes) -> Option<T> {
+    let (Header::Atomic { .. }, message) = blob::decode(encoded).ok()? else { return None };
+    Some(message)
+}
+
+/// Returns whether an envelope contains a script or a long transaction.
+pub(crate) fn is_expensive(encoded: &[u8]) -> bool {
+    match postcard::take_from_bytes(encoded) {
+        Ok((Header::Scripted(_), _)) => true,
+        Ok((Header::Atomic { is_expensive }, _)) => is_expensive,
+        // The list of commands starts with its length.
+        Ok((Header::Transaction(_), commands)) => postcard::take_from_bytes::<usize>(commands)
+            .is_ok_and(|(count, _)| count > limits::REDIS_TRANSACTION_INLINE_MAX),
+        Ok((Header::V1(_), _)) | Err(_) => false,
+    }
+}
+
+/// Decodes a command or a transaction. Returns `None` if it is malformed or has an unknown format.
+pub(crate) fn decode(encoded: &Bytes) -> Option<(Caller, Payload)> {
+    match blob::decode_prefix(encoded).ok()? {
+        (Header::V1(caller), rest) => Some((caller, Payload::Command(decode_args(rest)?))),
+        (Header::Atomic { .. }, _) => None,
+        (Header::Scripted(caller), rest) => Some((caller, Payload::Scripted(blob::decode(&rest).ok()?))),
+        (Header::Transaction(caller), rest) => {
+            let commands: Vec<Vec<Blob>> = blob::decode(&rest).ok()?;
+            let commands = commands.into_iter().map(|args| args.into_iter().map(|arg| arg.0).collect());
+            Some((caller, Payload::Transaction(commands.collect())))
+        }
+    }
+}
+
+fn decode_args(mut rest: Bytes) -> Option<Args> {
+    let mut args = Args::new();
+    while !rest.is_empty() {
+        if args.len() == limits::REDIS_ARGS_MAX {
+            return None;
+        }
+        let (Blob(argument), tail) = blob::decode_prefix(&rest).ok()?;
+        args.push(argument);
+        rest = tail;
+    }
+    Some(args)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::pubsub::ChannelKind;
+
+    #[test]
+    fn long_transaction_is_expensive() {
+        let caller = Caller { resp3: false, may_put: true, may_delete: true };
+        let encode = |count| encode_transaction(caller, &vec![vec![Bytes::from("ping")]; count]).unwrap();
+        assert!(!is_expensive(&encode(limits::REDIS_TRANSACTION_INLINE_MAX)));
+        assert!(is_expensive(&encode(limits::REDIS_TRANSACTION_INLINE_MAX + 1)) && is_expensive(&encode(300)));
+    }
+
+    #[test]
+    fn messages_belong_to_their_publishers() {
+        let commands = ["get", "eval", "eval"].map(|name| vec![Bytes::from(name)]);
+        let message = Message { kind: ChannelKind::Plain, channel: Blob::copy(b"c"), payload: Blob::default() };
+        let outcome = TransactionReply::Committed(vec![Blob::copy(b":1\r\n"); 3]);
+        let report = ScriptReport { messages: vec![message; 2], ..ScriptReport::default() };
+        let outputs = ScriptedReply::new(outcome, report, &[1, 2]).into_outputs(&commands).unwrap();
+        assert_eq!(outputs.iter().map(|output| output.messages.len()).collect::<Vec<_>>(), [0, 1, 1]);
+    }
+
+    #[test]
+    fn format_is_stable() {
+        let caller = Caller { resp3: false, may_put: true, may_delete: false };
+        let args = vec![Bytes::from("append"), Bytes::from("k"), Bytes::new()];
+        let encoded = Bytes::from_static(b"\x00\x00\x01\x00\x06append\x01k\x00");
+        assert_eq!(encode(caller, &args).unwrap(), encoded);
+        assert_eq!(decode(&encoded), Some((caller, Payload::Command(args.clone()))));
+
+        let encoded = Bytes::from_static(b"\x01\x00\x01\x00\x01\x03\x06append\x01k\x00");
+        assert_eq!(encode_transaction(caller, std::slice::from_ref(&args)).unwrap(), encoded);
+        assert_eq!(decode(&encoded), Some((caller, Payload::Transaction(vec![args]))));
+    }
+}

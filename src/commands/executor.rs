@@ -1,0 +1,240 @@
+//! Runs one command against a [`Storage`]. Grants, expiry, size limits and paging are decided here, for both kinds of
+//! namespace.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::commands::command::{Command, Run};
+use crate::commands::limits;
+use crate::commands::reply::{CommandError, CommandResult, Reply};
+use crate::commands::storage::Storage;
+use crate::commands::update::{KeyState, Keys, Update, UpdateContext, UpdateResult, Write};
+use crate::model::collection::{EncodedValue, Value, ValueKind};
+use crate::model::internal_key::PageSource;
+use crate::model::permission::Permission;
+use crate::wire::command::Expiry;
+use crate::wire::rpc::check_value;
+
+/// The size above which a collection is stored in pages, if the storage has them.
+const INLINE_BYTES_MAX: usize = 4096;
+
+/// Runs the commands of one transaction, which all see the same current time.
+#[derive(Debug, Clone)]
+pub(super) struct Executor<S> {
+    pub(super) storage: S,
+    context: UpdateContext,
+    /// Whether the commands come from a script, which needs the `script` grant for each key.
+    pub(super) is_scripted: bool,
+    /// Whether the command is a blocking one that has waited before.
+    pub(super) has_blocked: bool,
+}
+
+impl<S: Storage> Executor<S> {
+    pub(super) fn new(storage: S, context: UpdateContext) -> Self {
+        Self { storage, context, is_scripted: false, has_blocked: false }
+    }
+
+    /// Returns the seed of the current command, and advances to that of the next command.
+    pub(super) fn next_seed(&mut self) -> u64 {
+        self.context.next_seed()
+    }
+
+    /// Runs a command. An error leaves all keys unchanged.
+    pub(super) fn run(&mut self, command: &Command, args: &[Bytes]) -> CommandResult {
+        debug_assert!(command.accepts_arity(args.len()), "the caller checks the arity");
+        let savepoint = self.storage.savepoint();
+        let result = self.evaluate(command, args);
+        if result.is_err() {
+            self.storage.roll_back(&savepoint);
+        }
+        self.next_seed();
+        result
+    }
+
+    fn evaluate(&mut self, command: &Command, args: &[Bytes]) -> CommandResult {
+        match command.run {
+            Run::Keyless(run) => run(args, self.context.now_ms.saturating_mul(1_000)),
+            Run::Read(read) => read(args, self.context, self.read(&args[1])?),
+            Run::ReadAll(_) | Run::Store(_) => {
+                let sources = command.sources_of(args).map(|key| self.read(key)).collect::<Result<_, _>>()?;
+                let (write, reply) = combine_sources(command, args, sources)?;
+                if !matches!(write, Write::Nothing) {
+                    let old = self.read(&args[1])?;
+                    self.write(&args[1], Some(&old), write)?;
+                }
+                Ok(reply)
+            }
+            Run::Put(parse) => {
+                let put = parse(args, self.context.now_ms)?;
+                if let Some(rejection) = put.if_exists
+                    && self.read(&args[1])?.value.is_some()
+                {
+                    return rejection;
+                }
+                self.write(&args[1], None, Write::Replace(put.value, put.expiry))?;
+                Ok(put.reply)
+            }
+            // An overwrite does not have to wait for its key to be loaded.
+            Run::Update(parse) if command.is_overwrite(args) => {
+                let (write, reply) = parse(args)?(self.context, KeyState::default())?;
+                self.write(&args[1], None, write)?;
+                Ok(reply)
+            }
+            Run::Update(parse) => self.update(&args[1], parse(args)?),
+            Run::OnKeys(run) => run(self, args),
+            Run::Blocking(form, attempt) => attempt(self, &form.without_timeout(args)?),
+            Run::Script(_) | Run::Publish(_) | Run::Immediate(_) | Run::Transaction(_) | Run::Listener => {
+                Err(cannot_run(command))
+            }
+        }
+    }
+
+    /// Checks that a key is available, and that the client has a permission for it.
+    pub(super) fn check(&self, key: &[u8], permission: Permission) -> Result<(), CommandError> {
+        self.storage.check_key(key)?;
+        self.authorize(permission, key)
+    }
+
+    fn authorize(&self, permission: Permission, prefix: &[u8]) -> Result<(), CommandError> {
+        if self.is_scripted {
+            self.storage.authorize(Permission::Script, prefix)?;
+        }
+        self.storage.authorize(permission, prefix)
+    }
+
+    /// Announces that a key will probably be needed, unless the client may not read it.
+    pub(super) fn read_ahead(&self, key: &[u8]) {
+        if let Some(source) = self.storage.pages()
+            && self.check(key, Permission::Get).is_ok()
+        {
+            source.read_ahead(key);
+        }
+    }
+
+    /// Returns the source of pages, if a value should be divided into pages.
+    fn pages_for(&self, value: &EncodedValue) -> Option<Arc<dyn PageSource>> {
+        let is_large_collection = value.kind() != ValueKind::String && value.stored().len() > INLINE_BYTES_MAX;
+        if is_large_collection { self.storage.pages() } else { None }
+    }
+
+    /// Encodes a value. A collection that exceeds the limits of one value is divided into pages, if the storage has them.
+    fn encode(&mut self, key: &Bytes, value: &Value) -> Result<EncodedValue, CommandError> {
+        let error = match value.encode() {
+            Ok(encoded) => return Ok(EncodedValue::new(&encoded)?),
+            Err(error) => error,
+        };
+        match self.storage.pages() {
+            Some(pages) if !matches!(value, Value::String(_)) => {
+                Ok(EncodedValue::paged(value, self.next_seed(), key.clone(), pages))
+            }
+            _ => Err(error.into()),
+        }
+    }
+}
+
+impl<S: Storage> Keys for Executor<S> {
+    fn context(&self) -> UpdateContext {
+        self.context
+    }
+
+    fn read(&self, key: &Bytes) -> Result<KeyState, CommandError> {
+        self.check(key, Permission::Get)?;
+        self.storage.get(key)
+    }
+
+    fn has_elements(&self, key: &Bytes, kind: ValueKind) -> Result<bool, CommandError> {
+        match self.read(key)?.collection(kind) {
+            Err(_) if self.has_blocked => Ok(false),
+            collection => Ok(!collection?.is_empty()),
+        }
+    }
+
+    fn write(&mut self, key: &Bytes, old: Option<&KeyState>, write: Write) -> Result<(), CommandError> {
+        let kept = old.map_or(Expiry::NamespaceDefault, KeyState::expiry);
+        let (value, expiry) = match write {
+            Write::Nothing => return Ok(()),
+            Write::Delete => (None, kept),
+            Write::Value(value) => (Some(self.encode(key, &value)?), kept),
+            Write::Collection(collection) => (Some(collection), kept),
+            Write::Replace(value, expiry) => (Some(self.encode(key, &value)?), expiry),
+            Write::Expiry(expiry) => (old.and_then(|old| old.value.clone()), expiry),
+        };
+
+        // The required grant depends on the effect: `LPOP` needs `delete` only when it removes the last element.
+        let Some(mut value) = value.filter(|value| !value.is_empty()) else {
+            if old.is_none_or(|old| old.value.is_some()) {
+                self.check(key, Permission::Delete)?;
+                self.storage.put(key, KeyState::default());
+            }
+            return Ok(());
+        };
+        self.check(key, Permission::Put)?;
+
+        let expires_at = expiry.resolve(self.context.default_expiry);
+        if expires_at.is_some_and(|at| at <= self.context.now_ms) {
+            self.storage.put(key, KeyState::default());
+            return Ok(());
+        }
+        if let Some(pages) = self.pages_for(&value) {
+            value = EncodedValue::paged(&value.read(), self.next_seed(), key.clone(), pages);
+        }
+        check_value(value.stored().len()).map_err(CommandError::err)?;
+        self.storage.put(key, KeyState { value: Some(value), expires_at });
+        Ok(())
+    }
+
+    fn update(&mut self, key: &Bytes, update: Update<'_>) -> CommandResult {
+        let mut old = self.read(key)?;
+        // A native client or an ordinary namespace may have written a large collection as one value. Divide it first,
+        // so that it can grow beyond the limits of a value.
+        if let Some(value) = &old.value
+            && self.pages_for(value).is_some()
+            && self.check(key, Permission::Put).is_ok()
+        {
+            self.write(key, Some(&old), Write::Collection(value.clone()))?;
+            old = self.read(key)?;
+        }
+
+        let (write, reply) = update(self.context, old.clone())?;
+        self.write(key, Some(&old), write)?;
+        Ok(reply)
+    }
+
+    fn list(&self, prefix: &[u8]) -> Result<Vec<Bytes>, CommandError> {
+        self.authorize(Permission::Scan, prefix)?;
+        self.storage.list(prefix)
+    }
+
+    fn clear(&mut self) -> Result<(), CommandError> {
+        self.authorize(Permission::Delete, b"")?;
+        for key in self.list(b"")? {
+            self.storage.put(&key, KeyState::default());
+        }
+        Ok(())
+    }
+}
+
+/// Evaluates a [`Run::ReadAll`] or [`Run::Store`] command, given the states of its [sources](Command::sources_of).
+/// Returns the write to its first key, and its reply. A listener calls this with keys that it has read separately.
+pub(crate) fn combine_sources(command: &Command, args: &[Bytes], sources: Vec<KeyState>) -> UpdateResult {
+    // A command can name a key many times, and then processes its value once per occurrence.
+    let size = sources.iter().map(|state| command.input_size(state)).fold(0, usize::saturating_add);
+    if size > limits::REDIS_REPLY_MAX {
+        return Err(CommandError::values_too_large());
+    }
+
+    match command.run {
+        Run::ReadAll(read) => Ok((Write::Nothing, read(args, sources)?)),
+        Run::Store(compute) => {
+            let value = compute(args, sources)?;
+            let reply = Reply::count(value.len());
+            Ok((Write::Replace(value, Expiry::NamespaceDefault), reply))
+        }
+        _ => Err(cannot_run(command)),
+    }
+}
+
+fn cannot_run(command: &Command) -> CommandError {
+    CommandError::err(format!("{} cannot run in a transaction or script", command.name.to_uppercase()))
+}

@@ -1,0 +1,28 @@
+//! A sandboxed Lua 5.1 with the libraries and type conversions of Redis. This module knows nothing about keys or
+//! commands. Scripts run commands through a [`Host`], which the caller provides.
+//!
+//! `sandbox` creates and reuses Lua states, `sandbox.lua` builds the read-only globals, and `budget` enforces the
+//! limits on time and memory. Lua's own pattern matcher can neither be interrupted nor limited in depth, so `strings`
+//! replaces it. `redis`, `cjson`, `cmsgpack`, `packing` (the `struct` library) and `bit` are the libraries that Redis
+//! adds. `full_hash.h` changes how Lua hashes strings.
+
+mod bit;
+mod budget;
+mod cjson;
+mod cmsgpack;
+mod convert;
+mod errors;
+mod library;
+mod packing;
+mod pattern;
+mod random;
+mod redis;
+mod sandbox;
+mod strings;
+#[cfg(test)]
+mod tests;
+
+pub use budget::ScriptLimits;
+pub(crate) use budget::{Abort, Stopwatch};
+pub(crate) use redis::{Host, hex, sha1};
+pub(crate) use sandbox::{COMPILE_ERROR, Invocation, check_syntax, run};

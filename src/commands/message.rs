@@ -1,0 +1,42 @@
+//! The format in which commands travel to the sequencer of an atomic namespace. Nodes of different versions exchange
+//! it, so it may only gain variants.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::commands::access::Access;
+use crate::commands::args::Args;
+use crate::commands::envelope::ChannelRule;
+use crate::wire::blob::Blob;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Message {
+    pub(crate) resp3: bool,
+    pub(crate) access: Access,
+    pub(crate) body: Body,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Body {
+    /// One command. The reply is encoded as RESP.
+    Command(Vec<Blob>),
+    /// Like [`Self::Command`], for a command that waits if it finds no element.
+    Blocking(Vec<Blob>),
+    /// Commands and scripts. The reply is an `Option<ScriptedReply>`, which is `None` if a watched key has changed.
+    Transaction {
+        commands: Vec<Vec<Blob>>,
+        /// The watched keys with their versions.
+        watched: Vec<(Blob, u64)>,
+        channels: Vec<ChannelRule>,
+    },
+    /// Reads the versions of keys. The reply is a `Result<Vec<u64>, String>`.
+    Watch(Vec<Blob>),
+}
+
+pub(crate) fn to_blobs(args: &[Bytes]) -> Vec<Blob> {
+    args.iter().cloned().map(Blob).collect()
+}
+
+pub(crate) fn to_args(blobs: Vec<Blob>) -> Args {
+    blobs.into_iter().map(|blob| blob.0).collect()
+}

@@ -1,0 +1,70 @@
+//! The interface through which commands reach their keys.
+
+mod all_keys;
+mod one_key;
+
+use std::sync::Arc;
+
+pub(super) use all_keys::AllKeys;
+pub(crate) use all_keys::TOO_MANY_KEYS;
+use bytes::Bytes;
+pub(super) use one_key::OneKey;
+
+use crate::commands::reply::CommandError;
+use crate::commands::update::KeyState;
+use crate::model::collection::EncodedValue;
+use crate::model::internal_key::PageSource;
+use crate::model::permission::Permission;
+
+/// The keys of a transaction, with the changes that it has made so far.
+///
+/// A script runs on a clone, which replaces the original if the script completes. Cloning must therefore be cheap.
+pub(super) trait Storage: Clone + 'static {
+    /// Whether commands may use any key of the namespace.
+    const HAS_ALL_KEYS: bool;
+
+    /// A point to which [`Self::roll_back`] can return.
+    type Savepoint;
+
+    /// Checks that a key is available in this storage.
+    fn check_key(&self, key: &[u8]) -> Result<(), CommandError>;
+
+    /// Checks that the client has a permission for every key that starts with `prefix`.
+    fn authorize(&self, permission: Permission, prefix: &[u8]) -> Result<(), CommandError>;
+
+    /// Returns the state of an available key.
+    fn get(&self, key: &Bytes) -> Result<KeyState, CommandError>;
+
+    /// Writes an available key, or deletes it if the state has no value.
+    fn put(&mut self, key: &Bytes, state: KeyState);
+
+    /// Returns the live keys that start with a prefix.
+    fn list(&self, prefix: &[u8]) -> Result<Vec<Bytes>, CommandError>;
+
+    fn savepoint(&self) -> Self::Savepoint;
+
+    /// Undoes the writes since a savepoint.
+    fn roll_back(&mut self, savepoint: &Self::Savepoint);
+
+    /// Returns the source of pages, or `None` if every collection must be stored as one value.
+    fn pages(&self) -> Option<Arc<dyn PageSource>>;
+
+    /// Returns the value of the only key, if the storage has just one. Commands process such a value as a whole.
+    fn only_value(&self) -> Option<&EncodedValue>;
+
+    // The other methods matter only if keys are loaded on demand. `wire::command::Store` describes them.
+
+    fn misses(&self) -> usize {
+        0
+    }
+
+    fn has_failed(&self) -> bool {
+        false
+    }
+
+    fn release_after(&self, _savepoint: &Self::Savepoint) {}
+
+    fn next_reading(&self, clock: &dyn Fn() -> u64) -> u64 {
+        clock()
+    }
+}

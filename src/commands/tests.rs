@@ -1,0 +1,236 @@
+//! Runs commands, transactions and scripts against a map, through the same entry point as a sequencer.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+
+use crate::commands::access::Access;
+use crate::commands::command::{Flag, KeyAccess, Run};
+use crate::commands::envelope::{ScriptedReply, TransactionReply};
+use crate::commands::interpreter::CommandInterpreter;
+use crate::commands::lua::{Abort, ScriptLimits};
+use crate::commands::message::{Body, Message};
+use crate::commands::script::ScriptRuntime;
+use crate::commands::table::COMMANDS;
+use crate::commands::{envelope, limits};
+use crate::model::internal_key::{PageSource, is_internal};
+use crate::model::permission::Permission;
+use crate::wire::blob::{self, Blob};
+use crate::wire::command::{Interpreter, LiveValue, Store, TransactionInputs};
+use crate::wire::script::ScriptRequest;
+
+const NOW_MS: u64 = 1_000_000;
+
+struct FixedRuntime;
+
+impl ScriptRuntime for FixedRuntime {
+    fn limits(&self) -> ScriptLimits {
+        ScriptLimits { memory: 1 << 20, timeout: std::time::Duration::from_secs(60) }
+    }
+
+    fn with_memory(&self, attempt: &mut dyn FnMut(usize) -> Option<Abort>) {
+        attempt(self.limits().memory);
+    }
+
+    fn start(&self) -> Arc<AtomicBool> {
+        Arc::default()
+    }
+
+    fn now_us(&self) -> u64 {
+        NOW_MS * 1_000
+    }
+
+    fn log(&self, _: i64, _: &str) {}
+
+    fn report_command(&self, _: &[u8]) {}
+
+    fn serve_cache(&self, _: ScriptRequest) -> Option<Bytes> {
+        None
+    }
+}
+
+pub(super) fn interpreter() -> CommandInterpreter {
+    CommandInterpreter::new(Arc::new(FixedRuntime))
+}
+
+type Entries = BTreeMap<Bytes, LiveValue>;
+
+#[derive(Debug, Default)]
+struct Map {
+    entries: Mutex<Entries>,
+    /// The entries before each write.
+    history: Mutex<Vec<Entries>>,
+}
+
+impl PageSource for Map {
+    fn page(&self, key: &[u8]) -> Option<Bytes> {
+        self.get(key).map(|live| live.value)
+    }
+
+    fn report_unusable_page(&self) {
+        panic!("a page is missing");
+    }
+}
+
+impl Store for Map {
+    fn get(&self, key: &[u8]) -> Option<LiveValue> {
+        self.entries.lock().get(key).cloned()
+    }
+
+    fn version(&self, _: &[u8]) -> u64 {
+        0
+    }
+
+    fn put(&self, key: Bytes, value: Option<LiveValue>) {
+        let mut entries = self.entries.lock();
+        self.history.lock().push(entries.clone());
+        match value {
+            Some(value) => entries.insert(key, value),
+            None => entries.remove(&key),
+        };
+    }
+
+    fn keys(&self, prefix: &[u8]) -> Option<Vec<Bytes>> {
+        Some(self.entries.lock().keys().filter(|key| key.starts_with(prefix) && !is_internal(key)).cloned().collect())
+    }
+
+    fn misses(&self) -> usize {
+        0
+    }
+
+    fn has_failed(&self) -> bool {
+        false
+    }
+
+    fn savepoint(&self) -> usize {
+        self.history.lock().len()
+    }
+
+    fn roll_back(&self, savepoint: usize) {
+        if let Some(entries) = self.history.lock().drain(savepoint..).next() {
+            *self.entries.lock() = entries;
+        }
+    }
+
+    fn release_after(&self, _: usize) {}
+
+    fn next_reading(&self, clock: &dyn Fn() -> u64) -> u64 {
+        clock()
+    }
+}
+
+/// Runs a transaction whose commands are separated by semicolons. Returns the encoded replies on one line, or the error
+/// that has aborted the transaction.
+fn run_as(map: &Arc<Map>, access: Access, lines: &str) -> String {
+    let commands = lines.split("; ").map(|line| line.split(' ').map(|arg| Blob::copy(arg.as_bytes())).collect());
+    let body = Body::Transaction { commands: commands.collect(), watched: Vec::new(), channels: Vec::new() };
+    let encoded = interpreter().transact(TransactionInputs {
+        commands: &envelope::encode_atomic(&Message { resp3: false, access, body }, false),
+        store: map.clone(),
+        now_ms: NOW_MS,
+        seed: map.savepoint() as u64,
+        default_expiry: None,
+        has_blocked: false,
+    });
+    let reply: Option<ScriptedReply> = blob::decode(&encoded.unwrap()).unwrap();
+    match reply.unwrap().outcome {
+        TransactionReply::Committed(replies) => {
+            let text: String = replies.iter().map(|reply| String::from_utf8_lossy(reply)).collect();
+            text.trim_end().replace("\r\n", " ")
+        }
+        TransactionReply::Aborted(error) => error,
+    }
+}
+
+fn run(map: &Arc<Map>, lines: &str) -> String {
+    run_as(map, Access::default(), lines)
+}
+
+#[test]
+fn commands_reply_as_in_redis() {
+    for (commands, replies) in [
+        ("mset a 1 b 2; msetnx c 3 b 4; msetnx c 3 d 4; del a a c x; dbsize", "+OK :0 :1 :2 :2"),
+        ("setex a 5 v; rename a b; ttl b; copy b c; ttl c; renamenx b c; exists a b", "+OK +OK :5 :1 :5 :0 :1"),
+        ("sadd a x; smove a b x; smove a b x; keys *", ":1 :1 :0 *1 $1 b"),
+        ("rpush a x; expire a 5; rpoplpush a a; ttl a; lmove a b left left; ttl b", ":1 :1 $1 x :5 $1 x :-1"),
+        ("blpop a 0; rpush b x y; brpop a b 0; lmpop 2 a b left", "*-1 :2 *2 $1 b $1 y *2 $1 b *1 $1 x"),
+        ("zadd z 1 x 2 y; bzpopmin z 0; bzmpop 0 1 z max", ":2 *3 $1 z $1 x $1 1 *2 $1 z *1 *2 $1 y $1 2"),
+        ("set a 1; sadd b x; scan 0 type set; scan x", "+OK :1 *2 $1 0 *1 $1 b -ERR invalid cursor"),
+        ("set a 1; randomkey; flushdb; randomkey", "+OK $1 a +OK $-1"),
+        ("set a 2; eval return\tredis.call('incrby','b',redis.call('get','a')) 0; get b", "+OK :2 $1 2"),
+    ] {
+        assert_eq!(run(&Arc::default(), commands), replies, "{commands}");
+    }
+}
+
+#[test]
+fn aborted_transaction_changes_nothing() {
+    let map = Arc::default();
+    let mut access = Access::default();
+    access.restrict([(&b""[..], |permission| permission != Permission::Delete)].into_iter());
+    assert!(run_as(&map, access, "set a 1; rename a b").starts_with("NOPERM"));
+    assert!(run(&map, "set a 1; eval redis.call('incr','b')string.rep('x',1e7) 0").contains("memory limit"));
+    assert_eq!(run(&map, "dbsize"), ":0");
+}
+
+#[test]
+fn large_collection_is_paged() {
+    let map = Arc::default();
+    run(&map, &format!("rpush a{}", " element".repeat(1_000)));
+    assert_eq!(
+        run(&map, "rename a b; copy b c; object encoding c; lpop b; llen c"),
+        "+OK :1 $9 quicklist $7 element :1000"
+    );
+    assert_eq!(run(&map, "eval redis.call('restore','d',0,redis.call('dump','b')) 0; del b; llen d"), "$-1 :1 :999");
+}
+
+#[test]
+fn header_commands_ignore_the_size_of_values() {
+    let map = Arc::default();
+    run(&map, "setrange k 1000000 x");
+    let count = 2 * (limits::REDIS_REPLY_MAX / 1_000_000 + 1);
+    let keys = " k".repeat(count);
+    assert_eq!(run(&map, &format!("exists{keys}; touch{keys}; msetnx{keys}")), format!(":{count} :{count} :0"));
+    assert!(run(&map, &format!("mget{keys}")).starts_with("-ERR the values exceed"));
+}
+
+/// Calls every function in the table with arbitrary arguments, and checks the properties in its row.
+#[test]
+fn rows_describe_their_commands() {
+    const WORDS: [&str; 14] =
+        ["string", "list", "hash", "set", "zset", "absent", "0", "1", "2", "-1", "left", "min", "nx", ""];
+    let initial = Arc::<Map>::default();
+    run(&initial, "set string 9; rpush list 0 1; hset hash 0 9; sadd set 0 1; zadd zset 0 0 1 1");
+    let before = initial.entries.lock().clone();
+    let size = |entries: &Entries| entries.values().map(|live| live.value.len()).sum::<usize>();
+
+    let mut rng = StdRng::seed_from_u64(1);
+    for command in COMMANDS {
+        assert!(command.handler.is_some() || !matches!(command.run, Run::Listener), "{}", command.name);
+        for _ in 0..100 {
+            let optional = if command.arity < 0 { rng.random_range(0..3) } else { 0 };
+            let mut words = vec![command.name];
+            for _ in 1..command.arity.unsigned_abs() + optional {
+                words.push(WORDS.choose(&mut rng).unwrap());
+            }
+            let line = words.join(" ");
+
+            let map = Arc::new(Map { entries: Mutex::new(before.clone()), history: Mutex::default() });
+            let reply = run(&map, &line);
+            let after = map.entries.lock();
+            if command.access != KeyAccess::Write || reply.starts_with('-') {
+                assert_eq!(*after, before, "{line} has changed a key");
+            }
+            // As in Redis, moving a member does not count as adding data, although a new set needs a header.
+            if !command.has(Flag::AddsData) && command.name != "smove" {
+                assert!(size(&after) <= size(&before), "{line} has added data");
+            }
+        }
+    }
+}

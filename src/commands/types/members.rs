@@ -1,0 +1,144 @@
+//! Helpers shared by the collection commands: member lookup, removal, scans and random sampling.
+
+use bytes::Bytes;
+use rand::RngExt;
+use rand::rngs::StdRng;
+use rand::seq::index;
+
+use crate::commands::args::{ScanOptions, integer, is, parse_cursor};
+use crate::commands::limits;
+use crate::commands::reply::{CommandError, CommandResult, Reply};
+use crate::commands::update::{Parsed, Write, update};
+use crate::model::collection::{Edit, EncodedValue, Entry, Member, Position, ValueKind};
+
+/// Returns an update that removes the named members and replies with the number of members removed.
+pub(super) fn remove(kind: ValueKind, names: &[Bytes]) -> Parsed<'_> {
+    update(move |_, current| {
+        let collection = current.collection(kind)?;
+        let found = collection.find_all(names.iter());
+        let mut edit = collection.edit();
+        found.values().for_each(|entry| edit.remove(entry.span.clone()));
+        Ok((Write::edit(edit)?, Reply::count(found.len())))
+    })
+}
+
+/// Returns an array with one reply per name: the result of calling `present` on the member with that name, or `absent`
+/// if there is no such member.
+pub(super) fn look_up(
+    collection: &EncodedValue,
+    names: &[Bytes],
+    present: impl Fn(Member<'_>) -> Reply,
+    absent: &Reply,
+) -> Reply {
+    let found = collection.find_all(names.iter());
+    let reply = |name: &Bytes| found.get(&name[..]).map_or_else(|| absent.clone(), |entry| present(entry.member));
+    Reply::Array(names.iter().map(reply).collect())
+}
+
+/// Runs `HSCAN`, `SSCAN` or `ZSCAN`. `value` returns the item that follows a member's name in the reply, if any.
+pub(super) fn scan(
+    collection: &EncodedValue,
+    args: &[Bytes],
+    value: impl Fn(Member<'_>) -> Option<Bytes>,
+) -> CommandResult {
+    const DEFAULT_COUNT: usize = 10;
+    let cursor = parse_cursor(&args[2])?;
+    // Like Redis, ignore the options if the key does not exist.
+    let options = if collection.is_empty() { ScanOptions::default() } else { ScanOptions::parse(&args[3..], false)? };
+
+    // A step of two members advances even if two names have the same hash.
+    let (members, next) = collection.scan(cursor, options.count.unwrap_or(DEFAULT_COUNT).max(2));
+    let members = members.into_iter().filter(|member| options.matches(member.name));
+    let items = members.flat_map(|member| std::iter::once(collection.part(member.name)).chain(value(member)));
+    Ok(Reply::Array(vec![Reply::bulk_str(&next.to_string()), Reply::bulk_array(items)]))
+}
+
+/// An end of a list or a sorted set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum End {
+    /// The first element, or the lowest score.
+    Left,
+    /// The last element, or the highest score.
+    Right,
+}
+
+impl End {
+    /// Returns the position before the first member for `Left`, or after the last member for `Right`.
+    pub(super) fn position(self, collection: &EncodedValue) -> Position {
+        match self {
+            Self::Left => Position::default(),
+            Self::Right => collection.end(),
+        }
+    }
+}
+
+/// Returns an edit that removes up to `count` members from one end. Also returns the removed members, starting with the
+/// member at that end.
+pub(super) fn pop_from_end(collection: &EncodedValue, end: End, count: usize) -> (Edit<'_>, Vec<Member<'_>>) {
+    let span = match end {
+        End::Left => collection.span(0..count),
+        End::Right => collection.span(collection.len().saturating_sub(count)..collection.len()),
+    };
+    let mut popped: Vec<Member<'_>> = collection.members_in(&span).collect();
+    if end == End::Right {
+        popped.reverse();
+    }
+    let mut edit = collection.edit();
+    edit.remove(span);
+    (edit, popped)
+}
+
+/// Returns the name of a member as a bulk string.
+pub(super) fn name_reply(collection: &EncodedValue, member: Member<'_>) -> Reply {
+    Reply::Bulk(collection.part(member.name))
+}
+
+/// Parses `[count [keyword]]` for the random-member commands. Returns the count and whether `keyword` was given.
+pub(super) fn parse_sample_args(args: &[Bytes], keyword: &str) -> Result<(Option<i64>, bool), CommandError> {
+    let [count, rest @ ..] = args else { return Ok((None, false)) };
+    let count = integer(count)?;
+    if count == i64::MIN {
+        return Err(CommandError::err(format!(
+            "value is out of range, value must between {} and {}",
+            -i64::MAX,
+            i64::MAX
+        )));
+    }
+
+    match rest {
+        [] => Ok((Some(count), false)),
+        // The reply has two elements per member, so twice the count must not overflow.
+        [arg] if is(arg, keyword) && count.abs() > i64::MAX / 2 => {
+            Err(CommandError::from_static("ERR value is out of range"))
+        }
+        [arg] if is(arg, keyword) => Ok((Some(count), true)),
+        _ => Err(CommandError::SYNTAX),
+    }
+}
+
+/// Returns up to `count` distinct random members. If `count` is negative, returns `-count` members, which may repeat.
+pub(super) fn sample(collection: &EncodedValue, rng: StdRng, count: i64) -> Result<Vec<Entry<'_>>, CommandError> {
+    let indices = sample_indices(rng, collection.len(), count)?;
+    if indices.len() == 1 || collection.is_paged() {
+        return Ok(indices.into_iter().filter_map(|index| collection.entry(index)).collect());
+    }
+    let entries: Vec<Entry<'_>> = collection.entries().collect();
+    Ok(indices.into_iter().map(|index| entries[index].clone()).collect())
+}
+
+fn sample_indices(mut rng: StdRng, length: usize, count: i64) -> Result<Vec<usize>, CommandError> {
+    let amount = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
+    if length == 0 {
+        return Ok(Vec::new());
+    }
+
+    if count >= 0 {
+        let sampled = index::sample(&mut rng, length, amount.min(length));
+        return Ok(sampled.into_vec());
+    }
+
+    if amount > limits::REDIS_LISTED_MAX {
+        return Err(CommandError::from_static("ERR value is out of range"));
+    }
+    Ok((0..amount).map(|_| rng.random_range(0..length)).collect())
+}

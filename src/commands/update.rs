@@ -1,0 +1,179 @@
+//! The function signatures that commands implement. Commands are pure functions, so the same code runs in both kinds of
+//! namespace.
+//!
+//! A read-modify-write command has two phases. First, its [`ParseUpdate`] function validates the arguments and returns
+//! an [`Update`]. Then the `Update` computes the write and the reply from the state of the key. The listener runs only
+//! the first phase, to reject bad arguments early. An owner of the key runs both, possibly several times.
+
+use bytes::Bytes;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+
+use crate::commands::reply::{CommandError, CommandResult, Reply};
+use crate::model::collection::{Edit, EncodedValue, Value, ValueKind};
+use crate::wire::command::{Expiry, Inputs, LiveValue};
+
+/// Computes the reply of a command from the state of its key, which is its first argument.
+pub(crate) type Read = fn(&[Bytes], UpdateContext, KeyState) -> CommandResult;
+
+/// Computes the reply of a command from the states of all its keys, in the order of the arguments.
+pub(crate) type ReadAll = fn(&[Bytes], Vec<KeyState>) -> CommandResult;
+
+/// Computes a collection for the first key of a command from the states of its other keys.
+pub(crate) type Store = fn(&[Bytes], Vec<KeyState>) -> Result<Value, CommandError>;
+
+/// Parses the arguments of a plain write, given the current time in milliseconds since the Unix epoch.
+pub(crate) type ParsePut = fn(&[Bytes], u64) -> Result<Put, CommandError>;
+
+/// Runs a command that may read and change several keys. If it fails, the caller undoes its writes.
+pub(crate) type OnKeys = fn(&mut dyn Keys, &[Bytes]) -> CommandResult;
+
+/// The executor as an [`OnKeys`] function sees it. Every access to a key checks the client's grants.
+pub(crate) trait Keys {
+    fn context(&self) -> UpdateContext;
+
+    fn read(&self, key: &Bytes) -> Result<KeyState, CommandError>;
+
+    /// Checks whether a key holds a collection to pop from. Fails if the key has another type, unless the command has
+    /// waited. Like Redis, a waiting command ignores a key that was created with another type.
+    fn has_elements(&self, key: &Bytes, kind: ValueKind) -> Result<bool, CommandError>;
+
+    /// Applies a write. `old` is the state that the write was computed from, if the command has read one.
+    fn write(&mut self, key: &Bytes, old: Option<&KeyState>, write: Write) -> Result<(), CommandError>;
+
+    /// Reads a key, applies an update to it, and returns the update's reply.
+    fn update(&mut self, key: &Bytes, update: Update<'_>) -> CommandResult;
+
+    /// Returns the keys that start with a prefix.
+    fn list(&self, prefix: &[u8]) -> Result<Vec<Bytes>, CommandError>;
+
+    /// Deletes all keys.
+    fn clear(&mut self) -> Result<(), CommandError>;
+}
+
+/// A write whose value does not depend on the current one.
+#[derive(Debug)]
+pub(crate) struct Put {
+    pub(crate) value: Value,
+    pub(crate) expiry: Expiry,
+    /// The reply if the value is written.
+    pub(crate) reply: Reply,
+    /// The outcome if the key already exists, in which case nothing is written. If this is `None`, an existing key is
+    /// overwritten.
+    pub(crate) if_exists: Option<CommandResult>,
+}
+
+/// Parses the arguments of a command, the first of which is its name. The caller has checked the arity.
+pub(crate) type ParseUpdate = fn(&[Bytes]) -> Parsed<'_>;
+
+/// The result of parsing a command: the update to apply, or an error that describes the invalid arguments.
+pub(crate) type Parsed<'a> = Result<Update<'a>, CommandError>;
+
+/// The second phase of a command, which computes the write and the reply from the key's state. If it returns an error,
+/// the key is left unchanged.
+pub(crate) type Update<'a> = Box<dyn FnOnce(UpdateContext, KeyState) -> UpdateResult + 'a>;
+
+/// The write and the reply of an update.
+pub(crate) type UpdateResult = Result<(Write, Reply), CommandError>;
+
+/// Boxes a closure as an `Update` and wraps it in `Ok`, so that a `ParseUpdate` function can return it.
+pub(crate) fn update<'a>(apply: impl FnOnce(UpdateContext, KeyState) -> UpdateResult + 'a) -> Parsed<'a> {
+    Ok(Box::new(apply))
+}
+
+/// The inputs of a command other than its arguments and its key.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct UpdateContext {
+    /// The current time in milliseconds since the Unix epoch.
+    pub(crate) now_ms: u64,
+    pub(crate) seed: u64,
+    /// The time at which a value that is written with [`Expiry::NamespaceDefault`] expires, if any.
+    pub(crate) default_expiry: Option<u64>,
+}
+
+impl From<Inputs<'_>> for UpdateContext {
+    fn from(inputs: Inputs<'_>) -> Self {
+        Self { now_ms: inputs.now_ms, seed: inputs.seed, default_expiry: inputs.default_expiry }
+    }
+}
+
+impl UpdateContext {
+    /// Returns the seed of the current command, and advances to that of the next command.
+    pub(crate) fn next_seed(&mut self) -> u64 {
+        /// The step is odd, so the seed cycles through all 64-bit values before it repeats.
+        const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
+        let next = self.seed.wrapping_add(STEP);
+        std::mem::replace(&mut self.seed, next)
+    }
+
+    /// Returns a random number generator that depends only on the seed.
+    pub(crate) fn rng(self) -> StdRng {
+        StdRng::seed_from_u64(self.seed)
+    }
+}
+
+/// The value and expiry of a key.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct KeyState {
+    /// The value, with its encoding validated, or `None` if the key is absent.
+    pub(crate) value: Option<EncodedValue>,
+    /// The expiry time in milliseconds since the Unix epoch.
+    pub(crate) expires_at: Option<u64>,
+}
+
+impl KeyState {
+    /// Decodes a stored value. Fails if a newer release wrote the value in a format that this release does not know.
+    pub(crate) fn new(entry: Option<LiveValue>) -> Result<Self, CommandError> {
+        let Some(LiveValue { value, expires_at }) = entry else { return Ok(Self::default()) };
+        Ok(Self { value: Some(EncodedValue::new(&value)?), expires_at })
+    }
+
+    /// Drops the contents of the value, and keeps its existence, type and expiry.
+    pub(crate) fn into_header(self) -> Self {
+        Self { value: self.value.map(|value| EncodedValue::empty(value.kind())), expires_at: self.expires_at }
+    }
+
+    /// Returns the size of the stored value in bytes.
+    pub(crate) fn size(&self) -> usize {
+        self.value.as_ref().map_or(0, |value| value.stored().len())
+    }
+
+    /// Returns the key's collection, which is empty if the key is absent. Fails if the key holds another type.
+    pub(crate) fn collection(self, kind: ValueKind) -> Result<EncodedValue, CommandError> {
+        let value = self.value.unwrap_or_else(|| EncodedValue::empty(kind));
+        if value.kind() == kind { Ok(value) } else { Err(CommandError::WRONG_TYPE) }
+    }
+
+    /// Returns the expiry that a write must carry to preserve the key's TTL.
+    pub(crate) fn expiry(&self) -> Expiry {
+        match (&self.value, self.expires_at) {
+            (None, _) => Expiry::NamespaceDefault,
+            (_, None) => Expiry::Never,
+            (_, Some(expires_ms)) => Expiry::At(expires_ms),
+        }
+    }
+}
+
+/// The write that an update requests. Writing an empty collection deletes the key.
+#[derive(Debug)]
+pub(crate) enum Write {
+    /// Leaves the key unchanged.
+    Nothing,
+    /// Deletes the key.
+    Delete,
+    /// Replaces the value and preserves the expiry.
+    Value(Value),
+    /// Like [`Self::Value`], for a collection that is already encoded.
+    Collection(EncodedValue),
+    /// Replaces both the value and the expiry.
+    Replace(Value, Expiry),
+    /// Replaces the expiry and preserves the value.
+    Expiry(Expiry),
+}
+
+impl Write {
+    /// Returns the write that applies an edit to a collection. An edit without changes writes nothing.
+    pub(crate) fn edit(edit: Edit<'_>) -> Result<Self, CommandError> {
+        Ok(if edit.is_empty() { Self::Nothing } else { Self::Collection(edit.apply()?) })
+    }
+}

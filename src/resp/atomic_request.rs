@@ -1,0 +1,76 @@
+//! Sends commands to the sequencer of an atomic namespace.
+
+use bytes::Bytes;
+
+use crate::commands::access::Access;
+use crate::commands::command::Command;
+use crate::commands::message::{Body, Message, to_blobs};
+use crate::commands::reply::{CommandError, CommandResult, ErrorKind, Reply};
+use crate::commands::storage::TOO_MANY_KEYS;
+use crate::commands::{envelope, table};
+use crate::model::types::Namespace;
+use crate::net::{Identity, Permission};
+use crate::resp::databases;
+use crate::resp::scope::CommandScope;
+use crate::resp::server::Server;
+
+/// Checks whether a namespace is atomic, or will be when its database is first used.
+pub(super) fn is_atomic(server: &Server, namespace: &Namespace) -> bool {
+    let view = server.local.view();
+    let is_unused = databases::is_created_on_demand(namespace) && view.policy(namespace).is_none();
+    server.local.is_atomic(&view, if is_unused { server.database(0) } else { namespace })
+}
+
+/// Runs `KEYS`, `DBSIZE` or `FLUSHDB`. Returns `None` if the namespace is not atomic, or is too large for one transaction.
+pub(super) async fn run_on_all_keys(
+    scope: &CommandScope,
+    namespace: &Namespace,
+    args: &[Bytes],
+) -> Option<CommandResult> {
+    if scope.server.is_unused(namespace) || !is_atomic(&scope.server, namespace) {
+        return None;
+    }
+    let may_write = table::find(&args[0]).is_some_and(Command::has_effects);
+    let encoded = send(scope, namespace, Body::Command(to_blobs(args)), may_write, true).await;
+    let is_too_large = |error: &CommandError| error.text == TOO_MANY_KEYS.text || error.kind == ErrorKind::TooLarge;
+    Some(encoded.and_then(Reply::from_encoded)).filter(|result| !result.as_ref().is_err_and(is_too_large))
+}
+
+/// Runs a message as one transaction, and returns its encoded reply.
+pub(super) async fn send(
+    scope: &CommandScope,
+    namespace: &Namespace,
+    body: Body,
+    may_write: bool,
+    is_expensive: bool,
+) -> Result<Bytes, CommandError> {
+    let encoded = prepare(scope, namespace, body, is_expensive).await?;
+    let reply = scope.server.local.transact(scope.principal()?, namespace, (encoded, may_write), scope.deadline).await;
+    reply.map_err(|error| CommandError::from_write(&error))
+}
+
+/// Makes sure that the namespace exists, and encodes a message for it.
+pub(super) async fn prepare(
+    scope: &CommandScope,
+    namespace: &Namespace,
+    body: Body,
+    is_expensive: bool,
+) -> Result<Bytes, CommandError> {
+    let server = &scope.server;
+    let principal = scope.principal()?;
+    if !server.local.is_current() {
+        Box::pin(server.local.wait_until_current()).await;
+    }
+    let opened = scope.open(principal, namespace, Permission::Get).await;
+    opened.and_then(|()| scope.check_not_paused()).map_err(|error| CommandError::from_read(&error))?;
+
+    let prefixes = server.settings.prefixes.iter().map(|(prefix, namespace)| (prefix.as_bytes(), namespace));
+    let routes = prefixes.chain([(&b""[..], server.database(scope.state.database))]);
+    let mut access = Access::new(namespace, routes);
+    if let Identity::Client { grants, .. } = &principal.identity {
+        let grants = grants.iter().filter(|grant| grant.namespace.as_ref().is_none_or(|granted| granted == namespace));
+        access.restrict(grants.map(|grant| (&grant.prefix[..], |permission| grant.permissions.contains(permission))));
+    }
+    let message = Message { resp3: scope.state.resp3, access, body };
+    Ok(envelope::encode_atomic(&message, is_expensive))
+}

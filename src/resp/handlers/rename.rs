@@ -1,0 +1,114 @@
+//! `RENAME` and `RENAMENX`. The two keys have different owners, so the value is copied and the source is then deleted.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::sleep;
+
+use crate::commands::args::Args;
+use crate::commands::reply::{CommandError, CommandResult, Reply};
+use crate::commands::types::dump;
+use crate::commands::update::KeyState;
+use crate::common::env::Backoff;
+use crate::net::Permission;
+use crate::resp::limits;
+use crate::resp::scope::CommandScope;
+use crate::wire::command::Watch;
+
+/// The bounds of the delay before another attempt.
+const BACKOFF_MIN: Duration = Duration::from_millis(1);
+const BACKOFF_MAX: Duration = Duration::from_millis(20);
+
+pub(in crate::resp) async fn rename(scope: CommandScope, args: Args) -> CommandResult {
+    rename_key(scope, &args[1], &args[2], true).await.map(|_| Reply::OK)
+}
+
+pub(in crate::resp) async fn renamenx(scope: CommandScope, args: Args) -> CommandResult {
+    rename_key(scope, &args[1], &args[2], false).await.map(Reply::boolean)
+}
+
+/// Renames a key. Returns whether its value has moved.
+async fn rename_key(mut scope: CommandScope, from: &Bytes, to: &Bytes, replaces: bool) -> Result<bool, CommandError> {
+    if from == to {
+        scope.read_header(from).await?.value.ok_or(CommandError::NO_SUCH_KEY)?;
+        return Ok(false);
+    }
+    scope.validate(from, &[Permission::Get, Permission::Delete])?;
+    scope.validate(to, &[Permission::Get, Permission::Put])?;
+    // As after `WATCH`, the reads must be linearizable whatever R is.
+    Arc::make_mut(&mut scope.state).is_watching = true;
+
+    let mut copy = None;
+    let renamed = move_value(&scope, from, to, replaces, &mut copy).await;
+    renamed.map_err(|error| error.uncertain_if(copy.is_some()))
+}
+
+/// Moves the value and its expiry. Returns false if the destination exists and must not be replaced. `copy` is set to
+/// the state that was last written to the destination.
+///
+/// Both writes are conditional on their key being unchanged since it was read. The source is therefore deleted only in
+/// the version that was copied.
+async fn move_value(
+    scope: &CommandScope,
+    from: &Bytes,
+    to: &Bytes,
+    replaces: bool,
+    copy: &mut Option<KeyState>,
+) -> Result<bool, CommandError> {
+    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+    for attempt in 0..limits::REDIS_RENAME_ATTEMPTS_MAX {
+        if attempt > 0 {
+            let delay = backoff.next(&mut scope.server.env.rng("redis"));
+            sleep(delay).await;
+        }
+
+        // Read the destination first. If another `RENAME` of the same keys copies a newer value than the one that is
+        // read below, it does so after this read. The write below then fails instead of replacing the newer value.
+        let (destination, destination_watch) = scope.read_and_watch(to).await?;
+        let (source, source_watch) = scope.read_and_watch(from).await?;
+        let Some(value) = &source.value else {
+            // A copy is not removed, because another `RENAME` may have deleted the source and rely on the same value.
+            let vanished = CommandError::from_static("ERR the source was deleted after it had been copied");
+            return Err(if copy.is_some() { vanished } else { CommandError::NO_SUCH_KEY });
+        };
+        if !replaces && destination.value.is_some() {
+            match copy {
+                None => return Ok(false),
+                Some(copy) if is_same(copy, &destination) => {}
+                Some(_) => return Err(CommandError::err("another client has changed both keys")),
+            }
+        }
+
+        let expires_at = source.expires_at.unwrap_or(0).to_string().into();
+        let restore =
+            vec!["restore".into(), to.clone(), expires_at, dump::payload(value), "replace".into(), "absttl".into()];
+        if !write_if_unchanged(scope, restore, destination_watch).await? {
+            continue;
+        }
+        *copy = Some(source);
+        if write_if_unchanged(scope, vec!["del".into(), from.clone()], source_watch).await? {
+            return Ok(true);
+        }
+    }
+
+    let attempts = limits::REDIS_RENAME_ATTEMPTS_MAX;
+    Err(CommandError::unavailable(format!(
+        "other clients changed the keys during each of {attempts} attempts, so the source was not deleted"
+    )))
+}
+
+fn is_same(one: &KeyState, other: &KeyState) -> bool {
+    let stored = |state: &KeyState| state.value.as_ref().map(|value| value.stored().clone());
+    one.expires_at == other.expires_at && stored(one) == stored(other)
+}
+
+/// Runs a command on the key in `args[1]`. Returns false, and writes nothing, if that key has changed.
+async fn write_if_unchanged(scope: &CommandScope, args: Args, watch: Watch) -> Result<bool, CommandError> {
+    let key = args[1].clone();
+    let Some(mut outputs) = scope.transact(&key, &[args], Some(watch)).await? else { return Ok(false) };
+    match outputs.pop().ok_or(CommandError::MALFORMED_REPLY)?.reply {
+        Reply::Error(error) => Err(error),
+        _ => Ok(true),
+    }
+}

@@ -1,0 +1,60 @@
+//! The commands on strings that can often do without a read-modify-write at an owner.
+
+use std::collections::BTreeMap;
+
+use crate::commands::args::Args;
+use crate::commands::reply::{CommandResult, Reply};
+use crate::commands::types::strings::{self, OnlyIf, SetOptions};
+use crate::model::collection::Value;
+use crate::resp::handlers::reject_several_keys;
+use crate::resp::scope::{CommandScope, KeyWrite};
+use crate::wire::command::Expiry;
+
+/// Runs `SET`. If the outcome does not depend on the current value, the key is written without being read first.
+pub(in crate::resp) async fn set(scope: CommandScope, args: Args) -> CommandResult {
+    let key = &args[1];
+    let value = Value::String(args[2].clone());
+    let options = SetOptions::parse(&args[3..])?;
+    let expiry = options.expiry(scope.now_ms())?;
+
+    match options {
+        SetOptions { only_if: None, returns_old: false, keeps_ttl: false, .. } => {
+            scope.set(key, value, expiry).await?;
+            Ok(Reply::OK)
+        }
+        SetOptions { only_if: Some(OnlyIf::Absent), returns_old: false, keeps_ttl: false, .. } => {
+            Ok(if scope.create(key, value, expiry).await? { Reply::OK } else { Reply::Null })
+        }
+        _ => scope.update(key, &args).await,
+    }
+}
+
+/// Runs `GETEX`, which is a plain read if it has no options.
+pub(in crate::resp) async fn getex(scope: CommandScope, args: Args) -> CommandResult {
+    if args.len() == 2 {
+        let current = scope.read(&args[1]).await?;
+        return strings::get(&args, scope.context(), current);
+    }
+    strings::getex(&args).map(drop)?;
+    scope.update(&args[1], &args).await
+}
+
+pub(in crate::resp) async fn mset(scope: CommandScope, args: Args) -> CommandResult {
+    // If a key is listed twice, its last value wins.
+    let mut pairs = BTreeMap::new();
+    for [key, value] in strings::pairs(&args, "mset")? {
+        pairs.insert(key.clone(), Some(Value::String(value.clone()).encode()?));
+    }
+    scope.write_all(pairs.into_iter().map(|(key, value)| KeyWrite { key, value }).collect()).await?;
+    Ok(Reply::OK)
+}
+
+pub(in crate::resp) async fn msetnx(scope: CommandScope, args: Args) -> CommandResult {
+    if strings::pairs(&args, "msetnx")?.iter().any(|[key, _]| *key != args[1]) {
+        return Err(reject_several_keys(&scope, &args[0]));
+    }
+
+    // If the key is listed twice, its last value wins.
+    let value = Value::String(args[args.len() - 1].clone());
+    Ok(Reply::boolean(scope.create(&args[1], value, Expiry::NamespaceDefault).await?))
+}

@@ -1,0 +1,119 @@
+//! The source code of the scripts that `EVALSHA` can run.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::commands::lua::sha1;
+use crate::resp::limits;
+use crate::wire::script::ScriptId;
+
+/// The command that added a script to the cache. Scripts from `EVAL` are evicted first, because a client that sends
+/// `EVAL` has the source code and can send it again, and because some clients generate a new script for every call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::resp) enum Origin {
+    Eval,
+    Load,
+}
+
+/// A cache with limits on the number and the total size of its scripts.
+#[derive(Debug, Default)]
+pub(in crate::resp) struct Cache(Mutex<Contents>);
+
+#[derive(Debug, Default)]
+struct Contents {
+    entries: BTreeMap<ScriptId, Entry>,
+    bytes: usize,
+    /// A logical clock that advances on every access. It provides the `last_used` values for LRU eviction.
+    clock: u64,
+}
+
+#[derive(Debug)]
+struct Entry {
+    source: Bytes,
+    origin: Origin,
+    last_used: u64,
+}
+
+impl Cache {
+    pub(in crate::resp) fn get(&self, id: &ScriptId) -> Option<Bytes> {
+        self.0.lock().touch(id).map(|entry| entry.source.clone())
+    }
+
+    /// Adds a script of at most [`limits::SCRIPT_SOURCE_MAX`] bytes, and returns its ID.
+    pub(in crate::resp) fn insert(&self, source: &[u8], origin: Origin) -> ScriptId {
+        let id = sha1(source);
+        let mut contents = self.0.lock();
+        if let Some(entry) = contents.touch(&id) {
+            entry.origin = entry.origin.max(origin);
+            return id;
+        }
+
+        while (contents.entries.len() >= limits::SCRIPT_CACHE_COUNT_MAX
+            || contents.bytes + source.len() > limits::SCRIPT_CACHE_BYTES_MAX)
+            && let Some((&oldest, _)) = contents.entries.iter().min_by_key(|(_, entry)| (entry.origin, entry.last_used))
+        {
+            contents.remove(&oldest);
+        }
+        // The source is copied, because it may be a slice of a large network buffer.
+        let entry = Entry { source: Bytes::copy_from_slice(source), origin, last_used: contents.clock };
+        contents.bytes += source.len();
+        contents.entries.insert(id, entry);
+        id
+    }
+
+    pub(in crate::resp) fn remove(&self, source: &[u8]) {
+        let id = sha1(source);
+        self.0.lock().remove(&id);
+    }
+
+    pub(in crate::resp) fn clear(&self) {
+        *self.0.lock() = Contents::default();
+    }
+
+    /// Returns the number of scripts.
+    pub(in crate::resp) fn count(&self) -> usize {
+        self.0.lock().entries.len()
+    }
+}
+
+impl Contents {
+    fn touch(&mut self, id: &ScriptId) -> Option<&mut Entry> {
+        self.clock += 1;
+        let entry = self.entries.get_mut(id)?;
+        entry.last_used = self.clock;
+        Some(entry)
+    }
+
+    fn remove(&mut self, id: &ScriptId) {
+        self.bytes -= self.entries.remove(id).map_or(0, |entry| entry.source.len());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn eviction_spares_loaded_and_recently_used_scripts() {
+        let cache = Cache::default();
+        let loaded = cache.insert(b"loaded", Origin::Load);
+        let (used, unused) = (cache.insert(b"used", Origin::Eval), cache.insert(b"unused", Origin::Eval));
+        for number in 0..limits::SCRIPT_CACHE_COUNT_MAX {
+            cache.insert(&number.to_le_bytes(), Origin::Eval);
+            assert!(cache.get(&used).is_some());
+        }
+        assert_eq!(cache.count(), limits::SCRIPT_CACHE_COUNT_MAX);
+        assert!(cache.get(&loaded).is_some() && cache.get(&unused).is_none());
+    }
+
+    #[test]
+    fn total_size_is_limited() {
+        let cache = Cache::default();
+        for byte in 0..100 {
+            cache.insert(&vec![byte; limits::SCRIPT_SOURCE_MAX], Origin::Load);
+        }
+        assert_eq!(cache.count(), limits::SCRIPT_CACHE_BYTES_MAX / limits::SCRIPT_SOURCE_MAX);
+    }
+}

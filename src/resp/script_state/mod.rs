@@ -1,0 +1,120 @@
+//! The state that a node keeps for scripts.
+
+mod cache;
+mod clock;
+mod running;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use bytes::Bytes;
+pub(super) use cache::Origin;
+use parking_lot::Mutex;
+
+use crate::commands::interpreter::CommandInterpreter;
+use crate::commands::lua::{Abort, ScriptLimits};
+use crate::commands::script::ScriptRuntime;
+use crate::common::env::Env;
+use crate::common::headroom::Headroom;
+use crate::common::log_limiter::LogLimiter;
+use crate::node::{LocalClient, RedisLimitations};
+use crate::resp::script_state::cache::Cache;
+use crate::resp::script_state::clock::Clock;
+use crate::resp::script_state::running::Running;
+use crate::resp::{limitation, limits};
+use crate::wire::script::ScriptRequest;
+
+/// The state that a node's listener and interpreter share.
+#[derive(Debug)]
+pub(crate) struct ScriptState {
+    pub(super) limits: ScriptLimits,
+    pub(super) cache: Cache,
+    pub(super) running: Running,
+    pub(super) clock: Clock,
+    /// Limits the rate at which `redis.log` writes to the node's log.
+    log_limiter: LogLimiter,
+    limitations: Arc<RedisLimitations>,
+    headroom: Arc<Headroom>,
+    /// Held by the one script that may use much memory while the node has little.
+    large_script: Mutex<()>,
+}
+
+/// Gives a node an interpreter that runs scripts within these limits. A command runs on a node that owns its key, so
+/// every node needs an interpreter, even a node that has no Redis listener.
+pub(crate) fn register_interpreter(node: &LocalClient, limits: ScriptLimits, env: &Env) -> Arc<ScriptState> {
+    let state = Arc::new(ScriptState {
+        limits,
+        cache: Cache::default(),
+        running: Running::default(),
+        clock: Clock::new(env),
+        log_limiter: LogLimiter::new(limits::SCRIPT_LOGGED_PER_SECOND, Duration::from_secs(1)),
+        limitations: node.redis_limitations().clone(),
+        headroom: node.headroom().clone(),
+        large_script: Mutex::default(),
+    });
+    node.set_interpreter(Arc::new(CommandInterpreter::new(state.clone())));
+    state
+}
+
+impl ScriptRuntime for ScriptState {
+    fn limits(&self) -> ScriptLimits {
+        self.limits
+    }
+
+    fn with_memory(&self, attempt: &mut dyn FnMut(usize) -> Option<Abort>) {
+        let full = self.limits.memory;
+        // The buffers of library functions may take as much memory again as the script's values.
+        let reservation = Some(self.headroom.reserve(2 * full)).filter(|reservation| reservation.bytes == 2 * full);
+        let memory = if reservation.is_some() { full } else { full.min(limits::SCRIPT_MEMORY_MIN) };
+        let mut abort = attempt(memory);
+
+        // Most scripts need little memory. The others run again, one at a time, with as much as the node can spare.
+        if abort == Some(Abort::Memory)
+            && memory < full
+            && let Some(_turn) = self.large_script.try_lock_for(self.limits.timeout)
+        {
+            self.headroom.invalidate();
+            let reservation = self.headroom.reserve(2 * full);
+            abort = attempt(reservation.bytes / 2);
+        }
+        if abort == Some(Abort::Memory) {
+            // The allocator may keep the script's memory for a while.
+            self.headroom.invalidate();
+        }
+    }
+
+    fn start(&self) -> Arc<AtomicBool> {
+        self.running.start()
+    }
+
+    fn now_us(&self) -> u64 {
+        self.clock.next_us()
+    }
+
+    fn log(&self, level: i64, text: &str) {
+        if level < 2 {
+            return tracing::debug!(?text, "message from a script");
+        }
+        match self.log_limiter.may_log() {
+            Some(suppressed) if level == 2 => tracing::info!(?text, suppressed, "message from a script"),
+            Some(suppressed) => tracing::warn!(?text, suppressed, "message from a script"),
+            None => {}
+        }
+    }
+
+    fn report_command(&self, name: &[u8]) {
+        let subject = format!("{} inside a script", limitation::command_name(name));
+        // This node does not know which client has sent the script.
+        self.limitations.record(&subject, "a script".to_owned(), limitation::SCRIPT_COMMAND);
+    }
+
+    fn serve_cache(&self, request: ScriptRequest) -> Option<Bytes> {
+        match request {
+            ScriptRequest::Fetch(id) => return self.cache.get(&id),
+            ScriptRequest::Store(source) => _ = self.cache.insert(&source, Origin::Load),
+            ScriptRequest::Flush => self.cache.clear(),
+        }
+        None
+    }
+}
