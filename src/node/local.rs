@@ -92,8 +92,6 @@ pub enum RedisAddress {
     At(String),
     /// The member does not serve Redis clients.
     Disabled,
-    /// The member runs a release that does not report the address.
-    Unreported,
 }
 
 /// A member's part in the choice of the master for Sentinel clients.
@@ -544,8 +542,6 @@ impl LocalClient {
         let request = Request::Examine(ExamineRequest::RedisAddress);
         let address = if node == core.id {
             core.redis_address.get().cloned()
-        } else if core.peer(node).protocol().is_some_and(|protocol| protocol < request.protocol()) {
-            return Ok(RedisAddress::Unreported);
         } else {
             match core.peers.request(node, request, CallOptions::internal(timeout)).await {
                 Ok(Reply::Examined(ExamineReply::RedisAddress(address))) => address,

@@ -165,12 +165,6 @@ impl Topology {
             let redis = match &reported.get(node)?.1 {
                 RedisAddress::At(address) => Address::parse(address)?,
                 RedisAddress::Disabled => return None,
-                // Older releases do not report their Redis address. As those releases do, assume that the difference
-                // between the Redis port and the QUIC port is the same on all nodes.
-                RedisAddress::Unreported => {
-                    let offset = own.redis.port.wrapping_sub(own.quic.port);
-                    Address { host: quic.host.clone(), port: quic.port.wrapping_add(offset) }
-                }
             };
             Some(Listener { name: member.name.clone(), quic, redis })
         };

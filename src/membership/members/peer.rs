@@ -222,11 +222,6 @@ impl PeerSnapshot {
         self.peer.as_ref()?.link.rtt()
     }
 
-    /// Returns the member's protocol version, if the member is connected.
-    pub(crate) fn protocol(&self) -> Option<u8> {
-        self.peer.as_ref()?.link.protocol()
-    }
-
     /// Returns whether several requests to the member may be batched into one message. Batching is not used while the
     /// connection distributes requests over several lanes.
     pub(crate) fn accepts_batches(&self) -> bool {
