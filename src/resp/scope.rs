@@ -518,7 +518,7 @@ impl CommandScope {
                 // Report an uncertain outcome if an earlier attempt may have written something. This also applies to a
                 // failed condition, because the earlier attempt may itself have made the condition fail.
                 let is_misleading = (any_written || retry) && !error.may_have_applied();
-                return Err(if is_misleading { ServeError::uncertain(error.reason()) } else { error });
+                return Err(if is_misleading { ServeError::uncertain(error.bare_reason()) } else { error });
             }
             // The owners need to remember only the attempts that may have been applied.
             if !retry {

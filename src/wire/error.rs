@@ -72,6 +72,12 @@ pub struct QuorumFailure {
 }
 
 impl QuorumFailure {
+    fn into_public(self) -> QuorumError {
+        let Self { verb, needed, got, missing, may_appear } = self;
+        let missing = missing.into_iter().map(|(node, reason)| (node, reason.text)).collect();
+        QuorumError { verb, needed, got, missing, may_appear, trace: None }
+    }
+
     /// Returns the nodes that have failed with this code.
     pub fn nodes_with(&self, code: ErrorCode) -> impl Iterator<Item = &NodeName> {
         self.missing.iter().filter(move |(_, reason)| reason.code == Some(code)).map(|(node, _)| node)
@@ -150,7 +156,7 @@ impl ServeError {
         Reason { text: self.to_string(), code }
     }
 
-    /// Like [`Self::reason`], but omits the advice to try another node and the warning that a write may still appear.
+    /// Like [`Self::reason`], but omits the advice to try another node and says nothing about the outcome of a write.
     pub fn bare_reason(&self) -> Reason {
         match self {
             Self::Unavailable(message) | Self::Overloaded(message) | Self::Uncertain(message) => {
@@ -159,6 +165,7 @@ impl ServeError {
             Self::Coded(coded) => {
                 Reason { text: coded.message.clone(), code: self.code().filter(|code| code.describes_replica()) }
             }
+            Self::Quorum(quorum) => Reason { text: quorum.clone().into_public().responses(), ..self.reason() },
             _ => self.reason(),
         }
     }
@@ -299,11 +306,7 @@ impl ServeError {
             Self::Overloaded(message) => PublicError::Overloaded(message),
             Self::OldLayout(version) => PublicError::OldLayout(version),
             Self::Coded(_) => self.without_code().into_public(),
-            Self::Quorum(quorum) => {
-                let QuorumFailure { verb, needed, got, missing, may_appear } = *quorum;
-                let missing = missing.into_iter().map(|(node, reason)| (node, reason.text)).collect();
-                PublicError::Quorum(Box::new(QuorumError { verb, needed, got, missing, may_appear, trace: None }))
-            }
+            Self::Quorum(quorum) => PublicError::Quorum(Box::new(quorum.into_public())),
         }
     }
 
@@ -392,6 +395,13 @@ mod tests {
             missing,
             may_appear: false,
         }))
+    }
+
+    #[test]
+    fn uncertain_write_is_not_described_as_unapplied() {
+        let failure = QuorumFailure { verb: Verb::Write, needed: 2, got: vec![], missing: vec![], may_appear: false };
+        let error = ServeError::uncertain(ServeError::Quorum(Box::new(failure)).bare_reason());
+        assert_eq!(error.to_string(), "write quorum not met: needed 2, got 0; the write may still appear");
     }
 
     #[test]

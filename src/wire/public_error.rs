@@ -181,21 +181,28 @@ pub enum Verb {
 
 impl std::error::Error for QuorumError {}
 
-impl std::fmt::Display for QuorumError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl QuorumError {
+    /// Describes the responses, but not whether a write was applied.
+    pub(super) fn responses(&self) -> String {
         let verb = match self.verb {
             Verb::Read => "read",
             Verb::Write => "write",
         };
 
-        write!(f, "{verb} quorum not met: needed {}, got {}", self.needed, self.got.len())?;
+        let mut text = format!("{verb} quorum not met: needed {}, got {}", self.needed, self.got.len());
         for (index, node) in self.got.iter().enumerate() {
-            write!(f, "{}{node}", if index == 0 { " from " } else { ", " })?;
+            text += &format!("{}{node}", if index == 0 { " from " } else { ", " });
         }
         for (index, (node, reason)) in self.missing.iter().enumerate() {
-            write!(f, "{}{node} ({reason})", if index == 0 { "; not from " } else { ", " })?;
+            text += &format!("{}{node} ({reason})", if index == 0 { "; not from " } else { ", " });
         }
+        text
+    }
+}
 
+impl std::fmt::Display for QuorumError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.responses())?;
         match (self.verb, self.may_appear) {
             (Verb::Write, true) => f.write_str("; the write may still appear")?,
             (Verb::Write, false) => f.write_str("; the write was not applied anywhere")?,

@@ -149,7 +149,7 @@ impl Forwarding {
                         return Forward::Finish(Err(ServeError::Quorum(Box::new(quorum))));
                     }
                     if !error.is_retryable() {
-                        return Forward::Finish(Err(ServeError::uncertain(error.reason())));
+                        return Forward::Finish(Err(ServeError::uncertain(error.bare_reason())));
                     }
                     error.into()
                 }

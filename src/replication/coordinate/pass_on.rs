@@ -165,7 +165,7 @@ impl StateMachine for SiteVote {
                     step.set_timer(deadline.min(step.now + shared.timeouts.hedge));
                 }
                 // The other owners may store the proposal even if this node fails to.
-                Some(Err(error)) => return self.finish(Err(ServeError::uncertain(error.reason()))),
+                Some(Err(error)) => return self.finish(Err(ServeError::uncertain(error.bare_reason()))),
                 None => {
                     let receipts = std::mem::take(&mut self.receipts);
                     return self.finish(Ok(receipts));
