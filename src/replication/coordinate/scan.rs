@@ -83,8 +83,8 @@ pub(crate) async fn scan(
     Ok(ScanReply { items, next })
 }
 
-/// Returns the number of buckets that are likely to contain `wanted` more records, given that the `buckets_read`
-/// buckets so far contained `found` records. Reading more buckets would waste work on every replica.
+/// Returns the number of buckets that are likely to contain `wanted` more records or bytes, given that the
+/// `buckets_read` buckets so far contained `found`. Reading more buckets would waste work on every replica.
 fn read_ahead(wanted: usize, found: usize, buckets_read: u32) -> usize {
     let buckets_read = usize::try_from(buckets_read).unwrap_or(usize::MAX);
     wanted.saturating_mul(buckets_read).div_ceil(found.max(1)).clamp(1, CONCURRENCY)
@@ -145,6 +145,8 @@ impl Scan<'_> {
         let mut skipped = 0;
         let mut next_bucket = start.0;
         let mut concurrency = 1;
+        // The rest of a bucket says little about the size of the next ones.
+        let partial_buckets = u32::from(after.is_some());
 
         while next_bucket < buckets {
             let reads =
@@ -174,7 +176,10 @@ impl Scan<'_> {
                     return Ok((items, Some(ScanCursor { bucket: Bucket(next_bucket), after: None })));
                 }
             }
-            concurrency = read_ahead(self.limit - items.len(), items.len(), next_bucket - start.0);
+            let whole_buckets = next_bucket - start.0 - partial_buckets;
+            let until_key_limit = read_ahead(self.limit - items.len(), items.len(), whole_buckets);
+            let until_byte_limit = read_ahead(limits::SCAN_PAGE_BYTES - bytes, bytes, whole_buckets);
+            concurrency = until_key_limit.min(until_byte_limit);
             if skipped > 0 {
                 // A page ends after a fixed number of dead records. Estimate the bucket in which that limit will be
                 // reached, and do not read far beyond it.
