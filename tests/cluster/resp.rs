@@ -299,7 +299,8 @@ impl Templates {
 #[test]
 fn all_differences_are_documented() {
     for [_, line, ours, theirs, reason] in lines(DIFFERENT).map(row) {
-        let row = format!("| `{line}` | `{theirs}` | `{ours}` | {reason} |");
+        let quote = if ours.contains('`') { "``" } else { "`" };
+        let row = format!("| `{line}` | `{theirs}` | {quote}{ours}{quote} | {reason} |");
         assert!(PAGE.contains(&row), "docs/redis-commands.md lacks:\n{row}");
     }
 }
