@@ -6,7 +6,7 @@ use std::path::Path;
 use rustix::process::Signal;
 
 use crate::processes::{
-    Cluster, PROGRAM, eventually, has_redis, is_running, output, program, run, send_signal, stderr, unshared,
+    Cluster, eventually, has_redis, is_running, output, program, program_path, run, send_signal, stderr, unshared,
 };
 
 fn mode(path: &Path) -> u32 {
@@ -78,7 +78,7 @@ async fn text_output_shows_ready_and_next_steps() {
     let text = printed();
     // The suggested commands must contain the path that the program was started with, because the program may not be on
     // the `PATH`.
-    let commands = ["set", "get", "node"].map(|subcommand| format!("{PROGRAM} {subcommand} --config"));
+    let commands = ["set", "get", "node"].map(|subcommand| format!("{} {subcommand} --config", program_path()));
     for part in commands.iter().map(String::as_str).chain(["kill -9", "Ctrl-C stops"]) {
         assert!(text.contains(part), "{part}: {text}");
     }
@@ -173,7 +173,9 @@ async fn survives_nohup_and_binary_replacement() {
     // Copy the binary with `cp` instead of from this process. A file cannot be executed while any process has it open
     // for writing. If this process opened the copy, another test could spawn a child at that moment. The child would
     // inherit the file descriptor and keep the file open.
-    assert!(std::process::Command::new("cp").arg(crate::processes::PROGRAM).arg(&binary).status().unwrap().success());
+    assert!(
+        std::process::Command::new("cp").arg(crate::processes::program_path()).arg(&binary).status().unwrap().success()
+    );
     let mut command = std::process::Command::new("nohup");
     command.arg(&binary).args(["dev", "--nodes", "1", "--storage", "memory", "--dir"]).arg(dir.path().join("c"));
     let out_file = std::fs::File::create(&out).unwrap();
@@ -287,7 +289,7 @@ async fn full_temp_dir_is_reported() {
     let [dir, full] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let mount = "mount -t tmpfs -o nr_inodes=1 none \"$0\"";
     let Some(mut command) = unshared('m', mount, "exec \"$@\"", full.path()) else { return };
-    command.args([PROGRAM, "dev", "--dir"]).arg(dir.path().join("c")).env("TMPDIR", full.path());
+    command.args([program_path(), "dev", "--dir"]).arg(dir.path().join("c")).env("TMPDIR", full.path());
     let text = stderr(&output(command).await);
     assert!(text.contains("No space left") && text.contains("free some space, or set TMPDIR"), "{text}");
 }

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::processes::{PROGRAM, output, report_skip, stderr};
+use crate::processes::{output, program_path, report_skip, stderr};
 
 #[tokio::test]
 async fn debian_package_is_complete() {
@@ -16,7 +16,7 @@ async fn debian_package_is_complete() {
     let dir = tempfile::tempdir().unwrap();
     // A small wrapper script replaces the binary, which would take long to compress.
     let program = dir.path().join("program");
-    std::fs::write(&program, format!("#!/bin/sh\nexec '{PROGRAM}' \"$@\"\n")).unwrap();
+    std::fs::write(&program, format!("#!/bin/sh\nexec '{}' \"$@\"\n", program_path())).unwrap();
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/deb");
     let mut build = Command::new("bash");

@@ -8,6 +8,7 @@ use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use dynamomini::client::{Client, ClientBuilder};
@@ -23,8 +24,12 @@ use tokio::time::{Instant, sleep, timeout};
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval at which conditions are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The program under test.
-pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_dynamomini");
+
+/// Returns the program under test. `tests/run` sets `TEST_PROGRAM` if it has an optimized build.
+pub(crate) fn program_path() -> &'static str {
+    static OVERRIDE: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("TEST_PROGRAM").ok());
+    OVERRIDE.as_deref().unwrap_or(env!("CARGO_BIN_EXE_dynamomini"))
+}
 
 /// Polls until `condition` holds. Panics after [`TIMEOUT`].
 pub(crate) async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
@@ -70,7 +75,7 @@ fn to_pid(pid: u32) -> Pid {
 
 /// Builds a command for the program under test that inherits no `DYNAMOMINI_*` variables.
 pub(crate) fn program(arguments: &[&str]) -> Command {
-    command(PROGRAM, arguments)
+    command(program_path(), arguments)
 }
 
 pub(crate) fn command(program: &str, arguments: &[&str]) -> Command {
@@ -135,7 +140,7 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts `dev` with additional arguments and waits until it is ready.
     pub(crate) async fn start(arguments: &[&str]) -> Self {
-        Self::start_from(PROGRAM, arguments).await
+        Self::start_from(program_path(), arguments).await
     }
 
     /// Like [`Self::start`], with another binary.

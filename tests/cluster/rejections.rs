@@ -9,7 +9,7 @@ use dynamomini::common::env::{Env, RealWorld, World};
 use dynamomini::net::certs::{Authority, Subject};
 use dynamomini::types::NodeName;
 
-use crate::processes::{Cluster, PROGRAM, output, run, stderr, unshared};
+use crate::processes::{Cluster, output, program_path, run, stderr, unshared};
 
 /// A `World` that behaves like the real one, except that its wall clock is behind by this duration.
 struct SlowClock(Duration);
@@ -125,7 +125,7 @@ async fn read_only_key_mount_gets_no_chmod_advice() {
 
     let mount = "mount --bind \"$0\" \"$0\" && mount -o remount,bind,ro \"$0\"";
     let Some(mut check) = unshared('m', mount, "exec \"$@\"", node_dir.dir.path()) else { return };
-    check.args([PROGRAM, "config", "check", "--config"]).arg(node_dir.path("node.toml"));
+    check.args([program_path(), "config", "check", "--config"]).arg(node_dir.path("node.toml"));
     let text = stderr(&output(check).await);
     assert_contains(&text, &["n1.key", "defaultMode for a Kubernetes secret"]);
     assert!(!text.contains("chmod"), "{text}");
@@ -135,7 +135,7 @@ async fn read_only_key_mount_gets_no_chmod_advice() {
     std::fs::set_permissions(node_dir.path("n1.key"), std::fs::Permissions::from_mode(0o440)).unwrap();
     let mut check = unshared('m', mount, "exec \"$@\"", node_dir.dir.path()).unwrap();
     check
-        .args([PROGRAM, "config", "check", "--set", "storage.engine=memory", "--config"])
+        .args([program_path(), "config", "check", "--set", "storage.engine=memory", "--config"])
         .arg(node_dir.path("node.toml"));
     let data = tempfile::tempdir().unwrap();
     check.arg("--node-data-dir").arg(data.path());

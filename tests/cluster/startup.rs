@@ -14,7 +14,7 @@ use dynamomini::types::NodeName;
 use rustix::process::Signal;
 
 use crate::admin;
-use crate::processes::{Cluster, PROGRAM, command, eventually, has_redis, program, send_signal, unshared};
+use crate::processes::{Cluster, command, eventually, has_redis, program, program_path, send_signal, unshared};
 use crate::restart::redis_command;
 
 /// Waits until a node reports that it is not ready, with a reason that contains all `parts`.
@@ -122,7 +122,7 @@ impl StandaloneNode {
     /// Starts the node through a wrapper command that must `exec` it.
     fn start_wrapped(&mut self, mut wrapper: Command) {
         let log = std::fs::File::create(self.dir.path().join("log")).unwrap();
-        wrapper.args([PROGRAM, "node", "--config"]).arg(self.dir.path().join("node.toml")).stderr(log);
+        wrapper.args([program_path(), "node", "--config"]).arg(self.dir.path().join("node.toml")).stderr(log);
         self.process = Some(wrapper.spawn().unwrap());
     }
 

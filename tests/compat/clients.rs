@@ -19,7 +19,7 @@ use dynamomini::wire::rpc::{
 use serde_json::Value;
 
 use crate::messages::recorded;
-use crate::processes::{Cluster, PROGRAM};
+use crate::processes::{Cluster, program_path};
 use crate::raw::Lane;
 use crate::released::{Release, run, test_each_release};
 
@@ -222,7 +222,7 @@ async fn released_client_is_served(release: &Release) {
     let settings =
         ["--set=cluster.partitions=16", "--set=timeouts.replica_ms=10000", "--set=timeouts.request_ms=25000"];
     let cluster = Cluster::start(&[&["--storage", "memory", "--"][..], &settings].concat()).await;
-    run(PROGRAM, &cluster.client_config(), &["namespace", "create", "later"]).await;
+    run(program_path(), &cluster.client_config(), &["namespace", "create", "later"]).await;
 
     let mut client = ReleasedClient::connect(release, &cluster, 0).await;
     client.read_and_write("default").await;

@@ -22,7 +22,7 @@ use dynamomini::types::Consistency;
 use tokio::sync::Mutex;
 
 use crate::data_set::{self, Expected, NAMESPACE_SETTING};
-use crate::processes::{Cluster, PROGRAM, eventually, has_redis, output, stderr};
+use crate::processes::{Cluster, eventually, has_redis, output, program_path, stderr};
 use crate::released::{B06A88B, D87AF99, PREVIOUS, Release, previous_program, run, test_each_release};
 use crate::{atomic_data, lists};
 
@@ -86,7 +86,7 @@ async fn wait_for_recovery(cluster: &Cluster) {
 /// Starts the current program on the stopped cluster of a release. Checks and modifies the data, and checks it again
 /// after a restart.
 async fn check_store(release: &Release, mut cluster: Cluster, mut expected: Expected<'_>) {
-    PROGRAM.clone_into(&mut cluster.program);
+    program_path().clone_into(&mut cluster.program);
     cluster.restart_dev(&[]).await;
     expected.check(&cluster, "after the upgrade").await;
     wait_for_recovery(&cluster).await;
@@ -105,16 +105,17 @@ async fn check_store(release: &Release, mut cluster: Cluster, mut expected: Expe
 
 /// Restores the backups in `dir` into an empty cluster, and checks the data.
 async fn check_backup(dir: &Path, expected: Expected<'_>) {
-    let cluster = start(PROGRAM, "memory").await;
+    let cluster = start(program_path(), "memory").await;
     for subcommand in [&["list"][..], &["verify"], &["restore", "--create-namespaces"]] {
-        run(PROGRAM, &cluster.client_config(), &[&["backup"], subcommand, &[dir.to_str().unwrap()]].concat()).await;
+        run(program_path(), &cluster.client_config(), &[&["backup"], subcommand, &[dir.to_str().unwrap()]].concat())
+            .await;
     }
     expected.check(&cluster, "after the restore").await;
 }
 
 async fn archived_store_is_readable(release: &Release, storage: &str) {
     let _ports = ARCHIVED_PORTS.lock().await;
-    let cluster = Cluster::stopped(PROGRAM);
+    let cluster = Cluster::stopped(program_path());
     let mut expected = extract(release, storage, cluster.dir().parent().unwrap()).await;
     if storage == "embedded" {
         expected.add_late_writes();

@@ -14,7 +14,7 @@ use futures_util::{StreamExt, stream};
 use ring::digest::{SHA256, digest};
 
 use crate::atomic_data;
-use crate::processes::{Cluster, PROGRAM};
+use crate::processes::{Cluster, program_path};
 use crate::released::{D87AF99, Release, run};
 use crate::resp::redis;
 
@@ -314,7 +314,7 @@ impl<'a> Expected<'a> {
 
 /// Checks that the revoked certificate of the data set is listed and rejected.
 pub(crate) async fn check_revocation(cluster: &Cluster) {
-    let listed = run(PROGRAM, &cluster.client_config(), &["certs", "revocations"]).await;
+    let listed = run(program_path(), &cluster.client_config(), &["certs", "revocations"]).await;
     assert!(listed.contains("leaked"), "{listed}");
 
     let file = |name: &str| cluster.dir().join("certs").join(name);

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::lists;
-use crate::processes::{Cluster, PROGRAM, eventually, program, send_signal};
+use crate::processes::{Cluster, eventually, program, program_path, send_signal};
 use crate::released::run;
 
 /// The commands to run, in order. `DIR` stands for the cluster's directory and `TASK` for the ID of the cluster's
@@ -175,11 +175,11 @@ fn record_command(cluster: &Cluster, entry: &str, found: &mut BTreeSet<String>) 
 /// Records the keys of the first change that `watch` prints.
 async fn watch(cluster: &Cluster, found: &mut BTreeSet<String>) {
     let config = cluster.client_config();
-    let watcher = run(PROGRAM, &config, &["watch", "watched", "--values", "--limit", "1", "--json"]);
+    let watcher = run(program_path(), &config, &["watch", "watched", "--values", "--limit", "1", "--json"]);
     // A watch sees only changes made after it has started.
     let writer = async {
         loop {
-            run(PROGRAM, &config, &["set", "watched", "v"]).await;
+            run(program_path(), &config, &["set", "watched", "v"]).await;
         }
     };
     let stdout = tokio::select! {

@@ -9,7 +9,7 @@ use dynamomini::wire::gossip::{MemberState, MemberStatus};
 use tokio::sync::oneshot;
 
 use crate::atomic_data;
-use crate::processes::{Cluster, PROGRAM, command, eventually, output, stderr};
+use crate::processes::{Cluster, command, eventually, output, program_path, stderr};
 use crate::released::{PREVIOUS, previous_program, run};
 use crate::resp::redis;
 use crate::steady::{Load, run_until};
@@ -50,12 +50,12 @@ async fn launch(cluster: &mut Cluster, node: usize, program: &str) {
 
 async fn upgrade(cluster: &mut Cluster, node: usize) {
     cluster.stop(node).await;
-    launch(cluster, node, PROGRAM).await;
+    launch(cluster, node, program_path()).await;
 }
 
 async fn crash(cluster: &mut Cluster, node: usize) {
     cluster.kill(node).await;
-    launch(cluster, node, PROGRAM).await;
+    launch(cluster, node, program_path()).await;
 }
 
 /// Downgrades a node in place, as docs/upgrading.md describes.
@@ -94,7 +94,7 @@ async fn rolling_upgrade() {
         for node in 0..3 {
             workload.while_out_of_service(node, upgrade(&mut cluster, node)).await;
         }
-        run(PROGRAM, &config, &["namespace", "create", "later"]).await;
+        run(program_path(), &config, &["namespace", "create", "later"]).await;
         workload.await_increments().await;
         workload.stop();
         end.send(()).unwrap();
@@ -106,7 +106,7 @@ async fn rolling_upgrade() {
     workload.check().await;
 
     let check = [&["bench", "check", "--every-node"][..], &DATA_SET].concat();
-    for program in [old, PROGRAM] {
+    for program in [old, program_path()] {
         run(program, &config, &check).await;
     }
     for number in 0..released {
@@ -116,7 +116,7 @@ async fn rolling_upgrade() {
 
     // A released client can use a namespace that was created at run time.
     run(old, &config, &["put", "key", "value", "--namespace", "later"]).await;
-    for program in [old, PROGRAM] {
+    for program in [old, program_path()] {
         assert_eq!(run(program, &config, &["get", "key", "--namespace", "later"]).await, "value");
     }
 
@@ -153,7 +153,7 @@ async fn features_work_in_a_mixed_cluster() {
         atomic_data::check(&cluster, node).await;
 
         let name = cluster.name(node);
-        run(PROGRAM, &config, &["namespace", "create", name.as_str(), "--node", name.as_str()]).await;
+        run(program_path(), &config, &["namespace", "create", name.as_str(), "--node", name.as_str()]).await;
 
         let call = async |commands: &str| redis(&cluster, node, commands).await;
         assert_eq!(call("SUBSCRIBE news").await, "subscribe news 1");

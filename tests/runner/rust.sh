@@ -50,10 +50,11 @@ build_parts() {
     build debug --test tidy "${arguments[@]}"
 }
 
-# Builds the simulation with an optimized library. Unlike the profile `sim`, this reuses the dependencies of the other tests.
+# Builds the simulation and the program with an optimized library. Unlike the profile `sim`, this reuses the dependencies of
+# the other tests. `--test lab` puts netlab next to the program, where the netem scripts expect it.
 build_optimized() {
     local own=profile.dev.package.dynamomini
-    build optimized --test sim --target-dir "$target/optimized" --config "build.build-dir='$target'" \
+    build optimized --test sim --test lab --target-dir "$target/optimized" --config "build.build-dir='$target'" \
         --config "$own.opt-level=1" --config "$own.debug=false" --config "$own.incremental=false" --config "$own.codegen-units=4"
 }
 

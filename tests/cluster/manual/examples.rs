@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 use super::{Page, is_recording, path_of};
-use crate::processes::{PROGRAM, command, eventually, has_redis, output, report_skip, send_signal};
+use crate::processes::{command, eventually, has_redis, output, program_path, report_skip, send_signal};
 
 /// The first port of `dynamomini dev` as the manual shows it. The tests use whichever ports are free.
 const SHOWN_BASE_PORT: u64 = 7600;
@@ -124,7 +124,7 @@ impl Workspace {
     }
 
     fn command(&self, program: &str, arguments: &[&str]) -> Command {
-        let programs = Path::new(PROGRAM).parent().unwrap().display();
+        let programs = Path::new(program_path()).parent().unwrap().display();
         let mut command = command(program, arguments);
         command.current_dir(self.path()).env("PATH", format!("{programs}:{}", std::env::var("PATH").unwrap()));
         command.env("SHELL", "/bin/sh").env("NO_COLOR", "1").env("TERM", "dumb");
