@@ -1,4 +1,4 @@
-//! Serves backup and restore requests, which are throttled like other background work.
+//! Serves backup and restore requests.
 //!
 //! The first backup assigns the cluster a permanent identifier, the *lineage ID*, which the nodes store. A restore uses
 //! this ID to recognize that a backup came from the same cluster, even if names, nodes and epochs have changed since
@@ -9,18 +9,35 @@ use std::sync::Arc;
 use crate::node::core::Core;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{records, restore};
+use crate::replication::replica::pace::Priority;
 use crate::replication::replica::storage_error;
 use crate::wire::atomic::Transaction;
 use crate::wire::backup::{BackupReply, BackupRequest, ReadRequest, RecordsPageRequest};
 use crate::wire::error::ServeError;
 
-/// Serves a request as throttled background work.
+/// Returns the priority of a request as background work, or `None` if it is not throttled.
+fn priority(request: &BackupRequest) -> Option<Priority> {
+    match request {
+        BackupRequest::Lineage(_) | BackupRequest::Page(_) | BackupRequest::Read(_) | BackupRequest::Merge(_) => {
+            Some(Priority::Normal)
+        }
+        // Writes cost more while a snapshot lasts. The throttle would also take its reads of the register for those of
+        // clients, and stay at the minimum share.
+        BackupRequest::SnapshotPage(..) | BackupRequest::SnapshotRead(..) => Some(Priority::Urgent),
+        BackupRequest::StartSnapshot(_) | BackupRequest::EndSnapshot(..) => None,
+        // An atomic namespace serves no clients until its restore ends.
+        BackupRequest::AcquireLease(_) | BackupRequest::Load(..) | BackupRequest::Clear(..) => None,
+    }
+}
+
+/// Serves a request at its [`priority`].
 pub(crate) async fn serve(
     core: &Arc<Core>,
     request: BackupRequest,
     scope: RequestScope<'_>,
 ) -> Result<BackupReply, ServeError> {
-    let work = async {
+    let priority = priority(&request);
+    let work = Box::pin(async {
         match request {
             BackupRequest::Lineage(offered) => {
                 let lineage = core.replica.lineage(offered).await;
@@ -59,6 +76,9 @@ pub(crate) async fn serve(
                 ended.map(|_| BackupReply::Snapshot(snapshot))
             }
         }
-    };
-    core.pace.run_throttled(&core.meters, Box::pin(work)).await
+    });
+    match priority {
+        Some(priority) => core.pace.run_throttled(priority, &core.meters, work).await,
+        None => work.await,
+    }
 }

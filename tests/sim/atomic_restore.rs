@@ -332,3 +332,26 @@ fn before_images_count_towards_no_limit() {
         assert_eq!(read_snapshot(&admin, &Namespace::default(), snapshot).await.unwrap().len(), 3);
     });
 }
+
+/// The namespace is offline during a restore, so each step must be about as quick as a client's write.
+#[test]
+fn restore_is_not_throttled() {
+    const STEPS: u32 = 300;
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let admin = cluster.client(1).await;
+        admin.set("key", "v").await.unwrap();
+        let started = Instant::now();
+        for _ in 0..STEPS {
+            admin.set("key", "v").await.unwrap();
+        }
+        let writing = started.elapsed();
+
+        let loader = stage(&admin, true, Vec::new()).await;
+        let started = Instant::now();
+        for _ in 0..STEPS {
+            loader.step(LoadStep::Write(vec![plain(b"key", b"v")])).await.unwrap();
+        }
+        assert!(started.elapsed() <= 3 * writing, "{:?} instead of {writing:?}", started.elapsed());
+    });
+}

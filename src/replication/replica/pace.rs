@@ -85,7 +85,7 @@ struct PaceState {
 pub(crate) enum Priority {
     /// Yields to requests.
     Normal,
-    /// Restores a missing replica.
+    /// Restores a missing replica, or reads a snapshot.
     Urgent,
 }
 
@@ -151,15 +151,20 @@ impl Pace {
     /// Runs a step of background work for a remote caller. The throttling sleep comes before the next step instead of
     /// after this one, so the result is returned at once. A caller that rotates between nodes can therefore work with
     /// one node while the other nodes sleep.
-    pub(crate) async fn run_throttled<T>(&self, meters: &Meters, work: impl Future<Output = T>) -> T {
-        let sleep_ends = self.state().sleep_ends[0];
+    pub(crate) async fn run_throttled<T>(
+        &self,
+        priority: Priority,
+        meters: &Meters,
+        work: impl Future<Output = T>,
+    ) -> T {
+        let sleep_ends = self.state().sleep_ends[priority as usize];
         if let Some(sleep_ends) = sleep_ends {
             sleep_until(sleep_ends).await;
         }
 
         let began = Instant::now();
         let output = work.await;
-        self.account(Priority::Normal, meters, began.elapsed());
+        self.account(priority, meters, began.elapsed());
         output
     }
 
@@ -170,9 +175,10 @@ impl Pace {
         let mut state = self.state();
         let now = Instant::now();
         state.worked += worked;
-        let (share, queue) = match priority {
-            Priority::Normal => (state.share, 0),
-            Priority::Urgent => (state.share.max(URGENT), 1),
+        let queue = priority as usize;
+        let share = match priority {
+            Priority::Normal => state.share,
+            Priority::Urgent => state.share.max(URGENT),
         };
 
         let sleep = worked.saturating_mul(FULL - share) / share;
@@ -311,7 +317,7 @@ mod tests {
         let meters = Meters::default();
         pace.state().share = SHARE_MIN;
         let began = Instant::now();
-        let step = || pace.run_throttled(&meters, async { tokio::time::sleep(WORK).await });
+        let step = || pace.run_throttled(Priority::Normal, &meters, async { tokio::time::sleep(WORK).await });
         step().await;
         assert_eq!(began.elapsed(), WORK);
         step().await;
