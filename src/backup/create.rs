@@ -153,7 +153,7 @@ fn lock(dir: &Path) -> anyhow::Result<Lock> {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("interrupted; a backup to a directory resumes when you repeat the command")]
+#[error("interrupted; repeat the command to resume the backup or start it again")]
 struct Interrupted;
 
 /// Checks whether a backup has failed because its namespace no longer exists.

@@ -201,10 +201,10 @@ async fn interrupted_restore_is_reported_and_can_be_repeated_or_abandoned() {
 
     for (remedy, length) in [(&format!("backup restore {file}")[..], "1500"), ("backup abandon default --yes", "0")] {
         let mut command = program(&["backup", "restore", "-", "--replace", "--yes", "--config", &config]);
-        let mut restore = command.stdin(Stdio::piped()).spawn().unwrap();
+        let mut restore = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         restore.stdin.as_mut().unwrap().write_all(half).unwrap();
         restore.kill().unwrap();
-        restore.wait().unwrap();
+        assert!(stderr(&restore.wait_with_output().unwrap()).contains("backup abandon"));
 
         let is_reported = async || try_cli(&cluster, "doctor").await.1.to_string().contains("restore_unfinished");
         assert!(client.call("RPUSH jobs lost").await.is_error_with("LOADING"));

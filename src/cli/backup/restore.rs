@@ -117,6 +117,15 @@ impl Args {
             if create_namespaces {
                 Box::pin(namespaces::create_missing(client, &reader.metadata)).await?;
             }
+            // This comes first, because an interrupted program may have no chance to say it.
+            let locked = atomic_targets(client, &reader.metadata, &selection.prefix)?;
+            if !locked.is_empty() && !context.output.is_json() {
+                output::note(&format!(
+                    "clients cannot use {} until the restore ends; if it is interrupted, repeat this command, or run \
+                     `dynamomini backup abandon NAMESPACE`",
+                    join(&locked)
+                ));
+            }
             let mut display = ProgressDisplay::new(context, true);
             let on_progress = |progress| display.update(progress);
             let result =
