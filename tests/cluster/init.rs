@@ -112,9 +112,13 @@ async fn mistakes_write_nothing() {
         ("init 127.0.0.1", "dynamomini dev"),
         ("init a b c --zone x,y", "one name for each host"),
         ("init a --redis-port 7402", "status page"),
+        ("init --sentinel a.test b.test c.test", "looks like a host"),
+        ("init --sentinel 10.0.0.1 10.0.0.2", "looks like a host"),
     ] {
         fails(dir, line, expected).await;
     }
+    succeeds(dir, "init a").await;
+    fails(&dir.join("cluster"), "init b", "`--dir .`").await;
 }
 
 #[tokio::test]

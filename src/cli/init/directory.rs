@@ -40,6 +40,14 @@ pub(super) fn read(dir: &Path) -> anyhow::Result<Option<ExistingCluster>> {
         entries => entries.with_context(|| format!("failed to read the directory {}", dir.display()))?,
     };
     if entries.is_empty() {
+        if let Some(parent) = dir.parent().filter(|parent| parent.join(SETTINGS).exists()) {
+            let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
+            bail!(
+                "{} would be inside the directory of another cluster; to add hosts to that cluster, pass `--dir {}`",
+                dir.display(),
+                parent.display()
+            );
+        }
         return Ok(None);
     }
     let path = dir.join(SETTINGS);

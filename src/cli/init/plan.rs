@@ -1,5 +1,7 @@
 //! Combines the arguments with the existing cluster, and decides which nodes to create.
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 
 use crate::cli::init::host::Host;
@@ -189,6 +191,12 @@ impl Options {
             if self.hosts[..index].contains(host) {
                 return Err(Usage(format!("{host} is listed twice; each host runs one node")));
             }
+        }
+        if let Some(name) = &self.sentinel
+            && let Some((_, domain)) = name.split_once('.')
+            && (name.parse::<IpAddr>().is_ok() || self.hosts.iter().any(|host| host.to_string().ends_with(domain)))
+        {
+            return Err(Usage(format!("{name} looks like a host; --sentinel takes a master name, such as mymaster")));
         }
         if self.redis_port == Some(ADMIN_PORT) {
             return Err(Usage(format!("--redis-port {ADMIN_PORT} is the port of the status page; choose another")));

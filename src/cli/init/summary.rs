@@ -66,7 +66,13 @@ impl Summary {
             notes.push(format!("Keep {} secret, and do not copy it to the hosts.", path(CA_KEY)));
             if plan.replicas() < provision::REPLICAS {
                 let replicas = output::count(plan.replicas().into(), "replica");
-                notes.push(format!("A key has only {replicas} per site. After adding hosts, run `cluster copies`."));
+                notes.push(format!(
+                    "A key has only {replicas} per site, so the loss of one host can stop the cluster. After adding \
+                     hosts, run `cluster copies`."
+                ));
+            }
+            if let Some(name) = &settings.sentinel {
+                notes.push(format!("Sentinel clients use the master name {name}."));
             }
             if !settings.atomic {
                 notes.push("To replace a standalone Redis, create the cluster with --atomic instead.".to_owned());
