@@ -124,9 +124,53 @@ pub(crate) fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
+/// A block of ports that belongs to one cluster for the whole test. `dev` claims its ports only while it runs, so another
+/// test could otherwise take those of a cluster that is stopped, or whose nodes run outside of `dev`.
+struct PortBlock {
+    base: u16,
+    _lock: File,
+}
+
+impl PortBlock {
+    const SIZE: u16 = 100;
+
+    fn claim() -> Self {
+        // Stay clear of the default ports, and of the range in which `dev` finds ports by itself.
+        for base in (3_000..6_300).chain(12_000..15_000).step_by(usize::from(Self::SIZE)) {
+            let path = std::env::temp_dir().join(format!("dynamomini-test-{base}.lock"));
+            // The file may belong to another user.
+            let Ok(lock) = File::create(path) else { continue };
+            if lock.try_lock().is_ok() && !bound_ports().iter().any(|port| (base..base + Self::SIZE).contains(port)) {
+                return Self { base, _lock: lock };
+            }
+        }
+        panic!("no block of ports is free");
+    }
+}
+
+/// Returns the ports of all servers on this host. Probing them with `bind` would race with the other tests, whose child
+/// processes hold a copy of every socket until they call `exec`.
+fn bound_ports() -> Vec<u16> {
+    const TCP_LISTENING: &str = "0A";
+    let mut ports = Vec::new();
+    for table in ["tcp", "tcp6", "udp", "udp6"] {
+        // A host without IPv6 lacks two of the tables.
+        let text = std::fs::read_to_string(format!("/proc/net/{table}")).unwrap_or_default();
+        for line in text.lines().skip(1) {
+            let columns: Vec<&str> = line.split_whitespace().collect();
+            if table.starts_with("udp") || columns[3] == TCP_LISTENING {
+                let (_, port) = columns[1].split_once(':').unwrap();
+                ports.push(u16::from_str_radix(port, 16).unwrap());
+            }
+        }
+    }
+    ports
+}
+
 /// A cluster of processes.
 pub(crate) struct Cluster {
     root: Option<TempDir>,
+    ports: PortBlock,
     /// The `dev` process, while it runs.
     dev: Option<Child>,
     /// Nodes and redis-servers that the test started outside of `dev`.
@@ -154,6 +198,7 @@ impl Cluster {
     pub(crate) fn stopped(program: &str) -> Self {
         Self {
             root: Some(tempfile::tempdir().unwrap()),
+            ports: PortBlock::claim(),
             dev: None,
             children: BTreeMap::new(),
             program: program.to_owned(),
@@ -166,8 +211,12 @@ impl Cluster {
         assert!(self.dev.is_none(), "dev is already running");
         let out = File::create(self.dev_output_path()).unwrap();
         let mut command = command(&self.program, &["dev", "--json", "--dir"]);
-        command.arg(self.dir()).args(arguments).stdout(out.try_clone().unwrap()).stderr(out);
-        self.dev = Some(command.spawn().unwrap());
+        command.arg(self.dir()).stdout(out.try_clone().unwrap()).stderr(out);
+        // After its first start, `dev` reuses its ports.
+        if self.nodes.is_empty() {
+            command.args(["--base-port", &self.ports.base.to_string()]);
+        }
+        self.dev = Some(command.args(arguments).spawn().unwrap());
         self.wait_until_ready().await;
         let text = std::fs::read_to_string(self.dir().join("cluster.json")).unwrap();
         let file: Value = serde_json::from_str(&text).unwrap();
