@@ -1,5 +1,5 @@
 # Example Prometheus alerts. Adjust the thresholds to your service level objectives.
-# docs/monitoring.md explains how to respond to each alert.
+# docs/operations/monitoring.md explains how to respond to each alert.
 groups:
   - name: dynamomini
     rules:

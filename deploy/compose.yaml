@@ -1,4 +1,5 @@
-# A three-node cluster on one machine, for development. docs/containers.md explains how to build the image and use it.
+# A three-node cluster on one machine, for development.
+# docs/operations/containers.md explains how to build the image and use it.
 name: dynamomini
 
 x-container: &container

@@ -188,5 +188,5 @@ pub mod cluster {
 
 /// Compiles the examples in the client manual as doctests.
 #[cfg(all(doctest, feature = "client"))]
-#[doc = include_str!("../docs/client.md")]
+#[doc = include_str!("../docs/applications/rust.md")]
 struct Manual;

@@ -1,4 +1,4 @@
-"""Runs the benchmarks on a release build, and writes their figures to docs/performance.md and README.md.
+"""Runs the benchmarks on a release build, and writes their figures to docs/reference/benchmarks.md and README.md.
 
 It needs root, redis-server, iproute2 and nftables, and an otherwise idle machine. Each soak test takes an hour, and the
 other sections take 40 minutes together. Results are kept in target/benchmarks for each commit of the program, so an
@@ -18,9 +18,9 @@ from pathlib import Path
 from plots import PLOTS
 from processes import output
 from sections import PROGRAM, SECTIONS, TARGET, Tables
-from table import row_with, to_markdown
+from table import Table, row_with, to_markdown
 
-DOCUMENTS = [Path("docs/performance.md"), Path("README.md")]
+DOCUMENTS = [Path("docs/reference/benchmarks.md"), Path("README.md")]
 # The files from which the program is built.
 SOURCES = ["src", "build.rs", "Cargo.toml", "Cargo.lock"]
 BLOCK = re.compile(r"(<!-- benchmark: ([a-z-]+) -->\n).*?(<!-- end of benchmark -->)", re.DOTALL)
@@ -64,14 +64,22 @@ def headline(tables: Tables) -> str:
     return f"{to_markdown(table)}\n\nWhen a node was killed, clients waited up to {ours} s. With Redis Cluster, they waited up to {theirs} s."
 
 
+def soak_summary(checks: Table) -> str:
+    """Returns the figures of a soak run as a paragraph, and marks the checks that failed."""
+    title = next(iter(checks[0]))
+    figures = [row[title] + ("" if row["Check"] == "Passed" else " (**failed**)") for row in checks]
+    return f"{title}, " + ".\n".join(figures[:1] + [text[0].upper() + text[1:] for text in figures[1:]]) + "."
+
+
 def publish(commit: str, tables: Tables) -> None:
     blocks = {name: to_markdown(table) for name, table in tables.items()} | {"run": describe_run(commit)}
+    blocks |= {name: soak_summary(table) for name, table in tables.items() if name.startswith("soak-")}
     if {"requests", "failures"} <= tables.keys():
         blocks["headline"] = headline(tables)
     for name in PLOTS.keys() & tables.keys():
         image = f"images/benchmark-{name}.svg"
         PLOTS[name](tables[name]).savefig(f"docs/{image}", metadata={"Date": None, "Creator": None})
-        blocks[name] = f"![A plot of the following table]({image})\n\n{blocks[name]}"
+        blocks[name] = f"![A plot of the following table](../{image})\n\n{blocks[name]}"
 
     def fill(block: re.Match[str]) -> str:
         return f"{block[1]}\n{blocks.get(block[2], 'Not measured at this commit.')}\n\n{block[3]}"

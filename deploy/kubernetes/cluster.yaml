@@ -1,4 +1,4 @@
-# A three-node cluster. It needs the secret dynamomini-nodes and your image; see docs/containers.md.
+# A three-node cluster. It needs the secret dynamomini-nodes and your image; see docs/operations/containers.md.
 
 # This headless service gives each pod a DNS name that survives restarts. The service's own name resolves to all pods,
 # which lets new nodes discover the cluster.

@@ -3,7 +3,7 @@
 //!
 //! Without arguments, this is a test with six nodes: one is killed and restarted, one is disconnected, and then all
 //! links lose 30% of their packets. With `run`, it runs the named scenarios and prints measurements (see
-//! `netem/README.md`).
+//! `netem/test/README.md`).
 //!
 //! Everything runs in network, PID and mount namespaces that disappear when this process exits for any reason, so there
 //! is nothing to clean up.

@@ -1,7 +1,8 @@
 //! Backups, exports and imports: the file formats, and the jobs that move data between files and a cluster.
 //!
 //! The jobs use the client library and print nothing. They report progress through callbacks, which the command line
-//! turns into output. Start reading at `create`, then `restore`. `docs/backup.md` describes them for operators.
+//! turns into output. Start reading at `create`, then `restore`. `docs/operations/backup.md` describes them for
+//! operators.
 //!
 //! | Modules | Purpose |
 //! |---|---|

@@ -77,14 +77,14 @@ mod tests {
     use crate::commands::command::Command;
     use crate::commands::table;
 
-    const PAGE: &str = include_str!("../../docs/redis-commands.md");
+    const PAGE: &str = include_str!("../../docs/reference/redis.md");
 
     #[test]
     fn manual_lists_unsupported_commands() {
         for (names, reason) in UNSUPPORTED {
             let names: Vec<String> = names.iter().map(|name| format!("`{}`", name.to_uppercase())).collect();
             let row = format!("| {} | {reason} |", names.join(" "));
-            assert!(PAGE.contains(&row), "docs/redis-commands.md lacks:\n{row}");
+            assert!(PAGE.contains(&row), "docs/reference/redis.md lacks:\n{row}");
         }
     }
 

@@ -18,7 +18,7 @@ use crate::exposition::{self, Family};
 use crate::processes::{Cluster, eventually, report_skip, run, send_signal, stderr};
 
 /// The page that documents the alerts.
-const PAGE: &str = include_str!("../../docs/monitoring.md");
+const PAGE: &str = include_str!("../../docs/operations/monitoring.md");
 const ALERTS: &str = include_str!("../../deploy/alerts.yml");
 const DASHBOARD: &str = include_str!("../../deploy/grafana.json");
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -162,7 +162,10 @@ async fn alerts_and_dashboard_use_existing_metrics() {
     let dashboard: Value = serde_json::from_str(DASHBOARD).unwrap();
     assert!(dashboard["panels"].as_array().unwrap().iter().all(|panel| panel["targets"][0]["expr"].is_string()));
     for name in ALERTS.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
-        assert!(PAGE.contains(&format!("| {name} |")), "docs/monitoring.md does not say what to do about {name}");
+        assert!(
+            PAGE.contains(&format!("| {name} |")),
+            "docs/operations/monitoring.md does not say what to do about {name}"
+        );
     }
 }
 

@@ -28,7 +28,7 @@ const TEMPLATES: &str = include_str!("../resp/forms.txt");
 /// Known differences, one per row: setup, command, our reply, the reply of Redis, and the reason.
 const DIFFERENT: &str = include_str!("../resp/differences.tsv");
 /// The page that documents the differences.
-const PAGE: &str = include_str!("../../docs/redis-commands.md");
+const PAGE: &str = include_str!("../../docs/reference/redis.md");
 
 /// A blocking connection that reads complete RESP2 or RESP3 replies.
 struct Connection<S>(BufReader<S>);
@@ -301,7 +301,7 @@ fn all_differences_are_documented() {
     for [_, line, ours, theirs, reason] in lines(DIFFERENT).map(row) {
         let quote = if ours.contains('`') { "``" } else { "`" };
         let row = format!("| `{line}` | `{theirs}` | {quote}{ours}{quote} | {reason} |");
-        assert!(PAGE.contains(&row), "docs/redis-commands.md lacks:\n{row}");
+        assert!(PAGE.contains(&row), "docs/reference/redis.md lacks:\n{row}");
     }
 }
 

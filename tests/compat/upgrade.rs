@@ -58,7 +58,7 @@ async fn crash(cluster: &mut Cluster, node: usize) {
     launch(cluster, node, program_path()).await;
 }
 
-/// Downgrades a node in place, as docs/upgrading.md describes.
+/// Downgrades a node in place, as docs/operations/upgrading.md describes.
 async fn roll_back(cluster: &mut Cluster, node: usize) {
     cluster.stop(node).await;
     launch(cluster, node, previous_program()).await;

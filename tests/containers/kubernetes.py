@@ -1,4 +1,4 @@
-"""Runs deploy/kubernetes as Kubernetes would, with the commands in docs/containers.md."""
+"""Runs deploy/kubernetes as Kubernetes would, with the commands in docs/operations/containers.md."""
 
 import json
 import os
@@ -40,7 +40,7 @@ POD = STATEFUL_SET["template"]["spec"]
 (NODE,) = POD["containers"]
 PORTS = {port["name"]: port["containerPort"] for port in NODE["ports"]}
 HEADLESS = OBJECTS["Service", STATEFUL_SET["serviceName"]]["spec"]
-MANUAL = re.findall(r"```sh\n(.*?)```", (REPOSITORY / "docs/containers.md").read_text(), re.DOTALL)
+MANUAL = re.findall(r"```sh\n(.*?)```", (REPOSITORY / "docs/operations/containers.md").read_text(), re.DOTALL)
 POD_KEYS = """containers volumes securityContext terminationGracePeriodSeconds
     automountServiceAccountToken enableServiceLinks topologySpreadConstraints"""
 CONTAINER_KEYS = """command args env ports livenessProbe readinessProbe resources volumeMounts

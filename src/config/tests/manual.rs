@@ -5,8 +5,8 @@ use crate::config::settings::{CLIENT, NODE};
 use crate::config::show::keys_markdown;
 use crate::config::{HostChecks, load_client, load_node};
 
-const CONFIGURATION: &str = include_str!("../../../docs/configuration.md");
-const DEPLOYMENT: &str = include_str!("../../../docs/deployment.md");
+const CONFIGURATION: &str = include_str!("../../../docs/reference/configuration.md");
+const DEPLOYMENT: &str = include_str!("../../../docs/operations/deployment.md");
 
 /// Writes the TOML block of the deployment page that contains `needle` to a file.
 fn manual_example(needle: &str) -> (tempfile::TempDir, Inputs) {
@@ -24,7 +24,7 @@ fn manual_tables_are_current() {
     for (title, settings_table) in [("Node", &NODE), ("Client", &CLIENT)] {
         let table = keys_markdown(settings_table);
         let fix = "replace the tables with the output of: dynamomini config keys --markdown";
-        assert!(CONFIGURATION.contains(&table), "docs/configuration.md differs for {title}: {fix}");
+        assert!(CONFIGURATION.contains(&table), "docs/reference/configuration.md differs for {title}: {fix}");
     }
 }
 

@@ -288,25 +288,24 @@ macro_rules! pages {
 
 pages! {
     readme: "README.md",
-    atomic: "docs/atomic.md",
-    backup: "docs/backup.md",
-    data_model: "docs/data-model.md",
-    getting_started: "docs/getting-started.md",
-    monitoring: "docs/monitoring.md",
-    namespaces: "docs/namespaces.md",
-    pubsub: "docs/pubsub.md",
-    recipes: "docs/recipes.md",
-    redis_clients: "docs/redis.md",
-    redis_scripts: "docs/redis-scripts.md",
-    redis_transactions: "docs/redis-transactions.md",
+    backup: "docs/operations/backup.md",
+    data_model: "docs/concepts/data-model.md",
+    getting_started: "docs/getting-started/tutorial.md",
+    monitoring: "docs/operations/monitoring.md",
+    recipes: "docs/applications/recipes.md",
+    redis_clients: "docs/applications/redis.md",
+    redis_reference: "docs/reference/redis.md",
 }
 
 #[test]
 fn every_page_with_examples_is_tested() {
-    for directory in ["docs", "docs/design"] {
-        for entry in std::fs::read_dir(path_of(directory)).unwrap() {
+    let mut directories = vec!["docs".to_owned()];
+    while let Some(directory) = directories.pop() {
+        for entry in std::fs::read_dir(path_of(&directory)).unwrap() {
             let name = format!("{directory}/{}", entry.unwrap().file_name().display());
-            if name.ends_with(".md") && !TESTED_PAGES.contains(&name.as_str()) {
+            if path_of(&name).is_dir() {
+                directories.push(name);
+            } else if name.ends_with(".md") && !TESTED_PAGES.contains(&name.as_str()) {
                 let parts = split_at_fences(&Page::read(&name));
                 assert!(!parts.iter().skip(1).step_by(2).any(|block| is_runnable(block)), "add {name} to `pages!`");
             }

@@ -63,7 +63,7 @@ async fn commands() {
         }
     }
     assert!(rows.iter().any(|[usage, _]| usage.starts_with("`backup create")), "{rows:?}");
-    check_section("docs/command-line.md", "commands", &table(["Command", "Description"], rows));
+    check_section("docs/reference/command-line.md", "commands", &table(["Command", "Description"], rows));
 }
 
 #[tokio::test]
@@ -71,8 +71,8 @@ async fn settings() {
     let markdown = stdout(&["config", "keys", "--markdown"]).await;
     let tables: Vec<&str> = markdown.split("\n\n").filter(|paragraph| paragraph.starts_with('|')).collect();
     let [node, client] = tables[..] else { panic!("expected two tables:\n{markdown}") };
-    check_section("docs/configuration.md", "node-settings", &format!("{}\n", node.trim_end()));
-    check_section("docs/configuration.md", "client-settings", &format!("{}\n", client.trim_end()));
+    check_section("docs/reference/configuration.md", "node-settings", &format!("{}\n", node.trim_end()));
+    check_section("docs/reference/configuration.md", "client-settings", &format!("{}\n", client.trim_end()));
 }
 
 #[tokio::test]
@@ -81,11 +81,12 @@ async fn metrics_and_findings() {
     let cluster = Cluster::start(&[]).await;
     let families = metrics(cluster.field(0, "admin")).await;
     let rows = families.iter().map(|(name, family)| [format!("`{name}`"), family.kind.clone(), family.help.clone()]);
-    check_section("docs/metrics.md", "metrics", &table(["Metric", "Type", "Description"], rows));
+    check_section("docs/reference/metrics.md", "metrics", &table(["Metric", "Type", "Description"], rows));
 
-    for (metric, page) in
-        [("dynamomini_findings", "docs/troubleshooting.md"), ("dynamomini_job_working", "docs/metrics.md")]
-    {
+    for (metric, page) in [
+        ("dynamomini_findings", "docs/operations/monitoring.md"),
+        ("dynamomini_job_working", "docs/reference/metrics.md"),
+    ] {
         let page = Page::read(page);
         let series = &families[metric].samples;
         assert!(!series.is_empty(), "{metric} has no series");
@@ -117,7 +118,7 @@ async fn redis_commands() {
         groups[group.unwrap_or(2)].1.push(format!("`{}`", text(&fields[0]).to_uppercase()));
     }
     let rows = groups.map(|(group, names)| [group.to_owned(), names.join(" ")]);
-    check_section("docs/redis-commands.md", "redis-commands", &table(["Kind", "Commands"], rows));
+    check_section("docs/reference/redis.md", "redis-commands", &table(["Kind", "Commands"], rows));
 }
 
 /// Formats a number with thousands separators.
@@ -136,7 +137,7 @@ fn size(bytes: usize) -> String {
 
 fn check_limits(section: &str, rows: &[(&str, String)]) {
     let rows = rows.iter().map(|(name, value)| [(*name).to_owned(), value.clone()]);
-    check_section("docs/limits.md", section, &table(["Limit", "Maximum"], rows));
+    check_section("docs/reference/errors-and-limits.md", section, &table(["Limit", "Maximum"], rows));
 }
 
 #[test]
