@@ -29,15 +29,16 @@ scripts_are_clean() {
     fi
     shellcheck --external-sources --source-path=SCRIPTDIR --check-sourced netem/netem tests/run
     shellcheck --external-sources --source-path=SCRIPTDIR \
-        .ci/run benches/report/run tests/compat/{released,rustdoc} tests/resp/{session.sh,suite} netem/test/{all,vocabulary,dry-runs,hosts,kernel,lab-kernel} \
+        .ci/run benches/{report,rehearsal}/run tests/compat/{released,rustdoc} tests/resp/{session.sh,suite} netem/test/{all,vocabulary,dry-runs,hosts,kernel,lab-kernel} \
         tests/containers/run deploy/{deb,check,install,kubernetes/restart} deploy/debian/* netem/lab netem/test/fakes/* netem/test/uml/guest-{hello,links,cluster,lab,unit}
 }
 
-# Lints and type-checks the benchmark report.
-report_is_clean() {
-    ruff format --no-cache --line-length 120 --check benches/report
-    ruff check --no-cache --line-length 120 benches/report
-    mypy --strict --cache-dir "$tools/mypy" benches/report/*.py
+# Lints and type-checks the Python program in a directory.
+python_is_clean() {
+    local directory=$1
+    ruff format --no-cache --line-length 120 --check "$directory"
+    ruff check --no-cache --line-length 120 "$directory"
+    mypy --strict --cache-dir "$tools/mypy/$directory" "$directory"/*.py
 }
 
 quick_lints() {
@@ -59,5 +60,6 @@ lints() {
     step 'package' cargo package --package dynamomini --locked --quiet --no-verify --allow-dirty
     # Checking advisories needs access to their database: cargo deny check advisories.
     step 'licences and bans' cargo deny --workspace --locked --log-level error check licenses bans sources
-    step 'lint: benchmark report' report_is_clean
+    step 'lint: benchmark report' python_is_clean benches/report
+    step 'lint: rehearsal' python_is_clean benches/rehearsal
 }
