@@ -127,6 +127,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
         completed: 0,
         pipeline_len: 0,
         blocking: Weak::new(),
+        is_wait_abandoned: false,
         is_released: false,
     };
 
@@ -165,6 +166,8 @@ struct Connection<S> {
     timer: Option<(Timeout, Instant)>,
     /// The blocking command in flight, if any. There is at most one, because such a command runs alone.
     blocking: Weak<BlockingCommand>,
+    /// Whether the client has closed its side of the connection before that command has completed.
+    is_wait_abandoned: bool,
     /// Whether the connection closes once the commands that it has received have their replies.
     is_released: bool,
 }
@@ -179,6 +182,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.session.closing |= stall == Stall::NeedsInput && self.input.has_ended();
             self.session.closing |= self.is_released && (stall == Stall::NeedsInput || self.is_blocking());
             if self.session.closing || self.input.has_ended() {
+                self.is_wait_abandoned |= self.input.has_ended() && self.is_blocking();
                 self.cancel_blocking();
             }
             self.serve_subscriber()?;
@@ -656,6 +660,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             && error.is_transient()
         {
             self.input.arrival.record_failure(started, Instant::now());
+        }
+        if std::mem::take(&mut self.is_wait_abandoned) {
+            // As in Redis, the commands behind an unfinished wait never run. They may assume that it has got an element.
+            self.session.closing |= match &completed.reply {
+                Reply::NullArray => true,
+                Reply::Error(error) => error.is_transient(),
+                _ => false,
+            };
         }
         self.write(&completed);
         let args_bytes = self.claims.pop_front().map_or(0, |claim| claim.bytes);

@@ -414,6 +414,23 @@ fn blocked_clients_are_served_in_order_of_arrival() {
 }
 
 #[test]
+fn commands_behind_an_abandoned_wait_do_not_run() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let observer = &mut cluster.listeners.connection(2);
+        assert_eq!(run(observer, "RPUSH doing job").await, "1");
+
+        // Like a TCP socket, the connection still accepts replies after its client has stopped sending.
+        let mut worker = cluster.listeners.connection(1);
+        worker.send(&["BLMOVE todo doing LEFT LEFT 0", "LPOP doing"]).await.unwrap();
+        sleep(Duration::from_millis(100)).await;
+        worker.shut_down().await.unwrap();
+        sleep(Duration::from_secs(3)).await;
+        assert_eq!(run(observer, "LLEN doing").await, "1");
+    });
+}
+
+#[test]
 fn clients_that_are_gone_get_no_element() {
     for victim in 1..=3 {
         simulate(9, 0.0, move |simulation| async move {

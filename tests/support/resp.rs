@@ -64,15 +64,27 @@ impl Connection {
 
     /// Sends commands in one write. Arguments are separated by single spaces, so two spaces enclose an empty argument.
     pub(crate) async fn send(&mut self, commands: &[impl AsRef<str>]) -> io::Result<()> {
-        let mut frames = String::new();
-        for command in commands {
-            let arguments: Vec<&str> = command.as_ref().split(' ').collect();
-            frames += &format!("*{}\r\n", arguments.len());
+        let split = commands.iter().map(|command| command.as_ref().split(' ').map(str::as_bytes).collect());
+        self.send_binary(&split.collect::<Vec<_>>()).await
+    }
+
+    /// Like [`Self::send`], for arguments that may contain any bytes.
+    pub(crate) async fn send_binary(&mut self, commands: &[Vec<&[u8]>]) -> io::Result<()> {
+        let mut frames = Vec::new();
+        for arguments in commands {
+            frames.extend_from_slice(format!("*{}\r\n", arguments.len()).as_bytes());
             for argument in arguments {
-                frames += &format!("${}\r\n{argument}\r\n", argument.len());
+                frames.extend_from_slice(format!("${}\r\n", argument.len()).as_bytes());
+                frames.extend_from_slice(argument);
+                frames.extend_from_slice(b"\r\n");
             }
         }
-        self.0.write_all(frames.as_bytes()).await
+        self.0.write_all(&frames).await
+    }
+
+    /// Closes the sending side of the connection.
+    pub(crate) async fn shut_down(&mut self) -> io::Result<()> {
+        self.0.shutdown().await
     }
 
     /// Checks without waiting whether the server has closed the connection and left nothing to read.
