@@ -10,6 +10,7 @@ use crate::commands::limits;
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::storage::Storage;
 use crate::commands::update::{KeyState, Keys, Update, UpdateContext, UpdateResult, Write};
+use crate::common::knobs::Knob;
 use crate::model::collection::{EncodedValue, Value, ValueKind};
 use crate::model::internal_key::PageSource;
 use crate::model::permission::Permission;
@@ -114,7 +115,8 @@ impl<S: Storage> Executor<S> {
 
     /// Returns the source of pages, if a value should be divided into pages.
     fn pages_for(&self, value: &EncodedValue) -> Option<Arc<dyn PageSource>> {
-        let is_large_collection = value.kind() != ValueKind::String && value.stored().len() > INLINE_BYTES_MAX;
+        let is_large_collection =
+            value.kind() != ValueKind::String && value.stored().len() > Knob::PageSize.size(INLINE_BYTES_MAX);
         if is_large_collection { self.storage.pages() } else { None }
     }
 

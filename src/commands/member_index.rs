@@ -20,6 +20,7 @@ use crate::commands::storage::Storage;
 use crate::commands::types::lists;
 use crate::commands::types::members::End;
 use crate::commands::update::{KeyState, Keys, Write};
+use crate::common::knobs::Knob;
 use crate::model::collection::{CollectionError, EncodedValue, Member, ValueKind};
 use crate::model::permission::Permission;
 
@@ -236,7 +237,8 @@ impl Index {
 
     /// Accounts for a change that the caller is about to make. Returns `None` if the index cannot handle the change.
     fn resize(&mut self, executor: &Executor<impl Storage>, count: usize, size: usize) -> Option<()> {
-        let fits = (1..=limits::COLLECTION_MEMBERS_MAX).contains(&count) && size <= limits::VALUE_MAX;
+        let fits =
+            (1..=Knob::ValueMembers.size(limits::COLLECTION_MEMBERS_MAX)).contains(&count) && size <= limits::VALUE_MAX;
         if !fits || executor.check(&self.key, Permission::Put).is_err() {
             return None;
         }

@@ -9,6 +9,7 @@ pub mod env;
 pub mod escape;
 #[cfg(feature = "server")]
 pub(crate) mod headroom;
+pub mod knobs;
 pub mod limits;
 #[cfg(feature = "server")]
 pub(crate) mod log_limiter;

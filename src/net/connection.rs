@@ -20,6 +20,7 @@ use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 use crate::common::env::{Env, StopOnDrop};
+use crate::common::knobs::Knob;
 use crate::common::limits;
 use crate::net::connection_registry::{Direction, RegistryEntry};
 use crate::net::counters::NetCounters;
@@ -242,7 +243,7 @@ impl Connection {
     /// # Errors
     /// See [`Connection::request`].
     pub async fn request_bytes(&self, timeout: Duration, body: Bytes) -> Result<Bytes, NetError> {
-        if body.len() <= limits::LANE_FRAME_MAX {
+        if body.len() <= Knob::BulkThreshold.size(limits::LANE_FRAME_MAX) {
             return self.request(timeout, |buffer| buffer.put_slice(&body)).await;
         }
         self.request_in_bulk(timeout, body).await

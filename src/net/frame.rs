@@ -15,6 +15,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quinn::{ReadError, RecvStream};
 use tokio::io::AsyncReadExt;
 
+use crate::common::knobs::Knob;
 use crate::net::limits;
 
 /// First byte of a lane.
@@ -136,7 +137,7 @@ fn put(buffer: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) -> Placement {
     }
 
     buffer[start..start + LENGTH].copy_from_slice(&length_bytes(length));
-    if length <= limits::LANE_FRAME_MAX + HEAD_MAX {
+    if length <= Knob::BulkThreshold.size(limits::LANE_FRAME_MAX) + HEAD_MAX {
         Placement::Lane
     } else {
         Placement::Bulk(buffer.split_off(start).freeze())

@@ -14,6 +14,7 @@ use quinn::SendStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::common::env::{BoxTask, Env};
+use crate::common::knobs::Knob;
 use crate::common::limits;
 use crate::net::counters::NetCounters;
 use crate::net::established::Established;
@@ -126,7 +127,7 @@ impl Responder {
     /// Sends a reply of about `size` bytes that is written by `encode`, directly into the lane's buffer if possible.
     /// `encode` may be called twice.
     pub fn send_with(mut self, size: usize, encode: impl Fn(&mut BytesMut)) {
-        if size <= limits::LANE_FRAME_MAX {
+        if size <= Knob::BulkThreshold.size(limits::LANE_FRAME_MAX) {
             self.lane.push_unless_full(|buffer| self.is_answered = frame::put_reply_if_small(buffer, self.id, &encode));
         }
         if self.is_answered {
@@ -149,14 +150,14 @@ impl Responder {
         self.is_answered = true;
         self.replies.counters.frames_sent.increment();
 
-        let fits = body.len() <= limits::LANE_FRAME_MAX;
+        let fits = body.len() <= Knob::BulkThreshold.size(limits::LANE_FRAME_MAX);
         if !fits || !self.lane.push_unless_full(|buffer| frame::put_reply(buffer, self.id, status, &body)) {
             self.replies.clone().run(Box::pin(self.send_when_ready(status, body)));
         }
     }
 
     async fn send_when_ready(self, status: Status, body: Bytes) {
-        if body.len() > limits::LANE_FRAME_MAX {
+        if body.len() > Knob::BulkThreshold.size(limits::LANE_FRAME_MAX) {
             return self.replies.send_on_own_stream(self.id, status, body).await;
         }
         // Fails only if the lane is closed, in which case the reply cannot be delivered.

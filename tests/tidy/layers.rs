@@ -51,6 +51,7 @@ const FORBIDDEN: &[(&str, &str)] = &[
 
 /// Modules without I/O, clocks, randomness or tasks. They may only import each other.
 const PURE: &[&str] = &[
+    "common::knobs",
     "common::limits",
     "common::meter",
     "model",

@@ -25,6 +25,7 @@ pub use edit::{Edit, Entry, Position};
 pub use inventory::{Audit, Inventory};
 pub use paged::{Header, Pages, Root};
 
+use crate::common::knobs::Knob;
 use crate::model::collection::paged::Paged;
 use crate::model::collection::tree::Changes;
 use crate::model::internal_key::PageSource;
@@ -104,7 +105,8 @@ impl Value {
             let len = member.encoded_len(kind);
             match groups.last_mut() {
                 Some((size, members))
-                    if *size + len <= PART_BYTES && members.len() < limits::COLLECTION_MEMBERS_MAX =>
+                    if *size + len <= PART_BYTES
+                        && members.len() < Knob::ValueMembers.size(limits::COLLECTION_MEMBERS_MAX) =>
                 {
                     *size += len;
                     members.push(member);
@@ -208,7 +210,7 @@ impl fmt::Display for Value {
 /// Checks the limits, and returns a buffer that holds the header and has capacity for `members_len` more bytes.
 fn start_encoding(kind: ValueKind, count: usize, members_len: usize) -> Result<BytesMut, CollectionError> {
     let size = MAGIC.len() + 2 + varint_len(count) + members_len;
-    if count > limits::COLLECTION_MEMBERS_MAX {
+    if count > Knob::ValueMembers.size(limits::COLLECTION_MEMBERS_MAX) {
         return Err(CollectionError::Members(count));
     }
     if size > limits::VALUE_MAX {

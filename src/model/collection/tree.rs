@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
+use crate::common::knobs::Knob;
 use crate::model::collection::{Member, Reader, ValueKind};
 use crate::model::hash::ClusterHash;
 use crate::model::internal_key::{InternalKey, PageSource};
@@ -216,7 +217,9 @@ impl Tree {
             }
             false => (editor.edit_level(&self.children, self.height, 0)?, self.height),
         };
-        while children.len() > FANOUT_MIN && children.iter().map(Child::size).sum::<usize>() > INNER_BYTES {
+        while children.len() > FANOUT_MIN
+            && children.iter().map(Child::size).sum::<usize>() > Knob::PageSize.size(INNER_BYTES)
+        {
             (children, height) = (editor.write_inner(None, &children), height + 1);
         }
         (height < HEIGHT_MAX).then_some(Self { height, children })
@@ -352,7 +355,7 @@ impl<'a> Editor<'a> {
 /// Divides members into leaves of similar size, which is about [`LEAF_BYTES`] at most.
 fn split_leaf<T>(members: &[T], size: impl Fn(&T) -> usize) -> Vec<&[T]> {
     let total: usize = members.iter().map(&size).sum();
-    let target = total.div_ceil(total.div_ceil(LEAF_BYTES).max(1));
+    let target = total.div_ceil(total.div_ceil(Knob::PageSize.size(LEAF_BYTES)).max(1));
     let (mut pages, mut start, mut bytes) = (Vec::new(), 0, 0);
     for (end, member) in (1..).zip(members) {
         bytes += size(member);
@@ -368,6 +371,6 @@ fn split_leaf<T>(members: &[T], size: impl Fn(&T) -> usize) -> Vec<&[T]> {
 /// keeps the height logarithmic however long the names are.
 fn split_inner(children: &[Child]) -> impl Iterator<Item = &[Child]> {
     let (len, bytes) = (children.len(), children.iter().map(Child::size).sum::<usize>());
-    let pages = bytes.div_ceil(INNER_BYTES).min(len.div_ceil(FANOUT_MIN));
+    let pages = bytes.div_ceil(Knob::PageSize.size(INNER_BYTES)).min(len.div_ceil(FANOUT_MIN));
     (0..pages).map(move |page| &children[page * len / pages..(page + 1) * len / pages])
 }

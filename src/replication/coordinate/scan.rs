@@ -13,6 +13,7 @@ use futures_util::future::{join_all, try_join_all};
 use futures_util::{FutureExt, StreamExt, stream};
 use tokio::time::Instant;
 
+use crate::common::knobs::Knob;
 use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
 use crate::model::keyspace::Keyspace;
 use crate::model::record::{self, RecordError};
@@ -161,7 +162,7 @@ impl Scan<'_> {
                     let Some((item, size)) = to_item(&namespaced_key, &key, &state) else { continue };
                     bytes += key.len() + size;
                     items.push((Blob(key.clone()), item));
-                    if items.len() >= self.limit || bytes >= limits::SCAN_PAGE_BYTES {
+                    if items.len() >= self.limit || bytes >= Knob::ListingSize.size(limits::SCAN_PAGE_BYTES) {
                         return Ok((items, cursor_after(key)));
                     }
                 }
@@ -178,7 +179,8 @@ impl Scan<'_> {
             }
             let whole_buckets = next_bucket - start.0 - partial_buckets;
             let until_key_limit = read_ahead(self.limit - items.len(), items.len(), whole_buckets);
-            let until_byte_limit = read_ahead(limits::SCAN_PAGE_BYTES - bytes, bytes, whole_buckets);
+            let until_byte_limit =
+                read_ahead(Knob::ListingSize.size(limits::SCAN_PAGE_BYTES) - bytes, bytes, whole_buckets);
             concurrency = until_key_limit.min(until_byte_limit);
             if skipped > 0 {
                 // A page ends after a fixed number of dead records. Estimate the bucket in which that limit will be
@@ -397,8 +399,12 @@ pub(crate) async fn page(
     let epoch = base.replica.wait_until_readable(deadline).await?;
     base.replica.check_range(request.partition, &request.prefix.0)?;
     let after = request.after.as_ref().map(|after| &after[..]);
-    let read =
-        base.replica.scan(request.partition, &request.prefix, after, (page_limit(request), limits::SCAN_PAGE_BYTES));
+    let read = base.replica.scan(
+        request.partition,
+        &request.prefix,
+        after,
+        (page_limit(request), Knob::ListingSize.size(limits::SCAN_PAGE_BYTES)),
+    );
     let page = read_page(base, request.partition, read).await?;
 
     for (key, record) in &page.items {
@@ -435,7 +441,7 @@ pub(crate) async fn live_page(
     loop {
         // Read at least as many records as were skipped so far, so that a long run of dead records takes few reads.
         let wanted = (limit - live.items.len()).max(live.skipped as usize).min(limits::SCAN_PAGE_MAX);
-        let size = (wanted, limits::SCAN_PAGE_BYTES);
+        let size = (wanted, Knob::ListingSize.size(limits::SCAN_PAGE_BYTES));
         let read = base.replica.scan_live_values(
             range.partition,
             &range.prefix,
@@ -471,7 +477,7 @@ pub(crate) async fn live_page(
 
         let has_more = has_skipped_range || page.more || records.next().is_some();
         let is_full = live.items.len() == limit
-            || bytes >= limits::SCAN_PAGE_BYTES
+            || bytes >= Knob::ListingSize.size(limits::SCAN_PAGE_BYTES)
             || live.skipped as usize >= limits::SCAN_REPLICA_SKIPPED_MAX;
         if !has_more || is_full {
             live.resume = after.filter(|_| has_more);

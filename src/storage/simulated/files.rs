@@ -224,6 +224,7 @@ impl DiskFile for FileHandle {
                 return Err(io::Error::from_raw_os_error(EIO));
             }
             buffer.copy_from_slice(bytes);
+            state.bytes_read += bytes.len() as u64;
             Ok(())
         })
     }
@@ -246,6 +247,7 @@ impl DiskFile for FileHandle {
                 return Err(io::Error::other("the simulated disk failed to write"));
             }
             content.write(offset, bytes);
+            state.bytes_written += bytes.len() as u64;
             Ok(())
         })
     }

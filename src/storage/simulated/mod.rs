@@ -32,7 +32,7 @@ use crate::storage::memory_limit::MemoryProbe;
 use crate::storage::simulated::files::{DiskHandle, Files};
 use crate::storage::{Durability, Embedded, OpenError, ScanFilter, ScanRange, StorageKey, StoreIdentity, Warning};
 
-/// The minimum length of a log file. It is small so that tests fill many files.
+/// The default minimum length of a log file. It is small so that tests fill many files.
 const FILE_MIN: u64 = 36 * 1024;
 
 /// The faults that a disk currently injects.
@@ -97,8 +97,12 @@ struct DiskState {
     capacity: usize,
     /// The cache capacity of engines that are opened on this disk.
     cache_bytes: usize,
+    /// The minimum length of their log files.
+    file_min: u64,
     memory_probe: Option<MemoryProbe>,
     faults: DiskFaults,
+    bytes_read: u64,
+    bytes_written: u64,
     rng: StdRng,
 }
 
@@ -116,8 +120,11 @@ impl Disk {
             thin: rng.random_bool(0.5),
             capacity: usize::MAX,
             cache_bytes: 0,
+            file_min: FILE_MIN,
             memory_probe: None,
             faults: DiskFaults::default(),
+            bytes_read: 0,
+            bytes_written: 0,
             rng,
         };
         Self(Arc::new(Mutex::new(state)))
@@ -155,6 +162,7 @@ impl Disk {
         };
 
         let memory_probe = self.lock().memory_probe.clone();
+        let file_min = self.lock().file_min;
         let params = OpenParams {
             memory_probe,
             disk: Arc::new(disk),
@@ -163,7 +171,7 @@ impl Disk {
             durability,
             cache_bytes: self.lock().cache_bytes,
             identity: identity.clone(),
-            file_min: FILE_MIN,
+            file_min,
             run_id,
             env: env.child(),
             may_salvage,
@@ -179,6 +187,11 @@ impl Disk {
         self.lock().cache_bytes = bytes;
     }
 
+    /// Sets the minimum length of a log file for engines that are opened later.
+    pub fn set_file_length(&self, bytes: u64) {
+        self.lock().file_min = bytes;
+    }
+
     /// Sets the source of memory measurements for engines that are opened later.
     pub fn set_memory_probe(&self, probe: MemoryProbe) {
         self.lock().memory_probe = Some(probe);
@@ -189,6 +202,16 @@ impl Disk {
         for marker in [loss::CORRUPT_FILE_NAME, loss::FILE_NAME] {
             self.lock().files.rename(marker, loss::ACCEPTED_FILE_NAME);
         }
+    }
+
+    /// Returns the number of bytes that have been read from the log files.
+    pub fn bytes_read(&self) -> u64 {
+        self.lock().bytes_read
+    }
+
+    /// Returns the number of bytes that have been written to the log files.
+    pub fn bytes_written(&self) -> u64 {
+        self.lock().bytes_written
     }
 
     /// Replaces the injected faults.

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
+use crate::common::knobs::Knob;
 use crate::model::internal_key::InternalKey;
 use crate::model::types::{Namespace, NodeName};
 use crate::model::version::Siblings;
@@ -139,7 +140,7 @@ impl AtomicNamespaces {
             let read = try_join_all(keys.iter().map(read)).await?;
             bytes += read.iter().map(|(_, state)| state.value_bytes()).sum::<usize>();
             records.extend(read);
-            if bytes > limits::SCAN_PAGE_BYTES {
+            if bytes > Knob::ListingSize.size(limits::SCAN_PAGE_BYTES) {
                 break;
             }
         }

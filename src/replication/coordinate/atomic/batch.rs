@@ -10,6 +10,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
 
+use crate::common::knobs::Knob;
 use crate::common::meter::quantity;
 use crate::model::internal_key::InternalKey;
 use crate::model::types::NodeId;
@@ -173,8 +174,9 @@ impl Batch {
         let slice_end = Instant::now() + limits::SCRIPT_BATCH_TIME;
         loop {
             let now = Instant::now();
-            let is_full =
-                now >= slice_end || self.work.loads > LOADS_MAX || draft.lock().batch.changes.bytes() >= BATCH_BYTES;
+            let is_full = now >= slice_end
+                || self.work.loads > LOADS_MAX
+                || draft.lock().batch.changes.bytes() >= Knob::TransactionSize.size(BATCH_BYTES);
             let may_exist = |key: &[u8]| draft.lock().peek(key).is_none_or(|entry| entry.value.is_some());
             let pause = if self.is_closed || is_full && self.work.completed > 0 {
                 Some(Pause::Done)
@@ -387,7 +389,7 @@ impl Batch {
         // After a miss, the outcome is meaningless.
         let failure = draft.batch.failure.take();
         let has_miss = draft.misses() > baseline.misses;
-        if has_miss && draft.batch.loaded_bytes <= limits::ATOMIC_LOADED_BYTES_MAX {
+        if has_miss && draft.batch.loaded_bytes <= Knob::TransactionSize.size(limits::ATOMIC_LOADED_BYTES_MAX) {
             return Err(Attempt::Paused(Pause::Load { required: draft.batch.needs.keys.len() }));
         }
 
@@ -443,7 +445,9 @@ impl Batch {
         'bundles: for (bundle, skipped) in current.chain(later) {
             drop(earlier_response(draft, bundle));
             for (transaction, _) in bundle.transactions.iter().skip(skipped) {
-                if Instant::now() >= until || draft.lock().batch.changes.bytes() >= BATCH_BYTES {
+                if Instant::now() >= until
+                    || draft.lock().batch.changes.bytes() >= Knob::TransactionSize.size(BATCH_BYTES)
+                {
                     break 'bundles;
                 }
                 environment.execute(transaction, 0, false);
@@ -461,7 +465,7 @@ impl Batch {
         let requests = self.current.iter().map(|running| &running.request).chain(&self.queue);
         let mut transactions = requests.flat_map(|request| &request.bundle.transactions);
         let is_expensive = |encoded: &[u8]| environment.interpreter.as_ref().is_some_and(|it| it.is_expensive(encoded));
-        environment.draft.lock().batch.loaded_bytes > BATCH_BYTES
+        environment.draft.lock().batch.loaded_bytes > Knob::TransactionSize.size(BATCH_BYTES)
             || transactions.any(|(transaction, _)| match transaction {
                 Transaction::Commands { encoded, .. } => is_expensive(encoded),
                 Transaction::KeyCommand(_, command) => is_expensive(&command.encoded),

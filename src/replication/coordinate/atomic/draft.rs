@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::common::knobs::Knob;
 use crate::common::meter::quantity;
 use crate::model::collection;
 use crate::model::internal_key::{self, InternalKey, PageSource};
@@ -210,9 +211,13 @@ impl DraftState {
     }
 
     fn trim_cache(&mut self) {
-        if self.recent.bytes() > CACHE_GENERATION_BYTES {
+        if self.recent.bytes() > Knob::SequencerCache.size(CACHE_GENERATION_BYTES) {
             let recent = std::mem::take(&mut self.recent);
-            self.older = if recent.bytes() > 2 * CACHE_GENERATION_BYTES { Entries::default() } else { recent };
+            self.older = if recent.bytes() > 2 * Knob::SequencerCache.size(CACHE_GENERATION_BYTES) {
+                Entries::default()
+            } else {
+                recent
+            };
         }
     }
 
@@ -337,7 +342,7 @@ impl DraftState {
         }
 
         let version = self.write(key, Entry { value, expires_at, request, ..Entry::default() }, growth);
-        if self.batch.changes.bytes() > limits::ATOMIC_CHANGED_BYTES_MAX {
+        if self.batch.changes.bytes() > Knob::TransactionSize.size(limits::ATOMIC_CHANGED_BYTES_MAX) {
             self.batch.failure.get_or_insert(Failure::TooLarge);
         }
         if self.batch.transaction.written_bytes > limits::ATOMIC_WRITTEN_BYTES_MAX {

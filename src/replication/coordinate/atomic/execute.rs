@@ -4,6 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use crate::common::env::millis;
+use crate::common::knobs::Knob;
 use crate::model::collection::{self, EncodedValue, Root};
 use crate::model::internal_key::{self, InternalKey};
 use crate::model::types::Condition;
@@ -102,7 +103,8 @@ impl Environment {
             }
             Transaction::Restore(key, value, expires_at) => {
                 let draft = &mut *self.draft.lock();
-                draft.batch.header.restoring_until_ms = self.now_ms + millis(limits::ATOMIC_SNAPSHOT_LEASE);
+                draft.batch.header.restoring_until_ms =
+                    self.now_ms + millis(Knob::LeaseTime.time(limits::ATOMIC_SNAPSHOT_LEASE));
                 // If the request is repeated, the collection may have changed since its header was first written.
                 let id = |value: &[u8]| collection::Header::decode(value).map(|header| header.id);
                 if id(value).is_none() || id(value) != draft.entry(key).value.and_then(|current| id(&current)) {
@@ -255,7 +257,7 @@ impl Environment {
             )));
         }
         let number = draft.next_number();
-        let until_ms = self.now_ms + millis(limits::ATOMIC_SNAPSHOT_LEASE);
+        let until_ms = self.now_ms + millis(Knob::LeaseTime.time(limits::ATOMIC_SNAPSHOT_LEASE));
         draft.batch.header.snapshots.push(Snapshot { number, started_ms: self.now_ms, until_ms });
         Ok(Output::Number(number))
     }
@@ -268,7 +270,7 @@ impl Environment {
             return Err(ServeError::Condition(text.to_owned()));
         };
         // An extension is a write, so it is made only when a tenth of the lease has passed.
-        let lease = millis(limits::ATOMIC_SNAPSHOT_LEASE);
+        let lease = millis(Knob::LeaseTime.time(limits::ATOMIC_SNAPSHOT_LEASE));
         if snapshot.until_ms + lease / 10 < self.now_ms + lease {
             snapshot.until_ms = self.now_ms + lease;
         }

@@ -4,6 +4,7 @@
 //! clock decides only when a stalled import fails, and never whether its pages are safe.
 
 use crate::common::env::millis;
+use crate::common::knobs::Knob;
 use crate::model::collection::{Header, Root};
 use crate::model::internal_key::{self, InternalKey};
 use crate::replication::coordinate::atomic::draft::DraftState;
@@ -19,7 +20,7 @@ pub(super) fn expire(header: &mut RegisterHeader, now_ms: u64) {
     header.snapshots.retain(|snapshot| now_ms < snapshot.until_ms);
     header.leases.retain(|lease| {
         matches!(lease.state, LeaseState::Restoring(_))
-            || now_ms.saturating_sub(lease.active_ms) < millis(limits::ATOMIC_LOAD_LEASE)
+            || now_ms.saturating_sub(lease.active_ms) < millis(Knob::LeaseTime.time(limits::ATOMIC_LOAD_LEASE))
     });
 }
 

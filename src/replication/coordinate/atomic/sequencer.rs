@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::millis;
+use crate::common::knobs::Knob;
 use crate::model::types::NodeId;
 use crate::replication::coordinate::atomic::batch::{Batch, Pause};
 use crate::replication::coordinate::atomic::draft::{Draft, DraftState};
@@ -239,8 +240,8 @@ impl Sequencer {
         let is_changed = self.draft.lock().is_changed();
         let context = if is_changed || self.should_shrink() {
             debug_assert_ne!(space, Space::Full, "a failed write of the register would block reads");
-            if self.draft.lock().register.unapplied.bytes() > CARRIED_BYTES_MAX {
-                self.flush(&storage, CARRIED_BYTES_MAX).await?;
+            if self.draft.lock().register.unapplied.bytes() > Knob::RegisterSize.size(CARRIED_BYTES_MAX) {
+                self.flush(&storage, Knob::RegisterSize.size(CARRIED_BYTES_MAX)).await?;
             }
             if !self.draft.lock().batch.header.snapshots.is_empty() {
                 Box::pin(before_images::store(&storage, &self.draft, coordinator.timeouts.replica)).await?;
@@ -251,7 +252,7 @@ impl Sequencer {
                 let header = if is_changed { &draft.batch.header } else { &draft.register.header };
                 draft.register.encode_with(header, &draft.batch.changes)
             };
-            self.is_bloated = value.len() > IDLE_REGISTER_BYTES_MAX;
+            self.is_bloated = value.len() > Knob::RegisterSize.size(IDLE_REGISTER_BYTES_MAX);
             storage.write_register(value, context).await?
         } else {
             self.confirm(&storage).await?
@@ -337,7 +338,7 @@ impl Sequencer {
             self.draft.lock().batch.probes.insert(prefix, has_keys);
         }
         for prefix in needs.prefixes {
-            let keys = storage.list(&prefix, limits::ATOMIC_LISTED_MAX).await?;
+            let keys = storage.list(&prefix, Knob::ListingSize.size(limits::ATOMIC_LISTED_MAX)).await?;
             self.draft.lock().load_listing(prefix, keys);
         }
 
@@ -350,7 +351,11 @@ impl Sequencer {
             };
             let mut draft = self.draft.lock();
             let has_room = draft.load(key, entry, is_inherited);
-            let limit = if index + 1 < required { limits::ATOMIC_LOADED_BYTES_MAX } else { READ_AHEAD_BYTES };
+            let limit = if index + 1 < required {
+                Knob::TransactionSize.size(limits::ATOMIC_LOADED_BYTES_MAX)
+            } else {
+                Knob::TransactionSize.size(READ_AHEAD_BYTES)
+            };
             if !has_room || draft.batch.loaded_bytes > limit {
                 drop(draft);
                 self.batch.lock().is_closed |= !has_room && index < required;
@@ -371,7 +376,7 @@ impl Sequencer {
         if self.applying.is_some() {
             return;
         }
-        let is_large = self.draft.lock().register.unapplied.bytes() >= APPLY_BYTES;
+        let is_large = self.draft.lock().register.unapplied.bytes() >= Knob::RegisterSize.size(APPLY_BYTES);
         if let Some(unapplied) = self.unapplied.take_if(|unapplied| is_large || unapplied.due <= now) {
             self.start_applying(unapplied.guard);
         }

@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::common::env::millis;
+use crate::common::knobs::Knob;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{Namespace, NodeId};
 use crate::placement::view::{Atomicity, ClusterView};
@@ -174,7 +175,7 @@ impl AtomicNamespaces {
                 debug_assert!(outbox.session.is_none(), "one task at a time sends the bundles of a queue");
                 taken.retain(|queued| now < queued.deadline);
                 let mut bytes: usize = taken.iter().map(|queued| queued.transaction.size()).sum();
-                while taken.len() < BUNDLE_TRANSACTIONS && bytes < BUNDLE_BYTES {
+                while taken.len() < BUNDLE_TRANSACTIONS && bytes < Knob::TransactionSize.size(BUNDLE_BYTES) {
                     let Some(queued) = outbox.queue.pop_front() else { break };
                     bytes += queued.transaction.size();
                     if now < queued.deadline {

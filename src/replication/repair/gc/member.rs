@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::millis;
+use crate::common::knobs::Knob;
 use crate::model::record;
 use crate::model::types::{Epoch, NodeId};
 use crate::placement::view::ClusterView;
@@ -352,5 +353,8 @@ async fn oldest_snapshot_ms(repairer: &Repairer) -> Result<Option<u64>, ServeErr
         started.extend(snapshots.filter(|one| repairer.env.wall_ms() < one.until_ms).map(|one| one.started_ms));
     }
     // The clock of a later sequencer may be behind.
-    Ok(started.into_iter().min().map(|started| started.saturating_sub(millis(limits::ATOMIC_SNAPSHOT_LEASE))))
+    Ok(started
+        .into_iter()
+        .min()
+        .map(|started| started.saturating_sub(millis(Knob::LeaseTime.time(limits::ATOMIC_SNAPSHOT_LEASE)))))
 }
