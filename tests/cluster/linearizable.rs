@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use dynamomini::types::Namespace;
 use futures_util::future::join_all;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -245,7 +246,7 @@ fn rerun_in_namespace(test: &str) -> bool {
 
 /// Runs the workload under faults for `LINEARIZABLE_SECONDS`. Network faults are injected only if the test can run in
 /// its own network namespace.
-async fn check_cluster(test: &str, nodes: usize, storage: &str, conflict: &str) {
+async fn check_cluster(test: &str, nodes: usize, storage: &str, setting: &str) {
     let on_redis = storage == "redis";
     if (on_redis && !has_redis()) || (!has_own_network() && rerun_in_namespace(test)) {
         return;
@@ -256,11 +257,15 @@ async fn check_cluster(test: &str, nodes: usize, storage: &str, conflict: &str) 
 
     let arguments = format!(
         "--nodes {nodes} --storage {storage} -- --set cluster.partitions=64 --set namespaces.default.sloppy=false \
-         --set namespaces.default.conflict={conflict}"
+         --set {setting}"
     );
     let mut cluster = Cluster::start(&arguments.split(' ').collect::<Vec<_>>()).await;
     let listeners = Listeners((0..nodes).map(|node| cluster.field(node, "redis").to_owned()).collect());
     let clients = [("native1", cluster.client().await), ("native2@n1", cluster.pinned(0).await)];
+    if setting.ends_with("atomic=true") {
+        let is_atomic = async || clients[0].1.refresh().await.is_ok_and(|view| view.is_atomic(&Namespace::default()));
+        eventually("the namespace is atomic", is_atomic).await;
+    }
 
     let default_seed = nodes as u64 + u64::from(on_redis);
     let mut seeds = StdRng::seed_from_u64(number_from_environment("LINEARIZABLE_SEED", default_seed));
@@ -308,21 +313,26 @@ async fn drive(finished: &Cell<bool>, mut rng: StdRng, mut step: impl AsyncFnMut
 }
 
 #[tokio::test]
-async fn three_embedded_nodes() {
-    check_cluster("three_embedded_nodes", 3, "embedded", "siblings").await;
+async fn three_nodes_with_eight_threads() {
+    check_cluster("three_nodes_with_eight_threads", 3, "embedded", "runtime.threads=8").await;
+}
+
+#[tokio::test]
+async fn atomic_namespace() {
+    check_cluster("atomic_namespace", 3, "embedded", "namespaces.default.atomic=true").await;
 }
 
 #[tokio::test]
 async fn five_embedded_nodes() {
-    check_cluster("five_embedded_nodes", 5, "embedded", "last-write-wins").await;
+    check_cluster("five_embedded_nodes", 5, "embedded", "namespaces.default.conflict=last-write-wins").await;
 }
 
 #[tokio::test]
 async fn three_nodes_on_redis() {
-    check_cluster("three_nodes_on_redis", 3, "redis", "last-write-wins").await;
+    check_cluster("three_nodes_on_redis", 3, "redis", "namespaces.default.conflict=last-write-wins").await;
 }
 
 #[tokio::test]
 async fn five_nodes_on_redis() {
-    check_cluster("five_nodes_on_redis", 5, "redis", "siblings").await;
+    check_cluster("five_nodes_on_redis", 5, "redis", "namespaces.default.conflict=siblings").await;
 }
