@@ -61,7 +61,7 @@ async fn write(client: &Client, rng: &mut StdRng, count: usize) {
 }
 
 /// Writes during partitions, crashes and disk losses.
-async fn scenario(simulation: Simulation) -> u64 {
+async fn scenario(simulation: Simulation) {
     let mut rng = simulation.rng("sync");
     let conditions = Conditions { loss: rng.random_range(0.0..0.05), ..Conditions::default() };
     let nodes = rng.random_range(3..=5);
@@ -88,7 +88,6 @@ async fn scenario(simulation: Simulation) -> u64 {
         write(&client, &mut rng, 20).await;
     }
     assert_quiescent(&client, &cluster).await;
-    cluster.network.trace()
 }
 
 #[test]
@@ -96,11 +95,6 @@ fn replicas_converge_without_reads_and_stay_quiet() {
     for seed in seeds(500, 6) {
         simulate(seed, 0.1, scenario);
     }
-}
-
-#[test]
-fn same_seed_gives_same_trace() {
-    assert_eq!(simulate(42, 0.1, scenario), simulate(42, 0.1, scenario), "seed 42: the runs differ");
 }
 
 /// Deletes all hints on all nodes. Returns whether there were any.

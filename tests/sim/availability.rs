@@ -25,6 +25,7 @@ const CONDITIONS: Conditions = Conditions {
     reordering: 0.0,
     blocked: false,
     rate_limit: None,
+    bandwidth: None,
 };
 
 /// Tries to create a key, and returns whether this client won.

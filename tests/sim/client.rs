@@ -23,6 +23,7 @@ const CONDITIONS: Conditions = Conditions {
     reordering: 0.0,
     blocked: false,
     rate_limit: None,
+    bandwidth: None,
 };
 
 /// Blocks or unblocks all traffic to and from a node.

@@ -64,6 +64,8 @@ pub(crate) struct Setup {
     pub(crate) durability: Option<Durability>,
     /// The size of the value cache of nodes on simulated disks.
     pub(crate) cache_bytes: usize,
+    /// Overrides the minimum length of their log files.
+    pub(crate) log_file_bytes: Option<u64>,
     /// Overrides the admission limits of all nodes.
     pub(crate) admission_limits: Option<AdmissionLimits>,
     /// Overrides the admission limits of individual nodes.
@@ -471,6 +473,9 @@ impl Cluster {
         let host = self.hosts.entry(number).or_insert_with(|| Host::new(seed, self.setup.limits_memory));
         world.skew(host.skew_ms);
         host.disk.set_cache(self.setup.cache_bytes);
+        if let Some(bytes) = self.setup.log_file_bytes {
+            host.disk.set_file_length(bytes);
+        }
         let may_salvage = !self.setup.waits_for_unreadable_disk;
         Ok(Engine::Embedded(host.disk.open_with(durability, identity, &world.env(), may_salvage)?.0))
     }

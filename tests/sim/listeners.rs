@@ -44,6 +44,10 @@ impl Listeners {
         self.0.borrow()[&number].1.clone()
     }
 
+    pub(crate) fn is_open(&self, number: usize) -> bool {
+        self.0.borrow().contains_key(&number)
+    }
+
     pub(crate) fn close(&self, number: usize) {
         self.0.borrow_mut().remove(&number);
     }

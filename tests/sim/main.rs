@@ -2,12 +2,14 @@
 //! seed.
 //!
 //! Start with `world` (clock and tasks), `network` and `cluster`, which make up the harness. `swarm` combines features and
-//! faults at random, and judges each run with general checkers. The remaining modules are hand-written scenarios.
+//! faults at random, and judges each run with general checkers. `cost` checks what the cost of each command grows
+//! with. The remaining modules are hand-written scenarios.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "this crate is tests only")]
 
 #[path = "../support/certs.rs"]
 mod certs;
+mod known_failures;
 #[path = "../support/linearizability/mod.rs"]
 mod linearizability;
 mod listeners;
@@ -33,6 +35,7 @@ mod batching;
 mod checker_tests;
 mod cold_start;
 mod consistency;
+mod cost;
 mod dedup;
 mod duplex;
 mod duplicate_names;
@@ -52,9 +55,9 @@ mod overload;
 mod overwrite;
 mod ownership;
 mod pubsub;
-mod quorum;
 mod quotas;
 mod rate_limits;
+mod read_repair;
 mod recovery;
 mod redis_connections;
 mod redis_equivalence;

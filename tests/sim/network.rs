@@ -49,6 +49,8 @@ pub(crate) struct Conditions {
     /// The link's rate limit, in bytes per second. A policer enforces it by dropping excess packets rather than queuing
     /// them.
     pub(crate) rate_limit: Option<f64>,
+    /// The link's bandwidth, in bytes per second. Excess packets wait in a queue of [`QUEUE_TIME`].
+    pub(crate) bandwidth: Option<f64>,
 }
 
 impl Default for Conditions {
@@ -61,12 +63,15 @@ impl Default for Conditions {
             reordering: 0.0,
             blocked: false,
             rate_limit: None,
+            bandwidth: None,
         }
     }
 }
 
 /// The burst size of a policer, in bytes.
 const BURST: f64 = 32_768.0;
+/// The longest time for which a link of limited bandwidth queues a packet. It drops a packet that would wait longer.
+const QUEUE_TIME: Duration = Duration::from_millis(50);
 
 /// The traffic counters and the policer's token bucket for one direction of a link.
 #[derive(Clone, Copy)]
@@ -74,6 +79,8 @@ struct LinkStats {
     /// The bytes that the policer currently allows.
     tokens: f64,
     refilled_at: Instant,
+    /// The time at which the last queued packet has been transmitted.
+    busy_until: Instant,
     sent: u32,
     lost: u32,
     /// The bytes sent, including IP and UDP headers.
@@ -317,13 +324,16 @@ impl State {
         let mut chance = || self.rng.random::<f64>();
         let [loss, duplication, reordering, jitter, extra_delay] = std::array::from_fn(|_| chance());
         let now = Instant::now();
-        let fresh = LinkStats { tokens: BURST, refilled_at: now, sent: 0, lost: 0, bytes: 0 };
+        let fresh = LinkStats { tokens: BURST, refilled_at: now, busy_until: now, sent: 0, lost: 0, bytes: 0 };
         let stats = self.stats.entry(pair).or_insert(fresh);
-        let already_lost = link.blocked || loss < link.loss || packet.bytes.len() > PAYLOAD_MAX;
+        let is_queue_full = stats.busy_until > now + QUEUE_TIME;
+        let already_lost = link.blocked || is_queue_full || loss < link.loss || packet.bytes.len() > PAYLOAD_MAX;
         if stats.count_packet(&link, now, already_lost, packet.bytes.len()) {
             return false;
         }
-        let mut due = now + link.latency + link.jitter.mul_f64(jitter);
+        let transmission = link.bandwidth.map_or(0.0, |rate| packet.bytes.len() as f64 / rate);
+        stats.busy_until = stats.busy_until.max(now) + Duration::from_secs_f64(transmission);
+        let mut due = stats.busy_until + link.latency + link.jitter.mul_f64(jitter);
         if reordering < link.reordering {
             due += (link.latency + link.jitter).mul_f64(extra_delay);
         } else {
@@ -375,7 +385,8 @@ impl fmt::Debug for SimSocket {
 impl SimSocket {
     /// Sends one datagram.
     pub(crate) fn send(&self, to: SocketAddr, bytes: &[u8]) {
-        self.network.send(Packet { from: self.address, to, bytes: bytes.to_vec() });
+        // The network's copy of a packet is not part of a node's heap.
+        allocation_counter::opt_out(|| self.network.send(Packet { from: self.address, to, bytes: bytes.to_vec() }));
     }
 
     /// Waits for one datagram. Cancel-safe.
@@ -424,6 +435,7 @@ impl AsyncUdpSocket for SimSocket {
             let (addr, dst_ip) = (packet.from, Some(self.address.ip()));
             meta[received] = RecvMeta { addr, len, stride: len, ecn: None, dst_ip };
             received += 1;
+            allocation_counter::opt_out(|| drop(packet));
         }
         if received > 0 { Poll::Ready(Ok(received)) } else { Poll::Pending }
     }
@@ -447,6 +459,7 @@ impl Datagrams for SimSocket {
         let Poll::Ready(packet) = self.poll_packet(cx) else { return Poll::Pending };
         let length = packet.bytes.len().min(buffer.len());
         buffer[..length].copy_from_slice(&packet.bytes[..length]);
+        allocation_counter::opt_out(|| drop(packet.bytes));
         Poll::Ready(Ok((length, packet.from)))
     }
 

@@ -1,6 +1,6 @@
 //! The heap allocations, tasks and traffic that an uncontended request needs, summed over three nodes.
 //!
-//! The counts include QUIC and the simulated network and disk. When a change lowers one, lower its limit too.
+//! The counts include QUIC and the simulated disk. When a change lowers one, lower its limit too.
 
 use std::time::Duration;
 
@@ -9,11 +9,17 @@ use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
-use crate::world::{Cost, simulate};
+use crate::world::simulate;
 
 /// The number of commands that are sent at once. The commands of a burst share their messages and disk writes.
 const BURST: usize = 32;
 const BURSTS: usize = 8;
+
+#[derive(Debug)]
+struct Cost {
+    allocations: u64,
+    tasks: u64,
+}
 
 /// Returns the cost of one hundred commands that arrive in bursts of this size, each on a key of its own.
 async fn cost_of(cluster: &Cluster, command: &str, burst: usize) -> Cost {
@@ -47,10 +53,10 @@ fn set_and_get_stay_within_their_budgets() {
         // Only a message that waits for a peer's disk has a task, on that peer.
         let mut exceeded = Vec::new();
         for (command, burst, limit) in [
-            ("SET KEY value", 1, Cost { allocations: 15_900, tasks: 200 }),
-            ("SET KEY value", BURST, Cost { allocations: 5_550, tasks: 20 }),
-            ("GET KEY", 1, Cost { allocations: 4_350, tasks: 0 }),
-            ("GET KEY", BURST, Cost { allocations: 2_080, tasks: 0 }),
+            ("SET KEY value", 1, Cost { allocations: 15_480, tasks: 200 }),
+            ("SET KEY value", BURST, Cost { allocations: 5_510, tasks: 20 }),
+            ("GET KEY", 1, Cost { allocations: 4_140, tasks: 0 }),
+            ("GET KEY", BURST, Cost { allocations: 2_065, tasks: 0 }),
         ] {
             let cost = cost_of(&cluster, command, burst).await;
             println!("100 times {command} in bursts of {burst}: {cost:?}");

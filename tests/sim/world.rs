@@ -180,6 +180,10 @@ pub(crate) struct Cost {
     pub(crate) allocations: u64,
     /// The number of spawned tasks.
     pub(crate) tasks: u64,
+    /// The growth of the heap, in bytes.
+    heap_bytes: i64,
+    /// The highest value that `heap_bytes` has had.
+    pub(crate) peak_bytes: u64,
 }
 
 /// The cost of a process so far, or `None` if it is not being counted.
@@ -305,8 +309,12 @@ impl SimTask {
             return self.task.as_mut().poll(cx);
         }
         let mut poll = Poll::Pending;
-        let allocations = allocation_counter::measure(|| poll = self.task.as_mut().poll(cx)).count_total;
-        self.cost.lock().unwrap().iter_mut().for_each(|cost| cost.allocations += allocations);
+        let used = allocation_counter::measure(|| poll = self.task.as_mut().poll(cx));
+        if let Some(cost) = self.cost.lock().unwrap().as_mut() {
+            cost.allocations += used.count_total;
+            cost.peak_bytes = cost.peak_bytes.max(used.bytes_max.saturating_add_signed(cost.heap_bytes));
+            cost.heap_bytes += used.bytes_current;
+        }
         poll
     }
 }

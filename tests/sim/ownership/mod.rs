@@ -34,7 +34,7 @@ use crate::ownership::checks::{converged, wait_until_stable, wait_until_stable_w
 use crate::ownership::copies::{SecondaryLoad, set_copies};
 use crate::ownership::history::History;
 use crate::replicas::records;
-use crate::world::{Simulation, env_or, rng, seeds, simulate};
+use crate::world::{Simulation, rng, seeds, simulate};
 
 /// The number of keys in the load.
 const KEYS: usize = 48;
@@ -595,11 +595,4 @@ fn ownership_change_survives_faults() {
     for seed in seeds(900, 3) {
         run_scenario(seed, Scenario::draw(&mut rng(seed, "course")));
     }
-}
-
-/// `SIM_SEED=7 cargo test --test sim scenario_from_environment -- --nocapture` runs one seed of the test above.
-#[test]
-fn scenario_from_environment() {
-    let seed = env_or("SIM_SEED", 900);
-    run_scenario(seed, Scenario::draw(&mut rng(seed, "course")));
 }

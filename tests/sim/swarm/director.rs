@@ -209,8 +209,7 @@ impl Director {
             self.injector.retire_node(&mut self.cluster, node).await;
         }
 
-        self.wait(SETTLE_TIME / 3).await;
-        self.wait(SETTLE_TIME).await;
+        self.bursts(round, 4, SETTLE_TIME / 3).await;
         self.bursts(round, 3, FAST).await;
         Ok(())
     }

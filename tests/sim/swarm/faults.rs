@@ -342,6 +342,9 @@ impl Injector {
             for (to, to_site) in &hosts {
                 let latency = healthy.latency + if from_site == to_site { Duration::ZERO } else { distance };
                 let mut link = Conditions { latency, ..healthy.clone() };
+                if from_site == to_site && self.plan.has(Feature::Sites) {
+                    link.bandwidth = None;
+                }
                 for active in &self.active {
                     let Scope::Links(links) = &self.timeline.impairments[active.impairment].scope else { continue };
                     match active.fault {

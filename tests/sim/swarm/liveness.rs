@@ -1,4 +1,4 @@
-//! Judges the outcome and the latency of every request in the default namespace against the timeline.
+//! Judges the outcome and the latency of every small request against the timeline.
 //!
 //! A request must succeed promptly if its node and a quorum of its key's owners are healthy and reach each other. A
 //! request that cannot succeed must fail before its deadline, once its node has had time to notice.
@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dynamomini::placement::view::ClusterView;
-use dynamomini::types::Namespace;
+use dynamomini::types::{Consistency, Namespace};
 
 use crate::linearizability::checker::{Operation, Outcome};
 use crate::linearizability::history::{History, key_name};
@@ -16,7 +16,8 @@ use crate::listeners::COMMAND_TIMEOUT;
 use crate::ownership;
 use crate::swarm::change::OwnershipChange;
 use crate::swarm::faults::{CLIENT_HOSTS, Fault, Layer};
-use crate::swarm::plan::{Feature, Plan};
+use crate::swarm::journal::Entry;
+use crate::swarm::plan::{Feature, LEDGER, Plan, namespace};
 use crate::swarm::timeline::{Impairment, Scope, Timeline, Window, component, has_healthy_group, is_quorum, numbers};
 use crate::swarm::violation::{Symptom, Violation};
 
@@ -29,40 +30,58 @@ const DETECTION_TIME: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(super) struct Judgement {
     pub(super) violations: Vec<Violation>,
-    /// The number of requests that had a healthy quorum.
+    /// The number of requests that were required to succeed.
     pub(super) judged: usize,
 }
 
-pub(super) fn check(plan: &Plan, timeline: &Timeline, history: &History) -> Judgement {
+/// Returns the requests for the contended keys.
+pub(super) fn entries(history: &History) -> Vec<Entry> {
     let operations: Vec<(usize, &Operation)> =
         history.keys().enumerate().flat_map(|(key, all)| all.iter().map(move |operation| (key, operation))).collect();
-    let mut judgement = Judgement::default();
+    let mut entries = Vec::new();
     for (key, operation) in &operations {
         let is_concurrent =
             |other: &Operation| other.invoked < operation.completed && operation.invoked < other.completed;
         // A request also depends on the other keys of its command and of its pipeline.
         let is_companion = |other: &Operation| other.client == operation.client && is_concurrent(other);
-        let mut keys: Vec<usize> =
-            operations.iter().filter(|(_, other)| is_companion(other)).map(|(key, _)| *key).collect();
+        let mut keys: Vec<String> =
+            operations.iter().filter(|(_, other)| is_companion(other)).map(|(key, _)| key_name(*key)).collect();
         keys.dedup();
-        let request = Request::new(plan, timeline, operation, &keys);
 
+        let node = operation.client.split_once("@n").map(|(_, node)| node.parse().unwrap());
+        let error = match &operation.outcome {
+            Outcome::Reply(_) | Outcome::Applied => None,
+            Outcome::NotApplied(error) if error.starts_with(DISCARDED) => None,
+            Outcome::NotApplied(error) | Outcome::Indeterminate(error) => Some(error.clone()),
+        };
+        entries.push(Entry {
+            namespace: Namespace::default(),
+            keys,
+            node,
+            client_host: operation.client.starts_with("native").then(|| CLIENT_HOSTS[usize::from(node.is_some())]),
+            invoked: operation.invoked.elapsed,
+            completed: operation.completed.elapsed,
+            blocking_time: Duration::ZERO,
+            error,
+            description: format!("{}: {operation}", key_name(*key)),
+        });
+    }
+    entries
+}
+
+pub(super) fn check(plan: &Plan, timeline: &Timeline, entries: &[Entry]) -> Judgement {
+    let mut judgement = Judgement::default();
+    for entry in entries {
+        let request = Request::new(plan, timeline, entry);
         let symptom = if request.has_healthy_quorum(&request.impairments) {
-            judgement.judged += 1;
+            if request.violation(Symptom::RequestFails).known_failure(plan).is_none() {
+                judgement.judged += 1;
+            }
             request.has_failed().then_some(Symptom::RequestFails)
         } else {
             request.judge_without_quorum()
         };
-        let details = || {
-            let faults: String = request.impairments.iter().map(|one| format!("\n  {one:?}")).collect();
-            format!(
-                "{}: {operation}\n  {:?}\n  owners: {:?}{faults}",
-                key_name(*key),
-                operation.outcome,
-                request.owner_sets
-            )
-        };
-        judgement.violations.extend(symptom.map(|symptom| symptom.with(details())));
+        judgement.violations.extend(symptom.map(|symptom| request.violation(symptom)));
     }
     judgement
 }
@@ -70,12 +89,11 @@ pub(super) fn check(plan: &Plan, timeline: &Timeline, history: &History) -> Judg
 /// A request, with the state of the cluster while it ran.
 struct Request<'a> {
     plan: &'a Plan,
-    operation: &'a Operation,
+    entry: &'a Entry,
     window: Window,
-    /// The node that the client is connected to. An unpinned native client may use any node.
-    node: Option<usize>,
-    /// The host of a native client. Redis clients do not use the simulated network.
-    client_host: Option<usize>,
+    /// R and W of the namespace.
+    level: Consistency,
+    is_atomic: bool,
     /// The owners of each key, in each layout that was in use.
     owner_sets: Vec<Vec<usize>>,
     /// The nodes that were members in all of those layouts.
@@ -85,19 +103,24 @@ struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    fn new(plan: &'a Plan, timeline: &'a Timeline, operation: &'a Operation, keys: &[usize]) -> Self {
-        let window = Window::new(operation.invoked.elapsed, operation.completed.elapsed);
-        let node = operation.client.split_once("@n").map(|(_, node)| node.parse().unwrap());
-        let client_host = operation.client.starts_with("native").then(|| CLIENT_HOSTS[usize::from(node.is_some())]);
-
-        let (views, namespace) = (timeline.views(window), Namespace::default());
+    fn new(plan: &'a Plan, timeline: &'a Timeline, entry: &'a Entry) -> Self {
+        let window = Window::new(entry.invoked, entry.completed);
+        let views = timeline.views(window);
         let mut members = numbers(views[0], views[0].members().keys());
+        let mut level = Consistency::Quorum;
+        let mut needs_all = false;
         let mut owner_sets = Vec::new();
         for view in &views {
             members.retain(|member| view.layout().current.has(&ownership::node(*member)));
-            let copies = view.copies(&namespace).unwrap();
-            for key in keys {
-                let (_, partition) = view.place(&namespace, key_name(*key).as_bytes());
+            let (Some(copies), Some(policy)) = (view.copies(&entry.namespace), view.policy(&entry.namespace)) else {
+                // The timeline lacks the owners of a namespace that was created during the run, so any node may be one.
+                owner_sets.push(numbers(view, view.members().keys()));
+                needs_all = true;
+                continue;
+            };
+            level = policy.w;
+            for key in &entry.keys {
+                let (_, partition) = view.place(&entry.namespace, key.as_bytes());
                 let sets =
                     [view.ring(copies).unwrap().preference_list(partition), view.other_owners(copies, partition)];
                 owner_sets.extend(sets.into_iter().filter(|set| !set.is_empty()).map(|set| numbers(view, set)));
@@ -121,38 +144,56 @@ impl<'a> Request<'a> {
         owner_sets.dedup();
 
         let is_layout_changing = views.len() > 1 || views[0].layout().next.is_some();
-        // No request depends on the clocks.
-        let mut impairments = timeline.overlapping(window);
-        impairments.retain(|impairment| impairment.fault.layer() != Layer::Clock);
-        Self { plan, operation, window, node, client_host, owner_sets, members, is_layout_changing, impairments }
+        // Commands wait during the last step of a conversion, in which every member takes part.
+        let is_converting = plan.converts_ledger() && entry.namespace == namespace(LEDGER) && is_layout_changing;
+        if is_converting {
+            owner_sets.push(members.clone());
+        }
+        if needs_all || is_converting {
+            level = Consistency::All;
+        }
+        let impairments = timeline.excuses(entry.invoked, entry.completed);
+        let is_atomic = views.iter().any(|view| view.is_atomic(&entry.namespace));
+        Self { plan, entry, window, level, is_atomic, owner_sets, members, is_layout_changing, impairments }
+    }
+
+    fn violation(&self, symptom: Symptom) -> Violation {
+        let Entry { namespace, description, node, invoked, error, .. } = self.entry;
+        let kind = if self.is_atomic { "atomic namespace" } else { "namespace" };
+        let faults: String = self.impairments.iter().map(|one| format!("\n  {one:?}")).collect();
+        symptom.with(format!(
+            "in the {kind} {namespace}: {description}\n  sent to node {node:?} at {invoked:?}, took {:?}: {}\n  \
+             owners: {:?}{faults}",
+            self.latency(),
+            error.as_deref().unwrap_or("succeeded"),
+            self.owner_sets
+        ))
     }
 
     fn latency(&self) -> Duration {
-        self.operation.completed.elapsed - self.operation.invoked.elapsed
+        (self.entry.completed - self.entry.invoked).saturating_sub(self.entry.blocking_time)
     }
 
     fn has_failed(&self) -> bool {
         // Each fault that begins during a request can hit the node to which the request has just moved.
-        let (invoked, completed) = (self.operation.invoked.elapsed, self.operation.completed.elapsed);
-        let begun = self.impairments.iter().filter(|one| (invoked..completed).contains(&one.start)).count();
+        let period = self.entry.invoked..self.entry.completed;
+        let begun = self.impairments.iter().filter(|one| period.contains(&one.start)).count();
         let allowance = DETECTION_TIME * u32::try_from(begun.saturating_sub(2)).unwrap();
-        match &self.operation.outcome {
-            Outcome::Reply(_) | Outcome::Applied => self.latency() >= STALL + allowance,
-            Outcome::NotApplied(error) => !error.starts_with(DISCARDED),
-            Outcome::Indeterminate(_) => true,
-        }
+        self.entry.error.is_some() || self.latency() >= STALL + allowance
     }
 
     fn is_quorum(&self, owners: &[usize], votes: &[usize]) -> bool {
-        is_quorum(self.plan, self.plan.level(), 1, owners, votes)
+        // At every level, a command that depends on its key's value also needs a majority of all owners.
+        let origin = self.entry.node.unwrap_or(1);
+        [self.level, Consistency::Quorum].into_iter().all(|level| is_quorum(self.plan, level, origin, owners, votes))
     }
 
     fn has_healthy_quorum(&self, impairments: &[&Impairment]) -> bool {
-        let origins: Vec<usize> = self.node.into_iter().chain(self.client_host).collect();
+        let origins: Vec<usize> = self.entry.node.into_iter().chain(self.entry.client_host).collect();
         let has_quorum = |owners: &Vec<usize>| {
             has_healthy_group(impairments, &origins, owners, |group| self.is_quorum(owners, group))
         };
-        self.node.is_none_or(|node| self.members.contains(&node)) && self.owner_sets.iter().all(has_quorum)
+        self.entry.node.is_none_or(|node| self.members.contains(&node)) && self.owner_sets.iter().all(has_quorum)
     }
 
     fn judge_without_quorum(&self) -> Option<Symptom> {
@@ -178,7 +219,7 @@ impl<'a> Request<'a> {
         }
 
         // Only a running node can reject a request. A native client retries until its deadline by design.
-        let node = self.node.filter(|_| self.client_host.is_none() && self.latency() >= STALL)?;
+        let node = self.entry.node.filter(|_| self.entry.client_host.is_none() && self.latency() >= STALL)?;
         let lasting: Vec<&Impairment> = self.impairments.iter().copied().filter(|one| one.spans(self.window)).collect();
         let is_suspended = |one: &&Impairment| one.node == node && one.fault.layer() == Layer::Process;
         if self.impairments.iter().any(is_suspended) || self.is_layout_changing {

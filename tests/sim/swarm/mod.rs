@@ -6,9 +6,9 @@
 //! | `plan`, `change` | The choices of a seed. |
 //! | `run`, `director`, `faults` | The course of a run. Start reading at `run`. |
 //! | `applications` | The clients, and the safety checks of their results. |
-//! | `timeline` | The simulation's own record of faults and layouts. |
+//! | `timeline`, `journal` | The simulation's own records of faults and layouts, and of small requests. |
 //! | `liveness`, `diagnostics`, `resources` | The other checkers. |
-//! | `violation` | The kinds of failure, and the list of known failures. |
+//! | `violation` | The kinds of failure. |
 //! | `summary` | The totals of many runs. |
 
 mod applications;
@@ -16,6 +16,7 @@ mod change;
 mod diagnostics;
 mod director;
 mod faults;
+mod journal;
 mod liveness;
 mod plan;
 mod resources;
@@ -73,13 +74,16 @@ fn replay(seed: u64) {
         assert!(only.iter().all(|name| selected.contains(name)), "SIM_ONLY: seed {seed} selects only {selected:?}");
         plan = plan.only(|name| only.iter().any(|other| other == name));
     }
-    println!("{plan}\n{:?}", plan.setup());
+    println!("{plan}\n{:?}\n{:?}\n{:?}", plan.setup(), plan.conditions(), plan.knobs);
     let report = run(&plan);
+    for (name, violation) in &report.known_failures {
+        println!("(known as {name}) {violation}");
+    }
     for violation in &report.violations {
-        println!("{}{violation}", if violation.symptom.is_known() { "(known) " } else { "" });
+        println!("{violation}");
     }
     println!("trace {:016x}", report.trace);
-    assert!(report.violations.iter().all(|violation| violation.symptom.is_known()), "seed {seed} failed");
+    assert!(report.violations.is_empty(), "seed {seed} failed");
 }
 
 /// Runs the seeds that `SIM_FIRST` and `SIM_SEEDS` select on all cores, or replays `SIM_SEED`.
@@ -94,14 +98,16 @@ fn seeds_pass() {
     let next_seed = || pending.lock().unwrap().next();
     let work = || {
         while let Some(seed) = next_seed() {
-            let report = run(&Plan::new(seed));
+            let plan = Plan::new(seed);
+            let report = run(&plan);
             let finished = summary.lock().unwrap().add(seed, &report);
             if finished.is_multiple_of(PROGRESS_SEEDS) {
                 println!("{finished} seeds have finished");
             }
-            let unknown: Vec<Violation> = report.violations.into_iter().filter(|one| !one.symptom.is_known()).collect();
-            unknown.iter().for_each(|violation| println!("seed {seed} failed: {violation}"));
-            failures.lock().unwrap().extend(unknown.into_iter().next().map(|first| (seed, first)));
+            for violation in &report.violations {
+                println!("seed {seed} failed: {violation}\n  plan: {}", plan.names().join(","));
+            }
+            failures.lock().unwrap().extend(report.violations.into_iter().next().map(|first| (seed, first)));
         }
     };
     let threads = env_or("SIM_THREADS", thread::available_parallelism().map_or(1, |cores| cores.get() as u64));

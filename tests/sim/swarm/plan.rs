@@ -1,9 +1,10 @@
 //! The features, settings and faults of one run.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
+use dynamomini::common::knobs::Knob;
 use dynamomini::limits;
 use dynamomini::storage::Durability;
 use dynamomini::types::{ConflictPolicy, Consistency, Namespace, NamespacePolicy};
@@ -24,6 +25,8 @@ pub(super) enum Feature {
     Sites,
     /// All links lose, duplicate and reorder a few packets throughout the run.
     LossyNetwork,
+    /// The links between sites, or all links if there is one site, carry only a few megabits per second.
+    LimitedBandwidth,
     /// The default namespace has sloppy quorums.
     Sloppy,
     /// The default namespace and the carts use `last-write-wins`.
@@ -33,6 +36,7 @@ pub(super) enum Feature {
     /// Writes are acknowledged before they are synced.
     WeakDurability,
     ValueCache,
+    TinyLogFiles,
     /// Nodes delay writes to form larger batches.
     CpuBound,
     /// Nodes have room for very few individual hints.
@@ -55,6 +59,16 @@ pub(super) enum Feature {
     Namespaces,
     Renames,
     LargeValues,
+    /// The large values are in an atomic namespace.
+    AtomicValues,
+    /// Hashes, lists, sets and sorted sets grow and shrink.
+    Collections,
+    /// The collections are in an atomic namespace.
+    AtomicCollections,
+    /// The collections fill a quota.
+    CollectionQuota,
+    /// Each namespace has a client that sends only small commands.
+    Bystanders,
     /// A namespace has a quota, with or without eviction.
     Quotas,
     /// The default namespace is atomic.
@@ -69,6 +83,8 @@ pub(super) enum Feature {
     Conversion,
     /// Clients use blocking pops.
     Queue,
+    /// The consumers use only `BLMOVE`, so no job may be lost.
+    ReliableQueue,
     /// Restores, imports and backups of an atomic namespace are interrupted and stalled.
     Restores,
     OwnershipChange,
@@ -81,15 +97,17 @@ pub(super) enum Feature {
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 37] = [
+const FEATURES: [(Feature, u32); 45] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
+    (Feature::LimitedBandwidth, 25),
     (Feature::Sloppy, 25),
     (Feature::LastWriteWins, 40),
     (Feature::StrongerLevel, 12),
     (Feature::WeakDurability, 20),
     (Feature::ValueCache, 60),
+    (Feature::TinyLogFiles, 35),
     (Feature::CpuBound, 25),
     (Feature::FewHints, 30),
     (Feature::RedisClients, 75),
@@ -106,7 +124,12 @@ const FEATURES: [(Feature, u32); 37] = [
     (Feature::Backups, 25),
     (Feature::Namespaces, 15),
     (Feature::Renames, 15),
-    (Feature::LargeValues, 15),
+    (Feature::LargeValues, 20),
+    (Feature::AtomicValues, 50),
+    (Feature::Collections, 25),
+    (Feature::AtomicCollections, 75),
+    (Feature::CollectionQuota, 30),
+    (Feature::Bystanders, 80),
     (Feature::Quotas, 20),
     (Feature::Atomic, 20),
     (Feature::AtomicQuota, 30),
@@ -114,6 +137,7 @@ const FEATURES: [(Feature, u32); 37] = [
     (Feature::Pages, 50),
     (Feature::Conversion, 25),
     (Feature::Queue, 20),
+    (Feature::ReliableQueue, 35),
     (Feature::Restores, 12),
     (Feature::OwnershipChange, 25),
     (Feature::GarbageCollection, 8),
@@ -121,14 +145,30 @@ const FEATURES: [(Feature, u32); 37] = [
     (Feature::ColdStart, 8),
 ];
 
+/// Every knob, with the divisors from which a seed chooses.
+const KNOBS: [(Knob, &[u32]); 8] = [
+    (Knob::PageSize, &[4, 16]),
+    (Knob::ValueMembers, &[256]),
+    (Knob::SequencerCache, &[256, 4_096]),
+    (Knob::RegisterSize, &[8, 64]),
+    (Knob::TransactionSize, &[256, 512]),
+    (Knob::ListingSize, &[256, 4_096]),
+    (Knob::LeaseTime, &[20, 120]),
+    (Knob::BulkThreshold, &[16, 128]),
+];
+/// The percentage of seeds that shrink a knob.
+const KNOB_PERCENT: u32 = 35;
+
 /// The namespaces of the applications that do not use the default namespace.
 pub(super) const CARTS: &str = "carts";
 pub(super) const LOGINS: &str = "logins";
 pub(super) const ARCHIVE: &str = "archive";
 /// An empty namespace into which the backup of the archive is restored.
 pub(super) const COPY: &str = "copy";
-/// A namespace with siblings and strict quorums, for locks, publishers, renames and large values.
+/// A namespace with siblings and strict quorums, for locks, publishers and renames.
 pub(super) const SHARED: &str = "shared";
+pub(super) const VALUES: &str = "values";
+pub(super) const COLLECTIONS: &str = "collections";
 pub(super) const LEDGER: &str = "ledger";
 pub(super) const QUEUE: &str = "queue";
 pub(super) const RESTORED: &str = "restored";
@@ -137,13 +177,15 @@ pub(super) fn namespace(name: &str) -> Namespace {
     Namespace::new(name).unwrap()
 }
 
-/// A seed, with the part of its features and faults that a run uses.
+/// A seed, with the part of its features, knobs and faults that a run uses.
 ///
 /// Each setting is drawn from its own random stream. Leaving out a feature or a fault therefore changes no other choice.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Plan {
     pub(super) seed: u64,
     pub(super) features: BTreeSet<Feature>,
+    /// The knobs that the run shrinks, with their divisors.
+    pub(super) knobs: BTreeMap<Knob, u32>,
     pub(super) faults: BTreeSet<Fault>,
     /// The number of nodes with [`Feature::MoreNodes`], without and with [`Feature::Sites`].
     more_nodes: [usize; 2],
@@ -152,21 +194,28 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Returns the plan with everything that the seed selects, and with the features that `SIM_WITH` lists.
+    /// Returns the plan with everything that the seed selects, and with the features and knobs that `SIM_WITH` lists.
     pub(super) fn new(seed: u64) -> Self {
         let forced = std::env::var("SIM_WITH").unwrap_or_default();
-        let selects = |feature: &Feature, percent| {
-            let name = format!("{feature:?}");
+        let selects = |choice: &dyn fmt::Debug, percent| {
+            let name = format!("{choice:?}");
             forced.split(',').any(|other| other == name) || rng(seed, &name).random_ratio(percent, 100)
         };
         let features = FEATURES.into_iter().filter(|(feature, percent)| selects(feature, *percent));
         let mut plan = Self {
             seed,
             features: features.map(|(feature, _)| feature).collect(),
+            knobs: BTreeMap::new(),
             faults: BTreeSet::new(),
             more_nodes: [[4, 5, 5], [4, 5, 6]].map(|choices| *choices.choose(&mut rng(seed, "nodes")).unwrap()),
             large_site_size: rng(seed, "site size").random_range(2..=3),
         };
+
+        for (knob, divisors) in KNOBS {
+            if selects(&knob, KNOB_PERCENT) {
+                plan.knobs.insert(knob, *divisors.choose(&mut plan.rng(&format!("divisor of {knob:?}"))).unwrap());
+            }
+        }
 
         // With only a few kinds of fault, each kind occurs repeatedly and overlaps with each of the others.
         let mut rng = plan.rng("kinds of fault");
@@ -189,16 +238,18 @@ impl Plan {
         rng(self.seed, label)
     }
 
-    /// Returns the names of the features and faults.
+    /// Returns the names of the features, knobs and faults.
     pub(super) fn names(&self) -> Vec<String> {
         let features = self.features.iter().map(|feature| format!("{feature:?}"));
-        features.chain(self.faults.iter().map(|fault| format!("{fault:?}"))).collect()
+        let knobs = self.knobs.keys().map(|knob| format!("{knob:?}"));
+        features.chain(knobs).chain(self.faults.iter().map(|fault| format!("{fault:?}"))).collect()
     }
 
-    /// Returns the plan with only the features and faults whose names `keep` accepts.
+    /// Returns the plan with only the features, knobs and faults whose names `keep` accepts.
     pub(super) fn only(&self, keep: impl Fn(&str) -> bool) -> Self {
         let mut plan = self.clone();
         plan.features.retain(|feature| keep(&format!("{feature:?}")));
+        plan.knobs.retain(|knob, _| keep(&format!("{knob:?}")));
         plan.faults.retain(|fault| keep(&format!("{fault:?}")));
         plan
     }
@@ -241,8 +292,10 @@ impl Plan {
     pub(super) fn conditions(&self) -> Conditions {
         let mut rng = self.rng("network conditions");
         let latency = Duration::from_micros(rng.random_range(200..6_000));
-        let clean =
-            Conditions { latency, jitter: latency.mul_f64(rng.random_range(0.0..2.0)), ..Conditions::default() };
+        let jitter = latency.mul_f64(rng.random_range(0.0..2.0));
+        let bandwidth =
+            self.has(Feature::LimitedBandwidth).then(|| *[250e3, 2.5e6].choose(&mut self.rng("bandwidth")).unwrap());
+        let clean = Conditions { latency, jitter, bandwidth, ..Conditions::default() };
         if !self.has(Feature::LossyNetwork) {
             return clean;
         }
@@ -262,6 +315,8 @@ impl Plan {
         let atomic = [
             self.has(Feature::Atomic).then(Namespace::default),
             (self.has(Feature::Ledger) && !self.converts_ledger()).then(|| namespace(LEDGER)),
+            (self.has(Feature::LargeValues) && self.has(Feature::AtomicValues)).then(|| namespace(VALUES)),
+            (self.has(Feature::Collections) && self.has(Feature::AtomicCollections)).then(|| namespace(COLLECTIONS)),
             self.has(Feature::Queue).then(|| namespace(QUEUE)),
             self.has(Feature::Restores).then(|| namespace(RESTORED)),
         ];
@@ -274,6 +329,7 @@ impl Plan {
             last_write_wins: self.has(Feature::LastWriteWins),
             durability: Some(if self.has(Feature::WeakDurability) { weak } else { Durability::EveryBatch }),
             cache_bytes: if self.has(Feature::ValueCache) { cache_bytes } else { 0 },
+            log_file_bytes: self.has(Feature::TinyLogFiles).then_some(12 * 1024),
             hints_max: self.has(Feature::FewHints).then(|| self.rng("hints").random_range(0..4)),
             reap_after: self.has(Feature::GarbageCollection).then_some(limits::REAP_AFTER_MIN),
             namespaces: self.namespaces(),
@@ -287,7 +343,8 @@ impl Plan {
         }
     }
 
-    fn namespaces(&self) -> Vec<(Namespace, NamespacePolicy)> {
+    /// Returns the namespaces that the cluster has from its start, except for the default namespace.
+    pub(super) fn namespaces(&self) -> Vec<(Namespace, NamespacePolicy)> {
         let strict = |level| NamespacePolicy { r: level, w: level, sloppy: false, ..NamespacePolicy::default() };
         // A write at `local-quorum` survives the loss of a disk only if its site has at least two nodes.
         let is_first_site_redundant = self.site_size().is_some_and(|size| size > 1);
@@ -314,6 +371,8 @@ impl Plan {
             (Some(Feature::Ledger), LEDGER, strict(Consistency::Quorum)),
             (Some(Feature::Queue), QUEUE, strict(Consistency::Quorum)),
             (Some(Feature::Restores), RESTORED, strict(Consistency::Quorum)),
+            (Some(Feature::LargeValues), VALUES, strict(Consistency::Quorum)),
+            (Some(Feature::Collections), COLLECTIONS, strict(Consistency::Quorum)),
             (None, SHARED, strict(Consistency::Quorum)),
         ];
         let used = namespaces.into_iter().filter(|(user, ..)| user.is_none_or(|feature| self.has(feature)));

@@ -10,6 +10,9 @@ use crate::swarm::violation::{Symptom, Violation};
 
 /// The time over which the activity of a node without clients is measured.
 const QUIET_TIME: Duration = Duration::from_secs(4);
+/// The number of such periods in a row in which a node may send a lot. It may be repairing a large value, or finishing
+/// a restore.
+const TRANSFER_PERIODS_MAX: usize = 3;
 /// The longest time that a healthy cluster needs for one batch of an atomic namespace, and for a whole sweep.
 const BATCH_TIME_MAX: Duration = Duration::from_secs(1);
 const SWEEP_TIME_MAX: Duration = Duration::from_secs(10);
@@ -53,17 +56,27 @@ pub(super) async fn check_limits(cluster: &Cluster, node: usize) -> Vec<Violatio
 
 /// Measures the nodes while no client sends anything.
 pub(super) async fn check_activity(cluster: &Cluster, nodes: &[usize]) -> Vec<Violation> {
-    let measure = |node: &usize| [cluster.world(*node).polls(), cluster.network.sent_by(address(*node).ip())];
-    let before: Vec<[u64; 2]> = nodes.iter().map(measure).collect();
-    sleep(QUIET_TIME).await;
-
     let scale = QUIET_TIME.as_secs() * (cluster.setup().nodes as u64 - 1);
-    let check = |(node, before): (&usize, [u64; 2])| {
-        let [polls, bytes] = [0, 1].map(|index| (measure(node)[index] - before[index]) / scale);
-        let details = format!("n{node} runs {polls} polls and sends {bytes} bytes per second and peer");
-        (polls > POLLS_MAX || bytes > BYTES_MAX).then(|| Symptom::BusyLoop.with(details))
-    };
-    nodes.iter().zip(before).filter_map(check).collect()
+    let measure = |node: usize| [cluster.world(node).polls(), cluster.network.sent_by(address(node).ip())];
+    let mut violations = Vec::new();
+    let mut suspects = nodes.to_vec();
+    for period in 0..=TRANSFER_PERIODS_MAX {
+        let before: Vec<(usize, [u64; 2])> = suspects.drain(..).map(|node| (node, measure(node))).collect();
+        sleep(QUIET_TIME).await;
+        for (node, before) in before {
+            let [polls, bytes] = [0, 1].map(|index| (measure(node)[index] - before[index]) / scale);
+            if polls > POLLS_MAX || bytes > BYTES_MAX && period == TRANSFER_PERIODS_MAX {
+                let details = format!("n{node} runs {polls} polls and sends {bytes} bytes per second and peer");
+                violations.push(Symptom::BusyLoop.with(details));
+            } else if bytes > BYTES_MAX {
+                suspects.push(node);
+            }
+        }
+        if suspects.is_empty() {
+            break;
+        }
+    }
+    violations
 }
 
 /// Checks that an idle node of a healthy cluster holds nothing on behalf of earlier requests or faults.

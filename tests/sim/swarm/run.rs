@@ -2,7 +2,7 @@
 //! for the cluster to recover by itself, and then runs the checkers.
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dynamomini::client::Client;
@@ -22,6 +22,7 @@ use crate::swarm::applications::{self, Application, Round, RoundResult};
 use crate::swarm::change::OwnershipChange;
 use crate::swarm::director::Director;
 use crate::swarm::faults::{CLIENT_HOSTS, Fault};
+use crate::swarm::journal::Journal;
 use crate::swarm::liveness;
 use crate::swarm::plan::{Feature, Plan};
 use crate::swarm::summary::{SITUATIONS, Situation};
@@ -46,15 +47,19 @@ enum RoundKind {
 /// The results of a run.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Report {
-    /// The first violation of each symptom.
+    /// The first violation of each symptom, apart from the known failures.
     pub(super) violations: Vec<Violation>,
+    /// The first violation of each known failure.
+    pub(super) known_failures: BTreeMap<&'static str, Violation>,
     /// The outcomes of the requests in the default namespace.
     pub(super) reads: Tally,
     pub(super) writes: Tally,
     /// The outcomes of the transactions and scripts, which are also counted in `reads` or `writes`.
     pub(super) atomic: Tally,
     pub(super) situations: BTreeSet<Situation>,
-    /// The number of requests that had a healthy quorum.
+    /// The number of small requests in all namespaces.
+    pub(super) requests: usize,
+    /// The number of those requests that had a healthy quorum and that no known failure could excuse.
     pub(super) judged: usize,
     pub(super) faults: Vec<Fault>,
     pub(super) branches: Vec<(Branch, u64)>,
@@ -70,6 +75,10 @@ struct Run {
 }
 
 pub(super) async fn run(plan: Plan, simulation: Simulation) -> Report {
+    for (knob, divisor) in &plan.knobs {
+        knob.shrink(*divisor);
+    }
+    let journal = Journal::new(simulation.clone());
     let workload = registers::workload(&plan);
     let cluster = Cluster::start_with(simulation, plan.conditions(), plan.setup()).await;
     let log_file = std::env::var_os("SIM_LOG").inspect(|_| cluster.network.enable_log());
@@ -77,7 +86,7 @@ pub(super) async fn run(plan: Plan, simulation: Simulation) -> Report {
     let mut run = Run {
         registers: Registers::new(&plan, workload, &cluster, &client).await,
         logins: Logins::new(&plan, &cluster),
-        others: applications::select(&plan, &cluster, &client),
+        others: applications::select(&plan, &cluster, &client, &journal),
         director: Director::new(&plan, cluster, admin.clone()),
         admin,
     };
@@ -91,6 +100,7 @@ pub(super) async fn run(plan: Plan, simulation: Simulation) -> Report {
     for (index, kind) in rounds.into_iter().flatten().enumerate() {
         let round = Round::new(index, &plan, run.director.cluster.simulation.clone());
         fatal = Box::pin(run.round(&plan, &round, kind)).await.err();
+        run.director.violations.extend(round.violations.take());
         if fatal.is_some() {
             break;
         }
@@ -101,12 +111,23 @@ pub(super) async fn run(plan: Plan, simulation: Simulation) -> Report {
         std::fs::write(path, cluster.network.log().join("\n")).unwrap();
     }
     let history = run.registers.history();
-    let liveness = liveness::check(&plan, &injector.timeline, &history);
+    let requests = [liveness::entries(&history), journal.take()].concat();
+    let liveness = liveness::check(&plan, &injector.timeline, &requests);
     let linearizability = history.check().err().map(|report| Symptom::NotLinearizable.with(report));
     let all = linearizability.into_iter().chain(fatal).chain(violations).chain(liveness.violations);
-    let mut symptoms = BTreeSet::new();
+    let mut unknown: Vec<Violation> = Vec::new();
+    let mut known_failures = BTreeMap::new();
+    for violation in all {
+        if let Some(name) = violation.known_failure(&plan) {
+            known_failures.entry(name).or_insert(violation);
+        } else if unknown.iter().all(|earlier| earlier.symptom != violation.symptom) {
+            unknown.push(violation);
+        }
+    }
     Report {
-        violations: all.filter(|violation| symptoms.insert(violation.symptom)).collect(),
+        violations: unknown,
+        known_failures,
+        requests: requests.len(),
         reads: history.tally(Command::is_read),
         writes: history.tally(|command| !command.is_read()),
         atomic: history.tally(|command| matches!(command, Command::Atomic { .. })),

@@ -6,17 +6,17 @@ use std::fmt;
 
 use dynamomini::common::coverage::Branch;
 
+use crate::known_failures::{KNOWN_FAILURES, KnownFailure};
 use crate::linearizability::history::Tally;
 use crate::swarm::faults::Fault;
 use crate::swarm::run::Report;
-use crate::swarm::violation::{KNOWN_FAILURES, Symptom};
 
 /// The number of seeds from which the totals are checked.
 const THOROUGH_SEEDS: usize = 100;
 /// The minimum percentage of reads, of writes, and of transactions and scripts that have a definite outcome.
 const DEFINITE_PERCENT_MIN: usize = 70;
-/// The minimum percentage of requests that have a healthy quorum.
-const JUDGED_PERCENT_MIN: usize = 20;
+/// The minimum percentage of requests that are required to succeed.
+const JUDGED_PERCENT_MIN: usize = 30;
 
 /// A situation without which a check would pass trivially.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,6 +29,8 @@ pub(super) enum Situation {
     BlockingPop,
     WriteDuringRestore,
     WriteAfterRestore,
+    LargeRemoval,
+    ScanOfSeveralPages,
 }
 
 thread_local! {
@@ -48,10 +50,11 @@ pub(super) struct Summary {
     atomic: Tally,
     /// The number of seeds that encountered each situation.
     situations: BTreeMap<Situation, usize>,
+    requests: usize,
     judged: usize,
     faults: BTreeSet<Fault>,
-    /// The seeds that showed each symptom.
-    symptoms: BTreeMap<Symptom, BTreeSet<u64>>,
+    /// The seeds that showed each known failure.
+    known_failures: BTreeMap<&'static str, BTreeSet<u64>>,
     /// The number of seeds that reached each branch.
     branches: BTreeMap<Branch, usize>,
 }
@@ -64,10 +67,11 @@ impl Summary {
         self.writes += report.writes;
         self.atomic += report.atomic;
         report.situations.iter().for_each(|situation| *self.situations.entry(*situation).or_default() += 1);
+        self.requests += report.requests;
         self.judged += report.judged;
         self.faults.extend(&report.faults);
-        for violation in &report.violations {
-            self.symptoms.entry(violation.symptom).or_default().insert(seed);
+        for name in report.known_failures.keys() {
+            self.known_failures.entry(name).or_default().insert(seed);
         }
         for (branch, _) in report.branches.iter().filter(|(_, count)| *count > 0) {
             *self.branches.entry(*branch).or_default() += 1;
@@ -76,7 +80,7 @@ impl Summary {
     }
 
     fn judged_percent(&self) -> usize {
-        100 * self.judged / (self.reads.total() + self.writes.total()).max(1)
+        100 * self.judged / self.requests.max(1)
     }
 
     /// Checks that the runs did not pass only because nothing happened, or because every request failed.
@@ -103,6 +107,8 @@ impl Summary {
                 Situation::BlockingPop,
                 Situation::WriteDuringRestore,
                 Situation::WriteAfterRestore,
+                Situation::LargeRemoval,
+                Situation::ScanOfSeveralPages,
             ] {
                 assert!(self.situations.contains_key(&situation), "no seed encountered {situation:?}");
             }
@@ -118,11 +124,11 @@ impl fmt::Display for Summary {
         writeln!(f, "transactions and scripts among them: {}", self.atomic)?;
         writeln!(f, "required to succeed: {}%\nseeds by situation: {:?}", self.judged_percent(), self.situations)?;
 
-        writeln!(f, "\n{} known failures", KNOWN_FAILURES.len())?;
-        for (symptom, cause) in KNOWN_FAILURES {
-            match self.symptoms.get(symptom).and_then(|seeds| Some((seeds.len(), seeds.first()?))) {
-                Some((count, first)) => writeln!(f, "{count:6} seeds, first {first}: {symptom:?}. {cause}")?,
-                None => writeln!(f, "     no seed: {symptom:?}. Remove the entry if it has been fixed.")?,
+        writeln!(f, "\nknown failures:")?;
+        for KnownFailure { name, cause, .. } in KNOWN_FAILURES.iter().filter(|failure| !failure.swarm.is_empty()) {
+            match self.known_failures.get(name.as_str()).and_then(|seeds| Some((seeds.len(), seeds.first()?))) {
+                Some((count, first)) => writeln!(f, "{count:6} seeds, first {first}: {name}. {cause}")?,
+                None => writeln!(f, "     no seed: {name}. Remove the entry if it has been fixed.")?,
             }
         }
 

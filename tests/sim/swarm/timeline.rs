@@ -1,7 +1,8 @@
 //! The simulation's own knowledge of a run: which nodes and links were impaired at what time, and who owned each key.
 //! The liveness and diagnostics checkers compare the cluster's behaviour with it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use dynamomini::placement::view::ClusterView;
@@ -12,6 +13,8 @@ use crate::swarm::plan::Plan;
 
 /// The time that the cluster gets to notice that a fault has begun or ended.
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(15);
+/// The longest time between two attempts to connect, which is the connect timeout plus the maximum backoff.
+const RECONNECT_TIME: Duration = Duration::from_secs(8);
 
 /// A span of simulated time, together with the [`SETTLE_TIME`] before it.
 #[derive(Debug, Clone, Copy)]
@@ -52,6 +55,30 @@ impl Impairment {
         self.start <= window.to && window.from <= self.end
     }
 
+    /// Returns the time until which requests may fail because of the impairment. `since` is the time at which the node's
+    /// trouble began, possibly with an earlier impairment.
+    fn excused_until(&self, since: Duration) -> Duration {
+        let second = Duration::from_secs(1);
+        // Retransmissions, reconnections and the recovery of a store back off exponentially. If the delay has just
+        // doubled, the next attempt can be twice as far away as the trouble has lasted.
+        let backoff = 2 * (self.end - since).min(SETTLE_TIME);
+        let reconnection = backoff.min(RECONNECT_TIME) + second / 2;
+        // A store checks its disk and its memory once per second, and peers poll a node's health as often.
+        let polls = 2 * second + second / 2;
+        let aftermath = match self.fault {
+            _ if self.scope == Scope::Recovery => polls,
+            Fault::LowMemory | Fault::Corrupt => polls,
+            Fault::FullDisk | Fault::SmallDisk | Fault::FailingReads | Fault::FailingWrites => backoff + polls,
+            // A call that began during the fault can take three more seconds.
+            Fault::SlowDisk => 3 * second + polls,
+            // A restarted node also needs up to three seconds for its startup check.
+            Fault::Stop | Fault::Kill | Fault::PowerCut => reconnection + 3 * second,
+            Fault::LoseDisk | Fault::RollBack | Fault::LyingSyncs => reconnection + 3 * second,
+            _ => reconnection,
+        };
+        self.end.saturating_add(aftermath.min(SETTLE_TIME))
+    }
+
     pub(super) fn spans(&self, window: Window) -> bool {
         self.start <= window.from && window.to <= self.end
     }
@@ -89,6 +116,29 @@ impl Timeline {
 
     pub(super) fn overlapping(&self, window: Window) -> Vec<&Impairment> {
         self.impairments.iter().filter(|impairment| impairment.overlaps(window)).collect()
+    }
+
+    /// Returns the impairments that may be the reason why a request in this period fails.
+    pub(super) fn excuses(&self, invoked: Duration, completed: Duration) -> Vec<&Impairment> {
+        // For each node, the latest period without a full recovery.
+        let mut troubles: BTreeMap<usize, Range<Duration>> = BTreeMap::new();
+        let mut excuses = Vec::new();
+        for impairment in &self.impairments {
+            // No request depends on the clocks.
+            if impairment.start > completed || impairment.fault == Fault::ClockJump {
+                continue;
+            }
+            let trouble = troubles.entry(impairment.node).or_default();
+            if !trouble.contains(&impairment.start) {
+                trouble.start = impairment.start;
+            }
+            let until = impairment.excused_until(trouble.start);
+            trouble.end = trouble.end.max(until);
+            if invoked <= until {
+                excuses.push(impairment);
+            }
+        }
+        excuses
     }
 
     pub(super) fn spanning(&self, window: Window) -> Vec<&Impairment> {

@@ -1,6 +1,9 @@
-//! The ways in which a run can fail, and the list of known failures.
+//! The ways in which a run can fail.
 
 use std::fmt;
+
+use crate::known_failures::{KNOWN_FAILURES, SwarmPattern};
+use crate::swarm::plan::Plan;
 
 /// The kind of a violation. A failing plan is reduced for as long as it shows the same symptom.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,6 +20,8 @@ pub(super) enum Symptom {
     // Liveness
     /// A request failed or stalled although its quorum was healthy.
     RequestFails,
+    /// A command was rejected for its size or by a quota, although the manual allows it.
+    CommandRejected,
     /// A request waited for its deadline although most owners had long been unreachable.
     UnreachableQuorumIsAwaited,
     /// A request waited for its deadline although most owners had long been out of memory or disk space.
@@ -49,14 +54,7 @@ pub(super) enum Symptom {
     BusyLoop,
 }
 
-/// The symptoms that do not fail a run, each with its cause. Remove an entry together with its fix.
-pub(super) const KNOWN_FAILURES: &[(Symptom, &str)] = &[];
-
 impl Symptom {
-    pub(super) fn is_known(self) -> bool {
-        KNOWN_FAILURES.iter().any(|(known, _)| *known == self)
-    }
-
     pub(super) fn with(self, details: impl Into<String>) -> Violation {
         Violation { symptom: self, details: details.into() }
     }
@@ -67,6 +65,19 @@ impl Symptom {
 pub(super) struct Violation {
     pub(super) symptom: Symptom,
     pub(super) details: String,
+}
+
+impl Violation {
+    /// Returns the name of the known failure that covers this violation.
+    pub(super) fn known_failure(&self, plan: &Plan) -> Option<&'static str> {
+        let names = plan.names();
+        let matches = |pattern: &SwarmPattern| {
+            pattern.symptom == format!("{:?}", self.symptom)
+                && pattern.with.iter().all(|name| names.contains(name))
+                && pattern.texts.iter().all(|text| self.details.contains(text))
+        };
+        KNOWN_FAILURES.iter().find(|failure| failure.swarm.iter().any(matches)).map(|failure| failure.name.as_str())
+    }
 }
 
 impl fmt::Display for Violation {

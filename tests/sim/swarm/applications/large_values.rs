@@ -1,17 +1,20 @@
-//! A client keeps overwriting a few values of several KiB, so that log files fill up and the cleaner runs. A read must
-//! return the last acknowledged value or an uncertain one, intact.
+//! A client keeps overwriting a few values of up to a megabyte, so that log files fill up and the cleaner runs. A read
+//! must return the last acknowledged value or an uncertain one, intact.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{Client, Found, GetOptions, SetOptions};
 use rand::RngExt;
 
-use crate::swarm::applications::{Application, CLIENT_TIMEOUT, Round, RoundResult, Verdict, ensure};
-use crate::swarm::plan::{SHARED, namespace};
+use crate::swarm::applications::{Application, CLIENT_TIMEOUT, Round, RoundResult, Verdict, ensure, heavy_tailed};
+use crate::swarm::plan::{VALUES, namespace};
 use crate::swarm::violation::Violation;
 
 const KEYS: usize = 4;
+/// A timeout in which the slowest link carries the largest value several times.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The values that a key may have.
 #[derive(Default)]
@@ -27,7 +30,7 @@ pub(super) struct LargeValues {
 
 impl LargeValues {
     pub(super) fn new(client: &Client) -> Self {
-        Self { client: client.in_namespace(namespace(SHARED)), keys: BTreeMap::new() }
+        Self { client: client.in_namespace(namespace(VALUES)), keys: BTreeMap::new() }
     }
 }
 
@@ -57,7 +60,7 @@ impl Application for LargeValues {
                     check(&key, &found, candidates)?;
                 }
 
-                let mut value = vec![0; rng.random_range(2_000..12_000)];
+                let mut value = vec![0; heavy_tailed(&mut rng, 300, 1_000_000)];
                 rng.fill(&mut value[..]);
                 let value = Bytes::from(value);
                 match self.client.set_with(key, value.clone(), SetOptions::default().timeout(CLIENT_TIMEOUT)).await {
@@ -73,8 +76,9 @@ impl Application for LargeValues {
     fn verify<'a>(&'a mut self, round: &'a Round, _: RoundResult) -> Verdict<'a> {
         Box::pin(async move {
             for (key, candidates) in &self.keys {
-                let found =
-                    round.retry("read a value", async || self.client.get_with(key.clone(), strict()).await).await?;
+                let options = GetOptions { timeout: Some(TRANSFER_TIMEOUT), ..strict() };
+                let read = async || self.client.get_with(key.clone(), options.clone()).await;
+                let found = round.retry("read a large value", read).await?;
                 check(key, &found, candidates)?;
             }
             Ok(())

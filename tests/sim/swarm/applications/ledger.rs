@@ -25,6 +25,7 @@ use crate::listeners::Listeners;
 use crate::resp_client::{Connection, Reply};
 use crate::serializability::{self, Status, Step, Transaction};
 use crate::swarm::applications::{Application, CLIENT_TIMEOUT, Round, RoundResult, Verdict};
+use crate::swarm::journal::Journal;
 use crate::swarm::plan::{Feature, LEDGER, Plan, namespace};
 use crate::swarm::summary::{Situation, encountered};
 use crate::swarm::violation::{Symptom, Violation};
@@ -41,6 +42,7 @@ pub(super) struct Ledger {
     listeners: Listeners,
     simulation: Simulation,
     client: Client,
+    journal: Journal,
     /// Whether the namespace is ordinary at first.
     converts: bool,
     /// The number of digits of an element. Long elements make the lists paged.
@@ -81,11 +83,12 @@ async fn exchange(connection: &mut Connection, commands: &[String]) -> Vec<Reply
 }
 
 impl Ledger {
-    pub(super) fn new(plan: &Plan, cluster: &Cluster, client: &Client) -> Self {
+    pub(super) fn new(plan: &Plan, cluster: &Cluster, client: &Client, journal: &Journal) -> Self {
         Self {
             listeners: cluster.listeners.clone(),
             simulation: cluster.simulation.clone(),
             client: client.in_namespace(namespace(LEDGER)),
+            journal: journal.clone(),
             converts: plan.converts_ledger(),
             width: if plan.has(Feature::Pages) { 160 } else { 1 },
             elements: Cell::default(),
@@ -164,7 +167,12 @@ impl Ledger {
             }
         }
 
+        let entry = self.journal.begin(*node, &key_name(0), &commands.join("; "));
         let mut reply = exchange(connection, &commands).await.into_iter().nth(commands.len() - 1);
+        // An ordinary namespace rejects a transaction on several keys, and one that reads a paged list is not small.
+        if !self.converts && (self.width == 1 || steps.iter().all(|step| matches!(step, Step::Append { .. }))) {
+            self.journal.complete(entry, reply.as_ref());
+        }
         if let (Some(Reply::Array(replies)), Some(watched)) = (&mut reply, watched) {
             replies.insert(0, watched);
         }

@@ -3,7 +3,9 @@
 //! To cover a new feature, add an application here or a command to `registers`, and a [`Feature`] that selects it.
 
 mod backups;
+mod bystanders;
 mod carts;
+mod collections;
 mod large_values;
 mod ledger;
 mod locks;
@@ -16,7 +18,7 @@ pub(super) mod registers;
 mod renames;
 mod restores;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::fmt::Debug;
 use std::time::Duration;
 
@@ -28,15 +30,17 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::Cluster;
-use crate::linearizability::workload::Servers;
 use crate::listeners::{COMMAND_TIMEOUT, Listeners};
 use crate::resp_client::Reply;
+use crate::swarm::journal::Journal;
 use crate::swarm::plan::{Feature, Plan};
 use crate::swarm::violation::{Symptom, Violation};
 use crate::world::Simulation;
 
 /// The time after which a client gives up on a request.
 pub(super) const CLIENT_TIMEOUT: Duration = COMMAND_TIMEOUT.saturating_add(Duration::from_millis(500));
+/// The manual bounds the start of a Redis command by twice the request timeout. The rest allows for slow links.
+const START_TIMEOUT: Duration = Duration::from_secs(2 * COMMAND_TIMEOUT.as_secs() + 1);
 /// The time within which a request must succeed once the cluster is healthy.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -61,8 +65,10 @@ pub(super) struct RoundResult {
 }
 
 /// Returns the selected applications that only check their own results.
-pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client) -> Vec<Box<dyn Application>> {
-    let applications: [(Feature, Box<dyn Application>); 11] = [
+pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client, journal: &Journal) -> Vec<Box<dyn Application>> {
+    let applications: [(Feature, Box<dyn Application>); 13] = [
+        (Feature::Bystanders, Box::new(bystanders::Bystanders::new(plan, cluster, journal))),
+        (Feature::Collections, Box::new(collections::Collections::new(plan, cluster, client))),
         (Feature::Carts, Box::new(carts::Carts::new(plan, cluster, client))),
         (Feature::Locks, Box::new(locks::Locks::new(client))),
         (Feature::PubSub, Box::new(pubsub::PubSub::new(plan, cluster))),
@@ -70,9 +76,9 @@ pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client) -> Vec<Box
         (Feature::Namespaces, Box::new(namespaces::Namespaces::new(plan, client))),
         (Feature::Renames, Box::new(renames::Renames::new(plan, cluster))),
         (Feature::LargeValues, Box::new(large_values::LargeValues::new(client))),
-        (Feature::Quotas, Box::new(quotas::Quotas::new(plan, client))),
-        (Feature::Ledger, Box::new(ledger::Ledger::new(plan, cluster, client))),
-        (Feature::Queue, Box::new(queue::Queue::new(plan, cluster))),
+        (Feature::Quotas, Box::new(quotas::Quotas::new(plan, client, journal))),
+        (Feature::Ledger, Box::new(ledger::Ledger::new(plan, cluster, client, journal))),
+        (Feature::Queue, Box::new(queue::Queue::new(plan, cluster, journal))),
         (Feature::Restores, Box::new(restores::Restores::new(plan, cluster, client))),
     ];
     applications.into_iter().filter(|(feature, _)| plan.has(*feature)).map(|(_, application)| application).collect()
@@ -88,6 +94,8 @@ pub(super) struct Round {
     pub(super) simulation: Simulation,
     /// The approximate duration of a burst.
     pub(super) width: Duration,
+    /// The violations after which the applications have continued.
+    pub(super) violations: RefCell<Vec<Violation>>,
     changed: Notify,
     is_finished: Cell<bool>,
 }
@@ -96,11 +104,23 @@ impl Round {
     pub(super) fn new(index: usize, plan: &Plan, simulation: Simulation) -> Self {
         let conditions = plan.conditions();
         let width = 6 * (conditions.latency + conditions.jitter / 2).max(Duration::from_millis(1));
-        Self { index, simulation, width, changed: Notify::new(), is_finished: Cell::new(false) }
+        Self {
+            index,
+            simulation,
+            width,
+            violations: RefCell::default(),
+            changed: Notify::new(),
+            is_finished: Cell::new(false),
+        }
     }
 
     pub(super) fn rng(&self, label: &str) -> StdRng {
         self.simulation.rng(&format!("round {}/{label}", self.index))
+    }
+
+    /// Records a violation that does not keep the run from continuing.
+    fn report(&self, violation: Violation) {
+        self.violations.borrow_mut().push(violation);
     }
 
     pub(super) fn begin_burst(&self) {
@@ -157,9 +177,25 @@ impl Round {
 
 /// Sends one Redis command on a new connection. Returns `None` if there is no reply in time.
 async fn call(listeners: &Listeners, node: usize, command: &str) -> Option<Reply> {
-    let mut connection = listeners.nodes().contains(&node).then(|| listeners.connection(node))?;
-    connection.send(&[command]).await.ok()?;
-    timeout(CLIENT_TIMEOUT, connection.receive()).await.ok()?.ok()
+    pipeline(listeners, node, &[command]).await
+}
+
+/// Like [`call`], for several commands. Returns the last reply.
+async fn pipeline(listeners: &Listeners, node: usize, commands: &[impl AsRef<str>]) -> Option<Reply> {
+    let mut connection = listeners.is_open(node).then(|| listeners.connection(node))?;
+    connection.send(commands).await.ok()?;
+    let mut last = None;
+    for _ in commands {
+        last = Some(timeout(CLIENT_TIMEOUT, connection.receive()).await.ok()?.ok()?);
+    }
+    last
+}
+
+/// Draws a size from a truncated Pareto distribution. Half of the sizes are below four times `min`, and a tenth are
+/// above a hundred times `min`.
+fn heavy_tailed(rng: &mut StdRng, min: usize, max: usize) -> usize {
+    let permille: usize = rng.random_range(1..=1_000);
+    (min * 1_000_000 / permille.pow(2)).min(max)
 }
 
 /// Fails with the text of `details` unless the condition holds.

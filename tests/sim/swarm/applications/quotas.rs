@@ -13,6 +13,8 @@ use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use crate::swarm::applications::{Application, CLIENT_TIMEOUT, Round, RoundResult, Verdict, ensure, tolerate};
+use crate::swarm::faults::CLIENT_HOSTS;
+use crate::swarm::journal::{Entry, Journal};
 use crate::swarm::plan::{Feature, Plan, namespace};
 use crate::swarm::violation::Violation;
 
@@ -35,6 +37,7 @@ struct Candidates {
 
 pub(super) struct Quotas {
     client: Client,
+    journal: Journal,
     policy: EvictionPolicy,
     is_atomic: bool,
     keys: BTreeMap<usize, Candidates>,
@@ -44,7 +47,7 @@ pub(super) struct Quotas {
 }
 
 impl Quotas {
-    pub(super) fn new(plan: &Plan, client: &Client) -> Self {
+    pub(super) fn new(plan: &Plan, client: &Client, journal: &Journal) -> Self {
         let policies = ["noeviction", "allkeys-lru", "allkeys-lru", "volatile-lru", "volatile-ttl"];
         let policy = policies.choose(&mut plan.rng("eviction policy")).unwrap().parse().unwrap();
         // A node that does not own every key estimates the usage, here from only a few keys.
@@ -55,6 +58,7 @@ impl Quotas {
         let is_atomic = plan.has(Feature::AtomicQuota) && !plan.has(Feature::OwnershipChange);
         Self {
             client: client.in_namespace(namespace(NAME)),
+            journal: journal.clone(),
             policy,
             is_atomic,
             keys: BTreeMap::new(),
@@ -65,8 +69,20 @@ impl Quotas {
 
     async fn read(&self, key: usize) -> Result<Vec<Bytes>, ClientError> {
         let strict = GetOptions { strict: true, timeout: Some(CLIENT_TIMEOUT), r: None };
-        let found = self.client.get_with(key.to_string(), strict).await?;
-        Ok(found.siblings.into_iter().map(|sibling| sibling.value).collect())
+        let invoked = self.journal.now();
+        let result = self.client.get_with(key.to_string(), strict).await;
+        self.journal.record(Entry {
+            namespace: namespace(NAME),
+            keys: vec![key.to_string()],
+            node: None,
+            client_host: Some(CLIENT_HOSTS[0]),
+            invoked,
+            completed: self.journal.now(),
+            blocking_time: Duration::ZERO,
+            error: result.as_ref().err().map(ClientError::to_string),
+            description: format!("get {key}"),
+        });
+        Ok(result?.siblings.into_iter().map(|sibling| sibling.value).collect())
     }
 
     /// Checks the result of a read, and rules out the values that it contradicts.

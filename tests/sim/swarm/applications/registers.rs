@@ -12,15 +12,13 @@ use tokio::time::sleep;
 use crate::cluster::Cluster;
 use crate::linearizability::history::History;
 use crate::linearizability::workload::{NativeClient, Options, RedisClient, Workload};
-use crate::listeners::{COMMAND_TIMEOUT, Listeners};
-use crate::swarm::applications::{Application, CLIENT_TIMEOUT, Round, RoundResult, Verdict};
+use crate::listeners::Listeners;
+use crate::swarm::applications::{Application, CLIENT_TIMEOUT, Round, RoundResult, START_TIMEOUT, Verdict};
 use crate::swarm::faults::CLIENT_HOSTS;
 use crate::swarm::plan::{Feature, Plan};
 use crate::swarm::violation::Symptom;
 
 const REDIS_CLIENTS: usize = 5;
-/// The manual bounds the start of a Redis command by twice the request timeout. The rest allows for slow links.
-const START_TIMEOUT: Duration = Duration::from_secs(2 * COMMAND_TIMEOUT.as_secs() + 1);
 
 pub(crate) struct Registers {
     workload: Workload,

@@ -15,10 +15,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::atomic_restore::{ELEMENTS, audit, element, list, list_records, read_snapshot, start_snapshot};
 use crate::cluster::Cluster;
-use crate::linearizability::workload::Servers;
 use crate::listeners::Listeners;
 use crate::resp_client::Reply;
-use crate::swarm::applications::{Application, CLIENT_TIMEOUT, Round, RoundResult, Verdict, call, ensure};
+use crate::swarm::applications::{Application, CLIENT_TIMEOUT, Round, RoundResult, Verdict, call, ensure, pipeline};
 use crate::swarm::plan::{Plan, RESTORED, namespace};
 use crate::swarm::summary::{Situation, encountered};
 use crate::swarm::violation::Violation;
@@ -141,13 +140,7 @@ impl Restores {
     async fn transact(&self, node: usize, entry: &str) -> Option<Reply> {
         let [a, b, imported] = ["a", "b", "imported"].map(|key| format!("LRANGE {RESTORED}:{key} 0 -1"));
         let commands = ["MULTI", &a, &b, &imported, &format!("RPUSH {RESTORED}:log {entry}"), "EXEC"];
-        let mut connection = self.listeners.nodes().contains(&node).then(|| self.listeners.connection(node))?;
-        connection.send(&commands).await.ok()?;
-        let mut last = None;
-        for _ in commands {
-            last = Some(timeout(CLIENT_TIMEOUT, connection.receive()).await.ok()?.ok()?);
-        }
-        last
+        pipeline(&self.listeners, node, &commands).await
     }
 
     async fn append(&self, round: &Round, mut rng: StdRng) -> Result<(), Violation> {

@@ -1,0 +1,159 @@
+//! The cost test. It measures each case in `cases.txt` on a small cluster, multiplies one dimension after the other by ten,
+//! and fails if a cost follows a dimension that the case has not declared.
+
+mod case;
+mod fixture;
+mod measure;
+
+use std::collections::BTreeMap;
+
+use self::case::{Case, first_word};
+use self::fixture::{Dimension, Fixture};
+use self::measure::{Counts, Metric, measure};
+use crate::cluster::Cluster;
+use crate::known_failures::KNOWN_FAILURES;
+use crate::network::Conditions;
+use crate::redis_namespaces::Kind;
+use crate::resp_client::Reply;
+use crate::world::simulate;
+
+/// The cost of a case is the minimum of this many samples. Gossip and other periodic work add to some of them.
+const SAMPLES: usize = 4;
+/// The factor by which a cost may grow when a dimension grows by ten. It allows for one more level of a tree.
+const GROWTH_MAX: u64 = 3;
+
+/// Returns the growth that is too small to count, such as one more page.
+fn tolerance(metric: Metric) -> u64 {
+    match metric {
+        Metric::RoundTrips => 1,
+        Metric::NetworkBytes | Metric::BytesRead | Metric::BytesWritten | Metric::PeakBytes => 8_192,
+        Metric::Allocations => 100,
+    }
+}
+
+/// Describes each metric that has followed a dimension.
+fn growth(dimension: Dimension, usual: &Counts, multiplied: &Counts) -> Vec<String> {
+    let mut grown = Vec::new();
+    for (metric, count) in multiplied {
+        let is_judged = dimension != Dimension::PipelineLength || *metric == Metric::RoundTrips;
+        if is_judged && *count > GROWTH_MAX * usual[metric] + tolerance(*metric) {
+            grown.push(format!("{metric:?} from {} to {count}", usual[metric]));
+        }
+    }
+    grown
+}
+
+/// Returns the lowest counts of all samples. Stops early if they are low enough, because more samples cannot raise them.
+async fn lowest_counts(fixture: &Fixture, case: &Case, is_low_enough: impl Fn(&Counts) -> bool) -> Counts {
+    let mut lowest = measure(fixture, case).await;
+    for _ in 1..SAMPLES {
+        if is_low_enough(&lowest) {
+            break;
+        }
+        for (metric, count) in measure(fixture, case).await {
+            lowest.insert(metric, count.min(lowest[&metric]));
+        }
+    }
+    lowest
+}
+
+/// Returns the failures, such as `Atomic Members lpos`, each with the metrics that have grown.
+fn find_failures(kind: Kind, cases: Vec<Case>, dimensions: &[Dimension]) -> BTreeMap<String, Vec<String>> {
+    let baseline = simulate(1, 0.0, move |simulation| async move {
+        let fixture = Fixture::start(simulation, kind, None).await;
+        let mut baseline = Vec::new();
+        for case in cases {
+            let counts = lowest_counts(&fixture, &case, |_| false).await;
+            println!("{kind:?} {}: {counts:?}", case.name);
+            baseline.push((case, counts));
+        }
+        baseline
+    });
+
+    let mut failures = BTreeMap::new();
+    for &dimension in dimensions {
+        let mut selected = baseline.clone();
+        selected.retain(|(case, _)| {
+            !case.grows_with.contains(&dimension) && (dimension != Dimension::PipelineLength || case.is_pipeline)
+        });
+        failures.extend(simulate(1, 0.0, move |simulation| async move {
+            let fixture = Fixture::start(simulation, kind, Some(dimension)).await;
+            let mut failures = Vec::new();
+            for (case, usual) in selected {
+                let counts =
+                    lowest_counts(&fixture, &case, |counts| growth(dimension, &usual, counts).is_empty()).await;
+                let grown = growth(dimension, &usual, &counts);
+                if !grown.is_empty() {
+                    failures.push((format!("{kind:?} {dimension:?} {}", case.name), grown));
+                }
+            }
+            failures
+        }));
+    }
+    failures
+}
+
+/// Checks whether an entry in the list of known failures, which can name several cases, covers a failure.
+fn covers(entry: &str, failure: &str) -> bool {
+    let (kind_and_dimension, name) = failure.rsplit_once(' ').unwrap();
+    entry.strip_prefix(kind_and_dimension).is_some_and(|names| names.split(' ').any(|listed| listed == name))
+}
+
+fn check(kind: Kind) {
+    let mut cases = case::read_all();
+    let mut dimensions = Dimension::ALL.to_vec();
+    if kind == Kind::Ordinary {
+        cases.retain(|case| !case.is_atomic_only);
+        // An ordinary namespace stores a collection as one value, so the manual allows this growth for every command.
+        dimensions.retain(|dimension| *dimension != Dimension::Members);
+    }
+
+    let failures = find_failures(kind, cases, &dimensions);
+    let entries = || KNOWN_FAILURES.iter().flat_map(|failure| &failure.cost);
+    let mut unknown = Vec::new();
+    for (failure, metrics) in &failures {
+        let line = format!("{failure}: {}", metrics.join(", "));
+        if entries().any(|entry| covers(entry, failure)) {
+            println!("(known) {line}");
+        } else {
+            unknown.push(line);
+        }
+    }
+    let mut fixed: Vec<&String> = entries().filter(|entry| first_word(entry) == format!("{kind:?}")).collect();
+    fixed.retain(|entry| !failures.keys().any(|failure| covers(entry, failure)));
+    assert!(
+        unknown.is_empty() && fixed.is_empty(),
+        "costs that grow with an undeclared dimension: {unknown:#?}\n\
+         entries to remove from tests/known-failures.toml: {fixed:#?}"
+    );
+}
+
+#[test]
+fn ordinary_costs_grow_as_declared() {
+    check(Kind::Ordinary);
+}
+
+#[test]
+fn atomic_costs_grow_as_declared() {
+    check(Kind::Atomic);
+}
+
+#[test]
+fn undeclared_growth_is_detected() {
+    let cases = ["get large | name: undeclared", "get large | grows: OwnValue", "get text"].map(case::parse);
+    let failures = find_failures(Kind::Ordinary, cases.into(), &[Dimension::OwnValue]);
+    assert_eq!(Vec::from_iter(failures.keys()), ["Ordinary OwnValue undeclared"]);
+}
+
+#[test]
+fn every_command_has_a_declaration() {
+    let table = simulate(1, 0.0, |simulation| async move {
+        let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
+        cluster.listeners.connection(1).call("command list").await
+    });
+    let Reply::Array(mut missing) = table else { panic!("{table}") };
+    for command in case::read_all().iter().flat_map(|case| &case.commands) {
+        missing.retain(|name| *name != Reply::bulk(first_word(command)));
+    }
+    assert!(missing.is_empty(), "add these commands to tests/sim/cost/cases.txt: {}", Reply::Array(missing));
+}
