@@ -1,5 +1,7 @@
 //! The cost test. It measures each case in `cases.txt` on a small cluster, multiplies one dimension after the other by ten,
 //! and fails if a cost follows a dimension that the case has not declared.
+//!
+//! `COST_CASES=lpos,lrem` and `COST_DIMENSIONS=Members` limit a run to some cases and dimensions.
 
 mod case;
 mod fixture;
@@ -99,13 +101,26 @@ fn covers(entry: &str, failure: &str) -> bool {
     entry.strip_prefix(kind_and_dimension).is_some_and(|names| names.split(' ').any(|listed| listed == name))
 }
 
+/// Checks whether the list in an environment variable has this name. Without the variable, every name is selected.
+fn is_selected(variable: &str, name: &str) -> bool {
+    std::env::var(variable).ok().is_none_or(|list| list.split(',').any(|listed| listed == name))
+}
+
 fn check(kind: Kind) {
     let mut cases = case::read_all();
+    cases.retain(|case| is_selected("COST_CASES", &case.name));
     let mut dimensions = Dimension::ALL.to_vec();
+    dimensions.retain(|dimension| is_selected("COST_DIMENSIONS", &format!("{dimension:?}")));
     if kind == Kind::Ordinary {
         cases.retain(|case| !case.is_atomic_only);
         // An ordinary namespace stores a collection as one value, so the manual allows this growth for every command.
         dimensions.retain(|dimension| *dimension != Dimension::Members);
+    }
+
+    assert!(!cases.is_empty() && !dimensions.is_empty(), "nothing is selected for a namespace of the kind {kind:?}");
+    let mut checked = Vec::new();
+    for dimension in &dimensions {
+        checked.extend(cases.iter().map(|case| format!("{kind:?} {dimension:?} {}", case.name)));
     }
 
     let failures = find_failures(kind, cases, &dimensions);
@@ -119,7 +134,7 @@ fn check(kind: Kind) {
             unknown.push(line);
         }
     }
-    let mut fixed: Vec<&String> = entries().filter(|entry| first_word(entry) == format!("{kind:?}")).collect();
+    let mut fixed: Vec<&String> = entries().filter(|entry| checked.iter().any(|name| covers(entry, name))).collect();
     fixed.retain(|entry| !failures.keys().any(|failure| covers(entry, failure)));
     assert!(
         unknown.is_empty() && fixed.is_empty(),
