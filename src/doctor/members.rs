@@ -2,6 +2,7 @@
 
 use crate::doctor::format::{duration, names, verb};
 use crate::doctor::{Finding, Kind, ProcessState, QueryResult, Severity, responders};
+use crate::model::connect_failure::ConnectFailureCause;
 use crate::model::types::NodeName;
 use crate::wire::examine::{ConnectFailure, NodeReport, PeerReport};
 use crate::wire::gossip::MemberState;
@@ -66,10 +67,8 @@ fn diagnose_member(query: &QueryResult, queries: &[QueryResult]) -> Option<Findi
     let observations = Observations::new(&query.node, queries);
     let down_or_left = observations.down_or_left();
     let connect_failures = observations.connect_failures();
-    // A health report describes a connection failure only as text. Both sides of a connection that was rejected because
-    // of a release report the same text, which names the older node.
-    let too_old = format!("node {node} is too old");
-    if let Some((observer, failure)) = connect_failures.iter().find(|(_, failure)| failure.error.contains(&too_old)) {
+    let too_old = connect_failures.iter().find(|(_, failure)| failure.cause(node) == ConnectFailureCause::OldRelease);
+    if let Some((observer, failure)) = too_old {
         return Some(Finding {
             kind: Kind::AddressUnreachable,
             severity: Severity::Critical,
@@ -141,8 +140,8 @@ fn down(
         };
     }
     let replace = format!("If its disk or host is lost, run `dynamomini cluster replace {node} NEW`");
-    // A health report describes a connection failure only as text.
-    let is_rejected = connect_failures.iter().any(|(_, failure)| failure.error.contains("certificate"));
+    let is_rejected =
+        connect_failures.iter().any(|(_, failure)| failure.cause(node) == ConnectFailureCause::Certificate);
     let (summary, observed, remedy) = match process {
         _ if graceful => ("was stopped", "", format!("start it again. {replace}")),
         Some(ProcessState::Running) | None if is_rejected => (

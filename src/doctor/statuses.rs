@@ -51,7 +51,12 @@ pub fn partial_reports(
         // A status does not say when a connection failed. Assume that the failure lasts unless a restart explains it.
         let is_lasting = has_run_long(observer) && response.as_ref().is_ok_and(has_run_long);
         let duration_ms = if is_lasting && since_ms < UNREACHABLE_MS { UNKNOWN_MS } else { since_ms };
-        let failure = |error: &str| ConnectFailure { address: peer.quic.clone(), error: error.to_owned(), duration_ms };
+        let failure = |error: &str| ConnectFailure {
+            address: peer.quic.clone(),
+            error: error.to_owned(),
+            duration_ms,
+            reported_cause: None,
+        };
         let connect_failure = peer.state.strip_prefix("down: ").map(failure);
         let name = peer.name.clone();
         Some(PeerReport { name, state, since_ms, connect_failure, losses: 0, indirect_probes: 0, silent_ms: 0 })

@@ -89,8 +89,12 @@ fn observation(node: &str) -> PeerReport {
 }
 
 fn unreached(node: &str, state: MemberState) -> PeerReport {
-    let unreached =
-        ConnectFailure { address: format!("{node}:7400"), error: "timed out".to_owned(), duration_ms: 180_000 };
+    let unreached = ConnectFailure {
+        address: format!("{node}:7400"),
+        error: "timed out".to_owned(),
+        duration_ms: 180_000,
+        reported_cause: None,
+    };
     PeerReport { state, connect_failure: Some(unreached), ..observation(node) }
 }
 

@@ -4,6 +4,7 @@
 
 #[cfg(feature = "server")]
 pub mod collection;
+pub mod connect_failure;
 #[cfg(feature = "server")]
 pub mod finding_kind;
 pub mod hash;

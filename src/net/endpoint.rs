@@ -11,11 +11,12 @@ use rustls::crypto::CryptoProvider;
 use tokio::sync::{Notify, mpsc};
 
 use crate::common::env::Env;
+use crate::model::connect_failure::ConnectFailureCause;
 use crate::model::types::NodeName;
 use crate::net::accept::ConnectionSources;
 use crate::net::chain::ChainLink;
 use crate::net::connection::{Connection, ConnectionParts, ConnectionShared};
-use crate::net::counters::NetCounters;
+use crate::net::counters::{HandshakeFailure, NetCounters};
 use crate::net::duplex::{Duplex, Offers};
 use crate::net::error::{CloseCode, NetError, connection_lost, handshake_failure};
 use crate::net::established::{Authenticator, Established, Rejection};
@@ -256,7 +257,11 @@ impl Endpoint {
         })?;
         let established = self.0.authenticator.outgoing(quic, started).map_err(|Rejection { kind, message }| {
             self.0.counters.record_handshake_failure(kind);
-            NetError::refused(&label, message)
+            let cause = match kind {
+                HandshakeFailure::Protocol => ConnectFailureCause::OldRelease,
+                _ => ConnectFailureCause::Certificate,
+            };
+            NetError::refused(&label, message, cause)
         })?;
         self.0.counters.handshakes_ok.increment();
         Ok(established)

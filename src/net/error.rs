@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use quinn::{ConnectionError, VarInt};
 
+use crate::model::connect_failure::ConnectFailureCause;
 use crate::net::counters::HandshakeFailure;
 use crate::net::trust::Distrust;
 
@@ -36,6 +37,8 @@ pub enum NetError {
         peer: Arc<str>,
         /// The side that rejected the other, and its reason.
         reason: Arc<str>,
+        /// The kind of that reason.
+        cause: ConnectFailureCause,
     },
     /// The request exceeds the maximum frame size and was not sent. An oversized reply is reported as `Unanswered`.
     #[error("a message of {size} bytes exceeds the limit of {max}")]
@@ -59,8 +62,8 @@ impl NetError {
         Self::Unanswered { peer: peer.into(), reason: reason.as_ref().into() }
     }
 
-    pub(crate) fn refused(peer: &str, reason: impl AsRef<str>) -> Self {
-        Self::Refused { peer: peer.into(), reason: reason.as_ref().into() }
+    pub(crate) fn refused(peer: &str, reason: impl AsRef<str>, cause: ConnectFailureCause) -> Self {
+        Self::Refused { peer: peer.into(), reason: reason.as_ref().into(), cause }
     }
 
     /// Returns whether the request was definitely not executed, so that a retry cannot execute it twice.
@@ -188,15 +191,24 @@ pub(crate) fn connection_lost(peer: &str, error: &ConnectionError) -> NetError {
     // A client may consider the connection established while the server is still verifying the client's certificate.
     // The server executes nothing until it has accepted the certificate, so a TLS alert guarantees that no request was
     // executed.
-    let has_alert = alert(error).is_some();
+    if alert(error).is_some() {
+        let cause = match handshake_failure(error) {
+            HandshakeFailure::Protocol => ConnectFailureCause::Other,
+            _ => ConnectFailureCause::Certificate,
+        };
+        return NetError::refused(peer, reason, cause);
+    }
 
     match error {
-        _ if has_alert => NetError::refused(peer, reason),
-        ConnectionError::VersionMismatch => NetError::refused(peer, reason),
+        ConnectionError::VersionMismatch => NetError::refused(peer, reason, ConnectFailureCause::Other),
         ConnectionError::ApplicationClosed(close)
             if CloseCode::from_code(close.error_code) == Some(CloseCode::Rejected) =>
         {
-            NetError::refused(peer, reason)
+            let cause = match reported_distrust(error) {
+                Some(_) => ConnectFailureCause::Certificate,
+                None => ConnectFailureCause::Other,
+            };
+            NetError::refused(peer, reason, cause)
         }
         _ => NetError::unanswered(peer, reason),
     }

@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::common::env::{Backoff, Env};
 use crate::common::limits;
+use crate::model::connect_failure::ConnectFailureCause;
 use crate::model::types::NodeName;
 use crate::net::connection::Connection;
 use crate::net::duplex::Offer;
@@ -222,7 +223,7 @@ impl Link {
         if negotiated < protocol {
             let reason =
                 format!("the node supports protocol {negotiated}, but this request needs {protocol}; upgrade it");
-            return Err(NetError::refused(&self.0.core.label(), reason));
+            return Err(NetError::refused(&self.0.core.label(), reason, ConnectFailureCause::OldRelease));
         }
 
         Ok(connection)

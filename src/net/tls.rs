@@ -401,7 +401,7 @@ pub fn newest_protocol() -> u8 {
 }
 
 /// Returns the message that rejects a node whose protocol is older than [`OLDEST_NODE_PROTOCOL`]. The rejected node
-/// shows the message too, and `doctor` recognizes its beginning.
+/// shows the message too, and `doctor` of release 0.3.0 recognizes its beginning.
 pub(crate) fn too_old_message(node: &NodeName) -> String {
     let version = env!("CARGO_PKG_VERSION");
     format!("node {node} is too old to run next to version {version}; upgrade it to {OLDEST_NODE_RELEASE} first")

@@ -7,6 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::common::meter::Distribution;
+use crate::model::connect_failure::ConnectFailureCause;
 use crate::model::types::{Namespace, NodeName, Site};
 use crate::model::version::{Dot, Stamp};
 use crate::wire::blob::Blob;
@@ -317,6 +318,22 @@ pub struct ConnectFailure {
     /// The time for which the address has been unreachable, in milliseconds.
     #[serde(rename = "for_ms")]
     pub duration_ms: u64,
+    /// The cause of `error`. This is an [optional field](crate::wire::fields), which release 0.3.0 does not send.
+    #[serde(skip)]
+    pub reported_cause: Option<ConnectFailureCause>,
+}
+
+impl ConnectFailure {
+    /// Returns the cause of the failure to connect to `peer`. If the report has none, derives it from the messages of
+    /// release 0.3.0.
+    pub fn cause(&self, peer: &NodeName) -> ConnectFailureCause {
+        match self.reported_cause {
+            Some(cause) => cause,
+            None if self.error.contains(&format!("node {peer} is too old")) => ConnectFailureCause::OldRelease,
+            None if self.error.contains("certificate") => ConnectFailureCause::Certificate,
+            None => ConnectFailureCause::Other,
+        }
+    }
 }
 
 /// The state of anti-entropy between a node and the other owners of its partitions.
@@ -496,6 +513,7 @@ mod tests {
                     address: "a".to_owned(),
                     error: "w".to_owned(),
                     duration_ms: 11,
+                    reported_cause: Some(ConnectFailureCause::Other),
                 }),
                 losses: 12,
                 indirect_probes: 13,
@@ -510,6 +528,23 @@ mod tests {
                       00026f6b0003040500010607010809010161016200010173010201\
                       0170020a01016101770b0c0d0e010f01017010000101641112 1300";
         assert_eq!(hex(&ExamineReply::Node(Box::new(report))), pinned.replace(' ', ""));
+    }
+
+    #[test]
+    fn reported_cause_overrides_the_text() {
+        use ConnectFailureCause::{Certificate, OldRelease, Other};
+
+        for (error, reported_cause, expected) in [
+            ("address certificate-host:7400: not found", Some(Other), Other),
+            ("reworded", Some(OldRelease), OldRelease),
+            ("its certificate has expired", None, Certificate),
+            ("node p is too old to run next to version 0.3.0", None, OldRelease),
+            ("node n is too old to run next to version 0.3.0", None, Other),
+        ] {
+            let failure =
+                ConnectFailure { address: "a".to_owned(), error: error.to_owned(), duration_ms: 0, reported_cause };
+            assert_eq!(failure.cause(&name("p")), expected, "{error}");
+        }
     }
 
     #[test]

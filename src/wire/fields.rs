@@ -44,6 +44,7 @@ const SETTINGS_ATOMIC: u16 = 12;
 const NAMESPACE_ATOMIC: u16 = 13;
 const DETAILS_RESTORES: u16 = 14;
 const ERROR_CODES: u16 = 15;
+const CONNECT_FAILURE_CAUSE: u16 = 16;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -169,6 +170,14 @@ impl Message for Reply {
                     fields.field(NAMESPACE_ATOMIC, item, &mut info.is_atomic)?;
                     fields.field(NAMESPACE_USAGE, item, &mut info.usage)
                 })
+            }
+            Self::Examined(ExamineReply::Node(report)) => {
+                for (item, peer) in report.peers.iter_mut().enumerate() {
+                    if let Some(failure) = &mut peer.connect_failure {
+                        fields.field(CONNECT_FAILURE_CAUSE, item, &mut failure.reported_cause)?;
+                    }
+                }
+                Ok(())
             }
             Self::Examined(ExamineReply::Details(details)) => fields.field(DETAILS_RESTORES, 0, &mut details.restores),
             Self::Error(error) => fields.error(0, error),

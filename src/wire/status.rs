@@ -13,9 +13,10 @@ use crate::wire::hints::HintsFor;
 use crate::wire::sync::SyncStatus;
 
 /// The beginning of the entry in [`NodeStatus::not_ready`] of a node that is comparing its store with what the other
-/// members remember.
+/// members remember. Released clients search for this phrase, so it is part of the protocol.
 pub const STARTUP_CHECK_PENDING: &str = "the startup check has not finished";
-/// The end of the reason why a node is not ready while a namespace of its configuration is becoming atomic.
+/// The end of the reason why a node is not ready while a namespace of its configuration is becoming atomic. This
+/// phrase is part of the protocol too.
 pub const CONVERSION_PENDING: &str = "is not atomic yet";
 
 /// The status of a node.

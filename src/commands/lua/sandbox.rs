@@ -21,7 +21,7 @@ use crate::commands::lua::redis::{Host, Session, hex, sha1};
 use crate::commands::lua::{bit, cjson, cmsgpack, errors, packing, random, redis, strings};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 
-/// The start of the error for a script with invalid syntax.
+/// The start of the error for a script with invalid syntax. Redis defines this text, and owners of every release send it.
 pub(crate) const COMPILE_ERROR: &str = "ERR Error compiling script (new function): ";
 
 thread_local! {

@@ -17,6 +17,7 @@ use crate::membership::members::call_recorder::CallRecorder;
 use crate::membership::members::failures::FailureHistory;
 use crate::membership::members::peer::{MemberHealth, Peer, PeerSnapshot, SILENCE_DURATION};
 use crate::membership::swim::Record;
+use crate::model::connect_failure::ConnectFailureCause;
 use crate::model::types::{NodeId, NodeName, TraceId};
 use crate::model::version::Ballot;
 use crate::net::link::{Link, LinkSettings, LinkState};
@@ -316,10 +317,15 @@ impl Peers {
         let link = &self.get(node)?.link;
         let LinkState::Down { since, error } = link.state() else { return None };
         let address = link.addresses().into_iter().next().unwrap_or_default();
+        let cause = match error {
+            NetError::Refused { cause, .. } => cause,
+            _ => ConnectFailureCause::Other,
+        };
         Some(ConnectFailure {
             address,
             error: PeerError::from(error).reason.text,
             duration_ms: millis(since.elapsed()),
+            reported_cause: Some(cause),
         })
     }
 
