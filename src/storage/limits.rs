@@ -20,6 +20,9 @@ pub const REDIS_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 pub const STORE_UNSYNCED_MAX: Duration = Duration::from_secs(60);
 /// Minimum sync interval of the embedded engine.
 pub const STORE_SYNC_INTERVAL_MIN: Duration = Duration::from_millis(1);
+/// Maximum number of threads on which the embedded engine reads records. They keep an SSD busy, and each further thread
+/// would cost memory.
+pub const STORE_READ_THREADS: usize = 16;
 /// Number of keys of a bucket that the embedded engine deletes before it yields to other writes.
 pub const STORE_DELETE_STEP: usize = 1_000;
 /// Minimum size of a log file of the embedded engine.

@@ -14,6 +14,8 @@ pub(crate) mod frozen;
 mod idle;
 mod jobs;
 #[cfg(feature = "server")]
+mod pool;
+#[cfg(feature = "server")]
 mod workers;
 
 use std::future::Future;
@@ -27,6 +29,8 @@ pub use failures::PersistentFailure;
 use futures_util::FutureExt;
 pub use idle::PollScheduler;
 pub use jobs::{JobStatus, pause, run_concurrently, track, wait_idle};
+#[cfg(feature = "server")]
+pub(crate) use pool::IoPool;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::sync::oneshot;

@@ -49,7 +49,7 @@ use std::time::Duration;
 
 use tokio::time::{Interval, MissedTickBehavior};
 
-use crate::common::env::{Env, StopOnDrop};
+use crate::common::env::{Env, IoPool, StopOnDrop};
 use crate::model::types::{Bucket, Epoch, Partitions};
 use crate::storage::embedded::core::{Batch, EngineCore};
 use crate::storage::embedded::disk::Directory;
@@ -84,6 +84,9 @@ pub struct EmbeddedOptions {
 #[derive(Clone)]
 pub struct Embedded {
     core: Arc<EngineCore>,
+    /// The threads for reads. Writes need no such limit, because each write loop of the replica has only one in
+    /// flight.
+    readers: IoPool,
     /// Stops the background tasks when the last clone is dropped.
     scope: Arc<StopOnDrop>,
 }
@@ -124,7 +127,8 @@ impl Embedded {
         core.files_changed.notify_one();
         scope.spawn("store.syncer", sync(Arc::downgrade(&core), scope.clone()));
         scope.spawn("store.keeper", maintain(Arc::downgrade(&core), scope.clone()));
-        Self { core, scope: Arc::new(StopOnDrop(scope)) }
+        let readers = IoPool::new(&scope, limits::STORE_READ_THREADS);
+        Self { core, readers, scope: Arc::new(StopOnDrop(scope)) }
     }
 
     pub(super) fn buckets(&self) -> Partitions {
@@ -195,7 +199,7 @@ impl Embedded {
             return Ok(found);
         }
         let storage_keys = storage_keys.to_vec();
-        self.run(move |core| core.get_many(&storage_keys)).await
+        self.read(move |core| core.get_many(&storage_keys)).await
     }
 
     /// Reads records for a read-modify-write. The index holds each record's header. A record is therefore read from
@@ -210,7 +214,7 @@ impl Embedded {
         let uncached: Vec<StorageKey> = uncached.map(|(storage_key, _)| storage_key.clone()).collect();
 
         let read =
-            if uncached.is_empty() { Vec::new() } else { self.run(move |core| core.get_many(&uncached)).await? };
+            if uncached.is_empty() { Vec::new() } else { self.read(move |core| core.get_many(&uncached)).await? };
         let mut read = read.into_iter();
         Ok(cached.into_iter().filter_map(|stored| stored.or_else(|| read.next())).collect())
     }
@@ -234,7 +238,7 @@ impl Embedded {
     }
 
     pub(super) async fn scan(&self, range: ScanRange) -> Result<ScanPage, StoreError> {
-        self.run(move |core| core.scan(&range)).await
+        self.read(move |core| core.scan(&range)).await
     }
 
     pub(super) async fn delete_bucket(&self, bucket: Bucket) -> Result<u64, StoreError> {
@@ -274,11 +278,25 @@ impl Embedded {
         job: impl FnOnce(&EngineCore) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let core = self.core.clone();
+        self.complete(self.core.env.blocking(move || job(&core))).await
+    }
+
+    /// Like [`Self::run`], for a job that only reads.
+    async fn read<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&EngineCore) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let core = self.core.clone();
+        self.complete(self.readers.run(move || job(&core))).await
+    }
+
+    /// Waits for a blocking job, and for the latency of a simulated disk.
+    async fn complete<T>(&self, job: impl Future<Output = Option<Result<T, StoreError>>>) -> Result<T, StoreError> {
         let delay = self.core.disk.delay();
         let _slow = (!delay.is_zero()).then(|| self.core.monitor.begin());
 
         wait(delay / 2).await;
-        let result = self.core.env.blocking(move || job(&core)).await;
+        let result = job.await;
         wait(delay / 2).await;
         result.unwrap_or_else(|| Err(StoreError::Corrupt("a storage operation panicked".to_owned())))
     }
