@@ -207,6 +207,8 @@ struct OperationDriver<'a> {
     /// The number of the latest attempt. `None` if the operation has no conditional write, or if its attempts cannot be
     /// numbered.
     attempt_number: Option<u8>,
+    /// The time that the latest attempt gets at least, before another one supersedes it.
+    attempt_time_min: Duration,
 }
 
 /// The attempts that have ended in one round. A round is one pass through all nodes that may serve the request.
@@ -235,6 +237,7 @@ impl<'a> OperationDriver<'a> {
             may_have_reached_node: false,
             round_counts: RoundCounts::default(),
             attempt_number: shape.exclusive.then_some(0),
+            attempt_time_min: Duration::ZERO,
         }
     }
 
@@ -443,6 +446,7 @@ impl<'a> OperationDriver<'a> {
             Some(_) => AttemptOrder::Superseded,
             None => AttemptOrder::Unordered,
         };
+        let is_inconclusive = order == AttemptOrder::Superseded && has_failed_condition(&reply);
         let result = operation.on_reply(&attempt.sent, order, reply);
         if let Ok(Some(error)) = &result
             && let Some(delay) = error.retry_after()
@@ -451,6 +455,11 @@ impl<'a> OperationDriver<'a> {
         }
 
         let latency = self.record_response(attempt);
+        if is_inconclusive {
+            // Only the latest attempt can confirm a failed condition. If each attempt were repeated as early as this one
+            // was, none of them would still be the latest at its end.
+            self.attempt_time_min = self.attempt_time_min.max(2 * latency);
+        }
         if matches!(&result, Ok(Some(ServeError::Overloaded(_)))) {
             // Rejections are fast. Record a penalty, so that an overloaded node does not attract more traffic.
             attempt
@@ -562,6 +571,12 @@ impl<'a> OperationDriver<'a> {
             return Ok(());
         }
 
+        let remaining = self.attempt_time_min.saturating_sub(self.race.since_last_attempt(now_us));
+        if !self.race.is_empty() && !remaining.is_zero() {
+            self.wake_at = (now + remaining).min(self.call.deadline);
+            return Ok(());
+        }
+
         let silent = self.race.is_silent();
         if self.next_timer == Timer::Hedge
             && (self.postpone_if_early(now, now_us) || !silent && !self.is_slow_or_postpone(now, now_us))
@@ -666,6 +681,11 @@ impl<'a> OperationDriver<'a> {
         }
         std::mem::take(&mut self.failures).give_up(timed_out)
     }
+}
+
+fn has_failed_condition(reply: &Reply) -> bool {
+    let Reply::Put(outcomes) = reply else { return false };
+    outcomes.iter().any(|outcome| matches!(outcome, Err(ServeError::Condition(_))))
 }
 
 /// The failures of the attempts so far.

@@ -1,10 +1,13 @@
 //! Conditional writes: exactly one of several competing writers wins, and a rejected write has no effect.
 
-use bytes::Bytes;
-use dynamomini::client::{CausalContext, Client, ClientError, PutOptions};
-use futures_util::future::join_all;
+use std::time::Duration;
 
-use crate::cluster::Setup;
+use bytes::Bytes;
+use dynamomini::client::{CausalContext, Client, ClientError, Hedging, PutOptions};
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use crate::cluster::{Setup, address};
 use crate::library::{bytes, eventually, on_disks, pinned_each, three_nodes, wait_until_connected, with_cluster};
 use crate::ownership::node;
 
@@ -117,7 +120,7 @@ fn conditional_write_needs_majority_of_owners() {
         // Wait until n1 knows that both peers are down. If it did not, the next write would wait until the client's
         // deadline, and its outcome would be unknown.
         wait_for_peers_up(0).await;
-        let options = PutOptions { timeout: Some(std::time::Duration::from_secs(1)), ..PutOptions::if_absent() };
+        let options = PutOptions { timeout: Some(Duration::from_secs(1)), ..PutOptions::if_absent() };
         let error = client.put("l", "first", options).await.unwrap_err();
         assert!(error.is_retryable() && !error.may_have_applied(), "{error:?}");
         cluster.start_node(2).await;
@@ -128,6 +131,25 @@ fn conditional_write_needs_majority_of_owners() {
         for client in pinned_each(&cluster).await {
             let error = client.put("k", "second", PutOptions::if_absent()).await.unwrap_err();
             assert!(is_condition_failure(&error), "{error:?}");
+        }
+    });
+}
+
+/// The owners are far apart, so the client repeats each attempt before it has ended.
+#[test]
+fn failed_condition_is_final_despite_early_failover() {
+    with_cluster(on_disks(), async |cluster| {
+        let hedging = Hedging { min: Duration::from_millis(2), max: Duration::from_millis(5), percent: 10 };
+        let client = cluster.builder(1).hedging(Some(hedging)).connect().await.unwrap();
+        client.put("k", "first", PutOptions::if_absent()).await.unwrap();
+        for latency in [40, 80, 150].map(Duration::from_millis) {
+            for (one, other) in [(1, 2), (1, 3), (2, 3)] {
+                cluster.network.set_both(address(one).ip(), address(other).ip(), |link| link.latency = latency);
+            }
+            let started = Instant::now();
+            let error = client.put("k", "second", PutOptions::if_absent()).await.unwrap_err();
+            let round_trips = started.elapsed().div_duration_f64(2 * latency);
+            assert!(is_condition_failure(&error) && round_trips < 12.0, "after {round_trips} round trips: {error:?}");
         }
     });
 }
