@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::commands::command::{Command, Run};
+use crate::commands::command::{Command, Flag, KeyAccess, Run};
 use crate::commands::limits;
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::storage::Storage;
@@ -48,6 +48,10 @@ impl<S: Storage> Executor<S> {
         let result = self.evaluate(command, args);
         if result.is_err() {
             self.storage.roll_back(&savepoint);
+        } else if command.access == KeyAccess::Write && !command.has(Flag::AddsData) {
+            // As in Redis, the kind of a command decides. A removal can enlarge the stored form, for example by
+            // dividing a collection into pages, but it is the only way to make room.
+            self.storage.exempt_from_limits(&savepoint);
         }
         self.next_seed();
         result

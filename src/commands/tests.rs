@@ -118,6 +118,8 @@ impl Store for Map {
         }
     }
 
+    fn exempt_from_limits(&self, _: usize) {}
+
     fn release_after(&self, _: usize) {}
 
     fn next_reading(&self, clock: &dyn Fn() -> u64) -> u64 {

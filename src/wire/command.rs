@@ -117,6 +117,9 @@ pub trait Store: PageSource {
     /// Undoes the writes since a savepoint.
     fn roll_back(&self, savepoint: usize);
 
+    /// Declares that the writes since a savepoint must succeed even if the namespace or its owners are full.
+    fn exempt_from_limits(&self, savepoint: usize);
+
     /// Declares that no savepoint after this one is in use, so that the values between them can be freed.
     fn release_after(&self, savepoint: usize);
 

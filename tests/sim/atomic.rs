@@ -587,6 +587,40 @@ fn quota_rejects_a_whole_transaction() {
     });
 }
 
+/// The collections are from before the conversion, so their first change divides them into pages, which are larger.
+#[test]
+fn removals_succeed_at_a_quota() {
+    simulate(12, 0.0, |simulation| async move {
+        let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
+        let client = &mut cluster.listeners.connection(1);
+        let native = cluster.client(1).await;
+        for key in ["popped", "awaited", "trimmed", "scripted", "expiring", "pushed"] {
+            fill(client, &format!("RPUSH {key}"), "element-{}", 1_000).await;
+        }
+        fill(client, "ZADD scores", "{} member-{}", 1_000).await;
+        let mut settings = atomic();
+        settings.max_bytes = Some(1_000);
+        native.alter_namespace(Namespace::default(), settings).await.unwrap();
+        cluster.wait_until_atomic(&[Namespace::default()]).await;
+        sleep(Duration::from_secs(5)).await;
+
+        for command in [
+            "LPOP popped",
+            "BLPOP awaited 1",
+            "MULTI; LTRIM trimmed 1 -1; EXEC",
+            "EVAL return\tredis.call('lpop','scripted') 0",
+            "EXPIRE expiring 100",
+            "ZPOPMIN scores",
+        ] {
+            let reply = run(client, command).await;
+            assert!(!reply.starts_with('-'), "{command}: {reply}");
+        }
+        for command in ["RPUSH pushed more", "MULTI; LPOP popped; SET new longer-than-the-element; EXEC"] {
+            assert!(run(client, command).await.contains("quota"), "{command}");
+        }
+    });
+}
+
 #[test]
 fn eviction_removes_paged_collections() {
     simulate(13, 0.0, |simulation| async move {

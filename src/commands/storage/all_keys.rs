@@ -97,6 +97,10 @@ impl Storage for AllKeys {
         self.store.has_failed()
     }
 
+    fn exempt_from_limits(&self, savepoint: &usize) {
+        self.store.exempt_from_limits(*savepoint);
+    }
+
     fn release_after(&self, savepoint: &usize) {
         self.store.release_after(*savepoint);
     }

@@ -62,6 +62,8 @@ pub(super) trait Storage: Clone + 'static {
         false
     }
 
+    fn exempt_from_limits(&self, _savepoint: &Self::Savepoint) {}
+
     fn release_after(&self, _savepoint: &Self::Savepoint) {}
 
     fn next_reading(&self, clock: &dyn Fn() -> u64) -> u64 {

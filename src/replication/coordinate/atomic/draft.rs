@@ -435,6 +435,15 @@ impl DraftState {
         growth.keys > 0 || growth.bytes > 0
     }
 
+    /// Stops counting the writes since a savepoint as growth. If they free space, it remains available to later writes.
+    fn exempt_from_limits(&mut self, savepoint: usize) {
+        let writes = &mut self.batch.undo[savepoint..];
+        let total = Growth::of(writes);
+        if let Some(last) = writes.last_mut() {
+            last.growth = last.growth.plus(Growth { keys: -total.keys.max(0), bytes: -total.bytes.max(0) });
+        }
+    }
+
     /// Returns the quota that applies to writes. A restore is exempt, and no client can write while it lasts.
     fn quota(&self) -> Option<&QuotaCheck> {
         self.batch.quota.as_ref().filter(|_| self.batch.header.restore().is_none())
@@ -522,6 +531,10 @@ impl Store for Draft {
 
     fn roll_back(&self, savepoint: usize) {
         self.lock().roll_back(savepoint);
+    }
+
+    fn exempt_from_limits(&self, savepoint: usize) {
+        self.lock().exempt_from_limits(savepoint);
     }
 
     fn release_after(&self, savepoint: usize) {
