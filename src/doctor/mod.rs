@@ -12,6 +12,7 @@ mod format;
 mod jobs;
 mod members;
 mod paths;
+mod quotas;
 mod redis_clients;
 mod replicas;
 mod restores;
@@ -154,6 +155,7 @@ fn examine(queries: &[QueryResult]) -> Vec<Finding> {
     let explained: Vec<NodeName> = critical(&findings).flat_map(|finding| finding.nodes.iter().cloned()).collect();
     findings.extend(members::not_ready(queries, &explained));
     findings.extend(restores::find(queries));
+    findings.extend(quotas::find(queries));
     findings.sort_by(|a, b| (a.severity, a.kind, &a.nodes).cmp(&(b.severity, b.kind, &b.nodes)));
     findings
 }

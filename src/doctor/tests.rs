@@ -4,13 +4,15 @@ use crate::doctor::{
     Diagnosis, Examination, Finding, Kind, ProcessState, QueryResult, Severity, diagnose, examine, partial_reports,
 };
 use crate::model::hash::ClusterHash;
-use crate::model::types::{Consistency, Epoch, Namespace, NamespacePolicy, NodeName, Partitions};
+use crate::model::types::{
+    Consistency, Epoch, Namespace, NamespacePolicy, NamespaceUsage, NodeName, Partitions, Quota,
+};
 use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
 use crate::placement::layout::Layout;
 use crate::placement::view::ClusterView;
 use crate::wire::examine::{
     CertificateExpiry, ConnectFailure, DiskSpace, FailingJob, NodeDetails, NodeReport, OpenFiles, PeerReport,
-    RepairState, SiblingWarning, StorageState,
+    QuotaUsage, RepairState, SiblingWarning, StorageState,
 };
 use crate::wire::gc::GcReport;
 use crate::wire::gossip::{MemberState, MemberStatus};
@@ -786,4 +788,22 @@ fn silent_member_is_down_only_if_its_peers_agree() {
     assert_eq!(examine_statuses(&[], &[], &n6).state(&name("n6")), "unreachable");
     assert_eq!(examine_statuses(&n6, &[], &n6).state(&name("n6")), "unreachable");
     assert_eq!(examine_statuses(&n6, &n6, &n6).state(&name("n6")), "down");
+}
+
+#[test]
+fn highest_usage_of_a_quota_is_reported() {
+    let quota = Quota { max_keys: Some(1_000), max_bytes: Some(1 << 20), ..Quota::default() };
+    for (keys, severity, summary) in
+        [(930, Severity::Warning, "has used 93% of its quota"), (1_000, Severity::Critical, "has reached its quota")]
+    {
+        let findings = examine_with(|queries| {
+            for (query, keys) in queries.iter_mut().zip([900, keys, 910]) {
+                let usage = NamespaceUsage { keys, bytes: 1_000 };
+                report(query).details.tight_quotas = vec![QuotaUsage { namespace: Namespace::default(), quota, usage }];
+            }
+        });
+        let [finding] = &findings[..] else { panic!("{findings:?}") };
+        assert_eq!((finding.kind, finding.severity), (Kind::QuotaFull, severity));
+        assert!(finding.summary.contains(summary) && finding.remedy.contains("--max-keys"), "{finding:?}");
+    }
 }

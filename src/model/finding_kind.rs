@@ -39,6 +39,8 @@ pub enum Kind {
     TombstonesBlocked,
     /// An atomic namespace serves no clients, because its restore has not finished.
     RestoreUnfinished,
+    /// A namespace rejects new data because of its quota, or soon will.
+    QuotaFull,
     /// A background job keeps failing.
     JobFailing,
     /// Settings that must match differ between nodes.
@@ -55,7 +57,7 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds, in reporting order.
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 26] = [
         Self::SiteUnreachable,
         Self::NoQuorum,
         Self::MemberDown,
@@ -75,6 +77,7 @@ impl Kind {
         Self::ReplicasDiffer,
         Self::TombstonesBlocked,
         Self::RestoreUnfinished,
+        Self::QuotaFull,
         Self::JobFailing,
         Self::SettingsDiffer,
         Self::RedisLimitation,
@@ -105,6 +108,7 @@ impl Kind {
             Self::ReplicasDiffer => "replicas_differ",
             Self::TombstonesBlocked => "tombstones_blocked",
             Self::RestoreUnfinished => "restore_unfinished",
+            Self::QuotaFull => "quota_full",
             Self::JobFailing => "job_failing",
             Self::SettingsDiffer => "settings_differ",
             Self::RedisLimitation => "redis_limitation",

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::common::meter::Distribution;
 use crate::model::connect_failure::ConnectFailureCause;
-use crate::model::types::{Namespace, NodeName, Site};
+use crate::model::types::{Namespace, NamespaceUsage, NodeName, Quota, Site};
 use crate::model::version::{Dot, Stamp};
 use crate::wire::blob::Blob;
 use crate::wire::data::{GetRequest, KeyRead, PutAck, PutRequest};
@@ -94,6 +94,20 @@ pub struct NodeDetails {
     /// This is an [optional field](crate::wire::fields).
     #[serde(skip)]
     pub restores: Vec<(Namespace, u64)>,
+    /// The namespaces that are within a tenth of their quotas, and that cannot evict keys. This is an optional field too.
+    #[serde(skip)]
+    pub tight_quotas: Vec<QuotaUsage>,
+}
+
+/// The quota of a namespace, and one node's estimate of its usage.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QuotaUsage {
+    /// The namespace.
+    pub namespace: Namespace,
+    /// Its limits and its eviction policy.
+    pub quota: Quota,
+    /// Its live data in the whole cluster.
+    pub usage: NamespaceUsage,
 }
 
 /// Something that Redis clients have tried and that this server does not support.

@@ -45,6 +45,7 @@ const NAMESPACE_ATOMIC: u16 = 13;
 const DETAILS_RESTORES: u16 = 14;
 const ERROR_CODES: u16 = 15;
 const CONNECT_FAILURE_CAUSE: u16 = 16;
+const DETAILS_TIGHT_QUOTAS: u16 = 17;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -179,7 +180,10 @@ impl Message for Reply {
                 }
                 Ok(())
             }
-            Self::Examined(ExamineReply::Details(details)) => fields.field(DETAILS_RESTORES, 0, &mut details.restores),
+            Self::Examined(ExamineReply::Details(details)) => {
+                fields.field(DETAILS_RESTORES, 0, &mut details.restores)?;
+                fields.field(DETAILS_TIGHT_QUOTAS, 0, &mut details.tight_quotas)
+            }
             Self::Error(error) => fields.error(0, error),
             Self::Put(outcomes) => fields.outcomes(outcomes),
             Self::Get(outcomes) => fields.outcomes(outcomes),

@@ -15,6 +15,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::exposition::{self, Family};
+use crate::ownership::cli;
 use crate::processes::{Cluster, eventually, report_skip, run, send_signal, stderr};
 
 /// The page that documents the alerts.
@@ -146,6 +147,12 @@ async fn metrics_and_health_endpoints_reflect_node_state() {
 #[tokio::test]
 async fn alerts_and_dashboard_use_existing_metrics() {
     let cluster = Cluster::start(&["--storage", "memory"]).await;
+    // The metrics of quotas exist only once a namespace with a quota has been counted.
+    cli(&cluster, "namespace set default --max-keys 1000 --max-bytes 1MiB").await;
+    eventually("the usage is counted", async || {
+        metrics(cluster.field(0, "admin")).await.contains_key("dynamomini_namespace_keys")
+    })
+    .await;
     let families = metrics(cluster.field(0, "admin")).await;
     let is_name_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let is_metric = |word: &&str| word.starts_with("dynamomini_") || word.starts_with("process_");

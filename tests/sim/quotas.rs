@@ -7,11 +7,13 @@ use dynamomini::cluster::NamespaceSettings;
 use dynamomini::resp::Settings;
 use dynamomini::storage::Durability;
 use dynamomini::types::{EvictionPolicy, Namespace};
+use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, Setup};
 use crate::listeners;
 use crate::network::Conditions;
+use crate::ownership::node;
 use crate::resp_client::{Connection, Reply};
 use crate::world::{Simulation, simulate};
 
@@ -63,6 +65,15 @@ async fn count_live(redis: &mut Connection, prefix: &str, count: usize) -> usize
         live += usize::from(redis.call(&format!("GET {prefix}{index}")).await == Reply::bulk("v"));
     }
     live
+}
+
+/// Checks whether the first node reports a quota to `doctor`.
+async fn reports_quota(cluster: &Cluster) -> bool {
+    let client = cluster.client(2).await;
+    let details = client.examine(&node(1), ExamineRequest::Details).await.unwrap();
+    let ExamineReply::Details(details) = details else { panic!("{details:?}") };
+    client.close().await;
+    !details.tight_quotas.is_empty()
 }
 
 async fn assert_over_quota(redis: &mut Connection, command: &str, limit: &str) {
@@ -125,6 +136,17 @@ fn byte_quota_rejects_growth_and_reports_usage() {
         sleep(PROMPT).await;
         assert_eq!(redis.call(&format!("SET limited:b {}", "x".repeat(101))).await, Reply::ok());
     });
+}
+
+#[test]
+fn quota_is_reported_before_writes_fail() {
+    for (policy, expected) in [("noeviction", true), ("allkeys-lru", false)] {
+        simulate(1, 0.0, move |simulation| async move {
+            let (cluster, _, mut redis) = start(simulation, 3, settings(Some(20), None, policy)).await;
+            set_all(&mut redis, "limited:", 18, "").await;
+            assert_eq!(reports_quota(&cluster).await, expected, "{policy}");
+        });
+    }
 }
 
 #[test]

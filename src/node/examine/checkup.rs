@@ -17,7 +17,8 @@ use crate::replication::repair::{gc, sync};
 use crate::replication::transfer::tasks;
 use crate::storage::{MemoryPressure, MemoryReport};
 use crate::wire::examine::{
-    CertificateExpiry, FailingJob, NodeDetails, NodeLoad, NodeReport, OpenFiles, PeerReport, StorageAlert, StorageState,
+    CertificateExpiry, FailingJob, NodeDetails, NodeLoad, NodeReport, OpenFiles, PeerReport, QuotaUsage, StorageAlert,
+    StorageState,
 };
 use crate::wire::gossip::MemberState;
 use crate::wire::tasks::Task;
@@ -76,11 +77,26 @@ pub(super) async fn details(core: &Core) -> NodeDetails {
         failing_jobs: failing_jobs(&core.env),
         redis_limitations: core.redis_limitations.report(),
         restores: core.atomic.unfinished_restores().await,
+        tight_quotas: tight_quotas(core),
         catalog_version: Some(view.catalog().version),
         crl_problems: crl_problems(&core.peers.endpoint().trust().material(), core.env.wall_ms()),
         accepted_findings: core.process.accepted_findings.iter().map(|kind| kind.as_str().to_owned()).collect(),
         site_rtts_us: site_rtts_us.into_iter().collect(),
     }
+}
+
+/// Returns the namespaces that reject new data because of their quotas, or that soon will.
+fn tight_quotas(base: &NodeHandles) -> Vec<QuotaUsage> {
+    let view = base.view();
+    let mut tight = Vec::new();
+    for (namespace, quota) in &view.catalog().quotas {
+        let usage = view.keyspace(namespace).and_then(|keyspace| base.replica.usage().estimate_if_tight(keyspace));
+        if let Some(usage) = usage {
+            tight.push(QuotaUsage { namespace: namespace.clone(), quota: *quota, usage });
+        }
+    }
+    tight.truncate(limits::REPORTED_NAMESPACES_MAX);
+    tight
 }
 
 /// Returns the reason why `tls.crl` was not loaded, and a description of each list that is overdue.

@@ -151,6 +151,11 @@ impl KeyspaceUsage {
             .filter(|_| self.is_known)
     }
 
+    /// Returns the usage that writes are checked against. A cache has none for as long as it can evict keys.
+    fn enforced(&self) -> Option<NamespaceUsage> {
+        self.estimate().filter(|_| !self.quota.is_cache() || self.is_stuck)
+    }
+
     fn is_near_quota(&self) -> bool {
         let usage = self.estimate().unwrap_or_default();
         let is_near = |amount: u64, max: Option<u64>| max.is_some_and(|max| amount >= max - max / 10);
@@ -241,6 +246,12 @@ impl UsageTable {
         counted.fold(none, |total, partition| replaced(total, none, partition.usage))
     }
 
+    /// Like [`Self::estimate`], but only for a keyspace that is near its quota, and that rejects writes at that quota.
+    pub(crate) fn estimate_if_tight(&self, keyspace: &Keyspace) -> Option<NamespaceUsage> {
+        let keyspaces = self.keyspaces.lock();
+        keyspaces.get(keyspace).filter(|usage| usage.is_near_quota())?.enforced()
+    }
+
     /// Returns the state of a key's keyspace, or `None` if the keyspace is not tracked.
     pub(super) fn quota_state(&self, key: &[u8]) -> Option<QuotaState> {
         if !self.is_active() {
@@ -248,10 +259,7 @@ impl UsageTable {
         }
         let keyspaces = self.keyspaces.lock();
         let usage = keyspaces.get(record::keyspace_of(key)?)?;
-        Some(QuotaState {
-            quota: usage.quota,
-            enforced: usage.estimate().filter(|_| !usage.quota.is_cache() || usage.is_stuck),
-        })
+        Some(QuotaState { quota: usage.quota, enforced: usage.enforced() })
     }
 
     /// Records whether a cache is unable to evict keys.

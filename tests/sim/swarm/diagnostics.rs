@@ -167,6 +167,7 @@ impl<'a> Inspection<'a> {
             Kind::RecordsLost => named.iter().all(|node| self.injector.has_lost_data(*node)),
             Kind::RedisLimitation => self.plan.has(Feature::Ledger) && self.plan.converts_ledger(),
             Kind::RestoreUnfinished => self.plan.has(Feature::Restores),
+            Kind::QuotaFull => self.plan.has(Feature::Quotas) || self.plan.has(Feature::CollectionQuota),
             Kind::TooManySiblings => self.plan.has(Feature::Carts) || self.plan.has(Feature::Locks),
             Kind::StorageUnhealthy if named.iter().all(|node| self.injector.has_lost_data(*node)) => true,
             Kind::StorageUnhealthy | Kind::DiskAlmostFull => has_recent(Layer::Disk) || has_recent(Layer::Memory),
