@@ -3,12 +3,12 @@
 //! An eviction is a delete on the condition that the key is unchanged. Consensus orders it like any other write, and its
 //! tombstone hides every older value.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::{pause, track, wait_idle};
@@ -35,7 +35,8 @@ use crate::wire::rpc::KeyContext;
 
 /// The pause after a pass that had little to do. It lets evictions share batches.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
-/// The longest time between two passes, which is also the pause after a pass that could not evict.
+/// The longest time between two passes through a cache that exceeds its quota, and between two measurements of the store.
+/// It is also the pause after a pass that could not evict.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two measurements of a store that has no shortage.
 const SHORTAGE_INTERVAL: Duration = Duration::from_millis(100);
@@ -58,45 +59,79 @@ struct Evictor {
     resume_at: Option<Instant>,
 }
 
-/// Runs the eviction loop.
+/// Runs the eviction loop. Without a shortage, it examines only the caches that exceed their quotas.
 pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
     let coordinator = atomic.coordinator();
     let usage = coordinator.replica.usage();
+    let mut view = coordinator.view();
+    let mut caches = owned_caches(coordinator.id, &view);
     let mut evictors: BTreeMap<Keyspace, Evictor> = BTreeMap::new();
-    let (mut shortage, mut measured) = (Shortage::default(), Instant::now());
-    let (mut view, mut caches) = (coordinator.view(), None);
+    let mut shortage = Shortage::default();
+    let mut measured = Instant::now();
+    // The caches to examine next, and those to examine at `retry_at` unless they are written first.
+    let mut due: BTreeSet<Keyspace> = caches.keys().cloned().collect();
+    let mut deferred: BTreeSet<Keyspace> = BTreeSet::new();
+    let mut retry_at = Instant::now();
     loop {
         if revision(&coordinator.view()) != revision(&view) {
-            (view, caches) = (coordinator.view(), None);
+            view = coordinator.view();
+            caches = owned_caches(coordinator.id, &view);
+            evictors.retain(|keyspace, _| caches.contains_key(keyspace));
+            due = caches.keys().cloned().collect();
         }
-        let caches = caches.get_or_insert_with(|| {
-            Vec::from_iter(tracked(coordinator.id, &view).into_iter().filter(|tracked| tracked.quota.is_cache()))
-        });
-        evictors.retain(|keyspace, _| caches.iter().any(|cache| cache.keyspace == *keyspace));
         if caches.is_empty() {
             wait_idle(coordinator.views.wait_until(|latest| revision(latest) != revision(&view))).await;
             continue;
         }
 
+        due.append(&mut usage.take_pressed());
+        if retry_at <= Instant::now() {
+            due.append(&mut deferred);
+            retry_at = Instant::now() + INTERVAL;
+        }
         if shortage != Shortage::default() || measured.elapsed() >= SHORTAGE_INTERVAL {
             let result = coordinator.replica.shortage().await;
             track("measure the free space of the store", "", &result);
-            (shortage, measured) = (result.unwrap_or_default(), Instant::now());
+            shortage = result.unwrap_or_default();
+            measured = Instant::now();
         }
-        let local: Vec<NamespaceUsage> = caches.iter().map(|cache| usage.sum(&cache.keyspace, &cache.owned)).collect();
+        let mut shares: BTreeMap<&Keyspace, NamespaceUsage> = BTreeMap::new();
+        if shortage != Shortage::default() {
+            let local: Vec<NamespaceUsage> = caches.keys().map(|keyspace| usage.local(keyspace)).collect();
+            shares.extend(caches.keys().zip(divide(shortage, &local)));
+            shares.retain(|_, share| *share != NamespaceUsage::default());
+            due.extend(shares.keys().copied().cloned());
+        }
+
         let mut evicted = 0;
-        for (cache, share) in caches.iter().zip(divide(shortage, &local)) {
-            let evictor = evictors.entry(cache.keyspace.clone()).or_default();
-            evicted += evictor.pass(&atomic, &view, cache, share).await;
+        for keyspace in std::mem::take(&mut due) {
+            let Some(cache) = caches.get(&keyspace) else { continue };
+            let share = shares.get(&keyspace).copied();
+            let evictor = evictors.entry(keyspace.clone()).or_default();
+            let count = evictor.pass(&atomic, &view, cache, share.unwrap_or_default()).await;
+            evicted += count;
+            if count > 0 {
+                due.insert(keyspace);
+            } else if share.is_some() || usage.is_pressed(&keyspace) {
+                deferred.insert(keyspace);
+            } else {
+                evictor.failing_since = None;
+            }
         }
 
         if evicted == 0 {
-            drop(wait_idle(timeout(INTERVAL, usage.cache_written.notified())).await);
+            drop(wait_idle(timeout_at(retry_at, usage.cache_written.notified())).await);
         }
         if evicted < limits::EVICTION_BATCH_MAX / 8 {
             pause(BATCH_DELAY).await;
         }
     }
+}
+
+/// Returns the caches of which a node owns a part.
+fn owned_caches(node: NodeId, view: &ClusterView) -> BTreeMap<Keyspace, Tracked> {
+    let caches = tracked(node, view).into_iter().filter(|tracked| tracked.quota.is_cache());
+    caches.map(|cache| (cache.keyspace.clone(), cache)).collect()
 }
 
 /// Divides a shortage among the caches, in proportion to their local sizes. Each cache frees only half of its share at a
@@ -147,7 +182,7 @@ impl Evictor {
     ) -> usize {
         let coordinator = atomic.coordinator();
         let (usage, keyspace) = (coordinator.replica.usage(), &cache.keyspace);
-        let ring = view.keyspaces().find(|(known, _)| *known == keyspace).and_then(|(_, copies)| view.ring(copies));
+        let ring = Namespace::new(keyspace.namespace()).ok().and_then(|namespace| view.ring_of(&namespace));
         let Some((ring, total)) = ring.zip(usage.estimate(keyspace)) else { return 0 };
         let register =
             atomic_namespace(view, keyspace).map(|namespace| view.place(&namespace, &InternalKey::Register.key(&[])).1);

@@ -4,7 +4,8 @@
 //! count includes the records that were live at the time of its scan, so an expired key counts until the next scan. Keys
 //! are spread evenly, so the owned partitions are a fair sample of the whole namespace.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
@@ -46,7 +47,9 @@ pub(crate) struct UsageTable {
     is_active: AtomicBool,
     keyspaces: Mutex<BTreeMap<Keyspace, KeyspaceUsage>>,
     recency: RwLock<Recency>,
-    /// Notified when a cache has been written.
+    /// The caches that have changed since the eviction loop last asked, and were then under pressure.
+    pressed: Mutex<BTreeSet<Keyspace>>,
+    /// Notified when the usage of a cache has changed.
     pub(crate) cache_written: Notify,
 }
 
@@ -73,6 +76,8 @@ struct KeyspaceUsage {
     is_stuck: bool,
     /// Whether a cache is being written faster than it evicts, so that its writes must wait.
     is_behind: bool,
+    /// The wall-clock times at which no partition needs a scan. Any change of a partition empties the range.
+    current_during: Range<u64>,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -162,7 +167,16 @@ impl KeyspaceUsage {
         is_near(usage.keys, self.quota.max_keys) || is_near(usage.bytes, self.quota.max_bytes)
     }
 
+    /// Checks whether this is a cache that exceeds its quota, or that rejects or delays writes.
+    fn is_pressed(&self) -> bool {
+        let usage = self.estimate().unwrap_or_default();
+        let exceeds = |amount: u64, max: Option<u64>| max.is_some_and(|max| amount > max);
+        let is_over_quota = exceeds(usage.keys, self.quota.max_keys) || exceeds(usage.bytes, self.quota.max_bytes);
+        self.quota.is_cache() && (is_over_quota || self.is_stuck || self.is_behind)
+    }
+
     fn add_up(&mut self) {
+        self.current_during = 0..0;
         let counted = || self.owned.values().filter(|partition| partition.counted_at.is_some());
         let none = NamespaceUsage::default();
         self.total = counted().fold(none, |total, partition| replaced(total, none, partition.usage));
@@ -172,8 +186,14 @@ impl KeyspaceUsage {
 
 impl UsageTable {
     pub(super) fn new(hash: ClusterHash) -> Self {
-        let (is_active, keyspaces, recency, cache_written) = Default::default();
-        Self { hash, is_active, keyspaces, recency, cache_written }
+        Self {
+            hash,
+            is_active: AtomicBool::new(false),
+            keyspaces: Mutex::default(),
+            recency: RwLock::default(),
+            pressed: Mutex::default(),
+            cache_written: Notify::new(),
+        }
     }
 
     /// Checks whether any of these namespaced keys belongs to a tracked keyspace.
@@ -207,6 +227,7 @@ impl UsageTable {
                 counting: None,
                 is_stuck: false,
                 is_behind: false,
+                current_during: 0..0,
             };
             usage.add_up();
             keyspaces.insert(keyspace, usage);
@@ -237,6 +258,33 @@ impl UsageTable {
     /// Returns the estimated usage of a keyspace in the whole cluster, or `None` if it has not been counted.
     pub(crate) fn estimate(&self, keyspace: &Keyspace) -> Option<NamespaceUsage> {
         self.keyspaces.lock().get(keyspace)?.estimate()
+    }
+
+    /// Returns the usage of all owned partitions.
+    pub(crate) fn local(&self, keyspace: &Keyspace) -> NamespaceUsage {
+        self.keyspaces.lock().get(keyspace).map(|usage| usage.total).unwrap_or_default()
+    }
+
+    /// Checks whether a keyspace is a cache that exceeds its quota, or that rejects or delays writes.
+    pub(crate) fn is_pressed(&self, keyspace: &Keyspace) -> bool {
+        self.keyspaces.lock().get(keyspace).is_some_and(KeyspaceUsage::is_pressed)
+    }
+
+    /// Returns the caches that were [pressed](Self::is_pressed) after a change since the last call.
+    pub(crate) fn take_pressed(&self) -> BTreeSet<Keyspace> {
+        std::mem::take(&mut self.pressed.lock())
+    }
+
+    /// Reports a change in the usage of a keyspace to the eviction loop.
+    fn report_change(&self, keyspaces: &BTreeMap<Keyspace, KeyspaceUsage>, name: &str) {
+        let Some((keyspace, usage)) = keyspaces.get_key_value(name) else { return };
+        if usage.is_pressed() {
+            self.pressed.lock().insert(keyspace.clone());
+        }
+        // A cache within its quota can still cause a shortage.
+        if usage.quota.is_cache() {
+            self.cache_written.notify_one();
+        }
     }
 
     /// Returns the usage of some owned partitions.
@@ -293,10 +341,11 @@ impl UsageTable {
 
     /// Ends the changes that [`Self::begin`] has kept. A batch that has failed may have been stored anyway.
     pub(super) fn end(&self, changes: &[UsageChange], is_stored: bool) {
-        let (mut keyspaces, mut has_cache) = (self.keyspaces.lock(), false);
+        let mut keyspaces = self.keyspaces.lock();
         for UsageChange { key, before, after } in changes {
             let Some((usage, id)) = self.locate(&mut keyspaces, key) else { continue };
             let Some(partition) = usage.owned.get_mut(&id) else { continue };
+            usage.current_during = 0..0;
             partition.ended = (partition.ended + 1).min(partition.begun);
             if !is_stored {
                 partition.inexact_since = Some(partition.begun);
@@ -307,11 +356,14 @@ impl UsageTable {
                 partition.next_expiry =
                     live.map_or(partition.next_expiry, |after| after.live_until.min(partition.next_expiry));
                 usage.total = replaced(usage.total, old, partition.usage);
-                has_cache |= usage.quota.is_cache();
             }
         }
-        if has_cache {
-            self.cache_written.notify_one();
+
+        let mut previous = None;
+        for name in changes.iter().filter_map(|change| record::keyspace_of(&change.key)) {
+            if previous.replace(name) != Some(name) {
+                self.report_change(&keyspaces, name);
+            }
         }
     }
 
@@ -329,8 +381,16 @@ impl UsageTable {
     pub(crate) fn due(&self, wall_ms: u64) -> Vec<(Keyspace, PartitionId)> {
         let mut due = Vec::new();
         for (keyspace, usage) in self.keyspaces.lock().iter_mut() {
+            if usage.current_during.contains(&wall_ms) {
+                continue;
+            }
             let is_urgent = usage.is_near_quota();
+            let mut current_during = 0..u64::MAX;
             for (id, partition) in &mut usage.owned {
+                let exact_at = partition.counted_at.filter(|_| partition.inexact_since.is_none());
+                current_during.start = current_during.start.max(exact_at.unwrap_or(u64::MAX));
+                current_during.end = current_during.end.min(partition.next_expiry);
+
                 let is_quiet = partition
                     .inexact_since
                     .as_mut()
@@ -344,6 +404,7 @@ impl UsageTable {
                     due.push((keyspace.clone(), *id));
                 }
             }
+            usage.current_during = current_during;
         }
         due
     }
@@ -374,6 +435,8 @@ impl UsageTable {
         partition.inexact_since = (!is_exact).then_some(partition.begun);
         usage.total = replaced(usage.total, old, count.usage);
         usage.is_known |= usage.counted == usage.owned.len() as u64;
+        usage.current_during = 0..0;
+        self.report_change(&keyspaces, keyspace.as_str());
     }
 
     /// Records the read of a key, if its keyspace evicts the least recently used keys.
