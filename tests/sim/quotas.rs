@@ -186,6 +186,35 @@ fn cache_keeps_the_keys_that_are_read() {
 }
 
 #[test]
+fn value_that_can_never_fit_evicts_nothing() {
+    for is_atomic in [false, true] {
+        simulate(1, 0.0, move |simulation| async move {
+            let mut settings = settings(None, Some(20_000), "allkeys-lru");
+            settings.atomic = Some(is_atomic);
+            let (cluster, client, mut redis) = start(simulation, 3, settings).await;
+            if is_atomic {
+                cluster.wait_until_atomic(&[limited()]).await;
+            }
+            set_all(&mut redis, "limited:", 20, "").await;
+            let part = "x".repeat(12_000);
+            assert_eq!(redis.call(&format!("SET limited:large {part}")).await, Reply::ok());
+
+            let members = format!(" {}", "x".repeat(100)).repeat(300);
+            for command in [
+                format!("SET limited:new {part}{part}"),
+                format!("APPEND limited:large {part}"),
+                format!("RPUSH limited:list{members}"),
+            ] {
+                assert_over_quota(&mut redis, &command, "--max-bytes").await;
+            }
+            assert_eq!(client.set("new", part.repeat(2)).await.unwrap_err().kind(), ErrorKind::Limit);
+            sleep(SETTLE_TIME).await;
+            assert_eq!(count_live(&mut redis, "limited:", 20).await, 20);
+        });
+    }
+}
+
+#[test]
 fn volatile_ttl_evicts_the_keys_that_expire_first() {
     simulate(1, 0.0, |simulation| async move {
         let (_cluster, client, mut redis) = start(simulation, 3, settings(Some(90), None, "volatile-ttl")).await;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use crate::common::meter::quantity;
-use crate::model::record;
+use crate::model::keyspace::Keyspace;
 use crate::model::types::{NamespaceUsage, Quota};
 use crate::replication::limits;
 use crate::replication::replica::usage::{self, QuotaState, UsageTable};
@@ -17,7 +17,7 @@ use crate::wire::error::ServeError;
 /// The limits that apply to a write of one key.
 #[derive(Debug, Clone)]
 pub(crate) struct QuotaCheck {
-    namespace: String,
+    keyspace: Keyspace,
     key_len: usize,
     quota: Quota,
     usage: Option<NamespaceUsage>,
@@ -28,27 +28,54 @@ pub(crate) struct QuotaCheck {
 impl QuotaCheck {
     /// Returns the check for a namespaced key, or `None` if every write of the key fits.
     pub(crate) fn new(table: &UsageTable, memory: impl FnOnce() -> MemoryState, key: &[u8]) -> Option<Self> {
-        let QuotaState { quota, enforced } = table.quota_state(key)?;
+        let QuotaState { keyspace, quota, enforced } = table.quota_state(key)?;
         let yields_memory = quota.is_cache() && memory().pressure >= MemoryPressure::High;
-        (enforced.is_some() || yields_memory).then(|| Self {
-            namespace: record::namespace_of(key).unwrap_or_default().to_owned(),
-            key_len: usage::user_key_len(key),
-            quota,
-            usage: enforced,
-            yields_memory,
-        })
+        let check = Self { keyspace, key_len: usage::user_key_len(key), quota, usage: enforced, yields_memory };
+        (check.limits_growth() || check.cache_bytes().is_some()).then_some(check)
+    }
+
+    /// Checks whether a write can be rejected because of the data that the namespace already has.
+    pub(crate) fn limits_growth(&self) -> bool {
+        self.usage.is_some() || self.yields_memory
+    }
+
+    /// Returns the quota of bytes if the namespace is a cache.
+    pub(crate) fn cache_bytes(&self) -> Option<u64> {
+        self.quota.max_bytes.filter(|_| self.quota.is_cache())
+    }
+
+    /// Checks whether [`Self::admit`] could reject a value of this size.
+    pub(crate) fn may_reject(&self, new_len: usize) -> bool {
+        self.limits_growth() || self.cache_bytes().is_some_and(|max| (self.key_len + new_len) as u64 > max)
+    }
+
+    /// Checks that a key with its value of this total size fits into an empty cache. The cache would otherwise evict all
+    /// other keys, and then this one.
+    pub(crate) fn admit_size(&self, bytes: u64) -> Result<(), ServeError> {
+        let Some(max) = self.cache_bytes().filter(|max| bytes > *max) else { return Ok(()) };
+        Err(ServeError::over_quota(&format!(
+            "namespace {} is limited to {} (--max-bytes), and the value alone needs {}; raise the limit with \
+             `dynamomini namespace set`",
+            self.keyspace.namespace(),
+            quantity::bytes(max),
+            quantity::bytes(bytes)
+        )))
     }
 
     /// Checks a write that replaces a value of `old_len` bytes, or no value, with `new_len` bytes. A write that adds
     /// nothing always fits.
     pub(crate) fn admit(&self, old_len: Option<usize>, new_len: usize) -> Result<(), ServeError> {
         let added_bytes = old_len.map_or(self.key_len + new_len, |old_len| new_len.saturating_sub(old_len));
+        if added_bytes > 0 {
+            self.admit_size((self.key_len + new_len) as u64)?;
+        }
         self.admit_growth(u64::from(old_len.is_none()), added_bytes as u64)
     }
 
     /// Checks that the namespace has room for more keys and bytes.
     pub(crate) fn admit_growth(&self, added_keys: u64, added_bytes: u64) -> Result<(), ServeError> {
-        let Self { namespace, quota, .. } = self;
+        let namespace = self.keyspace.namespace();
+        let quota = self.quota;
         if added_keys > 0 && self.yields_memory {
             let text = format!("this node is close to its memory limit, and the cache {namespace} takes no new keys");
             return Err(storage_error(&StoreError::Full(text)));
@@ -113,11 +140,13 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::types::{EvictionPolicy, Namespace};
 
     fn check(max_keys: Option<u64>, max_bytes: Option<u64>) -> QuotaCheck {
         let (quota, usage) =
             (Quota { max_keys, max_bytes, ..Quota::default() }, NamespaceUsage { keys: 10, bytes: 100 });
-        QuotaCheck { namespace: "n".to_owned(), key_len: 3, quota, usage: Some(usage), yields_memory: false }
+        let keyspace = Keyspace::configured(&Namespace::default());
+        QuotaCheck { keyspace, key_len: 3, quota, usage: Some(usage), yields_memory: false }
     }
 
     #[test]
@@ -130,6 +159,16 @@ mod tests {
         assert!(check(None, Some(107)).admit(None, 5).unwrap_err().is_over_quota());
         assert!(check(None, Some(50)).admit(Some(20), 20).is_ok());
         assert!(check(None, Some(100)).admit(Some(20), 21).is_err());
+    }
+
+    #[test]
+    fn cache_rejects_only_a_value_that_can_never_fit() {
+        let mut check = QuotaCheck { usage: None, ..check(None, Some(50)) };
+        check.quota.eviction = EvictionPolicy::AllKeysLru;
+        assert!(check.admit(None, 47).is_ok() && !check.may_reject(47));
+        assert!(check.admit(None, 48).unwrap_err().is_over_quota() && check.may_reject(48));
+        assert!(check.admit(Some(47), 48).is_err());
+        assert!(check.admit(Some(60), 55).is_ok());
     }
 
     #[test]

@@ -105,8 +105,9 @@ pub(crate) struct Count {
 }
 
 /// The state from which a write to a keyspace is admitted or rejected.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(super) struct QuotaState {
+    pub(super) keyspace: Keyspace,
     pub(super) quota: Quota,
     /// The usage, if a write that would exceed the quota must fail.
     pub(super) enforced: Option<NamespaceUsage>,
@@ -306,8 +307,8 @@ impl UsageTable {
             return None;
         }
         let keyspaces = self.keyspaces.lock();
-        let usage = keyspaces.get(record::keyspace_of(key)?)?;
-        Some(QuotaState { quota: usage.quota, enforced: usage.enforced() })
+        let (keyspace, usage) = keyspaces.get_key_value(record::keyspace_of(key)?)?;
+        Some(QuotaState { keyspace: keyspace.clone(), quota: usage.quota, enforced: usage.enforced() })
     }
 
     /// Records whether a cache is unable to evict keys.

@@ -3,7 +3,7 @@
 //! This performs no I/O. The [sequencer](super::sequencer) calls [`Batch::run`], loads what was missing, and calls it
 //! again. No result may leave the node before the batch's register has been chosen or confirmed.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use rand::Rng;
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::common::knobs::Knob;
 use crate::common::meter::quantity;
-use crate::model::internal_key::InternalKey;
+use crate::model::internal_key::{self, InternalKey};
 use crate::model::types::NodeId;
 use crate::replication::coordinate::atomic::draft::{Draft, DraftState, Failure};
 use crate::replication::coordinate::atomic::execute::Environment;
@@ -20,6 +20,7 @@ use crate::replication::coordinate::atomic::request::{Request, SessionRecord};
 use crate::replication::coordinate::atomic::space::Space;
 use crate::replication::coordinate::atomic::waiters::{Ticket, Waiters};
 use crate::replication::limits;
+use crate::replication::replica::quota::QuotaCheck;
 use crate::wire::atomic::{Bundle, BundleReply, Outcome, Output, RegisterHeader, Transaction, Wait};
 use crate::wire::blob;
 use crate::wire::command::LiveValue;
@@ -115,6 +116,7 @@ pub(super) struct Batch {
     /// Whether the nodes that were probed during this batch have responded.
     pub(super) responsive: BTreeMap<NodeId, bool>,
     pub(super) space: Space,
+    pub(super) quota: Option<QuotaCheck>,
     /// Whether the batch takes no further transactions.
     pub(super) is_closed: bool,
     work: Work,
@@ -140,6 +142,7 @@ impl Batch {
             blocked: Vec::new(),
             responsive: BTreeMap::new(),
             space: Space::Available,
+            quota: None,
             is_closed: false,
             work: Work::default(),
         }
@@ -427,6 +430,9 @@ impl Batch {
         if !fits {
             return Err(Attempt::failed(Space::error()));
         }
+        if let Some(quota) = &self.quota {
+            check_value_sizes(quota, draft, baseline.savepoint).map_err(Attempt::failed)?;
+        }
         draft.check_quota(baseline.savepoint).map_err(Attempt::failed)?;
         Ok(outcome)
     }
@@ -535,6 +541,28 @@ impl Batch {
         self.is_closed = false;
         std::mem::take(&mut self.work).completed
     }
+}
+
+/// Checks that each key and collection that was written since a savepoint could fit into a cache. Only the written pages
+/// of a collection count, because its whole size is unknown.
+fn check_value_sizes(quota: &QuotaCheck, draft: &DraftState, savepoint: usize) -> Result<(), ServeError> {
+    let is_large = quota.cache_bytes().is_some_and(|max| draft.batch.changes.bytes() as u64 > max);
+    if !is_large || !draft.grows_since(savepoint) || draft.batch.header.restore().is_some() {
+        return Ok(());
+    }
+    let mut collections: BTreeMap<Option<u64>, u64> = BTreeMap::new();
+    for key in draft.written_since(savepoint).collect::<BTreeSet<_>>() {
+        let Some(value) = draft.batch.changes.get(key).and_then(|entry| entry.value.as_ref()) else { continue };
+        let bytes = (key.len() + value.len()) as u64;
+        match InternalKey::of(key) {
+            None => quota.admit_size(bytes)?,
+            Some(kind) if kind.is_user_data() => {
+                *collections.entry(internal_key::first_number(key)).or_default() += bytes;
+            }
+            Some(_) => {}
+        }
+    }
+    collections.into_values().try_for_each(|bytes| quota.admit_size(bytes))
 }
 
 /// Returns the response to a bundle if another attempt of it has been recorded, or if its sender has moved on.

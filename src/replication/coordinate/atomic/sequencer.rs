@@ -28,6 +28,7 @@ use crate::replication::coordinate::atomic::{before_images, leases};
 use crate::replication::coordinate::{Coordinator, failover, policy};
 use crate::replication::limits;
 use crate::replication::replica::in_flight::WorkGuard;
+use crate::replication::replica::quota::QuotaCheck;
 use crate::replication::replica::stopped_midway;
 use crate::wire::atomic::{Entry, RegisterHeader};
 use crate::wire::error::ServeError;
@@ -302,8 +303,11 @@ impl Sequencer {
         let now_ms = coordinator.env.wall_ms();
         let policy = policy(view, &place.namespace)?;
         let quota = coordinator.replica.quota_check(&place.register.storage_key.key);
-        self.draft.lock().begin(now_ms, quota, view.catalog().quota(&place.namespace).eviction.is_lru());
+        // To know its growth, a write must load the old value. A cache that can evict is spared that.
+        let growth_quota = quota.clone().filter(QuotaCheck::limits_growth);
+        self.draft.lock().begin(now_ms, growth_quota, view.catalog().quota(&place.namespace).eviction.is_lru());
 
+        self.batch.lock().quota = quota;
         self.batch.lock().responsive.insert(coordinator.id, true);
 
         let default_expiry = policy.ttl.map(|ttl| now_ms.saturating_add(millis(ttl)));

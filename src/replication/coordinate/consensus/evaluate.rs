@@ -228,7 +228,7 @@ impl Evaluator<'_> {
 
     /// Checks that the namespace has room if the key's value is replaced with one of `new_len` bytes.
     fn check_quota(&mut self, new_len: usize) -> Result<(), ServeError> {
-        let Some(quota) = self.environment.quota else { return Ok(()) };
+        let Some(quota) = self.environment.quota.filter(|quota| quota.may_reject(new_len)) else { return Ok(()) };
         quota.admit(self.current().map(|current| current.value.len()), new_len)
     }
 
