@@ -342,6 +342,16 @@ impl Engine {
         }
     }
 
+    /// Returns the approximate amount that a small value with a key of this length adds to [`Shortage::record_bytes`].
+    pub(crate) fn entry_bytes(&self, key_len: usize) -> usize {
+        match self {
+            Self::Memory(_) | Self::Embedded(_) => key_len + 32,
+            // The key is a field of a hash, and a member of a sorted set.
+            #[cfg(feature = "redis")]
+            Self::Redis(_) => 2 * key_len + 160,
+        }
+    }
+
     /// Returns the memory state. Only the embedded engine has one.
     pub(crate) fn memory_report(&self) -> Option<MemoryReport> {
         if let Self::Embedded(engine) = self { Some(engine.memory_report()) } else { None }

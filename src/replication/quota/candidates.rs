@@ -53,6 +53,8 @@ pub(super) struct Source<'a> {
     pub(super) ring: &'a Ring,
     /// The partitions, in ascending order.
     pub(super) partitions: &'a [PartitionId],
+    /// Whether the only purpose of an eviction is to make the local store smaller.
+    pub(super) must_free_space: bool,
 }
 
 /// The sweep through one cache.
@@ -131,13 +133,20 @@ impl Sweep {
             if self.partition.replace(partition) != Some(partition) {
                 self.after = None;
             }
+            // An eviction stores a hint for each owner that is down.
+            let owners = source.ring.preference_list(partition).iter();
+            let hints = owners.filter(|owner| source.must_free_space && !base.peer(**owner).is_connected()).count();
             loop {
                 if sample.len() >= size {
                     return Ok(sample.into_values().collect());
                 }
                 let page = base.replica.scan_live_headers(partition, &prefix, self.after.as_deref(), wall_ms).await?;
                 self.after = page.items.last().filter(|_| page.more).map(|(key, _)| key.clone());
-                let found = page.items.into_iter().filter_map(|item| candidate(base, policy, partition, item, wall_ms));
+                let items = page
+                    .items
+                    .into_iter()
+                    .filter(|(key, header)| hints == 0 || frees_space(header, hints * base.replica.hint_bytes(key)));
+                let found = items.filter_map(|item| candidate(base, policy, partition, item, wall_ms));
                 sample.extend(found.map(|candidate| (candidate.key.clone(), candidate)));
                 if self.after.is_none() {
                     break;
@@ -146,6 +155,11 @@ impl Sweep {
         }
         Ok(sample.into_values().collect())
     }
+}
+
+/// Checks whether the store shrinks if a record becomes a tombstone with hints of this size.
+fn frees_space(header: &[u8], hint_bytes: usize) -> bool {
+    record::lifetime(header).is_some_and(|lifetime| lifetime.value_bytes > hint_bytes)
 }
 
 /// Ranks a record by what this node knows. Returns `None` if the policy may not evict it.

@@ -216,7 +216,9 @@ impl Evictor {
             return 0;
         }
 
-        let source = Source { keyspace, policy: cache.quota.eviction, ring, partitions };
+        // In an atomic namespace, a small record may be the header of a large collection.
+        let must_free_space = shortage.keys == 0 && shortage.bytes > 0 && register.is_none();
+        let source = Source { keyspace, policy: cache.quota.eviction, ring, partitions, must_free_space };
         let average_bytes = total.bytes.checked_div(total.keys).unwrap_or(0).max(1);
         let backlog = wanted.keys.max(wanted.bytes / average_bytes);
         let backlog_max = if shortage == none {
@@ -244,8 +246,8 @@ impl Evictor {
         result.unwrap_or(0)
     }
 
-    /// Evicts candidates until they add up to `wanted`, or to one batch. Returns the number of candidates, including
-    /// those that a client has changed meanwhile. Fails if every eviction fails.
+    /// Evicts candidates until they add up to `wanted`, or to one batch. Returns the number of deleted keys. Fails if
+    /// every eviction fails.
     async fn evict(
         &mut self,
         atomic: &Arc<AtomicNamespaces>,
@@ -284,7 +286,7 @@ impl Evictor {
         coordinator.replica.barrier().await?;
         match results.first() {
             Some(Err(error)) if results.iter().all(Result::is_err) => Err(error.clone()),
-            _ => Ok(results.len()),
+            _ => Ok(results.iter().filter(|result| **result == Ok(true)).count()),
         }
     }
 }
@@ -294,12 +296,12 @@ fn atomic_namespace(view: &ClusterView, keyspace: &Keyspace) -> Option<Namespace
     Namespace::new(keyspace.namespace()).ok().filter(|namespace| view.is_atomic(namespace))
 }
 
-/// Deletes a key unless it has changed since it was sampled.
+/// Deletes a key unless it has changed since it was sampled. Returns whether the key was deleted.
 async fn evict_key(
     atomic: &Arc<AtomicNamespaces>,
     policy: EvictionPolicy,
     Candidate { partition, key, header, .. }: Candidate,
-) -> Result<(), ServeError> {
+) -> Result<bool, ServeError> {
     let coordinator = atomic.coordinator();
     let locator = &coordinator.locator;
     let located = record::position(locator.hash(), &key).zip(locator.storage_key_in(partition, key));
@@ -316,7 +318,7 @@ async fn evict_key(
         view.catalog().quota(&namespace).eviction == policy && locator.tree_of(&view, &storage_key).is_some()
     };
     if !record::split_namespaced_key(&storage_key.key).is_some_and(has_policy) {
-        return Ok(());
+        return Ok(false);
     }
     let (stages, work) = (StageTimings::default(), coordinator.in_flight.begin());
     let scope = RequestScope {
@@ -338,9 +340,9 @@ async fn evict_key(
         Ok(()) => {
             coverage::reached(Branch::KeyEvicted);
             coordinator.meters.evicted_keys.increment();
-            Ok(())
+            Ok(true)
         }
-        Err(ServeError::Condition(_)) => Ok(()),
+        Err(ServeError::Condition(_)) => Ok(false),
         Err(error) => Err(error),
     }
 }

@@ -131,6 +131,11 @@ impl Replica {
         Ok(hashes.iter().map(|hash| self.usage.idle_ms(*hash, wall_ms)).collect())
     }
 
+    /// Returns the approximate size of a hint for a key in the store.
+    pub(crate) fn hint_bytes(&self, key: &[u8]) -> usize {
+        self.engine.entry_bytes(key.len())
+    }
+
     /// Returns the amounts that caches should free to keep the store away from its limits.
     pub(crate) async fn shortage(&self) -> Result<Shortage, StoreError> {
         self.engine.shortage().await
