@@ -354,6 +354,70 @@ fn large_collections_are_paged_and_freed() {
     });
 }
 
+/// Returns the bytes that all nodes read from their disks and write to them during some time.
+async fn disk_traffic(cluster: &Cluster, time: Duration) -> (u64, u64) {
+    let totals = || {
+        let disks = cluster.running().into_iter().map(|node| &cluster.host(node).disk);
+        disks.fold((0, 0), |(read, written), disk| (read + disk.bytes_read(), written + disk.bytes_written()))
+    };
+    let before = totals();
+    sleep(time).await;
+    let after = totals();
+    (after.0 - before.0, after.1 - before.1)
+}
+
+async fn start_on_disks(simulation: Simulation) -> Cluster {
+    let atomic = [Namespace::default()].into();
+    let durability = Some(Durability::EveryBatch);
+    let setup = Setup { nodes: 3, atomic, durability, survives_crash: true, ..Setup::default() };
+    Cluster::start_with(simulation, Conditions::default(), setup).await
+}
+
+async fn batches(cluster: &Cluster) -> f64 {
+    let mut batches = 0.0;
+    for node in cluster.running() {
+        batches += cluster.metric_sum(node, "dynamomini_atomic_batches_total").await;
+    }
+    batches
+}
+
+#[test]
+fn idle_namespace_is_swept_only_when_something_expires() {
+    simulate(22, 0.0, |simulation| async move {
+        let cluster = start_on_disks(simulation).await;
+        let client = &mut cluster.listeners.connection(1);
+        fill(client, "RPUSH l", "m{}", 3_000).await;
+        assert_eq!(run(client, "EXPIRE l 400").await, "1");
+        sleep(Duration::from_secs(130)).await;
+
+        let before = batches(&cluster).await;
+        assert_eq!(disk_traffic(&cluster, Duration::from_secs(180)).await, (0, 0));
+        assert_eq!(batches(&cluster).await, before);
+
+        sleep(Duration::from_secs(160)).await;
+        assert_eq!(stored(&cluster, 2, is_page).await, 0);
+        sleep(Duration::from_secs(800)).await;
+        assert_eq!(stored(&cluster, 2, |key| InternalKey::of(key) == Some(InternalKey::Session)).await, 0);
+    });
+}
+
+#[test]
+fn pages_are_freed_after_a_crash_that_follows_the_delete() {
+    simulate(23, 0.0, |simulation| async move {
+        let mut cluster = start_on_disks(simulation).await;
+        for victim in 1..=3 {
+            let client = &mut cluster.listeners.connection(victim);
+            fill(client, "RPUSH l", "m{}", 3_000).await;
+            sleep(Duration::from_secs(130)).await;
+            assert_eq!(run(client, "DEL l").await, "1");
+            cluster.crash(victim);
+            cluster.restart_node(victim).await;
+            sleep(Duration::from_secs(130)).await;
+            assert_eq!(stored(&cluster, victim % 3 + 1, is_page).await, 0);
+        }
+    });
+}
+
 #[test]
 fn change_of_a_large_collection_sends_only_its_pages() {
     simulate(6, 0.0, |simulation| async move {

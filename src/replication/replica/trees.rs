@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::model::hash::ClusterHash;
+use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::{self, Keyspace};
 use crate::model::record::{self, Lifetime, RecordError};
 use crate::model::types::{Copies, Epoch, PartitionId};
@@ -47,6 +48,28 @@ pub(crate) struct Trees {
     expiry_queued: Notify,
 }
 
+/// The number of records that this node has written in an atomic namespace. The same number at two times means that no
+/// such record has changed in between, except by garbage collection.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct WriteCounts {
+    /// The register, the before-images, and the records of sessions and clients.
+    pub(crate) bookkeeping: u64,
+    /// The user's keys, and the pages and roots of collections.
+    pub(crate) user_data: u64,
+    /// The pages and roots.
+    pub(crate) pages: u64,
+}
+
+impl WriteCounts {
+    fn count(&mut self, kind: Option<InternalKey>) {
+        let is_page = kind.is_some_and(InternalKey::is_user_data);
+        let is_user_data = is_page || kind.is_none();
+        self.bookkeeping += u64::from(!is_user_data);
+        self.user_data += u64::from(is_user_data);
+        self.pages += u64::from(is_page);
+    }
+}
+
 #[derive(Debug)]
 struct TreesState {
     forest: Forest,
@@ -55,7 +78,7 @@ struct TreesState {
     /// The catalog that `copies` is based on.
     catalog: Arc<Catalog>,
     /// The keyspaces that are atomic, or about to become so.
-    atomic: Vec<Keyspace>,
+    atomic: BTreeMap<Keyspace, WriteCounts>,
     /// The partitions in which corruption was found, and whose rebuild has to wait for [`REBUILD_INTERVAL_MIN`].
     suspected: BTreeSet<PartitionId>,
     /// The time at which each partition's trees were last discarded because of corruption.
@@ -73,7 +96,7 @@ impl Trees {
             forest,
             copies: copies(view),
             catalog: view.catalog().clone(),
-            atomic: atomic_keyspaces(view),
+            atomic: atomic_keyspaces(view, &BTreeMap::new()),
             suspected: BTreeSet::new(),
             invalidated_at: BTreeMap::new(),
             garbage: Garbage::default(),
@@ -95,7 +118,7 @@ impl Trees {
             state.garbage.reset();
         }
         state.copies = next;
-        state.atomic = atomic_keyspaces(view);
+        state.atomic = atomic_keyspaces(view, &state.atomic);
         state.catalog = view.catalog().clone();
         if state.forest.partitions() != view.partitions() {
             state.forest.repartition(view.partitions());
@@ -117,7 +140,21 @@ impl Trees {
 
     /// Checks whether a namespaced key belongs to an atomic namespace.
     pub(super) fn is_atomic(&self, key: &[u8]) -> bool {
-        record::keyspace_of(key).is_some_and(|name| self.lock().atomic.iter().any(|atomic| atomic.as_str() == name))
+        record::keyspace_of(key).is_some_and(|name| self.lock().atomic.contains_key(name))
+    }
+
+    /// Returns the writes of an atomic namespace. They include the batches that are still being stored.
+    pub(crate) fn write_counts(&self, keyspace: &Keyspace) -> Option<WriteCounts> {
+        let mut state = self.lock();
+        let has_unknown_outcome = state.unknown_outcome.is_some_and(|at| at.elapsed() < UNKNOWN_OUTCOME_TIMEOUT);
+        let counts = state.atomic.get_mut(keyspace)?;
+        let current = *counts;
+        // A batch with an unknown outcome may still take effect, so the next call must report a change.
+        if has_unknown_outcome {
+            counts.count(Some(InternalKey::Register));
+            counts.count(Some(InternalKey::Page));
+        }
+        Some(current)
     }
 
     /// Returns the catalog that decides which keyspaces accept writes. The trees cover every existing keyspace that
@@ -144,6 +181,9 @@ impl Trees {
             let Some(change) = state.change(&self.hash, &changed) else { continue };
             if change.old != change.new || !change.readable {
                 let tree = TreeId { partition: state.forest.partitions().of(change.position), copies: change.copies };
+                if change.new.is_some() {
+                    state.count_write(&change.key);
+                }
                 state.garbage.announce(tree, changed.lifetime.map_or(NEVER, |lifetime| lifetime.dead_at));
                 let lifetime = changed.lifetime.filter(|lifetime| lifetime.dead_at != NEVER);
                 expiring.extend(lifetime.map(|lifetime| (tree, changed.storage_key, lifetime)));
@@ -255,6 +295,14 @@ impl TreesState {
         });
     }
 
+    fn count_write(&mut self, key: &[u8]) {
+        if !self.atomic.is_empty()
+            && let Some(counts) = record::keyspace_of(key).and_then(|name| self.atomic.get_mut(name))
+        {
+            counts.count(record::internal_kind(key));
+        }
+    }
+
     /// Records that the store may or may not have written this batch.
     fn unknown_outcome(&mut self, batch: &PendingBatch) {
         self.forest.outcome_unknown(batch);
@@ -283,9 +331,14 @@ fn copies(view: &ClusterView) -> Vec<(Keyspace, Copies)> {
     copies
 }
 
-fn atomic_keyspaces(view: &ClusterView) -> Vec<Keyspace> {
-    let atomic = view.namespaces().filter(|(name, _)| view.atomicity(name) != Atomicity::Ordinary);
-    atomic.map(|(name, _)| view.catalog().keyspace(name)).collect()
+fn atomic_keyspaces(view: &ClusterView, known: &BTreeMap<Keyspace, WriteCounts>) -> BTreeMap<Keyspace, WriteCounts> {
+    let mut atomic = BTreeMap::new();
+    for (name, _) in view.namespaces().filter(|(name, _)| view.atomicity(name) != Atomicity::Ordinary) {
+        let keyspace = view.catalog().keyspace(name);
+        let counts = known.get(&keyspace).copied().unwrap_or_default();
+        atomic.insert(keyspace, counts);
+    }
+    atomic
 }
 
 /// Returns the replica count of a key's keyspace.

@@ -2,6 +2,9 @@
 //!
 //! The preferred owner of a namespace looks for them in its own replica. That replica may be outdated, so each deletion
 //! is a transaction that checks again.
+//!
+//! A sweep has three parts. A part that has found nothing to delete is skipped until the replica stores a record that
+//! concerns it, or until something expires. That knowledge exists only in memory, so a restart repeats all parts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +20,7 @@ use crate::model::collection::{Header, Root};
 use crate::model::internal_key::{self, InternalKey};
 use crate::model::keyspace::Keyspace;
 use crate::model::record;
-use crate::model::types::{Bucket, Namespace};
+use crate::model::types::{Bucket, Epoch, Namespace};
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::atomic::sessions::{AtomicNamespaces, Orphans};
@@ -25,7 +28,8 @@ use crate::replication::coordinate::atomic::storage::{Place, entry_of};
 use crate::replication::coordinate::consensus::preferred_owner;
 use crate::replication::limits;
 use crate::replication::replica::storage_error;
-use crate::wire::atomic::{Entry, Output, Transaction};
+use crate::replication::replica::trees::WriteCounts;
+use crate::wire::atomic::{Entry, Output, RegisterHeader, Transaction};
 use crate::wire::blob::Blob;
 use crate::wire::error::ServeError;
 
@@ -48,6 +52,54 @@ type Sightings = BTreeMap<Bytes, (u64, Instant)>;
 struct PageCursor {
     bucket: u32,
     after: Option<Bytes>,
+    /// The count of page writes at the start of the search, unless the search has found a stray page since.
+    clean_since: Option<u64>,
+}
+
+/// The result of a part of a sweep that has left nothing to delete.
+#[derive(Clone, Copy)]
+struct Clean<T> {
+    /// The count of the writes that concern the part, from before it started.
+    writes: u64,
+    /// The earliest time at which a record that was kept can become obsolete.
+    until: Option<T>,
+}
+
+/// Checks whether a part of a sweep can be skipped.
+fn is_clean<T: PartialOrd>(clean: Option<Clean<T>>, writes: u64, now: T) -> bool {
+    clean.is_some_and(|clean| clean.writes == writes && clean.until.is_none_or(|until| now < until))
+}
+
+/// This node's knowledge from the earlier sweeps of a namespace.
+struct Progress {
+    /// The epoch of the store. In another epoch, any record may differ.
+    epoch: Epoch,
+    sightings: Sightings,
+    cursor: PageCursor,
+    bookkeeping: Option<Clean<Instant>>,
+    /// The time is that of the wall clock, because keys expire by it.
+    roots: Option<Clean<u64>>,
+    /// The count of page writes for which no page is stray.
+    pages: Option<u64>,
+}
+
+impl Progress {
+    fn new(epoch: Epoch) -> Self {
+        Self {
+            epoch,
+            sightings: Sightings::new(),
+            cursor: PageCursor::default(),
+            bookkeeping: None,
+            roots: None,
+            pages: None,
+        }
+    }
+
+    fn is_clean(&self, writes: WriteCounts, wall_ms: u64) -> bool {
+        is_clean(self.bookkeeping, writes.bookkeeping, Instant::now())
+            && is_clean(self.roots, writes.user_data, wall_ms)
+            && self.pages == Some(writes.pages)
+    }
 }
 
 /// Frees the pages of the collections that this node's sequencers have deleted.
@@ -93,41 +145,86 @@ async fn free_pages(atomic: &Arc<AtomicNamespaces>, namespace: &Namespace, root_
 /// Sweeps the atomic namespaces of which this node is the preferred owner, at regular intervals.
 pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
     let coordinator = atomic.coordinator();
-    let mut sightings = Sightings::new();
-    let mut cursors: BTreeMap<Keyspace, PageCursor> = BTreeMap::new();
+    let mut namespaces: BTreeMap<Keyspace, Progress> = BTreeMap::new();
     loop {
         let has_atomic = |view: &ClusterView| view.namespaces().any(|(namespace, _)| view.is_atomic(namespace));
         wait_idle(coordinator.views.wait_until(|view| has_atomic(view))).await;
         pause(SWEEP_INTERVAL).await;
 
-        let (view, earlier) = (coordinator.view(), std::mem::take(&mut sightings));
-        cursors.retain(|keyspace, _| view.catalog().accepts(keyspace.as_str()));
+        let view = coordinator.view();
+        let epoch = coordinator.replica.epoch();
+        namespaces.retain(|keyspace, progress| progress.epoch == epoch && view.catalog().accepts(keyspace.as_str()));
         for (namespace, _) in view.namespaces().filter(|(namespace, _)| view.is_atomic(namespace)) {
             let Ok(place) = Place::new(coordinator, &view, namespace) else { continue };
-            let cursor = cursors.entry(place.keyspace.clone()).or_default();
-            if preferred_owner(coordinator, place.owners(&view).read).is_some_and(|(_, node)| node == coordinator.id)
-                && let Err(error) = sweep(&atomic, &place, &earlier, &mut sightings, cursor).await
-            {
+            let progress = namespaces.entry(place.keyspace.clone()).or_insert_with(|| Progress::new(epoch));
+            if preferred_owner(coordinator, place.owners(&view).read).is_none_or(|(_, node)| node != coordinator.id) {
+                progress.sightings.clear();
+            } else if let Err(error) = sweep(&atomic, &place, progress).await {
                 tracing::debug!(%namespace, %error, "failed to sweep an atomic namespace; will retry");
             }
         }
     }
 }
 
-async fn sweep(
-    atomic: &Arc<AtomicNamespaces>,
-    place: &Place,
-    earlier: &Sightings,
-    sightings: &mut Sightings,
-    cursor: &mut PageCursor,
-) -> Result<(), ServeError> {
-    let (base, namespace) = (atomic.coordinator(), &place.namespace);
+/// Runs the parts of a sweep that may find something to delete.
+async fn sweep(atomic: &Arc<AtomicNamespaces>, place: &Place, progress: &mut Progress) -> Result<(), ServeError> {
+    let base = atomic.coordinator();
+    let write_counts = || base.replica.trees().write_counts(&place.keyspace);
+    if write_counts().is_none_or(|writes| progress.is_clean(writes, base.env.wall_ms())) {
+        return Ok(());
+    }
+    // Every internal record was chosen through the register, so a namespace without a register has none.
+    let flushed = base.register_header(&place.keyspace).await?;
+    if flushed == RegisterHeader::default() {
+        return Ok(());
+    }
+
     // This also stores the changes that a failed sequencer has left in the register. It fails during a restore.
-    atomic.flush(namespace, Instant::now() + STEP_TIMEOUT).await?;
+    atomic.flush(&place.namespace, Instant::now() + STEP_TIMEOUT).await?;
+    // The flush may store old changes again, which must not cause another sweep. After the barrier, the replica has all
+    // counted writes. Any write that the parts could miss therefore changes the counts.
+    let Some(writes) = write_counts() else { return Ok(()) };
+    base.replica.barrier().await?;
     let header = base.register_header(&place.keyspace).await?;
 
-    let kinds = [InternalKey::BeforeImage, InternalKey::ClientWrites, InternalKey::Root, InternalKey::Session];
+    if !is_clean(progress.bookkeeping, writes.bookkeeping, Instant::now()) {
+        progress.bookkeeping = None;
+        let clean = forget_obsolete(atomic, place, &header, writes.bookkeeping, &mut progress.sightings).await?;
+        // The next flush stores the changes that have followed this one, and ends the snapshots and leases that expire.
+        let needs_flush = header != flushed || !header.snapshots.is_empty() || !header.leases.is_empty();
+        progress.bookkeeping = clean.filter(|_| !needs_flush);
+    }
+    if !is_clean(progress.roots, writes.user_data, base.env.wall_ms()) {
+        progress.roots = None;
+        progress.roots = free_unreferenced(atomic, place, writes.user_data).await?;
+    }
+    if progress.pages != Some(writes.pages) {
+        progress.pages = free_stray_pages(atomic, place, writes.pages, &mut progress.cursor).await?;
+    }
+    Ok(())
+}
+
+/// Returns the user's key and the state of a stored record, if it has a value.
+fn live_entry(base: &NodeHandles, stored_key: &Bytes, record: &Bytes) -> Option<(Bytes, Entry)> {
+    let (_, key) = record::split_namespaced_key(stored_key)?;
+    // Anti-entropy repairs an unreadable record.
+    let entry = entry_of(&base.replica.decode(stored_key, record).ok()?);
+    entry.value.is_some().then_some((key, entry))
+}
+
+/// Deletes the before-images of snapshots that have ended, and the records of sessions and clients that no retry needs.
+async fn forget_obsolete(
+    atomic: &Arc<AtomicNamespaces>,
+    place: &Place,
+    header: &RegisterHeader,
+    writes: u64,
+    sightings: &mut Sightings,
+) -> Result<Option<Clean<Instant>>, ServeError> {
+    let base = atomic.coordinator();
+    let earlier = std::mem::take(sightings);
+    let kinds = [InternalKey::BeforeImage, InternalKey::ClientWrites, InternalKey::Session];
     let mut obsolete = Vec::new();
+    let mut has_images = false;
     for (bucket, kind) in
         (0..base.locator.buckets().count()).flat_map(|bucket| kinds.map(|kind| (Bucket(bucket), kind)))
     {
@@ -135,59 +232,90 @@ async fn sweep(
         while let Some(page) = walk.next().await.map_err(|error| storage_error(&error))? {
             let started = Instant::now();
             for (stored_key, record) in page {
-                let Some((_, key)) = record::split_namespaced_key(&stored_key) else { continue };
-                // Anti-entropy repairs an unreadable record.
-                let Ok(state) = base.replica.decode(&stored_key, &record) else { continue };
-                let Entry { version, value: Some(value), .. } = entry_of(&state) else { continue };
-                let is_obsolete = match kind {
-                    InternalKey::Root => {
-                        if !is_referenced(base, place, &key, &value).await?
-                            && let Err(error) = free_pages(atomic, namespace, key).await
-                        {
-                            tracing::debug!(%namespace, %error, "failed to free the pages of a collection; will retry");
-                        }
-                        continue;
-                    }
-                    InternalKey::BeforeImage => {
-                        // A snapshot with a higher number may have started since the register was read.
-                        let number = internal_key::first_number(&key).unwrap_or_default();
-                        number <= header.number && !header.has_snapshot(number)
-                    }
-                    _ => {
-                        let seen = earlier.get(&stored_key).filter(|(seen, _)| *seen == version);
-                        let seen = seen.map_or(started, |(_, since)| *since);
-                        sightings.insert(Bytes::copy_from_slice(&stored_key), (version, seen));
-                        seen.elapsed() >= limits::REPLACED_RETENTION
-                    }
+                let Some((key, Entry { version, .. })) = live_entry(base, &stored_key, &record) else { continue };
+                let is_obsolete = if kind == InternalKey::BeforeImage {
+                    has_images = true;
+                    // A snapshot with a higher number may have started since the register was read.
+                    let number = internal_key::first_number(&key).unwrap_or_default();
+                    number <= header.number && !header.has_snapshot(number)
+                } else {
+                    let seen = earlier.get(&stored_key).filter(|(seen, _)| *seen == version);
+                    let seen = seen.map_or(started, |(_, since)| *since);
+                    sightings.insert(Bytes::copy_from_slice(&stored_key), (version, seen));
+                    seen.elapsed() >= limits::REPLACED_RETENTION
                 };
                 obsolete.extend(is_obsolete.then(|| Transaction::Forget(Blob(key), version)));
             }
             // Most buckets have few such records, so the deletions of several buckets share a batch.
             if obsolete.len() >= PAGE.0 {
-                submit_all(atomic, namespace, std::mem::take(&mut obsolete)).await?;
+                submit_all(atomic, &place.namespace, std::mem::take(&mut obsolete)).await?;
             }
             base.pace.throttle(&base.meters, started.elapsed()).await;
         }
     }
-    submit_all(atomic, namespace, obsolete).await?;
-    free_stray_pages(atomic, place, cursor).await
+    submit_all(atomic, &place.namespace, obsolete).await?;
+
+    let until = sightings.values().map(|(_, seen)| *seen + limits::REPLACED_RETENTION).min();
+    Ok((!has_images).then_some(Clean { writes, until }))
+}
+
+/// Frees the collections to which their keys no longer refer.
+async fn free_unreferenced(
+    atomic: &Arc<AtomicNamespaces>,
+    place: &Place,
+    writes: u64,
+) -> Result<Option<Clean<u64>>, ServeError> {
+    let base = atomic.coordinator();
+    let namespace = &place.namespace;
+    let prefix = place.keyspace.key(&InternalKey::Root.key(&[]));
+    let mut until = None;
+    let mut has_unreferenced = false;
+    for bucket in (0..base.locator.buckets().count()).map(Bucket) {
+        let mut walk = base.replica.walk_bucket(bucket, &prefix, PAGE);
+        while let Some(page) = walk.next().await.map_err(|error| storage_error(&error))? {
+            let started = Instant::now();
+            for (stored_key, record) in page {
+                let Some((key, Entry { value: Some(root), .. })) = live_entry(base, &stored_key, &record) else {
+                    continue;
+                };
+                if let Some(owner) = referring_entry(base, place, &key, &root).await? {
+                    until = until.into_iter().chain(owner.expires_at).min();
+                    continue;
+                }
+                // A lease may keep the pages from being freed, so the next sweep must look again.
+                has_unreferenced = true;
+                if let Err(error) = free_pages(atomic, namespace, key).await {
+                    tracing::debug!(%namespace, %error, "failed to free the pages of a collection; will retry");
+                }
+            }
+            base.pace.throttle(&base.meters, started.elapsed()).await;
+        }
+    }
+    Ok((!has_unreferenced).then_some(Clean { writes, until }))
 }
 
 /// Frees the pages that cannot be found through a root, such as those that a restore of release 0.3.0 has left behind.
 /// They are rare and pages are most of the data, so each sweep examines only a part of a large namespace.
+///
+/// Returns the count of page writes at the start of the search, if the search has ended without finding such a page.
 async fn free_stray_pages(
     atomic: &Arc<AtomicNamespaces>,
     place: &Place,
+    writes: u64,
     cursor: &mut PageCursor,
-) -> Result<(), ServeError> {
+) -> Result<Option<u64>, ServeError> {
     let base = atomic.coordinator();
+    if cursor.bucket == 0 && cursor.after.is_none() {
+        cursor.clean_since = Some(writes);
+    }
+    // After an error, the cursor may be past pages that were not examined.
+    let mut clean_since = cursor.clean_since.take();
     let prefix = place.keyspace.key(&InternalKey::Page.key(&[]));
     let mut strays = Vec::new();
     let mut kept_pages = 0;
     let mut read_bytes = 0;
     while kept_pages < KEPT_PAGES_MAX && read_bytes < READ_BYTES_MAX {
         if cursor.bucket >= base.locator.buckets().count() {
-            *cursor = PageCursor::default();
             break;
         }
         let started = Instant::now();
@@ -213,6 +341,7 @@ async fn free_stray_pages(
             if root.is_some_and(|root| Root::covers(&root, page)) {
                 kept_pages += 1;
             } else {
+                clean_since = None;
                 strays.push(Transaction::FreePages(Blob(key)));
             }
         }
@@ -221,7 +350,14 @@ async fn free_stray_pages(
         }
         base.pace.throttle(&base.meters, started.elapsed()).await;
     }
-    submit_all(atomic, &place.namespace, strays).await
+    submit_all(atomic, &place.namespace, strays).await?;
+
+    if cursor.bucket < base.locator.buckets().count() {
+        cursor.clean_since = clean_since;
+        return Ok(None);
+    }
+    *cursor = PageCursor::default();
+    Ok(clean_since)
 }
 
 async fn submit_all(
@@ -235,9 +371,18 @@ async fn submit_all(
     outcomes.await.into_iter().try_for_each(|outcome| outcome.map(drop))
 }
 
-/// Checks whether, in the local replica, the key that owns a root page still refers to it.
-async fn is_referenced(base: &NodeHandles, place: &Place, root_key: &[u8], root: &[u8]) -> Result<bool, ServeError> {
-    let Some(Root { owner, .. }) = Root::decode(root).filter(|root| !root.owner.is_empty()) else { return Ok(false) };
-    let header = base.local_value(&place.keyspace, &owner).await?.and_then(|value| Header::decode(&value));
-    Ok(header.is_some_and(|header| header.root_key() == root_key))
+/// Returns the state of the key that owns a root page, if that key still refers to the page in the local replica.
+async fn referring_entry(
+    base: &NodeHandles,
+    place: &Place,
+    root_key: &[u8],
+    root: &[u8],
+) -> Result<Option<Entry>, ServeError> {
+    let Some(Root { owner, .. }) = Root::decode(root).filter(|root| !root.owner.is_empty()) else { return Ok(None) };
+    let storage_key = base.locator.locate(&place.keyspace, &owner).storage_key;
+    let Some(record) = base.replica.fetch(vec![storage_key.clone()]).await?.pop().flatten() else { return Ok(None) };
+    let entry = entry_of(&base.replica.decode(&storage_key.key, &record)?);
+    let is_expired = entry.expires_at.is_some_and(|at| at <= base.env.wall_ms());
+    let header = entry.value.as_ref().and_then(|value| Header::decode(value));
+    Ok((!is_expired && header.is_some_and(|header| header.root_key() == root_key)).then_some(entry))
 }
