@@ -24,7 +24,7 @@ pub struct Bundle {
     pub is_repeated: bool,
     /// Whether the receiver may pass the bundle on.
     pub relay: Relay,
-    /// Present if the only transaction is a blocking command, which may wait at the sequencer.
+    /// Present if the only transaction is a blocking command or a [`WaitStep`], which may wait at the sequencer.
     pub wait: Option<Wait>,
     /// The transactions, each with the milliseconds by which its deadline precedes that of the request. A repeated
     /// bundle without transactions cancels the earlier attempts.
@@ -49,10 +49,18 @@ impl Bundle {
         let needs_leases = |(transaction, _): &(Transaction, u64)| {
             matches!(transaction, StartSnapshot | AcquireLease | Load(..) | StartClearing(_) | Clear { .. })
         };
+        if self.wait_step().is_some() {
+            return WaitStep::PROTOCOL;
+        }
         if self.transactions.iter().any(needs_leases) { load::PROTOCOL } else { 4 }
     }
 
-    /// Checks whether the bundle repeats a blocking command that is already waiting.
+    /// Returns the step if the bundle consists of a [`Transaction::Wait`].
+    pub fn wait_step(&self) -> Option<WaitStep> {
+        if let [(Transaction::Wait(step), _)] = self.transactions[..] { Some(step) } else { None }
+    }
+
+    /// Checks whether the bundle concerns blocking commands that are already waiting.
     pub fn is_poll(&self) -> bool {
         self.wait.as_ref().is_some_and(|wait| wait.has_blocked)
     }
@@ -74,6 +82,51 @@ pub struct Wait {
     pub age_ms: u64,
     /// Whether a sequencer has reported that the command is waiting.
     pub has_blocked: bool,
+}
+
+/// A request about waiting commands that a sequencer serves from its memory, between two batches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WaitStep {
+    /// Creates a lease for the waiting commands of a node.
+    AcquireLease,
+    /// Extends a lease, and waits until one of its commands ends.
+    Renew {
+        /// The ID of the lease.
+        lease: u64,
+        /// The number of [`BundleReply::Ended`] replies that the node has received for the lease.
+        received: u64,
+    },
+    /// Makes the command with the bundle's session and sequence number wait for as long as a lease lasts.
+    Park {
+        /// The ID of the lease.
+        lease: u64,
+    },
+    /// Removes the command with the bundle's session and sequence number, unless it may have been served. Nothing is
+    /// recorded, so this cancels a command only if its bundle has been delivered exactly once.
+    Withdraw,
+}
+
+impl WaitStep {
+    /// The first protocol version that has these steps.
+    pub const PROTOCOL: u8 = 5;
+}
+
+/// A command that no longer waits under its lease.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct EndedWait {
+    /// The session of the command's bundle.
+    pub session: u64,
+    /// The sequence number of that bundle.
+    pub sequence: u64,
+    /// The outcome, or `None` if the node must repeat the bundle.
+    pub outcome: Option<Outcome>,
+}
+
+impl EndedWait {
+    /// Returns the approximate encoded size.
+    pub fn size(&self) -> usize {
+        size_of::<Self>() + self.outcome.iter().flatten().map(Output::size).sum::<usize>()
+    }
 }
 
 /// An atomic step in a namespace.
@@ -124,6 +177,8 @@ pub enum Transaction {
         /// Whether no other records are left.
         is_last: bool,
     },
+    /// Manages waiting commands. It must be alone in its bundle, and uses no key.
+    Wait(WaitStep),
 }
 
 impl Transaction {
@@ -146,7 +201,8 @@ impl Transaction {
             | Self::GetBefore(..)
             | Self::Load(..)
             | Self::StartClearing(_)
-            | Self::Clear { .. } => false,
+            | Self::Clear { .. }
+            | Self::Wait(_) => false,
         }
     }
 
@@ -168,7 +224,8 @@ impl Transaction {
             | Self::EndSnapshot(_)
             | Self::StartSnapshot
             | Self::AcquireLease
-            | Self::StartClearing(_) => 0,
+            | Self::StartClearing(_)
+            | Self::Wait(_) => 0,
         }
     }
 }
@@ -219,8 +276,17 @@ pub type Outcome = Result<Output, ServeError>;
 pub enum BundleReply {
     /// The outcomes of the first transactions. The others have not run, and belong into the session's next bundle.
     Done(Vec<Outcome>),
-    /// The blocking command is waiting. It keeps its place for as long as the sender repeats the bundle.
+    /// The blocking command is waiting. It keeps its place for as long as the sender repeats the bundle, or
+    /// renews its lease. In response to a [`WaitStep`], this means that the sequencer has had nothing to report in time.
     Waiting,
+    /// The ID of a new lease.
+    Leased(u64),
+    /// The command has been parked or withdrawn.
+    Accepted,
+    /// The sequencer does not have the lease or the command in the state that the [`WaitStep`] expects.
+    Unknown,
+    /// The commands of a lease that have ended.
+    Ended(Vec<EndedWait>),
 }
 
 /// The fields of a register apart from its changes.

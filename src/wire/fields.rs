@@ -194,6 +194,12 @@ impl Message for Reply {
             Self::Relayed(outcomes) => fields.outcomes(outcomes),
             Self::Applied(Applied::Replies { replies, .. }) => fields.outcomes(replies),
             Self::Bundle(BundleReply::Done(outcomes)) => fields.outcomes(outcomes),
+            Self::Bundle(BundleReply::Ended(waits)) => {
+                waits.iter_mut().enumerate().try_for_each(|(item, wait)| match &mut wait.outcome {
+                    Some(Err(error)) => fields.error(item, error),
+                    _ => Ok(()),
+                })
+            }
             Self::Examined(ExamineReply::Explained(explained)) => match &mut explained.outcome {
                 ExplainedOutcome::Get(outcomes) => fields.outcomes(outcomes),
                 ExplainedOutcome::Put(outcomes) => fields.outcomes(outcomes),

@@ -98,6 +98,7 @@ pub struct RequestProperties {
 
 impl Request {
     /// Returns the properties of this request.
+    #[expect(clippy::too_many_lines, reason = "this is a table with a row for each request")]
     pub fn properties(&self) -> RequestProperties {
         use AwaitedBy::{GarbageCollection, Nothing, OwnershipChanges};
         use Callers::{Admins, All, Granted, Members};
@@ -187,7 +188,9 @@ impl Request {
             Self::Reap(_) => (1, RequestKind::Reap, GarbageCollection, Members, 0),
             Self::Gc(_) => (3, RequestKind::Reap, Nothing, Members, 0),
             // The sequencer registers its own work, and a blocking command waits there without holding any record.
-            Self::Bundle(Bundle { wait: Some(_), .. }) => (4, RequestKind::Watch, Nothing, Members, 0),
+            Self::Bundle(bundle @ Bundle { wait: Some(_), .. }) => {
+                (bundle.protocol(), RequestKind::Watch, Nothing, Members, 0)
+            }
             Self::Bundle(bundle) => (bundle.protocol(), RequestKind::Put, Nothing, Members, 0),
             Self::IdleTimes(_) | Self::IsFull => (4, RequestKind::Upkeep, Nothing, Members, 0),
             Self::Clock => (3, RequestKind::Reap, Nothing, Members, 0),

@@ -478,6 +478,74 @@ fn blocked_clients_are_served_in_order_of_arrival() {
 }
 
 #[test]
+fn idle_workers_write_nothing() {
+    simulate(24, 0.0, |simulation| async move {
+        let cluster = start_on_disks(simulation).await;
+        assert_eq!(run(&mut cluster.listeners.connection(1), "SET k v").await, "OK");
+        sleep(Duration::from_secs(130)).await;
+        let workers = (0..12).map(|number| {
+            let mut worker = cluster.listeners.connection(number % 3 + 1);
+            async move {
+                for _ in 0..10 {
+                    assert_eq!(run(&mut worker, &format!("BRPOP jobs 1.{number}")).await, "nil");
+                }
+            }
+        });
+        let (_, (_, written)) = tokio::join!(join_all(workers), disk_traffic(&cluster, Duration::from_secs(25)));
+        assert_eq!(written, 0);
+    });
+}
+
+#[test]
+fn blocked_clients_keep_their_order_when_an_owner_fails() {
+    for victim in 1..=3 {
+        simulate(25, 0.0, move |simulation| async move {
+            let mut cluster = start(simulation, 3).await;
+            let survivors = [victim % 3 + 1, (victim + 1) % 3 + 1];
+            let mut clients = Vec::new();
+            for number in 0..6 {
+                let mut client = cluster.listeners.connection(survivors[number % 2]);
+                client.send(&["BLPOP q 0"]).await.unwrap();
+                clients.push(client);
+                sleep(ARRIVAL).await;
+            }
+            sleep(Duration::from_secs(10)).await;
+            cluster.crash(victim);
+            sleep(Duration::from_secs(2)).await;
+
+            let producer = &mut cluster.listeners.connection(survivors[0]);
+            assert_eq!(run(producer, "RPUSH q 0 1 2 3 4 5 6; LLEN q").await, "1");
+            for (number, client) in clients.iter_mut().enumerate() {
+                let reply = timeout(ARRIVAL, client.receive()).await.unwrap().unwrap();
+                assert_eq!(reply.to_string(), format!(r#"["q" "{number}"]"#));
+            }
+        });
+    }
+}
+
+// Such replies are too large for the record of a session, and for one reply to a renewal.
+#[test]
+fn blocked_clients_get_large_elements() {
+    simulate(26, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let mut clients = [1, 1, 2, 2, 3, 3].map(|node| cluster.listeners.connection(node));
+        for client in &mut clients {
+            client.send(&["BLPOP q 0"]).await.unwrap();
+        }
+        sleep(Duration::from_secs(5)).await;
+        let element = "x".repeat(1_100_000);
+        let producer = &mut cluster.listeners.connection(1);
+        for _ in 0..3 {
+            assert_eq!(run(producer, &format!("RPUSH q {element} {element}")).await, "2");
+        }
+        for client in &mut clients {
+            let Reply::Array(reply) = client.receive().await.unwrap() else { panic!("the pop has failed") };
+            assert!(reply[1] == Reply::bulk(&element));
+        }
+    });
+}
+
+#[test]
 fn commands_behind_an_abandoned_wait_do_not_run() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = start(simulation, 3).await;

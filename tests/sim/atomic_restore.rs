@@ -15,7 +15,7 @@ use dynamomini::wire::backup::{BackupReply, BackupRequest, RecordsPageRequest};
 use dynamomini::wire::blob::Blob;
 use dynamomini::wire::load::{LoadRecord, LoadStep};
 use dynamomini::wire::rpc::Fetched;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::atomic::{NoPages, fill, is_page, run, start, stored};
 use crate::cluster::Cluster;
@@ -151,6 +151,24 @@ fn stalled_restore_serves_nobody_and_loses_nothing() {
         loader.commit_restore().await.unwrap();
         let client = &mut cluster.listeners.connection(2);
         assert_eq!(run(client, "LRANGE list 0 -1").await.matches(&element(7)).count(), ELEMENTS);
+    });
+}
+
+#[test]
+fn restore_ends_the_wait_of_blocked_clients() {
+    simulate(12, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let admin = cluster.client(1).await;
+        let mut clients = [1, 2, 3].map(|node| cluster.listeners.connection(node));
+        for client in &mut clients {
+            client.send(&["BLPOP list 0"]).await.unwrap();
+        }
+        sleep(Duration::from_secs(5)).await;
+        let _loader = stage(&admin, false, Vec::new()).await;
+        for client in &mut clients {
+            let reply = timeout(Duration::from_secs(1), client.receive()).await.unwrap().unwrap();
+            assert!(reply.to_string().contains("LOADING"), "{reply}");
+        }
     });
 }
 

@@ -217,6 +217,11 @@ impl PeerSnapshot {
         self.health.map_or(StorageHealth::Ok, |health| health.storage)
     }
 
+    /// Returns the protocol version of the connection, if the member is another node and is connected.
+    pub(crate) fn protocol(&self) -> Option<u8> {
+        self.peer.as_ref()?.link.protocol()
+    }
+
     /// Returns the round-trip time, if the member is connected.
     pub(crate) fn rtt(&self) -> Option<Duration> {
         self.peer.as_ref()?.link.rtt()

@@ -35,8 +35,8 @@ use crate::wire::rpc::KeyContext;
 
 /// The pause after a pass that had little to do. It lets evictions share batches.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
-/// The longest time between two passes through a cache that exceeds its quota, and between two measurements of the store.
-/// It is also the pause after a pass that could not evict.
+/// The longest time between two passes through a cache that exceeds its quota, and between two measurements of the
+/// store. It is also the pause after a pass that could not evict.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two measurements of a store that has no shortage.
 const SHORTAGE_INTERVAL: Duration = Duration::from_millis(100);

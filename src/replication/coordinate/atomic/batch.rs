@@ -21,7 +21,7 @@ use crate::replication::coordinate::atomic::space::Space;
 use crate::replication::coordinate::atomic::waiters::{Ticket, Waiters};
 use crate::replication::limits;
 use crate::replication::replica::quota::QuotaCheck;
-use crate::wire::atomic::{Bundle, BundleReply, Outcome, Output, RegisterHeader, Transaction, Wait};
+use crate::wire::atomic::{Bundle, BundleReply, Outcome, Output, RegisterHeader, Transaction, Wait, WaitStep};
 use crate::wire::blob;
 use crate::wire::command::LiveValue;
 use crate::wire::error::ServeError;
@@ -34,6 +34,8 @@ const OUTPUT_BYTES: usize = 256 * 1024;
 const RECORDED_OUTPUT_MAX: usize = 1024 * 1024;
 /// The number of loads after which a batch that has completed a transaction ends.
 const LOADS_MAX: usize = 8;
+/// The number of woken waiters whose session records are loaded together.
+const WOKEN_LOADED_MAX: usize = 32;
 
 /// The reason why [`Batch::run`] has returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -161,6 +163,14 @@ impl Batch {
     pub(super) fn push(&mut self, request: Request, now: Instant) {
         debug_assert!(!self.is_running(), "requests are added only between batches");
         let Bundle { session, sequence, .. } = request.bundle;
+        if let Some(step) = request.bundle.wait_step() {
+            return match step {
+                WaitStep::AcquireLease => self.waiters.parking.acquire(self.rng.next_u64(), request),
+                WaitStep::Renew { lease, received } => self.waiters.parking.renew(lease, received, request),
+                WaitStep::Park { lease } => self.waiters.park(lease, request),
+                WaitStep::Withdraw => self.waiters.withdraw(request),
+            };
+        }
         if request.bundle.wait.is_some() && request.bundle.transactions.len() == 1 {
             return self.waiters.insert(request, now);
         }
@@ -296,7 +306,7 @@ impl Batch {
         let request = self.waiters.get(session)?;
         let Wait { node: sender, has_blocked, .. } = *request.bundle.wait.as_ref()?;
         let transaction = request.bundle.transactions[0].0.clone();
-        if request.deadline <= now || has_blocked && self.responsive.get(&sender) == Some(&false) {
+        if self.waiters.is_expired(request, now) || has_blocked && self.responsive.get(&sender) == Some(&false) {
             self.waiters.remove(session)?.respond(Ok(BundleReply::Waiting));
             return None;
         }
@@ -359,6 +369,10 @@ impl Batch {
                     for key in draft.written_since(baseline.savepoint) {
                         self.waiters.wake(key);
                     }
+                }
+                // A restore ends every wait with an error.
+                if baseline.header.restore().is_none() && draft.batch.header.restore().is_some() {
+                    self.waiters.wake_all();
                 }
                 // Before-images can be stored only for a snapshot that has been chosen.
                 if matches!(transaction, Transaction::StartSnapshot | Transaction::KeepSnapshot(None)) {
@@ -446,6 +460,10 @@ impl Batch {
         let baseline = Baseline::of(&draft.lock());
         let paused = std::mem::take(&mut draft.lock().batch.transaction);
 
+        // The record of a waiter that has been parked for long may have left the cache.
+        for waiter in self.waiters.woken().take(WOKEN_LOADED_MAX) {
+            drop(earlier_response(draft, &waiter.bundle));
+        }
         let current = self.current.iter().map(|running| (&running.request.bundle, running.outcomes.len() + 1));
         let later = self.waiters.due().chain(&self.queue).map(|request| (&request.bundle, 0));
         'bundles: for (bundle, skipped) in current.chain(later) {

@@ -67,6 +67,7 @@ impl Environment {
                 self.draft.lock().require_flush();
                 Ok(Output::Done)
             }
+            Transaction::Wait(_) => Err(ServeError::Invalid("a step of a wait needs its own bundle".to_owned())),
             Transaction::FreePages(key) => self.free_pages(key),
             Transaction::Forget(key, version) => {
                 let draft = &mut *self.draft.lock();

@@ -5,7 +5,7 @@
 //!
 //! 1. [`sessions`] queues it on the node of its client, and [`delivery`] sends it to an owner as part of a bundle.
 //! 2. That owner's [`sequencer`] runs the waiting bundles as a [`batch`]. [`execute`] runs one transaction on the
-//!    [`draft`], and blocking commands stay among the [`waiters`].
+//!    [`draft`], and blocking commands stay among the [`waiters`], where [`renewal`] and [`parking`] keep them alive.
 //! 3. The sequencer commits the batch's changes with a conditional write of the namespace's [`register`], and responds.
 //! 4. [`storage`] later stores the changes as ordinary records.
 //!
@@ -22,7 +22,9 @@ mod execute;
 mod leases;
 mod load;
 mod native;
+mod parking;
 mod register;
+mod renewal;
 mod request;
 mod sequencer;
 mod sessions;

@@ -48,6 +48,9 @@ const READ_AHEAD_BYTES: usize = 8 * 1024 * 1024;
 const BATCH_TIMEOUTS_MIN: u32 = 4;
 /// The time between two searches for waiters whose lease has ended.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The time without a batch after which the renewal of a lease causes an empty one. Only a batch notices that another
+/// sequencer has written the keys of the waiters, or that the other owners are unreachable.
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(500);
 /// The time without requests after which a sequencer frees its memory.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -105,7 +108,7 @@ impl Sequencer {
     /// Serves requests until the node stops or the sequencer has been idle for a while.
     pub(super) async fn run(mut self, mut inbox: mpsc::Receiver<Request>) {
         let env = self.coordinator.env.clone();
-        let mut idle_at = Instant::now() + IDLE_TIMEOUT;
+        let mut last_batch = Instant::now();
         let mut expiry_due = Instant::now();
         loop {
             let now = Instant::now();
@@ -118,7 +121,9 @@ impl Sequencer {
                     batch.waiters.remove_expired(now);
                     expiry_due = now + EXPIRY_INTERVAL;
                 }
-                batch.has_work()
+                batch.waiters.parking.report_ended();
+                let is_renewed = std::mem::take(&mut batch.waiters.parking.is_renewed);
+                batch.has_work() || is_renewed && last_batch + CONFIRM_INTERVAL <= now
             };
             if self.applying.as_ref().is_some_and(|applying| !applying.is_empty()) {
                 self.finish_applying_or_log().await;
@@ -126,10 +131,11 @@ impl Sequencer {
             self.apply_if_due(now);
             if has_work || self.should_shrink() {
                 self.complete_batch().await;
-                idle_at = Instant::now() + IDLE_TIMEOUT;
+                last_batch = Instant::now();
                 continue;
             }
 
+            let idle_at = last_batch + IDLE_TIMEOUT;
             let apply_at = self.unapplied.as_ref().filter(|_| self.applying.is_none()).map(|unapplied| unapplied.due);
             tokio::select! {
                 biased;

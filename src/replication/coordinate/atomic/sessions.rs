@@ -4,7 +4,6 @@
 //! therefore run in the order of their submission. A blocking command has a session of its own.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::pin::pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -22,6 +21,7 @@ use crate::model::types::{Namespace, NodeId};
 use crate::placement::view::{Atomicity, ClusterView};
 use crate::replication::coordinate::Coordinator;
 use crate::replication::coordinate::atomic::delivery::{Delivery, POLL_TIME};
+use crate::replication::coordinate::atomic::renewal::Renewer;
 use crate::replication::coordinate::atomic::storage::Place;
 use crate::replication::limits;
 use crate::wire::atomic::{Bundle, BundleReply, Outcome, Relay, Transaction, Wait};
@@ -39,8 +39,9 @@ pub(super) type Orphans = mpsc::Receiver<(Arc<Place>, Bytes)>;
 
 /// A node's handle to the atomic namespaces.
 pub(crate) struct AtomicNamespaces {
-    pub(super) delivery: Delivery,
+    pub(super) delivery: Arc<Delivery>,
     outboxes: Mutex<BTreeMap<Keyspace, Outbox>>,
+    renewer: Arc<Renewer>,
     /// The namespaces that this node's configuration declares atomic.
     configured: OnceLock<BTreeSet<Namespace>>,
     /// Whether the pages of a deleted collection are being freed.
@@ -72,10 +73,12 @@ struct Queued {
 impl AtomicNamespaces {
     pub(super) fn new(coordinator: Arc<Coordinator>) -> (Arc<Self>, Orphans) {
         let (sender, orphans) = mpsc::channel(ORPHANS_QUEUED_MAX);
-        let delivery = Delivery::new(coordinator, sender);
+        let delivery = Arc::new(Delivery::new(coordinator, sender));
+        let renewer = Renewer::new(delivery.clone());
         let atomic = Self {
             delivery,
             outboxes: Mutex::default(),
+            renewer,
             configured: OnceLock::new(),
             is_freeing: AtomicBool::new(false),
         };
@@ -230,22 +233,38 @@ impl AtomicNamespaces {
             next_bundle(&place, &mut session, vec![(Transaction::Commands { encoded, may_write: true }, 0)]);
         bundle.wait = Some(Wait { node: self.coordinator().id, keys, age_ms: 0, has_blocked: false });
 
+        let mut command = self.renewer.command(&place, &bundle, timeout);
         let mut response = self.delivery.deliver(&place, &mut bundle, arrived + timeout).await;
         if response == Ok(BundleReply::Waiting) {
             on_blocked();
-            let mut until = pin!(until);
-            while response == Ok(BundleReply::Waiting) {
-                if let Some(wait) = &mut bundle.wait {
-                    wait.age_ms = millis(arrived.elapsed());
-                    wait.has_blocked = true;
+            // Whether the sequencer that has responded is the only one that can ever have the command.
+            let mut is_sent_once = !bundle.is_repeated;
+            let wait = async {
+                loop {
+                    if let Some(outcome) = command.park().await {
+                        return Ok(BundleReply::Done(vec![outcome]));
+                    }
+                    if let Some(wait) = &mut bundle.wait {
+                        wait.age_ms = millis(arrived.elapsed());
+                        wait.has_blocked = true;
+                    }
+                    bundle.is_repeated = false;
+                    is_sent_once = false;
+                    let deadline = Instant::now() + timeout + POLL_TIME;
+                    let polled = self.delivery.deliver(&place, &mut bundle, deadline).await;
+                    if polled != Ok(BundleReply::Waiting) {
+                        return polled;
+                    }
                 }
-                bundle.is_repeated = false;
-                let deadline = Instant::now() + timeout + POLL_TIME;
-                tokio::select! {
-                    biased;
-                    () = &mut until => break,
-                    polled = self.delivery.deliver(&place, &mut bundle, deadline) => response = polled,
-                }
+            };
+            tokio::select! {
+                biased;
+                () = until => {}
+                ended = wait => response = ended,
+            }
+            // An idle worker's command usually ends here, without a write.
+            if response == Ok(BundleReply::Waiting) && is_sent_once && command.withdraw().await {
+                response = Ok(BundleReply::Done(Vec::new()));
             }
             bundle.is_repeated = true;
         }
@@ -261,6 +280,7 @@ impl AtomicNamespaces {
         }
         match response {
             Ok(reply) => {
+                command.finish();
                 if let Some(outbox) = self.outboxes.lock().get_mut(&place.keyspace) {
                     outbox.spare_sessions.push(session);
                 }

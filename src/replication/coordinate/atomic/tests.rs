@@ -16,7 +16,7 @@ use crate::replication::coordinate::atomic::execute::Environment;
 use crate::replication::coordinate::atomic::register::Register;
 use crate::replication::coordinate::atomic::request::{Request, Response};
 use crate::replication::coordinate::atomic::space::Space;
-use crate::wire::atomic::{Bundle, BundleReply, Entry, Output, Relay, Transaction, Wait};
+use crate::wire::atomic::{Bundle, BundleReply, EndedWait, Entry, Output, Relay, Transaction, Wait, WaitStep};
 use crate::wire::blob::Blob;
 use crate::wire::command::{Effect, Inputs, Interpreter, LiveValue, TransactionInputs};
 use crate::wire::error::ServeError;
@@ -108,6 +108,25 @@ impl Fixture {
         let value = draft.register.encode_with(&draft.batch.header, &draft.batch.changes);
         *draft = DraftState::new(Register::decode(&value.0).unwrap());
         self.batch.commit();
+        self.batch.waiters.parking.report_ended();
+    }
+
+    /// Sends a step for the first bundle of a session.
+    fn step(&mut self, session: u64, step: WaitStep) -> oneshot::Receiver<Response> {
+        let response =
+            self.push(Bundle { transactions: vec![(Transaction::Wait(step), 0)], ..waiter(session, LIVE_NODE, 0) });
+        self.batch.waiters.parking.report_ended();
+        response
+    }
+
+    /// Lets the commands of some sessions block in this order, and parks them under a new lease.
+    fn park(&mut self, sessions: &[u64]) -> u64 {
+        let Ok(BundleReply::Leased(lease)) = reply(self.step(0, WaitStep::AcquireLease)) else { panic!("no lease") };
+        for &session in sessions {
+            assert_eq!(self.send(waiter_that_is_new(session)), Ok(BundleReply::Waiting));
+            assert_eq!(reply(self.step(session, WaitStep::Park { lease })), Ok(BundleReply::Accepted));
+        }
+        lease
     }
 
     fn send(&mut self, bundle: Bundle) -> Result<BundleReply, ServeError> {
@@ -142,6 +161,17 @@ fn repeated(bundle: Bundle) -> Bundle {
 fn waiter(session: u64, node: NodeId, age_ms: u64) -> Bundle {
     let wait = Wait { node, keys: vec![Blob::copy(b"k")], age_ms, has_blocked: true };
     Bundle { wait: Some(wait), ..bundle(session, &["-k"]) }
+}
+
+fn waiter_that_is_new(session: u64) -> Bundle {
+    let wait = Wait { node: LIVE_NODE, keys: vec![Blob::copy(b"k")], age_ms: 0, has_blocked: false };
+    Bundle { wait: Some(wait), ..bundle(session, &["-k"]) }
+}
+
+/// Returns the report that the command of a session has ended, with the count that it has left or without an outcome.
+fn ended(session: u64, count: Option<u8>) -> Result<BundleReply, ServeError> {
+    let outcome = count.map(|count| Ok(Output::Reply(Blob::copy(&[count]))));
+    Ok(BundleReply::Ended(vec![EndedWait { session, sequence: 1, outcome }]))
 }
 
 fn reply(mut response: oneshot::Receiver<Response>) -> Result<BundleReply, ServeError> {
@@ -255,4 +285,77 @@ async fn cancelled_waiter_takes_nothing() {
     // A delayed duplicate of the command arrives.
     assert_eq!(fixture.send(waiter(1, LIVE_NODE, 0)), counts(&[]));
     assert_eq!(fixture.send(bundle(3, &["?k"])), counts(&[1]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn parked_waiters_last_as_long_as_their_lease() {
+    let mut fixture = Fixture::new();
+    let lease = fixture.park(&[1, 2]);
+    for _ in 0..10 {
+        tokio::time::advance(Duration::from_millis(500)).await;
+        drop(fixture.step(0, WaitStep::Renew { lease, received: 0 }));
+        fixture.batch.waiters.remove_expired(Instant::now());
+        assert!(!fixture.batch.has_work());
+    }
+    // The outcome waits for the next renewal.
+    assert_eq!(fixture.send(bundle(3, &["+k", "?k"])), counts(&[1, 0]));
+    assert_eq!(reply(fixture.step(0, WaitStep::Renew { lease, received: 0 })), ended(1, Some(0)));
+
+    tokio::time::advance(Duration::from_secs(1)).await;
+    assert_eq!(fixture.send(bundle(4, &["+k", "?k"])), counts(&[1, 1]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_reply_to_a_renewal_loses_no_outcome() {
+    let mut fixture = Fixture::new();
+    let lease = fixture.park(&[1]);
+    let _lost = fixture.step(0, WaitStep::Renew { lease, received: 0 });
+    assert_eq!(fixture.send(bundle(2, &["+k", "+k"])), counts(&[1, 1]));
+    assert_eq!(reply(fixture.step(0, WaitStep::Renew { lease, received: 0 })), Ok(BundleReply::Unknown));
+    assert_eq!(fixture.send(waiter(1, LIVE_NODE, 0)), counts(&[0]));
+    assert_eq!(fixture.send(bundle(3, &["?k"])), counts(&[1]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn parked_waiter_keeps_its_position_after_a_conflict() {
+    let mut fixture = Fixture::new();
+    let lease = fixture.park(&[1]);
+    tokio::time::advance(Duration::from_millis(100)).await;
+    fixture.park(&[3]);
+    tokio::time::advance(Duration::from_millis(100)).await;
+    let renewal = fixture.step(0, WaitStep::Renew { lease, received: 0 });
+    drop(fixture.push(bundle(2, &["+k"])));
+    fixture.run();
+    fixture.batch.retry(Instant::now());
+    assert_eq!(reply(fixture.step(1, WaitStep::Withdraw)), Ok(BundleReply::Unknown));
+    assert!(renewal.is_empty());
+
+    fixture.run();
+    fixture.commit();
+    assert_eq!(reply(renewal), ended(1, Some(0)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_learns_of_each_waiter_that_leaves_its_lease() {
+    let mut fixture = Fixture::new();
+    let old = fixture.park(&[]);
+    let lease = fixture.park(&[1, 2, 3]);
+    // Delayed requests replace the first waiter, and move the second one to an abandoned lease.
+    drop(fixture.push(waiter(1, LIVE_NODE, 0)));
+    assert_eq!(reply(fixture.step(0, WaitStep::Renew { lease, received: 0 })), ended(1, None));
+    drop(fixture.step(2, WaitStep::Park { lease: old }));
+    assert_eq!(reply(fixture.step(0, WaitStep::Renew { lease, received: 1 })), ended(2, None));
+    fixture.batch.fail(&Space::error());
+    assert_eq!(reply(fixture.step(0, WaitStep::Renew { lease, received: 2 })), ended(3, None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_unserved_waiter_can_be_withdrawn() {
+    let mut fixture = Fixture::new();
+    fixture.park(&[1, 2]);
+    assert_eq!(reply(fixture.step(1, WaitStep::Withdraw)), Ok(BundleReply::Accepted));
+    assert!(!fixture.batch.has_work());
+    assert_eq!(fixture.send(bundle(3, &["+k", "+k", "?k"])), counts(&[1, 1, 1]));
+    assert_eq!(reply(fixture.step(2, WaitStep::Withdraw)), Ok(BundleReply::Unknown));
+    assert_eq!(fixture.send(repeated(bundle(2, &[]))), counts(&[0]));
 }

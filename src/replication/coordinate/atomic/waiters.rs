@@ -1,9 +1,10 @@
 //! The blocking commands that wait at a sequencer.
 //!
-//! Waiters exist only in memory. Their senders repeat them every second, which renews their lease and carries them to a
-//! new sequencer. A waiter is tried right after each transaction that writes one of its keys, in order of arrival.
+//! Waiters exist only in memory. Each lasts until the deadline of its request, or for as long as the lease under which
+//! it is [parked](super::parking). Its sender repeats it to carry it to a new sequencer. A waiter is tried right after
+//! each transaction that writes one of its keys, in order of arrival.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_set};
 use std::ops::Bound;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::common::env::millis;
+use crate::replication::coordinate::atomic::parking::Parking;
 use crate::replication::coordinate::atomic::request::Request;
 use crate::replication::limits;
 use crate::wire::atomic::BundleReply;
@@ -31,6 +33,7 @@ pub(super) struct Waiters {
     ready: VecDeque<(Bytes, Option<Ticket>)>,
     /// The waiters whose senders have just sent or repeated them.
     due: BTreeSet<Ticket>,
+    pub(super) parking: Parking,
 }
 
 impl Waiters {
@@ -68,6 +71,34 @@ impl Waiters {
         self.waiters.insert(session, (ticket, request));
     }
 
+    /// Serves a request to park a waiter under a lease.
+    pub(super) fn park(&mut self, lease: u64, mut request: Request) {
+        let waiter = self.waiters.get_mut(&request.bundle.session).map(|(_, waiter)| waiter);
+        let waiter =
+            waiter.filter(|waiter| waiter.bundle.sequence == request.bundle.sequence && waiter.bundle.is_poll());
+        let is_parked = waiter.is_some_and(|waiter| self.parking.park(lease, waiter));
+        request.respond(Ok(if is_parked { BundleReply::Accepted } else { BundleReply::Unknown }));
+    }
+
+    /// Serves a request to remove a waiter that this sequencer has certainly not served.
+    pub(super) fn withdraw(&mut self, mut request: Request) {
+        let session = request.bundle.session;
+        // The session record of a waiter that is due has not been checked since the last conflict.
+        let is_unserved = self.waiters.get(&session).is_some_and(|(ticket, waiter)| {
+            waiter.bundle.sequence == request.bundle.sequence && !self.due.contains(ticket)
+        });
+        if is_unserved {
+            self.parking.forget(session);
+            self.remove(session);
+        }
+        request.respond(Ok(if is_unserved { BundleReply::Accepted } else { BundleReply::Unknown }));
+    }
+
+    /// Checks whether the sender of a waiter has failed to keep it alive.
+    pub(super) fn is_expired(&self, waiter: &Request, now: Instant) -> bool {
+        waiter.deadline <= now && !self.parking.holds(waiter.bundle.session, now)
+    }
+
     pub(super) fn get(&self, session: u64) -> Option<&Request> {
         self.waiters.get(&session).map(|(_, request)| request)
     }
@@ -77,13 +108,28 @@ impl Waiters {
         self.due.iter().filter_map(|ticket| self.get(ticket.session))
     }
 
+    /// Iterates over the waiters of the next written key that have yet to be tried.
+    pub(super) fn woken(&self) -> impl Iterator<Item = &Request> {
+        let tickets = self.ready.front().and_then(|(key, tried)| self.untried(key, *tried));
+        tickets.into_iter().flatten().filter_map(|ticket| self.get(ticket.session))
+    }
+
+    fn untried(&self, key: &[u8], tried: Option<Ticket>) -> Option<btree_set::Range<'_, Ticket>> {
+        Some(self.by_key.get(key)?.range((tried.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)))
+    }
+
     pub(super) fn get_mut(&mut self, session: u64) -> Option<&mut Request> {
         self.waiters.get_mut(&session).map(|(_, request)| request)
     }
 
     pub(super) fn remove(&mut self, session: u64) -> Option<Request> {
-        let (ticket, request) = self.waiters.remove(&session)?;
+        let (ticket, mut request) = self.waiters.remove(&session)?;
+        // The age keeps the command's position if it returns after a conflict, or moves to another sequencer.
+        if let Some(wait) = &mut request.bundle.wait {
+            wait.age_ms = millis(ticket.arrived.elapsed());
+        }
         self.due.remove(&ticket);
+        self.parking.on_removed(session);
         for key in request.bundle.wait.iter().flat_map(|wait| &wait.keys) {
             let Some(tickets) = self.by_key.get_mut(&key.0) else { continue };
             tickets.remove(&ticket);
@@ -100,30 +146,31 @@ impl Waiters {
 
     /// Removes the waiters that their senders have not renewed in time.
     pub(super) fn remove_expired(&mut self, now: Instant) {
-        let expired = self.waiters.iter().filter(|(_, (_, request))| request.deadline <= now);
+        let expired = self.waiters.iter().filter(|(_, (_, request))| self.is_expired(request, now));
         for session in expired.map(|(session, _)| *session).collect::<Vec<_>>() {
             self.remove(session);
         }
+        self.parking.remove_expired(now);
     }
 
-    /// Removes and hands back the commands that have not blocked yet. The others are repeated by their senders anyway.
+    /// Removes and hands back the commands that have not blocked yet. The others follow their next renewal.
     pub(super) fn hand_back_new(&mut self) {
         let new = self.waiters.iter().filter(|(_, (_, request))| !request.bundle.is_poll());
         let mut tickets: Vec<Ticket> = new.map(|(_, (ticket, _))| *ticket).collect();
         tickets.sort_unstable();
-        for Ticket { arrived, session } in tickets {
-            let Some(mut request) = self.remove(session) else { continue };
-            // The age keeps the command's position among the waiters of the next sequencer.
-            if let Some(wait) = &mut request.bundle.wait {
-                wait.age_ms = millis(arrived.elapsed());
+        for ticket in tickets {
+            if let Some(request) = self.remove(ticket.session) {
+                request.hand_back();
             }
-            request.hand_back();
         }
     }
 
     /// Removes all waiters. Their senders receive the error.
     pub(super) fn fail_all(&mut self, error: &ServeError) {
-        for (_, mut request) in std::mem::take(self).waiters.into_values() {
+        let failed = std::mem::take(self);
+        self.parking = failed.parking;
+        for (session, (_, mut request)) in failed.waiters {
+            self.parking.on_removed(session);
             request.respond(Err(error.clone()));
         }
     }
@@ -135,7 +182,7 @@ impl Waiters {
         }
     }
 
-    /// Notes that any key may have been written, by another sequencer.
+    /// Makes all waiters due, for example because another sequencer may have written any key.
     pub(super) fn wake_all(&mut self) {
         self.ready.clear();
         self.due = self.waiters.values().map(|(ticket, _)| *ticket).collect();
@@ -145,9 +192,8 @@ impl Waiters {
     /// are skipped once `may_exist` is false for that key.
     pub(super) fn next(&mut self, mut may_exist: impl FnMut(&[u8]) -> bool) -> Option<Ticket> {
         while let Some((key, tried)) = self.ready.front() {
-            let untried = (tried.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-            match self.by_key.get(key).and_then(|tickets| tickets.range(untried).next()) {
-                Some(ticket) if may_exist(key) => return Some(*ticket),
+            match self.untried(key, *tried).and_then(|mut tickets| tickets.next().copied()) {
+                Some(ticket) if may_exist(key) => return Some(ticket),
                 _ => drop(self.ready.pop_front()),
             }
         }
