@@ -10,13 +10,15 @@
 //! replica with the stripped record and a replica with the original have equal digests. A stripped record decodes to
 //! the same versions as the original, but without their values.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use crate::model::hash::ClusterHash;
-use crate::model::internal_key::InternalKey;
+use crate::model::internal_key::{self, InternalKey};
 use crate::model::keyspace;
 use crate::model::types::Namespace;
 use crate::model::version::{Actor, Ballot, Context, Dot, Entries, RequestId, Siblings, Stamp, Version, Versions};
@@ -81,6 +83,13 @@ pub fn namespace_of(stored: &[u8]) -> Option<&str> {
 /// Returns the kind of a stored key, if it is an internal key of an atomic namespace.
 pub fn internal_kind(stored: &[u8]) -> Option<InternalKey> {
     InternalKey::of(stored.get(stored.iter().position(|byte| *byte == 0)? + 1..)?)
+}
+
+/// Returns the range that holds the internal keys in the keyspace of a namespaced key, or `None` if the key is malformed.
+pub(crate) fn internal_range(stored: &[u8]) -> Option<Range<Bytes>> {
+    let prefix = keyspace_of(stored)?;
+    let start = keyspace::prefixed_key(prefix, internal_key::PREFIX);
+    Some(start..keyspace::prefixed_key(prefix, &internal_key::upper_bound()))
 }
 
 /// Returns the position of a namespaced key in the hash space, or `None` if it is malformed.
@@ -257,6 +266,12 @@ pub(crate) fn lifetime(record: &[u8]) -> Option<Lifetime> {
 /// are not. A storage engine may round the length of a header up.
 pub(crate) fn is_header_only(record: &[u8]) -> bool {
     read_lifetime(record).is_some_and(|(lifetime, header_end)| record.len() - header_end < lifetime.value_bytes)
+}
+
+/// Returns the part of a record that precedes its values, or `None` if the header is incomplete. [`decode_header`] can
+/// decode that part.
+pub(crate) fn without_values(record: &[u8]) -> Option<&[u8]> {
+    read_lifetime(record).map(|(_, header_end)| &record[..header_end])
 }
 
 /// Returns a record's lifetime and the offset at which its header ends.
@@ -489,6 +504,19 @@ mod tests {
             prop_assert_eq!(lifetime.dead_at <= now, state.is_dead(now));
             prop_assert_eq!(lifetime.is_live(now), state.live(now).next().is_some());
             prop_assert_eq!(lifetime.value_bytes, state.value_bytes());
+        }
+
+        /// A replica on protocol 4 sends whole records for a listing, and a newer one only their headers.
+        #[test]
+        fn header_decodes_like_its_record(values in prop::collection::vec(prop::option::of(Just(vec![1; 40])), 1..6)) {
+            let state = siblings(&values);
+            let record = encode(&hash(), b"k", &state);
+            let header = Bytes::copy_from_slice(without_values(&record).unwrap());
+            prop_assert_eq!(header.len(), header_bytes(&record, &state));
+            prop_assert_eq!(decode_header(&header).unwrap(), decode_header(&record).unwrap());
+            for length in 0..record.len() {
+                prop_assert_eq!(without_values(&record[..length]).is_some(), length >= header.len());
+            }
         }
 
         #[test]

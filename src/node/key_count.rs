@@ -6,8 +6,8 @@
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 
+use crate::model::record;
 use crate::model::types::{Namespace, PartitionId};
-use crate::model::{internal_key, record};
 use crate::node::limits;
 use crate::replication::base::NodeHandles;
 use crate::replication::replica::garbage::NEVER;
@@ -88,10 +88,8 @@ async fn read_partition(base: &NodeHandles, partition: PartitionId, prefix: &[u8
     let mut sample = Sample { partitions: 1, ..Sample::default() };
     let mut after: Option<Bytes> = None;
     loop {
-        let mut page = base.replica.scan_headers(partition, prefix, after.as_deref()).await?;
-        let is_internal = |key: &[u8]| key.strip_prefix(prefix).is_some_and(internal_key::is_internal);
-        let user_keys = page.items.iter().filter(|(key, _)| !is_internal(key));
-        for lifetime in user_keys.filter_map(|(_, header)| record::lifetime(header)) {
+        let mut page = base.replica.scan_user_headers(partition, prefix, after.as_deref()).await?;
+        for lifetime in page.items.iter().filter_map(|(_, header)| record::lifetime(header)) {
             sample.records += 1;
             if lifetime.is_live(now_ms) {
                 sample.keys += 1;

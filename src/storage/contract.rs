@@ -11,8 +11,11 @@ use bytes::Bytes;
 
 use crate::common::env::Env;
 use crate::common::limits;
-use crate::model::types::{Bucket, ClusterName, Epoch, NodeName, Partitions};
-use crate::storage::{Engine, Health, Mutation, ScanPage, StorageKey, StoreError, StoreIdentity};
+use crate::model::hash::ClusterHash;
+use crate::model::record;
+use crate::model::types::{Bucket, ClusterName, Epoch, NodeId, NodeName, Partitions};
+use crate::model::version::{Actor, Context, NewVersion, RequestId, Siblings, Stamp};
+use crate::storage::{Engine, Health, Mutation, ScanFilter, ScanKeys, ScanPage, StorageKey, StoreError, StoreIdentity};
 
 /// Returns a store identity for tests.
 pub(crate) fn identity(node: &str) -> StoreIdentity {
@@ -87,6 +90,8 @@ pub(crate) async fn check(engine: &Engine) {
     sizes_count_records(engine).await;
     runs_of_deletes_are_applied_in_order(engine).await;
     scans_are_ordered_and_paged(engine).await;
+    scans_skip_the_excluded_range(engine).await;
+    header_scans_omit_values(engine).await;
     scans_are_stable_under_concurrent_writes(engine).await;
     batches_are_atomic(engine).await;
     delete_bucket_leaves_other_buckets(engine).await;
@@ -227,6 +232,62 @@ async fn scans_are_ordered_and_paged(engine: &Engine) {
     assert_eq!(page, ScanPage::default(), "a cursor that sorts after the prefix must give an empty page");
     assert_eq!(scan_all(engine, 10, b"", 100, usize::MAX).await.len(), 302);
     assert_eq!(engine.scan(Bucket(12), b"", None, 10, 10).await.unwrap(), ScanPage::default());
+}
+
+async fn scans_skip_the_excluded_range(engine: &Engine) {
+    let batch = ["a", "b", "c", "c1", "d", "e"].map(|key| put(56, key, "x"));
+    engine.write(engine.epoch(), batch.into()).await.unwrap();
+
+    let excluded = Bytes::from("c")..Bytes::from("d");
+    for (prefix, after, limit, expected, more) in [
+        ("", None, 4, &["a", "b", "d", "e"][..], false),
+        ("", None, 2, &["a", "b"][..], true),
+        ("", Some("a"), 2, &["b", "d"][..], true),
+        ("", Some("c"), 9, &["d", "e"][..], false),
+        ("", Some("d"), 9, &["e"][..], false),
+        ("b", None, 1, &["b"][..], false),
+        ("c", None, 9, &[][..], false),
+    ] {
+        let keys = ScanKeys { prefix: prefix.as_bytes(), after: after.map(str::as_bytes), excluded: Some(&excluded) };
+        let page = engine.scan_filtered(Bucket(56), keys, (limit, usize::MAX), ScanFilter::All).await.unwrap();
+        let found: Vec<&str> = page.items.iter().map(|(key, _)| std::str::from_utf8(key).unwrap()).collect();
+        assert_eq!((&found[..], page.more), (expected, more), "{keys:?}, limit {limit}");
+    }
+}
+
+/// Returns a record with this many siblings of equal size.
+fn record_with_siblings(key: &[u8], count: u64, value_bytes: usize) -> Bytes {
+    let mut state = Siblings::new();
+    for number in 1..=count {
+        let request = RequestId { client: u64::MAX - number, sequence: 1 };
+        let value = Some(Bytes::from(vec![7; value_bytes]));
+        let version = NewVersion { request, after: Vec::new(), stamp: Stamp::at(number), expires_at: None, value };
+        state.put(&Context::new(), version, Actor { node: NodeId(u64::MAX - number), epoch: Epoch(1) }, 0);
+    }
+    record::encode(&ClusterHash::new(&identity("n1").cluster), key, &state)
+}
+
+async fn header_scans_omit_values(engine: &Engine) {
+    const VALUE_BYTES: usize = 4_000;
+    let usual = record_with_siblings(b"usual", 1, VALUE_BYTES);
+    let long_header = record_with_siblings(b"long", 30, 10);
+    let header = |record: &[u8]| record::without_values(record).map(<[u8]>::to_vec);
+    let header_lengths = vec![header(&usual).unwrap().len(), header(&long_header).unwrap().len()];
+    assert!(header_lengths[1] > 800, "the header must be longer than the prefix that the Redis engine reads");
+    let batch = vec![put(57, "usual", &usual), put(57, "long", &long_header)];
+    engine.write_checked(engine.epoch(), batch, header_lengths, true, None).await.unwrap();
+
+    for filter in [ScanFilter::Headers, ScanFilter::LiveHeaders(0)] {
+        let read = async |key: &str| {
+            let keys = ScanKeys::new(key.as_bytes(), None);
+            engine.scan_filtered(Bucket(57), keys, (9, usize::MAX), filter).await.unwrap().items.remove(0).1
+        };
+        assert_eq!(header(&read("long").await), header(&long_header));
+        let found = read("usual").await;
+        assert_eq!(header(&found), header(&usual));
+        // The memory engine returns references to its records, which costs nothing.
+        assert!(found.len() < VALUE_BYTES / 4 || matches!(engine, Engine::Memory(_)), "{} bytes", found.len());
+    }
 }
 
 /// Checks that a scan returns every unchanged record exactly once, while other records are inserted and deleted around

@@ -35,6 +35,7 @@ mod prefetch;
 mod records;
 #[cfg(feature = "redis")]
 mod redis;
+mod scan_range;
 #[cfg(any(test, feature = "simulation"))]
 mod simulated;
 mod state_file;
@@ -56,6 +57,8 @@ pub(crate) use memory_limit::{MemoryPressure, MemoryReport, MemoryState};
 pub use memory_limit::{MemoryProbe, MemoryUsage};
 #[cfg(feature = "redis")]
 pub use redis::Redis;
+use scan_range::ScanRange;
+pub(crate) use scan_range::{ScanFilter, ScanKeys};
 #[cfg(any(test, feature = "simulation"))]
 pub use simulated::Corruption;
 #[cfg(any(test, feature = "simulation"))]
@@ -67,7 +70,6 @@ pub use simulated::DiskSnapshot;
 pub(crate) use state_file::StateFile;
 
 use crate::common::env::Env;
-use crate::model::record;
 use crate::model::types::{Bucket, ClusterName, Epoch, NodeName, Partitions};
 
 /// The full key of a record: its bucket and its key within the bucket.
@@ -207,16 +209,6 @@ pub(crate) struct Shortage {
     pub(crate) index_bytes: u64,
     /// Bytes of whole records.
     pub(crate) record_bytes: u64,
-}
-
-/// The parts of the records that a scan needs. An engine may return more.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ScanFilter {
-    All,
-    /// Only the headers of the records that have expired by this time, and all of the other records.
-    LiveValues(u64),
-    /// Only the headers of the records that are live at this time.
-    LiveHeaders(u64),
 }
 
 /// The node and cluster that a store belongs to. Opening a store fails if it has recorded a different identity.
@@ -583,19 +575,19 @@ impl Engine {
         limit: usize,
         bytes: usize,
     ) -> Result<ScanPage, StoreError> {
-        self.scan_filtered(bucket, prefix, after, (limit, bytes), ScanFilter::All).await
+        self.scan_filtered(bucket, ScanKeys::new(prefix, after), (limit, bytes), ScanFilter::All).await
     }
 
-    /// Like [`Self::scan`], but the engine may leave out what the filter does not ask for.
+    /// Like [`Self::scan`], but the engine may leave out what the filter does not ask for. Bytes that the
+    /// engine reads but leaves out may count towards the size of the page.
     pub(crate) async fn scan_filtered(
         &self,
         bucket: Bucket,
-        prefix: &[u8],
-        after: Option<&[u8]>,
-        (limit, bytes): (usize, usize),
+        keys: ScanKeys<'_>,
+        size: (usize, usize),
         filter: ScanFilter,
     ) -> Result<ScanPage, StoreError> {
-        let range = ScanRange { filter, ..ScanRange::new(bucket, prefix, after, limit, bytes)? };
+        let range = ScanRange::new(bucket, keys, size, filter)?;
         dispatch!(self, engine => {
             check_bucket(bucket, engine.buckets())?;
             engine.scan(range).await
@@ -683,52 +675,6 @@ impl Engine {
     }
 }
 
-/// The validated parameters of a scan.
-#[derive(Debug, Clone)]
-struct ScanRange {
-    bucket: Bucket,
-    prefix: Bytes,
-    after: Option<Bytes>,
-    limit: usize,
-    bytes: usize,
-    filter: ScanFilter,
-}
-
-impl ScanRange {
-    /// Checks whether a record's header can be returned in place of the record, which has `length` bytes.
-    fn accepts_header(&self, header: &[u8], length: usize) -> bool {
-        let is_expired = |wall_ms| record::lifetime(header).is_some_and(|lifetime| lifetime.is_expired(wall_ms));
-        match self.filter {
-            _ if header.is_empty() => false,
-            ScanFilter::All => false,
-            ScanFilter::LiveValues(wall_ms) => header.len() == length || is_expired(wall_ms),
-            ScanFilter::LiveHeaders(_) => true,
-        }
-    }
-
-    fn new(
-        bucket: Bucket,
-        prefix: &[u8],
-        after: Option<&[u8]>,
-        limit: usize,
-        bytes: usize,
-    ) -> Result<Self, StoreError> {
-        if limit == 0 || limit > limits::SCAN_PAGE_MAX {
-            return Err(StoreError::Misuse(format!(
-                "the page limit is {limit}, but must be 1 to {}",
-                limits::SCAN_PAGE_MAX
-            )));
-        }
-        if prefix.len().max(after.map_or(0, <[u8]>::len)) > limits::STORE_KEY_MAX {
-            return Err(StoreError::Misuse("the prefix or cursor exceeds the maximum key length".to_owned()));
-        }
-
-        // A cursor that sorts before the prefix has no effect.
-        let after = after.filter(|after| *after >= prefix).map(Bytes::copy_from_slice);
-        Ok(Self { bucket, prefix: Bytes::copy_from_slice(prefix), after, limit, bytes, filter: ScanFilter::All })
-    }
-}
-
 fn check_count(count: usize) -> Result<(), StoreError> {
     if count <= limits::STORE_CALL_MAX {
         return Ok(());
@@ -765,27 +711,4 @@ fn check_mutation(mutation: &Mutation, buckets: Partitions) -> Result<(), StoreE
         )));
     }
     check_storage_key(mutation.storage_key(), buckets)
-}
-
-/// Returns the smallest key that is greater than all keys starting with `prefix`. Returns `None` if `prefix` is empty
-/// or consists only of `0xff` bytes, because no such key exists then.
-#[cfg(any(test, feature = "redis"))]
-fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
-    let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    Some(end)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn prefix_end_is_first_key_without_prefix() {
-        assert_eq!(prefix_end(b"ab"), Some(b"ac".to_vec()));
-        assert_eq!(prefix_end(b"a\xff\xff"), Some(b"b".to_vec()));
-        assert_eq!(prefix_end(b"\xff"), None);
-        assert_eq!(prefix_end(b""), None);
-    }
 }

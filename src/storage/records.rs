@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::ops::Bound;
 
 use bytes::Bytes;
 
@@ -49,17 +48,14 @@ impl Records {
 
     /// Returns one page of a bucket.
     pub(crate) fn scan(&self, range: ScanRange) -> ScanPage {
-        let lower = match range.after {
-            Some(after) => Bound::Excluded((range.bucket, after)),
-            None => Bound::Included((range.bucket, range.prefix.clone())),
-        };
+        let records = range.intervals.iter().flat_map(|interval| {
+            let from_start = self.records.range((range.bucket, interval.start.clone())..);
+            from_start.take_while(|((bucket, key), _)| *bucket == range.bucket && interval.ends_after(key))
+        });
 
         let mut page = ScanPage::default();
         let mut bytes = 0;
-        for ((bucket, key), Record { value, .. }) in self.records.range((lower, Bound::Unbounded)) {
-            if *bucket != range.bucket || !key.starts_with(&range.prefix) {
-                return page;
-            }
+        for ((_, key), Record { value, .. }) in records {
             if page.items.len() == range.limit || bytes >= range.bytes.max(1) {
                 page.more = true;
                 return page;

@@ -46,6 +46,7 @@ const DETAILS_RESTORES: u16 = 14;
 const ERROR_CODES: u16 = 15;
 const CONNECT_FAILURE_CAUSE: u16 = 16;
 const DETAILS_TIGHT_QUOTAS: u16 = 17;
+const PAGE_KEYS_ONLY: u16 = 18;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -125,6 +126,7 @@ impl Message for Traced {
         match &mut self.request {
             Request::Submit(submission) => fields.field(SUBMISSION_FORWARDED, 0, &mut submission.forwarded),
             Request::Prepare(prepare) => fields.field(PREPARE_ATTEMPTS, 0, &mut prepare.attempts),
+            Request::FetchLivePage(page) => fields.field(PAGE_KEYS_ONLY, 0, &mut page.keys_only),
             Request::Accept(items) => items
                 .iter_mut()
                 .enumerate()
@@ -240,12 +242,12 @@ pub fn decode<T: Message>(frame: &Bytes) -> Result<T, postcard::Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::types::{Bucket, NodeName, TraceId};
+    use crate::model::types::{Bucket, NodeName, Partitions, TraceId};
     use crate::model::version::{Ballot, RequestId};
     use crate::wire::consensus::{Accept, Attempt, AttemptInfo};
     use crate::wire::error::{ErrorCode, QuorumFailure, Reason};
     use crate::wire::golden::hex;
-    use crate::wire::rpc::{StorageKeyRef, Verb};
+    use crate::wire::rpc::{LivePageRequest, PageRequest, StorageKeyRef, Verb};
 
     /// Returns two proposals, the second of which has the given attempt number as an optional field.
     fn proposals(number: Option<u8>) -> Traced {
@@ -272,6 +274,22 @@ mod tests {
         }
         assert_eq!(hex(&message), hex(&proposals(None)), "the positional part is that of protocol 3");
         assert!(trailer(&mut proposals(None), PROTOCOL).is_empty());
+    }
+
+    #[test]
+    fn page_of_keys_can_be_requested_from_older_peers() {
+        let request = |keys_only| {
+            let partition = Partitions::new(16).unwrap().nth(0);
+            let page = PageRequest { partition, prefix: Blob::copy(b"p"), after: None, limit: 1 };
+            let request = LivePageRequest { page, wall_ms: 1, with_deletes: false, keys_only };
+            Traced::untraced(Request::FetchLivePage(request))
+        };
+        let mut message = request(true);
+        let trailer = trailer(&mut message, PROTOCOL);
+        assert_eq!(trailer[..], [1, 18, 0, 1, 1]);
+        assert_eq!(decode::<Traced>(&frame(&message, &trailer)).unwrap(), message);
+        assert_eq!(hex(&message), hex(&request(false)), "a peer that ignores the field sees a request for records");
+        assert_eq!(message.request.protocol(), request(false).request.protocol());
     }
 
     #[test]

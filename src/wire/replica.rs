@@ -81,12 +81,16 @@ pub struct LivePageRequest {
     pub wall_ms: u64,
     /// Whether records that were explicitly deleted, as opposed to expired, are returned too.
     pub with_deletes: bool,
+    /// Whether the records may be returned without their values. A node before protocol 5 ignores this field, and
+    /// returns whole records.
+    #[serde(skip)]
+    pub keys_only: bool,
 }
 
 /// A page from which deleted and expired records are omitted.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct LivePage {
-    /// The namespaced keys and their records, in order.
+    /// The namespaced keys in order, with their records or [only their headers](LivePageRequest::keys_only).
     pub items: Vec<(Blob, Blob)>,
     /// The last key examined, if the partition has more records.
     pub resume: Option<Blob>,

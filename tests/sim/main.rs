@@ -47,6 +47,7 @@ mod hints;
 mod jobs;
 mod kv;
 mod library;
+mod listing;
 mod locks;
 mod membership;
 mod outages;

@@ -15,7 +15,7 @@ use crate::model::version::Siblings;
 use crate::placement::quorum::{Quorum, SiteMajorities};
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::read_level::{ReadLevel, ReadMode};
-use crate::replication::coordinate::scan::Scan;
+use crate::replication::coordinate::scan::{Scan, Selection};
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, get, keyspace, policy, quorum, ring};
 use crate::replication::replica::locator::KeyLocator;
@@ -91,8 +91,7 @@ pub(crate) async fn page(
         prefix: keyspace.key(b""),
         limit: limits::SCAN_PAGE_MAX,
         wall_ms,
-        with_deletes: true,
-        with_dead: false,
+        selection: Selection::WithDeletes,
         scope,
     };
 

@@ -4,9 +4,12 @@
 //! omitted tombstone may supersede a value that another replica has returned. If a replica omitted records, the
 //! coordinator therefore queries that replica for any key that appears only in the other replicas' pages. A page ends
 //! early after a fixed number of dead records, which bounds its cost.
+//!
+//! A record's header has all that a merge needs, so a scan of keys reads and sends only headers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
@@ -19,7 +22,6 @@ use crate::model::keyspace::Keyspace;
 use crate::model::record::{self, RecordError};
 use crate::model::types::{Bucket, NodeId, PartitionId};
 use crate::model::version::Siblings;
-use crate::model::{internal_key, keyspace};
 use crate::placement::quorum::Quorum;
 use crate::placement::ring::Ring;
 use crate::replication::base::NodeHandles;
@@ -30,7 +32,7 @@ use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::locator::key_ref;
 use crate::replication::replica::{check_keyspace, storage_error};
 use crate::replication::stats::StorageCall;
-use crate::storage::{ScanPage, StorageKey, StoreError};
+use crate::storage::{ScanFilter, ScanKeys, ScanPage, StorageKey, StoreError};
 use crate::wire::blob::Blob;
 use crate::wire::error::ServeError;
 use crate::wire::rpc::{
@@ -41,6 +43,9 @@ use crate::wire::rpc::{
 const CONCURRENCY: usize = 16;
 /// The number of omitted records that are fetched from a replica in one request.
 const FETCH_KEYS: usize = 16;
+/// The time after which a replica ends its page early. The size of a page of keys does not bound the time to read it,
+/// because a Redis server has to load each value in order to return its header.
+const REPLICA_PAGE_TIME: Duration = Duration::from_millis(100);
 
 /// Reads one page.
 pub(crate) async fn scan(
@@ -59,22 +64,13 @@ pub(crate) async fn scan(
     let keyspace = keyspace(&view, &namespace)?;
     let prefix = keyspace.key(&prefix);
     let wall_ms = coordinator.env.wall_ms();
-    let scan = Scan {
-        coordinator,
-        ring,
-        needed,
-        keyspace,
-        prefix,
-        limit,
-        wall_ms,
-        with_deletes: false,
-        with_dead: false,
-        scope,
-    };
+    let selection = if keys_only { Selection::Keys } else { Selection::Values };
+    let scan = Scan { coordinator, ring, needed, keyspace, prefix, limit, wall_ms, selection, scope };
 
     let to_item = |_: &Bytes, key: &Bytes, state: &Siblings| {
         let mut found = get::to_get_result(policy.conflict, &coordinator.locator.locate(keyspace, key), state, wall_ms);
         if keys_only {
+            // A record that a replica omitted from its page is fetched with its values.
             found.siblings.iter_mut().for_each(|sibling| sibling.value = Blob::default());
         }
         let size = found.siblings.iter().map(|sibling| sibling.value.len()).sum();
@@ -91,6 +87,19 @@ fn read_ahead(wanted: usize, found: usize, buckets_read: u32) -> usize {
     wanted.saturating_mul(buckets_read).div_ceil(found.max(1)).clamp(1, CONCURRENCY)
 }
 
+/// The records that a scan returns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Selection {
+    /// The live records of the user's keys. Their values may be empty.
+    Keys,
+    /// The live records of the user's keys.
+    Values,
+    /// The live records and the tombstones of keys that a client deleted, including internal records.
+    WithDeletes,
+    /// Every record, even if it has expired.
+    All,
+}
+
 pub(super) struct Scan<'a> {
     pub(super) coordinator: &'a Arc<Coordinator>,
     pub(super) ring: &'a Ring,
@@ -101,11 +110,7 @@ pub(super) struct Scan<'a> {
     pub(super) limit: usize,
     /// The time that decides whether a value has expired.
     pub(super) wall_ms: u64,
-    /// Whether the results include the tombstones of keys that a client deleted. Expired records are omitted either
-    /// way.
-    pub(super) with_deletes: bool,
-    /// Whether the results include every dead record, which overrides `with_deletes`.
-    pub(super) with_dead: bool,
+    pub(super) selection: Selection,
     pub(super) scope: RequestScope<'a>,
 }
 
@@ -290,7 +295,7 @@ impl Scan<'_> {
             let missing = returned.iter().filter(|key| !page.records.contains_key(*key));
             let missing: Vec<StorageKey> = missing.map(|key| StorageKey { bucket, key: key.clone() }).collect();
             for keys in missing.chunks(FETCH_KEYS) {
-                let fetched = self.fetch(*node, keys).await.and_then(|records| self.decode(records));
+                let fetched = self.fetch(*node, keys).await.and_then(|records| self.decode_whole(records));
                 page.records.extend(fetched.map_err(|error| ReplicaFailure {
                     node: *node,
                     reason: error.reason,
@@ -333,10 +338,12 @@ impl Scan<'_> {
         let coordinator = self.coordinator;
         let limit = u32::try_from(self.limit).unwrap_or(u32::MAX);
         let page = PageRequest { partition, prefix: Blob(self.prefix.clone()), after: after.map(Blob), limit };
-        if self.with_dead {
+        if self.selection == Selection::All {
             return self.request_whole_page(node, page).await;
         }
-        let request = LivePageRequest { page, wall_ms: self.wall_ms, with_deletes: self.with_deletes };
+        let keys_only = self.selection == Selection::Keys;
+        let with_deletes = self.selection == Selection::WithDeletes;
+        let request = LivePageRequest { page, wall_ms: self.wall_ms, with_deletes, keys_only };
 
         let page = if node == coordinator.id {
             live_page(coordinator, &request, self.scope.deadline).await?
@@ -347,7 +354,13 @@ impl Scan<'_> {
             }
         };
 
-        let records = self.decode(page.items.into_iter().map(|(key, record)| (key.0, record.0)))?;
+        let items = page.items.into_iter().map(|(key, record)| (key.0, record.0));
+        let records = if keys_only {
+            // A replica on protocol 4 sends whole records, which it has verified. They begin with their headers.
+            decode_each(items, |_, header| record::decode_header(header))?
+        } else {
+            self.decode_whole(items)?
+        };
         Ok(Page { records, resume: page.resume.map(|key| key.0), skipped: page.skipped as usize })
     }
 
@@ -364,27 +377,34 @@ impl Scan<'_> {
             }
         };
         let resume = items.last().filter(|_| more).map(|(key, _)| key.clone());
-        Ok(Page { records: self.decode(items)?, resume, skipped: 0 })
+        Ok(Page { records: self.decode_whole(items)?, resume, skipped: 0 })
     }
 
     fn options(&self) -> CallOptions {
         self.scope.call_options(self.scope.deadline.min(Instant::now() + self.coordinator.timeouts.replica))
     }
 
-    fn decode(
+    /// Verifies and decodes records with their values.
+    fn decode_whole(
         &self,
         records: impl IntoIterator<Item = (Bytes, Bytes)>,
     ) -> Result<BTreeMap<Bytes, Siblings>, PeerError> {
-        let decode =
-            |(key, record): (Bytes, Bytes)| match record::decode(self.coordinator.locator.hash(), &key, &record) {
-                Ok(state) => Ok((key, state)),
-                Err(error) => Err(PeerError {
-                    reason: format!("has an unreadable record: {error}").into(),
-                    maybe_executed: false,
-                }),
-            };
-        records.into_iter().map(decode).collect()
+        decode_each(records, |key, record| record::decode(self.coordinator.locator.hash(), key, record))
     }
+}
+
+/// Decodes the records from one replica. `decode` receives the namespaced key and the record.
+fn decode_each(
+    records: impl IntoIterator<Item = (Bytes, Bytes)>,
+    decode: impl Fn(&[u8], &Bytes) -> Result<Siblings, RecordError>,
+) -> Result<BTreeMap<Bytes, Siblings>, PeerError> {
+    let decode_one = |(key, record): (Bytes, Bytes)| match decode(&key, &record) {
+        Ok(state) => Ok((key, state)),
+        Err(error) => {
+            Err(PeerError { reason: format!("has an unreadable record: {error}").into(), maybe_executed: false })
+        }
+    };
+    records.into_iter().map(decode_one).collect()
 }
 
 /// Returns a page of this node's replica, including dead records. Snapshots and coordinators on an older release
@@ -415,20 +435,25 @@ pub(crate) async fn page(
     Ok((page.items, page.more))
 }
 
-/// Returns a page of this node's replica without its dead records. Fails if any record cannot be read.
+/// Returns a page of this node's replica without its dead records. Fails if any record cannot be read. For a page of
+/// keys, a record counts as readable if its header is.
 pub(crate) async fn live_page(
     base: &NodeHandles,
     request: &LivePageRequest,
     deadline: Instant,
 ) -> Result<LivePage, ServeError> {
-    let LivePageRequest { page: range, wall_ms, with_deletes } = request;
+    let LivePageRequest { page: range, wall_ms, with_deletes, keys_only } = request;
     check_keyspace(&base.views.catalog(), &range.prefix)?;
     let epoch = base.replica.wait_until_readable(deadline).await?;
     base.replica.check_range(range.partition, &range.prefix.0)?;
     let limit = page_limit(range);
+    let bytes_max = Knob::ListingSize.size(limits::SCAN_PAGE_BYTES);
+    let started = Instant::now();
+    let soft_deadline = started + REPLICA_PAGE_TIME.min(deadline.saturating_duration_since(started) / 4);
+
+    let filter = if *keys_only { ScanFilter::Headers } else { ScanFilter::LiveValues(*wall_ms) };
     // Only backups read the internal records of an atomic namespace.
-    let keyspace = record::keyspace_of(&range.prefix).unwrap_or_default();
-    let is_hidden = |key: &[u8]| !with_deletes && record::internal_kind(key).is_some();
+    let excluded = if *with_deletes { None } else { record::internal_range(&range.prefix) };
     let is_dead = |record: &[u8]| {
         record::lifetime(record).is_some_and(|lifetime| {
             if *with_deletes { lifetime.is_expired(*wall_ms) } else { !lifetime.is_live(*wall_ms) }
@@ -441,29 +466,23 @@ pub(crate) async fn live_page(
     loop {
         // Read at least as many records as were skipped so far, so that a long run of dead records takes few reads.
         let wanted = (limit - live.items.len()).max(live.skipped as usize).min(limits::SCAN_PAGE_MAX);
-        let size = (wanted, Knob::ListingSize.size(limits::SCAN_PAGE_BYTES));
-        let read = base.replica.scan_live_values(
-            range.partition,
-            &range.prefix,
-            after.as_ref().map(|key| &key[..]),
-            size,
-            *wall_ms,
-        );
+        let cursor = after.as_ref().map(|key| &key[..]);
+        let keys = ScanKeys { prefix: &range.prefix, after: cursor, excluded: excluded.as_ref() };
+        let read = base.replica.scan_filtered(range.partition, keys, (wanted, bytes_max), filter);
         let page = read_page(base, range.partition, read).await?;
 
-        let (mut records, mut has_skipped_range) = (page.items.into_iter(), false);
+        let mut records = page.items.into_iter();
         while live.items.len() < limit
-            && let Some((key, record)) = records.next()
+            && let Some((key, mut record)) = records.next()
         {
-            if is_hidden(&key) {
-                after = Some(Blob(keyspace::prefixed_key(keyspace, &internal_key::upper_bound())));
-                has_skipped_range = true;
-                break;
-            }
             let is_dead = is_dead(&record);
-            // A header without values comes from the engine's index in memory, and has no checksum of its own.
-            if !(is_dead && record::is_header_only(&record)) {
+            // A header without its values has no checksum of its own.
+            if !((is_dead || *keys_only) && record::is_header_only(&record)) {
                 base.replica.verify(&key, &record)?;
+            }
+            // The engine may return more than the header. A slice would keep those bytes in memory.
+            if *keys_only && let Some(header) = record::without_values(&record) {
+                record = Bytes::copy_from_slice(header);
             }
 
             bytes += key.len() + record.len();
@@ -475,11 +494,13 @@ pub(crate) async fn live_page(
             }
         }
 
-        let has_more = has_skipped_range || page.more || records.next().is_some();
+        let has_more = page.more || records.next().is_some();
         let is_full = live.items.len() == limit
-            || bytes >= Knob::ListingSize.size(limits::SCAN_PAGE_BYTES)
+            || bytes >= bytes_max
             || live.skipped as usize >= limits::SCAN_REPLICA_SKIPPED_MAX;
-        if !has_more || is_full {
+        // A page that ends early must advance the cursor.
+        let is_overdue = after != range.after && Instant::now() >= soft_deadline;
+        if !has_more || is_full || is_overdue {
             live.resume = after.filter(|_| has_more);
             base.replica.check_range(range.partition, &range.prefix.0)?;
             return base.replica.check_still_readable(epoch).map(|()| live);

@@ -97,7 +97,7 @@ use crate::replication::replica::walk::{Walk, WalkRange};
 use crate::replication::replica::write_queues::{WriteQueue, WriteQueues};
 use crate::replication::replica::writes::Writer;
 use crate::replication::stats::Meters;
-use crate::storage::{Engine, ScanFilter, ScanPage, StorageKey, StoreError, StoredValue};
+use crate::storage::{Engine, ScanFilter, ScanKeys, ScanPage, StorageKey, StoreError, StoredValue};
 use crate::wire::changes::{JournalOffset, Watermark};
 use crate::wire::error::ServeError;
 
@@ -446,19 +446,18 @@ impl Replica {
         after: Option<&[u8]>,
         limit: (usize, usize),
     ) -> Result<ScanPage, StoreError> {
-        walk::page(&self.engine, &self.locator, partition, prefix, after, limit, ScanFilter::All).await
+        self.scan_filtered(partition, ScanKeys::new(prefix, after), limit, ScanFilter::All).await
     }
 
-    /// Like [`Self::scan`], but a record that has expired by `wall_ms` may be returned as its header alone.
-    pub(crate) async fn scan_live_values(
+    /// Like [`Self::scan`], but the engine may leave out what the filter does not ask for.
+    pub(crate) async fn scan_filtered(
         &self,
         partition: PartitionId,
-        prefix: &[u8],
-        after: Option<&[u8]>,
+        keys: ScanKeys<'_>,
         size: (usize, usize),
-        wall_ms: u64,
+        filter: ScanFilter,
     ) -> Result<ScanPage, StoreError> {
-        walk::page(&self.engine, &self.locator, partition, prefix, after, size, ScanFilter::LiveValues(wall_ms)).await
+        walk::page(&self.engine, &self.locator, partition, keys, size, filter).await
     }
 
     /// Like [`Self::scan`], but any record may be returned as its header alone.
@@ -469,8 +468,20 @@ impl Replica {
         after: Option<&[u8]>,
     ) -> Result<ScanPage, StoreError> {
         let size = (self.engine.header_page_max(), limits::TREE_PAGE_BYTES);
-        // Every value counts as expired at the latest possible time, so the engine may omit all values.
-        self.scan_live_values(partition, prefix, after, size, garbage::NEVER).await
+        self.scan_filtered(partition, ScanKeys::new(prefix, after), size, ScanFilter::Headers).await
+    }
+
+    /// Like [`Self::scan_headers`], but skips the internal records in the keyspace of `prefix`.
+    pub(crate) async fn scan_user_headers(
+        &self,
+        partition: PartitionId,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+    ) -> Result<ScanPage, StoreError> {
+        let size = (self.engine.header_page_max(), limits::TREE_PAGE_BYTES);
+        let excluded = record::internal_range(prefix);
+        let keys = ScanKeys { prefix, after, excluded: excluded.as_ref() };
+        self.scan_filtered(partition, keys, size, ScanFilter::Headers).await
     }
 
     /// Like [`Self::scan_headers`], but records that are not live at `wall_ms` may be left out.
@@ -482,7 +493,7 @@ impl Replica {
         wall_ms: u64,
     ) -> Result<ScanPage, StoreError> {
         let size = (self.engine.header_page_max(), limits::TREE_PAGE_BYTES);
-        walk::page(&self.engine, &self.locator, partition, prefix, after, size, ScanFilter::LiveHeaders(wall_ms)).await
+        self.scan_filtered(partition, ScanKeys::new(prefix, after), size, ScanFilter::LiveHeaders(wall_ms)).await
     }
 
     /// Verifies a record's checksum. A corrupt record is counted in the metrics, and results in an `Unavailable` error.

@@ -12,7 +12,7 @@ use crate::replication::limits;
 use crate::replication::replica::locator::KeyLocator;
 use crate::replication::replica::pace::Pace;
 use crate::replication::stats::Meters;
-use crate::storage::{Engine, ScanFilter, ScanPage, StoreError};
+use crate::storage::{Engine, ScanFilter, ScanKeys, ScanPage, StoreError};
 
 /// The records that a walk covers.
 pub(super) enum WalkRange<'a> {
@@ -71,7 +71,7 @@ impl<'a> Walk<'a> {
         let after = self.after.as_deref();
         let page = match &self.range {
             WalkRange::Partition(locator, partition) => {
-                page(self.engine, locator, *partition, &[], after, self.page, ScanFilter::All).await?
+                page(self.engine, locator, *partition, ScanKeys::new(&[], after), self.page, ScanFilter::All).await?
             }
             WalkRange::Bucket(bucket, prefix) => {
                 let (max_records, bytes) = self.page;
@@ -113,23 +113,23 @@ pub(super) async fn page(
     engine: &Engine,
     locator: &KeyLocator,
     partition: PartitionId,
-    prefix: &[u8],
-    after: Option<&[u8]>,
+    keys: ScanKeys<'_>,
     (max_records, bytes): (usize, usize),
     filter: ScanFilter,
 ) -> Result<ScanPage, StoreError> {
     let bucket = locator.bucket_containing(partition)?;
     if locator.buckets().containing(partition) == Some(partition) {
-        return engine.scan_filtered(bucket, prefix, after, (max_records, bytes), filter).await;
+        return engine.scan_filtered(bucket, keys, (max_records, bytes), filter).await;
     }
 
     // Read large pages even for a small limit, because most records may be filtered out.
     let limit = max_records.max(limits::TREE_PAGE_MAX);
     let bytes = bytes.max(limits::TREE_PAGE_BYTES);
-    let mut after = after.map(<[u8]>::to_vec);
+    let mut after = keys.after.map(<[u8]>::to_vec);
     let mut corrupt_regions = 0;
     loop {
-        let mut page = engine.scan_filtered(bucket, prefix, after.as_deref(), (limit, bytes), filter).await?;
+        let keys = ScanKeys { after: after.as_deref(), ..keys };
+        let mut page = engine.scan_filtered(bucket, keys, (limit, bytes), filter).await?;
         corrupt_regions += page.corrupt_regions;
         page.corrupt_regions = corrupt_regions;
         let Some(last) = page.items.last().map(|(key, _): &(Bytes, Bytes)| key.to_vec()) else { return Ok(page) };

@@ -9,7 +9,6 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
-use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
@@ -29,8 +28,8 @@ use crate::storage::epoch::{BatchTrailer, EpochLineage, SavedPosition, StoragePo
 use crate::storage::files::is_full;
 use crate::storage::health::{Fault, HealthMonitor};
 use crate::storage::{
-    BeforeSync, Durability, Mutation, ScanFilter, ScanPage, ScanRange, Shortage, StorageKey, StoreError, StoreSize,
-    StoredValue, UNREADABLE, WriteOptions, epoch, limits, position_file,
+    BeforeSync, Durability, Mutation, ScanPage, ScanRange, Shortage, StorageKey, StoreError, StoreSize, StoredValue,
+    UNREADABLE, WriteOptions, epoch, limits, position_file,
 };
 
 pub(crate) struct EngineCore {
@@ -249,10 +248,7 @@ impl EngineCore {
         let _call = self.monitor.begin();
         let mut log = self.writer();
 
-        let prefix = Bytes::new();
-        let limit = limits::STORE_DELETE_STEP;
-        let range = ScanRange { bucket, prefix, after: None, limit, bytes: usize::MAX, filter: ScanFilter::All };
-        let (keys, _) = self.shared.read().page(&range);
+        let (keys, _) = self.shared.read().page(&ScanRange::first(bucket, limits::STORE_DELETE_STEP));
         let to_delete = |(key, _)| Mutation::Delete { slot: StorageKey { bucket, key } };
         let deletions: Vec<_> = keys.into_iter().map(to_delete).collect();
 

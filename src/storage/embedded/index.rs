@@ -380,14 +380,13 @@ impl Index {
     /// of its value, the header is returned with the key.
     pub(crate) fn page(&self, range: &ScanRange) -> (Vec<(Bytes, Option<Bytes>)>, bool) {
         let Some(bucket) = table_index(&self.buckets, range.bucket) else { return (Vec::new(), false) };
-        let lower = match &range.after {
-            Some(after) => Bound::Excluded(&after[..]),
-            None => Bound::Included(&range.prefix[..]),
-        };
+        let table = &self.buckets[bucket];
+        let rows = range.intervals.iter().flat_map(|interval| {
+            table.rows_from(Bound::Included(&interval.start[..])).take_while(|row| interval.ends_after(row.key))
+        });
 
         let mut found = Vec::new();
         let mut bytes = 0;
-        let rows = self.buckets[bucket].rows_from(lower).take_while(|row| row.key.starts_with(&range.prefix));
         let mut skipped = 0;
         for Row { key, location, header } in rows {
             // Return some dead records too, so that the page ends and the caller's cursor advances.
@@ -401,7 +400,7 @@ impl Index {
             if found.len() == range.limit || bytes >= range.bytes.max(1) {
                 return (found, true);
             }
-            let header = range.accepts_header(header, location.bytes()).then(|| Bytes::copy_from_slice(header));
+            let header = range.filter.accepts_header(header, location.bytes()).then(|| Bytes::copy_from_slice(header));
             bytes += key.len() + header.as_ref().map_or(location.bytes(), Bytes::len);
             found.push((Bytes::copy_from_slice(key), header));
             if skipped == STEP_ROWS {

@@ -34,9 +34,11 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::MissedTickBehavior;
 
 use crate::common::env::{Env, StopOnDrop};
+use crate::model::record;
 use crate::model::types::{Bucket, Epoch, Partitions};
 use crate::storage::health::Fault;
 use crate::storage::redis::failure::Failure;
@@ -55,6 +57,8 @@ const RISKS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The number of sessions that one call may use. A call tries the current session, and retries in a new session if the
 /// current session turns out to be stale.
 const SESSIONS_PER_CALL: usize = 2;
+/// The number of bytes that the server sends of each record in a scan of headers. Nearly all headers are shorter.
+const HEADER_PREFIX_BYTES: usize = 512;
 
 /// An open Redis store. Clones share it. Dropping the last clone without [`super::Engine::close`] counts as a crash.
 #[derive(Clone)]
@@ -161,7 +165,19 @@ impl Redis {
     }
 
     pub(super) async fn scan(&self, range: ScanRange) -> Result<ScanPage, StoreError> {
-        let command = |session: &Session| self.link.scripts.scan(session.guard(), &range);
+        if range.filter.accepts_all_headers() {
+            // The server does not know where a header ends. If it has cut one short, read the page again in full.
+            let page = self.read_page(&range, Some(HEADER_PREFIX_BYTES)).await?;
+            let has_header = |prefix: &Bytes| prefix.len() < HEADER_PREFIX_BYTES || record::lifetime(prefix).is_some();
+            if page.items.iter().all(|(_, prefix)| has_header(prefix)) {
+                return Ok(page);
+            }
+        }
+        self.read_page(&range, None).await
+    }
+
+    async fn read_page(&self, range: &ScanRange, length_max: Option<usize>) -> Result<ScanPage, StoreError> {
+        let command = |session: &Session| self.link.scripts.scan(session.guard(), range, length_max);
         Ok(self.link.run_guarded(None, false, command, scripts::read_page).await?.1)
     }
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use redis::{Cmd, Pipeline, Script, Value};
 
 use crate::model::types::Bucket;
-use crate::storage::{Mutation, ScanPage, ScanRange, StorageKey, prefix_end};
+use crate::storage::{Mutation, ScanPage, ScanRange, StorageKey};
 
 /// The check that is prepended to a script. It makes the script return `{1}` without doing anything if the sentinel is
 /// not `ARGV[1]` or the write count is below `ARGV[2]`.
@@ -43,25 +43,30 @@ if count ~= 0 then redis.call('HINCRBY', KEYS[1], 'keys', count) end
 return {0, redis.call('HINCRBY', KEYS[1], 'seq', 1)}
 ";
 
-/// Scans a bucket. `ARGV[3]` onwards are the lower bound, the upper bound, the record limit and the byte limit. The
-/// last element of the result is 1 if more records follow.
+/// Scans a bucket. `ARGV[3]` onwards are the record limit, the byte limit, the length to which values are truncated (0
+/// for none), and then the lower and upper bound of each interval. The last element of the result is 1 if more records
+/// follow.
+///
+/// Redis cannot read a part of a hash's field. The byte limit therefore counts whole values, which bounds the time for
+/// which the script blocks the server.
 const SCAN: &str = r"
-local limit, room = tonumber(ARGV[5]), tonumber(ARGV[6])
-local names = redis.call('ZRANGEBYLEX', KEYS[3], ARGV[3], ARGV[4], 'LIMIT', 0, limit + 1)
-local items, size, more = {}, 0, 0
-for i, name in ipairs(names) do
-  if i > limit or size >= room then
-    more = 1
-    break
-  end
-  local value = redis.call('HGET', KEYS[2], name)
-  if value then
-    items[#items + 1] = name
-    items[#items + 1] = value
-    size = size + #name + #value
+local remaining, size_max, length_max = tonumber(ARGV[3]), tonumber(ARGV[4]), tonumber(ARGV[5])
+local seq, items, size = tonumber(meta[2] or '0'), {}, 0
+for at = 6, #ARGV, 2 do
+  local names = redis.call('ZRANGEBYLEX', KEYS[3], ARGV[at], ARGV[at + 1], 'LIMIT', 0, remaining + 1)
+  for _, name in ipairs(names) do
+    if remaining == 0 or size >= size_max then return {0, seq, items, 1} end
+    remaining = remaining - 1
+    local value = redis.call('HGET', KEYS[2], name)
+    if value then
+      size = size + #name + #value
+      if length_max > 0 and #value > length_max then value = string.sub(value, 1, length_max) end
+      items[#items + 1] = name
+      items[#items + 1] = value
+    end
   end
 end
-return {0, tonumber(meta[2] or '0'), items, more}
+return {0, seq, items, 0}
 ";
 
 const DROP: &str = r"
@@ -164,17 +169,17 @@ impl Scripts {
         cmd
     }
 
-    pub(super) fn scan(&self, guard: Guard<'_>, range: &ScanRange) -> Cmd {
-        let lower = match &range.after {
-            Some(after) => [b"(", &after[..]].concat(),
-            None => [b"[", &range.prefix[..]].concat(),
-        };
-        let upper = prefix_end(&range.prefix).map_or(b"+".to_vec(), |end| [b"(", &end[..]].concat());
-
+    /// Reads a page. If `length_max` is set, the server truncates each value to that length.
+    pub(super) fn scan(&self, guard: Guard<'_>, range: &ScanRange, length_max: Option<usize>) -> Cmd {
         let mut cmd = evalsha(&self.scan, 3);
         cmd.arg(&self.meta).arg(self.hash_key(range.bucket)).arg(self.sorted_set_key(range.bucket));
-        cmd.arg(guard.sentinel).arg(guard.min_commits).arg(lower).arg(upper);
-        cmd.arg(range.limit).arg(range.bytes.clamp(1, SCAN_BYTES_MAX));
+        cmd.arg(guard.sentinel).arg(guard.min_commits);
+        cmd.arg(range.limit).arg(range.bytes.clamp(1, SCAN_BYTES_MAX)).arg(length_max.unwrap_or(0));
+        for interval in &range.intervals {
+            let lower = [b"[", &interval.start[..]].concat();
+            let upper = interval.end.as_ref().map_or(b"+".to_vec(), |end| [b"(", &end[..]].concat());
+            cmd.arg(lower).arg(upper);
+        }
         cmd
     }
 

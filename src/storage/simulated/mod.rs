@@ -30,7 +30,7 @@ use crate::storage::embedded::recovery::{RecoveryOptions, recover};
 use crate::storage::embedded::{loss, sync_mark};
 use crate::storage::memory_limit::MemoryProbe;
 use crate::storage::simulated::files::{DiskHandle, Files};
-use crate::storage::{Durability, Embedded, OpenError, ScanFilter, ScanRange, StorageKey, StoreIdentity, Warning};
+use crate::storage::{Durability, Embedded, OpenError, ScanRange, StorageKey, StoreIdentity, Warning};
 
 /// The default minimum length of a log file. It is small so that tests fill many files.
 const FILE_MIN: u64 = 36 * 1024;
@@ -327,16 +327,7 @@ impl Disk {
         let Ok(recovered) = recover(Arc::new(DiskHandle::without_faults(self)), options) else { return Vec::new() };
 
         let index = recovered.shared.read();
-        let prefix = Bytes::new();
-        let limit = usize::MAX;
-        let full_range = |bucket| ScanRange {
-            filter: ScanFilter::All,
-            bucket,
-            prefix: prefix.clone(),
-            after: None,
-            limit,
-            bytes: usize::MAX,
-        };
+        let full_range = |bucket| ScanRange::first(bucket, usize::MAX);
 
         let locate = |bucket, (key, location): (Bytes, Location)| RecordLocation {
             storage_key: StorageKey { bucket, key },

@@ -18,7 +18,7 @@ use crate::replication::coordinate::atomic::sessions::AtomicNamespaces;
 use crate::replication::coordinate::atomic::storage::state_of;
 use crate::replication::coordinate::read_level::{ReadLevel, ReadMode};
 use crate::replication::coordinate::records::to_fetched;
-use crate::replication::coordinate::scan::Scan;
+use crate::replication::coordinate::scan::{Scan, Selection};
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{get, keyspace, policy, quorum, ring};
 use crate::replication::limits;
@@ -72,18 +72,8 @@ impl AtomicNamespaces {
         let (ring, keyspace) = (ring(&view, namespace)?, keyspace(&view, namespace)?);
         let (needed, prefix, limit) =
             (quorum(&view, namespace, Verb::Read, None)?, keyspace.key(prefix), limits::SCAN_PAGE_MAX);
-        let scan = Scan {
-            coordinator,
-            ring,
-            needed,
-            keyspace,
-            prefix,
-            limit,
-            wall_ms: 0,
-            with_deletes: true,
-            with_dead: true,
-            scope,
-        };
+        let scan =
+            Scan { coordinator, ring, needed, keyspace, prefix, limit, wall_ms: 0, selection: Selection::All, scope };
         let to_item =
             |_: &Bytes, key: &Bytes, state: &Siblings| is_user_data(key).then(|| (state.clone(), state.value_bytes()));
         scan.read(cursor, to_item).await

@@ -1,0 +1,182 @@
+//! The parameters of a scan: the keys that it covers, and the parts of the records that it needs.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use crate::model::record;
+use crate::model::types::Bucket;
+use crate::storage::{StoreError, limits};
+
+/// The keys of a bucket that a scan covers.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ScanKeys<'a> {
+    pub(crate) prefix: &'a [u8],
+    /// The exclusive lower bound.
+    pub(crate) after: Option<&'a [u8]>,
+    /// A range that the engine skips without visiting its records.
+    pub(crate) excluded: Option<&'a Range<Bytes>>,
+}
+
+impl<'a> ScanKeys<'a> {
+    /// Selects all keys that start with `prefix` and are greater than `after`.
+    pub(crate) fn new(prefix: &'a [u8], after: Option<&'a [u8]>) -> Self {
+        Self { prefix, after, excluded: None }
+    }
+
+    /// Returns the selected keys as nonempty intervals in ascending order.
+    fn intervals(self) -> Vec<KeyInterval> {
+        let start = match self.after {
+            // Appending a zero byte gives the next possible key.
+            Some(after) if after >= self.prefix => Bytes::from([after, &[0]].concat()),
+            _ => Bytes::copy_from_slice(self.prefix),
+        };
+        let end = prefix_end(self.prefix).map(Bytes::from);
+
+        let mut intervals = match self.excluded {
+            None => vec![KeyInterval { start, end }],
+            Some(excluded) => {
+                let first_end = end.as_ref().map_or(&excluded.start, |end| end.min(&excluded.start));
+                let first = KeyInterval { start: start.clone(), end: Some(first_end.clone()) };
+                vec![first, KeyInterval { start: start.max(excluded.end.clone()), end }]
+            }
+        };
+        intervals.retain(|interval| interval.ends_after(&interval.start));
+        intervals
+    }
+}
+
+/// The parts of the records that a scan needs. An engine may return more.
+///
+/// A header is a prefix of its record, and may include the first bytes of the values. The record's checksum cannot be
+/// verified without the rest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ScanFilter {
+    All,
+    /// Only the headers of the records that have expired by this time, and all of the other records.
+    LiveValues(u64),
+    /// Only the headers.
+    Headers,
+    /// Only the headers of the records that are live at this time.
+    LiveHeaders(u64),
+}
+
+impl ScanFilter {
+    /// Checks whether a header can be returned in place of any record.
+    pub(super) fn accepts_all_headers(self) -> bool {
+        matches!(self, Self::Headers | Self::LiveHeaders(_))
+    }
+
+    /// Checks whether a record's header can be returned in place of the record, which has `length` bytes.
+    pub(super) fn accepts_header(self, header: &[u8], length: usize) -> bool {
+        let is_expired = |wall_ms| record::lifetime(header).is_some_and(|lifetime| lifetime.is_expired(wall_ms));
+        match self {
+            _ if header.is_empty() => false,
+            Self::LiveValues(wall_ms) => header.len() == length || is_expired(wall_ms),
+            _ => self.accepts_all_headers(),
+        }
+    }
+}
+
+/// A contiguous range of keys.
+#[derive(Debug, Clone)]
+pub(super) struct KeyInterval {
+    /// The inclusive lower bound.
+    pub(super) start: Bytes,
+    /// The exclusive upper bound, or `None` if the interval extends to the end of the bucket.
+    pub(super) end: Option<Bytes>,
+}
+
+impl KeyInterval {
+    /// Checks whether a key is below the upper bound.
+    pub(super) fn ends_after(&self, key: &[u8]) -> bool {
+        self.end.as_deref().is_none_or(|end| key < end)
+    }
+}
+
+/// The validated parameters of a scan.
+#[derive(Debug, Clone)]
+pub(super) struct ScanRange {
+    pub(super) bucket: Bucket,
+    /// The intervals in ascending order. They do not overlap.
+    pub(super) intervals: Vec<KeyInterval>,
+    pub(super) limit: usize,
+    pub(super) bytes: usize,
+    pub(super) filter: ScanFilter,
+}
+
+impl ScanRange {
+    pub(super) fn new(
+        bucket: Bucket,
+        keys: ScanKeys<'_>,
+        (limit, bytes): (usize, usize),
+        filter: ScanFilter,
+    ) -> Result<Self, StoreError> {
+        if limit == 0 || limit > limits::SCAN_PAGE_MAX {
+            return Err(StoreError::Misuse(format!(
+                "the page limit is {limit}, but must be 1 to {}",
+                limits::SCAN_PAGE_MAX
+            )));
+        }
+        if keys.prefix.len().max(keys.after.map_or(0, <[u8]>::len)) > limits::STORE_KEY_MAX {
+            return Err(StoreError::Misuse("the prefix or cursor exceeds the maximum key length".to_owned()));
+        }
+        Ok(Self { bucket, intervals: keys.intervals(), limit, bytes, filter })
+    }
+
+    /// Selects the first `limit` records of a bucket.
+    pub(super) fn first(bucket: Bucket, limit: usize) -> Self {
+        let intervals = ScanKeys::new(&[], None).intervals();
+        Self { bucket, intervals, limit, bytes: usize::MAX, filter: ScanFilter::All }
+    }
+}
+
+/// Returns the smallest key that is greater than all keys starting with `prefix`. Returns `None` if `prefix` is empty
+/// or consists only of `0xff` bytes, because no such key exists then.
+fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
+    Some(end)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn prefix_end_is_first_key_without_prefix() {
+        assert_eq!(prefix_end(b"ab"), Some(b"ac".to_vec()));
+        assert_eq!(prefix_end(b"a\xff\xff"), Some(b"b".to_vec()));
+        assert_eq!(prefix_end(b"\xff"), None);
+        assert_eq!(prefix_end(b""), None);
+    }
+
+    /// Generates short keys from few bytes, so that they often equal or extend each other.
+    fn short_key() -> impl Strategy<Value = Bytes> {
+        prop::collection::vec(prop::sample::select(vec![0_u8, 1, 0xff]), 0..4).prop_map(Bytes::from)
+    }
+
+    proptest! {
+        #[test]
+        fn intervals_cover_each_selected_key_once(
+            prefix in short_key(),
+            after in prop::option::of(short_key()),
+            bounds in prop::option::of((short_key(), short_key())),
+            keys in prop::collection::vec(short_key(), 40),
+        ) {
+            let excluded = bounds.map(|(one, other)| one.clone().min(other.clone())..one.max(other));
+            let selection = ScanKeys { prefix: &prefix, after: after.as_deref(), excluded: excluded.as_ref() };
+            let intervals = selection.intervals();
+            for key in keys {
+                let is_selected = key.starts_with(&prefix)
+                    && after.as_ref().is_none_or(|after| key > *after)
+                    && excluded.as_ref().is_none_or(|excluded| !excluded.contains(&key));
+                let covering = intervals.iter().filter(|interval| interval.start <= key && interval.ends_after(&key));
+                prop_assert_eq!(covering.count(), usize::from(is_selected));
+            }
+        }
+    }
+}

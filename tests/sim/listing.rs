@@ -1,0 +1,97 @@
+//! Listings of keys, which replicas serve from the headers of their records.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use dynamomini::client::{Client, Found, PutOptions, ScanOptions};
+use dynamomini::storage::Durability;
+use dynamomini::types::Namespace;
+use tokio::time::sleep;
+
+use crate::cluster::{Cluster, Setup, address};
+use crate::network::Conditions;
+use crate::redis_namespaces::Kind;
+use crate::resp_client::Reply;
+use crate::world::{Simulation, simulate};
+
+/// Starts three nodes on disks, without value caches.
+async fn start(simulation: Simulation, kind: Kind) -> Cluster {
+    let mut setup = Setup { nodes: 3, durability: Some(Durability::EveryBatch), ..Setup::default() };
+    // With small files, the nodes would read their logs in the background.
+    setup.log_file_bytes = Some(8 << 20);
+    if kind == Kind::Atomic {
+        setup.atomic.insert(Namespace::default());
+    }
+    Cluster::start_with(simulation, Conditions::default(), setup).await
+}
+
+async fn scan(client: &Client, keys_only: bool, page: u32) -> Vec<(Bytes, Found)> {
+    let mut scan = client.scan("", ScanOptions { keys_only, page, ..ScanOptions::default() });
+    let mut items = Vec::new();
+    while let Some(item) = scan.next().await.unwrap() {
+        items.push(item);
+    }
+    items
+}
+
+/// The keys include siblings, a tombstone, an expired value, a collection, and keys that sort after the reserved ones.
+#[test]
+fn scan_of_keys_matches_scan_of_values() {
+    for kind in [Kind::Ordinary, Kind::Atomic] {
+        simulate(1, 0.0, move |simulation| async move {
+            let cluster = start(simulation, kind).await;
+            let client = cluster.client(1).await;
+            let members: String = (0..2_000).map(|number| format!(" member{number}")).collect();
+            let fill_set = format!("SADD set{members}");
+            let commands = ["SET deleted v", "DEL deleted", "SET expired v PX 10", "SET expiring v EX 900", &fill_set];
+            let replies = cluster.listeners.connection(1).pipeline(&commands).await;
+            assert!(!replies.iter().any(Reply::is_error), "{replies:?}");
+            for value in ["one", "two"] {
+                client.put("siblings", value, PutOptions::default()).await.unwrap();
+            }
+            for number in 0..100 {
+                client.set(Bytes::from(vec![0xff, 0xff, 0xff, number]), "v").await.unwrap();
+            }
+            sleep(Duration::from_secs(1)).await;
+
+            let mut expected = scan(&client, false, 0).await;
+            assert_eq!(expected.len(), 103, "{kind:?}");
+            for sibling in expected.iter_mut().flat_map(|(_, found)| &mut found.siblings) {
+                sibling.value = Bytes::new();
+            }
+            for page in [0, 1] {
+                assert_eq!(scan(&client, true, page).await, expected, "{kind:?}, page size {page}");
+            }
+        });
+    }
+}
+
+#[test]
+fn listings_neither_read_nor_send_values() {
+    const KEYS: usize = 40;
+    const VALUE_BYTES: u64 = 50_000;
+    for kind in [Kind::Ordinary, Kind::Atomic] {
+        simulate(2, 0.0, move |simulation| async move {
+            let cluster = start(simulation, kind).await;
+            let mut redis = cluster.listeners.connection(1);
+            for key in 0..KEYS {
+                assert!(!redis.call(&format!("SETRANGE {key} {} x", VALUE_BYTES - 1)).await.is_error());
+            }
+            // In an atomic namespace, this also moves the last changes from the register to their records.
+            assert_eq!(redis.call("DBSIZE").await, Reply::Integer(KEYS.try_into().unwrap()));
+            sleep(Duration::from_secs(10)).await;
+
+            let read = || (1..=3).map(|node| cluster.host(node).disk.bytes_read()).sum::<u64>();
+            let sent = || (1..=3).map(|node| cluster.network.sent_by(address(node).ip())).sum::<u64>();
+            for command in ["DBSIZE", "KEYS *", "SCAN 0 COUNT 1000", "RANDOMKEY"] {
+                let read_before = read();
+                let sent_before = sent();
+                assert!(!redis.call(command).await.is_error());
+                let bytes_read = read() - read_before;
+                let bytes_sent = sent() - sent_before;
+                println!("{kind:?} {command}: read {bytes_read} bytes, sent {bytes_sent}");
+                assert!(bytes_read < VALUE_BYTES && bytes_sent < VALUE_BYTES, "{kind:?} {command} touched a value");
+            }
+        });
+    }
+}
