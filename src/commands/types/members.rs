@@ -46,8 +46,7 @@ pub(super) fn scan(
     // Like Redis, ignore the options if the key does not exist.
     let options = if collection.is_empty() { ScanOptions::default() } else { ScanOptions::parse(&args[3..], false)? };
 
-    // A step of two members advances even if two names have the same hash.
-    let (members, next) = collection.scan(cursor, options.count.unwrap_or(DEFAULT_COUNT).max(2));
+    let (members, next) = collection.scan(cursor, options.count.unwrap_or(DEFAULT_COUNT));
     let members = members.into_iter().filter(|member| options.matches(member.name));
     let items = members.flat_map(|member| std::iter::once(collection.part(member.name)).chain(value(member)));
     Ok(Reply::Array(vec![Reply::bulk_str(&next.to_string()), Reply::bulk_array(items)]))

@@ -8,6 +8,7 @@
 //! In an atomic namespace, a large collection is stored in pages instead (see `paged`). [`EncodedValue`] gives commands
 //! the same interface to both forms.
 
+mod cursor;
 mod edit;
 mod inventory;
 mod paged;
@@ -498,7 +499,8 @@ impl EncodedValue {
     }
 
     /// Returns about `count` members from a cursor on, and the next cursor. A scan starts and ends with the cursor
-    /// zero, and returns every member that exists throughout. A collection without pages is returned in one step.
+    /// zero, and returns every member that exists throughout, even if the key gets another collection meanwhile. A
+    /// collection without pages is returned in one step. `count` must not be zero.
     pub fn scan(&self, cursor: u64, count: usize) -> (Vec<Member<'_>>, u64) {
         match &self.paged {
             Some(paged) => paged.scan(cursor, count).unwrap_or_default(),

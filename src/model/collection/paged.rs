@@ -13,10 +13,12 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::model::collection::cursor::Cursor;
 use crate::model::collection::tree::{Changes, PageWrites, Shape, Sort, Tree};
 use crate::model::collection::{MAGIC, Member, Members, ValueKind};
 use crate::model::hash::ClusterHash;
 use crate::model::internal_key::{InternalKey, PageSource};
+use crate::model::limits;
 
 /// The collection format of a header.
 const VERSION: u8 = 2;
@@ -209,14 +211,29 @@ impl Paged {
         }
     }
 
-    /// Returns up to `count` members from a cursor on, and the next cursor, which is zero at the end.
+    /// Returns the members of one step of a scan, and the next [cursor](super::cursor), which is zero at the end.
     pub(super) fn scan(&self, cursor: u64, count: usize) -> Option<(Vec<Member<'_>>, u64)> {
         let (tree, shape) = self.by_name()?;
-        let first = tree.partition_point(shape, |order, _| order < cursor)?;
-        let slices = tree.slices(shape, first..first.saturating_add(count).saturating_add(1));
-        let mut members: Vec<Member<'_>> = Members::of_slices(shape.kind, slices).collect();
-        let next = if members.len() > count { members.pop() } else { None };
-        Some((members, next.map_or(0, |next| shape.order(&next))))
+        let members_at = |indices| Members::of_slices(shape.kind, tree.slices(shape, indices));
+        let cursor = Cursor::decode(cursor, self.header.id);
+        let first = tree.partition_point(shape, |order, _| order < cursor.start)?;
+
+        // A step that restarts have enlarged stays within the limits of one value.
+        let mut members = Vec::new();
+        let mut bytes = 0;
+        for member in members_at(first..first.saturating_add(cursor.step_len(count))) {
+            bytes += member.encoded_len(shape.kind);
+            if members.len() >= count && bytes > limits::VALUE_MAX {
+                break;
+            }
+            members.push(member);
+        }
+
+        // Not every hash is a valid cursor, so the step also takes the members up to the next one.
+        let next = cursor.encode_above(shape.order(members.last()?));
+        let end = tree.partition_point(shape, |order, _| order < next)?;
+        members.extend(members_at(first + members.len()..end));
+        Some((members, if end < self.header.count { next } else { 0 }))
     }
 
     /// Returns the collection with the changes applied. The indices of members that are inserted into a hash or a set

@@ -8,6 +8,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
+use crate::model::hash::ClusterHash;
 
 const KEY: Bytes = Bytes::from_static(b"key");
 
@@ -149,6 +150,54 @@ fn scan_returns_members_that_stay() {
         }
     }
     assert!((10_000..12_000).all(|number| seen.contains(&name(number))));
+}
+
+// The key gets a collection with another ID after every step, or after some of them.
+#[test]
+fn scan_of_replaced_collection_ends_and_misses_nothing() {
+    let value = value_of(ValueKind::Set, 600);
+    for steps_per_id in [1, 7, 40] {
+        let memory = Arc::new(Memory::default());
+        let create = |id| memory.store(&EncodedValue::paged(&value, id, KEY, memory.clone()));
+        let mut paged = create(0);
+        let mut cursor = 0;
+        let mut seen = Vec::new();
+        for step in 1.. {
+            let (members, next) = paged.scan(cursor, 10);
+            seen.extend(members.iter().map(|member| paged.part(member.name)));
+            assert!(next < 1 << 53 && seen.len() < 4 * value.len(), "{} members in {step} steps", seen.len());
+            if next == 0 {
+                break;
+            }
+            cursor = next;
+            if step % steps_per_id == 0 {
+                paged = create(step);
+            }
+        }
+        assert!((0..600).all(|number| seen.contains(&name(number))), "{steps_per_id}");
+    }
+}
+
+// Release 0.3.0 continues a scan with the first member whose hash is not below the cursor.
+#[test]
+fn cursor_separates_the_hashes() {
+    let (_, paged) = Memory::create(&Value::Set((0..40_000).map(|number| number.to_string().into()).collect()));
+    let mut cursor = 0;
+    let mut steps = 0;
+    let mut seen = 0;
+    loop {
+        let (members, next) = paged.scan(cursor, 3);
+        let hashes = cursor..if next == 0 { u64::MAX } else { next };
+        assert!(members.iter().all(|member| hashes.contains(&ClusterHash::member_order(7, member.name))));
+        steps += 1;
+        seen += members.len();
+        cursor = next;
+        if cursor == 0 {
+            break;
+        }
+    }
+    assert_eq!(seen, 40_000);
+    assert!(3 * steps < seen, "no step had to take further members");
 }
 
 #[test]
