@@ -1,8 +1,6 @@
 //! Runs one command against a [`Storage`]. Grants, expiry, size limits and paging are decided here, for both kinds of
 //! namespace.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 
 use crate::commands::command::{Command, Flag, KeyAccess, Run};
@@ -12,7 +10,6 @@ use crate::commands::storage::Storage;
 use crate::commands::update::{KeyState, Keys, Update, UpdateContext, UpdateResult, Write};
 use crate::common::knobs::Knob;
 use crate::model::collection::{EncodedValue, Value, ValueKind};
-use crate::model::internal_key::PageSource;
 use crate::model::permission::Permission;
 use crate::wire::command::Expiry;
 use crate::wire::rpc::check_value;
@@ -117,11 +114,19 @@ impl<S: Storage> Executor<S> {
         }
     }
 
-    /// Returns the source of pages, if a value should be divided into pages.
-    fn pages_for(&self, value: &EncodedValue) -> Option<Arc<dyn PageSource>> {
-        let is_large_collection =
-            value.kind() != ValueKind::String && value.stored().len() > Knob::PageSize.size(INLINE_BYTES_MAX);
-        if is_large_collection { self.storage.pages() } else { None }
+    /// Divides a large collection into pages, if the storage has them. Otherwise the collection must fit into one value.
+    fn divide_if_large(&mut self, key: &Bytes, value: EncodedValue) -> Result<EncodedValue, CommandError> {
+        if value.kind() == ValueKind::String || value.is_paged() {
+            return Ok(value);
+        }
+        let fits = value.check_limits();
+        if (fits.is_err() || value.stored().len() > Knob::PageSize.size(INLINE_BYTES_MAX))
+            && let Some(pages) = self.storage.pages()
+        {
+            return Ok(EncodedValue::paged(&value.read(), self.next_seed(), key.clone(), pages));
+        }
+        fits?;
+        Ok(value)
     }
 
     /// Encodes a value. A collection that exceeds the limits of one value is divided into pages, if the storage has them.
@@ -168,7 +173,7 @@ impl<S: Storage> Keys for Executor<S> {
         };
 
         // The required grant depends on the effect: `LPOP` needs `delete` only when it removes the last element.
-        let Some(mut value) = value.filter(|value| !value.is_empty()) else {
+        let Some(value) = value.filter(|value| !value.is_empty()) else {
             if old.is_none_or(|old| old.value.is_some()) {
                 self.check(key, Permission::Delete)?;
                 self.storage.put(key, KeyState::default());
@@ -182,26 +187,14 @@ impl<S: Storage> Keys for Executor<S> {
             self.storage.put(key, KeyState::default());
             return Ok(());
         }
-        if let Some(pages) = self.pages_for(&value) {
-            value = EncodedValue::paged(&value.read(), self.next_seed(), key.clone(), pages);
-        }
+        let value = self.divide_if_large(key, value)?;
         check_value(value.stored().len()).map_err(CommandError::err)?;
         self.storage.put(key, KeyState { value: Some(value), expires_at });
         Ok(())
     }
 
     fn update(&mut self, key: &Bytes, update: Update<'_>) -> CommandResult {
-        let mut old = self.read(key)?;
-        // A native client or an ordinary namespace may have written a large collection as one value. Divide it first,
-        // so that it can grow beyond the limits of a value.
-        if let Some(value) = &old.value
-            && self.pages_for(value).is_some()
-            && self.check(key, Permission::Put).is_ok()
-        {
-            self.write(key, Some(&old), Write::Collection(value.clone()))?;
-            old = self.read(key)?;
-        }
-
+        let old = self.read(key)?;
         let (write, reply) = update(self.context, old.clone())?;
         self.write(key, Some(&old), write)?;
         Ok(reply)

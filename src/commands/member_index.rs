@@ -21,7 +21,7 @@ use crate::commands::types::lists;
 use crate::commands::types::members::End;
 use crate::commands::update::{KeyState, Keys, Write};
 use crate::common::knobs::Knob;
-use crate::model::collection::{CollectionError, EncodedValue, Member, ValueKind};
+use crate::model::collection::{EncodedValue, Member, ValueKind};
 use crate::model::permission::Permission;
 
 /// The number of consecutive suitable commands before an index is built. Building it costs about as much as that many
@@ -74,7 +74,7 @@ impl IndexingRunner {
             return Ok(());
         }
         let old = executor.read(&index.key)?;
-        executor.write(&index.key, Some(&old), Write::Collection(index.encode()?))
+        executor.write(&index.key, Some(&old), Write::Collection(index.encode()))
     }
 }
 
@@ -112,7 +112,7 @@ fn encoded_size<'a>(members: impl Iterator<Item = Member<'a>>) -> usize {
     members.map(|member| OVERHEAD + member.name.len() + member.value.len()).sum()
 }
 
-fn encode(kind: ValueKind, members: Vec<Member<'_>>) -> Result<EncodedValue, CollectionError> {
+fn encode(kind: ValueKind, members: Vec<Member<'_>>) -> EncodedValue {
     let empty = EncodedValue::empty(kind);
     let mut edit = empty.edit();
     if kind == ValueKind::SortedSet {
@@ -153,7 +153,7 @@ impl Index {
         self.elements.len() + self.members.len()
     }
 
-    fn encode(&self) -> Result<EncodedValue, CollectionError> {
+    fn encode(&self) -> EncodedValue {
         let mut slots: Vec<_> = self.members.iter().collect();
         slots.sort_unstable_by_key(|(_, slot)| slot.rank);
         let members = slots.into_iter().map(|(name, slot)| slot.member(name));
@@ -201,7 +201,7 @@ impl Index {
     ) -> Option<CommandResult> {
         let names: BTreeSet<&Bytes> = args[2..].iter().collect();
         let named = names.into_iter().filter_map(|name| Some(self.members.get(name)?.member(name)));
-        let before = encode(self.kind, named.collect()).ok()?;
+        let before = encode(self.kind, named.collect());
         let state = KeyState { value: (!before.is_empty()).then(|| before.clone()), expires_at: None };
         let result = match command.run {
             Run::Read(read) => read(args, executor.context(), state).map(|reply| (Write::Nothing, reply)),

@@ -1,6 +1,8 @@
 //! Runs commands, transactions and scripts against a map, through the same entry point as a sequencer.
 
-use std::collections::BTreeMap;
+mod collections;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -64,8 +66,27 @@ type Entries = BTreeMap<Bytes, LiveValue>;
 #[derive(Debug, Default)]
 struct Map {
     entries: Mutex<Entries>,
-    /// The entries before each write.
-    history: Mutex<Vec<Entries>>,
+    /// The key of each write, with its previous value.
+    history: Mutex<Vec<(Bytes, Option<LiveValue>)>>,
+    /// With a cache, a key appears to be absent until it has been loaded, as it does at a sequencer.
+    cache: Mutex<Option<Cache>>,
+    /// The number of completed transactions, from which the next one derives its seed.
+    transactions: Mutex<u64>,
+}
+
+#[derive(Debug, Default)]
+struct Cache {
+    loaded: BTreeSet<Bytes>,
+    missed: Vec<Bytes>,
+}
+
+impl Map {
+    fn replace(&self, key: Bytes, value: Option<LiveValue>) -> Option<LiveValue> {
+        match value {
+            Some(value) => self.entries.lock().insert(key, value),
+            None => self.entries.lock().remove(&key),
+        }
+    }
 }
 
 impl PageSource for Map {
@@ -74,12 +95,19 @@ impl PageSource for Map {
     }
 
     fn report_unusable_page(&self) {
-        panic!("a page is missing");
+        assert!(self.misses() > 0, "a page is missing");
     }
 }
 
 impl Store for Map {
     fn get(&self, key: &[u8]) -> Option<LiveValue> {
+        if let Some(cache) = &mut *self.cache.lock()
+            && !cache.loaded.contains(key)
+            && !self.history.lock().iter().any(|(written, _)| written == key)
+        {
+            cache.missed.push(Bytes::copy_from_slice(key));
+            return None;
+        }
         self.entries.lock().get(key).cloned()
     }
 
@@ -88,12 +116,8 @@ impl Store for Map {
     }
 
     fn put(&self, key: Bytes, value: Option<LiveValue>) {
-        let mut entries = self.entries.lock();
-        self.history.lock().push(entries.clone());
-        match value {
-            Some(value) => entries.insert(key, value),
-            None => entries.remove(&key),
-        };
+        let previous = self.replace(key.clone(), value);
+        self.history.lock().push((key, previous));
     }
 
     fn keys(&self, prefix: &[u8]) -> Option<Vec<Bytes>> {
@@ -101,7 +125,7 @@ impl Store for Map {
     }
 
     fn misses(&self) -> usize {
-        0
+        self.cache.lock().as_ref().map_or(0, |cache| cache.missed.len())
     }
 
     fn has_failed(&self) -> bool {
@@ -113,8 +137,8 @@ impl Store for Map {
     }
 
     fn roll_back(&self, savepoint: usize) {
-        if let Some(entries) = self.history.lock().drain(savepoint..).next() {
-            *self.entries.lock() = entries;
+        for (key, previous) in self.history.lock().drain(savepoint..).rev() {
+            self.replace(key, previous);
         }
     }
 
@@ -132,14 +156,19 @@ impl Store for Map {
 fn run_as(map: &Arc<Map>, access: Access, lines: &str) -> String {
     let commands = lines.split("; ").map(|line| line.split(' ').map(|arg| Blob::copy(arg.as_bytes())).collect());
     let body = Body::Transaction { commands: commands.collect(), watched: Vec::new(), channels: Vec::new() };
+    map.history.lock().clear();
+    let seed = StdRng::seed_from_u64(*map.transactions.lock()).random();
     let encoded = interpreter().transact(TransactionInputs {
         commands: &envelope::encode_atomic(&Message { resp3: false, access, body }, false),
         store: map.clone(),
         now_ms: NOW_MS,
-        seed: map.savepoint() as u64,
+        seed,
         default_expiry: None,
         has_blocked: false,
     });
+    if map.misses() == 0 {
+        *map.transactions.lock() += 1;
+    }
     let reply: Option<ScriptedReply> = blob::decode(&encoded.unwrap()).unwrap();
     match reply.unwrap().outcome {
         TransactionReply::Committed(replies) => {
@@ -223,7 +252,7 @@ fn rows_describe_their_commands() {
             }
             let line = words.join(" ");
 
-            let map = Arc::new(Map { entries: Mutex::new(before.clone()), history: Mutex::default() });
+            let map = Arc::new(Map { entries: Mutex::new(before.clone()), ..Map::default() });
             let reply = run(&map, &line);
             let after = map.entries.lock();
             if command.access != KeyAccess::Write || reply.starts_with('-') {

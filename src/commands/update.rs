@@ -173,7 +173,7 @@ pub(crate) enum Write {
 
 impl Write {
     /// Returns the write that applies an edit to a collection. An edit without changes writes nothing.
-    pub(crate) fn edit(edit: Edit<'_>) -> Result<Self, CommandError> {
-        Ok(if edit.is_empty() { Self::Nothing } else { Self::Collection(edit.apply()?) })
+    pub(crate) fn edit(edit: Edit<'_>) -> Self {
+        if edit.is_empty() { Self::Nothing } else { Self::Collection(edit.apply()) }
     }
 }

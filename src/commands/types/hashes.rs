@@ -51,7 +51,7 @@ fn set<'a>(args: &'a [Bytes], command: &str, reply: fn(usize) -> Reply) -> Parse
             let span = found.get(&name[..]).map_or(hash.end()..hash.end(), |entry| entry.span.clone());
             edit.replace(span, Member::field(name, value));
         }
-        Ok((Write::edit(edit)?, reply(added)))
+        Ok((Write::edit(edit), reply(added)))
     })
 }
 
@@ -70,7 +70,7 @@ fn update_field(
     if let Some(value) = &value {
         edit.replace(old.map_or(hash.end()..hash.end(), |entry| entry.span), Member::field(name, value));
     }
-    Ok((Write::edit(edit)?, reply))
+    Ok((Write::edit(edit), reply))
 }
 
 pub(crate) fn hsetnx(args: &[Bytes]) -> Parsed<'_> {

@@ -259,6 +259,6 @@ fn pop<'a>(kind: ValueKind, end: End, count: usize) -> Parsed<'a> {
             ValueKind::SortedSet => Reply::Array(vec![name_reply(&collection, member), Reply::Double(member.score)]),
             _ => name_reply(&collection, member),
         });
-        Ok((Write::edit(edit)?, Reply::Array(replies.collect())))
+        Ok((Write::edit(edit), Reply::Array(replies.collect())))
     })
 }

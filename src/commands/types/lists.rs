@@ -44,7 +44,7 @@ fn push(args: &[Bytes], end: End, creates: bool) -> Parsed<'_> {
             End::Left => elements.iter().rev().map(|element| &element[..]).for_each(insert),
             End::Right => elements.iter().map(|element| &element[..]).for_each(insert),
         }
-        Ok((Write::edit(edit)?, Reply::count(list.len() + elements.len())))
+        Ok((Write::edit(edit), Reply::count(list.len() + elements.len())))
     })
 }
 
@@ -72,7 +72,7 @@ fn pop<'a>(args: &'a [Bytes], end: End, name: &str) -> Parsed<'a> {
             Some(_) if list.is_empty() => Reply::NullArray,
             Some(_) => Reply::Array(popped.collect()),
         };
-        Ok((Write::edit(edit)?, reply))
+        Ok((Write::edit(edit), reply))
     })
 }
 
@@ -110,7 +110,7 @@ fn rotate<'a>(from: End, to: End) -> Parsed<'a> {
         let (mut edit, popped) = pop_from_end(&list, from, 1);
         let [element] = popped[..] else { return Ok((Write::Nothing, Reply::Null)) };
         edit.insert(to.position(&list), element);
-        Ok((Write::edit(edit)?, name_reply(&list, element)))
+        Ok((Write::edit(edit), name_reply(&list, element)))
     })
 }
 
@@ -144,7 +144,7 @@ pub(crate) fn lset(args: &[Bytes]) -> Parsed<'_> {
         let entry = resolve_index(integer(&args[2])?, list.len()).and_then(|index| list.entry(index));
         let mut edit = list.edit();
         edit.replace(entry.ok_or(CommandError::OUT_OF_RANGE)?.span, Member::named(&args[3]));
-        Ok((Write::edit(edit)?, Reply::OK))
+        Ok((Write::edit(edit), Reply::OK))
     })
 }
 
@@ -159,7 +159,7 @@ pub(crate) fn lrem(args: &[Bytes]) -> Parsed<'_> {
 
         let (removed, mut edit) = (Reply::count(spans.len()), list.edit());
         spans.into_iter().for_each(|span| edit.remove(span));
-        Ok((Write::edit(edit)?, removed))
+        Ok((Write::edit(edit), removed))
     })
 }
 
@@ -172,7 +172,7 @@ pub(crate) fn ltrim(args: &[Bytes]) -> Parsed<'_> {
         edit.remove(Position::default()..kept.start);
         edit.remove(kept.end..list.end());
         // As in Redis, the list counts as written even if it keeps all of its elements.
-        let trimmed = if edit.is_empty() { list.clone() } else { edit.apply()? };
+        let trimmed = if edit.is_empty() { list.clone() } else { edit.apply() };
         Ok((Write::Collection(trimmed), Reply::OK))
     })
 }
@@ -191,7 +191,7 @@ pub(crate) fn linsert(args: &[Bytes]) -> Parsed<'_> {
         };
         let mut edit = list.edit();
         edit.insert(list.position(pivot + usize::from(!is_before)), Member::named(&args[4]));
-        Ok((Write::edit(edit)?, Reply::count(list.len() + 1)))
+        Ok((Write::edit(edit), Reply::count(list.len() + 1)))
     })
 }
 

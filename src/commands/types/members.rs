@@ -18,7 +18,7 @@ pub(super) fn remove(kind: ValueKind, names: &[Bytes]) -> Parsed<'_> {
         let found = collection.find_all(names.iter());
         let mut edit = collection.edit();
         found.values().for_each(|entry| edit.remove(entry.span.clone()));
-        Ok((Write::edit(edit)?, Reply::count(found.len())))
+        Ok((Write::edit(edit), Reply::count(found.len())))
     })
 }
 

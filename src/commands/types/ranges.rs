@@ -239,6 +239,6 @@ fn remove(args: &[Bytes], kind: RangeKind) -> Parsed<'_> {
         let indices = bounds.indices(&sorted);
         let (removed, mut edit) = (Reply::count(indices.len()), sorted.edit());
         edit.remove(sorted.span(indices));
-        Ok((Write::edit(edit)?, removed))
+        Ok((Write::edit(edit), removed))
     })
 }

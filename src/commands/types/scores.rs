@@ -115,7 +115,7 @@ fn add(options: AddOptions, pairs: &[Bytes]) -> Parsed<'_> {
         edit.insert_sorted(updated.into_iter().map(|(name, score)| Member::scored(name, score)).collect());
         let count = if options.counts_changed { added + changed } else { added };
         let reply = if options.increments { last.map_or(Reply::Null, Reply::Double) } else { Reply::count(count) };
-        Ok((Write::edit(edit)?, reply))
+        Ok((Write::edit(edit), reply))
     })
 }
 
@@ -177,7 +177,7 @@ fn pop(args: &[Bytes], end: End) -> Parsed<'_> {
             Some(_) => Reply::Pairs(pairs.collect()),
             None => Reply::Array(pairs.flat_map(|(member, score)| [member, score]).collect()),
         };
-        Ok((Write::edit(edit)?, reply))
+        Ok((Write::edit(edit), reply))
     })
 }
 

@@ -25,7 +25,7 @@ pub(crate) fn sadd(args: &[Bytes]) -> Parsed<'_> {
                 edit.insert(set.end(), Member::named(name));
             }
         }
-        Ok((Write::edit(edit)?, Reply::count(added.len())))
+        Ok((Write::edit(edit), Reply::count(added.len())))
     })
 }
 
@@ -83,7 +83,7 @@ pub(crate) fn spop(args: &[Bytes]) -> Parsed<'_> {
 
         let mut popped = sampled.iter().map(|entry| name_reply(&set, entry.member));
         let reply = if count.is_some() { Reply::Set(popped.collect()) } else { popped.next().unwrap_or(Reply::Null) };
-        Ok((Write::edit(edit)?, reply))
+        Ok((Write::edit(edit), reply))
     })
 }
 

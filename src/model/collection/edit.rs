@@ -6,7 +6,7 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes};
 
 use crate::model::collection::tree::Changes;
-use crate::model::collection::{CollectionError, EncodedValue, Member, Members, Reader, ValueKind, start_encoding};
+use crate::model::collection::{EncodedValue, Member, Members, Reader, ValueKind, start_encoding};
 
 /// When it is given at most this many names, [`EncodedValue::find_all`] scans the collection once per name. With more
 /// names, it looks for all of them in a single scan.
@@ -187,11 +187,9 @@ impl<'a> Edit<'a> {
         self.splices.is_empty()
     }
 
-    /// Returns the changed collection, which may be empty.
-    ///
-    /// # Errors
-    /// Fails if a collection without pages would exceed the member or size limit.
-    pub fn apply(self) -> Result<EncodedValue, CollectionError> {
+    /// Returns the changed collection, which may be empty. A result without pages may exceed the
+    /// [limits of a value](EncodedValue::check_limits), and must then be divided into pages or rejected.
+    pub fn apply(self) -> EncodedValue {
         let Self { base, mut splices } = self;
         // The sort is stable, and puts an insertion before a removal that starts at the same position.
         splices.sort_by_key(|splice| (splice.removed.start, splice.removed.end));
@@ -200,7 +198,7 @@ impl<'a> Edit<'a> {
             let removed = splices.iter().map(|splice| splice.removed.start.index..splice.removed.end.index);
             let inserted = splices.iter().filter_map(|splice| Some((splice.removed.start.index, splice.inserted?)));
             let removed = removed.filter(|removed| !removed.is_empty()).collect();
-            return Ok(base.with_pages(|paged| paged.apply(Changes { removed, inserted: inserted.collect() })));
+            return base.with_pages(|paged| paged.apply(Changes { removed, inserted: inserted.collect() }));
         }
 
         let (mut count, mut size) = (base.count, base.bytes.len());
@@ -210,7 +208,7 @@ impl<'a> Edit<'a> {
             size -= removed.end.offset - removed.start.offset;
         }
 
-        let mut buffer = start_encoding(base.kind, count, size)?;
+        let mut buffer = start_encoding(base.kind, count, size);
         let header_len = buffer.len();
         let mut copied = 0;
         for Splice { removed, inserted } in splices {
@@ -223,7 +221,7 @@ impl<'a> Edit<'a> {
         buffer.put_slice(&base.bytes[copied..]);
 
         let stored = buffer.freeze();
-        Ok(EncodedValue { kind: base.kind, count, bytes: stored.slice(header_len..), stored, paged: None })
+        EncodedValue { kind: base.kind, count, bytes: stored.slice(header_len..), stored, paged: None }
     }
 }
 
@@ -262,7 +260,7 @@ mod tests {
                 expected.extend(inserted.iter().chain((!is_removed).then_some(element)).cloned());
             }
 
-            let (edited, expected) = (edit.apply().unwrap(), Value::List(expected));
+            let (edited, expected) = (edit.apply(), Value::List(expected));
             prop_assert_eq!(edited.stored(), &expected.encode().unwrap());
             prop_assert_eq!(edited.read(), expected);
         }
@@ -278,7 +276,7 @@ mod tests {
             let (old, new) = (encoded(&Value::SortedSet(select(|is_new| !is_new))), select(|is_new| is_new));
             let mut edit = old.edit();
             edit.insert_sorted(new.iter().rev().map(|(score, name)| Member::scored(name, *score)).collect());
-            let edited = edit.apply().unwrap();
+            let edited = edit.apply();
             prop_assert_eq!(edited.stored(), &Value::SortedSet(select(|_| true)).encode().unwrap());
         }
     }
@@ -290,7 +288,8 @@ mod tests {
             let element = Bytes::from(vec![0; length]);
             let mut edit = empty.edit();
             edit.insert(empty.end(), Member::named(&element));
-            let edited = edit.apply().map(|list| list.stored().len());
+            let list = edit.apply();
+            let edited = list.check_limits().map(|()| list.stored().len());
             assert_eq!(edited, Value::List(vec![element]).encode().map(|stored| stored.len()));
             assert_eq!(edited.is_ok(), length == limits::VALUE_MAX - 11);
         }

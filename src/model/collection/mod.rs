@@ -91,7 +91,8 @@ impl Value {
         let kind = self.kind();
         let mut size = 0;
         self.for_each_member(|member| size += member.encoded_len(kind));
-        let mut buffer = start_encoding(kind, self.len(), size)?;
+        check_limits(self.len(), encoded_size(self.len(), size))?;
+        let mut buffer = start_encoding(kind, self.len(), size);
         self.for_each_member(|member| member.encode(kind, &mut buffer));
         Ok(buffer.freeze())
     }
@@ -116,7 +117,8 @@ impl Value {
             }
         });
         let encode = |(size, members): (usize, Vec<Member<'_>>)| {
-            let mut buffer = start_encoding(kind, members.len(), size)?;
+            check_limits(members.len(), encoded_size(members.len(), size))?;
+            let mut buffer = start_encoding(kind, members.len(), size);
             members.iter().for_each(|member| member.encode(kind, &mut buffer));
             Ok(buffer.freeze())
         };
@@ -208,21 +210,29 @@ impl fmt::Display for Value {
     }
 }
 
-/// Checks the limits, and returns a buffer that holds the header and has capacity for `members_len` more bytes.
-fn start_encoding(kind: ValueKind, count: usize, members_len: usize) -> Result<BytesMut, CollectionError> {
-    let size = MAGIC.len() + 2 + varint_len(count) + members_len;
+/// Checks that a collection with this many members and encoded bytes can be stored as one value.
+fn check_limits(count: usize, size: usize) -> Result<(), CollectionError> {
     if count > Knob::ValueMembers.size(limits::COLLECTION_MEMBERS_MAX) {
         return Err(CollectionError::Members(count));
     }
     if size > limits::VALUE_MAX {
         return Err(CollectionError::Bytes(size));
     }
+    Ok(())
+}
 
-    let mut buffer = BytesMut::with_capacity(size);
+/// Returns the size of a collection whose encoded members have `members_len` bytes.
+fn encoded_size(count: usize, members_len: usize) -> usize {
+    MAGIC.len() + 2 + varint_len(count) + members_len
+}
+
+/// Returns a buffer that holds the header and has capacity for `members_len` more bytes.
+fn start_encoding(kind: ValueKind, count: usize, members_len: usize) -> BytesMut {
+    let mut buffer = BytesMut::with_capacity(encoded_size(count, members_len));
     buffer.put_slice(&MAGIC);
     buffer.put_slice(&[VERSION, kind as u8]);
     put_length(&mut buffer, count);
-    Ok(buffer)
+    buffer
 }
 
 /// Returns the number of bytes that [`put_length`] writes.
@@ -396,6 +406,14 @@ impl EncodedValue {
     /// Returns whether the value is a collection that is stored in pages.
     pub fn is_paged(&self) -> bool {
         self.paged.is_some()
+    }
+
+    /// Checks that the result of an [`Edit`] can be stored as it is.
+    ///
+    /// # Errors
+    /// Fails if a collection without pages exceeds the member or size limit.
+    pub fn check_limits(&self) -> Result<(), CollectionError> {
+        if self.is_paged() { Ok(()) } else { check_limits(self.count, self.stored.len()) }
     }
 
     /// Returns the pages that must be written or freed when this value is stored.

@@ -87,7 +87,7 @@ fn change(value: &EncodedValue, seed: u64) -> EncodedValue {
             }
         }
     }
-    edit.apply().unwrap()
+    edit.apply()
 }
 
 fn normalized(value: &EncodedValue) -> Value {
@@ -132,7 +132,7 @@ fn change_of_one_member_touches_few_pages() {
     let name = name(777);
     edit.remove(paged.find(&name).unwrap().span);
     edit.insert_sorted(vec![Member::scored(&name, 15_000.5)]);
-    let written = edit.apply().unwrap().unsaved_pages().len();
+    let written = edit.apply().unsaved_pages().len();
     let (read, total) = (memory.reads.load(Ordering::Relaxed), memory.pages.lock().len());
     assert!(read < 20 && written < 20 && total > 2_000, "read {read} and wrote {written} of {total} pages");
 }
@@ -226,7 +226,7 @@ fn tree_of_long_names_stays_shallow() {
     for number in 1..=2_000 {
         let (name, mut edit) = (format!("{number:0600}"), paged.edit());
         edit.insert_sorted(vec![Member::scored(name.as_bytes(), -f64::from(number))]);
-        let edited = edit.apply().unwrap();
+        let edited = edit.apply();
         assert!(edited.unsaved_pages().len() < 32, "{} pages for member {number}", edited.unsaved_pages().len());
         paged = memory.store(&edited);
     }
