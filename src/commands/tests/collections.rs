@@ -52,3 +52,44 @@ fn new_collection_may_exceed_the_limits_of_a_value() {
     assert_eq!(fill(&map, "hset large", 0..5, |number| format!("{number} {large}")), ":5");
     assert_eq!(run_cold(&map, "hlen large; hstrlen large 4").0, format!(":6 :{}", large.len()));
 }
+
+/// Returns a name of 100 bytes, so that a few thousand members need inner pages.
+fn name(number: usize) -> String {
+    format!("{number:0100}")
+}
+
+fn scored(number: usize) -> String {
+    format!("{number} {}", name(number))
+}
+
+/// Runs a command, and checks its reply and the number of keys that it loads.
+fn assert_loads(map: &Arc<Map>, line: &str, expected: &str, loaded_max: usize) {
+    let (reply, cost) = run_cold(map, line);
+    assert_eq!(reply, expected, "{line}");
+    assert!(cost.loaded <= loaded_max && cost.runs <= 16, "{line}: {cost:?}");
+}
+
+#[test]
+fn list_search_reads_up_to_its_match() {
+    let map = Arc::default();
+    // The list has 1,000 leaves.
+    fill(&map, "rpush list", 0..20_000, name);
+    assert_loads(&map, &format!("lpos list {}", name(5)), ":5", 4);
+    assert_loads(&map, &format!("lpos list {}", name(1_000)), ":1000", 220);
+    assert_loads(&map, &format!("lpos list {} rank -1", name(19_990)), ":19990", 5);
+    assert_loads(&map, "lpos list absent", "$-1", 1_020);
+    assert_loads(&map, "lpos list absent maxlen 100", "$-1", 10);
+    assert_loads(&map, &format!("linsert list after {} new", name(5)), ":20001", 4);
+    assert_loads(&map, "lrem list 1 new", ":1", 5);
+    assert_loads(&map, &format!("lrem list -1 {}", name(19_999)), ":1", 4);
+}
+
+// The pages of the upper bound are cached, and those of the lower bound are not.
+#[test]
+fn range_with_one_cached_bound_reads_only_its_pages() {
+    let map = Arc::default();
+    fill(&map, "zadd zset", 0..5_000, scored);
+    run_cold(&map, "zrange zset -1 -1");
+    let (reply, cost) = finish_cold(&map, "zrangebyscore zset 4900 +inf");
+    assert!(reply.starts_with("*100 ") && cost.loaded < 20, "{cost:?}");
+}

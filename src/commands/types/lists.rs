@@ -197,15 +197,20 @@ pub(crate) fn linsert(args: &[Bytes]) -> Parsed<'_> {
 
 /// Returns the indices of the first `limit` elements that equal `wanted`, among the `max_len` elements at one end.
 fn matching_indices(list: &EncodedValue, wanted: &[u8], from: End, max_len: usize, limit: usize) -> Vec<usize> {
-    /// The number of elements of a paged list that are searched first. Each further step searches eight times as many.
-    const FIRST_STEP: usize = 256;
-    let (len, mut searched, mut found) = (list.len(), 0, Vec::new());
-    while searched < len.min(max_len) && found.len() < limit {
-        let until = if list.is_paged() { FIRST_STEP.max(8 * searched) } else { len }.min(len).min(max_len);
-        let (indices, before) =
-            (if from == End::Left { searched..until } else { len - until..len - searched }, found.len());
-        let elements = indices.clone().zip(list.members_at(indices));
-        found.extend(elements.filter(|(_, element)| element.name == wanted).map(|(index, _)| index));
+    let len = list.len();
+    let max_len = max_len.min(len);
+    let mut searched = 0;
+    let mut found = Vec::new();
+    while searched < max_len && found.len() < limit {
+        // The command runs again after each step that needs further pages. The steps grow geometrically, so that all
+        // runs together cost a multiple of the last one.
+        let step = if list.is_paged() { (limit - found.len()).max(3 * searched) } else { len };
+        let until = searched + step.min(max_len - searched);
+        let indices = if from == End::Left { searched..until } else { len - until..len - searched };
+        let Some(elements) = list.try_members_at(indices.clone()) else { return Vec::new() };
+
+        let before = found.len();
+        found.extend(indices.zip(elements).filter(|(_, element)| element.name == wanted).map(|(index, _)| index));
         if from == End::Right {
             found[before..].reverse();
         }

@@ -57,7 +57,7 @@ impl EncodedValue {
     /// Returns the entry with this index.
     pub fn entry(&self, index: usize) -> Option<Entry<'_>> {
         match &self.paged {
-            Some(paged) => Some(paged_entry((index, paged.members_at(index..index + 1).next()?))),
+            Some(paged) => Some(paged_entry((index, paged.members_at(index..index + 1)?.next()?))),
             None => self.entries().nth(index),
         }
     }
@@ -171,7 +171,8 @@ impl<'a> Edit<'a> {
         let base = self.base;
         if let Some(paged) = &base.paged {
             for member in members {
-                self.insert(Position::paged(paged.partition_point(|old| old.order(&member).is_lt())), member);
+                let index = paged.partition_point(|old| old.order(&member).is_lt());
+                self.insert(Position::paged(index.unwrap_or(0)), member);
             }
             return;
         }

@@ -475,16 +475,21 @@ impl EncodedValue {
     /// Iterates over the members in stored order. Yields nothing for a string.
     pub fn members(&self) -> Members<'_> {
         match &self.paged {
-            Some(paged) => paged.members_at(0..self.count),
+            Some(_) => self.members_at(0..self.count),
             None => self.reader().into(),
         }
     }
 
-    /// Iterates over the members with these indices.
+    /// Iterates over the members with these indices. Yields nothing if a page is not available.
     pub fn members_at(&self, indices: Range<usize>) -> Members<'_> {
+        self.try_members_at(indices).unwrap_or_else(|| Members::of_slices(self.kind, Vec::new()))
+    }
+
+    /// Like [`Self::members_at`], for a caller that must not read on if a page is not available.
+    pub fn try_members_at(&self, indices: Range<usize>) -> Option<Members<'_>> {
         match &self.paged {
             Some(paged) => paged.members_at(indices),
-            None => Reader { kind: self.kind, rest: self.reader().slice(indices) }.into(),
+            None => Some(Reader { kind: self.kind, rest: self.reader().slice(indices) }.into()),
         }
     }
 
@@ -509,7 +514,9 @@ impl EncodedValue {
     ) -> Range<usize> {
         if let Some(paged) = &self.paged {
             let first = paged.partition_point(is_below_min);
-            return first..first.max(paged.partition_point(is_within_max));
+            let end = paged.partition_point(is_within_max);
+            // With a guess for one bound, the caller would request pages outside the range.
+            return first.zip(end).map_or(0..0, |(first, end)| first..first.max(end));
         }
         let mut members = self.reader().peekable();
         let first = std::iter::from_fn(|| members.next_if(&is_below_min)).count();

@@ -181,22 +181,22 @@ impl Paged {
     }
 
     /// Iterates over the members with these indices.
-    pub(super) fn members_at(&self, indices: Range<usize>) -> Members<'_> {
-        let slices = self.primary().map(|(tree, shape)| tree.slices(shape, indices));
-        Members::of_slices(self.header.kind, slices.unwrap_or_default())
+    pub(super) fn members_at(&self, indices: Range<usize>) -> Option<Members<'_>> {
+        let (tree, shape) = self.primary()?;
+        tree.members_at(shape, indices)
     }
 
     /// Returns the number of leading members of a sorted set that satisfy `is_before`.
-    pub(super) fn partition_point(&self, is_before: impl Fn(&Member<'_>) -> bool) -> usize {
-        let is_before = |order, name: &[u8]| is_before(&Member::scored(name, f64::from_bits(order)));
-        self.primary().and_then(|(tree, shape)| tree.partition_point(shape, is_before)).unwrap_or(0)
+    pub(super) fn partition_point(&self, is_before: impl Fn(&Member<'_>) -> bool) -> Option<usize> {
+        let (tree, shape) = self.primary()?;
+        tree.partition_point(shape, |order, name| is_before(&Member::scored(name, f64::from_bits(order))))
     }
 
     /// Returns the member with this name, and its index in the order of names.
     pub(super) fn look_up(&self, name: &[u8]) -> Option<(usize, Member<'_>)> {
         let ((tree, shape), wanted) = (self.by_name()?, ClusterHash::member_order(self.header.id, name));
         let first = tree.partition_point(shape, |order, _| order < wanted)?;
-        let member_at = |index| Members::of_slices(shape.kind, tree.slices(shape, index..index + 1)).next();
+        let member_at = |index| tree.members_at(shape, index..index + 1)?.next();
         // Different names may have the same hash.
         let candidates = (first..self.header.count).map_while(|index| Some((index, member_at(index)?)));
         candidates.take_while(|(_, member)| shape.order(member) == wanted).find(|(_, member)| member.name == name)
@@ -206,7 +206,7 @@ impl Paged {
     pub(super) fn find(&self, name: &[u8]) -> Option<(usize, Member<'_>)> {
         let (index, member) = self.look_up(name)?;
         match self.header.kind {
-            ValueKind::SortedSet => Some((self.partition_point(|other| other.order(&member).is_lt()), member)),
+            ValueKind::SortedSet => Some((self.partition_point(|other| other.order(&member).is_lt())?, member)),
             _ => Some((index, member)),
         }
     }
@@ -214,14 +214,13 @@ impl Paged {
     /// Returns the members of one step of a scan, and the next [cursor](super::cursor), which is zero at the end.
     pub(super) fn scan(&self, cursor: u64, count: usize) -> Option<(Vec<Member<'_>>, u64)> {
         let (tree, shape) = self.by_name()?;
-        let members_at = |indices| Members::of_slices(shape.kind, tree.slices(shape, indices));
         let cursor = Cursor::decode(cursor, self.header.id);
         let first = tree.partition_point(shape, |order, _| order < cursor.start)?;
 
         // A step that restarts have enlarged stays within the limits of one value.
         let mut members = Vec::new();
         let mut bytes = 0;
-        for member in members_at(first..first.saturating_add(cursor.step_len(count))) {
+        for member in tree.members_at(shape, first..first.saturating_add(cursor.step_len(count)))? {
             bytes += member.encoded_len(shape.kind);
             if members.len() >= count && bytes > limits::VALUE_MAX {
                 break;
@@ -232,7 +231,7 @@ impl Paged {
         // Not every hash is a valid cursor, so the step also takes the members up to the next one.
         let next = cursor.encode_above(shape.order(members.last()?));
         let end = tree.partition_point(shape, |order, _| order < next)?;
-        members.extend(members_at(first + members.len()..end));
+        members.extend(tree.members_at(shape, first + members.len()..end)?);
         Some((members, if end < self.header.count { next } else { 0 }))
     }
 
@@ -254,7 +253,7 @@ impl Paged {
             Sort::Index => {}
             Sort::Name => changes.inserted = self.place_by_name(&changes.inserted)?,
             Sort::Score => {
-                let names = changes.removed.iter().flat_map(|indices| self.members_at(indices.clone()));
+                let names = changes.removed.iter().filter_map(|indices| self.members_at(indices.clone())).flatten();
                 let mut indices: Vec<usize> = names.filter_map(|old| Some(self.look_up(old.name)?.0)).collect();
                 indices.sort_unstable();
                 by_name =

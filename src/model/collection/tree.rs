@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use crate::common::knobs::Knob;
-use crate::model::collection::{Member, Reader, ValueKind};
+use crate::model::collection::{Member, Members, Reader, ValueKind};
 use crate::model::hash::ClusterHash;
 use crate::model::internal_key::{InternalKey, PageSource};
 
@@ -185,14 +185,13 @@ impl Tree {
         }
     }
 
-    /// Returns the encoded members with these indices, as one slice per leaf. Unavailable pages are left out. They are
-    /// all requested from the source, so that it can load them together.
-    pub(super) fn slices(&self, shape: Shape<'_>, indices: Range<usize>) -> Vec<&[u8]> {
+    /// Returns the members with these indices. All unavailable pages are requested from the source before this fails, so
+    /// that it can load them together.
+    pub(super) fn members_at(&self, shape: Shape<'_>, indices: Range<usize>) -> Option<Members<'_>> {
         let mut slices = Vec::new();
-        if !indices.is_empty() {
-            collect_slices(&self.children, self.height, shape, indices, &mut slices);
-        }
-        slices
+        let is_complete =
+            indices.is_empty() || collect_slices(&self.children, self.height, shape, indices, &mut slices);
+        is_complete.then(|| Members::of_slices(shape.kind, slices))
     }
 
     /// Returns the number of members in the leaves of the last page above the leaves.
@@ -226,31 +225,40 @@ impl Tree {
     }
 }
 
-/// Appends the slices of `indices`, which count from the first of `children`.
+/// Iterates over the children that have some of `indices`, each with its part of them. Both ranges count from the first
+/// member of their page.
+fn overlapping(children: &[Child], indices: Range<usize>) -> impl Iterator<Item = (&Child, Range<usize>)> {
+    let mut start = 0;
+    children.iter().filter_map(move |child| {
+        let within = indices.start.saturating_sub(start)..indices.end.saturating_sub(start).min(child.count);
+        start += child.count;
+        (!within.is_empty()).then_some((child, within))
+    })
+}
+
+/// Appends the encoded members with these indices, as one slice per leaf. Returns whether all pages were available.
 fn collect_slices<'a>(
     children: &'a [Child],
     height: u8,
     shape: Shape<'_>,
     indices: Range<usize>,
     slices: &mut Vec<&'a [u8]>,
-) {
-    let mut start = 0;
-    for child in children {
-        let within = indices.start.saturating_sub(start)..indices.end.saturating_sub(start).min(child.count);
-        start += child.count;
-        if within.is_empty() {
-            continue;
-        }
+) -> bool {
+    let mut is_complete = true;
+    for (child, within) in overlapping(children, indices) {
         match child.load(shape, height) {
-            Some(Node::Inner(next)) => collect_slices(next, height - 1, shape, within, slices),
+            Some(Node::Inner(next)) => is_complete &= collect_slices(next, height - 1, shape, within, slices),
             Some(Node::Leaf(bytes)) => slices.push(Reader { kind: shape.kind, rest: bytes }.slice(within)),
-            // A series of pops misses the same leaf again and again, so each run would find only one further leaf.
-            None if height == 0 && shape.source.is_reading_ahead() => {
-                children.iter().for_each(|sibling| shape.source.read_ahead(&shape.page_key(sibling.page)));
-            }
-            None => {}
+            None => is_complete = false,
         }
     }
+    // A series of pops misses the same leaf again and again, so each run would find only one further leaf.
+    if !is_complete && height == 0 && shape.source.is_reading_ahead() {
+        for sibling in children {
+            shape.source.read_ahead(&shape.page_key(sibling.page));
+        }
+    }
+    is_complete
 }
 
 /// Applies changes from left to right, consuming them on the way.
