@@ -91,8 +91,6 @@ pub(crate) enum Flag {
     AddsData,
     /// Needs only the existence, type and expiry of its keys.
     HeaderOnly,
-    /// Processes all members of each source key.
-    SetOperation,
     /// Reads every byte of a string. Other reads share the string without touching it.
     ScansString,
     /// Replies with null if and only if its key is absent.
@@ -316,13 +314,7 @@ impl Command {
 
     /// Returns the number of bytes that the command processes for one of its source keys.
     pub(super) fn input_size(&self, state: &KeyState) -> usize {
-        match &state.value {
-            _ if self.has(Flag::HeaderOnly) => 0,
-            Some(value) if value.is_paged() && self.has(Flag::SetOperation) => {
-                value.len().saturating_mul(size_of::<Bytes>())
-            }
-            _ => state.size(),
-        }
+        if self.has(Flag::HeaderOnly) { 0 } else { state.size() }
     }
 
     /// Returns the number of arguments that belong to each key, including the key.

@@ -6,7 +6,7 @@ use crate::commands::args::is;
 use crate::commands::command::Combine::{Acknowledge, Concatenate, Count};
 use crate::commands::command::Flag::{
     AddsData, Barrier, HeaderOnly, LogsIn, NeedsAllKeys, NoAuth, NoScript, NullIfAbsent, ReadsClock, ScansString,
-    SetOperation, ShardChannels, Subscribes, Unsubscribes, WhileSubscribed, WholeDatabase,
+    ShardChannels, Subscribes, Unsubscribes, WhileSubscribed, WholeDatabase,
 };
 use crate::commands::command::Indexed::{Element, Length, Members, Pop, Push};
 use crate::commands::command::{Command, Control, Handler, KeyAccess, KeyPositions, Run, SessionCommand};
@@ -269,8 +269,8 @@ pub(crate) static COMMANDS: &[Command] = &[
     whole_database("scan", -2, KeyAccess::Read, database::scan).via(Handler::Scan),
     read("scard", 2, sets::scard).indexed(Length(Set)),
     listener("script", -2, Handler::Script).with(Barrier).subcommands(subcommands::SCRIPT),
-    read_all("sdiff", -2, (1, -1, 1), sets::sdiff).with(SetOperation),
-    store("sdiffstore", -3, (1, -1, 1), sets::sdiffstore).with(AddsData).with(SetOperation),
+    read_all("sdiff", -2, (1, -1, 1), sets::sdiff),
+    store("sdiffstore", -3, (1, -1, 1), sets::sdiffstore).with(AddsData),
     immediate("select", 2, SessionCommand::Select),
     listener("sentinel", -2, Handler::Sentinel),
     update("set", -3, strings::set).via(Handler::Set).with(AddsData).overwrites_if(strings::is_plain_set),
@@ -278,9 +278,9 @@ pub(crate) static COMMANDS: &[Command] = &[
     put("setex", 4, strings::setex).with(AddsData).overwrites(),
     put("setnx", 3, strings::setnx).with(AddsData).with(HeaderOnly),
     update("setrange", 4, strings::setrange).with(AddsData),
-    read_all("sinter", -2, (1, -1, 1), sets::sinter).with(SetOperation),
-    read_all("sintercard", -3, (0, 1, 0), sets::sintercard).with(SetOperation),
-    store("sinterstore", -3, (1, -1, 1), sets::sinterstore).with(AddsData).with(SetOperation),
+    read_all("sinter", -2, (1, -1, 1), sets::sinter),
+    read_all("sintercard", -3, (0, 1, 0), sets::sintercard),
+    store("sinterstore", -3, (1, -1, 1), sets::sinterstore).with(AddsData),
     read("sismember", 3, sets::sismember).indexed(Members(Set)),
     immediate("slowlog", -2, SessionCommand::Slowlog).subcommands(subcommands::SLOWLOG),
     read("smembers", 2, sets::smembers),
@@ -295,8 +295,8 @@ pub(crate) static COMMANDS: &[Command] = &[
     read("strlen", 2, strings::strlen),
     immediate("subscribe", -2, SessionCommand::Subscribe).with(Subscribes),
     read("substr", 4, strings::getrange),
-    read_all("sunion", -2, (1, -1, 1), sets::sunion).with(SetOperation),
-    store("sunionstore", -3, (1, -1, 1), sets::sunionstore).with(AddsData).with(SetOperation),
+    read_all("sunion", -2, (1, -1, 1), sets::sunion),
+    store("sunionstore", -3, (1, -1, 1), sets::sunionstore).with(AddsData),
     immediate("sunsubscribe", -1, SessionCommand::Sunsubscribe).with(Unsubscribes).with(ShardChannels),
     keyless("time", 1, keyless::time).with(ReadsClock),
     read_all("touch", -2, (1, -1, 1), keys::exists).with(HeaderOnly).splits(Count),
@@ -310,12 +310,12 @@ pub(crate) static COMMANDS: &[Command] = &[
     update("zadd", -4, scores::zadd).with(AddsData).indexed(Members(SortedSet)),
     read("zcard", 2, scores::zcard).indexed(Length(SortedSet)),
     read("zcount", 4, ranges::zcount),
-    read_all("zdiff", -3, (0, 1, 0), joins::zdiff).with(SetOperation),
-    store("zdiffstore", -4, (1, 2, 0), joins::zdiffstore).with(AddsData).with(SetOperation),
+    read_all("zdiff", -3, (0, 1, 0), joins::zdiff),
+    store("zdiffstore", -4, (1, 2, 0), joins::zdiffstore).with(AddsData),
     update("zincrby", 4, scores::zincrby).with(AddsData).indexed(Members(SortedSet)),
-    read_all("zinter", -3, (0, 1, 0), joins::zinter).with(SetOperation),
-    read_all("zintercard", -3, (0, 1, 0), joins::zintercard).with(SetOperation),
-    store("zinterstore", -4, (1, 2, 0), joins::zinterstore).with(AddsData).with(SetOperation),
+    read_all("zinter", -3, (0, 1, 0), joins::zinter),
+    read_all("zintercard", -3, (0, 1, 0), joins::zintercard),
+    store("zinterstore", -4, (1, 2, 0), joins::zinterstore).with(AddsData),
     read("zlexcount", 4, ranges::zlexcount),
     on_keys("zmpop", -4, (0, 1, 0), joins::zmpop).via(Handler::Zmpop),
     read("zmscore", -3, scores::zmscore).indexed(Members(SortedSet)),
@@ -337,8 +337,8 @@ pub(crate) static COMMANDS: &[Command] = &[
     read("zrevrank", 3, scores::zrevrank),
     read("zscan", -3, scores::zscan),
     read("zscore", 3, scores::zscore).indexed(Members(SortedSet)),
-    read_all("zunion", -3, (0, 1, 0), joins::zunion).with(SetOperation),
-    store("zunionstore", -4, (1, 2, 0), joins::zunionstore).with(AddsData).with(SetOperation),
+    read_all("zunion", -3, (0, 1, 0), joins::zunion),
+    store("zunionstore", -4, (1, 2, 0), joins::zunionstore).with(AddsData),
 ];
 
 #[cfg(test)]

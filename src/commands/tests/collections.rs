@@ -93,3 +93,74 @@ fn range_with_one_cached_bound_reads_only_its_pages() {
     let (reply, cost) = finish_cold(&map, "zrangebyscore zset 4900 +inf");
     assert!(reply.starts_with("*100 ") && cost.loaded < 20, "{cost:?}");
 }
+
+#[test]
+fn set_operation_reads_what_its_small_operand_needs() {
+    let map = Arc::default();
+    fill(&map, "sadd set", 0..10_000, name);
+    fill(&map, "zadd zset", 0..10_000, scored);
+    fill(&map, "sadd few", 9_998..10_001, name);
+    for (line, expected) in [
+        ("sintercard 2 set few", ":2"),
+        ("sinterstore out few set", ":2"),
+        ("sdiffstore out few set", ":1"),
+        ("sinter set absent", "*0"),
+        ("sdiff absent set", "*0"),
+        ("zintercard 3 zset set few", ":2"),
+        ("zinterstore out 2 zset few", ":2"),
+        ("zdiffstore out 2 few zset", ":1"),
+    ] {
+        assert_loads(&map, line, expected, 24);
+    }
+
+    // Only the members that are read count towards the limit.
+    let sets = " set".repeat(300);
+    assert_loads(&map, &format!("sintercard 301 few{sets}"), ":2", 24);
+    assert!(run_cold(&map, &format!("sunion{sets}")).0.starts_with("-ERR the values exceed"));
+}
+
+#[test]
+fn set_operations_equal_a_model() {
+    let mut rng = StdRng::seed_from_u64(1);
+    let map = Arc::default();
+    let mut sets: Vec<BTreeSet<usize>> = Vec::new();
+    for (key, size) in [0, 3, 30, 60, 400, 1_500].into_iter().enumerate() {
+        let members = rand::seq::index::sample(&mut rng, 2_000, size).into_vec();
+        if size > 0 {
+            fill(&map, &format!("sadd s{key}"), 0..size, |index| name(members[index]));
+            fill(&map, &format!("zadd z{key}"), 0..size, |index| scored(members[index]));
+        }
+        sets.push(members.into_iter().collect());
+    }
+
+    for _ in 0..60 {
+        let keys: Vec<usize> = (0..rng.random_range(1..4)).map(|_| rng.random_range(0..sets.len())).collect();
+        let operation = *["inter", "inter", "diff", "union"].choose(&mut rng).unwrap();
+        let mut expected = Vec::new();
+        for number in 0..2_000 {
+            let count = keys.iter().filter(|key| sets[**key].contains(&number)).count();
+            let is_member = match operation {
+                "inter" => count == keys.len(),
+                "diff" => count == 1 && sets[keys[0]].contains(&number),
+                _ => count > 0,
+            };
+            if is_member {
+                expected.push((name(number), (count * number).to_string()));
+            }
+        }
+
+        let run_on = |command: String, prefix: &str, options: &str| -> Vec<String> {
+            let keys: Vec<String> = keys.iter().map(|key| format!("{prefix}{key}")).collect();
+            let reply = run_cold(&map, &format!("{command} {}{options}", keys.join(" "))).0;
+            reply.split(' ').filter(|word| !word.starts_with(['*', '$'])).map(str::to_owned).collect()
+        };
+        let mut names = run_on(format!("s{operation}"), "s", "");
+        names.sort();
+        assert!(names.iter().eq(expected.iter().map(|(name, _)| name)), "s{operation} {keys:?}");
+
+        let words = run_on(format!("z{operation} {}", keys.len()), "z", " withscores");
+        let mut pairs: Vec<(String, String)> = words.chunks(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect();
+        pairs.sort();
+        assert!(pairs == expected, "z{operation} {keys:?}");
+    }
+}

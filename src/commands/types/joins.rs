@@ -7,18 +7,10 @@ use bytes::Bytes;
 
 use crate::commands::args::{Args, float, integer, is, limit};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
-use crate::commands::types::members::{End, name_reply, pop_from_end};
-use crate::commands::types::scores::{Scored, members_reply, scored};
+use crate::commands::types::members::{End, SetOperation, name_reply, pop_from_end, read_operands};
+use crate::commands::types::scores::{Scored, members_reply};
 use crate::commands::update::{KeyState, Keys, Parsed, Write, update};
-use crate::model::collection::{Value, ValueKind, by_score};
-
-/// A set operation on sorted sets.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum SetOperation {
-    Inter,
-    Union,
-    Diff,
-}
+use crate::model::collection::{EncodedValue, Value, ValueKind, by_score};
 
 /// The `AGGREGATE` option: how the scores of a member that is in several sets are combined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,13 +51,10 @@ fn parse_keys<'a>(args: &'a [Bytes], command: &str) -> Result<(&'a [Bytes], &'a 
     args[1..].split_at_checked(count).ok_or(CommandError::SYNTAX)
 }
 
-/// Returns the members and scores of a key. The members of a plain set have score 1.
-fn operand(state: KeyState) -> Result<Vec<Scored>, CommandError> {
-    if let Some(set) = state.value.as_ref().filter(|value| value.kind() == ValueKind::Set) {
-        return Ok(set.members().map(|member| (1.0, set.part(member.name))).collect());
-    }
-    let sorted = state.collection(ValueKind::SortedSet)?;
-    Ok(sorted.members().map(|member| scored(&sorted, member)).collect())
+/// Returns the set or the sorted set of a key.
+fn operand(state: KeyState) -> Result<EncodedValue, CommandError> {
+    let is_set = state.value.as_ref().is_some_and(|value| value.kind() == ValueKind::Set);
+    state.collection(if is_set { ValueKind::Set } else { ValueKind::SortedSet })
 }
 
 impl JoinOptions {
@@ -101,7 +90,12 @@ impl JoinOptions {
         Ok(join_options)
     }
 
-    fn apply(&self, sets: Vec<Vec<Scored>>, operation: SetOperation) -> Vec<Scored> {
+    fn apply(&self, operands: &[EncodedValue], operation: SetOperation) -> Result<Vec<Scored>, CommandError> {
+        let sets = read_operands(operands, operation, |set, member| {
+            // The members of a plain set have score 1.
+            (if set.kind() == ValueKind::Set { 1.0 } else { member.score }, set.part(member.name))
+        })?;
+
         let mut joined: BTreeMap<Bytes, f64> = BTreeMap::new();
         for (index, (members, weight)) in sets.into_iter().zip(&self.weights).enumerate() {
             let members = members.into_iter().map(|(score, member)| (member, nan_to_zero(score * weight)));
@@ -130,7 +124,7 @@ impl JoinOptions {
 
         let mut joined: Vec<Scored> = joined.into_iter().map(|(member, score)| (score, member)).collect();
         joined.sort_by(by_score);
-        joined
+        Ok(joined)
     }
 }
 
@@ -144,9 +138,9 @@ fn run_operation(
     command: &str,
 ) -> Result<(Vec<Scored>, bool), CommandError> {
     let (keys, options) = parse_keys(args, command)?;
-    let sets = states.into_iter().map(operand).collect::<Result<_, _>>()?;
+    let operands = states.into_iter().map(operand).collect::<Result<Vec<_>, _>>()?;
     let join_options = JoinOptions::parse(options, keys.len(), operation, stores)?;
-    Ok((join_options.apply(sets, operation), join_options.with_scores))
+    Ok((join_options.apply(&operands, operation)?, join_options.with_scores))
 }
 
 fn reply_with_result(args: &[Bytes], states: Vec<KeyState>, operation: SetOperation, command: &str) -> CommandResult {
@@ -190,9 +184,9 @@ pub(crate) fn zdiffstore(args: &[Bytes], states: Vec<KeyState>) -> Result<Value,
 
 pub(crate) fn zintercard(args: &[Bytes], states: Vec<KeyState>) -> CommandResult {
     let (keys, rest) = parse_keys(&args[1..], "zintercard")?;
-    let sets = states.into_iter().map(operand).collect::<Result<_, _>>()?;
+    let operands = states.into_iter().map(operand).collect::<Result<Vec<_>, _>>()?;
     let limit = limit(rest)?;
-    let result = JoinOptions::defaults(keys.len()).apply(sets, SetOperation::Inter).len();
+    let result = JoinOptions::defaults(keys.len()).apply(&operands, SetOperation::Inter)?.len();
     Ok(Reply::count(result.min(limit)))
 }
 

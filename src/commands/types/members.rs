@@ -1,4 +1,6 @@
-//! Helpers shared by the collection commands: member lookup, removal, scans and random sampling.
+//! Helpers shared by the collection commands: member lookup, removal, scans, set operations and random sampling.
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use rand::RngExt;
@@ -50,6 +52,51 @@ pub(super) fn scan(
     let members = members.into_iter().filter(|member| options.matches(member.name));
     let items = members.flat_map(|member| std::iter::once(collection.part(member.name)).chain(value(member)));
     Ok(Reply::Array(vec![Reply::bulk_str(&next.to_string()), Reply::bulk_array(items)]))
+}
+
+/// An operation on sets or sorted sets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SetOperation {
+    Inter,
+    Union,
+    Diff,
+}
+
+/// Returns the members of each operand that can affect the result, converted by `convert`.
+///
+/// One operand of an intersection or a difference contains the whole result, so larger operands are searched only for
+/// its members. Those searches do not depend on each other, so their pages are loaded together.
+pub(super) fn read_operands<T>(
+    operands: &[EncodedValue],
+    operation: SetOperation,
+    convert: impl Fn(&EncodedValue, Member<'_>) -> T,
+) -> Result<Vec<Vec<T>>, CommandError> {
+    let superset = match operation {
+        SetOperation::Inter => operands.iter().min_by_key(|operand| operand.len()),
+        SetOperation::Diff => operands.first(),
+        SetOperation::Union => None,
+    };
+
+    // The executor has checked the size of the operands without pages.
+    let len_max = superset.map_or(usize::MAX, EncodedValue::len);
+    let lengths = operands.iter().filter(|operand| operand.is_paged()).map(|operand| operand.len().min(len_max));
+    if lengths.fold(0, usize::saturating_add) > limits::REDIS_REPLY_MAX / size_of::<Bytes>() {
+        return Err(CommandError::values_too_large());
+    }
+
+    let mut names: Option<BTreeSet<&[u8]>> = None;
+    let mut sets = Vec::with_capacity(operands.len());
+    for operand in operands {
+        let convert = |member| convert(operand, member);
+        sets.push(match superset {
+            Some(superset) if superset.len() < operand.len() => {
+                let names = names.get_or_insert_with(|| superset.members().map(|member| member.name).collect());
+                operand.members_named(names).into_iter().map(convert).collect()
+            }
+            _ => operand.members().map(convert).collect(),
+        });
+    }
+    Ok(sets)
 }
 
 /// An end of a list or a sorted set.

@@ -6,14 +6,11 @@ use bytes::Bytes;
 
 use crate::commands::args::{integer, limit, parse_count};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
-use crate::commands::types::members::{look_up, name_reply, parse_sample_args, remove, sample, scan};
+use crate::commands::types::members::{
+    SetOperation, look_up, name_reply, parse_sample_args, read_operands, remove, sample, scan,
+};
 use crate::commands::update::{KeyState, Keys, Parsed, UpdateContext, Write, update};
 use crate::model::collection::{Member, Value, ValueKind};
-
-fn members(current: KeyState) -> Result<Vec<Bytes>, CommandError> {
-    let set = current.collection(ValueKind::Set)?;
-    Ok(set.members().map(|member| set.part(member.name)).collect())
-}
 
 pub(crate) fn sadd(args: &[Bytes]) -> Parsed<'_> {
     update(move |_, current| {
@@ -102,36 +99,28 @@ pub(crate) fn sscan(args: &[Bytes], _: UpdateContext, current: KeyState) -> Comm
     scan(&current.collection(ValueKind::Set)?, args, |_| None)
 }
 
-/// A set operation on plain sets.
-#[derive(Debug, Clone, Copy)]
-enum PlainSetOperation {
-    Inter,
-    Union,
-    Diff,
-}
-
 pub(crate) fn sinter(_: &[Bytes], states: Vec<KeyState>) -> CommandResult {
-    Ok(Reply::Set(join(states, PlainSetOperation::Inter)?.into_iter().map(Reply::Bulk).collect()))
+    Ok(Reply::Set(join(states, SetOperation::Inter)?.into_iter().map(Reply::Bulk).collect()))
 }
 
 pub(crate) fn sunion(_: &[Bytes], states: Vec<KeyState>) -> CommandResult {
-    Ok(Reply::Set(join(states, PlainSetOperation::Union)?.into_iter().map(Reply::Bulk).collect()))
+    Ok(Reply::Set(join(states, SetOperation::Union)?.into_iter().map(Reply::Bulk).collect()))
 }
 
 pub(crate) fn sdiff(_: &[Bytes], states: Vec<KeyState>) -> CommandResult {
-    Ok(Reply::Set(join(states, PlainSetOperation::Diff)?.into_iter().map(Reply::Bulk).collect()))
+    Ok(Reply::Set(join(states, SetOperation::Diff)?.into_iter().map(Reply::Bulk).collect()))
 }
 
 pub(crate) fn sinterstore(_: &[Bytes], states: Vec<KeyState>) -> Result<Value, CommandError> {
-    join(states, PlainSetOperation::Inter).map(Value::Set)
+    join(states, SetOperation::Inter).map(Value::Set)
 }
 
 pub(crate) fn sunionstore(_: &[Bytes], states: Vec<KeyState>) -> Result<Value, CommandError> {
-    join(states, PlainSetOperation::Union).map(Value::Set)
+    join(states, SetOperation::Union).map(Value::Set)
 }
 
 pub(crate) fn sdiffstore(_: &[Bytes], states: Vec<KeyState>) -> Result<Value, CommandError> {
-    join(states, PlainSetOperation::Diff).map(Value::Set)
+    join(states, SetOperation::Diff).map(Value::Set)
 }
 
 pub(crate) fn sintercard(args: &[Bytes], states: Vec<KeyState>) -> CommandResult {
@@ -141,22 +130,30 @@ pub(crate) fn sintercard(args: &[Bytes], states: Vec<KeyState>) -> CommandResult
         return Err(CommandError::from_static("ERR Number of keys can't be greater than number of args"));
     }
     let limit = limit(&args[2 + count..])?;
-    let size = join(states, PlainSetOperation::Inter)?.len();
+    let size = join(states, SetOperation::Inter)?.len();
     Ok(Reply::count(size.min(limit)))
 }
 
 /// Applies a set operation.
-fn join(states: Vec<KeyState>, operation: PlainSetOperation) -> Result<Vec<Bytes>, CommandError> {
-    let mut sets = states.into_iter().map(members).collect::<Result<Vec<_>, _>>()?.into_iter();
-    if matches!(operation, PlainSetOperation::Union) {
-        let mut seen = BTreeSet::new();
-        return Ok(sets.flatten().filter(|member| seen.insert(member.clone())).collect());
-    }
-
+fn join(states: Vec<KeyState>, operation: SetOperation) -> Result<Vec<Bytes>, CommandError> {
+    let operands = states.into_iter().map(|state| state.collection(ValueKind::Set)).collect::<Result<Vec<_>, _>>()?;
+    let mut sets = read_operands(&operands, operation, |set, member| set.part(member.name))?.into_iter();
     let mut joined = sets.next().unwrap_or_default();
-    for set in sets {
-        let set: BTreeSet<Bytes> = set.into_iter().collect();
-        joined.retain(|member| set.contains(member) == matches!(operation, PlainSetOperation::Inter));
+    match operation {
+        SetOperation::Union => {
+            let mut seen = BTreeSet::new();
+            joined = joined.into_iter().chain(sets.flatten()).filter(|member| seen.insert(member.clone())).collect();
+        }
+        SetOperation::Inter => {
+            for set in sets {
+                let set: BTreeSet<Bytes> = set.into_iter().collect();
+                joined.retain(|member| set.contains(member));
+            }
+        }
+        SetOperation::Diff => {
+            let removed: BTreeSet<Bytes> = sets.flatten().collect();
+            joined.retain(|member| !removed.contains(member));
+        }
     }
     Ok(joined)
 }

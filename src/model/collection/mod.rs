@@ -17,6 +17,7 @@ mod paged_tests;
 mod tree;
 
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
@@ -502,6 +503,18 @@ impl EncodedValue {
         match &self.paged {
             Some(paged) => paged.look_up(name).map(|(_, member)| member),
             None => self.reader().find(|member| member.name == name),
+        }
+    }
+
+    /// Returns the members of a hash, a set or a sorted set that have one of these names.
+    pub fn members_named(&self, names: &BTreeSet<&[u8]>) -> Vec<Member<'_>> {
+        match &self.paged {
+            _ if names.is_empty() => Vec::new(),
+            Some(paged) => {
+                let found = paged.look_up_all(names.iter().copied()).unwrap_or_default();
+                found.into_iter().map(|(_, member)| member).collect()
+            }
+            None => self.reader().filter(|member| names.contains(member.name)).collect(),
         }
     }
 

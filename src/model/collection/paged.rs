@@ -14,7 +14,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::model::collection::cursor::Cursor;
-use crate::model::collection::tree::{Changes, PageWrites, Shape, Sort, Tree};
+use crate::model::collection::tree::{Changes, HashedName, PageWrites, Shape, Sort, Tree};
 use crate::model::collection::{MAGIC, Member, Members, ValueKind};
 use crate::model::hash::ClusterHash;
 use crate::model::internal_key::{InternalKey, PageSource};
@@ -200,6 +200,15 @@ impl Paged {
         // Different names may have the same hash.
         let candidates = (first..self.header.count).map_while(|index| Some((index, member_at(index)?)));
         candidates.take_while(|(_, member)| shape.order(member) == wanted).find(|(_, member)| member.name == name)
+    }
+
+    /// Like [`Self::look_up`] for many names. The members that exist are returned in the order of their indices.
+    pub(super) fn look_up_all<'n>(&self, names: impl Iterator<Item = &'n [u8]>) -> Option<Vec<(usize, Member<'_>)>> {
+        let (tree, shape) = self.by_name()?;
+        let hashed = |name| HashedName { hash: ClusterHash::member_order(self.header.id, name), name };
+        let mut names: Vec<HashedName<'n>> = names.map(hashed).collect();
+        names.sort_unstable_by_key(|name| name.hash);
+        tree.find_all(shape, &names)
     }
 
     /// Returns the member with this name, and its index in the collection.

@@ -27,6 +27,8 @@ const FANOUT_MIN: usize = 4;
 const CHILD_BYTES: usize = 16;
 /// A height that no valid tree reaches.
 const HEIGHT_MAX: u8 = 32;
+/// The number of names up to which a search compares each of them with every member of a leaf.
+const COMPARED_NAMES_MAX: usize = 4;
 
 /// The order of a tree's members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -139,6 +141,13 @@ pub(super) fn links_in(page: &[u8]) -> Option<Box<[Link]>> {
     links(&children)
 }
 
+/// A name with the hash by which it is sorted.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct HashedName<'a> {
+    pub(super) hash: u64,
+    pub(super) name: &'a [u8],
+}
+
 /// The changes to one tree. Indices refer to the unchanged tree.
 #[derive(Debug, Default)]
 pub(super) struct Changes<'a> {
@@ -192,6 +201,14 @@ impl Tree {
         let is_complete =
             indices.is_empty() || collect_slices(&self.children, self.height, shape, indices, &mut slices);
         is_complete.then(|| Members::of_slices(shape.kind, slices))
+    }
+
+    /// Finds members with their indices in a tree that is sorted by name. `names` must be sorted by hash, and the result
+    /// has that order too. Each page is visited once, and all unavailable pages are requested before this fails.
+    pub(super) fn find_all(&self, shape: Shape<'_>, names: &[HashedName<'_>]) -> Option<Vec<(usize, Member<'_>)>> {
+        debug_assert!(shape.sort == Sort::Name && names.is_sorted_by_key(|name| name.hash));
+        let mut found = Vec::new();
+        collect_named(&self.children, self.height, shape, 0, names, &mut found).then_some(found)
     }
 
     /// Returns the number of members in the leaves of the last page above the leaves.
@@ -259,6 +276,53 @@ fn collect_slices<'a>(
         }
     }
     is_complete
+}
+
+/// Appends the members with these names. The first member of `children` has the index `start`. Returns whether all pages
+/// were available.
+fn collect_named<'a>(
+    children: &'a [Child],
+    height: u8,
+    shape: Shape<'_>,
+    mut start: usize,
+    names: &[HashedName<'_>],
+    found: &mut Vec<(usize, Member<'a>)>,
+) -> bool {
+    let mut is_complete = true;
+    for (position, child) in children.iter().enumerate() {
+        let first = start;
+        start += child.count;
+        // Different names may have the same hash, so a child may end with the hash with which the next one starts.
+        let last_hash = children.get(position + 1).map_or(u64::MAX, |next| next.order);
+        let names = with_hashes(names, child.order, last_hash);
+        if names.is_empty() {
+            continue;
+        }
+        match child.load(shape, height) {
+            Some(Node::Inner(next)) => is_complete &= collect_named(next, height - 1, shape, first, names, found),
+            Some(Node::Leaf(bytes)) => {
+                for (index, member) in (first..).zip(Reader { kind: shape.kind, rest: bytes }) {
+                    // Comparing a member with a few names is cheaper than hashing it.
+                    let mut candidates = names;
+                    if names.len() > COMPARED_NAMES_MAX {
+                        let hash = shape.order(&member);
+                        candidates = with_hashes(names, hash, hash);
+                    }
+                    if candidates.iter().any(|candidate| candidate.name == member.name) {
+                        found.push((index, member));
+                    }
+                }
+            }
+            None => is_complete = false,
+        }
+    }
+    is_complete
+}
+
+/// Returns the part of sorted names whose hashes are between two inclusive bounds.
+fn with_hashes<'a, 'n>(names: &'a [HashedName<'n>], first: u64, last: u64) -> &'a [HashedName<'n>] {
+    let names = &names[names.partition_point(|name| name.hash < first)..];
+    &names[..names.partition_point(|name| name.hash <= last)]
 }
 
 /// Applies changes from left to right, consuming them on the way.
