@@ -196,7 +196,16 @@ impl<S: Storage> Keys for Executor<S> {
     fn update(&mut self, key: &Bytes, update: Update<'_>) -> CommandResult {
         let old = self.read(key)?;
         let (write, reply) = update(self.context, old.clone())?;
+
+        // An edit that removes most of a paged collection returns a copy of the rest. The old pages are freed later,
+        // but a quota must not reject the removal for that.
+        let is_remainder = old.value.as_ref().is_some_and(EncodedValue::is_paged)
+            && matches!(&write, Write::Collection(new) if !new.is_paged());
+        let savepoint = is_remainder.then(|| self.storage.savepoint());
         self.write(key, Some(&old), write)?;
+        if let Some(savepoint) = savepoint {
+            self.storage.exempt_from_quota(&savepoint);
+        }
         Ok(reply)
     }
 

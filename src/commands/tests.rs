@@ -72,6 +72,8 @@ struct Map {
     cache: Mutex<Option<Cache>>,
     /// The number of completed transactions, from which the next one derives its seed.
     transactions: Mutex<u64>,
+    /// The number of writes of the latest run that a quota would ignore.
+    exempt_writes: Mutex<usize>,
 }
 
 #[derive(Debug, Default)]
@@ -146,6 +148,10 @@ impl Store for Map {
 
     fn release_after(&self, _: usize) {}
 
+    fn exempt_from_quota(&self, savepoint: usize) {
+        *self.exempt_writes.lock() += self.savepoint() - savepoint;
+    }
+
     fn next_reading(&self, clock: &dyn Fn() -> u64) -> u64 {
         clock()
     }
@@ -157,6 +163,7 @@ fn run_as(map: &Arc<Map>, access: Access, lines: &str) -> String {
     let commands = lines.split("; ").map(|line| line.split(' ').map(|arg| Blob::copy(arg.as_bytes())).collect());
     let body = Body::Transaction { commands: commands.collect(), watched: Vec::new(), channels: Vec::new() };
     map.history.lock().clear();
+    *map.exempt_writes.lock() = 0;
     let seed = StdRng::seed_from_u64(*map.transactions.lock()).random();
     let encoded = interpreter().transact(TransactionInputs {
         commands: &envelope::encode_atomic(&Message { resp3: false, access, body }, false),

@@ -753,6 +753,28 @@ fn removals_succeed_at_a_quota() {
     });
 }
 
+// These trims store the remaining members as new collections, before the old pages are freed.
+#[test]
+fn large_trims_succeed_over_the_quota_and_free_their_pages() {
+    simulate(12, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let client = &mut cluster.listeners.connection(1);
+        fill(client, "RPUSH l", "a-long-element-number-{}", 8_000).await;
+        fill(client, "ZADD z", "{} a-long-member-number-{}", 4_000).await;
+        let mut settings = NamespaceSettings::default();
+        settings.max_bytes = Some(100_000);
+        cluster.client(1).await.alter_namespace(Namespace::default(), settings).await.unwrap();
+        sleep(Duration::from_secs(5)).await;
+        assert!(run(client, "SET k 1").await.contains("quota"));
+
+        assert_eq!(run(client, "LTRIM l -10 -1").await, "OK");
+        assert_eq!(run(client, "ZREMRANGEBYSCORE z -inf (3700").await, "3700");
+        sleep(Duration::from_secs(5)).await;
+        assert!(stored(&cluster, 2, is_page).await < 15);
+        assert_eq!(run(client, "MULTI; SET k 1; LLEN l; ZRANK z a-long-member-number-3999; EXEC").await, "[OK 10 299]");
+    });
+}
+
 #[test]
 fn eviction_removes_paged_collections() {
     simulate(13, 0.0, |simulation| async move {

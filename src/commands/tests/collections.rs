@@ -3,6 +3,14 @@
 use std::ops::Range;
 
 use super::*;
+use crate::commands::envelope::Caller;
+use crate::commands::executor::Executor;
+use crate::commands::reply::Reply;
+use crate::commands::storage::OneKey;
+use crate::commands::table;
+use crate::commands::update::UpdateContext;
+use crate::model::collection::{Header, Inventory};
+use crate::model::internal_key::first_number;
 
 /// The work of one transaction.
 #[derive(Debug)]
@@ -162,5 +170,140 @@ fn set_operations_equal_a_model() {
         let mut pairs: Vec<(String, String)> = words.chunks(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect();
         pairs.sort();
         assert!(pairs == expected, "z{operation} {keys:?}");
+    }
+}
+
+#[test]
+fn removal_of_most_members_costs_what_the_rest_needs() {
+    for (line, rest, expected) in [
+        ("ltrim k -100 -1", "llen k; lindex k 0", 9_900),
+        ("ltrim k 5000 5099", "llen k; lindex k 0", 5_000),
+        ("zremrangebyscore k -inf (9900", "zcard k; zrange k 0 0", 9_900),
+        ("zremrangebyrank k 100 -1", "zcard k; zrange k -1 -1", 99),
+    ] {
+        let map = Arc::default();
+        // Each tree has 500 leaves.
+        if line.starts_with('l') {
+            fill(&map, "rpush k", 0..10_000, name);
+        } else {
+            fill(&map, "zadd k", 0..10_000, scored);
+        }
+        let (_, cost) = run_cold(&map, &format!("expire k 5; {line}"));
+        assert!(cost.loaded < 70 && cost.written < 20 && cost.runs <= 16, "{line}: {cost:?}");
+        assert_eq!(*map.exempt_writes.lock(), cost.written - 1, "{line}");
+
+        let reply = run_cold(&map, &format!("ttl k; {rest}")).0;
+        assert!(reply.starts_with(":5 :100 ") && reply.ends_with(&name(expected)), "{line}: {reply}");
+    }
+}
+
+#[test]
+fn remainder_of_large_members_is_not_copied() {
+    let map = Arc::default();
+    fill(&map, "rpush k", 0..4_000, name);
+    fill(&map, "rpush k", 0..50, |_| "x".repeat(50_000));
+    let (_, cost) = run_cold(&map, "ltrim k -50 -1");
+    assert!(cost.loaded < 10 && *map.exempt_writes.lock() == 0, "{cost:?}");
+    assert_eq!(run_cold(&map, "llen k").0, ":50");
+}
+
+/// Checks that the collection of the key `k` has all of its pages, and no others with its ID.
+fn assert_pages_match(map: &Map) {
+    let entries = map.entries.lock();
+    let mut inventory = Inventory::default();
+    for (key, live) in entries.iter() {
+        inventory.set(key, Some(&live.value));
+    }
+    let audit = inventory.audit();
+    let id = entries.get(&b"k"[..]).and_then(|live| Header::decode(&live.value)).map(|header| header.id);
+    assert!(audit.broken.is_empty() && audit.unreferenced.iter().all(|page| first_number(page) != id));
+}
+
+/// Runs random commands on a paged collection and on one without pages. In a template, `#` stands for a number, and `@`
+/// for a name. `add` refills the collection, and `read` returns all of it.
+fn compare_with_one_value(add: (&str, &str), read: &str, templates: &[&str]) {
+    let mut rng = StdRng::seed_from_u64(1);
+    let map = Arc::default();
+    let storage = OneKey::new(Some("k".into()), None, Caller { resp3: false, may_put: true, may_delete: true });
+    let mut model = Executor::new(storage.unwrap(), UpdateContext { now_ms: NOW_MS, seed: 0, default_expiry: None });
+    let mut compare = |line: &str| {
+        let args: Vec<Bytes> = line.split(' ').map(|argument| argument.to_owned().into()).collect();
+        let expected = Reply::from(model.run(table::find(&args[0]).unwrap(), &args)).encode(false);
+        let reply = run_cold(&map, line).0;
+        assert!(reply == String::from_utf8_lossy(&expected).trim_end().replace("\r\n", " "), "{line:.80}");
+        reply
+    };
+    let mut expand = |template: &str| -> String {
+        let expand_symbol = |symbol| match symbol {
+            '#' => (rng.random_range(0..2_000) >> rng.random_range(0..8)).to_string(),
+            '@' => name(rng.random_range(0..2_000)),
+            _ => String::from(symbol),
+        };
+        template.chars().map(expand_symbol).collect()
+    };
+
+    let mut copies = 0;
+    for template in templates.iter().cycle().take(12 * templates.len()) {
+        if compare(read).len() < 100_000 {
+            compare(&expand(&format!("{}{}", add.0, add.1.repeat(1_500))));
+        }
+        compare(&expand(template));
+        copies += usize::from(*map.exempt_writes.lock() > 0);
+        assert_pages_match(&map);
+    }
+    compare(read);
+    assert!(copies > 3, "only {copies} removals have copied their remainder");
+}
+
+#[test]
+fn paged_list_equals_one_value() {
+    let templates = [
+        "lpos k @",
+        "lpos k @ rank -2 count 2",
+        "lpos k @ count 0 maxlen #",
+        "linsert k before @ @",
+        "lrem k 0 @",
+        "lrem k -1 @",
+        "ltrim k # -#",
+        "ltrim k -# -1",
+        "lpop k #",
+        "ltrim k 7 #",
+        "rpop k 14#",
+    ];
+    compare_with_one_value(("rpush k", " @"), "lrange k 0 -1", &templates);
+}
+
+#[test]
+fn paged_sorted_set_equals_one_value() {
+    let templates = [
+        "zadd k # @ # @",
+        "zrem k @ @ @",
+        "zremrangebyscore k # #",
+        "zremrangebyscore k # +inf",
+        "zmscore k @ @ @ @ @ @",
+        "zremrangebyrank k # -#",
+        "zrank k @",
+        "zpopmin k #",
+        "zpopmax k 1#",
+        "zrangebyscore k # #",
+    ];
+    compare_with_one_value(("zadd k", " # @"), "zrange k 0 -1 withscores", &templates);
+}
+
+#[test]
+fn zz_measure() {
+    let id = |n: usize| format!("{:036x}", (n as u128).wrapping_mul(0x9e3779b97f4a7c15f39cc0605cedc835));
+    let map: Arc<Map> = Arc::default();
+    fill(&map, "zadd z", 0..100_000, |n| format!("{n} {}", id(n)));
+    fill(&map, "sadd s", 0..100_000, id);
+    fill(&map, "sadd few", 0..10, id);
+    fill(&map, "rpush l", 0..100_000, id);
+    for line in ["zremrangebyscore z -inf 5000", "zremrangebyscore z -inf 50000", "zremrangebyrank z 0 -1001", "ltrim l -1000 -1", "ltrim l 50000 -1", "sintercard 2 s few", &format!("lpos l {}", id(3)), "lpos l x"] {
+        let started = std::time::Instant::now();
+        let (_, cost) = run_cold(&map, line);
+        let took = started.elapsed();
+        let bytes: usize = map.history.lock().iter().map(|(key, _)| 64 + key.len() + map.entries.lock().get(key).map_or(0, |live| live.value.len())).sum();
+        println!("MEASURE {line:.32}: {cost:?} {bytes} bytes {took:?}");
+        map.roll_back(0);
     }
 }

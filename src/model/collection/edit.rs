@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes};
 
+use crate::model::collection::paged::Method;
 use crate::model::collection::tree::Changes;
 use crate::model::collection::{EncodedValue, Member, Members, Reader, ValueKind, start_encoding};
 
@@ -40,6 +41,17 @@ impl EncodedValue {
     /// Returns a collection without members. It is a starting point for edits, and is never stored.
     pub fn empty(kind: ValueKind) -> Self {
         Self { kind, count: 0, bytes: Bytes::new(), stored: Bytes::new(), paged: None }
+    }
+
+    /// Encodes members in the given order, without pages.
+    fn of_members(kind: ValueKind, members: &[Member<'_>]) -> Self {
+        let mut buffer = start_encoding(kind, members.len(), members.iter().map(|one| one.encoded_len(kind)).sum());
+        let header_len = buffer.len();
+        for member in members {
+            member.encode(kind, &mut buffer);
+        }
+        let stored = buffer.freeze();
+        Self { kind, count: members.len(), bytes: stored.slice(header_len..), stored, paged: None }
     }
 
     /// Like [`Self::members`], with the location of each member.
@@ -190,16 +202,26 @@ impl<'a> Edit<'a> {
 
     /// Returns the changed collection, which may be empty. A result without pages may exceed the
     /// [limits of a value](EncodedValue::check_limits), and must then be divided into pages or rejected.
+    ///
+    /// The small remainder of a paged collection may be returned without pages.
     pub fn apply(self) -> EncodedValue {
         let Self { base, mut splices } = self;
         // The sort is stable, and puts an insertion before a removal that starts at the same position.
         splices.sort_by_key(|splice| (splice.removed.start, splice.removed.end));
 
-        if base.is_paged() {
+        if let Some(paged) = &base.paged {
             let removed = splices.iter().map(|splice| splice.removed.start.index..splice.removed.end.index);
             let inserted = splices.iter().filter_map(|splice| Some((splice.removed.start.index, splice.inserted?)));
             let removed = removed.filter(|removed| !removed.is_empty()).collect();
-            return base.with_pages(|paged| paged.apply(Changes { removed, inserted: inserted.collect() }));
+            let changes = Changes { removed, inserted: inserted.collect() };
+            return match paged.choose_method(&changes) {
+                Some(Method::InPlace) => base.with_pages(|paged| paged.apply(changes)),
+                Some(Method::Copy(members)) => EncodedValue::of_members(base.kind, &members),
+                None => {
+                    paged.report_unusable();
+                    base.clone()
+                }
+            };
         }
 
         let (mut count, mut size) = (base.count, base.bytes.len());

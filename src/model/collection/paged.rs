@@ -13,8 +13,9 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::common::knobs::Knob;
 use crate::model::collection::cursor::Cursor;
-use crate::model::collection::tree::{Changes, HashedName, PageWrites, Shape, Sort, Tree};
+use crate::model::collection::tree::{Changes, HashedName, LEAF_BYTES, PageWrites, Shape, Sort, Tree};
 use crate::model::collection::{MAGIC, Member, Members, ValueKind};
 use crate::model::hash::ClusterHash;
 use crate::model::internal_key::{InternalKey, PageSource};
@@ -25,6 +26,16 @@ const VERSION: u8 = 2;
 
 /// The number of pages that [`Root::free_by_number`] deletes at a time.
 const FREED_NUMBERS_MAX: u64 = 256;
+
+/// The number of leaves that a removal must free before copying the remaining members is considered.
+const COPY_FREED_LEAVES_MIN: usize = 32;
+/// A remainder is copied if it is this many times smaller than the removed range. Freeing a leaf changes about that
+/// fraction of the leaf's size, so the copy is the smaller change.
+const COPY_RATIO: usize = 32;
+/// The same ratio for the remainder of a sorted set, up to [`SORTED_COPY_BYTES_MAX`]. A removal in place would read every
+/// page of both trees, and write most pages of the tree by name.
+const SORTED_COPY_RATIO: usize = 4;
+const SORTED_COPY_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The records that a change of a collection writes: internal keys with their values. `None` deletes a record.
 pub type Pages = Vec<(Bytes, Option<Bytes>)>;
@@ -121,6 +132,14 @@ impl Root {
         let root = (next_page > 0).then(|| Self { next_page, ..Self::default() }.encode());
         pages.chain([(InternalKey::Root.key(&[id]), root)]).collect()
     }
+}
+
+/// The cheaper way to apply changes to a paged collection.
+pub(super) enum Method<'a> {
+    /// Rewrite the affected pages.
+    InPlace,
+    /// Store these remaining members as a new collection. The old one is freed in the background, as after `DEL`.
+    Copy(Vec<Member<'a>>),
 }
 
 /// A paged collection. If a page is not available, the source is told so, and the results are arbitrary.
@@ -244,6 +263,51 @@ impl Paged {
         Some((members, if end < self.header.count { next } else { 0 }))
     }
 
+    /// Chooses how to apply changes. The remainder is copied only if one or two ranges cover most of the collection.
+    pub(super) fn choose_method(&self, changes: &Changes<'_>) -> Option<Method<'_>> {
+        let ratio = match self.header.kind {
+            ValueKind::List => COPY_RATIO,
+            ValueKind::SortedSet => SORTED_COPY_RATIO,
+            ValueKind::String | ValueKind::Hash | ValueKind::Set => return Some(Method::InPlace),
+        };
+        let removed: usize = changes.removed.iter().map(ExactSizeIterator::len).sum();
+        let kept = self.header.count.saturating_sub(removed);
+        if !changes.inserted.is_empty() || changes.removed.len() > 2 || kept == 0 || kept > removed / ratio {
+            return Some(Method::InPlace);
+        }
+
+        let (tree, shape) = self.primary()?;
+        let freed = changes.removed.iter().map(|indices| tree.leaves_within(shape, indices.clone()));
+        let freed = freed.sum::<Option<usize>>()?;
+        if freed < COPY_FREED_LEAVES_MIN {
+            return Some(Method::InPlace);
+        }
+        let freed_bytes = freed * Knob::PageSize.size(LEAF_BYTES);
+        let bytes_max =
+            (freed_bytes / ratio).min(Knob::TransactionSize.size(SORTED_COPY_BYTES_MAX)).max(freed_bytes / COPY_RATIO);
+
+        // The remaining members may be much larger than the removed ones, so they are read in growing steps.
+        let mut members = Vec::new();
+        let mut bytes = 0;
+        let mut start = 0;
+        let end = self.header.count..self.header.count;
+        for gap in changes.removed.iter().chain([&end]) {
+            while start < gap.start {
+                let until = gap.start.min(start + 1 + 3 * members.len());
+                for member in tree.members_at(shape, start..until)? {
+                    bytes += member.encoded_len(shape.kind);
+                    members.push(member);
+                }
+                if bytes > bytes_max {
+                    return Some(Method::InPlace);
+                }
+                start = until;
+            }
+            start = gap.end;
+        }
+        Some(Method::Copy(members))
+    }
+
     /// Returns the collection with the changes applied. The indices of members that are inserted into a hash or a set
     /// are ignored.
     pub(super) fn apply(&self, mut changes: Changes<'_>) -> Option<Self> {
@@ -262,14 +326,13 @@ impl Paged {
             Sort::Index => {}
             Sort::Name => changes.inserted = self.place_by_name(&changes.inserted)?,
             Sort::Score => {
-                let names = changes.removed.iter().filter_map(|indices| self.members_at(indices.clone())).flatten();
-                let mut indices: Vec<usize> = names.filter_map(|old| Some(self.look_up(old.name)?.0)).collect();
-                indices.sort_unstable();
-                by_name =
-                    self.place_by_name(&changes.inserted).filter(|_| indices.len() == removed).and_then(|inserted| {
-                        let removed = indices.into_iter().map(|index| index..index + 1).collect();
-                        root.by_name.apply(self.shape(Sort::Name), &Changes { removed, inserted }, &mut writes)
-                    });
+                // Every step is taken even if another has failed, so that all unavailable pages are requested together.
+                let old = changes.removed.iter().filter_map(|indices| self.members_at(indices.clone())).flatten();
+                let found = self.look_up_all(old.map(|member| member.name)).filter(|found| found.len() == removed);
+                by_name = found.zip(self.place_by_name(&changes.inserted)).and_then(|(found, inserted)| {
+                    let removed = found.into_iter().map(|(index, _)| index..index + 1).collect();
+                    root.by_name.apply(self.shape(Sort::Name), &Changes { removed, inserted }, &mut writes)
+                });
             }
         }
         let primary = primary.apply(shape, &changes, &mut writes)?;

@@ -18,7 +18,7 @@ use crate::model::hash::ClusterHash;
 use crate::model::internal_key::{InternalKey, PageSource};
 
 /// The size above which a leaf is split.
-const LEAF_BYTES: usize = 2048;
+pub(super) const LEAF_BYTES: usize = 2048;
 /// The size above which an inner page is split. Every change rewrites one inner page per level.
 const INNER_BYTES: usize = 1536;
 /// The number of children that an inner page may have regardless of their size.
@@ -211,6 +211,11 @@ impl Tree {
         collect_named(&self.children, self.height, shape, 0, names, &mut found).then_some(found)
     }
 
+    /// Returns the number of leaves all of whose members have one of these indices. This reads only inner pages.
+    pub(super) fn leaves_within(&self, shape: Shape<'_>, indices: Range<usize>) -> Option<usize> {
+        count_leaves(&self.children, self.height, shape, indices)
+    }
+
     /// Returns the number of members in the leaves of the last page above the leaves.
     pub(super) fn tail_len(&self, shape: Shape<'_>) -> Option<usize> {
         let mut children = &self.children[..];
@@ -276,6 +281,23 @@ fn collect_slices<'a>(
         }
     }
     is_complete
+}
+
+fn count_leaves(children: &[Child], height: u8, shape: Shape<'_>, indices: Range<usize>) -> Option<usize> {
+    let mut leaves = 0;
+    let mut is_complete = true;
+    for (child, within) in overlapping(children, indices) {
+        if height == 0 {
+            leaves += usize::from(within.len() == child.count);
+        } else if let Some(Node::Inner(next)) = child.load(shape, height)
+            && let Some(count) = count_leaves(next, height - 1, shape, within)
+        {
+            leaves += count;
+        } else {
+            is_complete = false;
+        }
+    }
+    is_complete.then_some(leaves)
 }
 
 /// Appends the members with these names. The first member of `children` has the index `start`. Returns whether all pages

@@ -541,6 +541,12 @@ impl Store for Draft {
         self.lock().release_after(savepoint);
     }
 
+    fn exempt_from_quota(&self, savepoint: usize) {
+        for undo in &mut self.lock().batch.undo[savepoint..] {
+            undo.growth = Growth::default();
+        }
+    }
+
     fn next_reading(&self, clock: &dyn Fn() -> u64) -> u64 {
         let state = &mut self.lock().batch.transaction;
         if state.readings_used == state.readings.len() {
@@ -573,6 +579,19 @@ mod tests {
         state.mark_applied(&changes[1..]);
         assert!(state.register.unapplied.is_empty());
         assert_eq!(state.entry(b"k"), changes[1].1);
+    }
+
+    #[test]
+    fn only_exempt_writes_add_no_data() {
+        let draft = Draft::default();
+        let put = |key: &'static str| draft.put(key.into(), Some(LiveValue { value: "v".into(), expires_at: None }));
+        put("before");
+        put("exempt");
+        draft.exempt_from_quota(1);
+        assert!(draft.lock().grows_since(0));
+        assert!(!draft.lock().grows_since(1));
+        put("after");
+        assert!(draft.lock().grows_since(1));
     }
 
     #[test]
