@@ -7,6 +7,9 @@
 //! A transaction is a [`Header`] followed by the list of its commands, and its reply is a [`TransactionReply`]. If
 //! the commands include a script, the header is followed by a [`ScriptedTransaction`], and the reply is a
 //! [`ScriptedReply`].
+//!
+//! A series of pipelined commands has the layout of a transaction, and its reply is a [`SeriesReply`]. Like any
+//! envelope, it gets a RESP error and has no effect if the owner does not know its header.
 
 use std::borrow::Cow;
 
@@ -63,6 +66,7 @@ enum Header {
     Atomic {
         is_expensive: bool,
     },
+    Series(Caller),
 }
 
 /// The decoded contents of an envelope.
@@ -72,6 +76,8 @@ pub(crate) enum Payload {
     /// Commands on one key that run atomically.
     Transaction(Vec<Args>),
     Scripted(ScriptedTransaction),
+    /// Independent commands on one key, of which the owner may run only the first ones.
+    Series(Vec<Args>),
 }
 
 /// Commands that run atomically and include at least one script.
@@ -134,6 +140,22 @@ impl TransactionReply {
             Self::Aborted(error) => Err(CommandError::verbatim(error)),
         }
     }
+}
+
+/// The outcome of a series. The tag of the variant tells it from a RESP error.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum SeriesReply {
+    /// The outputs of the leading commands. The other commands have had no effect.
+    Outputs(Vec<SeriesOutput>),
+}
+
+/// The result of one command of a series.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SeriesOutput {
+    /// The reply, encoded as RESP.
+    pub(crate) reply: Blob,
+    /// Whether the key had a value before the command.
+    pub(crate) key_existed: bool,
 }
 
 /// The result of one command of a committed transaction.
@@ -206,6 +228,20 @@ pub(crate) fn encode_transaction(caller: Caller, commands: &[Args]) -> Result<By
     Ok(postcard::to_extend(&(Header::Transaction(caller), commands), buffer)?.into())
 }
 
+/// Encodes a series.
+pub(crate) fn encode_series(caller: Caller, commands: &[&Args]) -> Bytes {
+    blob::encode(&(Header::Series(caller), commands)).0
+}
+
+/// Returns the outputs of the commands of a series that have run. There are none if the owner has rejected the series.
+pub(crate) fn decode_series_reply(encoded: &Bytes) -> Result<Vec<SeriesOutput>, CommandError> {
+    if encoded.starts_with(b"-") {
+        return Ok(Vec::new());
+    }
+    let SeriesReply::Outputs(outputs) = blob::decode(encoded).map_err(|_| CommandError::MALFORMED_REPLY)?;
+    Ok(outputs)
+}
+
 /// Encodes a transaction with scripts.
 pub(crate) fn encode_scripted(caller: Caller, transaction: &ScriptedTransaction) -> Result<Bytes, postcard::Error> {
     let size: usize = transaction.commands.iter().flatten().map(|argument| OVERHEAD + argument.len()).sum();
@@ -232,22 +268,24 @@ pub(crate) fn is_expensive(encoded: &[u8]) -> bool {
         // The list of commands starts with its length.
         Ok((Header::Transaction(_), commands)) => postcard::take_from_bytes::<usize>(commands)
             .is_ok_and(|(count, _)| count > limits::REDIS_TRANSACTION_INLINE_MAX),
-        Ok((Header::V1(_), _)) | Err(_) => false,
+        Ok((Header::V1(_) | Header::Series(_), _)) | Err(_) => false,
     }
 }
 
-/// Decodes a command or a transaction. Returns `None` if it is malformed or has an unknown format.
+/// Decodes a command, a transaction or a series. Returns `None` if it is malformed or has an unknown format.
 pub(crate) fn decode(encoded: &Bytes) -> Option<(Caller, Payload)> {
     match blob::decode_prefix(encoded).ok()? {
         (Header::V1(caller), rest) => Some((caller, Payload::Command(decode_args(rest)?))),
         (Header::Atomic { .. }, _) => None,
         (Header::Scripted(caller), rest) => Some((caller, Payload::Scripted(blob::decode(&rest).ok()?))),
-        (Header::Transaction(caller), rest) => {
-            let commands: Vec<Vec<Blob>> = blob::decode(&rest).ok()?;
-            let commands = commands.into_iter().map(|args| args.into_iter().map(|arg| arg.0).collect());
-            Some((caller, Payload::Transaction(commands.collect())))
-        }
+        (Header::Transaction(caller), rest) => Some((caller, Payload::Transaction(decode_commands(&rest)?))),
+        (Header::Series(caller), rest) => Some((caller, Payload::Series(decode_commands(&rest)?))),
     }
+}
+
+fn decode_commands(encoded: &Bytes) -> Option<Vec<Args>> {
+    let commands: Vec<Vec<Blob>> = blob::decode(encoded).ok()?;
+    Some(commands.into_iter().map(|args| args.into_iter().map(|arg| arg.0).collect()).collect())
 }
 
 fn decode_args(mut rest: Bytes) -> Option<Args> {
@@ -296,6 +334,12 @@ mod tests {
 
         let encoded = Bytes::from_static(b"\x01\x00\x01\x00\x01\x03\x06append\x01k\x00");
         assert_eq!(encode_transaction(caller, std::slice::from_ref(&args)).unwrap(), encoded);
-        assert_eq!(decode(&encoded), Some((caller, Payload::Transaction(vec![args]))));
+        assert_eq!(decode(&encoded), Some((caller, Payload::Transaction(vec![args.clone()]))));
+
+        let encoded = Bytes::from_static(b"\x04\x00\x01\x00\x01\x03\x06append\x01k\x00");
+        assert_eq!(encode_series(caller, &[&args]), encoded);
+        assert_eq!(decode(&encoded), Some((caller, Payload::Series(vec![args]))));
+        let outputs = decode_series_reply(&Bytes::from_static(b"\x00\x01\x04:1\r\n\x01")).unwrap();
+        assert!(matches!(&outputs[..], [SeriesOutput { reply, key_existed: true }] if reply.0 == ":1\r\n"));
     }
 }

@@ -15,7 +15,7 @@ use crate::commands::script_host::ScriptRunner;
 use crate::commands::storage::{AllKeys, OneKey, Storage};
 use crate::commands::table::UNSUPPORTED;
 use crate::commands::update::UpdateContext;
-use crate::commands::{envelope, limits, table, transaction};
+use crate::commands::{envelope, limits, series, table, transaction};
 use crate::model::permission::Permission;
 use crate::wire::blob;
 use crate::wire::blob::Blob;
@@ -38,6 +38,7 @@ impl Interpreter for CommandInterpreter {
         let Some((caller, payload)) = envelope::decode(inputs.command) else { return rejection(UNSUPPORTED) };
         match payload {
             Payload::Command(args) => run_on_key(caller, &args, inputs).unwrap_or_else(rejection),
+            Payload::Series(commands) => series::run(caller, &commands, inputs).unwrap_or_else(rejection),
             Payload::Transaction(commands) => {
                 // The first command determines the key. The list is empty if the client has only watched the key.
                 let mut key = None;

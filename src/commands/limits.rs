@@ -18,6 +18,14 @@ pub const REDIS_TRANSACTION_REPLY_MAX: usize = 32 * 1024 * 1024;
 /// Maximum number of bytes that a transaction scans or copies for one key. Each command is charged the size of the
 /// key's whole value.
 pub const REDIS_TRANSACTION_WORK_MAX: u64 = 2 * 1024 * 1024 * 1024;
+/// Maximum number of commands of one connection that run or wait for their key. Further commands are not read until
+/// one finishes.
+pub const REDIS_IN_FLIGHT_MAX: usize = 128;
+/// Maximum size of the replies to a series, which consists of pipelined commands that share a proposal. The replies to
+/// all series of a connection fit into its budget.
+pub const REDIS_SERIES_REPLY_MAX: usize = REDIS_CONNECTION_BYTES / REDIS_IN_FLIGHT_MAX;
+/// Maximum number of bytes that a series scans or copies. Each command is charged the size of the key's whole value.
+pub const REDIS_SERIES_WORK_MAX: usize = 4 * VALUE_MAX;
 
 // Lua scripts.
 

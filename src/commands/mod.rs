@@ -2,8 +2,8 @@
 //!
 //! Start with [`table`], which has one row for each command. A row names the command's function in [`types`], which has
 //! one of the signatures in [`update`]. The [`executor`] runs that function against a [`storage`], which is either one
-//! key of an ordinary namespace or the draft of an atomic one. [`transaction`] runs a sequence of commands, and
-//! [`script_host`] connects a [`lua`] script to the executor.
+//! key of an ordinary namespace or the draft of an atomic one. [`transaction`] and [`series`] run sequences of
+//! commands, and [`script_host`] connects a [`lua`] script to the executor.
 //!
 //! A listener encodes its commands as an [`envelope`], and the [`interpreter`] of the node that has the keys decodes and
 //! runs them.
@@ -23,6 +23,7 @@ pub(crate) mod remedy;
 pub(crate) mod reply;
 pub(crate) mod script;
 mod script_host;
+mod series;
 pub(crate) mod storage;
 pub(crate) mod subcommands;
 pub(crate) mod table;

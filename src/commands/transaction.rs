@@ -72,7 +72,7 @@ fn run_until_abort<S: Storage>(
 }
 
 /// Returns an upper bound on the bytes of the only key that a command scans or copies. A draft limits the work itself.
-fn work_of(command: &Command, storage: &impl Storage) -> usize {
+pub(super) fn work_of(command: &Command, storage: &impl Storage) -> usize {
     let Some(value) = storage.only_value() else { return 0 };
     let scans =
         value.kind() != ValueKind::String || command.access == KeyAccess::Write || command.has(Flag::ScansString);

@@ -62,6 +62,8 @@ branches! {
     AttemptSuperseded,
     /// A node recovered from forgotten or abandoned promises.
     PromisesRecovered,
+    /// Pipelined commands that shared a proposal failed for lack of a quorum or of time.
+    SeriesFailed,
 
     // Writes and hints
     /// A write went to a fallback node instead of an owner.

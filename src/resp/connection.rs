@@ -1,12 +1,11 @@
 //! One client connection. Commands start as they arrive, and their replies are sent in the same order.
 //!
-//! Commands run concurrently within the connection's task, unless their [`Claim`] values conflict. The task keeps
-//! reading while it waits to write. Many clients send a whole pipeline before they read a reply, so client and server
-//! would deadlock if the task stopped reading.
+//! Commands enter a [`Window`] unless their [`Claim`] values conflict, and run concurrently within the connection's
+//! task. The task keeps reading while it waits to write. Many clients send a whole pipeline before they read a reply,
+//! so client and server would deadlock if the task stopped reading.
 //! If the client does not read its replies, the connection first fills its buffer for replies and then its buffer for
 //! unparsed input. If both stay full, the connection is closed.
 
-use std::collections::VecDeque;
 use std::future::{pending, poll_fn};
 use std::io;
 use std::sync::atomic::Ordering;
@@ -14,9 +13,7 @@ use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, ready};
-use futures_util::stream::FuturesOrdered;
-use futures_util::{FutureExt, StreamExt};
+use futures_util::FutureExt;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::task::{unconstrained, yield_now};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -41,7 +38,8 @@ use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
 use crate::resp::state::ReplyMode;
 use crate::resp::transaction::{Action, Transaction};
-use crate::resp::{atomic, dispatch, limitation, limits, pubsub, rate_limit};
+use crate::resp::window::{Admission, CompletedReply, Window};
+use crate::resp::{atomic, dispatch, eval, late, limitation, limits, pubsub, rate_limit};
 
 /// The number of commands that are parsed before the connection lets other tasks run.
 const COMMANDS_PER_TURN: usize = 1024;
@@ -50,17 +48,6 @@ const COMMANDS_PER_TURN: usize = 1024;
 const UNAUTHENTICATED_OUTPUT_MAX: usize = 1024;
 /// The time for which the server keeps reading and discarding input after it has shut down its side of the connection.
 const LINGER: Duration = Duration::from_secs(2);
-
-/// A reply, with the connection settings that were in effect when its command started.
-struct CompletedReply {
-    reply: Reply,
-    /// The size that is charged to the [`MemoryBudget`].
-    bytes: usize,
-    resp3: bool,
-    wants_reply: bool,
-    /// The time at which the command started, unless it has completed without waiting.
-    started: Option<Instant>,
-}
 
 /// A command that has been validated, and starts as soon as its claim allows.
 struct NextCommand {
@@ -112,19 +99,18 @@ impl Timeout {
 
 /// Serves a client until it disconnects, or until the listener stops and all in-flight commands have been answered.
 pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session: Session) -> io::Result<()> {
+    let budget = MemoryBudget::new(&session.server);
     let mut connection = Connection {
         stream: Metered { stream, server: session.server.clone() },
-        budget: MemoryBudget::new(&session.server),
+        window: Window::new(session.server.clone(), budget.clone()),
+        budget,
         // The login timeout counts from when the client connected, so it includes the TLS handshake.
         timer: Some((Timeout::Login, session.state.connected_at + Timeout::Login.duration())),
         input: Input::new(Arrival::new(&session.server, session.state.connected_at)),
         session,
         transaction: Transaction::default(),
         output: Output::default(),
-        in_flight: FuturesOrdered::new(),
-        claims: VecDeque::new(),
         waiting: None,
-        completed: 0,
         pipeline_len: 0,
         blocking: Weak::new(),
         is_wait_abandoned: false,
@@ -138,12 +124,15 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
     connection.session.subscriber = None;
     connection.cancel_blocking();
     // Commands that have started run to completion even if the client has disconnected.
-    loop {
+    while !connection.window.is_empty() {
         connection.output = Output::default();
-        connection.budget.advance_to(connection.completed);
-        let Some(completed) = connection.in_flight.next().await else { return result };
-        connection.write_oldest(completed);
+        connection.budget.advance_to(connection.window.oldest_sequence());
+        connection.window.reject_queued();
+        if let Some(completed) = connection.window.next_reply().await {
+            connection.write_oldest(completed);
+        }
     }
+    result
 }
 
 struct Connection<S> {
@@ -152,13 +141,9 @@ struct Connection<S> {
     transaction: Transaction,
     input: Input,
     output: Output,
-    in_flight: FuturesOrdered<BoxFuture<'static, CompletedReply>>,
-    /// For each in-flight command, in the same order, the keys and memory that the command uses.
-    claims: VecDeque<Claim>,
+    window: Window,
     /// The next command, while it waits for a conflicting command or for memory.
     waiting: Option<NextCommand>,
-    /// The number of commands that have completed and left `in_flight` since the connection was opened.
-    completed: u64,
     /// The number of commands received since the connection was last idle.
     pipeline_len: usize,
     budget: Arc<MemoryBudget>,
@@ -179,6 +164,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
         loop {
             let stall = self.start_commands();
+            // The commands that have arrived together are all queued by now, so those on one key can start together.
+            self.window.start_queued(self.is_output_full());
             self.session.closing |= stall == Stall::NeedsInput && self.input.has_ended();
             self.session.closing |= self.is_released && (stall == Stall::NeedsInput || self.is_blocking());
             if self.session.closing || self.input.has_ended() {
@@ -187,7 +174,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             self.serve_subscriber()?;
             self.charge_buffers(stall);
-            if self.in_flight.is_empty() && self.output.is_flushed() {
+            if self.window.is_empty() && self.output.is_flushed() {
                 if self.session.closing {
                     return self.shut_down().await;
                 }
@@ -197,7 +184,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
 
             let mode = self.apply_backpressure(stall);
-            let Self { stream, input, output, in_flight, timer, session, .. } = self;
+            let Self { stream, input, output, window, timer, session, .. } = self;
             tokio::select! {
                 biased;
                 () = session.access.changed() => {}
@@ -214,7 +201,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                         self.timer.take_if(|(timeout, _)| matches!(timeout, Timeout::UnreadReplies | Timeout::Close));
                     }
                 }
-                Some(completed) = in_flight.next() => self.on_completed(completed).await?,
+                completed = window.next_reply() => {
+                    if let Some(completed) = completed {
+                        self.on_completed(completed).await?;
+                    }
+                }
                 () = subscriber_changed(session, stall) => {}
                 () = &mut stopped, if !session.closing => self.session.closing = true,
                 () = yield_now(), if stall == Stall::TurnUsedUp => {}
@@ -225,10 +216,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Parses buffered input and starts commands, until one has to wait or the input runs out.
     fn start_commands(&mut self) -> Stall {
         for _ in 0..COMMANDS_PER_TURN {
-            if self.session.access.take_change() && !self.session.closing {
+            if self.session.access.take_change() {
                 self.check_access();
             }
-            if self.in_flight.len() >= limits::REDIS_IN_FLIGHT_MAX || self.session.closing {
+            if self.window.is_full() || self.session.closing {
                 return Stall::Busy;
             }
             if self.is_output_full() {
@@ -249,7 +240,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
 
             if let Some(next) = self.waiting.take() {
-                if let Some(stall) = self.obstacle(next.command, &next.claim) {
+                if let Some(stall) = self.obstacle(&next) {
                     self.waiting = Some(next);
                     return stall;
                 }
@@ -263,6 +254,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// subscriptions needs. Keeps waiting commands from using old grants. Also notices
     /// that the node releases its clients.
     fn check_access(&mut self) {
+        if self.session.closing {
+            // Queued commands still start while the connection is closing.
+            let before = self.session.state.clone();
+            if !self.window.is_empty()
+                && (self.session.check_access().is_err() || self.session.state.principal != before.principal)
+            {
+                self.budget.revoke_turns_before(self.window.next_sequence());
+            }
+            return;
+        }
+
         let is_new = self.session.state.connected_at.elapsed() < limits::REDIS_RELEASE_GRACE;
         if self.session.access.take_release() && !is_new && !self.is_released {
             // No error is sent, because an idle client would take it for the reply to its next command.
@@ -273,7 +275,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let before = self.session.state.clone();
         let checked = self.session.check_access();
         if checked.is_err() || self.session.state.principal != before.principal {
-            self.budget.revoke_turns_before(self.next_sequence());
+            self.budget.revoke_turns_before(self.window.next_sequence());
             if let Some(blocking) = self.blocking.upgrade()
                 && let Some(old) = &before.principal
                 && let Some(new) = &self.session.state.principal
@@ -290,10 +292,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Returns the reason why a command cannot start yet.
-    fn obstacle(&mut self, command: &Command, claim: &Claim) -> Option<Stall> {
-        let ordered = self.session.server.settings.ordered_pipelines;
-        let conflicts = || self.claims.iter().any(|earlier| earlier.conflicts_with(claim, ordered));
-        if !self.in_flight.is_empty() && (!self.budget.fits(claim.bytes) || conflicts()) {
+    fn obstacle(&mut self, NextCommand { command, args, claim, .. }: &NextCommand) -> Option<Stall> {
+        if !self.window.is_empty() && (!self.budget.fits(claim.bytes) || self.window.conflicts_with(claim)) {
+            return Some(Stall::Busy);
+        }
+        // An `EVALSHA` must not overtake the `EVAL` that loads its script.
+        if command.is_script() && self.window.has_queued_script_source() && !eval::is_cached(&self.session.server, args)
+        {
             return Some(Stall::Busy);
         }
         (command.has(Flag::Subscribes) && !pubsub::prepare_subscription(&mut self.session))
@@ -358,11 +363,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Returns the sequence number of the next command to start.
-    fn next_sequence(&self) -> u64 {
-        self.completed + self.claims.len() as u64
-    }
-
     fn is_authenticated(&self) -> bool {
         self.session.state.principal.is_some()
     }
@@ -382,7 +382,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     fn apply_backpressure(&mut self, stall: Stall) -> ReadMode {
         let is_output_full = stall == Stall::OutputFull || self.is_output_full();
         if !is_output_full {
-            self.budget.advance_to(self.completed);
+            self.budget.advance_to(self.window.oldest_sequence());
         }
 
         let may_read_ahead = || {
@@ -539,6 +539,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     rate_limit::admit(&self.session.server, &self.session.state, command.keys_of(&args), claim.bytes);
                 match (admitted, atomic) {
                     (Err(error), _) => self.end_call(call, Reply::Error(error)),
+                    (Ok(receipt), None) if claim.key().is_some() => {
+                        let admission = self.admission(call, receipt);
+                        self.window.push_queued(claim, admission, command, args, self.input.arrival);
+                    }
                     (Ok(receipt), None) => {
                         self.submit(claim, receipt, call, |scope| dispatch::run(command, scope, args))
                     }
@@ -564,11 +568,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     fn reject_late(&mut self, command: &Command) {
         let server = &self.session.server;
         server.record_disconnect(self.session.state.address, DisconnectReason::LateInput);
-        let error = CommandError::unavailable(format!(
-            "the node was paused or cut off, or earlier commands have failed, so the command may be more than {} ms old \
-             (timeouts.request_ms); this and later commands were not executed; send them again on a new connection",
-            server.settings.timeout.as_millis()
-        ));
+        let error =
+            late::rejection(server, "this and later commands were not executed; send them again on a new connection");
         let error = self.transaction.reject(command.name.as_bytes(), error);
         self.close_with(error);
     }
@@ -581,36 +582,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         call: Call,
         run: impl FnOnce(CommandScope) -> F,
     ) {
-        let server = self.session.server.clone();
+        let admission = self.admission(call, receipt);
+        self.window.push_running(claim, admission, run);
+    }
+
+    fn admission(&mut self, call: Call, receipt: Option<Receipt>) -> Admission {
         let state = self.session.state.clone();
-        let deadline = call.started + server.settings.timeout;
-        let resp3 = state.resp3;
-        let wants_reply = self.wants_reply();
-        let budget = self.budget.clone();
-        let sequence = self.next_sequence();
-
-        budget.add(claim.bytes);
-        let result = run(CommandScope {
-            server: server.clone(),
-            state: state.clone(),
-            started: call.started,
-            deadline,
-            budget: budget.clone(),
-            sequence,
-        });
-        let completed = result.map(move |result| {
-            let (reply, bytes) = Reply::from(result).enforce_size_limit();
-            if let Some(receipt) = receipt {
-                receipt.charge_bytes(bytes);
-            }
-            let started = Some(call.started);
-            call.end(&server, &state, &reply);
-            budget.add(bytes);
-            CompletedReply { reply, bytes, resp3, wants_reply, started }
-        });
-
-        self.in_flight.push_back(completed.boxed());
-        self.claims.push_back(claim);
+        Admission { admitted_at: call.started, call, receipt, state, wants_reply: self.wants_reply() }
     }
 
     /// Queues the reply of a command that has completed without waiting.
@@ -623,11 +601,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     fn queue_reply(&mut self, reply: Reply) {
         let resp3 = self.session.state.resp3;
         let wants_reply = self.wants_reply();
-        if self.in_flight.is_empty() {
-            return self.write(&CompletedReply { reply, bytes: 0, resp3, wants_reply, started: None });
+        let completed = CompletedReply { reply, bytes: 0, resp3, wants_reply, admitted_at: None };
+        if self.window.is_empty() {
+            self.write(&completed);
+        } else {
+            self.window.push_reply(completed);
         }
-        self.in_flight.push_back(ready(CompletedReply { reply, bytes: 0, resp3, wants_reply, started: None }).boxed());
-        self.claims.push_back(Claim::NONE);
     }
 
     /// Returns whether the current command gets a reply, according to `CLIENT REPLY`. In `SKIP` mode, also decrements
@@ -654,12 +633,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Writes the reply of the oldest in-flight command and releases its claim.
+    /// Writes the reply of the command that has just left the window.
     fn write_oldest(&mut self, completed: CompletedReply) {
-        if let (Reply::Error(error), Some(started)) = (&completed.reply, completed.started)
+        if let (Reply::Error(error), Some(admitted_at)) = (&completed.reply, completed.admitted_at)
             && error.is_transient()
         {
-            self.input.arrival.record_failure(started, Instant::now());
+            self.input.arrival.record_failure(admitted_at, Instant::now());
         }
         if std::mem::take(&mut self.is_wait_abandoned) {
             // As in Redis, the commands behind an unfinished wait never run. They may assume that it has got an element.
@@ -670,10 +649,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             };
         }
         self.write(&completed);
-        let args_bytes = self.claims.pop_front().map_or(0, |claim| claim.bytes);
-        self.budget.remove(args_bytes);
         self.budget.remove(completed.bytes);
-        self.completed += 1;
     }
 
     /// Queues a completed reply for sending, together with any later replies that are also ready.
@@ -688,13 +664,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
 
         self.write_oldest(completed);
-        if !self.in_flight.is_empty() {
+        if !self.window.is_empty() {
             // Commands that started together usually finish together. Yield, so that their replies share one write.
             yield_now().await;
         }
 
         while self.output.len() < limits::REDIS_FLUSH_BYTES
-            && let Some(Some(completed)) = self.in_flight.next().now_or_never()
+            && let Some(Some(completed)) = self.window.next_reply().now_or_never()
         {
             self.write_oldest(completed);
         }
@@ -719,7 +695,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Returns whether all received input has been handled: no command is running, waiting to start or partly received.
     fn is_drained(&self) -> bool {
-        self.in_flight.is_empty() && self.waiting.is_none() && self.input.is_empty()
+        self.window.is_empty() && self.waiting.is_none() && self.input.is_empty()
     }
 
     /// Reads from the socket without waiting, if the connection has no other work. The main loop handles the input.

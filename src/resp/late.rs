@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::commands::reply::CommandError;
 use crate::node::Outage;
 use crate::resp::server::Server;
 
@@ -87,6 +88,15 @@ impl Arrival {
         };
         now > self.previous_read + timeout && server.local.outages().find(now, has_delayed).is_some()
     }
+}
+
+/// Returns the error for a late command. `consequence` tells the client which commands have not run.
+pub(super) fn rejection(server: &Server, consequence: &str) -> CommandError {
+    CommandError::unavailable(format!(
+        "the node was paused or cut off, or earlier commands have failed, so the command may be more than {} ms old \
+         (timeouts.request_ms); {consequence}",
+        server.settings.timeout.as_millis()
+    ))
 }
 
 /// Checks whether the process has been paused for more than the request timeout since `started`.

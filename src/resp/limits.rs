@@ -10,9 +10,8 @@ pub const SENTINEL_VOTERS_MAX: usize = 4;
 pub const REDIS_RELEASE_GRACE: Duration = Duration::from_secs(2);
 // The Redis listener.
 
-/// Maximum number of commands of one connection that run concurrently. Further commands are not read until one
-/// finishes.
-pub const REDIS_IN_FLIGHT_MAX: usize = 128;
+/// Maximum size of the commands in a series. Further commands on the key wait for the next series.
+pub const REDIS_SERIES_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum length of an inline command.
 pub const REDIS_INLINE_MAX: usize = 64 * 1024;
 /// Maximum number of arguments of a command before authentication.

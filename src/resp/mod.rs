@@ -1,7 +1,8 @@
 //! The Redis protocol (RESP) listener, which translates Redis commands into requests to this node's coordinator.
 //!
-//! `parse` decodes commands, and `connection` admits and measures each of them and sends the replies in order. The
-//! meaning of a command is defined in `crate::commands`. This module only decides where it runs.
+//! `parse` decodes commands, and `connection` admits and measures each of them and sends the replies in order.
+//! `window` holds the commands in between, and lets those on one key share a proposal as a `series`. The meaning of a
+//! command is defined in `crate::commands`. This module only decides where it runs.
 //!
 //! In an ordinary namespace, `dispatch` turns a command into reads, plain writes or an update at an owner of its key.
 //! It makes those requests through `scope`, and uses `handlers` for commands that take several. In an atomic namespace,
@@ -39,6 +40,7 @@ mod scope;
 mod script_state;
 mod sentinel;
 mod sentinel_events;
+mod series;
 mod server;
 mod session;
 mod slowlog;
@@ -49,6 +51,7 @@ mod tls;
 mod topology;
 mod transaction;
 mod users;
+mod window;
 
 pub use listener::{RedisError, RespListener, StreamListener};
 pub(crate) use script_state::register_interpreter;

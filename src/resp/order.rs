@@ -3,6 +3,9 @@
 //! A command waits if it uses a key that an earlier command writes, or writes a key that an earlier command reads. A
 //! client therefore always sees its own writes. Some commands, such as `EXEC`, are barriers: a barrier waits for all
 //! earlier commands, and all later commands wait for the barrier.
+//!
+//! A command on one key waits for other commands on one key inside the connection's window, where it
+//! holds up only that key. Any other wait happens outside the window, and holds up all later commands.
 
 use bytes::Bytes;
 
@@ -30,7 +33,7 @@ enum Footprint {
 #[derive(Debug)]
 pub(super) struct Claim {
     footprint: Footprint,
-    writes: bool,
+    pub(super) writes: bool,
     /// The total size of the command's arguments.
     pub(super) bytes: usize,
 }
@@ -65,7 +68,13 @@ impl Claim {
         Self { footprint: Footprint::Barrier, writes: true, bytes }
     }
 
-    /// Returns whether `later` must wait for this claim. In an `ordered` pipeline, all commands on keys conflict.
+    /// Returns the key of a command on one key of an ordinary namespace.
+    pub(super) fn key(&self) -> Option<&Bytes> {
+        if let Footprint::Key(key) = &self.footprint { Some(key) } else { None }
+    }
+
+    /// Returns whether `later` must wait outside the window for this claim. In an `ordered` pipeline, all commands on
+    /// keys conflict.
     pub(super) fn conflicts_with(&self, later: &Self, ordered: bool) -> bool {
         use Footprint::{Barrier, Key, Nothing, Publish, Queued};
         match (&self.footprint, &later.footprint) {
@@ -74,7 +83,7 @@ impl Claim {
             (Nothing, _) | (_, Nothing) => false,
             (Queued(one), Queued(other)) => one != other,
             _ if ordered => true,
-            (Key(one), Key(other)) if one != other => false,
+            (Key(_), Key(_)) => false,
             _ => self.writes || later.writes,
         }
     }
@@ -96,7 +105,8 @@ mod tests {
         for (earlier, later, expected) in [
             ("get a", "get a", [false, true]),
             ("set a 1", "get b", [false, true]),
-            ("set a 1", "get a", [true, true]),
+            ("set a 1", "get a", [false, true]),
+            ("set a 1", "mget a b", [true, true]),
             ("mget a b", "incr c", [true, true]),
             ("set a 1", "ping", [false, false]),
             ("get a", "wait 1 0", [true, true]),

@@ -46,6 +46,12 @@ const WRITE_BATCH_KEYS: usize = 64;
 /// Number of concurrent reads when the keys of a command are in several namespaces.
 const CONCURRENT_READS: usize = 16;
 
+/// The error for a command that has waited while the client's grants were replaced.
+pub(super) const GRANTS_CHANGED: CommandError = CommandError {
+    text: Cow::Borrowed("UNAVAILABLE the client's grants changed while the command waited; send it again"),
+    kind: ErrorKind::Unavailable,
+};
+
 /// The context in which one command of a client runs.
 #[derive(Debug, Clone)]
 pub(super) struct CommandScope {
@@ -216,9 +222,7 @@ impl CommandScope {
     pub(super) async fn after_earlier_commands(&self) -> Result<Self, CommandError> {
         self.budget.wait_for_turn(self.sequence).await;
         if self.budget.is_turn_revoked(self.sequence) {
-            return Err(CommandError::unavailable(
-                "the client's grants changed while the command waited; send it again",
-            ));
+            return Err(GRANTS_CHANGED);
         }
         Ok(self.with_new_deadline())
     }
@@ -361,23 +365,7 @@ impl CommandScope {
     ) -> Result<Option<Bytes>, CommandError> {
         let principal = self.principal()?;
         let namespace = self.namespace(key);
-        check_key(key).map_err(CommandError::err)?;
-        self.open(principal, namespace, Permission::Get).await.map_err(|error| CommandError::from_read(&error))?;
-        self.check_not_paused().map_err(|error| CommandError::from_read(&error))?;
-
-        let allows = |permission| match &principal.identity {
-            Identity::Client { grants, .. } => grants.allows(permission, namespace, key),
-            Identity::Node(_) | Identity::Admin(_) => true,
-        };
-        let caller = Caller {
-            resp3: self.state.resp3,
-            may_put: allows(Permission::Put),
-            may_delete: allows(Permission::Delete),
-        };
-        let command = Blob(encode(caller).map_err(CommandError::err)?);
-        let watch = watch.map(Box::new);
-        let request =
-            CommandRequest { namespace: namespace.clone(), key: Blob(key.clone()), command, watch, w: self.state.w };
+        let request = self.command_request(namespace, key, watch, encode).await?;
 
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
@@ -395,6 +383,44 @@ impl CommandScope {
                 return Err(CommandError::from_write(&error));
             }
         }
+    }
+
+    /// Like [`Self::execute`], without a watch and without retries.
+    pub(super) async fn execute_once(
+        &self,
+        key: &Bytes,
+        encode: impl FnOnce(Caller) -> Result<Bytes, postcard::Error>,
+    ) -> Result<Bytes, CommandError> {
+        let request = self.command_request(self.namespace(key), key, None, encode).await?;
+        let encoded = self.server.local.execute(self.principal()?, request, self.deadline).await;
+        encoded.map_err(|error| CommandError::from_write(&error))
+    }
+
+    /// Makes sure that the namespace exists, and encodes a command with the client's grants for its key.
+    async fn command_request(
+        &self,
+        namespace: &Namespace,
+        key: &Bytes,
+        watch: Option<Watch>,
+        encode: impl FnOnce(Caller) -> Result<Bytes, postcard::Error>,
+    ) -> Result<CommandRequest, CommandError> {
+        let principal = self.principal()?;
+        check_key(key).map_err(CommandError::err)?;
+        self.open(principal, namespace, Permission::Get).await.map_err(|error| CommandError::from_read(&error))?;
+        self.check_not_paused().map_err(|error| CommandError::from_read(&error))?;
+
+        let allows = |permission| match &principal.identity {
+            Identity::Client { grants, .. } => grants.allows(permission, namespace, key),
+            Identity::Node(_) | Identity::Admin(_) => true,
+        };
+        let caller = Caller {
+            resp3: self.state.resp3,
+            may_put: allows(Permission::Put),
+            may_delete: allows(Permission::Delete),
+        };
+        let command = Blob(encode(caller).map_err(CommandError::err)?);
+        let watch = watch.map(Box::new);
+        Ok(CommandRequest { namespace: namespace.clone(), key: Blob(key.clone()), command, watch, w: self.state.w })
     }
 
     /// Replaces the value of a key. An empty collection deletes the key.

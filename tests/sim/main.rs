@@ -55,6 +55,7 @@ mod overdue;
 mod overload;
 mod overwrite;
 mod ownership;
+mod pipelines;
 mod pubsub;
 mod quorum;
 mod quotas;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use dynamomini::client::{Client, SetOptions};
 use dynamomini::cluster::NamespaceSettings;
+use dynamomini::limits;
 use dynamomini::types::{Consistency, Namespace};
 use tokio::time::sleep;
 
@@ -81,7 +82,9 @@ fn pipeline_stops_after_its_commands_have_timed_out() {
         // The node reads the first pipeline in several parts. The second one fails with `EXECABORT`.
         let [mut client, mut other] = [1, 1].map(|node| cluster.listeners.connection(node));
         (3..=5).for_each(|node| cluster.pause(node));
-        client.send(&vec![format!("APPEND {key} {}", "x".repeat(5_000)); 12]).await.unwrap();
+        // At most two series of commands can start before the first timeout is known, so send more than those hold.
+        let appends = vec![format!("APPEND {key} {}", "x".repeat(100)); 3 * limits::REDIS_IN_FLIGHT_MAX];
+        client.send(&appends).await.unwrap();
         let (read, write) = (format!("GET {key}"), format!("APPEND {key} y"));
         other.send(&["MULTI", &read, "EXEC", "MULTI", &read, "EXEC", &write]).await.unwrap();
         sleep(2 * COMMAND_TIMEOUT + millis(500)).await;

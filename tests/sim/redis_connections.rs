@@ -179,7 +179,8 @@ fn pause_ends_pipelines_and_long_commands() {
         let mut observer = connect(&cluster, 2).await;
         // Each batch of the `MSET` then takes a round trip.
         assert!(!batched.call("CONSISTENCY WRITE all").await.is_error());
-        queued.send(&vec!["INCR n"; 500]).await.unwrap();
+        // The barriers keep the increments from sharing a proposal.
+        queued.send(&["INCR n", "WAIT 0 0"].repeat(500)).await.unwrap();
         let pairs: Vec<String> = (1_000..3_000).map(|number| format!("k{number} v")).collect();
         batched.send(&[format!("MSET {}", pairs.join(" "))]).await.unwrap();
         while observer.call("GET k1000").await == Reply::Nil {
@@ -268,7 +269,8 @@ fn slow_pipeline_survives_eof_and_short_pause() {
             cluster.network.set_both(address(1).ip(), address(peer).ip(), |link| link.latency = COMMAND_TIMEOUT / 50);
         }
         let mut client = connect(&cluster, 1).await;
-        client.send(&[vec!["CLIENT REPLY OFF"], vec!["INCR n"; 100]].concat()).await.unwrap();
+        // Scripts share no proposal, so each takes a round trip.
+        client.send(&[vec!["CLIENT REPLY OFF"], vec!["EVAL redis.call('incr','n') 1 n"; 100]].concat()).await.unwrap();
         drop(client);
 
         sleep(2 * COMMAND_TIMEOUT).await;

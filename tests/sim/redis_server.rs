@@ -283,7 +283,8 @@ fn repeated_key_is_read_once() {
         let (mut reader, mut writer) = (cluster.listeners.connection(1), cluster.listeners.connection(2));
         // These keys do not fit into one request.
         let read = format!("MGET{}", " k".repeat(dynamomini::limits::BATCH_KEYS_MAX + 1));
-        let writes = ["INCR k"; 20];
+        // The barriers spread the increments over the time of the read.
+        let writes = ["INCR k", "WAIT 0 0"].repeat(20);
         let (values, _) = tokio::join!(reader.call(&read), writer.pipeline(&writes));
         let mut values = elements(values);
         values.dedup();

@@ -349,6 +349,19 @@ impl Workload {
         pipeline.push(request);
     }
 
+    /// Like [`Self::invoke`], for several commands that wait for each other on two keys, and can share proposals.
+    fn invoke_series(&self, client: &str, rng: &mut StdRng, pipeline: &mut Vec<Request>) {
+        let [main, other] = self.hot_pair(rng);
+        for _ in 0..rng.random_range(3..=6) {
+            let key = if rng.random_bool(0.7) { main } else { other };
+            let template = self.random_template(key, rng);
+            let is_read = model::is_read(template.split(' ').next().unwrap());
+            if template.matches("$k").count() == 1 && (is_read || self.accepts_write(key)) {
+                self.invoke(client, template, [key, key], rng, pipeline);
+            }
+        }
+    }
+
     /// Replaces the placeholders other than `$k`.
     fn fill_in(&self, template: &str, rng: &mut StdRng) -> String {
         template
@@ -517,6 +530,12 @@ impl<'a, S: Servers> RedisClient<'a, S> {
             if self.rng.random_bool(0.75) {
                 self.commit_watched().await;
             }
+            return;
+        }
+
+        if rng.random_bool(0.1) {
+            workload.invoke_series(&name, rng, &mut pipeline);
+            self.exchange(&pipeline).await;
             return;
         }
 
