@@ -19,7 +19,7 @@ use tokio::task::{unconstrained, yield_now};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::commands::args::Args;
-use crate::commands::command::{Command, Flag, KeyAccess, Run};
+use crate::commands::command::{Command, Control, Flag, KeyAccess, Run};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::{subcommands, table, unsupported};
 use crate::model::types::Namespace;
@@ -478,6 +478,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let atomic = route::namespace_of(server, self.session.state.database, command, &args);
         let atomic = atomic.filter(|_| command.access != KeyAccess::Nothing && !command.has(Flag::WholeDatabase));
         let claim = match atomic {
+            None if matches!(command.run, Run::Transaction(Control::Exec)) => {
+                match self.transaction.pipelined_namespace(server) {
+                    Some(namespace) => Claim::queued(namespace.clone(), claim.bytes),
+                    None => claim,
+                }
+            }
             None => claim,
             Some(namespace) if atomic::listener::can_pipeline(server, namespace, command, &args) => {
                 Claim::queued(namespace.clone(), claim.bytes)

@@ -1,7 +1,7 @@
 //! Decides which commands of one connection may run concurrently.
 //!
 //! A command waits if it uses a key that an earlier command writes, or writes a key that an earlier command reads. A
-//! client therefore always sees its own writes. Some commands, such as `EXEC`, are barriers: a barrier waits for all
+//! client therefore always sees its own writes. Some commands, such as `WAIT`, are barriers: a barrier waits for all
 //! earlier commands, and all later commands wait for the barrier.
 //!
 //! A command on one key waits for other commands on one key inside the connection's window, where it

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use dynamomini::limits;
 use dynamomini::resp::{Settings, Users};
+use dynamomini::types::Namespace;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 use tokio::time::{Instant, sleep};
@@ -215,5 +216,26 @@ fn pause_ends_the_queue_of_a_key() {
             assert!(client.receive().await.unwrap().is_error_with("UNAVAILABLE the node was paused"));
         }
         assert_eq!(until_definite(observer, "GET n").await, Reply::bulk("100"));
+    });
+}
+
+#[test]
+fn atomic_transactions_share_a_batch() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, Setup { atomic: [Namespace::default()].into(), ..nodes(3) }).await;
+        let client = &mut cluster.listeners.connection(1);
+        assert_eq!(until_definite(client, "SET n 0").await, Reply::ok());
+
+        let (replies, round_trips) = timed(client, &["MULTI", "INCR n", "INCR m", "EXEC", "INCR n"].repeat(25)).await;
+        for (copy, replies) in (1..).zip(replies.chunks(5)) {
+            let committed = Reply::Array(vec![Reply::Integer(2 * copy - 1), Reply::Integer(copy)]);
+            assert_eq!(replies[3..], [committed, Reply::Integer(2 * copy)]);
+        }
+        println!("25 transactions: {round_trips} round trips");
+        assert!(round_trips <= 3, "{round_trips} round trips");
+
+        // Later commands must wait for a transaction that changes the connection's state.
+        let replies = client.pipeline(&["MULTI", "INCR n", "CLIENT SETNAME app", "EXEC", "CLIENT GETNAME"]).await;
+        assert_eq!(replies[4], Reply::bulk("app"));
     });
 }

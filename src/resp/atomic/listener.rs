@@ -20,7 +20,7 @@ use crate::wire::blob::{self, Blob};
 
 /// The number of arguments above which a write is not queued together with other commands of its connection. Each
 /// argument may rewrite a page, so the later commands of a long pipeline would time out in the queue.
-const PIPELINED_ARGUMENTS_MAX: usize = 64;
+pub(in crate::resp) const PIPELINED_ARGUMENTS_MAX: usize = 64;
 
 /// Checks whether a command can be queued behind the earlier commands of its connection, before they have completed.
 pub(in crate::resp) fn can_pipeline(server: &Server, namespace: &Namespace, command: &Command, args: &[Bytes]) -> bool {

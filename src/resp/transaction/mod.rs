@@ -22,11 +22,12 @@ use crate::commands::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use crate::commands::{access, unsupported};
 use crate::model::types::Namespace;
 use crate::node::Receipt;
-use crate::resp::atomic::route;
+use crate::resp::atomic::{listener, route};
 use crate::resp::atomic_request::is_atomic;
 use crate::resp::budget::MemoryBudget;
 use crate::resp::limits;
 use crate::resp::scope::CommandScope;
+use crate::resp::server::Server;
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
 use crate::resp::transaction::plan::{AtomicUnit, Plan};
@@ -45,7 +46,7 @@ pub(super) enum Action {
     Run(Args),
     /// The command is complete.
     Reply(Reply),
-    /// The command continues as a task. Later commands must wait for the task.
+    /// The command continues as a task. Later commands wait for the task as its claim requires.
     Submit(Task, Option<Receipt>),
 }
 
@@ -75,7 +76,7 @@ impl Transaction {
         command: &'static Command,
         args: Args,
     ) -> Action {
-        // Commands after an `EXEC` start only once it has finished, so `is_committed` has its final value here.
+        // An `EXEC` that changes the state is a barrier, so `is_committed` has its final value here.
         if let Some(Undo { state, is_committed }) = self.undo.take()
             && !is_committed.load(Ordering::Relaxed)
         {
@@ -131,6 +132,20 @@ impl Transaction {
             (_, Some(queue)) => queue.push(session, command, args),
         };
         Action::Reply(result.into())
+    }
+
+    /// Returns the atomic namespace of the open transaction, if its `EXEC` can join the namespace's queue like a single
+    /// command instead of being a barrier. That requires a short transaction which does nothing at the listener.
+    pub(super) fn pipelined_namespace(&self, server: &Server) -> Option<&Namespace> {
+        let queue = self.queue.as_ref()?;
+        let namespace = queue.atomic.as_ref()?;
+        let commands = queue.commands.as_ref().ok()?;
+        let is_short = commands.iter().map(|(_, args)| args.len()).sum::<usize>() <= listener::PIPELINED_ARGUMENTS_MAX;
+        let can_pipeline = |(command, args): &(&Command, Args)| {
+            command.access != KeyAccess::Nothing && listener::can_pipeline(server, namespace, command, args)
+        };
+        let is_watching = !matches!(self.watch, WatchState::Nothing);
+        (is_short && !is_watching && commands.iter().all(can_pipeline)).then_some(namespace)
     }
 
     /// Records that a command was rejected before it could start. If a transaction is open, its `EXEC` will then fail.

@@ -148,7 +148,7 @@ impl Ledger {
         let multi = |commands: Vec<String>| [vec!["MULTI".to_owned()], commands, vec!["EXEC".to_owned()]].concat();
         let mut watched = None;
         match rng.random_range(0..4) {
-            0 => return self.pipeline(connection, steps).await,
+            0 => return self.pipeline(connection, steps, rng).await,
             1 => commands = multi(commands),
             2 => {
                 // An ordinary namespace would run a script up to its first undeclared key.
@@ -181,14 +181,29 @@ impl Ledger {
         }
     }
 
-    /// Sends each step as a command of its own. They must take effect in order.
-    async fn pipeline(&self, connection: &mut Connection, steps: Vec<Step>) {
+    /// Sends each step as a command or a transaction of its own. They must take effect in order.
+    async fn pipeline(&self, connection: &mut Connection, steps: Vec<Step>, rng: &mut StdRng) {
         let invoked = self.simulation.elapsed();
-        let commands: Vec<String> = steps.iter().map(|step| self.command(step)).collect();
+        let mut commands = Vec::new();
+        let mut in_transaction = Vec::new();
+        for step in &steps {
+            let is_transaction = rng.random_bool(0.4);
+            if is_transaction {
+                commands.extend(["MULTI".to_owned(), self.command(step), "EXEC".to_owned()]);
+            } else {
+                commands.push(self.command(step));
+            }
+            in_transaction.push(is_transaction);
+        }
+
         let mut replies = exchange(connection, &commands).await.into_iter();
         let mut previous = None;
-        for step in steps {
-            let reply = replies.next().map(|reply| if reply.is_error() { reply } else { Reply::Array(vec![reply]) });
+        for (step, is_transaction) in steps.into_iter().zip(in_transaction) {
+            let reply = if is_transaction {
+                replies.nth(2)
+            } else {
+                replies.next().map(|reply| if reply.is_error() { reply } else { Reply::Array(vec![reply]) })
+            };
             if let Some(index) = self.record(invoked, vec![step], reply.as_ref()) {
                 self.history.borrow_mut()[index].after = previous.replace(index).filter(|_| !self.converts);
             }
