@@ -46,8 +46,8 @@ impl<S: Storage> Executor<S> {
         if result.is_err() {
             self.storage.roll_back(&savepoint);
         } else if command.access == KeyAccess::Write && !command.has(Flag::AddsData) {
-            // As in Redis, the kind of a command decides. A removal can enlarge the stored form, for example by
-            // dividing a collection into pages, but it is the only way to make room.
+            // As in Redis, the kind of a command decides. A removal can enlarge the stored form, because it may
+            // divide a collection into pages or copy the remaining members, but it is the only way to make room.
             self.storage.exempt_from_limits(&savepoint);
         }
         self.next_seed();
@@ -196,16 +196,7 @@ impl<S: Storage> Keys for Executor<S> {
     fn update(&mut self, key: &Bytes, update: Update<'_>) -> CommandResult {
         let old = self.read(key)?;
         let (write, reply) = update(self.context, old.clone())?;
-
-        // An edit that removes most of a paged collection returns a copy of the rest. The old pages are freed later,
-        // but a quota must not reject the removal for that.
-        let is_remainder = old.value.as_ref().is_some_and(EncodedValue::is_paged)
-            && matches!(&write, Write::Collection(new) if !new.is_paged());
-        let savepoint = is_remainder.then(|| self.storage.savepoint());
         self.write(key, Some(&old), write)?;
-        if let Some(savepoint) = savepoint {
-            self.storage.exempt_from_quota(&savepoint);
-        }
         Ok(reply)
     }
 

@@ -144,11 +144,9 @@ impl Store for Map {
         }
     }
 
-    fn exempt_from_limits(&self, _: usize) {}
-
     fn release_after(&self, _: usize) {}
 
-    fn exempt_from_quota(&self, savepoint: usize) {
+    fn exempt_from_limits(&self, savepoint: usize) {
         *self.exempt_writes.lock() += self.savepoint() - savepoint;
     }
 

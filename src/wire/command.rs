@@ -123,10 +123,6 @@ pub trait Store: PageSource {
     /// Declares that no savepoint after this one is in use, so that the values between them can be freed.
     fn release_after(&self, savepoint: usize);
 
-    /// Declares that the writes since a savepoint add no data, because they replace a larger collection whose pages are
-    /// freed in the background.
-    fn exempt_from_quota(&self, savepoint: usize);
-
     /// Returns the transaction's next reading of a clock. A transaction that runs again after a miss gets its earlier
     /// readings again, because it could otherwise name another key each time.
     fn next_reading(&self, clock: &dyn Fn() -> u64) -> u64;

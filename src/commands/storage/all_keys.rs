@@ -105,10 +105,6 @@ impl Storage for AllKeys {
         self.store.release_after(*savepoint);
     }
 
-    fn exempt_from_quota(&self, savepoint: &usize) {
-        self.store.exempt_from_quota(*savepoint);
-    }
-
     fn next_reading(&self, clock: &dyn Fn() -> u64) -> u64 {
         self.store.next_reading(clock)
     }

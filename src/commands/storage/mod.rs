@@ -66,8 +66,6 @@ pub(super) trait Storage: Clone + 'static {
 
     fn release_after(&self, _savepoint: &Self::Savepoint) {}
 
-    fn exempt_from_quota(&self, _savepoint: &Self::Savepoint) {}
-
     fn next_reading(&self, clock: &dyn Fn() -> u64) -> u64 {
         clock()
     }

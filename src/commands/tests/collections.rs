@@ -190,7 +190,7 @@ fn removal_of_most_members_costs_what_the_rest_needs() {
         }
         let (_, cost) = run_cold(&map, &format!("expire k 5; {line}"));
         assert!(cost.loaded < 70 && cost.written < 20 && cost.runs <= 16, "{line}: {cost:?}");
-        assert_eq!(*map.exempt_writes.lock(), cost.written - 1, "{line}");
+        assert_eq!(*map.exempt_writes.lock(), cost.written, "{line}");
 
         let reply = run_cold(&map, &format!("ttl k; {rest}")).0;
         assert!(reply.starts_with(":5 :100 ") && reply.ends_with(&name(expected)), "{line}: {reply}");
@@ -202,20 +202,27 @@ fn remainder_of_large_members_is_not_copied() {
     let map = Arc::default();
     fill(&map, "rpush k", 0..4_000, name);
     fill(&map, "rpush k", 0..50, |_| "x".repeat(50_000));
+    let id = collection_id(&map);
     let (_, cost) = run_cold(&map, "ltrim k -50 -1");
-    assert!(cost.loaded < 10 && *map.exempt_writes.lock() == 0, "{cost:?}");
+    assert!(cost.loaded < 10 && collection_id(&map) == id, "{cost:?}");
     assert_eq!(run_cold(&map, "llen k").0, ":50");
+}
+
+/// Returns the ID of the collection of the key `k`, if it has pages. A copy gets a new ID.
+fn collection_id(map: &Map) -> Option<u64> {
+    let entries = map.entries.lock();
+    Header::decode(&entries.get(&b"k"[..])?.value).map(|header| header.id)
 }
 
 /// Checks that the collection of the key `k` has all of its pages, and no others with its ID.
 fn assert_pages_match(map: &Map) {
+    let id = collection_id(map);
     let entries = map.entries.lock();
     let mut inventory = Inventory::default();
     for (key, live) in entries.iter() {
         inventory.set(key, Some(&live.value));
     }
     let audit = inventory.audit();
-    let id = entries.get(&b"k"[..]).and_then(|live| Header::decode(&live.value)).map(|header| header.id);
     assert!(audit.broken.is_empty() && audit.unreferenced.iter().all(|page| first_number(page) != id));
 }
 
@@ -247,8 +254,9 @@ fn compare_with_one_value(add: (&str, &str), read: &str, templates: &[&str]) {
         if compare(read).len() < 100_000 {
             compare(&expand(&format!("{}{}", add.0, add.1.repeat(1_500))));
         }
+        let id = collection_id(&map);
         compare(&expand(template));
-        copies += usize::from(*map.exempt_writes.lock() > 0);
+        copies += usize::from(id.is_some() && collection_id(&map) != id && map.entries.lock().contains_key(&b"k"[..]));
         assert_pages_match(&map);
     }
     compare(read);
@@ -298,11 +306,25 @@ fn zz_measure() {
     fill(&map, "sadd s", 0..100_000, id);
     fill(&map, "sadd few", 0..10, id);
     fill(&map, "rpush l", 0..100_000, id);
-    for line in ["zremrangebyscore z -inf 5000", "zremrangebyscore z -inf 50000", "zremrangebyrank z 0 -1001", "ltrim l -1000 -1", "ltrim l 50000 -1", "sintercard 2 s few", &format!("lpos l {}", id(3)), "lpos l x"] {
+    for line in [
+        "zremrangebyscore z -inf 5000",
+        "zremrangebyscore z -inf 50000",
+        "zremrangebyrank z 0 -1001",
+        "ltrim l -1000 -1",
+        "ltrim l 50000 -1",
+        "sintercard 2 s few",
+        &format!("lpos l {}", id(3)),
+        "lpos l x",
+    ] {
         let started = std::time::Instant::now();
         let (_, cost) = run_cold(&map, line);
         let took = started.elapsed();
-        let bytes: usize = map.history.lock().iter().map(|(key, _)| 64 + key.len() + map.entries.lock().get(key).map_or(0, |live| live.value.len())).sum();
+        let bytes: usize = map
+            .history
+            .lock()
+            .iter()
+            .map(|(key, _)| 64 + key.len() + map.entries.lock().get(key).map_or(0, |live| live.value.len()))
+            .sum();
         println!("MEASURE {line:.32}: {cost:?} {bytes} bytes {took:?}");
         map.roll_back(0);
     }

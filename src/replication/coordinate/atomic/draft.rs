@@ -541,12 +541,6 @@ impl Store for Draft {
         self.lock().release_after(savepoint);
     }
 
-    fn exempt_from_quota(&self, savepoint: usize) {
-        for undo in &mut self.lock().batch.undo[savepoint..] {
-            undo.growth = Growth::default();
-        }
-    }
-
     fn next_reading(&self, clock: &dyn Fn() -> u64) -> u64 {
         let state = &mut self.lock().batch.transaction;
         if state.readings_used == state.readings.len() {
@@ -587,7 +581,7 @@ mod tests {
         let put = |key: &'static str| draft.put(key.into(), Some(LiveValue { value: "v".into(), expires_at: None }));
         put("before");
         put("exempt");
-        draft.exempt_from_quota(1);
+        draft.exempt_from_limits(1);
         assert!(draft.lock().grows_since(0));
         assert!(!draft.lock().grows_since(1));
         put("after");
