@@ -354,16 +354,17 @@ fn large_collections_are_paged_and_freed() {
     });
 }
 
-/// Returns the bytes that all nodes read from their disks and write to them during some time.
-async fn disk_traffic(cluster: &Cluster, time: Duration) -> (u64, u64) {
-    let totals = || {
-        let disks = cluster.running().into_iter().map(|node| &cluster.host(node).disk);
-        disks.fold((0, 0), |(read, written), disk| (read + disk.bytes_read(), written + disk.bytes_written()))
-    };
-    let before = totals();
+/// Waits, and checks that no node changes a record meanwhile. Nodes still write their periodic checkpoints.
+async fn assert_no_writes(cluster: &Cluster, time: Duration) {
+    let engines = cluster.engines();
+    let snapshot = || join_all(engines.values().map(|engine| records(engine, cluster.info.partitions.buckets())));
+    let before = snapshot().await;
     sleep(time).await;
-    let after = totals();
-    (after.0 - before.0, after.1 - before.1)
+    assert!(snapshot().await == before, "a record has changed");
+}
+
+fn bytes_read(cluster: &Cluster) -> u64 {
+    cluster.running().into_iter().map(|node| cluster.host(node).disk.bytes_read()).sum()
 }
 
 async fn start_on_disks(simulation: Simulation) -> Cluster {
@@ -391,7 +392,10 @@ fn idle_namespace_is_swept_only_when_something_expires() {
         sleep(Duration::from_secs(130)).await;
 
         let before = batches(&cluster).await;
-        assert_eq!(disk_traffic(&cluster, Duration::from_secs(180)).await, (0, 0));
+        let read_before = bytes_read(&cluster);
+        sleep(Duration::from_secs(180)).await;
+        // The periodic checkpoints read a few small records, which together are smaller than one page.
+        assert!(bytes_read(&cluster) - read_before < 2_048);
         assert_eq!(batches(&cluster).await, before);
 
         sleep(Duration::from_secs(160)).await;
@@ -491,8 +495,7 @@ fn idle_workers_write_nothing() {
                 }
             }
         });
-        let (_, (_, written)) = tokio::join!(join_all(workers), disk_traffic(&cluster, Duration::from_secs(25)));
-        assert_eq!(written, 0);
+        tokio::join!(join_all(workers), assert_no_writes(&cluster, Duration::from_secs(25)));
     });
 }
 

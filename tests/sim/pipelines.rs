@@ -74,11 +74,13 @@ fn any_mix_of_keys_takes_few_round_trips() {
                 let template = templates.choose(&mut rng).unwrap();
                 let key = rng.random_range(0..keys);
                 commands.push(template.replace('#', &format!("pipelined{key}")));
-                expected.push(waiting.call(&template.replace('#', &format!("single{key}"))).await);
+                let reply = waiting.call(&template.replace('#', &format!("single{key}"))).await;
+                // The reply of `LMPOP` names its key.
+                expected.push(reply.to_string().replace("single", "pipelined"));
             }
             let (replies, round_trips) = timed(&mut pipelining, &commands).await;
             println!("100 commands on {keys} keys: {round_trips} round trips");
-            assert_eq!(replies, expected);
+            assert_eq!(Vec::from_iter(replies.iter().map(Reply::to_string)), expected);
             assert!(round_trips <= 3, "{keys} keys: {round_trips} round trips");
         }
         assert_eq!(statistics(&mut pipelining).await, statistics(&mut waiting).await);
