@@ -489,7 +489,9 @@ impl Serve {
             self.0.atomic.flush(&namespace, scope.deadline).await?;
         }
         let span = tracing::debug_span!("coordinate_scan", limit = scan.limit);
-        let page = Box::pin(coordinate::scan(&self.0.coordinator, scan, scope).instrument(span)).await?;
+        let coordinator = &self.0.coordinator;
+        let page =
+            Box::pin(coordinate::scan(coordinator, scan, coordinator.env.wall_ms(), scope).instrument(span)).await?;
         if is_atomic && page.next.is_none() {
             // The scan must not appear complete if a restore has begun to delete keys meanwhile.
             self.0.atomic.flush(&namespace, scope.deadline).await?;

@@ -177,6 +177,25 @@ fn flushdb_deletes_more_keys_than_a_transaction_can_list() {
     });
 }
 
+/// The keys expire one after another, also between the start of the batch and its listing.
+#[test]
+fn no_key_survives_flushdb_by_expiring_during_it() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let client = &mut cluster.listeners.connection(1);
+        let keys = || (0..200).map(|index| format!("k{index}"));
+        let sets = keys().zip(1_000..).map(|(key, ttl_ms)| format!("SET {key} v PX {ttl_ms}; ")).collect::<String>();
+        run(client, &format!("MULTI; {sets}EXEC")).await;
+        sleep(Duration::from_millis(1_000)).await;
+
+        // The `SET` leaves a change in the register, which the batch must store before it can list the keys.
+        assert_eq!(run(client, "SET other v").await, "OK");
+        let renewals = keys().map(|key| format!("EXPIRE {key} 3600; ")).collect::<String>();
+        assert!(run(client, &format!("MULTI; FLUSHDB; {renewals}EXEC")).await.starts_with("[OK"));
+        assert_eq!(run(client, "DBSIZE").await, "0");
+    });
+}
+
 #[test]
 fn watch_detects_changes_of_other_keys() {
     simulate(2, 0.0, |simulation| async move {

@@ -47,10 +47,11 @@ const FETCH_KEYS: usize = 16;
 /// because a Redis server has to load each value in order to return its header.
 const REPLICA_PAGE_TIME: Duration = Duration::from_millis(100);
 
-/// Reads one page.
+/// Reads one page of the keys that are live at `wall_ms`.
 pub(crate) async fn scan(
     coordinator: &Arc<Coordinator>,
     request: ScanRequest,
+    wall_ms: u64,
     scope: RequestScope<'_>,
 ) -> Result<ScanReply, ServeError> {
     let view = coordinator.view();
@@ -63,7 +64,6 @@ pub(crate) async fn scan(
     let ScanRequest { namespace, prefix, cursor, keys_only, .. } = request;
     let keyspace = keyspace(&view, &namespace)?;
     let prefix = keyspace.key(&prefix);
-    let wall_ms = coordinator.env.wall_ms();
     let selection = if keys_only { Selection::Keys } else { Selection::Values };
     let scan = Scan { coordinator, ring, needed, keyspace, prefix, limit, wall_ms, selection, scope };
 

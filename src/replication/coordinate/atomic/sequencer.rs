@@ -343,12 +343,14 @@ impl Sequencer {
         if needs.flush || !needs.prefixes.is_empty() || !needs.probes.is_empty() {
             self.flush(storage, 0).await?;
         }
+        // A listing at a later time would omit keys that the batch's transactions can still read.
+        let now_ms = self.draft.lock().batch.now_ms;
         for prefix in needs.probes {
-            let has_keys = storage.list(&prefix, 0).await?.is_none();
+            let has_keys = storage.list(&prefix, 0, now_ms).await?.is_none();
             self.draft.lock().batch.probes.insert(prefix, has_keys);
         }
         for prefix in needs.prefixes {
-            let keys = storage.list(&prefix, Knob::ListingSize.size(limits::ATOMIC_LISTED_MAX)).await?;
+            let keys = storage.list(&prefix, Knob::ListingSize.size(limits::ATOMIC_LISTED_MAX), now_ms).await?;
             self.draft.lock().load_listing(prefix, keys);
         }
 

@@ -157,8 +157,8 @@ impl Storage {
         Ok((entry_of(&state), !state.versions().is_empty() && state.change_number() == 0))
     }
 
-    /// Lists the live records whose keys start with `prefix`. Returns `None` if there are more than `max`.
-    pub(super) async fn list(&self, prefix: &Bytes, max: usize) -> Result<Option<Vec<Bytes>>, ServeError> {
+    /// Lists the keys that start with `prefix` and are live at `now_ms`. Returns `None` if there are more than `max`.
+    pub(super) async fn list(&self, prefix: &Bytes, max: usize, now_ms: u64) -> Result<Option<Vec<Bytes>>, ServeError> {
         let mut keys = Vec::new();
         let mut cursor = None;
         while keys.len() <= max {
@@ -172,8 +172,9 @@ impl Storage {
                 r: Some(Consistency::Quorum),
                 keys_only: true,
             };
-            let page =
-                Box::pin(scan::scan(&self.coordinator, request, self.scope.borrow())).await.map_err(unapplied)?;
+            let page = Box::pin(scan::scan(&self.coordinator, request, now_ms, self.scope.borrow()))
+                .await
+                .map_err(unapplied)?;
             keys.extend(page.items.into_iter().map(|(key, _)| key.0));
             cursor = page.next;
             if cursor.is_none() {
