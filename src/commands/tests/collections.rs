@@ -297,35 +297,3 @@ fn paged_sorted_set_equals_one_value() {
     ];
     compare_with_one_value(("zadd k", " # @"), "zrange k 0 -1 withscores", &templates);
 }
-
-#[test]
-fn zz_measure() {
-    let id = |n: usize| format!("{:036x}", (n as u128).wrapping_mul(0x9e3779b97f4a7c15f39cc0605cedc835));
-    let map: Arc<Map> = Arc::default();
-    fill(&map, "zadd z", 0..100_000, |n| format!("{n} {}", id(n)));
-    fill(&map, "sadd s", 0..100_000, id);
-    fill(&map, "sadd few", 0..10, id);
-    fill(&map, "rpush l", 0..100_000, id);
-    for line in [
-        "zremrangebyscore z -inf 5000",
-        "zremrangebyscore z -inf 50000",
-        "zremrangebyrank z 0 -1001",
-        "ltrim l -1000 -1",
-        "ltrim l 50000 -1",
-        "sintercard 2 s few",
-        &format!("lpos l {}", id(3)),
-        "lpos l x",
-    ] {
-        let started = std::time::Instant::now();
-        let (_, cost) = run_cold(&map, line);
-        let took = started.elapsed();
-        let bytes: usize = map
-            .history
-            .lock()
-            .iter()
-            .map(|(key, _)| 64 + key.len() + map.entries.lock().get(key).map_or(0, |live| live.value.len()))
-            .sum();
-        println!("MEASURE {line:.32}: {cost:?} {bytes} bytes {took:?}");
-        map.roll_back(0);
-    }
-}
