@@ -235,7 +235,7 @@ impl Window {
         }
     }
 
-    /// Fails all queued commands, because nobody is left to receive their replies.
+    /// Fails all queued commands, because the client can no longer receive their replies.
     pub(super) fn reject_queued(&mut self) {
         for sequence in self.oldest..self.next_sequence() {
             if self.slot(sequence).and_then(Slot::queued).is_some() {

@@ -104,9 +104,9 @@ pub struct NodeDetails {
 pub struct QuotaUsage {
     /// The namespace.
     pub namespace: Namespace,
-    /// Its limits and its eviction policy.
+    /// The namespace's limits and eviction policy.
     pub quota: Quota,
-    /// Its live data in the whole cluster.
+    /// The namespace's live data in the whole cluster.
     pub usage: NamespaceUsage,
 }
 

@@ -67,7 +67,7 @@ impl IoPool {
         }));
     }
 
-    /// Takes the oldest job. If there is none, the calling thread no longer counts, and must end.
+    /// Takes the oldest job. If the queue is empty, decrements the thread count, and the calling thread must exit.
     fn next_job(&self) -> Option<Job> {
         let mut state = self.0.state.lock();
         let job = state.queue.pop_front();

@@ -78,7 +78,7 @@ impl Parking {
         if self.parked.get(&session).is_some_and(|parked| parked.lease == lease) {
             return true;
         }
-        // This request may be a delayed one, so whoever expects the waiter's response must learn that it will not come.
+        // This request may be delayed, so the caller that awaits the waiter's response must learn that none will come.
         waiter.respond(Ok(BundleReply::Waiting));
         self.collect(session);
 

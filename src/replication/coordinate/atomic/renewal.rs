@@ -36,7 +36,7 @@ struct HeldLease {
     id: Shared<oneshot::Receiver<u64>>,
     /// The commands that are parked or about to be. Dropping a sender releases its command.
     waiters: BTreeMap<BundleId, oneshot::Sender<Outcome>>,
-    /// Whether the lease must expire, because it may keep a command alive for which nobody waits.
+    /// Whether the lease must expire, because it may keep an abandoned command alive.
     is_abandoned: bool,
 }
 
