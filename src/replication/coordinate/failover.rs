@@ -1,4 +1,4 @@
-//! Decides when to give up on the owner to which a request was forwarded. This applies to the
+//! Decides when to give up on the owner to which a request was forwarded, and which owner is next. This applies to the
 //! [operations on a key](super::forward) and to the bundles of [atomic namespaces](super::atomic).
 //!
 //! A slow response does not show whether the owner is busy or gone, and repeating the request at a busy owner would
@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use smallvec::SmallVec;
 use tokio::time::{Instant, sleep_until};
 
 use crate::membership::members::peers::{CallOptions, PeerError};
@@ -18,6 +19,76 @@ use crate::wire::rpc::Request;
 const PROBE_INTERVAL: Duration = Duration::from_millis(60);
 /// The shortest time between the probes of a long poll. There may be thousands of these requests.
 const POLL_PROBE_INTERVAL: Duration = Duration::from_millis(600);
+
+/// The attempts of one request, which go to its owners in turn.
+#[derive(Debug)]
+pub(super) struct Attempts {
+    /// The owners in the order in which they are tried.
+    owners: SmallVec<[NodeId; 3]>,
+    pub(super) deadline: Instant,
+    /// Whether an owner that answers its probes gets all of the time, because a script would not finish sooner elsewhere.
+    pub(super) may_run_long: bool,
+    /// The time that an attempt needs at least. An owner is not left for one that would have less.
+    pub(super) time_min: Duration,
+    /// The number of attempts so far.
+    started: u8,
+    /// The number of failed attempts that may have had an effect or may still have one.
+    in_doubt: u8,
+}
+
+impl Attempts {
+    pub(super) fn new(owners: SmallVec<[NodeId; 3]>, deadline: Instant) -> Self {
+        Self { owners, deadline, may_run_long: false, time_min: Duration::ZERO, started: 0, in_doubt: 0 }
+    }
+
+    pub(super) fn started(&self) -> u8 {
+        self.started
+    }
+
+    pub(super) fn in_doubt(&self) -> u8 {
+        self.in_doubt
+    }
+
+    /// Returns the owners that have had no attempt.
+    pub(super) fn untried(&self) -> &[NodeId] {
+        self.owners.get(usize::from(self.started)..).unwrap_or_default()
+    }
+
+    /// Replaces the order of the remaining attempts. The owners that have had an attempt are left out.
+    pub(super) fn reorder(&mut self, owners: &[NodeId]) {
+        debug_assert_eq!(self.in_doubt, 0, "a second pass repeats the order of the first");
+        self.owners.truncate(usize::from(self.started));
+        for node in owners {
+            if !self.owners.contains(node) {
+                self.owners.push(*node);
+            }
+        }
+    }
+
+    /// Returns the owner and the time limit of the next attempt, or `None` if no owner or no time is left.
+    ///
+    /// If an attempt is in doubt, each owner is tried a second time, because giving up would leave the client without an
+    /// answer.
+    pub(super) fn start_next(&mut self, now: Instant) -> Option<(NodeId, TimeLimit)> {
+        let started = usize::from(self.started);
+        let passes = if self.in_doubt > 0 { 2 } else { 1 };
+        if started >= passes * self.owners.len() || started > 0 && now >= self.deadline {
+            return None;
+        }
+        self.started += 1;
+
+        let is_last = self.deadline.saturating_duration_since(now) < 2 * self.time_min;
+        let limit =
+            if self.may_run_long || is_last { TimeLimit::Unlimited } else { TimeLimit::HalfUntil(self.deadline) };
+        Some((self.owners[started % self.owners.len()], limit))
+    }
+
+    /// Records that the latest attempt has failed. The last attempt can fail twice: by a timeout, and by its late reply.
+    pub(super) fn record_failure(&mut self, maybe_applied: bool) {
+        debug_assert!(self.started > 0, "a failure follows an attempt");
+        self.in_doubt += u8::from(maybe_applied);
+    }
+}
 
 /// The time that an owner gets for a request, as long as it responds to probes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -158,6 +229,40 @@ mod tests {
             }
         }
         None
+    }
+
+    #[test]
+    fn owners_are_tried_again_only_after_doubt() {
+        let now = Instant::now();
+        for (maybe_applied, expected) in [(false, vec![LOCAL, OWNER]), (true, vec![LOCAL, OWNER, LOCAL, OWNER])] {
+            let mut attempts = Attempts::new([LOCAL, OWNER].into_iter().collect(), now + PROBE_INTERVAL);
+            let mut tried = Vec::new();
+            while let Some((node, _)) = attempts.start_next(now) {
+                tried.push(node);
+                attempts.record_failure(maybe_applied);
+            }
+            assert_eq!(tried, expected);
+        }
+    }
+
+    #[test]
+    fn reordering_skips_tried_owners() {
+        let now = Instant::now();
+        let mut attempts = Attempts::new([LOCAL, OWNER, NodeId(3)].into_iter().collect(), now + PROBE_INTERVAL);
+        attempts.start_next(now);
+        attempts.reorder(&[NodeId(4), LOCAL, OWNER]);
+        assert_eq!(attempts.untried(), [NodeId(4), OWNER]);
+    }
+
+    #[test]
+    fn late_attempt_gets_the_remaining_time() {
+        let now = Instant::now();
+        let deadline = now + 4 * PROBE_INTERVAL;
+        let mut attempts = Attempts::new([LOCAL, OWNER, NodeId(3)].into_iter().collect(), deadline);
+        attempts.time_min = PROBE_INTERVAL;
+        assert_eq!(attempts.start_next(now), Some((LOCAL, TimeLimit::HalfUntil(deadline))));
+        assert_eq!(attempts.start_next(deadline - PROBE_INTERVAL), Some((OWNER, TimeLimit::Unlimited)));
+        assert_eq!(attempts.start_next(deadline), None);
     }
 
     #[test]

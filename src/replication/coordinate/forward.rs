@@ -1,7 +1,6 @@
 //! Lets another owner coordinate a request, and moves on to the next owner if that one fails or falls silent.
-//! [`failover`] decides how long to wait for each owner.
+//! [`failover`] chooses each owner, and decides how long to wait for it.
 
-use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use crate::common::coverage;
@@ -11,7 +10,7 @@ use crate::model::hash::ClusterHash;
 use crate::model::types::{NodeId, TraceId};
 use crate::placement::quorum::Quorum;
 use crate::replication::coordinate::call::{PeerCall, Response};
-use crate::replication::coordinate::failover::{self, Action, TimeLimit, Watchdog};
+use crate::replication::coordinate::failover::{self, Action, Attempts, Watchdog};
 use crate::replication::coordinate::machine::{Event, Step};
 use crate::replication::coordinate::quorum_error;
 use crate::replication::quorum::ReplicaFailure;
@@ -48,52 +47,27 @@ pub(super) enum Forward {
 
 /// The state of forwarding one request.
 pub(super) struct Forwarding {
-    /// The owners in the order in which they are tried.
-    owners: SmallVec<[NodeId; 3]>,
+    /// The number of each attempt is also the sequence number of its reply.
+    attempts: Attempts,
     failover: Failover,
     /// The quorum that errors name.
     needed: Quorum,
     trace: TraceId,
-    deadline: Instant,
-    /// Whether an owner that answers its probes gets all of the time, because a script would not finish sooner elsewhere.
-    pub(super) may_run_long: bool,
-    /// The number of sends so far, which is also the sequence number of the latest one.
-    sends: u8,
     /// The number of sends that have no reply yet.
     outstanding: u8,
-    /// The number of earlier sends that may have had an effect or may still have one.
-    abandoned: u8,
     /// The watchdog of the latest send, or `None` once its owner has replied.
     current: Option<Watchdog>,
     failures: Vec<ReplicaFailure>,
 }
 
 impl Forwarding {
-    pub(super) fn new(
-        owners: SmallVec<[NodeId; 3]>,
-        failover: Failover,
-        needed: Quorum,
-        trace: TraceId,
-        deadline: Instant,
-    ) -> Self {
-        Self {
-            owners,
-            failover,
-            needed,
-            trace,
-            deadline,
-            may_run_long: false,
-            sends: 0,
-            outstanding: 0,
-            abandoned: 0,
-            current: None,
-            failures: Vec::new(),
-        }
+    pub(super) fn new(attempts: Attempts, failover: Failover, needed: Quorum, trace: TraceId) -> Self {
+        Self { attempts, failover, needed, trace, outstanding: 0, current: None, failures: Vec::new() }
     }
 
     /// Returns the attempt number for the latest send.
     pub(super) fn attempt(&self) -> u8 {
-        self.abandoned
+        self.attempts.in_doubt()
     }
 
     /// Handles an event of the operation. The first event must be [`Event::Start`].
@@ -103,7 +77,7 @@ impl Forwarding {
             Event::Response(node, Response::Forwarded { sequence, reply }) => {
                 self.outstanding -= 1;
                 match reply {
-                    reply if sequence == self.sends => self.on_reply(node, reply, step),
+                    reply if sequence == self.attempts.started() => self.on_reply(node, reply, step),
                     Ok(reply) if survives_later_attempts(&reply) => Forward::Finish(Ok(reply)),
                     _ if self.current.is_none() && self.outstanding == 0 => self.give_up(step),
                     _ => Forward::Wait,
@@ -136,7 +110,7 @@ impl Forwarding {
                     if matches!(error, ServeError::Quorum(_)) && !error.is_full() {
                         step.shared.peers.avoid(node);
                     }
-                    let is_in_doubt = self.abandoned > 0 || error.may_have_applied();
+                    let is_in_doubt = self.attempts.in_doubt() > 0 || error.may_have_applied();
                     if self.failover != Failover::Supersede || !is_in_doubt {
                         return Forward::Finish(Err(error));
                     }
@@ -182,41 +156,33 @@ impl Forwarding {
         let maybe_applied = maybe_executed && self.failover != Failover::Repeat;
         self.failures.retain(|failure| failure.node != node);
         self.failures.push(ReplicaFailure { node, reason, maybe_applied });
-        self.abandoned += u8::from(maybe_applied);
+        self.attempts.record_failure(maybe_applied);
         if maybe_applied && self.failover != Failover::Supersede { self.give_up(step) } else { self.try_next(step) }
     }
 
     fn try_next(&mut self, step: &mut Step<'_>) -> Forward {
-        if !self.has_next() || self.sends > 0 && step.now >= self.deadline {
+        let Some((node, limit)) = self.attempts.start_next(step.now) else {
             return if self.outstanding == 0 { self.give_up(step) } else { Forward::Wait };
-        }
+        };
 
-        let node = self.owners[usize::from(self.sends) % self.owners.len()];
-        let remaining = self.deadline.saturating_duration_since(step.now);
-        let limit = if self.may_run_long { TimeLimit::Unlimited } else { TimeLimit::HalfUntil(self.deadline) };
+        let remaining = self.attempts.deadline.saturating_duration_since(step.now);
         let watchdog = Watchdog::new(node, step.shared.id, limit, step.now);
-        self.sends += 1;
         self.outstanding += 1;
         self.current = Some(watchdog);
         let deadline = match self.failover {
             Failover::LeaveToClient => step.now + remaining / 2,
             Failover::Repeat | Failover::Supersede | Failover::LeaveToSender => {
                 set_timer(&watchdog, step);
-                self.deadline
+                self.attempts.deadline
             }
         };
-        Forward::SendTo { node, sequence: self.sends, deadline }
-    }
-
-    /// Checks whether an owner is left to try. If an attempt is in doubt, each owner is tried a second time, because
-    /// giving up would leave the client without an answer.
-    fn has_next(&self) -> bool {
-        usize::from(self.sends) < self.owners.len() * if self.abandoned > 0 { 2 } else { 1 }
+        Forward::SendTo { node, sequence: self.attempts.started(), deadline }
     }
 
     fn give_up(&self, step: &Step<'_>) -> Forward {
         let verb = if self.failover == Failover::Repeat { Verb::Read } else { Verb::Write };
-        Forward::Finish(Err(quorum_error(step.shared, verb, self.needed, [], &self.failures, self.abandoned > 0)))
+        let may_appear = self.attempts.in_doubt() > 0;
+        Forward::Finish(Err(quorum_error(step.shared, verb, self.needed, [], &self.failures, may_appear)))
     }
 }
 

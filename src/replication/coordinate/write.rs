@@ -14,6 +14,7 @@ use crate::common::coverage::Branch;
 use crate::membership::members::peers::unexpected;
 use crate::model::version::Context;
 use crate::replication::coordinate::call::{LocalCall, PeerCall, Response};
+use crate::replication::coordinate::failover::Attempts;
 use crate::replication::coordinate::forward::{Failover, Forward, Forwarding};
 use crate::replication::coordinate::key_write::KeyWrite;
 use crate::replication::coordinate::machine::{Deferred, Event, StateMachine, Status, Step};
@@ -127,8 +128,8 @@ impl QuorumWrite {
             shared.meters.forwarded.increment();
 
             let (needed, trace) = (request.settings.needed[0], request.scope.trace);
-            let forwarding =
-                Forwarding::new(write.other_coordinators(), Failover::LeaveToClient, needed, trace, deadline);
+            let attempts = Attempts::new(write.other_coordinators(), deadline);
+            let forwarding = Forwarding::new(attempts, Failover::LeaveToClient, needed, trace);
             return self.forward(forwarding, Event::Start, step);
         }
 

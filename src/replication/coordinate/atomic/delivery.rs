@@ -1,6 +1,6 @@
 //! Delivers a bundle to a sequencer, and repeats it at another owner if that one fails.
 //!
-//! Owners are ranked by [`fitness`] and abandoned by [`failover`], as for the operations on a single key.
+//! Owners are ranked by [`fitness`], and tried and abandoned by [`failover`], as for the operations on a single key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -23,7 +24,7 @@ use crate::replication::coordinate::atomic::request::{Request, Response};
 use crate::replication::coordinate::atomic::sequencer::Sequencer;
 use crate::replication::coordinate::atomic::storage::Place;
 use crate::replication::coordinate::consensus::{Fitness, fitness};
-use crate::replication::coordinate::failover::{self, TimeLimit};
+use crate::replication::coordinate::failover::{self, Attempts, TimeLimit};
 use crate::replication::coordinate::{Coordinator, is_hopeless};
 use crate::replication::limits;
 use crate::wire::atomic::{Bundle, BundleReply, Relay, Transaction};
@@ -60,19 +61,20 @@ impl Delivery {
     ) -> Result<BundleReply, ServeError> {
         let coordinator = &self.coordinator;
         let mut backoff = Backoff::new(BACKOFF.0, BACKOFF.1);
-        let mut tried = Vec::new();
         let retry_until = deadline.min(Instant::now() + RETRY_TIMEOUTS * coordinator.timeouts.replica);
         let verb = if bundle.may_write() { Verb::Write } else { Verb::Read };
+        let mut attempts = self.plan_attempts(place, bundle, deadline);
         loop {
             let view = coordinator.view();
             place.check(&view)?;
-            let untried = place.owners(&view).read.iter().filter(|node| !tried.contains(*node));
-            let result = match untried.min_by_key(|node| fitness(coordinator, **node)) {
-                Some(node) if view.is_atomic(&place.namespace) => {
-                    tried.push(*node);
-                    self.attempt(place, &view, *node, bundle, deadline).await
-                }
-                _ => Err(ServeError::Unavailable(format!("namespace {} is becoming atomic", place.namespace))),
+            // The previous attempt may have changed this node's opinion of the owners.
+            let mut owners: SmallVec<[NodeId; 3]> = place.owners(&view).read.into();
+            owners.sort_by_key(|node| fitness(coordinator, *node));
+            attempts.reorder(&owners);
+            let next = if view.is_atomic(&place.namespace) { attempts.start_next(Instant::now()) } else { None };
+            let result = match next {
+                Some((node, limit)) => self.attempt(place, &view, node, limit, bundle, deadline).await,
+                None => Err(ServeError::Unavailable(format!("namespace {} is becoming atomic", place.namespace))),
             };
             let error = match result {
                 Ok(reply) => return Ok(reply),
@@ -88,18 +90,30 @@ impl Delivery {
                 return Err(error);
             }
 
-            // Try the next owner at once. After the last one, back off and start another round.
-            let is_candidate = |node: &NodeId| !tried.contains(node) && !coordinator.peer(*node).state().has_failed();
-            let has_candidate = !tried.is_empty() && place.owners(&view).read.iter().any(is_candidate);
+            // Try the next owner at once. After the last one, back off and start another pass.
+            let is_candidate = |node: &NodeId| !coordinator.peer(*node).state().has_failed();
+            let has_candidate = attempts.started() > 0 && attempts.untried().iter().any(is_candidate);
             let delay = if has_candidate { Duration::ZERO } else { backoff.next(&mut coordinator.env.rng("backoff")) };
             if Instant::now() + delay + BACKOFF.0 >= retry_until || coordinator.env.is_stopping() {
                 return Err(error);
             }
             if !has_candidate {
-                tried.clear();
                 sleep(delay).await;
+                attempts = self.plan_attempts(place, bundle, deadline);
             }
         }
+    }
+
+    /// Starts a pass over the owners, with the time limits for a bundle.
+    fn plan_attempts(&self, place: &Place, bundle: &Bundle, deadline: Instant) -> Attempts {
+        let coordinator = &self.coordinator;
+        let owners: SmallVec<[NodeId; 3]> = place.owners(&coordinator.view()).read.into();
+        let has_one_owner = owners.len() == 1;
+        let mut attempts = Attempts::new(owners, deadline);
+        attempts.may_run_long = has_one_owner || bundle.wait.is_some() || self.has_script(bundle);
+        // The response to an abandoned attempt is discarded, so moving on must leave another owner enough time.
+        attempts.time_min = coordinator.timeouts.replica;
+        attempts
     }
 
     /// Sends a bundle to one owner, which may be this node.
@@ -108,19 +122,11 @@ impl Delivery {
         place: &Arc<Place>,
         view: &ClusterView,
         node: NodeId,
+        limit: TimeLimit,
         bundle: &Bundle,
         deadline: Instant,
     ) -> Result<BundleReply, ServeError> {
         let coordinator = &self.coordinator;
-        // The response to an abandoned attempt is discarded, so moving on must leave another owner enough time.
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        let is_last = remaining < 2 * coordinator.timeouts.replica || place.owners(view).read.len() == 1;
-        let limit = if is_last || bundle.wait.is_some() || self.has_script(bundle) {
-            TimeLimit::Unlimited
-        } else {
-            TimeLimit::HalfUntil(deadline)
-        };
-
         if node != coordinator.id {
             return self.call(view, node, bundle.clone(), limit, deadline).await;
         }
@@ -261,7 +267,7 @@ impl Delivery {
 }
 
 fn sequencer_error(view: &ClusterView, node: NodeId, error: PeerError) -> ServeError {
-    let reason = error.reason.prefixed(&format!("the sequencer {} ", view.name_of(node)));
+    let reason = error.reason.prefixed(&format!("sequencer at {}: ", view.name_of(node)));
     if error.maybe_executed { ServeError::uncertain(reason) } else { ServeError::unavailable(reason) }
 }
 

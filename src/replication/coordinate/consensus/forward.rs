@@ -15,6 +15,7 @@ use crate::model::version::RequestId;
 use crate::placement::quorum::Quorum;
 use crate::replication::coordinate::call::{PeerCall, Response};
 use crate::replication::coordinate::consensus::owners::{can_vote, fitness};
+use crate::replication::coordinate::failover::Attempts;
 use crate::replication::coordinate::forward::{Failover, Forward, Forwarding};
 use crate::replication::coordinate::key_queue::{Key, Pending};
 use crate::replication::coordinate::machine::{Event, StateMachine, Status, Step};
@@ -144,8 +145,9 @@ impl Forwarder {
         order.retain(|node| *node != shared.id || can_vote(shared, *node));
         order.sort_by_key(|node| (fitness(shared, *node), !is_owner && view.is_remote(*node)));
         let id = (failover == Failover::Supersede).then(|| shared.next_id());
-        let mut forwarding = Forwarding::new(order, failover, needed, trace, deadline);
-        forwarding.may_run_long = self.operations.iter().any(|pending| shared.has_script(&pending.submission));
+        let mut attempts = Attempts::new(order, deadline);
+        attempts.may_run_long = self.operations.iter().any(|pending| shared.has_script(&pending.submission));
+        let forwarding = Forwarding::new(attempts, failover, needed, trace);
         Ok(Some(Sent { forwarding, id, layout: view.version() }))
     }
 
