@@ -44,6 +44,9 @@ pub const STORE_CLEAN_MIN: u64 = 1024;
 pub const STORE_CLEAN_PIECE: u64 = 256 * 1024;
 /// Maximum number of background log cleaning steps per maintenance interval.
 pub const STORE_CLEAN_PIECES: usize = 64;
+/// Maximum size of the keys and headers that wait in memory to be written to key files. Beyond it, a key file is built by
+/// reading its log file back.
+pub const STORE_PENDING_KEYS_MAX: usize = 16 * 1024 * 1024;
 /// Maximum number of steps per maintenance interval that drop the headers of dead records from the index.
 pub const STORE_COMPACTION_STEPS: usize = 64;
 /// Maximum number of unreadable values whose attempts are counted at the same time.

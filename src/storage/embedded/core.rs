@@ -212,8 +212,10 @@ impl EngineCore {
     /// header from it. The store would then treat the record as intact, although the hash trees count it as unreadable.
     fn remove_key_file(&self, number: u32) {
         let mut index = self.shared.write();
-        let Some(log_file) = index.files.get_mut(&number).filter(|log_file| log_file.has_key_file) else { return };
-        log_file.has_key_file = false;
+        let Some(log_file) = index.files.get_mut(&number) else { return };
+        if log_file.key_file.take().is_none() {
+            return;
+        }
         let name = key_file::name(&log_file.name);
         drop(index);
 

@@ -18,8 +18,9 @@ use crate::storage::embedded::format;
 use crate::storage::embedded::format::{
     DecodedEntry, ENTRY_LEN, EntryCursor, EntryKind, FRAME_HEAD_LEN, FileHead, FrameHead, Framing,
 };
+use crate::storage::embedded::key_file::KeyFile;
 use crate::storage::embedded::table::{EncodedLocation, Key, Row, Table};
-use crate::storage::{ScanFilter, ScanRange, StoreSize, StoredValue};
+use crate::storage::{ScanFilter, ScanRange, StoreSize, StoredValue, limits};
 
 /// The position and checksum of a record's value in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,8 +71,8 @@ pub(crate) struct LogFile {
     live_bytes: u64,
     /// The number of the last valid frame before this file.
     pub(super) follows: u64,
-    /// Whether the file's key file has been written.
-    pub(super) has_key_file: bool,
+    /// `None` if the file must be read back to build its key file.
+    pub(super) key_file: Option<KeyFile>,
 }
 
 /// A frame that has been written but not yet synced.
@@ -112,7 +113,7 @@ pub(super) struct IndexCursor {
 impl LogFile {
     pub(super) fn new(name: String, file: Arc<dyn DiskFile>, head: &FileHead) -> Self {
         let FileHead { framing, follows, .. } = *head;
-        Self { name, file, framing, end: framing.first_frame(), live_bytes: 0, follows, has_key_file: false }
+        Self { name, file, framing, end: framing.first_frame(), live_bytes: 0, follows, key_file: None }
     }
 
     pub(super) fn live_bytes(&self) -> u64 {
@@ -178,6 +179,18 @@ impl Index {
 
         if let Some(log_file) = self.files.get_mut(&file) {
             log_file.end = log_file.end.max(frame_offset + head.length());
+        }
+    }
+
+    /// Adds a frame that has been written at `frame_offset` to the key file of its log file.
+    pub(super) fn collect_keys(&mut self, file: u32, frame_offset: u64, head: &FrameHead, frame: &[u8]) {
+        let key_files = self.files.values().filter_map(|log_file| log_file.key_file.as_ref());
+        let pending_bytes: usize = key_files.map(KeyFile::pending_bytes).sum();
+        let Some(log_file) = self.files.get_mut(&file) else { return };
+        if pending_bytes > limits::STORE_PENDING_KEYS_MAX {
+            log_file.key_file = None;
+        } else if let Some(key_file) = &mut log_file.key_file {
+            key_file.add(frame_offset, head, frame);
         }
     }
 

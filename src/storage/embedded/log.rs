@@ -22,6 +22,7 @@ use crate::storage::embedded::format::{
     Entry, EntryCursor, FIRST_FRAME_OFFSET, FileHead, FrameHead, Framing, Gap, Salt,
 };
 use crate::storage::embedded::index::{Index, IndexCursor, LogFile, Payload, UnsyncedFrame};
+use crate::storage::embedded::key_file::KeyFile;
 use crate::storage::embedded::read_errors::ReadErrors;
 use crate::storage::embedded::sync_mark::SyncMark;
 use crate::storage::embedded::table::Key;
@@ -215,6 +216,7 @@ impl Log {
 
         let index = &mut *shared.write();
         index.apply_frame(file, offset, &head, &frame, Payload::Values { is_checked: options.is_checked });
+        index.collect_keys(file, offset, &head, &frame);
         if options.synced {
             index.unsynced = Vec::new();
         } else {
@@ -294,7 +296,10 @@ impl Log {
 
         let SpareFile { name, file, capacity, is_preallocated } = spare;
         let index = &mut *shared.write();
-        index.files.insert(head.number, LogFile::new(name, file.clone(), &head));
+        let mut log_file = LogFile::new(name, file.clone(), &head);
+        // The frames in memory are sealed for the previous file, so they cannot be copied to this file's key file.
+        log_file.key_file = unsynced.is_empty().then(KeyFile::empty);
+        index.files.insert(head.number, log_file);
         index.unsynced = Vec::new();
 
         let mut end = FIRST_FRAME_OFFSET;

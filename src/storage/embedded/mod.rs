@@ -461,6 +461,12 @@ fn run_maintenance(core: &EngineCore) {
     if let Err(error) = core.poll_loss_markers() {
         tracing::warn!(%error, "failed to check the loss marker; will retry");
     }
+    // On a full disk, the spare files get the free space first.
+    if core.monitor.fault().is_none()
+        && let Err(error) = core.write_collected_keys()
+    {
+        tracing::debug!(%error, "failed to write a key file; will rebuild it from the log");
+    }
     core.retry_failed_reads();
     reclaim_space(core);
     core.recover_from_fault();

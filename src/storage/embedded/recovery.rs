@@ -297,19 +297,16 @@ impl Replay<'_> {
         file: &dyn DiskFile,
         chain: ExpectedFrames<'_>,
     ) -> io::Result<()> {
-        let has_key_file = chain.last.is_some()
-            && key_file::read(disk, name, chain, |offset, head, metadata, headers| {
+        if chain.last.is_some() {
+            let read = key_file::read(disk, name, chain, |offset, head, metadata, headers| {
                 self.index.apply_frame(number, offset, head, metadata, Payload::Headers(headers));
                 self.trailer = Some(head.trailer);
                 self.budget.check(self.index);
-            })
-            .unwrap_or(false);
-
-        if has_key_file {
-            if let Some(log_file) = self.index.files.get_mut(&number) {
-                log_file.has_key_file = true;
+            });
+            if let (Ok(Some(key_file)), Some(log_file)) = (read, self.index.files.get_mut(&number)) {
+                log_file.key_file = Some(key_file);
+                return Ok(());
             }
-            return Ok(());
         }
 
         let mut reader = Reader::salvaging(file)?;
