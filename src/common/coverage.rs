@@ -167,6 +167,10 @@ branches! {
     LogRecordCorrupt,
     /// The cleaner collected live records from an old log file.
     LogRecordsRelocated,
+    /// The cleaner copied a deletion entry, because an older log file may still hold the record.
+    LogDeletionCopied,
+    /// A log file was released before an older one.
+    LogFileBypassed,
     /// A full disk accepted a batch into its reserved space.
     DiskReserveUsed,
     /// A full disk rejected a batch.

@@ -36,10 +36,18 @@ pub const STORE_FILES_SHARE: u64 = 16;
 /// Log cleaning (compaction) starts when the size of the garbage exceeds half the size of the live data plus the size
 /// of this many log files.
 pub const STORE_FILES_SLACK: u64 = 4;
-/// Number of bytes of the oldest log file that are cleaned (compacted) for each byte that a write batch appends.
+/// Number of log files that one burst of cleaning frees.
+pub const STORE_BURST_FILES: u64 = 2;
+/// Maximum number of log files, other than the oldest ones, that are released in one step. Each takes two syncs.
+pub const STORE_BRIDGES_PER_STEP: usize = 4;
+/// Number of bytes that the cleaner copies for each byte that a write batch appends during a burst.
 pub const STORE_CLEAN_SHARE: u64 = 3;
+/// Like [`STORE_CLEAN_SHARE`], for small batches. The higher it is, the fewer new records end up among the survivors.
+pub const STORE_CLEAN_SHARE_MAX: u64 = 7;
 /// Number of bytes that are cleaned with each write batch, in addition to the amount given by [`STORE_CLEAN_SHARE`].
 pub const STORE_CLEAN_MIN: u64 = 1024;
+/// Number of bytes of garbage that the cleaner can skip with the work that it takes to copy one byte.
+pub const STORE_SKIP_DISCOUNT: u64 = 8;
 /// Size of one step of background log cleaning.
 pub const STORE_CLEAN_PIECE: u64 = 256 * 1024;
 /// Maximum number of background log cleaning steps per maintenance interval.

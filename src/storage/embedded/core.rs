@@ -311,7 +311,7 @@ impl EngineCore {
         self.live_target.store(target.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// Writes a batch. If the log needs cleaning, the same frame also carries some live records of the oldest file.
+    /// Writes a batch. If the log needs cleaning, the same frame also carries some live records of an older file.
     fn commit(
         &self,
         log: &mut Log,
@@ -325,10 +325,11 @@ impl EngineCore {
         let reason = match self.monitor.fault() {
             Some(Fault::Full(reason)) => reason,
             _ => {
-                let needs_cleaning = log.needs_cleaning(&self.shared.read());
-                let clean_bytes = limits::STORE_CLEAN_SHARE * format::length(batch.entries()) + limits::STORE_CLEAN_MIN;
-                let relocated =
-                    if needs_cleaning { log.clean(&self.shared, clean_bytes, u64::MAX) } else { Vec::new() };
+                let index = self.shared.read();
+                let needs_cleaning = log.needs_cleaning(&index);
+                let budget = needs_cleaning.then(|| log.cleaning_budget(&index, format::length(batch.entries())));
+                drop(index);
+                let relocated = budget.map_or_else(Vec::new, |bytes| log.clean(&self.shared, bytes, u64::MAX, false));
                 match self.append(log, &relocated, batch, options, Purpose::Records, before_sync) {
                     Err(StoreError::Full(reason)) => reason,
                     result => return result,
@@ -372,6 +373,9 @@ impl EngineCore {
         let is_applied = log.last_frame == trailer.position.commits;
         if is_applied {
             self.record_frame(&trailer);
+            if !relocated.is_empty() {
+                log.cleaner.has_unwritten_deletions = false;
+            }
         }
         written.map_err(|error| {
             let reported = self.report_write_error(&error);
@@ -411,7 +415,7 @@ impl EngineCore {
         // Copy only as much as fits in the current file. If the ends of files were left unused, cleaning could use more
         // space than it frees.
         let space = log.space_in_current();
-        let relocated = log.clean(&self.shared, limits::STORE_CLEAN_PIECE, space);
+        let relocated = log.clean(&self.shared, limits::STORE_CLEAN_PIECE, space, is_full);
         if relocated.is_empty() {
             return Ok(());
         }
@@ -424,7 +428,9 @@ impl EngineCore {
                 .map_err(|error| self.report_write_error(&error))?;
         }
         let options = WriteOptions { synced: self.syncs_every_batch(), is_checked: false };
-        self.append(log, &relocated, Batch::default(), options, Purpose::Maintenance, None)
+        // The reserve is sized for cleaning from the oldest file, so no other victim may use it.
+        let purpose = if is_full { Purpose::Maintenance } else { Purpose::Records };
+        self.append(log, &relocated, Batch::default(), options, purpose, None)
     }
 
     /// Tries to recover from a fault, with exponential backoff. Recovery succeeds once enough spare files have been

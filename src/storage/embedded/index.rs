@@ -20,6 +20,7 @@ use crate::storage::embedded::format::{
 };
 use crate::storage::embedded::key_file::KeyFile;
 use crate::storage::embedded::table::{EncodedLocation, Key, Row, Table};
+use crate::storage::epoch::BatchTrailer;
 use crate::storage::{ScanFilter, ScanRange, StoreSize, StoredValue, limits};
 
 /// The position and checksum of a record's value in the log.
@@ -69,8 +70,12 @@ pub(crate) struct LogFile {
     pub(super) end: u64,
     /// The bytes of live records.
     live_bytes: u64,
+    /// The bytes of deletion entries.
+    deletion_bytes: u64,
     /// The number of the last valid frame before this file.
     pub(super) follows: u64,
+    /// The trailer of the last frame, or `None` if the file has never had a frame.
+    pub(super) last_trailer: Option<BatchTrailer>,
     /// `None` if the file must be read back to build its key file.
     pub(super) key_file: Option<KeyFile>,
 }
@@ -113,7 +118,28 @@ pub(super) struct IndexCursor {
 impl LogFile {
     pub(super) fn new(name: String, file: Arc<dyn DiskFile>, head: &FileHead) -> Self {
         let FileHead { framing, follows, .. } = *head;
-        Self { name, file, framing, end: framing.first_frame(), live_bytes: 0, follows, key_file: None }
+        let end = framing.first_frame();
+        Self { name, file, framing, end, live_bytes: 0, deletion_bytes: 0, follows, last_trailer: None, key_file: None }
+    }
+
+    /// Returns the number of the last frame in this file or before it.
+    pub(super) fn last_frame(&self) -> u64 {
+        self.last_trailer.map_or(self.follows, |trailer| trailer.position.commits)
+    }
+
+    /// Drops the frames from offset `end` on, which have been copied to the next file. `last_frame` precedes them.
+    pub(super) fn end_at(&mut self, end: u64, last_frame: u64) {
+        self.end = end;
+        self.deletion_bytes = self.deletion_bytes.min(end - self.framing.first_frame());
+        self.key_file = None;
+        if let Some(trailer) = &mut self.last_trailer {
+            trailer.position.commits = last_frame;
+        }
+    }
+
+    /// Returns an upper bound for the bytes of the file's deletion entries. They count as garbage.
+    pub(super) fn deletion_bytes(&self) -> u64 {
+        self.deletion_bytes
     }
 
     pub(super) fn live_bytes(&self) -> u64 {
@@ -161,6 +187,7 @@ impl Index {
         if matches!(payload, Payload::Values { .. }) {
             self.cache.prefetch(std::iter::from_fn(|| ahead.next(metadata)).map(|entry| (entry.bucket, entry.key)));
         }
+        let mut deletion_bytes = 0;
         while let Some(entry) = entries.next(metadata) {
             let (value, header) = match &mut payload {
                 Payload::Values { is_checked } => {
@@ -171,7 +198,10 @@ impl Index {
             };
 
             match entry.kind {
-                EntryKind::Deleted => self.remove(entry.bucket, entry.key),
+                EntryKind::Deleted => {
+                    deletion_bytes += (ENTRY_LEN + entry.key.len()) as u64;
+                    self.remove(entry.bucket, entry.key);
+                }
                 EntryKind::Value => self.put((file, frame_offset), &entry, value, header.unwrap_or_default()),
                 EntryKind::Lost => self.put((file, frame_offset), &entry, None, &[]),
             }
@@ -179,6 +209,8 @@ impl Index {
 
         if let Some(log_file) = self.files.get_mut(&file) {
             log_file.end = log_file.end.max(frame_offset + head.length());
+            log_file.deletion_bytes += deletion_bytes;
+            log_file.last_trailer = Some(head.trailer);
         }
     }
 

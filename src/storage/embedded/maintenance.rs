@@ -89,7 +89,7 @@ impl EngineCore {
     pub(super) fn trim(&self) -> io::Result<()> {
         let sealed: Vec<u32> = self.shared.read().files.keys().rev().skip(1).copied().collect();
         for number in sealed {
-            let Some((file, end)) = self.file_to_trim(&self.writer(), number) else { continue };
+            let Some((file, mut end)) = self.file_to_trim(&self.writer(), number) else { continue };
             let mut length = file.length()?;
             if length <= 2 * end {
                 continue;
@@ -98,9 +98,9 @@ impl EngineCore {
             while length > end {
                 // The lock keeps the file from being reused. Truncating in steps limits how long writes wait.
                 let log = self.writer();
-                if self.file_to_trim(&log, number).is_none() {
-                    break;
-                }
+                let Some((_, current_end)) = self.file_to_trim(&log, number) else { break };
+                // The file may have got a bridge in the meantime.
+                end = current_end;
                 length = length.saturating_sub(limits::STORE_TRIM_PIECE).max(end);
                 file.truncate(length)?;
                 MutexGuard::unlock_fair(log);
@@ -143,7 +143,10 @@ impl EngineCore {
         self.write_collected_keys()?;
         while let Some((number, name, file, chain)) = self.next_without_key_file() {
             let key_file = key_file::rebuild(&*self.disk, &name, &*file, chain)?;
-            if let Some(log_file) = self.shared.write().files.get_mut(&number) {
+            // Start over if the file has got a bridge in the meantime.
+            let mut index = self.shared.write();
+            let is_current = last_frame(&index, number) == chain.last;
+            if let Some(log_file) = index.files.get_mut(&number).filter(|_| is_current) {
                 log_file.key_file = Some(key_file);
             }
         }
@@ -159,6 +162,11 @@ impl EngineCore {
             ExpectedFrames { framing: log_file.framing, follows: log_file.follows, last: Some(next.follows), evidence };
         Some((*number, log_file.name.clone(), log_file.file.clone(), chain))
     }
+}
+
+/// Returns the number of the frame with which a sealed file ends, according to the next file.
+fn last_frame(index: &Index, number: u32) -> Option<u64> {
+    index.files.range(number + 1..).next().map(|(_, next)| next.follows)
 }
 
 /// Creates a file of zeros. It syncs in small steps, so that it never delays a sync of the log for long.

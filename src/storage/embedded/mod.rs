@@ -1,8 +1,8 @@
 //! The embedded engine: an append-only log in reusable files, with an in-memory index of all keys.
 //!
 //! Each batch becomes one frame. The frame is appended to the newest file, synced if [`Durability`] requires it, and
-//! only then applied to the index. With each batch, a cleaner copies a few live records from the oldest file to the
-//! newest, until the oldest file can be reused. `docs/design/stored-form.md` explains the design and the format.
+//! only then applied to the index. When there is enough garbage, each batch also carries live records from an older file,
+//! until that file can be reused. `docs/design/stored-form.md` explains the design and the format.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -10,7 +10,7 @@
 //! | `disk` | the file system interface, which simulations replace |
 //! | `format` | the encoding of file heads and frames |
 //! | `index`, `table` | the location and header of each record |
-//! | `log`, `clean`, `maintenance`, `space` | appending, cleaning, spare files and the disk space policy |
+//! | `log`, `clean`, `release`, `maintenance`, `space` | appending, cleaning, spare files and the disk space policy |
 //! | `open`, `recovery`, `walk`, `key_file`, `sync_mark` | recovery at startup |
 //! | `budget` | enforcement of the memory limit |
 //! | `read_errors` | the decision whether an unreadable value is lost |
@@ -32,6 +32,7 @@ mod migration;
 pub(crate) mod open;
 mod read_errors;
 pub(crate) mod recovery;
+mod release;
 mod space;
 pub(crate) mod sync_mark;
 mod table;
@@ -129,6 +130,13 @@ impl Embedded {
         scope.spawn("store.keeper", maintain(Arc::downgrade(&core), scope.clone()));
         let readers = IoPool::new(&scope, limits::STORE_READ_THREADS);
         Self { core, readers, scope: Arc::new(StopOnDrop(scope)) }
+    }
+
+    /// Keeps new log files at the minimum length, so that a small store has as many files as a large one.
+    #[cfg(test)]
+    pub(crate) fn keep_files_short(&self) {
+        let mut log = self.core.writer();
+        log.file_max = log.file_min;
     }
 
     pub(super) fn buckets(&self) -> Partitions {
