@@ -227,7 +227,7 @@ impl Env {
     }
 
     /// Checks whether tasks have recently had to wait for a core. Larger batches then save more time than it takes to
-    /// collect them. The delay is measured by [`Self::blocking`], which the embedded engine calls for every write.
+    /// collect them. The delay is measured by [`Self::blocking`], which the storage engines call as they write.
     pub fn is_cpu_bound(&self) -> bool {
         self.world.is_cpu_bound(Duration::from_micros(self.scheduling_delay_us.load(Ordering::Relaxed)))
     }

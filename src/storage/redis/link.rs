@@ -201,6 +201,8 @@ pub(super) struct Link {
     pub(super) session: Mutex<Option<Session>>,
     /// Serializes writes.
     pub(super) write_lock: tokio::sync::Mutex<()>,
+    /// The number of batches that callers have started to write.
+    pub(super) batches: AtomicU64,
     /// The capacity of each session's write cache.
     pub(super) cache_bytes: usize,
     /// Held during a handshake, so that concurrent callers share one handshake.

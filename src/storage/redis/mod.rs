@@ -35,6 +35,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join;
 use tokio::time::MissedTickBehavior;
 
 use crate::common::env::{Env, StopOnDrop};
@@ -57,6 +58,8 @@ const RISKS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The number of sessions that one call may use. A call tries the current session, and retries in a new session if the
 /// current session turns out to be stale.
 const SESSIONS_PER_CALL: usize = 2;
+/// One in this many batches measures the load of the node.
+const BATCHES_PER_LOAD_SAMPLE: u64 = 8;
 /// The number of bytes that the server sends of each record in a scan of headers. Nearly all headers are shorter.
 const HEADER_PREFIX_BYTES: usize = 512;
 
@@ -135,7 +138,8 @@ impl Redis {
         headers: &[usize],
         options: WriteOptions,
     ) -> Result<(), StoreError> {
-        let written = self.link.write(Some(epoch), &batch, options.is_checked).await;
+        let write = self.link.write(Some(epoch), &batch, options.is_checked);
+        let (written, ()) = join(write, self.link.sample_load()).await;
         if matches!(written, Err(StoreError::Full(_)))
             && let Some(slot) = self.find_deleted(&batch, headers).await?
         {
@@ -235,6 +239,14 @@ impl Redis {
 }
 
 impl Link {
+    /// Keeps [`Env::is_cpu_bound`] up to date, which makes a busy node collect larger batches. That measurement needs
+    /// blocking jobs, and this engine has none of its own.
+    async fn sample_load(&self) {
+        if self.batches.fetch_add(1, Ordering::Relaxed).is_multiple_of(BATCHES_PER_LOAD_SAMPLE) {
+            self.env.blocking(|| ()).await;
+        }
+    }
+
     /// Reads the records that are not cached, and verifies the sentinel even if all of them are.
     async fn get_many(&self, storage_keys: &[StorageKey]) -> Result<Vec<StoredValue>, StoreError> {
         let _call = self.monitor.begin();

@@ -83,6 +83,7 @@ pub(super) async fn open(
         had_unclean_shutdown: matches!(&state, PositionFileState::Valid(saved) if !saved.clean),
         session: Mutex::new(None),
         write_lock: tokio::sync::Mutex::new(()),
+        batches: AtomicU64::new(0),
         cache_bytes: config.cache_bytes,
         state: tokio::sync::Mutex::new(connection_state),
     };

@@ -1,10 +1,12 @@
 //! Tests against a real Redis server: the conformance suite, flushes, crashes, rollbacks and limits.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use crate::common::env::Env;
+use crate::common::env::{Env, World};
 use crate::model::types::Epoch;
 use crate::storage::contract::{eventually, get, identity, put, storage_key};
 use crate::storage::redis::Redis;
@@ -37,6 +39,30 @@ async fn redis_engine_passes_contract() {
     let Some(server) = TestServer::start(&[]).await else { return };
     contract::check_reopening(|| server.open()).await;
     contract::check(&server.open().await).await;
+}
+
+/// Counts the blocking jobs, each of which measures whether the node is CPU-bound.
+#[derive(Default)]
+struct CountingWorld(AtomicU64);
+
+impl World for CountingWorld {
+    fn blocking(&self, job: Box<dyn FnOnce() + Send + 'static>) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+        job();
+    }
+}
+
+#[tokio::test]
+async fn writes_measure_the_load_of_the_node() {
+    let Some(server) = TestServer::start(&[]).await else { return };
+    let world = Arc::new(CountingWorld::default());
+    let config = StoreConfig::Redis(server.config());
+    let engine = Engine::open(&config, &identity("n1"), &Env::new(world.clone())).await.unwrap().0;
+    let before = world.0.load(Ordering::Relaxed);
+    for _ in 0..10 * super::BATCHES_PER_LOAD_SAMPLE {
+        assert!(write_succeeds(&engine, "a").await);
+    }
+    assert!(world.0.load(Ordering::Relaxed) - before >= 10);
 }
 
 #[tokio::test]
