@@ -15,6 +15,8 @@ mod idle;
 mod jobs;
 #[cfg(feature = "server")]
 mod pool;
+#[cfg(feature = "cli")]
+mod threads;
 #[cfg(feature = "server")]
 mod workers;
 
@@ -33,6 +35,8 @@ pub use jobs::{JobStatus, pause, run_concurrently, track, wait_idle};
 pub(crate) use pool::IoPool;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+#[cfg(feature = "cli")]
+pub(crate) use threads::BlockingThreads;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
