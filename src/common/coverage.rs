@@ -179,6 +179,8 @@ branches! {
     DiskFaultRecovered,
     /// A node at its memory limit rejected a new key.
     OutOfMemoryRejected,
+    /// A read proceeded although the node had no memory for it.
+    ReadWithoutMemory,
 /// A cache evicted a key.
 KeyEvicted,
 }

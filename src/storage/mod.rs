@@ -475,6 +475,11 @@ impl Engine {
         }
     }
 
+    /// Returns the memory that reading a record takes, or zero if the engine cannot know that in advance.
+    pub(crate) fn bytes_to_read(&self, storage_key: &StorageKey) -> usize {
+        if let Self::Embedded(engine) = self { engine.record_bytes(storage_key) } else { 0 }
+    }
+
     /// Checks whether [`Engine::get_for_update`] would have to ask a server for this record.
     #[cfg_attr(not(feature = "redis"), expect(unused_variables, reason = "only the Redis engine has a server"))]
     pub(crate) fn needs_round_trip(&self, storage_key: &StorageKey) -> bool {

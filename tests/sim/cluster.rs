@@ -149,15 +149,20 @@ pub(crate) struct Host {
     is_memory_low: Arc<AtomicBool>,
 }
 
+/// Returns a probe with a limit of 1,000 MiB, which measures `low_used_mib` while `is_low` is set.
+fn memory_probe(is_low: &Arc<AtomicBool>, low_used_mib: u64) -> MemoryProbe {
+    let is_low = is_low.clone();
+    MemoryProbe::new(move || {
+        let used_mib = if is_low.load(Ordering::Relaxed) { low_used_mib } else { 100 };
+        Some(MemoryUsage { used: used_mib << 20, limit: 1_000 << 20 })
+    })
+}
+
 impl Host {
     fn new(seed: [u8; 32], limits_memory: bool) -> Self {
         let (disk, is_memory_low) = (Disk::new(seed), Arc::new(AtomicBool::new(false)));
         if limits_memory {
-            let is_low = is_memory_low.clone();
-            disk.set_memory_probe(MemoryProbe::new(move || {
-                let used_mib = if is_low.load(Ordering::Relaxed) { 940 } else { 100 };
-                Some(MemoryUsage { used: used_mib << 20, limit: 1_000 << 20 })
-            }));
+            disk.set_memory_probe(memory_probe(&is_memory_low, 940));
         }
         Self { disk, files: TempDir::new().unwrap(), skew_ms: 0, is_memory_low }
     }
@@ -438,6 +443,10 @@ impl Cluster {
         };
         let node = Node::start(parts, &world.env()).await.map_err(|error| self.exit(number, &world, error))?;
         node.make_atomic(self.setup.atomic.clone());
+        if let Some(host) = self.hosts.get(&number).filter(|_| self.setup.limits_memory) {
+            // A node with low memory has no headroom for requests.
+            node.limit_memory(memory_probe(&host.is_memory_low, 1_000));
+        }
         let prefixes = self.setup.namespaces.iter().map(|(name, _)| (format!("{name}:"), name.clone())).collect();
         let settings = dynamomini::resp::Settings {
             // Like the daemon, set the address: a node that has yet to join is not in the layout.

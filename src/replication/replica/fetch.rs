@@ -73,23 +73,33 @@ impl Replica {
         deadline: Instant,
     ) -> Vec<Result<Fetched, ServeError>> {
         let tickets: SmallVec<[Ticket; 1]> = keys.iter().map(|key| self.acceptor.ticket(key)).collect();
-        let records = match self.fetch_stored(keys.clone(), Some(deadline)).await {
-            Ok(records) => records,
-            Err(error) => return keys.iter().map(|_| Err(error.clone())).collect(),
-        };
+        let mut outcomes = Vec::with_capacity(keys.len());
+        loop {
+            let done = outcomes.len();
+            let records = match self.fetch_some(&keys[done..], deadline).await {
+                Ok(records) => records,
+                Err(error) => {
+                    outcomes.resize_with(keys.len(), || Err(error.clone()));
+                    return outcomes;
+                }
+            };
 
-        // Read the catalog after the records. If records were deleted because their namespace was dropped, the catalog
-        // then shows the drop.
-        let catalog = self.trees.catalog();
-        let to_fetched = |((key, mut stored), ticket): ((&StorageKey, StoredValue), Ticket)| {
-            check_keyspace(&catalog, &key.key)?;
-            if let Some(record) = stored.value.as_ref().filter(|_| !stored.is_checked) {
-                self.verify(&key.key, record)?;
-                stored.is_checked = true;
+            // Read the catalog after the records. If records were deleted because their namespace was dropped, the
+            // catalog then shows the drop.
+            let catalog = self.trees.catalog();
+            let to_fetched = |((key, mut stored), ticket): ((&StorageKey, StoredValue), &Ticket)| {
+                check_keyspace(&catalog, &key.key)?;
+                if let Some(record) = stored.value.as_ref().filter(|_| !stored.is_checked) {
+                    self.verify(&key.key, record)?;
+                    stored.is_checked = true;
+                }
+                Ok(self.to_fetched(key, stored, *ticket, options)?.fetched)
+            };
+            outcomes.extend(keys[done..].iter().zip(records).zip(&tickets[done..]).map(to_fetched));
+            if outcomes.len() == keys.len() {
+                return outcomes;
             }
-            Ok(self.to_fetched(key, stored, ticket, options)?.fetched)
-        };
-        keys.iter().zip(records).zip(tickets).map(to_fetched).collect()
+        }
     }
 
     /// Checks whether the keys with a prefix in a partition count towards a quorum. Call this before and after the read.

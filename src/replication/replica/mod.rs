@@ -67,6 +67,7 @@ use tracing::Instrument;
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::{Env, millis};
+use crate::common::headroom::Headroom;
 use crate::model::record::{self, RecordError};
 use crate::model::types::{Bucket, Epoch, NodeId, PartitionId};
 use crate::model::version::{Ballot, Clock, Dot, RequestId, Siblings};
@@ -121,6 +122,8 @@ pub(crate) struct Replica {
     last_seen_writes: Arc<LastSeenWrites>,
     usage: Arc<UsageTable>,
     fence_count: Arc<AtomicU64>,
+    /// The free memory of the whole node.
+    pub(crate) headroom: Arc<Headroom>,
 }
 
 /// The settings of a [`Replica`].
@@ -201,6 +204,7 @@ impl Replica {
             last_seen_writes: Arc::default(),
             usage,
             fence_count: Arc::default(),
+            headroom: Arc::default(),
         }
     }
 
@@ -413,9 +417,10 @@ impl Replica {
             return Ok(records);
         }
 
-        let (reply, response) = oneshot::channel();
-        let read = QueuedRead { storage_keys, queued_at: Instant::now(), deadline, reply };
-        let result = async {
+        let result = async move {
+            let _memory = self.reserve_for_read(&storage_keys, deadline).await?;
+            let (reply, response) = oneshot::channel();
+            let read = QueuedRead { storage_keys, queued_at: Instant::now(), deadline, reply };
             self.reads.send(read).await.map_err(|_| shutting_down())?;
             response.await.map_err(|_| shutting_down())?
         };
