@@ -16,6 +16,8 @@ use crate::wire::rpc::check_value;
 
 /// The size above which a collection is stored in pages, if the storage has them.
 const INLINE_BYTES_MAX: usize = 4096;
+/// The memory that a command takes for each argument, such as a key's state and its part of the reply.
+const ARGUMENT_MEMORY: usize = 256;
 
 /// Runs the commands of one transaction, which all see the same current time.
 #[derive(Debug, Clone)]
@@ -41,11 +43,19 @@ impl<S: Storage> Executor<S> {
     /// Runs a command. An error leaves all keys unchanged.
     pub(super) fn run(&mut self, command: &Command, args: &[Bytes]) -> CommandResult {
         debug_assert!(command.accepts_arity(args.len()), "the caller checks the arity");
+        let is_removal = command.access == KeyAccess::Write && !command.has(Flag::AddsData);
+        self.storage.begin_command(is_removal);
+        // All keys of a blocking command stay in memory while it waits, although it removes from only one.
+        if (!is_removal || command.is_blocking()) && !self.storage.reserve(args.len() * ARGUMENT_MEMORY) {
+            // The sequencer replaces this error with the reason.
+            return Err(CommandError::values_too_large());
+        }
+
         let savepoint = self.storage.savepoint();
         let result = self.evaluate(command, args);
         if result.is_err() {
             self.storage.roll_back(&savepoint);
-        } else if command.access == KeyAccess::Write && !command.has(Flag::AddsData) {
+        } else if is_removal {
             // As in Redis, the kind of a command decides. A removal can enlarge the stored form, because it may
             // divide a collection into pages or copy the remaining members, but it is the only way to make room.
             self.storage.exempt_from_limits(&savepoint);

@@ -130,7 +130,9 @@ fn transact_on_key(
 fn run_on_draft(executor: &mut Executor<AllKeys>, args: &[Bytes]) -> Reply {
     let savepoint = executor.storage.savepoint();
     let reply = Reply::from(table::find_forwarded(args).and_then(|command| executor.run(command, args)));
-    if reply.size() > limits::REDIS_TRANSACTION_REPLY_MAX {
+    let size = reply.size();
+    // If the storage has failed, the sequencer replaces this error with the reason.
+    if size > limits::REDIS_TRANSACTION_REPLY_MAX || !executor.storage.reserve(size) {
         executor.storage.roll_back(&savepoint);
         return Reply::Error(envelope::replies_too_large());
     }

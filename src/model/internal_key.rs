@@ -60,6 +60,17 @@ pub trait PageSource: std::fmt::Debug + Send + Sync {
     /// collection must be discarded.
     fn report_unusable_page(&self);
 
+    /// Reserves memory until the current command ends. If this returns false, the transaction has failed, and everything
+    /// that it has computed must be discarded.
+    fn reserve(&self, _bytes: usize) -> bool {
+        true
+    }
+
+    /// Like [`Self::reserve`], for a copy of a member.
+    fn reserve_copy(&self, _bytes: usize) -> bool {
+        true
+    }
+
     /// Checks whether the reader has had to wait for pages so often that it should request more than it needs now.
     fn is_reading_ahead(&self) -> bool {
         false

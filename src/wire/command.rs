@@ -108,7 +108,7 @@ pub trait Store: PageSource {
     /// Returns the number of misses so far.
     fn misses(&self) -> usize;
 
-    /// Checks whether the transaction has failed, because it has changed too much or has found a corrupt page.
+    /// Checks whether the transaction has failed, because it has exceeded a limit or has found a corrupt page.
     fn has_failed(&self) -> bool;
 
     /// Returns the point to which [`Self::roll_back`] can return.
@@ -116,6 +116,10 @@ pub trait Store: PageSource {
 
     /// Undoes the writes since a savepoint.
     fn roll_back(&self, savepoint: usize);
+
+    /// Declares that the previous command has freed its memory. A command that only removes data runs even if memory is
+    /// short.
+    fn begin_command(&self, _is_removal: bool) {}
 
     /// Declares that the writes since a savepoint must succeed even if the namespace or its owners are full.
     fn exempt_from_limits(&self, savepoint: usize);

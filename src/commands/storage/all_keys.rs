@@ -97,6 +97,14 @@ impl Storage for AllKeys {
         self.store.has_failed()
     }
 
+    fn begin_command(&self, is_removal: bool) {
+        self.store.begin_command(is_removal);
+    }
+
+    fn reserve(&self, bytes: usize) -> bool {
+        self.store.reserve(bytes)
+    }
+
     fn exempt_from_limits(&self, savepoint: &usize) {
         self.store.exempt_from_limits(*savepoint);
     }

@@ -62,6 +62,12 @@ pub(super) trait Storage: Clone + 'static {
         false
     }
 
+    fn begin_command(&self, _is_removal: bool) {}
+
+    fn reserve(&self, _bytes: usize) -> bool {
+        true
+    }
+
     fn exempt_from_limits(&self, _savepoint: &Self::Savepoint) {}
 
     fn release_after(&self, _savepoint: &Self::Savepoint) {}

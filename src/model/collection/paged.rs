@@ -147,7 +147,7 @@ pub(super) enum Method<'a> {
 pub(super) struct Paged {
     pub(super) header: Header,
     key: Bytes,
-    source: Arc<dyn PageSource>,
+    pub(super) source: Arc<dyn PageSource>,
     root: OnceLock<Option<Root>>,
     /// The pages that must be stored together with the header, if this collection is the result of a change.
     pub(super) unsaved: Pages,

@@ -406,15 +406,25 @@ impl Batch {
         // After a miss, the outcome is meaningless.
         let failure = draft.batch.failure.take();
         let has_miss = draft.misses() > baseline.misses;
-        if has_miss && draft.batch.loaded_bytes <= Knob::TransactionSize.size(limits::ATOMIC_LOADED_BYTES_MAX) {
+        let held = draft.batch.held();
+        let has_memory = draft.batch.memory.admit_transaction(held);
+        if has_miss
+            && has_memory
+            && draft.batch.loaded_bytes <= Knob::TransactionSize.size(limits::ATOMIC_LOADED_BYTES_MAX)
+        {
             return Err(Attempt::Paused(Pause::Load { required: draft.batch.needs.keys.len() }));
         }
 
         // A transaction that reaches a limit gets the next batch to itself, and fails only if it reaches the limit there.
         let shares_read_limit = has_miss && self.work.completed > 0;
         let shares_write_limit = failure == Some(Failure::TooLarge) && baseline.has_changes;
-        if shares_read_limit || shares_write_limit {
+        let lacks_memory = !has_memory || failure == Some(Failure::OutOfMemory);
+        if shares_read_limit || shares_write_limit || lacks_memory && self.work.completed > 0 {
             return Err(Attempt::Paused(Pause::Done));
+        }
+        if lacks_memory {
+            self.is_closed = true;
+            return Err(Attempt::failed(Failure::OutOfMemory.into()));
         }
         if has_miss {
             self.is_closed = true;

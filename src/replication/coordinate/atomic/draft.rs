@@ -9,11 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::common::headroom::Headroom;
 use crate::common::knobs::Knob;
 use crate::common::meter::quantity;
 use crate::model::collection;
 use crate::model::internal_key::{self, InternalKey, PageSource};
 use crate::model::version::{RequestId, Stamp};
+use crate::replication::coordinate::atomic::memory::{BatchMemory, Held};
 use crate::replication::coordinate::atomic::register::{self, Entries, Register};
 use crate::replication::limits;
 use crate::replication::replica::quota::QuotaCheck;
@@ -65,10 +67,17 @@ pub(super) struct BatchState {
     pub(super) failure: Option<Failure>,
     /// The size of the records that were loaded for this batch.
     pub(super) loaded_bytes: usize,
+    pub(super) memory: BatchMemory,
     /// The root keys of the collections that this batch may have deleted.
     pub(super) orphans: BTreeSet<Bytes>,
     /// The user's keys that this batch has read, if their access times matter.
     pub(super) reads: Option<Vec<Bytes>>,
+}
+
+impl BatchState {
+    pub(super) fn held(&self) -> Held {
+        Held { requested_records: self.needs.keys.len(), changed_bytes: self.changes.bytes() }
+    }
 }
 
 /// The state of the current transaction, which runs again after each miss. All runs get the same seed and the same
@@ -121,6 +130,8 @@ impl Needs {
 pub(super) enum Failure {
     TooLarge,
     TooManyRewrites,
+    TooManyCopies,
+    OutOfMemory,
     CorruptPage,
 }
 
@@ -136,6 +147,13 @@ impl From<Failure> for ServeError {
                  whole string; split the transaction",
                 quantity::bytes(limits::ATOMIC_WRITTEN_BYTES_MAX)
             )),
+            Failure::TooManyCopies => Self::transaction_too_large(&format!(
+                "return more than {} of members; request fewer",
+                quantity::bytes(limits::ATOMIC_LOADED_BYTES_MAX as u64)
+            )),
+            Failure::OutOfMemory => Self::transaction_too_large(
+                "need more memory than the node can spare; split it, or raise the memory limit",
+            ),
             Failure::CorruptPage => {
                 Self::Invalid("a page of the collection is missing or corrupt; delete the key".to_owned())
             }
@@ -218,6 +236,15 @@ impl DraftState {
             } else {
                 recent
             };
+        }
+    }
+
+    /// Frees the cache if the node could not spare its memory. Call this only between batches.
+    pub(super) fn drop_cache_if_short(&mut self, headroom: &Headroom) {
+        let bytes = self.recent.bytes() + self.older.bytes();
+        if bytes > CACHE_GENERATION_BYTES / 8 && !headroom.fits(bytes, usize::MAX) {
+            self.recent = Entries::default();
+            self.older = Entries::default();
         }
     }
 
@@ -473,6 +500,26 @@ impl PageSource for Draft {
         }
     }
 
+    fn reserve(&self, bytes: usize) -> bool {
+        let batch = &mut self.lock().batch;
+        let held = batch.held();
+        let fits = batch.memory.reserve_for_command(held, bytes);
+        if !fits {
+            batch.failure.get_or_insert(Failure::OutOfMemory);
+        }
+        fits
+    }
+
+    fn reserve_copy(&self, bytes: usize) -> bool {
+        let mut state = self.lock();
+        if !state.batch.memory.count_copy(bytes) {
+            state.batch.failure.get_or_insert(Failure::TooManyCopies);
+            return false;
+        }
+        drop(state);
+        self.reserve(bytes)
+    }
+
     fn is_reading_ahead(&self) -> bool {
         self.lock().batch.transaction.earlier_runs >= RUNS_BEFORE_READ_AHEAD
     }
@@ -531,6 +578,10 @@ impl Store for Draft {
 
     fn roll_back(&self, savepoint: usize) {
         self.lock().roll_back(savepoint);
+    }
+
+    fn begin_command(&self, is_removal: bool) {
+        self.lock().batch.memory.begin_command(is_removal);
     }
 
     fn exempt_from_limits(&self, savepoint: usize) {

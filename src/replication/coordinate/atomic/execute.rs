@@ -42,6 +42,7 @@ impl Environment {
     /// Runs a transaction. Returns `None` if it is a blocking command that must wait. The result is meaningless if the
     /// draft has had a miss.
     pub(super) fn execute(&self, transaction: &Transaction, seed: u64, has_blocked: bool) -> Option<Outcome> {
+        self.draft.lock().batch.memory.begin_transaction();
         let outcome = match transaction {
             Transaction::Commands { .. }
             | Transaction::KeyCommand(..)
@@ -161,6 +162,7 @@ impl Environment {
         if header.count > limits::COLLECTION_MEMBERS_MAX {
             return Err(too_large(collection::CollectionError::Members(header.count)));
         }
+        self.draft.begin_command(false);
         let value = EncodedValue::open(header, key.0.clone(), self.draft.clone()).read().encode().map_err(too_large)?;
         Ok(Output::Entry(Entry { value: Some(Blob(value)), ..entry }))
     }

@@ -10,8 +10,8 @@
 //! 4. [`storage`] later stores the changes as ordinary records.
 //!
 //! [`native`], [`backup`] and [`load`] turn other requests into transactions. [`before_images`] keeps the old values that
-//! backups read, and [`leases`] has the steps of restores and imports. [`space`] protects owners that are full, and
-//! [`sweep`] deletes unused internal records.
+//! backups read, and [`leases`] has the steps of restores and imports. [`space`] protects owners that are full,
+//! [`memory`] reserves the memory of a batch, and [`sweep`] deletes unused internal records.
 
 mod backup;
 mod batch;
@@ -21,6 +21,7 @@ mod draft;
 mod execute;
 mod leases;
 mod load;
+mod memory;
 mod native;
 mod parking;
 mod register;

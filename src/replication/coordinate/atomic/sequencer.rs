@@ -20,7 +20,8 @@ use crate::model::types::NodeId;
 use crate::replication::coordinate::atomic::batch::{Batch, Pause};
 use crate::replication::coordinate::atomic::draft::{Draft, DraftState};
 use crate::replication::coordinate::atomic::execute::Environment;
-use crate::replication::coordinate::atomic::register::Register;
+use crate::replication::coordinate::atomic::memory::BatchMemory;
+use crate::replication::coordinate::atomic::register::{self, Register};
 use crate::replication::coordinate::atomic::request::Request;
 use crate::replication::coordinate::atomic::space::{Space, SpaceMonitor};
 use crate::replication::coordinate::atomic::storage::{CONCURRENT_READS, Place, Storage};
@@ -160,6 +161,7 @@ impl Sequencer {
         let started = Instant::now();
         let meters = self.coordinator.meters.clone();
         let result = self.run_batch().await;
+        self.draft.lock().batch.memory = BatchMemory::default();
         if result.is_err() {
             // Without the register, nothing is known about the other keys.
             self.context = None;
@@ -273,6 +275,7 @@ impl Sequencer {
     /// Ends a batch whose register was chosen or confirmed, and schedules the work that follows from it.
     fn commit_draft(&mut self, storage: &Storage) {
         let batch = self.draft.lock().commit();
+        self.draft.lock().drop_cache_if_short(&self.coordinator.replica.headroom);
 
         // A quota is enforced with the counts of the records, so they should not lag.
         let mut due = Instant::now() + if batch.quota.is_some() { Duration::ZERO } else { APPLY_DELAY };
@@ -313,6 +316,7 @@ impl Sequencer {
         let growth_quota = quota.clone().filter(QuotaCheck::limits_growth);
         self.draft.lock().begin(now_ms, growth_quota, view.catalog().quota(&place.namespace).eviction.is_lru());
 
+        self.draft.lock().batch.memory = BatchMemory::new(coordinator.replica.headroom.clone());
         self.batch.lock().quota = quota;
         self.batch.lock().responsive.insert(coordinator.id, true);
 
@@ -354,6 +358,8 @@ impl Sequencer {
             self.draft.lock().load_listing(prefix, keys);
         }
 
+        // Even without memory, each load makes progress, because a removal must complete.
+        let unconditional_bytes = self.draft.lock().batch.loaded_bytes + Knob::TransactionSize.size(READ_AHEAD_BYTES);
         let read = |key: Bytes| async move { storage.read_record(&key).await.map(|found| (key, found)) };
         let mut reads = stream::iter(keys).map(read).buffered(CONCURRENT_READS).enumerate();
         while let Some((index, read)) = reads.next().await {
@@ -362,13 +368,15 @@ impl Sequencer {
                 read => read?,
             };
             let mut draft = self.draft.lock();
+            let has_memory = draft.batch.memory.count_load(register::size(&key, &entry), index < required);
             let has_room = draft.load(key, entry, is_inherited);
             let limit = if index + 1 < required {
                 Knob::TransactionSize.size(limits::ATOMIC_LOADED_BYTES_MAX)
             } else {
                 Knob::TransactionSize.size(READ_AHEAD_BYTES)
             };
-            if !has_room || draft.batch.loaded_bytes > limit {
+            let may_continue = has_memory || index + 1 < required && draft.batch.loaded_bytes <= unconditional_bytes;
+            if !has_room || !may_continue || draft.batch.loaded_bytes > limit {
                 drop(draft);
                 self.batch.lock().is_closed |= !has_room && index < required;
                 break;
