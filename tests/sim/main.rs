@@ -50,6 +50,7 @@ mod library;
 mod listing;
 mod locks;
 mod membership;
+mod memory;
 mod outages;
 mod overdue;
 mod overload;
