@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use crate::common::env::{RealWorld, World};
 
 /// The time after which an idle thread exits.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct Job {
     run: Box<dyn FnOnce() + Send>,
