@@ -149,11 +149,11 @@ pub(crate) struct Host {
     is_memory_low: Arc<AtomicBool>,
 }
 
-/// Returns a probe with a limit of 1,000 MiB, which measures `low_used_mib` while `is_low` is set.
-fn memory_probe(is_low: &Arc<AtomicBool>, low_used_mib: u64) -> MemoryProbe {
+/// Returns a probe with a limit of 1,000 MiB, which measures 94% of that while `is_low` is set.
+fn memory_probe(is_low: &Arc<AtomicBool>) -> MemoryProbe {
     let is_low = is_low.clone();
     MemoryProbe::new(move || {
-        let used_mib = if is_low.load(Ordering::Relaxed) { low_used_mib } else { 100 };
+        let used_mib = if is_low.load(Ordering::Relaxed) { 940 } else { 100 };
         Some(MemoryUsage { used: used_mib << 20, limit: 1_000 << 20 })
     })
 }
@@ -162,7 +162,7 @@ impl Host {
     fn new(seed: [u8; 32], limits_memory: bool) -> Self {
         let (disk, is_memory_low) = (Disk::new(seed), Arc::new(AtomicBool::new(false)));
         if limits_memory {
-            disk.set_memory_probe(memory_probe(&is_memory_low, 940));
+            disk.set_memory_probe(memory_probe(&is_memory_low));
         }
         Self { disk, files: TempDir::new().unwrap(), skew_ms: 0, is_memory_low }
     }
@@ -444,8 +444,7 @@ impl Cluster {
         let node = Node::start(parts, &world.env()).await.map_err(|error| self.exit(number, &world, error))?;
         node.make_atomic(self.setup.atomic.clone());
         if let Some(host) = self.hosts.get(&number).filter(|_| self.setup.limits_memory) {
-            // A node with low memory has no headroom for requests.
-            node.limit_memory(memory_probe(&host.is_memory_low, 1_000));
+            node.limit_memory(memory_probe(&host.is_memory_low));
         }
         let prefixes = self.setup.namespaces.iter().map(|(name, _)| (format!("{name}:"), name.clone())).collect();
         let settings = dynamomini::resp::Settings {
