@@ -99,6 +99,10 @@ impl PageSource for Map {
     fn report_unusable_page(&self) {
         assert!(self.misses() > 0, "a page is missing");
     }
+
+    fn may_defer_removals(&self) -> bool {
+        true
+    }
 }
 
 impl Store for Map {

@@ -107,6 +107,8 @@ branches! {
     AtomicBatchRepeated,
     /// A bundle that may have had an effect was sent again.
     AtomicBundleRepeated,
+    /// A step of the cleanup that follows the removal of a large range from a collection ran.
+    BacklogCleaned,
 
     // Anti-entropy, recovery and garbage collection
     /// An exchange found its partition reserved by another exchange.

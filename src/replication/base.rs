@@ -57,6 +57,15 @@ impl NodeHandles {
         self.peers.snapshot(node)
     }
 
+    /// Checks whether every member is known to speak a protocol, from its current or its last connection.
+    pub(crate) fn all_members_speak(&self, view: &ClusterView, protocol: u8) -> bool {
+        view.members().iter().all(|(node, member)| {
+            *node == self.id
+                || self.peer(*node).last_protocol().is_some_and(|last| last >= protocol)
+                || view.layout().is_dead(&member.name)
+        })
+    }
+
     pub(crate) fn own_name(&self) -> NodeName {
         self.view().info().node.clone()
     }

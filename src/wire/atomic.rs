@@ -147,8 +147,8 @@ pub enum Transaction {
     Put(Blob, Box<Write>),
     /// Completes when all earlier changes are stored as records, so that a scan finds them.
     Flush,
-    /// Frees some pages of the collection with this root key, if the collection was deleted. Given the key of any other
-    /// page, frees that page if no root covers it.
+    /// Frees some pages of the collection with this root key if it was deleted, and otherwise works off a part of its
+    /// backlog. Given the key of any other page, frees that page if no root covers it.
     FreePages(Blob),
     /// Deletes an internal record if it still has this version.
     Forget(Blob, u64),

@@ -81,4 +81,5 @@ mod tombstones;
 mod traces;
 mod transactions;
 mod transport;
+mod trims;
 mod watch;

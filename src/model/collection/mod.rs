@@ -14,6 +14,7 @@ mod inventory;
 mod paged;
 #[cfg(test)]
 mod paged_tests;
+mod range_tombstones;
 mod tree;
 
 use std::cmp::Ordering;
@@ -25,7 +26,7 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 pub use edit::{Edit, Entry, Position};
 pub use inventory::{Audit, Inventory};
-pub use paged::{Header, Pages, Root};
+pub use paged::{Cleanup, Header, Pages, Root};
 
 use crate::common::knobs::Knob;
 use crate::model::collection::paged::Paged;

@@ -68,8 +68,10 @@ pub(super) struct BatchState {
     /// The size of the records that were loaded for this batch.
     pub(super) loaded_bytes: usize,
     pub(super) memory: BatchMemory,
-    /// The root keys of the collections that this batch may have deleted.
+    /// The root keys of the collections that this batch may have deleted or left with a backlog.
     pub(super) orphans: BTreeSet<Bytes>,
+    /// Whether every member can read a collection with a backlog.
+    pub(super) may_defer_removals: bool,
     /// The user's keys that this batch has read, if their access times matter.
     pub(super) reads: Option<Vec<Bytes>>,
 }
@@ -529,6 +531,14 @@ impl PageSource for Draft {
         if state.peek(key).is_none() {
             state.batch.needs.ahead.insert(Bytes::copy_from_slice(key));
         }
+    }
+
+    fn may_defer_removals(&self) -> bool {
+        self.lock().batch.may_defer_removals
+    }
+
+    fn schedule_cleanup(&self, root_key: &Bytes) {
+        self.lock().batch.orphans.insert(root_key.clone());
     }
 }
 

@@ -3,10 +3,11 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::millis;
 use crate::common::knobs::Knob;
-use crate::model::collection::{self, EncodedValue, Root};
-use crate::model::internal_key::{self, InternalKey};
+use crate::model::collection::{self, Cleanup, EncodedValue, Root};
+use crate::model::internal_key::{self, InternalKey, PageSource};
 use crate::model::types::Condition;
 use crate::model::version::Actor;
 use crate::replication::coordinate::atomic::draft::Draft;
@@ -210,7 +211,7 @@ impl Environment {
     }
 
     /// Frees some pages of the deleted collection with this root key, or one page that no root covers. The output is the
-    /// number of changed pages, which is zero at the end.
+    /// number of changed pages, which is zero at the end. A collection that still exists is [cleaned up](Self::clean_up).
     fn free_pages(&self, key: &Blob) -> Outcome {
         let id =
             internal_key::first_number(key).filter(|_| InternalKey::of(key).is_some_and(InternalKey::is_user_data));
@@ -231,7 +232,7 @@ impl Environment {
         let owner = Some(&root.owner).filter(|owner| !owner.is_empty());
         let header = owner.and_then(|owner| collection::Header::decode(&self.draft.lock().entry(owner).value?));
         if header.is_some_and(|header| header.id == id) {
-            return Ok(Output::Number(0));
+            return Ok(self.clean_up(id, root));
         }
         let misses = self.draft.lock().misses();
         let pages = root.clone().free_some(id, &*self.draft).unwrap_or_else(|| {
@@ -248,6 +249,26 @@ impl Environment {
             self.draft.put(key, page.map(|value| LiveValue { value, expires_at: None }));
         }
         Ok(Output::Number(count))
+    }
+
+    /// Works off a part of the backlog of a collection. The output is [`Output::Done`] if a further step is urgent, and
+    /// zero otherwise.
+    fn clean_up(&self, id: u64, root: Root) -> Output {
+        if !root.has_backlog() {
+            return Output::Number(0);
+        }
+        let Some(Cleanup { pages, is_urgent }) = root.clean_some(id, &*self.draft) else {
+            self.draft.report_unusable_page();
+            return Output::Number(0);
+        };
+        coverage::reached(Branch::BacklogCleaned);
+        let savepoint = self.draft.savepoint();
+        for (key, page) in pages {
+            self.draft.put(key, page.map(|value| LiveValue { value, expires_at: None }));
+        }
+        // A step can enlarge the root page without freeing anything.
+        self.draft.exempt_from_limits(savepoint);
+        if is_urgent { Output::Done } else { Output::Number(0) }
     }
 
     fn start_snapshot(&self) -> Outcome {

@@ -39,12 +39,15 @@ mod waiters;
 use std::sync::Arc;
 
 pub(crate) use sessions::AtomicNamespaces;
+use tokio::sync::mpsc;
 
 use crate::replication::coordinate::Coordinator;
 
 /// Creates a node's handle to the atomic namespaces, and starts its background jobs.
 pub(crate) fn start(coordinator: &Arc<Coordinator>) -> Arc<AtomicNamespaces> {
-    let (atomic, orphans) = AtomicNamespaces::new(coordinator.clone());
+    let (sender, backlogs) = mpsc::channel(sweep::BACKLOGS_QUEUED_MAX);
+    let (atomic, orphans) = AtomicNamespaces::new(coordinator.clone(), sender);
+    coordinator.env.job("clean_collections", sweep::clean_backlogs(atomic.clone(), backlogs));
     coordinator.env.job("free_pages", sweep::free_orphans(atomic.clone(), orphans));
     coordinator.env.job("sweep", sweep::run(atomic.clone()));
     atomic

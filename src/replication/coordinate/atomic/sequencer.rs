@@ -54,6 +54,8 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(500);
 /// The time without requests after which a sequencer frees its memory.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The first protocol whose nodes can read a collection with a backlog.
+const BACKLOG_PROTOCOL: u8 = 5;
 
 type Changes = Vec<(Bytes, Entry)>;
 
@@ -315,6 +317,7 @@ impl Sequencer {
         // To know its growth, a write must load the old value. A cache that can evict is spared that.
         let growth_quota = quota.clone().filter(QuotaCheck::limits_growth);
         self.draft.lock().begin(now_ms, growth_quota, view.catalog().quota(&place.namespace).eviction.is_lru());
+        self.draft.lock().batch.may_defer_removals = coordinator.all_members_speak(view, BACKLOG_PROTOCOL);
 
         self.draft.lock().batch.memory = BatchMemory::new(coordinator.replica.headroom.clone());
         self.batch.lock().quota = quota;

@@ -46,6 +46,8 @@ pub(crate) struct AtomicNamespaces {
     configured: OnceLock<BTreeSet<Namespace>>,
     /// Whether the pages of a deleted collection are being freed.
     pub(super) is_freeing: AtomicBool,
+    /// Receives the root keys of the collections whose cleanup is urgent.
+    pub(super) backlogs: mpsc::Sender<(Namespace, Bytes)>,
 }
 
 /// A session with the number of its last bundle.
@@ -71,7 +73,10 @@ struct Queued {
 }
 
 impl AtomicNamespaces {
-    pub(super) fn new(coordinator: Arc<Coordinator>) -> (Arc<Self>, Orphans) {
+    pub(super) fn new(
+        coordinator: Arc<Coordinator>,
+        backlogs: mpsc::Sender<(Namespace, Bytes)>,
+    ) -> (Arc<Self>, Orphans) {
         let (sender, orphans) = mpsc::channel(ORPHANS_QUEUED_MAX);
         let delivery = Arc::new(Delivery::new(coordinator, sender));
         let renewer = Renewer::new(delivery.clone());
@@ -81,6 +86,7 @@ impl AtomicNamespaces {
             renewer,
             configured: OnceLock::new(),
             is_freeing: AtomicBool::new(false),
+            backlogs,
         };
         (Arc::new(atomic), orphans)
     }
