@@ -86,6 +86,9 @@ pub trait PageSource: std::fmt::Debug + Send + Sync {
 
     /// Announces that the root page with this key is about to get a backlog.
     fn schedule_cleanup(&self, _root_key: &Bytes) {}
+
+    /// Announces that members of this total size are about to be added to a sorted set, which stores them repeatedly.
+    fn expect_sorted_members(&self, _bytes: usize) {}
 }
 
 /// Checks whether a key is reserved for internal records.

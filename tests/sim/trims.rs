@@ -1,4 +1,4 @@
-//! Removals of large ranges from the collections of an atomic namespace, and the cleanup that follows them.
+//! Large changes of the sorted sets in an atomic namespace, and the cleanup that follows the removal of a range.
 
 use std::time::Duration;
 
@@ -76,4 +76,23 @@ fn cleanup_and_trims_continue_without_any_node() {
             assert_eq!(run(client, "ZREMRANGEBYRANK z 0 999").await, "1000");
         });
     }
+}
+
+#[test]
+fn sorted_set_of_the_size_of_a_command_is_created() {
+    const DIVISOR: u32 = 128;
+    simulate(4, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let client = &mut cluster.listeners.connection(2);
+        Knob::TransactionSize.shrink(DIVISOR);
+        // A command has up to 17 MiB, of which each member takes at least 13 bytes more than its name.
+        let command_bytes = (17 << 20) / DIVISOR as usize;
+        for width in [8, 36, 400] {
+            let count = command_bytes / (width + 13);
+            let members: String = (0..count).map(|number| format!(" 1 {number:0width$}")).collect();
+            assert_eq!(run(client, &format!("ZADD z{width}{members}")).await, count.to_string());
+        }
+        let reply = run(client, "MULTI; COPY z36 a; COPY z36 b; EXEC").await;
+        assert!(reply.contains("the transaction would change more"), "{reply}");
+    });
 }

@@ -446,6 +446,8 @@ impl Paged {
                 self.source.schedule_cleanup(&self.header.root_key());
             }
             Sort::Score => {
+                let sizes = changes.inserted.iter().map(|(_, member)| member.encoded_len(shape.kind));
+                self.source.expect_sorted_members(sizes.sum());
                 let old = changes.removed.iter().filter_map(|indices| self.members_at(indices.clone())).flatten();
                 let found = self.look_up_all(old.map(|member| member.name)).filter(|found| found.len() == removed);
                 by_name = found.zip(self.place_by_name(&changes.inserted)).and_then(|(found, inserted)| {

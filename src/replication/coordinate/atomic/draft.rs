@@ -93,12 +93,21 @@ pub(super) struct TransactionState {
     readings_used: usize,
     /// The size of all writes of this run, including those that it has overwritten.
     written_bytes: u64,
+    /// The size of the members that this run has added to sorted sets.
+    sorted_bytes: usize,
 }
 
 impl TransactionState {
     /// Returns the state in which the transaction runs again.
     pub(super) fn for_next_run(self) -> Self {
-        Self { earlier_runs: self.earlier_runs + 1, readings_used: 0, written_bytes: 0, ..self }
+        Self { earlier_runs: self.earlier_runs + 1, readings_used: 0, written_bytes: 0, sorted_bytes: 0, ..self }
+    }
+
+    /// Returns the size that the changes of the batch may have. A sorted set stores each member in two leaves, and may
+    /// repeat it in inner pages. Those copies may take the size of the limit once more.
+    fn changed_bytes_max(&self) -> usize {
+        let limit = Knob::TransactionSize.size(limits::ATOMIC_CHANGED_BYTES_MAX);
+        limit + limit.min(self.sorted_bytes.saturating_mul(2))
     }
 }
 
@@ -371,7 +380,7 @@ impl DraftState {
         }
 
         let version = self.write(key, Entry { value, expires_at, request, ..Entry::default() }, growth);
-        if self.batch.changes.bytes() > Knob::TransactionSize.size(limits::ATOMIC_CHANGED_BYTES_MAX) {
+        if self.batch.changes.bytes() > self.batch.transaction.changed_bytes_max() {
             self.batch.failure.get_or_insert(Failure::TooLarge);
         }
         if self.batch.transaction.written_bytes > limits::ATOMIC_WRITTEN_BYTES_MAX {
@@ -539,6 +548,10 @@ impl PageSource for Draft {
 
     fn schedule_cleanup(&self, root_key: &Bytes) {
         self.lock().batch.orphans.insert(root_key.clone());
+    }
+
+    fn expect_sorted_members(&self, bytes: usize) {
+        self.lock().batch.transaction.sorted_bytes += bytes;
     }
 }
 
