@@ -109,6 +109,8 @@ branches! {
     AtomicBundleRepeated,
     /// A step of the cleanup that follows the removal of a large range from a collection ran.
     BacklogCleaned,
+    /// A bundle waited for the evictions of an atomic cache.
+    AtomicWriteDelayed,
 
     // Anti-entropy, recovery and garbage collection
     /// An exchange found its partition reserved by another exchange.

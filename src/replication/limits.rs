@@ -100,6 +100,10 @@ pub const HINTS_PROBE_BYTES: usize = 256 * 1024;
 pub const EVICTION_BATCH_MAX: usize = 1024;
 /// Maximum number of keys whose last reads are requested from another owner at a time.
 pub const EVICTION_SAMPLE_MAX: usize = 4 * EVICTION_BATCH_MAX;
+/// Maximum time for which a write waits for its cache to evict keys.
+pub const EVICTION_WAIT_MAX: Duration = Duration::from_secs(1);
+/// Interval at which a waiting write checks whether its cache has evicted enough.
+pub const EVICTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 // Diagnostics and the admin listener.
 

@@ -63,6 +63,9 @@ pub struct Header {
 }
 
 impl Header {
+    /// The size of the stored value.
+    pub const ENCODED_LEN: usize = MAGIC.len() + 2 + 2 * size_of::<u64>();
+
     /// Decodes a stored value. Returns `None` unless it is a header.
     pub fn decode(stored: &[u8]) -> Option<Self> {
         let [VERSION, kind, rest @ ..] = stored.strip_prefix(&MAGIC)? else { return None };

@@ -11,6 +11,7 @@
 pub(crate) mod acceptor;
 pub(crate) mod access_times;
 pub(crate) mod batch;
+pub(crate) mod collections;
 mod commit;
 pub(crate) mod dedup;
 mod dedup_store;

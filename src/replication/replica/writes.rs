@@ -31,9 +31,9 @@ use crate::replication::replica::send_times::SendTimes;
 use crate::replication::replica::stored::{HeaderOnlyRecords, StoredRecord};
 use crate::replication::replica::usage::{UsageChange, UsageTable};
 use crate::replication::replica::write_queues::QueuedWrite;
-use crate::replication::replica::{hint_record, stored};
+use crate::replication::replica::{collections, hint_record, stored};
 use crate::replication::stats::{Stage, StorageCall};
-use crate::storage::{Health, StorageKey, StoreError};
+use crate::storage::{Health, Mutation, StorageKey, StoreError};
 use crate::wire::error::ServeError;
 
 /// A batch is closed once it touches this many keys, which leaves space for the keys of the batch's last operation.
@@ -270,7 +270,7 @@ impl Writer {
             headers: take(&mut plan.headers),
             system: take(&mut plan.system),
         };
-        let mut usage_changes = lifetimes.map(|lifetimes| usage_changes(&lifetimes, &plan.changed));
+        let mut usage_changes = lifetimes.map(|lifetimes| usage_changes(&lifetimes, &plan.changed, &commit.mutations));
         usage_changes.iter_mut().for_each(|changes| self.usage.begin(changes));
         let tree_update =
             (!commit.mutations.is_empty()).then(|| trees.begin(epoch, take(&mut plan.changed), batch.wall_ms));
@@ -299,13 +299,24 @@ fn lifetimes(keys: &[StorageKey], stored: &[StoredRecord]) -> BTreeMap<StorageKe
     keys.iter().zip(stored).filter(|(key, _)| key.bucket != Bucket::SYSTEM).filter_map(lifetime).collect()
 }
 
-fn usage_changes(lifetimes: &BTreeMap<StorageKey, Lifetime>, changed: &[PlannedChange]) -> Vec<UsageChange> {
-    let change = |PlannedChange { storage_key, lifetime, .. }: &PlannedChange| UsageChange {
-        key: storage_key.key.clone(),
-        before: lifetimes.get(storage_key).copied(),
-        after: *lifetime,
+fn usage_changes(
+    lifetimes: &BTreeMap<StorageKey, Lifetime>,
+    changed: &[PlannedChange],
+    mutations: &[Mutation],
+) -> Vec<UsageChange> {
+    let change = |(PlannedChange { storage_key, lifetime, .. }, mutation): (&PlannedChange, &Mutation)| {
+        debug_assert_eq!(storage_key, mutation.storage_key(), "the changes are in the order of their mutations");
+        let collection = match mutation {
+            Mutation::Put { value, .. } if lifetime.is_some_and(collections::may_be_header) => {
+                collections::referenced_id(value)
+            }
+            _ => None,
+        };
+        let before = lifetimes.get(storage_key).copied();
+        UsageChange { key: storage_key.key.clone(), before, after: *lifetime, collection }
     };
-    changed.iter().map(change).collect()
+    let records = mutations.iter().filter(|mutation| mutation.storage_key().bucket != Bucket::SYSTEM);
+    changed.iter().zip(records).map(change).collect()
 }
 
 /// Reads the records of a batch, and starts a new epoch if the batch is about to overwrite a corrupt record. Also

@@ -3,7 +3,7 @@
 //! This performs no I/O. The [sequencer](super::sequencer) calls [`Batch::run`], loads what was missing, and calls it
 //! again. No result may leave the node before the batch's register has been chosen or confirmed.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use rand::Rng;
@@ -571,26 +571,26 @@ impl Batch {
     }
 }
 
-/// Checks that each key and collection that was written since a savepoint could fit into a cache. Only the written pages
-/// of a collection count, because its whole size is unknown.
+/// Checks that each key and collection that has grown since a savepoint could fit into a cache.
 fn check_value_sizes(quota: &QuotaCheck, draft: &DraftState, savepoint: usize) -> Result<(), ServeError> {
-    let is_large = quota.cache_bytes().is_some_and(|max| draft.batch.changes.bytes() as u64 > max);
-    if !is_large || !draft.grows_since(savepoint) || draft.batch.header.restore().is_some() {
+    if quota.cache_bytes().is_none() || !draft.grows_since(savepoint) || draft.batch.header.restore().is_some() {
         return Ok(());
     }
-    let mut collections: BTreeMap<Option<u64>, u64> = BTreeMap::new();
-    for key in draft.written_since(savepoint).collect::<BTreeSet<_>>() {
-        let Some(value) = draft.batch.changes.get(key).and_then(|entry| entry.value.as_ref()) else { continue };
-        let bytes = (key.len() + value.len()) as u64;
-        match InternalKey::of(key) {
-            None => quota.admit_size(bytes)?,
-            Some(kind) if kind.is_user_data() => {
-                *collections.entry(internal_key::first_number(key)).or_default() += bytes;
-            }
-            Some(_) => {}
+    let mut collections: BTreeMap<u64, i64> = BTreeMap::new();
+    for (key, added_bytes) in draft.added_since(savepoint) {
+        let kind = InternalKey::of(key);
+        if let Some(id) = internal_key::first_number(key).filter(|_| kind.is_some_and(InternalKey::is_user_data)) {
+            *collections.entry(id).or_default() += added_bytes;
+        } else if kind.is_none()
+            && let Some(value) = draft.batch.changes.get(key).and_then(|entry| entry.value.as_ref())
+        {
+            quota.admit_size((key.len() + value.len()) as u64)?;
         }
     }
-    collections.into_values().try_for_each(|bytes| quota.admit_size(bytes))
+    for (id, added_bytes) in collections.into_iter().filter(|(_, added_bytes)| *added_bytes > 0) {
+        quota.admit_size(quota.page_bytes(id).saturating_add_signed(added_bytes))?;
+    }
+    Ok(())
 }
 
 /// Returns the response to a bundle if another attempt of it has been recorded, or if its sender has moved on.

@@ -20,6 +20,7 @@ use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{Consistency, NodeId, TraceId};
 use crate::placement::view::ClusterView;
+use crate::replication::coordinate::atomic::eviction::wait_for_evictions;
 use crate::replication::coordinate::atomic::request::{Request, Response};
 use crate::replication::coordinate::atomic::sequencer::Sequencer;
 use crate::replication::coordinate::atomic::storage::Place;
@@ -43,7 +44,7 @@ pub(super) const POLL_TIME: Duration = Duration::from_secs(1);
 pub(super) struct Delivery {
     pub(super) coordinator: Arc<Coordinator>,
     sequencers: Mutex<BTreeMap<Keyspace, mpsc::Sender<Request>>>,
-    pub(super) orphans: mpsc::Sender<(Arc<Place>, Bytes)>,
+    orphans: mpsc::Sender<(Arc<Place>, Bytes)>,
 }
 
 impl Delivery {
@@ -196,6 +197,7 @@ impl Delivery {
                 return self.call(&view, node, Bundle { relay, ..bundle }, TimeLimit::Unlimited, deadline).await;
             }
 
+            wait_for_evictions(coordinator, place, &bundle, deadline).await;
             let (respond, response) = oneshot::channel();
             self.enqueue(place, Request { bundle, deadline: lease, respond: Some(respond) })?;
             let response = tokio::select! {

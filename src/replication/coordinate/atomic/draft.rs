@@ -234,6 +234,8 @@ impl DraftState {
         if is_changed {
             self.register.header = std::mem::take(&mut batch.header);
         }
+        // An eviction frees a small collection at once.
+        batch.orphans.retain(|root_key| batch.changes.get(root_key).is_none_or(|root| root.value.is_some()));
         self.register.unapplied.append(std::mem::take(&mut batch.changes));
         self.trim_cache();
         batch
@@ -376,6 +378,11 @@ impl DraftState {
             if kind.is_none() {
                 growth.keys = i64::from(value.is_some()) - i64::from(old.value.is_some());
                 self.note_orphan(&old, value.as_ref());
+                // The stored pages of a collection count for as long as a key refers to them.
+                if let Some(quota) = self.quota() {
+                    let pages = |value: &Option<Blob>| value.as_ref().map_or(0, |value| quota.referenced_bytes(value));
+                    growth.bytes += pages(&value).cast_signed() - pages(&old.value).cast_signed();
+                }
             }
         }
 
@@ -465,6 +472,11 @@ impl DraftState {
     /// Iterates over the keys that were written since a savepoint.
     pub(super) fn written_since(&self, savepoint: usize) -> impl Iterator<Item = &Bytes> {
         self.batch.undo[savepoint..].iter().map(|undo| &undo.key)
+    }
+
+    /// Iterates over the writes since a savepoint, each with its key and the number of bytes that it adds.
+    pub(super) fn added_since(&self, savepoint: usize) -> impl Iterator<Item = (&Bytes, i64)> {
+        self.batch.undo[savepoint..].iter().map(|undo| (&undo.key, undo.growth.bytes))
     }
 
     /// Checks whether the writes since a savepoint may add keys or bytes.

@@ -11,13 +11,14 @@
 //!
 //! [`native`], [`backup`] and [`load`] turn other requests into transactions. [`before_images`] keeps the old values that
 //! backups read, and [`leases`] has the steps of restores and imports. [`space`] protects owners that are full,
-//! [`memory`] reserves the memory of a batch, and [`sweep`] deletes unused internal records.
+//! [`eviction`] shrinks caches, [`memory`] reserves the memory of a batch, and [`sweep`] deletes unused internal records.
 
 mod backup;
 mod batch;
 mod before_images;
 mod delivery;
 mod draft;
+mod eviction;
 mod execute;
 mod leases;
 mod load;
@@ -38,6 +39,7 @@ mod waiters;
 
 use std::sync::Arc;
 
+pub(crate) use eviction::Eviction;
 pub(crate) use sessions::AtomicNamespaces;
 use tokio::sync::mpsc;
 

@@ -18,7 +18,7 @@ use crate::replication::coordinate::{check_not_recreated, keyspace};
 use crate::replication::limits;
 use crate::wire::atomic::{Output, Transaction};
 use crate::wire::blob::Blob;
-use crate::wire::consensus::{Applied, Operation, Submission, Write};
+use crate::wire::consensus::{Applied, Operation, Submission};
 use crate::wire::error::ServeError;
 use crate::wire::rpc::{GetRequest, KeyContext, KeyRead, PutAck};
 
@@ -117,18 +117,6 @@ impl AtomicNamespaces {
             if let Output::Reply(reply) = output { Ok(Applied::Replied(reply)) } else { Err(unexpected_output()) }
         };
         coordinator.env.spawn("command", async move { respond(outcome.await.and_then(reply), &scope) });
-    }
-
-    /// Deletes a key if it is unchanged since the read that returned `context`.
-    pub(crate) async fn delete_unchanged(
-        self: &Arc<Self>,
-        namespace: &Namespace,
-        key: Blob,
-        context: KeyContext,
-        deadline: Instant,
-    ) -> Result<(), ServeError> {
-        let write = Write::if_current(self.coordinator().next_id(), None, context);
-        self.submit(namespace, Transaction::Put(key, Box::new(write)), deadline).await.map(drop)
     }
 
     /// Waits until every acknowledged write of a namespace is stored as a record, so that a scan finds it.

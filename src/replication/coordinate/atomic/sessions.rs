@@ -4,7 +4,6 @@
 //! therefore run in the order of their submission. A blocking command has a session of its own.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -44,8 +43,6 @@ pub(crate) struct AtomicNamespaces {
     renewer: Arc<Renewer>,
     /// The namespaces that this node's configuration declares atomic.
     configured: OnceLock<BTreeSet<Namespace>>,
-    /// Whether the pages of a deleted collection are being freed.
-    pub(super) is_freeing: AtomicBool,
     /// Receives the root keys of the collections whose cleanup is urgent.
     pub(super) backlogs: mpsc::Sender<(Namespace, Bytes)>,
 }
@@ -62,7 +59,7 @@ struct Outbox {
     queue: VecDeque<Queued>,
     /// The queue's session, or `None` while a task is sending its bundles.
     session: Option<Session>,
-    /// The sessions that blocking commands have finished with. Each session has a record, so they are reused.
+    /// The sessions that blocking commands and evictions have finished with. Each session has a record, so they are reused.
     spare_sessions: Vec<Session>,
 }
 
@@ -80,14 +77,7 @@ impl AtomicNamespaces {
         let (sender, orphans) = mpsc::channel(ORPHANS_QUEUED_MAX);
         let delivery = Arc::new(Delivery::new(coordinator, sender));
         let renewer = Renewer::new(delivery.clone());
-        let atomic = Self {
-            delivery,
-            outboxes: Mutex::default(),
-            renewer,
-            configured: OnceLock::new(),
-            is_freeing: AtomicBool::new(false),
-            backlogs,
-        };
+        let atomic = Self { delivery, outboxes: Mutex::default(), renewer, configured: OnceLock::new(), backlogs };
         (Arc::new(atomic), orphans)
     }
 
@@ -168,6 +158,38 @@ impl AtomicNamespaces {
             };
             outcome
         }
+    }
+
+    /// Runs transactions in a session of their own, so that they do not queue behind those of this node's clients.
+    /// Returns one outcome for each transaction.
+    pub(super) async fn submit_apart(
+        &self,
+        namespace: &Namespace,
+        transactions: &[Transaction],
+        deadline: Instant,
+    ) -> Vec<Outcome> {
+        let (place, spare) =
+            match self.with_outbox(namespace, |outbox| (outbox.place.clone(), outbox.spare_sessions.pop())) {
+                Ok(found) => found,
+                Err(error) => return vec![Err(error); transactions.len()],
+            };
+        let mut session = spare.unwrap_or_else(|| self.new_session());
+        let mut outcomes = Vec::with_capacity(transactions.len());
+        while outcomes.len() < transactions.len() {
+            let remaining = transactions[outcomes.len()..].iter().take(BUNDLE_TRANSACTIONS);
+            let mut bundle = next_bundle(&place, &mut session, remaining.map(|next| (next.clone(), 0)).collect());
+            match self.delivery.deliver(&place, &mut bundle, deadline).await {
+                Ok(BundleReply::Done(done)) => outcomes.extend(done),
+                result => {
+                    let error = result.err().unwrap_or_else(|| ServeError::Internal("a bundle is waiting".to_owned()));
+                    outcomes.resize(transactions.len(), Err(final_error(&error, bundle.is_repeated)));
+                }
+            }
+        }
+        if let Some(outbox) = self.outboxes.lock().get_mut(&place.keyspace) {
+            outbox.spare_sessions.push(session);
+        }
+        outcomes
     }
 
     /// Sends the queued transactions of a namespace, one bundle at a time, until the queue is empty.

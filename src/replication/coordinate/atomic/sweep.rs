@@ -8,7 +8,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,7 +15,7 @@ use futures_util::future::join_all;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::common::env::{millis, pause, wait_idle};
+use crate::common::env::{pause, wait_idle};
 use crate::model::collection::{Header, Root};
 use crate::model::internal_key::{self, InternalKey};
 use crate::model::keyspace::Keyspace;
@@ -110,7 +109,6 @@ impl Progress {
 /// Frees the pages of the collections that this node's sequencers have deleted.
 pub(super) async fn free_orphans(atomic: Arc<AtomicNamespaces>, mut orphans: Orphans) {
     while let Some((place, root_key)) = wait_idle(orphans.recv()).await {
-        atomic.is_freeing.store(true, Ordering::Relaxed);
         let mut result = free_pages(&atomic, &place.namespace, root_key).await;
         if result.is_ok() && orphans.is_empty() {
             result = atomic.flush(&place.namespace, Instant::now() + STEP_TIMEOUT).await;
@@ -118,21 +116,6 @@ pub(super) async fn free_orphans(atomic: Arc<AtomicNamespaces>, mut orphans: Orp
         if let Err(error) = result {
             tracing::debug!(namespace = %place.namespace, %error, "failed to free the pages of a collection; will retry");
         }
-        atomic.is_freeing.store(!orphans.is_empty(), Ordering::Relaxed);
-    }
-}
-
-impl AtomicNamespaces {
-    /// Checks whether the usage of a namespace may still include collections that were deleted.
-    pub(crate) async fn has_unfreed_pages(&self, keyspace: &Keyspace) -> Result<bool, ServeError> {
-        let (base, queue) = (self.coordinator(), &self.delivery.orphans);
-        let header = base.register_header(keyspace).await?;
-        // The pages that a writer without a lease has kept from being freed wait for the next sweep.
-        let swept_ms = header.restoring_until_ms + millis(2 * SWEEP_INTERVAL);
-        Ok(header.restore().is_some()
-            || base.env.wall_ms() < swept_ms
-            || queue.capacity() < queue.max_capacity()
-            || self.is_freeing.load(Ordering::Relaxed))
     }
 }
 

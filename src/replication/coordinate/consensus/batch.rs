@@ -6,6 +6,7 @@ use tokio::time::Instant;
 
 use crate::common::coverage::Branch;
 use crate::common::{coverage, limits};
+use crate::model::types::Condition;
 use crate::model::version::{Ballot, RequestId};
 use crate::replication::coordinate::consensus::evaluate::{History, Outcome};
 use crate::replication::coordinate::consensus::forward;
@@ -81,6 +82,16 @@ impl Batch {
     /// Checks whether the batch starts by replacing the value, so that it does not depend on the old one.
     pub(super) fn is_overwrite(&self) -> bool {
         matches!(self.operations[0].operation(), Operation::Write(Write { condition: None, .. }))
+    }
+
+    /// Checks whether all operations are deletes of a given version, as evictions are. They never look at the value.
+    pub(super) fn only_deletes_unchanged(&self) -> bool {
+        self.operations.iter().all(|pending| {
+            matches!(
+                pending.operation(),
+                Operation::Write(Write { value: None, condition: Some(Condition::IfCurrent), .. })
+            )
+        })
     }
 
     /// Returns the age of the oldest operation that may also have been sent to another node.

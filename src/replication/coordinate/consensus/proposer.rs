@@ -74,10 +74,6 @@ const HIDDEN_ROUND_TRIPS: u32 = 2;
 /// The number of consecutive conflicts with unseen rounds that indicates such a proposer. Lost packets cause single ones.
 const HIDDEN_CONFLICTS: u8 = 4;
 
-/// The longest time for which a write waits for its cache to evict keys, and the time between two checks.
-const EVICTION_WAIT_MAX: Duration = Duration::from_secs(1);
-const EVICTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
-
 /// The state of one batch.
 pub(super) struct Proposer {
     batch: Batch,
@@ -304,15 +300,17 @@ impl Proposer {
             operation => *operation != Operation::Read,
         };
         let first = &self.batch.operations[0];
-        let may_wait =
-            || step.since(first.sent) < EVICTION_WAIT_MAX.min(first.deadline.saturating_duration_since(step.now) / 2);
+        let may_wait = || {
+            step.since(first.sent)
+                < limits::EVICTION_WAIT_MAX.min(first.deadline.saturating_duration_since(step.now) / 2)
+        };
         if !is_register
             && shared.replica.usage().is_behind(&round.key.key)
             && self.batch.operations.iter().all(may_add)
             && may_wait()
         {
             let paused = step.defer(async |_| {
-                pause(EVICTION_POLL_INTERVAL).await;
+                pause(limits::EVICTION_POLL_INTERVAL).await;
                 Ok(())
             });
             return Ok(Some(Progress::Waiting(Phase::AwaitingStore(paused))));
@@ -455,7 +453,8 @@ impl Proposer {
         {
             return NEEDS_FULL_ROUND;
         }
-        step.call_local(LocalCall::ReadBase { key: round.key.clone(), header_only: is_overwrite });
+        let header_only = is_overwrite || batch.only_deletes_unchanged();
+        step.call_local(LocalCall::ReadBase { key: round.key.clone(), header_only });
         step.set_timer(round.deadline());
         Ok(Progress::Waiting(Phase::ReadingBase))
     }
