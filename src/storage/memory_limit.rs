@@ -80,6 +80,12 @@ pub(crate) struct MemoryReport {
 }
 
 impl MemoryUsage {
+    /// Returns a measurement whose limit makes the pressure critical at `critical_bytes`.
+    #[cfg(feature = "redis")]
+    pub(super) fn with_critical_level(used: u64, critical_bytes: u64) -> Self {
+        Self { used, limit: (critical_bytes / CRITICAL_PERCENT).saturating_mul(100) }
+    }
+
     fn percent_of_limit(self, percent: u64) -> u64 {
         self.limit / 100 * percent
     }

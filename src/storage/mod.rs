@@ -316,7 +316,12 @@ impl Engine {
     /// Returns the restrictions that the memory limit imposes. The engine does not reject new keys itself, because that
     /// would also fail the overwrites and deletes in the same batch.
     pub(crate) fn memory_state(&self) -> MemoryState {
-        if let Self::Embedded(engine) = self { engine.memory_state() } else { MemoryState::default() }
+        match self {
+            Self::Memory(_) => MemoryState::default(),
+            Self::Embedded(engine) => engine.memory_state(),
+            #[cfg(feature = "redis")]
+            Self::Redis(engine) => engine.memory_state(),
+        }
     }
 
     /// Returns whether the caller should reject new keys, because the index is close to the memory limit.

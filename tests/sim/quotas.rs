@@ -334,6 +334,28 @@ fn eviction_reads_no_values() {
     });
 }
 
+/// The disks are short of space while a node is down. A tombstone with its hint is larger than a small value.
+#[test]
+fn eviction_stops_when_it_frees_nothing() {
+    simulate(1, 0.0, |simulation| async move {
+        let (mut cluster, _, mut redis) = start(simulation, 3, settings(None, None, "allkeys-lru")).await;
+        set_all(&mut redis, "limited:small", 20, "").await;
+        for key in ["limited:large", "durable"] {
+            for index in 0..20 {
+                assert_eq!(redis.call(&format!("SET {key}{index} {}", "x".repeat(5_000))).await, Reply::ok());
+            }
+        }
+        cluster.crash(3);
+        sleep(3 * SETTLE_TIME).await;
+        for number in cluster.running() {
+            cluster.host(number).disk.limit_capacity(40_000);
+        }
+        sleep(6 * SETTLE_TIME).await;
+        assert_eq!(evicted_keys(&cluster).await, 20.0);
+        assert_eq!(count_live(&mut redis, "limited:small", 20).await, 20);
+    });
+}
+
 #[test]
 fn volatile_ttl_evicts_the_keys_that_expire_first() {
     simulate(1, 0.0, |simulation| async move {

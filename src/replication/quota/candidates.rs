@@ -32,6 +32,8 @@ const SAMPLE_MIN: usize = 256;
 const SAMPLE_LIFETIME: Duration = Duration::from_secs(2);
 /// The timeout for another owner's report. Without the report, the choice is only less accurate.
 const IDLE_TIMES_TIMEOUT: Duration = Duration::from_millis(500);
+/// The approximate amount by which the header of a record grows when it becomes a tombstone.
+const TOMBSTONE_GROWTH: usize = 32;
 
 /// A key that may be evicted.
 pub(super) struct Candidate {
@@ -135,7 +137,7 @@ impl Sweep {
             if self.partition.replace(partition) != Some(partition) {
                 self.after = None;
             }
-            // An eviction stores a hint for each owner that is down.
+            // An eviction stores a hint for each owner that is down, and its tombstone stays until they have returned.
             let owners = source.ring.preference_list(partition).iter();
             let hints = owners.filter(|owner| source.must_free_space && !base.peer(**owner).is_connected()).count();
             loop {
@@ -158,7 +160,7 @@ impl Sweep {
 
 /// Checks whether the store shrinks if a candidate becomes a tombstone with this many hints.
 fn frees_space(base: &NodeHandles, candidate: &Candidate, hints: usize) -> bool {
-    let added = hints * base.replica.hint_bytes(&candidate.key);
+    let added = TOMBSTONE_GROWTH + hints * base.replica.hint_bytes(&candidate.key);
     candidate.bytes > (usage::user_key_len(&candidate.key) + added) as u64
 }
 

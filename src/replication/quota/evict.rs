@@ -43,7 +43,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// store. It is also the pause after a pass that could not evict.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two measurements of a store that has no shortage.
-const SHORTAGE_INTERVAL: Duration = Duration::from_millis(100);
+const SHORTAGE_INTERVAL: Duration = Duration::from_millis(50);
 /// The timeout of one eviction.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time for which evictions must keep failing before a cache rejects writes. It outlasts a failover.
@@ -54,6 +54,9 @@ const CONCURRENT_PASSES: usize = 8;
 const BATCH_BYTES: u64 = 16 * 1024 * 1024;
 /// The approximate index memory that an eviction frees before the tombstone is collected.
 const INDEX_BYTES_PER_KEY: u64 = 64;
+/// A memory shortage leaves the caches as many records as would free this percentage of the memory limit. Other data has
+/// caused that shortage, and emptying the caches would not end it.
+const KEPT_INDEX_PERCENT: u64 = 1;
 
 /// The state of evicting from one cache.
 #[derive(Default)]
@@ -178,7 +181,10 @@ fn shares(
     }
     let usage = coordinator.replica.usage();
     let local: Vec<NamespaceUsage> = caches.keys().map(|keyspace| usage.local(keyspace)).collect();
-    let shares = caches.keys().cloned().zip(divide(shortage, &local));
+    let records = caches.keys().map(|keyspace| usage.local_records(keyspace)).sum();
+    let memory_limit =
+        coordinator.replica.memory_report().and_then(|report| report.usage).map_or(0, |usage| usage.limit);
+    let shares = caches.keys().cloned().zip(divide(shortage, &local, records, memory_limit));
     shares.filter(|(_, share)| *share != NamespaceUsage::default()).collect()
 }
 
@@ -189,13 +195,14 @@ fn owned_caches(node: NodeId, view: &ClusterView) -> BTreeMap<Keyspace, Tracked>
 }
 
 /// Divides a shortage among the caches, in proportion to their local sizes. Each cache frees only half of its share at a
-/// time, because the other owners are likely to be evicting too.
-fn divide(shortage: Shortage, local: &[NamespaceUsage]) -> Vec<NamespaceUsage> {
-    let (keys, bytes) = local.iter().fold((0, 0), |(keys, bytes), usage| (keys + usage.keys, bytes + usage.bytes));
-    let share = |amount: u64, part: u64, whole: u64| scale(amount.min(whole), part, whole).div_ceil(2);
+/// time, because the other owners are likely to be evicting too. `records` is the number of all their keys and pages.
+fn divide(shortage: Shortage, local: &[NamespaceUsage], records: u64, memory_limit: u64) -> Vec<NamespaceUsage> {
+    let kept_records = scale(memory_limit, KEPT_INDEX_PERCENT, 100) / INDEX_BYTES_PER_KEY;
+    let freed_records = shortage.index_bytes.div_ceil(INDEX_BYTES_PER_KEY).min(records.saturating_sub(kept_records));
+    let bytes: u64 = local.iter().map(|usage| usage.bytes).sum();
     let to_free = |usage: &NamespaceUsage| NamespaceUsage {
-        keys: share(shortage.index_bytes.div_ceil(INDEX_BYTES_PER_KEY), usage.keys, keys),
-        bytes: share(shortage.record_bytes, usage.bytes, bytes),
+        keys: scale(freed_records, usage.keys, records).div_ceil(2),
+        bytes: scale(shortage.record_bytes.min(bytes), usage.bytes, bytes).div_ceil(2),
     };
     local.iter().map(to_free).collect()
 }
@@ -445,7 +452,17 @@ mod tests {
     #[test]
     fn shortage_is_divided_by_size() {
         let shortage = Shortage { index_bytes: 80 * INDEX_BYTES_PER_KEY, record_bytes: 0 };
-        assert_eq!(divide(shortage, &[keys(300), keys(100), keys(0)]), [keys(30), keys(10), keys(0)]);
-        assert_eq!(divide(shortage, &[keys(0)]), [keys(0)]);
+        assert_eq!(divide(shortage, &[keys(300), keys(100), keys(0)], 400, 0), [keys(30), keys(10), keys(0)]);
+        assert_eq!(divide(shortage, &[keys(0)], 0, 0), [keys(0)]);
+    }
+
+    #[test]
+    fn shortage_spares_caches_that_hold_almost_no_memory() {
+        let shortage = Shortage { index_bytes: u64::MAX, record_bytes: 0 };
+        let memory_limit = 100_000 * INDEX_BYTES_PER_KEY;
+        assert_eq!(divide(shortage, &[keys(1_000)], 1_000, memory_limit), [keys(0)]);
+        assert_eq!(divide(shortage, &[keys(1_200)], 1_200, memory_limit), [keys(100)]);
+        // Most of these records are pages.
+        assert_eq!(divide(shortage, &[keys(20)], 2_000, memory_limit), [keys(5)]);
     }
 }

@@ -147,9 +147,9 @@ impl Replica {
         Ok(hashes.iter().map(|hash| self.usage.idle_ms(*hash, wall_ms)).collect())
     }
 
-    /// Returns the approximate size of a hint for a key in the store.
+    /// Returns the approximate amount by which a hint for a key enlarges the store. A hint for a whole bucket adds nothing.
     pub(crate) fn hint_bytes(&self, key: &[u8]) -> usize {
-        self.engine.entry_bytes(key.len())
+        if self.engine.memory_state().is_tight { 0 } else { self.engine.entry_bytes(key.len()) }
     }
 
     /// Returns the amounts that caches should free to keep the store away from its limits.

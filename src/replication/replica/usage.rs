@@ -23,6 +23,7 @@ use crate::replication::replica::collections::{self, Collections, Parts, Referen
 
 /// The longest time for which expired keys count towards a namespace that is far from its quota.
 const RECOUNT_AFTER_MS: u64 = 30_000;
+const TYPICAL_PAGE_BYTES: u64 = 1536;
 /// A cache may exceed its quota by a twentieth, or by these amounts, before its writes wait.
 const BACKLOG_MIN: NamespaceUsage = NamespaceUsage { keys: 256, bytes: 64 * 1024 };
 
@@ -316,6 +317,12 @@ impl UsageTable {
     /// Returns the usage of all owned partitions.
     pub(crate) fn local(&self, keyspace: &Keyspace) -> NamespaceUsage {
         self.keyspaces.lock().get(keyspace).map(KeyspaceUsage::local).unwrap_or_default()
+    }
+
+    /// Returns the approximate number of live records in all owned partitions, including pages.
+    pub(crate) fn local_records(&self, keyspace: &Keyspace) -> u64 {
+        let records = |usage: &KeyspaceUsage| usage.total.keys + usage.collections.live_bytes() / TYPICAL_PAGE_BYTES;
+        self.keyspaces.lock().get(keyspace).map_or(0, records)
     }
 
     /// Returns the size of the pages of a collection, whether or not a key refers to it.

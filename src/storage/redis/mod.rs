@@ -47,8 +47,8 @@ use crate::storage::redis::link::{Link, Session};
 use crate::storage::redis::scripts::Reply;
 use crate::storage::redis::server::ServerInfo;
 use crate::storage::{
-    Health, Mutation, OpenError, RedisConfig, ScanPage, ScanRange, Shortage, StorageKey, StoreError, StoreIdentity,
-    StoreSize, StoredValue, Warning, WriteOptions, limits,
+    Health, MemoryState, Mutation, OpenError, RedisConfig, ScanPage, ScanRange, Shortage, StorageKey, StoreError,
+    StoreIdentity, StoreSize, StoredValue, Warning, WriteOptions, limits,
 };
 
 /// The maximum time that `close` waits for the monitoring task to finish.
@@ -200,11 +200,20 @@ impl Redis {
         self.link.get_many(&[]).await.map(drop)
     }
 
+    pub(super) fn memory_state(&self) -> MemoryState {
+        *self.link.memory.lock()
+    }
+
     pub(super) async fn shortage(&self) -> Result<Shortage, StoreError> {
+        Ok(Shortage { index_bytes: 0, record_bytes: self.measure_memory().await?.excess_memory() })
+    }
+
+    async fn measure_memory(&self) -> Result<ServerInfo, StoreError> {
         let session = self.link.session().await?;
-        let server = ServerInfo::query(&mut session.connection.clone()).await;
+        let server = ServerInfo::query_memory(&mut session.connection.clone()).await;
         let server = server.map_err(|error| self.link.handle_failure(&session, Failure::of(&error)))?;
-        Ok(Shortage { index_bytes: 0, record_bytes: server.excess_memory() })
+        self.link.record_memory(&server);
+        Ok(server)
     }
 
     pub(super) async fn size(&self) -> Result<StoreSize, StoreError> {
@@ -332,6 +341,11 @@ impl Link {
         ))
     }
 
+    fn record_memory(&self, server: &ServerInfo) {
+        let mut memory = self.memory.lock();
+        *memory = server.memory_state(*memory);
+    }
+
     fn write_rejection(&self) -> StoreError {
         match self.monitor.fault() {
             Some(Fault::Full(reason)) => StoreError::Full(reason),
@@ -369,6 +383,7 @@ impl Link {
     async fn refresh_server_info(&self, evicted: &mut Option<u64>) {
         let Ok(mut session) = self.session().await else { return };
         let Ok(server) = ServerInfo::query(&mut session.connection).await else { return };
+        self.record_memory(&server);
 
         let losing = server.losing_data(evicted.unwrap_or_else(|| server.evicted()));
         *evicted = Some(server.evicted());

@@ -12,7 +12,7 @@ use crate::storage::contract::{eventually, get, identity, put, storage_key};
 use crate::storage::redis::Redis;
 use crate::storage::redis::scripts::{Reply, read_reply, read_transaction};
 use crate::storage::redis::test_server::{TestServer, free_port, open};
-use crate::storage::{Engine, Health, OpenError, RedisTlsIdentity, StoreConfig, StoreError, contract};
+use crate::storage::{Engine, Health, Mutation, OpenError, RedisTlsIdentity, StoreConfig, StoreError, contract};
 
 const ALWAYS: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
 const EVERY_SECOND: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "everysec"];
@@ -408,6 +408,30 @@ async fn full_server_can_be_opened_and_accepts_tombstones() {
     write("a", 4).await.unwrap();
     assert_eq!(get(&engine, 1, "a").await.as_deref(), Some(&b"gone"[..]));
     assert_eq!(engine.size().await.unwrap().keys, 1);
+}
+
+#[tokio::test]
+async fn memory_policy_follows_maxmemory() {
+    use crate::storage::MemoryPressure::{High, Normal};
+
+    let Some(server) = TestServer::start(&[]).await else { return };
+    let engine = server.open().await;
+    // The record makes the server's own fluctuations negligible.
+    let record = Mutation::Put { slot: storage_key(1, "large"), value: vec![0; 8 << 20].into() };
+    engine.write(engine.epoch(), vec![record]).await.unwrap();
+    for (percent, is_tight, is_short, pressure) in
+        [(20, false, false, Normal), (71, true, false, Normal), (82, true, true, Normal), (95, true, true, High)]
+    {
+        // The server frees the buffers of the write in its own time.
+        eventually("the state matches the usage", async || {
+            let used = engine.size().await.unwrap().bytes;
+            server.command(&format!("CONFIG SET maxmemory {}", used * 100 / percent)).await.unwrap();
+            let shortage = engine.shortage().await.unwrap();
+            let state = engine.memory_state();
+            (state.is_tight, shortage.record_bytes > 0, state.pressure) == (is_tight, is_short, pressure)
+        })
+        .await;
+    }
 }
 
 #[tokio::test]
