@@ -111,6 +111,8 @@ branches! {
     BacklogCleaned,
     /// A bundle waited for the evictions of an atomic cache.
     AtomicWriteDelayed,
+    /// A batch ran on the reserves of full owners.
+    AtomicReserveUsed,
 
     // Anti-entropy, recovery and garbage collection
     /// An exchange found its partition reserved by another exchange.

@@ -449,6 +449,7 @@ impl Serve {
             Request::Script(request) => Ok(Reply::Script(self.script(request))),
             Request::Bundle(bundle) => Box::pin(self.bundle(from, bundle, scope.deadline)).await,
             Request::IsFull => Ok(Reply::IsFull(core.replica.is_full())),
+            Request::OpenStoreReserve(name) => Box::pin(core.open_reserve(&name)).await.map(Reply::StoreReserve),
             Request::Clock => Ok(Reply::Clock(core.env.wall_ms())),
             Request::Drain => Box::pin(core.in_flight.drained()).map(|()| Ok(Reply::Done)).await,
             Request::IdleTimes(hashes) => core.replica.idle_times(&hashes).map(Reply::IdleTimes),

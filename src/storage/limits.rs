@@ -77,6 +77,8 @@ pub const STORE_RECOVERY_PAUSE_MAX: u32 = 7;
 /// Maximum number of records in a page of a header scan with the Redis engine. The server reads whole records in a
 /// script, which blocks its other commands for several microseconds per record.
 pub const REDIS_HEADER_PAGE_MAX: usize = TREE_PAGE_MAX;
+/// Maximum amount by which removals that store values may take a Redis server beyond its `maxmemory`.
+pub const REDIS_RESERVE_BYTES: u64 = 64 * 1024 * 1024;
 /// Maximum delay between attempts to reconnect to Redis.
 pub const REDIS_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Initial delay between attempts to reconnect to Redis.

@@ -177,11 +177,13 @@ struct WriteOptions {
     synced: bool,
     /// Whether the caller has validated the values. See [`StoredValue`].
     is_checked: bool,
+    /// Whether a full store may use its reserve for the batch, although the batch stores values.
+    uses_reserve: bool,
 }
 
 impl WriteOptions {
     /// A synced write of unvalidated values.
-    const SYNCED: Self = Self { synced: true, is_checked: false };
+    const SYNCED: Self = Self { synced: true, is_checked: false, uses_reserve: false };
 }
 
 /// A callback that runs once a batch is in the log, before the log is synced. From then on, only a crash of the machine
@@ -530,7 +532,7 @@ impl Engine {
     /// # Errors
     /// See [`Engine::write`].
     pub async fn write_unsynced(&self, epoch: Epoch, batch: Vec<Mutation>) -> Result<(), StoreError> {
-        self.apply(epoch, batch, Vec::new(), WriteOptions { synced: false, is_checked: false }, None).await
+        self.apply(epoch, batch, Vec::new(), WriteOptions { synced: false, ..WriteOptions::SYNCED }, None).await
     }
 
     /// Like [`Engine::write`], for values that the caller has validated. While they stay in memory, reads mark them as
@@ -544,7 +546,29 @@ impl Engine {
         synced: bool,
         before_sync: Option<BeforeSync>,
     ) -> Result<(), StoreError> {
-        self.apply(epoch, batch, headers, WriteOptions { synced, is_checked: true }, before_sync).await
+        self.apply(epoch, batch, headers, WriteOptions { synced, is_checked: true, uses_reserve: false }, before_sync)
+            .await
+    }
+
+    /// Like [`Engine::write_checked`], for a batch that helps to remove data. A full store accepts it into its reserve.
+    pub(crate) async fn write_removal(
+        &self,
+        epoch: Epoch,
+        batch: Vec<Mutation>,
+        headers: Vec<usize>,
+    ) -> Result<(), StoreError> {
+        self.apply(epoch, batch, headers, WriteOptions { synced: true, is_checked: true, uses_reserve: true }, None)
+            .await
+    }
+
+    /// Returns the approximate number of bytes that [`Engine::write_removal`] can still store.
+    pub(crate) async fn reserve_bytes(&self) -> Result<u64, StoreError> {
+        match self {
+            Self::Memory(_) => Ok(u64::MAX),
+            Self::Embedded(engine) => engine.reserve_bytes().await,
+            #[cfg(feature = "redis")]
+            Self::Redis(engine) => engine.reserve_bytes().await,
+        }
     }
 
     /// Returns whether this process syncs a log after each batch. Only then is a [`BeforeSync`] callback called.

@@ -193,6 +193,7 @@ impl Request {
             }
             Self::Bundle(bundle) => (bundle.protocol(), RequestKind::Put, Nothing, Members, 0),
             Self::IdleTimes(_) | Self::IsFull => (4, RequestKind::Upkeep, Nothing, Members, 0),
+            Self::OpenStoreReserve(_) => (5, RequestKind::Upkeep, Nothing, Members, 0),
             Self::Clock => (3, RequestKind::Reap, Nothing, Members, 0),
             Self::FetchLivePage(_) => (3, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),
             Self::Pubsub(_) => (3, RequestKind::Watch, Nothing, Members, 0),
@@ -293,6 +294,7 @@ impl Reply {
             | Self::IdleTimes(_)
             | Self::Bundle(_)
             | Self::IsFull(_)
+            | Self::StoreReserve(_)
             | Self::Pubsub(_)
             | Self::Done
             | Self::Unchanged => None,

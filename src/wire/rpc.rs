@@ -7,7 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::types::TraceId;
+use crate::model::types::{Namespace, TraceId};
 use crate::model::version::{Ballot, Context, RequestId};
 pub use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
 use crate::wire::atomic::{Bundle, BundleReply};
@@ -217,6 +217,8 @@ pub enum Request {
     Bundle(Bundle),
     /// Protocol 4, peers only: report whether the node rejects new keys.
     IsFull,
+    /// Protocol 5, peers only: let an atomic namespace use the reserve of a full store for its removals.
+    OpenStoreReserve(Namespace),
 }
 
 /// A node's reply to a request.
@@ -320,6 +322,8 @@ pub enum Reply {
     Bundle(BundleReply),
     /// The response to [`Request::IsFull`].
     IsFull(bool),
+    /// The response to [`Request::OpenStoreReserve`]: the bytes that the reserve has left.
+    StoreReserve(u64),
 }
 
 impl From<ExplainableRequest> for Request {
@@ -349,7 +353,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::model::types::{Bucket, Consistency, Namespace};
+    use crate::model::types::{Bucket, Consistency};
     use crate::wire::blob;
     use crate::wire::golden::hex;
 

@@ -6,7 +6,7 @@ use dynamomini::client::{Client, ErrorKind};
 use dynamomini::cluster::NamespaceSettings;
 use dynamomini::model::internal_key::InternalKey;
 use dynamomini::resp::Settings;
-use dynamomini::storage::Durability;
+use dynamomini::storage::{DiskFaults, Durability};
 use dynamomini::types::{EvictionPolicy, Namespace};
 use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
 use tokio::time::{sleep, timeout};
@@ -354,6 +354,45 @@ fn eviction_stops_when_it_frees_nothing() {
         assert_eq!(evicted_keys(&cluster).await, 20.0);
         assert_eq!(count_live(&mut redis, "limited:small", 20).await, 20);
     });
+}
+
+#[test]
+fn removals_succeed_on_full_disks() {
+    for (is_atomic, full_nodes) in [(false, 3), (true, 3), (true, 2)] {
+        simulate(1, 0.0, move |simulation| async move {
+            let mut settings = NamespaceSettings::default();
+            settings.atomic = Some(is_atomic);
+            let (cluster, _, mut redis) = start(simulation, 3, settings).await;
+            if is_atomic {
+                cluster.wait_until_atomic(&[limited()]).await;
+            }
+            assert_eq!(redis.call(&push("limited:list", 5_000)).await, Reply::Integer(50));
+            assert_eq!(redis.call("SET limited:key v").await, Reply::ok());
+            for number in 1..=full_nodes {
+                cluster.host(number).disk.set_faults(DiskFaults { full: true, ..DiskFaults::default() });
+            }
+            // A full disk accepts writes until its preallocated files are used up.
+            let value = "x".repeat(1_000);
+            let mut written = 0;
+            while !redis.call(&format!("SET limited:{written} {value}")).await.is_error() {
+                written += 1;
+            }
+            sleep(3 * SETTLE_TIME).await;
+
+            for (command, expected) in [
+                ("LTRIM limited:list 1 -1", "OK"),
+                ("EXPIRE limited:key 1000", "1"),
+                ("LLEN limited:list", "49"),
+                ("DEL limited:key", "1"),
+            ] {
+                let reply = redis.call(&format!("SET limited:new {value}")).await;
+                assert!(reply.is_error_with("OOM"), "{reply}");
+                assert_eq!(redis.call(command).await.to_string(), expected, "{command} on {full_nodes} full disks");
+                // The cleaner reclaims the space of the earlier records once a second.
+                sleep(SETTLE_TIME).await;
+            }
+        });
+    }
 }
 
 #[test]

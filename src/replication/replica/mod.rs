@@ -33,6 +33,7 @@ pub(crate) mod pace;
 pub(crate) mod quota;
 pub(crate) mod read_gate;
 mod reads;
+mod reserve;
 mod send_times;
 pub(crate) mod shards;
 mod size_cache;
@@ -90,6 +91,7 @@ pub(crate) use crate::replication::replica::op::{
 use crate::replication::replica::op::{Op, Purge, ReplyTo};
 use crate::replication::replica::read_gate::ReadGate;
 use crate::replication::replica::reads::{QueuedRead, serve_reads};
+use crate::replication::replica::reserve::Reserve;
 use crate::replication::replica::send_times::SendTimes;
 use crate::replication::replica::shards::Shards;
 use crate::replication::replica::size_cache::SizeCache;
@@ -122,6 +124,7 @@ pub(crate) struct Replica {
     hint_budget: Arc<HintBudget>,
     last_seen_writes: Arc<LastSeenWrites>,
     usage: Arc<UsageTable>,
+    reserve: Arc<Reserve>,
     fence_count: Arc<AtomicU64>,
     /// The free memory of the whole node.
     pub(crate) headroom: Arc<Headroom>,
@@ -154,6 +157,7 @@ impl Replica {
         let acceptor = Arc::new(Acceptor::new(env.wall_ms(), shards));
         let hint_budget = Arc::new(HintBudget::new(settings.hints_max));
         let usage = Arc::new(UsageTable::new(*locator.hash()));
+        let reserve = Arc::new(Reserve::default());
         let (writes, inboxes) = WriteQueues::new(shards);
         let (reads, read_inbox) = mpsc::channel(limits::REPLICA_QUEUE_MAX);
 
@@ -178,6 +182,7 @@ impl Replica {
                 journal: journal.clone(),
                 hint_budget: hint_budget.clone(),
                 usage: usage.clone(),
+                reserve: reserve.clone(),
                 clock: clock.clone(),
                 send_times: SendTimes::default(),
                 floor: DotFloor::default(),
@@ -204,6 +209,7 @@ impl Replica {
             hint_budget,
             last_seen_writes: Arc::default(),
             usage,
+            reserve,
             fence_count: Arc::default(),
             headroom: Arc::default(),
         }

@@ -256,7 +256,12 @@ impl EngineCore {
 
         if !deletions.is_empty() {
             let batch = Batch { mutations: &deletions, headers: &[] };
-            self.commit(&mut log, batch, WriteOptions { synced: self.syncs_every_batch(), is_checked: false }, None)?;
+            self.commit(
+                &mut log,
+                batch,
+                WriteOptions { synced: self.syncs_every_batch(), ..WriteOptions::SYNCED },
+                None,
+            )?;
         }
         Ok(deletions.len() as u64)
     }
@@ -305,6 +310,14 @@ impl EngineCore {
         Shortage { index_bytes: self.budget.index_excess(index_bytes), record_bytes }
     }
 
+    pub(super) fn reserve_bytes(&self) -> u64 {
+        match self.monitor.fault() {
+            None => u64::MAX,
+            Some(Fault::Full(_)) => self.writer().removal_bytes(&self.shared.read()),
+            Some(_) => 0,
+        }
+    }
+
     /// Measures the free disk space, and updates [`Self::live_target`].
     pub(super) fn check_disk_space(&self) {
         let target = self.disk.free_bytes().and_then(|free| self.writer().live_target(&self.shared.read(), free));
@@ -340,8 +353,12 @@ impl EngineCore {
         // The disk is full. Only deletes, bookkeeping and the empty batch that renews the epoch may use the space that
         // is reserved for this situation.
         let index = self.shared.read();
-        let is_admitted = batch.mutations.is_empty()
-            || log.admits_when_full(&index, batch.effect(&index), format::length(batch.entries()));
+        let effect = match batch.effect(&index) {
+            BatchEffect::Stores if options.uses_reserve => BatchEffect::DeletesAndGrows,
+            effect => effect,
+        };
+        let is_admitted =
+            batch.mutations.is_empty() || log.admits_when_full(&index, effect, format::length(batch.entries()));
         drop(index);
         if is_admitted {
             coverage::reached(Branch::DiskReserveUsed);
@@ -427,7 +444,7 @@ impl EngineCore {
                 .try_for_each(|name| self.disk.remove(name))
                 .map_err(|error| self.report_write_error(&error))?;
         }
-        let options = WriteOptions { synced: self.syncs_every_batch(), is_checked: false };
+        let options = WriteOptions { synced: self.syncs_every_batch(), ..WriteOptions::SYNCED };
         // The reserve is sized for cleaning from the oldest file, so no other victim may use it.
         let purpose = if is_full { Purpose::Maintenance } else { Purpose::Records };
         self.append(log, &relocated, Batch::default(), options, purpose, None)

@@ -159,6 +159,10 @@ impl Embedded {
         self.core.shortage()
     }
 
+    pub(super) async fn reserve_bytes(&self) -> Result<u64, StoreError> {
+        self.run(|core| Ok(core.reserve_bytes())).await
+    }
+
     pub(super) fn memory_report(&self) -> MemoryReport {
         self.core.budget.report(&self.core.shared)
     }

@@ -8,7 +8,7 @@
 //! | write | must leave free |
 //! |---|---|
 //! | new records | rejected |
-//! | deletes whose tombstones are larger than the deleted records | what the cleaner needs, and half of the headroom |
+//! | deletes whose tombstones are larger than the deleted records, and removals that store values | what the cleaner needs, and half of the headroom |
 //! | other deletes, and updates of system records | what the cleaner needs, and a quarter of the headroom; nothing if cleaning cannot help |
 //! | the cleaner, which then starts with the oldest file | nothing |
 
@@ -132,11 +132,16 @@ impl Log {
         let headroom = self.headroom(self.max_live_bytes(index));
         match effect {
             BatchEffect::Stores => false,
-            BatchEffect::DeletesAndGrows => leaves(headroom / 2),
+            BatchEffect::DeletesAndGrows => bytes <= self.removal_bytes(index),
             BatchEffect::DeletesAndShrinks | BatchEffect::Bookkeeping => {
                 leaves(headroom / 4) || !self.cleaning_can_help(index)
             }
         }
+    }
+
+    /// Returns the size of the largest batch with the effect [`BatchEffect::DeletesAndGrows`] that a full disk accepts.
+    pub(super) fn removal_bytes(&self, index: &Index) -> u64 {
+        self.free_bytes().saturating_sub(cleaning_demand(index) + self.headroom(self.max_live_bytes(index)) / 2)
     }
 
     /// Returns the amount of live data that the disk can hold in the long run, or `None` while more than a third of the

@@ -140,14 +140,28 @@ impl Redis {
     ) -> Result<(), StoreError> {
         let write = self.link.write(Some(epoch), &batch, options.is_checked);
         let (written, ()) = join(write, self.link.sample_load()).await;
-        if matches!(written, Err(StoreError::Full(_)))
-            && let Some(slot) = self.find_deleted(&batch, headers).await?
-        {
-            // Redis does not enforce `maxmemory` in a script that has already written, and always allows a delete.
-            batch.insert(0, Mutation::Delete { slot });
-            return self.link.write(Some(epoch), &batch, options.is_checked).await;
+        if !matches!(written, Err(StoreError::Full(_))) {
+            return written;
         }
-        written
+
+        // Redis does not enforce `maxmemory` in a script that has already written, and always allows a delete. No record
+        // has an empty key, so deleting that key changes nothing.
+        let slot = match self.find_deleted(&batch, headers).await? {
+            Some(slot) => slot,
+            None if options.uses_reserve && self.reserve_bytes().await? > 0 => {
+                StorageKey { bucket: Bucket::SYSTEM, key: Bytes::new() }
+            }
+            None => return written,
+        };
+        batch.insert(0, Mutation::Delete { slot });
+        self.link.write(Some(epoch), &batch, options.is_checked).await
+    }
+
+    pub(super) async fn reserve_bytes(&self) -> Result<u64, StoreError> {
+        match self.link.monitor.fault() {
+            Some(Fault::ReadOnly(_) | Fault::Down(_)) => Ok(0),
+            _ => Ok(self.measure_memory().await?.reserve_bytes()),
+        }
     }
 
     /// Returns the key of a record that the batch removes, or replaces with a tombstone. Returns `None` if there is no such

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use redis::RedisError;
 use redis::aio::MultiplexedConnection;
 
-use crate::storage::{MemoryPressure, MemoryState, MemoryUsage, OpenError, Warning};
+use crate::storage::{MemoryPressure, MemoryState, MemoryUsage, OpenError, Warning, limits};
 
 /// The server's statistics and relevant configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -74,6 +74,12 @@ impl ServerInfo {
     /// Returns the memory in use beyond three quarters of `maxmemory`, which is 0 if the server has no limit.
     pub(super) fn excess_memory(&self) -> u64 {
         self.memory_limit().map_or(0, |limit| self.used_memory().saturating_sub(limit / 4 * 3))
+    }
+
+    /// Returns the memory that is left for removals, which may exceed `maxmemory`.
+    pub(super) fn reserve_bytes(&self) -> u64 {
+        let limit = self.memory_limit().unwrap_or(u64::MAX);
+        limit.saturating_add(limits::REDIS_RESERVE_BYTES).saturating_sub(self.used_memory())
     }
 
     /// Applies the [memory policy](crate::storage::memory_limit) to the server. Its `maxmemory` stands for the usage at

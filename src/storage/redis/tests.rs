@@ -408,6 +408,10 @@ async fn full_server_can_be_opened_and_accepts_tombstones() {
     write("a", 4).await.unwrap();
     assert_eq!(get(&engine, 1, "a").await.as_deref(), Some(&b"gone"[..]));
     assert_eq!(engine.size().await.unwrap().keys, 1);
+
+    engine.write_removal(engine.epoch(), vec![put(1, "register", "value")], vec![1]).await.unwrap();
+    assert_eq!(get(&engine, 1, "register").await.as_deref(), Some(&b"value"[..]));
+    assert_eq!(engine.size().await.unwrap().keys, 2);
 }
 
 #[tokio::test]

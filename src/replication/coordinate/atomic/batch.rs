@@ -159,6 +159,15 @@ impl Batch {
         !self.queue.is_empty() || self.waiters.has_work()
     }
 
+    /// Checks whether any waiting transaction could remove data.
+    pub(super) fn may_remove(&self) -> bool {
+        let mut transactions = self.queue.iter().flat_map(|request| &request.bundle.transactions);
+        self.waiters.has_work()
+            || transactions.any(|(transaction, _)| {
+                transaction.may_write() || matches!(transaction, Transaction::FreePages(_) | Transaction::Forget(..))
+            })
+    }
+
     /// Adds a request for the next batch.
     pub(super) fn push(&mut self, request: Request, now: Instant) {
         debug_assert!(!self.is_running(), "requests are added only between batches");
@@ -448,11 +457,22 @@ impl Batch {
 
         let fits = match self.space {
             Space::Available => true,
-            Space::OutOfMemory => !draft.grows_since(baseline.savepoint),
+            Space::OutOfMemory | Space::Reserve(_) => !draft.grows_since(baseline.savepoint),
             Space::Full => !baseline.differs_from(draft),
         };
         if !fits {
             return Err(Attempt::failed(Space::error()));
+        }
+        if let Space::Reserve(bytes) = self.space
+            && draft.batch.changes.bytes() > bytes
+            && baseline.differs_from(draft)
+        {
+            let may_fit_alone = baseline.has_changes;
+            return Err(if may_fit_alone {
+                Attempt::Paused(Pause::Done)
+            } else {
+                Attempt::failed(Space::reserve_error(bytes))
+            });
         }
         if let Some(quota) = &self.quota {
             check_value_sizes(quota, draft, baseline.savepoint).map_err(Attempt::failed)?;

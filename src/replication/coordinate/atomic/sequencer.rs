@@ -212,6 +212,8 @@ impl Sequencer {
         let deadline = self.batch.lock().queue.iter().map(|request| request.deadline).fold(earliest, Instant::max);
         let storage = Storage::open(&coordinator, &self.place, coordinator.in_flight.begin(), deadline)?;
 
+        // This comes first, because reading the register may have to complete a write on full owners.
+        let space = self.space.check(&coordinator, &self.place, &storage.view).await;
         let context = match self.context.take() {
             Some(context) => context,
             None => {
@@ -223,7 +225,8 @@ impl Sequencer {
             }
         };
 
-        let space = self.space.check(&coordinator, &self.place, &storage.view).await;
+        let unapplied_bytes = self.draft.lock().register.unapplied.bytes();
+        let space = space.for_batch(self.batch.lock().may_remove(), unapplied_bytes);
         self.batch.lock().space = space;
         let environment = self.begin(&storage)?;
         if space != Space::Full {

@@ -257,6 +257,10 @@ async fn owners_without_space_still_serve_reads() {
     assert_eq!(fixture.send(bundle(2, &["+new"])), rejected);
     assert_eq!(fixture.send(bundle(3, &["+k"])), counts(&[2]));
 
+    fixture.batch.space = Space::Reserve(10);
+    assert_eq!(fixture.send(bundle(6, &["+other"])), rejected);
+    assert_eq!(fixture.send(bundle(7, &["-k"])), Ok(BundleReply::Done(vec![Err(Space::reserve_error(10))])));
+
     fixture.batch.space = Space::Full;
     assert_eq!(fixture.send(bundle(4, &["+k"])), rejected);
     assert_eq!(fixture.send(bundle(5, &["?k", "?new"])), counts(&[2, 0]));
