@@ -20,7 +20,7 @@ use crate::membership::members::peer::Access;
 use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::Keyspace;
 use crate::model::record;
-use crate::model::types::{EvictionPolicy, Namespace, NamespaceUsage, NodeId, PartitionId, Quota, TraceId};
+use crate::model::types::{Namespace, NamespaceUsage, NodeId, PartitionId, Quota, TraceId};
 use crate::model::version::request_ids;
 use crate::placement::quorum::Quorum;
 use crate::placement::view::ClusterView;

@@ -1,17 +1,13 @@
-//! Evicts keys from an atomic cache, and delays the writes that would outpace the evictions.
+//! Evicts keys from an atomic cache.
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use crate::common::coverage::{self, Branch};
 use crate::model::internal_key::InternalKey;
 use crate::model::types::Namespace;
-use crate::replication::coordinate::Coordinator;
 use crate::replication::coordinate::atomic::sessions::AtomicNamespaces;
-use crate::replication::coordinate::atomic::storage::Place;
-use crate::replication::limits;
-use crate::wire::atomic::{Bundle, Transaction};
+use crate::wire::atomic::Transaction;
 use crate::wire::blob::Blob;
 use crate::wire::consensus::Write;
 use crate::wire::error::ServeError;
@@ -51,27 +47,5 @@ impl AtomicNamespaces {
             flushed?;
         }
         Ok(deletes.into_iter().map(|index| outcomes[index].clone().map(drop)).collect())
-    }
-}
-
-/// Delays a bundle that may add data for as long as this node is behind with evicting from its namespace.
-pub(super) async fn wait_for_evictions(coordinator: &Coordinator, place: &Place, bundle: &Bundle, deadline: Instant) {
-    let is_behind = || coordinator.replica.usage().is_behind(&place.register.storage_key.key);
-    let may_add = |(transaction, _): &(Transaction, u64)| match transaction {
-        Transaction::Commands { may_write, .. } => *may_write,
-        Transaction::Put(_, write) => write.value.is_some(),
-        other => matches!(other, Transaction::KeyCommand(..)),
-    };
-    if !is_behind() || bundle.wait.is_some() || !bundle.transactions.iter().any(may_add) {
-        return;
-    }
-    coverage::reached(Branch::AtomicWriteDelayed);
-
-    // The transaction with the earliest deadline must keep most of its time.
-    let lead_ms = bundle.transactions.iter().map(|(_, lead_ms)| *lead_ms).max().unwrap_or_default();
-    let remaining = deadline.saturating_duration_since(Instant::now()).saturating_sub(Duration::from_millis(lead_ms));
-    let until = Instant::now() + limits::EVICTION_WAIT_MAX.min(remaining / 4);
-    while is_behind() && Instant::now() < until {
-        sleep(limits::EVICTION_POLL_INTERVAL).await;
     }
 }

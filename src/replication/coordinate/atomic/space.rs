@@ -1,4 +1,4 @@
-//! Finds out which changes the owners of a namespace have room for.
+//! Finds out which changes the owners of a namespace have room for, and delays those that would outpace eviction.
 //!
 //! A chosen change must be stored, so an owner that is out of memory still takes its record for as long as it can. The
 //! sequencer rejects new data instead. Gossip reports only full disks, and keeps doing so for a while after they have
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::common::coverage::{self, Branch};
 use crate::common::meter::quantity;
@@ -23,7 +23,9 @@ use crate::model::types::{Namespace, NodeId};
 use crate::placement::view::ClusterView;
 use crate::replication::coordinate::atomic::storage::Place;
 use crate::replication::coordinate::{Coordinator, consensus, has_quorums, policy};
+use crate::replication::limits;
 use crate::storage::Health;
+use crate::wire::atomic::{Bundle, Transaction};
 use crate::wire::error::ServeError;
 use crate::wire::rpc::{Reply, Request};
 
@@ -167,4 +169,26 @@ async fn poll(base: Arc<Coordinator>, nodes: Vec<NodeId>, responses: Responses) 
     let replies = join_all(nodes.iter().map(|node| base.peers.request(*node, Request::IsFull, options))).await;
     let response = |(node, reply)| if let Ok(Reply::IsFull(is_full)) = reply { Some((node, is_full)) } else { None };
     *responses.lock() = nodes.into_iter().zip(replies).filter_map(response).collect();
+}
+
+/// Delays a bundle that may add data for as long as this node is behind with evicting from its namespace.
+pub(super) async fn wait_for_evictions(coordinator: &Coordinator, place: &Place, bundle: &Bundle, deadline: Instant) {
+    let is_behind = || coordinator.replica.usage().is_behind(&place.register.storage_key.key);
+    let may_add = |(transaction, _): &(Transaction, u64)| match transaction {
+        Transaction::Commands { may_write, .. } => *may_write,
+        Transaction::Put(_, write) => write.value.is_some(),
+        other => matches!(other, Transaction::KeyCommand(..)),
+    };
+    if !is_behind() || bundle.wait.is_some() || !bundle.transactions.iter().any(may_add) {
+        return;
+    }
+    coverage::reached(Branch::AtomicWriteDelayed);
+
+    // The transaction with the earliest deadline must keep most of its time.
+    let lead_ms = bundle.transactions.iter().map(|(_, lead_ms)| *lead_ms).max().unwrap_or_default();
+    let remaining = deadline.saturating_duration_since(Instant::now()).saturating_sub(Duration::from_millis(lead_ms));
+    let until = Instant::now() + limits::EVICTION_WAIT_MAX.min(remaining / 4);
+    while is_behind() && Instant::now() < until {
+        sleep(limits::EVICTION_POLL_INTERVAL).await;
+    }
 }
