@@ -153,6 +153,8 @@ branches! {
     HandoverRaced,
 
     // Sites and pub/sub
+    /// A large frame made progress, so its request continued after its deadline.
+    TransferExtended,
     /// The relay of another site failed to take a record.
     RelayFailed,
     /// The relay of another site was slow to respond.

@@ -211,6 +211,22 @@ impl Request {
         self.properties().protocol
     }
 
+    /// Checks whether the request only moves records between replicas, which is still useful after its deadline.
+    pub fn moves_records(&self) -> bool {
+        matches!(
+            self,
+            Self::Apply(_)
+                | Self::Replace(_)
+                | Self::ReplaceBatch(_)
+                | Self::Relay(_)
+                | Self::Prepare(_)
+                | Self::Accept(_)
+                | Self::Fetch { .. }
+                | Self::Confirm { .. }
+                | Self::SyncRecords(_)
+        )
+    }
+
     /// Returns the label of the request type, for tracing.
     pub fn label(&self) -> &'static str {
         self.properties().kind.label()

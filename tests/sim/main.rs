@@ -76,6 +76,7 @@ mod revocation;
 mod round_trips;
 mod scripts;
 mod sites;
+mod slow_links;
 mod swarm;
 mod tombstones;
 mod traces;
