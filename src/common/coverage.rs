@@ -113,6 +113,12 @@ branches! {
     AtomicWriteDelayed,
     /// A batch ran on the reserves of full owners.
     AtomicReserveUsed,
+    /// The changes of a batch were stored as a staged record.
+    AtomicChangesStaged,
+    /// A sequencer found a reference to a live staged record in the register.
+    AtomicStagedRecordRead,
+    /// An owner lacked a staged record, and was sent the data instead.
+    AtomicStagedRecordMissing,
 
     // Anti-entropy, recovery and garbage collection
     /// An exchange found its partition reserved by another exchange.

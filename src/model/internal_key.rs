@@ -24,11 +24,13 @@ pub enum InternalKey {
     Root = b'r',
     /// The outcomes of the latest bundle of a session.
     Session = b's',
+    /// The changes of a large batch, to which the register refers.
+    Staged = b't',
 }
 
 impl InternalKey {
-    const ALL: [Self; 6] =
-        [Self::Register, Self::BeforeImage, Self::ClientWrites, Self::Page, Self::Root, Self::Session];
+    const ALL: [Self; 7] =
+        [Self::Register, Self::BeforeImage, Self::ClientWrites, Self::Page, Self::Root, Self::Session, Self::Staged];
 
     /// Returns the kind of an internal key, or `None` for any other key.
     pub fn of(key: &[u8]) -> Option<Self> {

@@ -23,7 +23,7 @@ use crate::node::request::{Caller, RequestTracker};
 use crate::node::{backup, catalog, examine, merge, rights, status, tasks, watch};
 use crate::replication::coordinate;
 use crate::replication::coordinate::scope::{OwnedScope, RequestScope, Respond, StageTimings};
-use crate::replication::coordinate::{ClientPut, consensus};
+use crate::replication::coordinate::{ClientPut, atomic, consensus};
 use crate::replication::repair::{gc, recovery, sync};
 use crate::replication::replica::fetch::FetchOptions;
 use crate::wire::atomic::Bundle;
@@ -448,6 +448,9 @@ impl Serve {
             }
             Request::Script(request) => Ok(Reply::Script(self.script(request))),
             Request::Bundle(bundle) => Box::pin(self.bundle(from, bundle, scope.deadline)).await,
+            Request::Staged(request) => {
+                Box::pin(atomic::serve_staged(&core.coordinator, request, scope)).await.map(|()| Reply::Done)
+            }
             Request::IsFull => Ok(Reply::IsFull(core.replica.is_full())),
             Request::OpenStoreReserve(name) => Box::pin(core.open_reserve(&name)).await.map(Reply::StoreReserve),
             Request::Clock => Ok(Reply::Clock(core.env.wall_ms())),

@@ -192,6 +192,7 @@ impl Request {
                 (bundle.protocol(), RequestKind::Watch, Nothing, Members, 0)
             }
             Self::Bundle(bundle) => (bundle.protocol(), RequestKind::Put, Nothing, Members, 0),
+            Self::Staged(_) => (5, RequestKind::Apply, OwnershipChanges, Members, PAGE_COST),
             Self::IdleTimes(_) | Self::IsFull => (4, RequestKind::Upkeep, Nothing, Members, 0),
             Self::OpenStoreReserve(_) => (5, RequestKind::Upkeep, Nothing, Members, 0),
             Self::Clock => (3, RequestKind::Reap, Nothing, Members, 0),
@@ -224,6 +225,7 @@ impl Request {
                 | Self::Fetch { .. }
                 | Self::Confirm { .. }
                 | Self::SyncRecords(_)
+                | Self::Staged(_)
         )
     }
 
@@ -237,6 +239,7 @@ impl Request {
         match self {
             Self::Submit(submission) => Some(&submission.namespace),
             Self::Bundle(bundle) => Some(&bundle.namespace),
+            Self::Staged(request) => Some(&request.namespace),
             Self::Get(get) => Some(&get.namespace),
             Self::DirectGet(get) => Some(&get.namespace),
             Self::Duplicates(request) => Some(&request.namespace),

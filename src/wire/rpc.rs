@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::types::{Namespace, TraceId};
 use crate::model::version::{Ballot, Context, RequestId};
 pub use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
-use crate::wire::atomic::{Bundle, BundleReply};
+use crate::wire::atomic::{Bundle, BundleReply, StagedRequest};
 use crate::wire::backup::{BackupReply, BackupRequest};
 use crate::wire::blob::Blob;
 use crate::wire::catalog::{CatalogReply, CatalogRequest};
@@ -219,6 +219,8 @@ pub enum Request {
     IsFull,
     /// Protocol 5, peers only: let an atomic namespace use the reserve of a full store for its removals.
     OpenStoreReserve(Namespace),
+    /// Protocol 5, peers only: store or use the staged record of an atomic namespace. The reply is [`Reply::Done`].
+    Staged(StagedRequest),
 }
 
 /// A node's reply to a request.

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use dynamomini::model::internal_key::InternalKey;
+use dynamomini::types::Namespace;
 use tokio::time::sleep;
 
-use crate::atomic::run;
+use crate::atomic::{run, stored};
 use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
 use crate::replicas::difference;
@@ -18,6 +20,29 @@ const DRAIN_TIME: Duration = Duration::from_secs(4);
 async fn start(simulation: Simulation, setup: Setup) -> Cluster {
     let conditions = Conditions { bandwidth: Some(f64::from(BANDWIDTH)), ..Conditions::default() };
     Cluster::start_with(simulation, conditions, setup).await
+}
+
+fn atomic(nodes: usize) -> Setup {
+    Setup { nodes, atomic: [Namespace::default()].into(), survives_crash: true, ..Setup::default() }
+}
+
+/// Returns the node that runs the batches of the default namespace.
+async fn sequencer(cluster: &Cluster) -> usize {
+    assert_eq!(run(&mut cluster.listeners.connection(1), "SET small 0").await, "OK");
+    let mut batches = Vec::new();
+    for node in cluster.running() {
+        batches.push((cluster.counter(node, "atomic_batches").await, node));
+    }
+    batches.into_iter().max().unwrap().1
+}
+
+/// Returns the number of live staged records on all nodes.
+async fn staged_records(cluster: &Cluster) -> usize {
+    let mut count = 0;
+    for node in cluster.running() {
+        count += stored(cluster, node, |key| InternalKey::of(key) == Some(InternalKey::Staged)).await;
+    }
+    count
 }
 
 /// Returns the bytes that all nodes have sent.
@@ -54,5 +79,80 @@ fn large_reply_of_an_owner_is_awaited() {
             sleep(DRAIN_TIME).await;
             assert_eq!(run(&mut cluster.listeners.connection(node), "GETRANGE large -1 -1").await, r#""x""#);
         }
+    });
+}
+
+#[test]
+fn atomic_change_is_sent_to_each_owner_once() {
+    simulate(3, 0.0, |simulation| async move {
+        let cluster = start(simulation, atomic(3)).await;
+        let client = &mut cluster.listeners.connection(sequencer(&cluster).await);
+        let before = sent(&cluster);
+        assert_eq!(run(client, "SETRANGE large 149999 x").await, "150000");
+        sleep(DRAIN_TIME).await;
+        assert_copies(sent(&cluster) - before, 150_000, 2);
+        assert_eq!(stored(&cluster, 1, |key| key == b"large").await, 1);
+        assert_eq!(staged_records(&cluster).await, 0);
+        assert_eq!(difference(&cluster).await, None);
+    });
+}
+
+#[test]
+fn atomic_change_crosses_the_link_between_sites_once() {
+    simulate(4, 0.0, |simulation| async move {
+        let setup = Setup { site_size: Some(3), ..atomic(6) };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let node = sequencer(&cluster).await;
+        let remote = (1..=6).filter(|other| (*other <= 3) != (node <= 3));
+        let crossed = || -> u64 {
+            remote.clone().map(|other| cluster.network.sent_between(address(node).ip(), address(other).ip())).sum()
+        };
+        let before = crossed();
+        assert_eq!(run(&mut cluster.listeners.connection(node), "SETRANGE large 499999 x").await, "500000");
+        sleep(Duration::from_secs(1)).await;
+        assert_copies(crossed() - before, 500_000, 1);
+        assert_eq!(difference(&cluster).await, None);
+    });
+}
+
+// The owners have the staged record, but have not been told to unpack it.
+#[test]
+fn staged_change_survives_its_sequencer() {
+    simulate(5, 0.0, |simulation| async move {
+        let mut cluster = start(simulation, atomic(3)).await;
+        let node = sequencer(&cluster).await;
+        assert_eq!(run(&mut cluster.listeners.connection(node), "SETRANGE large 99999 x").await, "100000");
+        cluster.crash(node);
+        let other = node % 3 + 1;
+        assert_eq!(stored(&cluster, other, |key| key == b"large").await, 0);
+
+        assert_eq!(run(&mut cluster.listeners.connection(other), "STRLEN large").await, "100000");
+        sleep(2 * DRAIN_TIME).await;
+        assert_eq!(stored(&cluster, other, |key| key == b"large").await, 1);
+        assert_eq!(staged_records(&cluster).await, 0);
+    });
+}
+
+#[test]
+fn staged_record_of_a_crashed_sequencer_is_swept() {
+    simulate(6, 0.0, |simulation| async move {
+        let mut cluster = start(simulation, atomic(3)).await;
+        let node = sequencer(&cluster).await;
+        let mut client = cluster.listeners.connection(node);
+        client.send(&["SETRANGE large 99999 x"]).await.unwrap();
+        while staged_records(&cluster).await == 0 {
+            sleep(Duration::from_millis(10)).await;
+        }
+        cluster.crash(node);
+        cluster.restart_node(node).await;
+        assert_ne!(staged_records(&cluster).await, 0);
+
+        for _ in 0..30 {
+            if staged_records(&cluster).await > 0 {
+                sleep(Duration::from_secs(10)).await;
+            }
+        }
+        assert_eq!(staged_records(&cluster).await, 0);
+        assert_eq!(run(&mut cluster.listeners.connection(node), "EXISTS large").await, "0");
     });
 }

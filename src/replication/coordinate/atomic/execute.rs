@@ -79,6 +79,9 @@ impl Environment {
                 {
                     return Some(Ok(Output::Done));
                 }
+                if draft.register.reference.is_some_and(|reference| InternalKey::Staged.key(&[reference.id]) == key.0) {
+                    return Some(Ok(Output::Done));
+                }
                 let entry = draft.entry(key);
                 if entry.version == *version && entry.value.is_some() {
                     draft.put(key.0.clone(), None, None);

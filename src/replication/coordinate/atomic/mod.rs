@@ -7,6 +7,7 @@
 //! 2. That owner's [`sequencer`] runs the waiting bundles as a [`batch`]. [`execute`] runs one transaction on the
 //!    [`draft`], and blocking commands stay among the [`waiters`], where [`renewal`] and [`parking`] keep them alive.
 //! 3. The sequencer commits the batch's changes with a conditional write of the namespace's [`register`], and responds.
+//!    Large changes take a detour through [`staging`].
 //! 4. [`storage`] later stores the changes as ordinary records.
 //!
 //! [`native`], [`backup`] and [`load`] turn other requests into transactions. [`before_images`] keeps the old values that
@@ -31,6 +32,7 @@ mod request;
 mod sequencer;
 mod sessions;
 mod space;
+mod staging;
 mod storage;
 mod sweep;
 #[cfg(test)]
@@ -41,6 +43,7 @@ use std::sync::Arc;
 
 pub(crate) use eviction::Eviction;
 pub(crate) use sessions::AtomicNamespaces;
+pub(crate) use staging::serve as serve_staged;
 use tokio::sync::mpsc;
 
 use crate::replication::coordinate::Coordinator;

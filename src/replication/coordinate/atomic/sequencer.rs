@@ -11,7 +11,7 @@ use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use rand::RngExt;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::millis;
@@ -24,6 +24,7 @@ use crate::replication::coordinate::atomic::memory::BatchMemory;
 use crate::replication::coordinate::atomic::register::{self, Register};
 use crate::replication::coordinate::atomic::request::Request;
 use crate::replication::coordinate::atomic::space::{Space, SpaceMonitor};
+use crate::replication::coordinate::atomic::staging::StagedRecord;
 use crate::replication::coordinate::atomic::storage::{CONCURRENT_READS, Place, Storage};
 use crate::replication::coordinate::atomic::{before_images, leases};
 use crate::replication::coordinate::{Coordinator, failover, policy};
@@ -41,6 +42,8 @@ const APPLY_BYTES: usize = 12 * 1024;
 const APPLY_DELAY: Duration = Duration::from_millis(50);
 /// A batch waits for earlier changes to be stored as records if it would have to carry more than this.
 const CARRIED_BYTES_MAX: usize = 64 * 1024;
+/// Larger changes are staged, which costs a round trip.
+const INLINE_BYTES_MAX: usize = 64 * 1024;
 /// A register above this size is rewritten once its changes are stored, because every read-only batch reads it.
 const IDLE_REGISTER_BYTES_MAX: usize = 16 * 1024;
 /// The size up to which a batch loads keys that only its later transactions need.
@@ -56,6 +59,8 @@ const CONFIRM_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The first protocol whose nodes can read a collection with a backlog.
 const BACKLOG_PROTOCOL: u8 = 5;
+/// The first protocol whose nodes can read a register with a reference, and leave staged records out of backups.
+const STAGING_PROTOCOL: u8 = 5;
 
 type Changes = Vec<(Bytes, Entry)>;
 
@@ -77,6 +82,8 @@ pub(super) struct Sequencer {
     /// The context of the register in `draft`, or `None` if the register must be read.
     context: Option<KeyContext>,
     unapplied: Option<Unapplied>,
+    /// The record to which the register in `draft` refers.
+    staged: Option<Arc<StagedRecord>>,
     /// The result of the task that is storing changes as records.
     applying: Option<oneshot::Receiver<Result<Changes, ServeError>>>,
     /// Whether the register should be rewritten once it has no changes.
@@ -101,6 +108,7 @@ impl Sequencer {
             batch,
             context: None,
             unapplied: None,
+            staged: None,
             applying: None,
             is_bloated: false,
             conflicts: 0,
@@ -218,7 +226,8 @@ impl Sequencer {
             Some(context) => context,
             None => {
                 let (value, context) = storage.read_register().await?;
-                let register = value.as_ref().map_or_else(|| Ok(Register::default()), Register::decode)?;
+                let mut register = value.as_ref().map_or_else(|| Ok(Register::default()), Register::decode)?;
+                self.resolve(&storage, &mut register).await?;
                 *self.draft.lock() = DraftState::new(register);
                 self.batch.lock().waiters.wake_all();
                 context
@@ -254,20 +263,11 @@ impl Sequencer {
         let is_changed = self.draft.lock().is_changed();
         let context = if is_changed || self.should_shrink() {
             debug_assert_ne!(space, Space::Full, "a failed write of the register would block reads");
-            if self.draft.lock().register.unapplied.bytes() > Knob::RegisterSize.size(CARRIED_BYTES_MAX) {
-                self.flush(&storage, Knob::RegisterSize.size(CARRIED_BYTES_MAX)).await?;
+            let mut staged = None;
+            if self.should_stage(&storage, space) {
+                staged = Some(Box::pin(self.stage(&storage)).await?);
             }
-            if !self.draft.lock().batch.header.snapshots.is_empty() {
-                Box::pin(before_images::store(&storage, &self.draft, coordinator.timeouts.replica)).await?;
-            }
-            let value = {
-                let draft = self.draft.lock();
-                // A header must identify one state, so the numbers of undone changes are not stored on their own.
-                let header = if is_changed { &draft.batch.header } else { &draft.register.header };
-                draft.register.encode_with(header, &draft.batch.changes)
-            };
-            self.is_bloated = value.len() > Knob::RegisterSize.size(IDLE_REGISTER_BYTES_MAX);
-            storage.write_register(value, context).await?
+            self.propose(&storage, context, staged).await?
         } else {
             self.confirm(&storage).await?
         };
@@ -275,6 +275,81 @@ impl Sequencer {
         self.context = Some(context);
         self.commit_draft(&storage);
         Ok(())
+    }
+
+    /// Adds the changes of the staged record to a register that has just been read.
+    async fn resolve(&mut self, storage: &Storage, register: &mut Register) -> Result<(), ServeError> {
+        self.staged = None;
+        let Some(reference) = register.reference else { return Ok(()) };
+        match Box::pin(StagedRecord::read(storage, reference)).await? {
+            Some((record, changes)) => {
+                register.resolve(changes);
+                self.staged = Some(record);
+            }
+            None => register.reference = None,
+        }
+        Ok(())
+    }
+
+    /// Checks whether the batch's changes should go into a staged record.
+    fn should_stage(&self, storage: &Storage, space: Space) -> bool {
+        // An owner without memory may reject the new key of the record, whereas it has the register already.
+        self.draft.lock().batch.changes.bytes() > Knob::RegisterSize.size(INLINE_BYTES_MAX)
+            && space == Space::Available
+            && self.coordinator.all_members_speak(&storage.view, STAGING_PROTOCOL)
+    }
+
+    /// Stores the batch's changes on a majority as a staged record.
+    async fn stage(&mut self, storage: &Storage) -> Result<Arc<StagedRecord>, ServeError> {
+        let record = StagedRecord::store(storage, &self.draft.lock().batch.changes);
+        let text = "timed out sending large changes to the owners of the atomic namespace";
+        timeout_at(storage.scope.deadline, record.stored())
+            .await
+            .map_err(|_| ServeError::Unavailable(text.to_owned()))??;
+        Ok(record)
+    }
+
+    /// Replaces the register with the result of the batch, if it is unchanged. `staged` holds the batch's changes.
+    async fn propose(
+        &mut self,
+        storage: &Storage,
+        context: KeyContext,
+        staged: Option<Arc<StagedRecord>>,
+    ) -> Result<KeyContext, ServeError> {
+        // A register has room for one reference, and for few changes.
+        let is_crowded = |draft: &DraftState| {
+            staged.is_some() && draft.register.reference.is_some()
+                || draft.register.carried_bytes() > Knob::RegisterSize.size(CARRIED_BYTES_MAX)
+        };
+        if is_crowded(&self.draft.lock()) {
+            self.finish_applying_or_log().await;
+            if is_crowded(&self.draft.lock()) {
+                self.flush(storage).await?;
+            }
+        }
+        if !self.draft.lock().batch.header.snapshots.is_empty() {
+            Box::pin(before_images::store(storage, &self.draft, self.coordinator.timeouts.replica)).await?;
+        }
+
+        let value = {
+            let draft = self.draft.lock();
+            // A header must identify one state, so the numbers of undone changes are not stored on their own.
+            let header = if draft.is_changed() { &draft.batch.header } else { &draft.register.header };
+            match &staged {
+                Some(record) => {
+                    record.keep();
+                    draft.register.encode_staged(header, &draft.batch.changes, record.reference)
+                }
+                None => draft.register.encode_with(header, &draft.batch.changes),
+            }
+        };
+        self.is_bloated = value.len() > Knob::RegisterSize.size(IDLE_REGISTER_BYTES_MAX);
+        let context = storage.write_register(value, context).await?;
+        if let Some(record) = staged {
+            self.draft.lock().register.reference = Some(record.reference);
+            self.staged = Some(record);
+        }
+        Ok(context)
     }
 
     /// Ends a batch whose register was chosen or confirmed, and schedules the work that follows from it.
@@ -351,7 +426,7 @@ impl Sequencer {
         debug_assert!(required <= keys.len(), "looking ahead only adds keys");
         // A scan reads only records, so it would miss the changes in the register.
         if needs.flush || !needs.prefixes.is_empty() || !needs.probes.is_empty() {
-            self.flush(storage, 0).await?;
+            self.flush(storage).await?;
         }
         // A listing at a later time would omit keys that the batch's transactions can still read.
         let now_ms = self.draft.lock().batch.now_ms;
@@ -417,8 +492,13 @@ impl Sequencer {
         }
         let (sender, applying) = oneshot::channel();
         let storage = Storage::open(&self.coordinator, &self.place, work, Instant::now());
+        let staged = self.staged.clone();
         self.coordinator.env.spawn("atomic-apply", async move {
-            let applied = async { storage?.apply(&changes).await }.await;
+            let applied = match (storage, staged) {
+                (Ok(storage), Some(record)) => record.apply(&storage, &changes).await,
+                (Ok(storage), None) => storage.apply(&changes).await,
+                (Err(error), _) => Err(error),
+            };
             drop(sender.send(applied.map(|()| changes)));
         });
         self.applying = Some(applying);
@@ -430,7 +510,17 @@ impl Sequencer {
         let applied = applying.await;
         self.applying = None;
         let applied = applied.map_err(|_| ServeError::Unavailable(stopped_midway().to_string()))??;
-        self.draft.lock().mark_applied(&applied);
+        let mut draft = self.draft.lock();
+        draft.mark_applied(&applied);
+        // The task has taken all changes of the register. It has thus unpacked the record, unless it is older.
+        if draft
+            .register
+            .reference
+            .take_if(|reference| applied.iter().any(|(_, entry)| entry.version >= reference.first))
+            .is_some()
+        {
+            self.staged = None;
+        }
         Ok(())
     }
 
@@ -441,10 +531,10 @@ impl Sequencer {
         }
     }
 
-    /// Stores the register's changes as records, until at most `bytes` of them are left.
-    async fn flush(&mut self, storage: &Storage, bytes: usize) -> Result<(), ServeError> {
+    /// Stores the register's changes as records.
+    async fn flush(&mut self, storage: &Storage) -> Result<(), ServeError> {
         self.finish_applying_or_log().await;
-        if self.draft.lock().register.unapplied.bytes() <= bytes {
+        if self.draft.lock().register.unapplied.is_empty() {
             return Ok(());
         }
         let work = match self.unapplied.take() {

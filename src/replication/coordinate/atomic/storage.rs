@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use tokio::time::{Instant, timeout_at};
 
-use crate::membership::members::peers::{CallOptions, PeerError};
+use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
 use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::Keyspace;
 use crate::model::record;
@@ -28,11 +29,11 @@ use crate::replication::replica::Apply;
 use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::replica::locator::{KeyLocation, Owners, key_ref};
 use crate::storage::StorageKey;
-use crate::wire::atomic::Entry;
+use crate::wire::atomic::{Entry, StagedRequest, StagedStep};
 use crate::wire::blob::Blob;
 use crate::wire::consensus::{Applied, Operation, Submission, Write};
 use crate::wire::error::ServeError;
-use crate::wire::rpc::{KeyContext, ReplicaWrite, ScanRequest, Verb};
+use crate::wire::rpc::{KeyContext, ReplicaWrite, Reply, Request, ScanRequest, Verb};
 
 /// The number of records in one message to an owner.
 const MESSAGE_RECORDS: usize = limits::STORE_BATCH_MAX;
@@ -63,6 +64,13 @@ impl Place {
         Owners::at(view, &self.namespace, self.register.position)
     }
 
+    /// Returns the record that stores a change.
+    pub(super) fn encode(&self, base: &NodeHandles, key: &[u8], entry: &Entry) -> (StorageKey, Bytes) {
+        let storage_key = base.locator.locate(&self.keyspace, key).storage_key;
+        let record = record::encode(base.locator.hash(), &storage_key.key, &state_of(entry));
+        (storage_key, record)
+    }
+
     /// Checks that the namespace has not been dropped.
     pub(super) fn check(&self, view: &ClusterView) -> Result<(), ServeError> {
         if *keyspace(view, &self.namespace)? == self.keyspace { Ok(()) } else { Err(recreated(&self.namespace)) }
@@ -70,12 +78,13 @@ impl Place {
 }
 
 /// A period of work on a namespace under one layout. Garbage collection and ownership changes wait for its end.
+#[derive(Clone)]
 pub(super) struct Storage {
-    coordinator: Arc<Coordinator>,
+    pub(super) coordinator: Arc<Coordinator>,
     pub(super) place: Arc<Place>,
     pub(super) view: Arc<ClusterView>,
     pub(super) scope: OwnedScope,
-    layout_guard: WorkGuard,
+    _layout_guard: WorkGuard,
 }
 
 impl Storage {
@@ -96,7 +105,7 @@ impl Storage {
         let id = coordinator.next_id();
         let trace = TraceId(id.client.wrapping_add(id.sequence));
         let scope = OwnedScope { trace, arrived, sent: None, deadline, layout: view.version(), stages, work };
-        Ok(Self { coordinator: coordinator.clone(), place: place.clone(), view, scope, layout_guard })
+        Ok(Self { coordinator: coordinator.clone(), place: place.clone(), view, scope, _layout_guard: layout_guard })
     }
 
     fn majority(&self) -> Result<[Quorum; 2], ServeError> {
@@ -152,9 +161,14 @@ impl Storage {
 
     /// Reads a key from a majority. Also returns whether its record is from before the namespace became atomic.
     pub(super) async fn read_record(&self, key: &[u8]) -> Result<(Entry, bool), ServeError> {
-        let storage_key = self.coordinator.locator.locate(&self.place.keyspace, key).storage_key;
-        let state = self.read(&storage_key, ReadLevel { needed: self.majority()?[0], mode: ReadMode::Plain }).await?;
+        let state = self.read_majority(key).await?;
         Ok((entry_of(&state), !state.versions().is_empty() && state.change_number() == 0))
+    }
+
+    /// Returns the merged records that a majority has for a key.
+    pub(super) async fn read_majority(&self, key: &[u8]) -> Result<Siblings, ServeError> {
+        let storage_key = self.coordinator.locator.locate(&self.place.keyspace, key).storage_key;
+        self.read(&storage_key, ReadLevel { needed: self.majority()?[0], mode: ReadMode::Plain }).await
     }
 
     /// Lists the keys that start with `prefix` and are live at `now_ms`. Returns `None` if there are more than `max`.
@@ -187,14 +201,22 @@ impl Storage {
     /// Stores chosen changes or before-images as records on a majority of the owners. The other owners get them in the
     /// background.
     pub(super) async fn apply(&self, changes: &[(Bytes, Entry)]) -> Result<(), ServeError> {
+        let records: Arc<[(StorageKey, Bytes)]> =
+            changes.iter().map(|(key, entry)| self.place.encode(&self.coordinator, key, entry)).collect();
+        let send = |owner: Owner| {
+            let records = records.clone();
+            async move { owner.store(&records).await }.boxed()
+        };
+        self.on_majority(&send).await
+    }
+
+    /// Makes every owner store something, and waits until a majority has done so.
+    pub(super) async fn on_majority(
+        &self,
+        send: &(dyn Fn(Owner) -> BoxFuture<'static, Result<(), PeerError>> + Sync),
+    ) -> Result<(), ServeError> {
         let coordinator = &self.coordinator;
         let majority = self.majority()?;
-        let encode = |(key, entry): &(Bytes, Entry)| {
-            let storage_key = coordinator.locator.locate(&self.place.keyspace, key).storage_key;
-            let record = record::encode(coordinator.locator.hash(), &storage_key.key, &state_of(entry));
-            (storage_key, record)
-        };
-        let records: Arc<[(StorageKey, Bytes)]> = changes.iter().map(encode).collect();
         let owners = self.place.owners(&self.view);
         let mut tally = Tally::default();
         let mut down = Vec::new();
@@ -209,14 +231,10 @@ impl Storage {
         }
 
         let fence_count = coordinator.replica.fence_count();
-        let layout = self.view.version();
-        let trace = self.scope.trace;
         let mut sends = FuturesUnordered::new();
         for node in tally.waiting() {
-            let coordinator = coordinator.clone();
-            let records = records.clone();
-            let down = down.clone();
-            sends.push(async move { (node, store_on(&coordinator, node, &records, &down, layout, trace).await) });
+            let owner = Owner { storage: self.clone(), node, down: down.clone() };
+            sends.push(send(owner).map(move |result| (node, result)));
         }
 
         // Even if the majority is out of reach, wait for all responses. The guards must outlast the records in flight.
@@ -246,54 +264,71 @@ impl Storage {
 
         // Anti-entropy repairs an owner whose messages fail or are dropped here.
         if let Some(permit) = coordinator.background_permit().filter(|_| !sends.is_empty()) {
-            let guards = (permit, self.scope.work.clone(), self.layout_guard.clone());
             coordinator.env.spawn("atomic-apply", async move {
                 sends.count().await;
-                drop(guards);
+                drop(permit);
             });
         }
         Ok(())
     }
 }
 
-/// Merges records into one owner. The local replica also stores hints for the owners that are `down`.
-async fn store_on(
-    coordinator: &Coordinator,
-    node: NodeId,
-    records: &[(StorageKey, Bytes)],
-    down: &[NodeId],
-    layout: u64,
-    trace: TraceId,
-) -> Result<(), PeerError> {
-    for chunk in records.chunks(MESSAGE_RECORDS) {
-        let bytes: usize = chunk.iter().map(|(_, record)| record.len()).sum();
-        let deadline =
-            Instant::now() + MESSAGE_TIMEOUTS * coordinator.timeouts.replica + Duration::from_micros(bytes as u64);
-        if node == coordinator.id {
-            let apply = |(key, record): &(StorageKey, Bytes)| Apply {
-                hints: coordinator.replica.hint_keys(key, down),
-                ..Apply::new(key.clone(), record.clone())
-            };
-            let merged = timeout_at(deadline, coordinator.replica.merge(chunk.iter().map(apply).collect())).await;
-            let merged = merged.map_err(|_| ServeError::Unavailable("the storage is slow".to_owned()))?;
-            merged.into_iter().try_for_each(|merged| merged.map(drop))?;
-            continue;
-        }
+/// One of the owners to which [`Storage::on_majority`] sends. It holds the guards of that work.
+pub(super) struct Owner {
+    storage: Storage,
+    pub(super) node: NodeId,
+    /// The owners that get nothing, because they are down.
+    pub(super) down: Vec<NodeId>,
+}
 
-        let write = |(key, record): &(StorageKey, Bytes)| ReplicaWrite {
-            storage_key: key_ref(key),
-            record: Blob(record.clone()),
-            hints: Vec::new(),
-            reservation: None,
-        };
-        let options = CallOptions { trace, deadline, layout: Some(layout) };
-        let outcomes = coordinator.peers.apply(node, chunk.iter().map(write).collect(), options).await?;
-        if outcomes.len() != chunk.len() {
-            return Err(ServeError::Unavailable("returned the wrong number of results".to_owned()).into());
-        }
-        outcomes.into_iter().collect::<Result<(), _>>()?;
+impl Owner {
+    /// Returns the options of a call that makes the owner store this many bytes.
+    fn options(&self, bytes: usize) -> CallOptions {
+        let timeout =
+            MESSAGE_TIMEOUTS * self.storage.coordinator.timeouts.replica + Duration::from_micros(bytes as u64);
+        self.storage.scope.borrow().call_options(Instant::now() + timeout)
     }
-    Ok(())
+
+    /// Merges records into the owner. The local replica also stores hints for the owners that are down.
+    pub(super) async fn store(&self, records: &[(StorageKey, Bytes)]) -> Result<(), PeerError> {
+        let coordinator = &self.storage.coordinator;
+        for chunk in records.chunks(MESSAGE_RECORDS) {
+            let options = self.options(chunk.iter().map(|(_, record)| record.len()).sum());
+            if self.node == coordinator.id {
+                let apply = |(key, record): &(StorageKey, Bytes)| Apply {
+                    hints: coordinator.replica.hint_keys(key, &self.down),
+                    ..Apply::new(key.clone(), record.clone())
+                };
+                let merged =
+                    timeout_at(options.deadline, coordinator.replica.merge(chunk.iter().map(apply).collect())).await;
+                let merged = merged.map_err(|_| ServeError::Unavailable("the storage is slow".to_owned()))?;
+                merged.into_iter().try_for_each(|merged| merged.map(drop))?;
+                continue;
+            }
+
+            let write = |(key, record): &(StorageKey, Bytes)| ReplicaWrite {
+                storage_key: key_ref(key),
+                record: Blob(record.clone()),
+                hints: Vec::new(),
+                reservation: None,
+            };
+            let outcomes = coordinator.peers.apply(self.node, chunk.iter().map(write).collect(), options).await?;
+            if outcomes.len() != chunk.len() {
+                return Err(ServeError::Unavailable("returned the wrong number of results".to_owned()).into());
+            }
+            outcomes.into_iter().collect::<Result<(), _>>()?;
+        }
+        Ok(())
+    }
+
+    /// Makes another owner take a step with a staged record, in which it stores about this many bytes.
+    pub(super) async fn request(&self, id: u64, step: StagedStep, bytes: usize) -> Result<(), PeerError> {
+        let request = Request::Staged(StagedRequest { namespace: self.storage.place.namespace.clone(), id, step });
+        match self.storage.coordinator.peers.request(self.node, request, self.options(bytes)).await? {
+            Reply::Done => Ok(()),
+            other => Err(unexpected(other)),
+        }
+    }
 }
 
 /// Returns the state of a key in a record. Of several siblings, the one that a Redis client would see counts.
@@ -322,7 +357,7 @@ pub(super) fn state_of(entry: &Entry) -> Siblings {
 }
 
 /// Converts the error of a read, which must not suggest that a transaction may have been applied.
-fn unapplied(error: ServeError) -> ServeError {
+pub(super) fn unapplied(error: ServeError) -> ServeError {
     match error {
         ServeError::Quorum(mut quorum) => {
             quorum.may_appear = false;

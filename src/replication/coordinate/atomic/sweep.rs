@@ -35,6 +35,8 @@ use crate::wire::error::ServeError;
 
 /// The time between two sweeps.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+/// The time after which a staged record counts as left over. An earlier deletion would only make its batch run again.
+const STAGED_RETENTION: Duration = Duration::from_secs(90);
 /// The timeout of one transaction.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of records that are read at a time.
@@ -47,8 +49,8 @@ const CLEANUP_STEPS_MAX: usize = 64;
 /// The number of collections whose urgent cleanup can wait at once. The sweep finds any others.
 pub(super) const BACKLOGS_QUEUED_MAX: usize = 1024;
 
-/// The versions of the records of sessions and clients, with the times at which this node first saw them. A record that
-/// has not changed for longer than any request can be retried is not needed, whatever the wall clocks say.
+/// The versions of the records of sessions and clients, and of staged records, with the times at which they become
+/// obsolete. Those count from the first sighting by this node, so they do not depend on the wall clocks.
 type Sightings = BTreeMap<Bytes, (u64, Instant)>;
 
 /// The position at which the search for stray pages continues.
@@ -236,7 +238,8 @@ fn live_entry(base: &NodeHandles, stored_key: &Bytes, record: &Bytes) -> Option<
     entry.value.is_some().then_some((key, entry))
 }
 
-/// Deletes the before-images of snapshots that have ended, and the records of sessions and clients that no retry needs.
+/// Deletes the before-images of snapshots that have ended, the records of sessions and clients that no retry needs, and
+/// the staged records that sequencers have left behind.
 async fn forget_obsolete(
     atomic: &Arc<AtomicNamespaces>,
     place: &Place,
@@ -246,7 +249,7 @@ async fn forget_obsolete(
 ) -> Result<Option<Clean<Instant>>, ServeError> {
     let base = atomic.coordinator();
     let earlier = std::mem::take(sightings);
-    let kinds = [InternalKey::BeforeImage, InternalKey::ClientWrites, InternalKey::Session];
+    let kinds = [InternalKey::BeforeImage, InternalKey::ClientWrites, InternalKey::Session, InternalKey::Staged];
     let mut obsolete = Vec::new();
     let mut has_images = false;
     for (bucket, kind) in
@@ -264,9 +267,11 @@ async fn forget_obsolete(
                     number <= header.number && !header.has_snapshot(number)
                 } else {
                     let seen = earlier.get(&stored_key).filter(|(seen, _)| *seen == version);
-                    let seen = seen.map_or(started, |(_, since)| *since);
-                    sightings.insert(Bytes::copy_from_slice(&stored_key), (version, seen));
-                    seen.elapsed() >= limits::REPLACED_RETENTION
+                    let retention =
+                        if kind == InternalKey::Staged { STAGED_RETENTION } else { limits::REPLACED_RETENTION };
+                    let until = seen.map_or(started + retention, |(_, until)| *until);
+                    sightings.insert(Bytes::copy_from_slice(&stored_key), (version, until));
+                    until <= Instant::now()
                 };
                 obsolete.extend(is_obsolete.then(|| Transaction::Forget(Blob(key), version)));
             }
@@ -279,7 +284,7 @@ async fn forget_obsolete(
     }
     submit_all(atomic, &place.namespace, obsolete).await?;
 
-    let until = sightings.values().map(|(_, seen)| *seen + limits::REPLACED_RETENTION).min();
+    let until = sightings.values().map(|(_, until)| *until).min();
     Ok((!has_images).then_some(Clean { writes, until }))
 }
 
