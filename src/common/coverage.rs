@@ -113,6 +113,8 @@ branches! {
     AtomicWriteDelayed,
     /// A batch ran on the reserves of full owners.
     AtomicReserveUsed,
+    /// A bundle stayed with its owner for more than half of its time, because that owner was making progress.
+    AtomicBundleAwaited,
     /// The changes of a batch were stored as a staged record.
     AtomicChangesStaged,
     /// A sequencer found a reference to a live staged record in the register.

@@ -451,6 +451,7 @@ impl Serve {
             Request::Staged(request) => {
                 Box::pin(atomic::serve_staged(&core.coordinator, request, scope)).await.map(|()| Reply::Done)
             }
+            Request::IsProgressing(bundle) => Ok(Reply::IsProgressing(core.atomic.is_progressing(&bundle))),
             Request::IsFull => Ok(Reply::IsFull(core.replica.is_full())),
             Request::OpenStoreReserve(name) => Box::pin(core.open_reserve(&name)).await.map(Reply::StoreReserve),
             Request::Clock => Ok(Reply::Clock(core.env.wall_ms())),

@@ -31,6 +31,17 @@ pub struct Bundle {
     pub transactions: Vec<(Transaction, u64)>,
 }
 
+/// Identifies a bundle, in all attempts to deliver it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct BundleId {
+    /// The atomic namespace.
+    pub namespace: Namespace,
+    /// The ID of the session.
+    pub session: u64,
+    /// The number of the bundle in its session.
+    pub sequence: u64,
+}
+
 /// The condition under which an owner passes a bundle on to the preferred owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Relay {
@@ -43,6 +54,11 @@ pub enum Relay {
 }
 
 impl Bundle {
+    /// Returns the bundle's identity.
+    pub fn id(&self) -> BundleId {
+        BundleId { namespace: self.namespace.clone(), session: self.session, sequence: self.sequence }
+    }
+
     /// Returns the earliest protocol version that has all of the transactions.
     pub fn protocol(&self) -> u8 {
         use Transaction::{AcquireLease, Clear, Load, StartClearing, StartSnapshot};

@@ -195,6 +195,7 @@ impl Request {
             Self::Staged(_) => (5, RequestKind::Apply, OwnershipChanges, Members, PAGE_COST),
             Self::IdleTimes(_) | Self::IsFull => (4, RequestKind::Upkeep, Nothing, Members, 0),
             Self::OpenStoreReserve(_) => (5, RequestKind::Upkeep, Nothing, Members, 0),
+            Self::IsProgressing(_) => (5, RequestKind::Upkeep, Nothing, Members, 0),
             Self::Clock => (3, RequestKind::Reap, Nothing, Members, 0),
             Self::FetchLivePage(_) => (3, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),
             Self::Pubsub(_) => (3, RequestKind::Watch, Nothing, Members, 0),
@@ -314,6 +315,7 @@ impl Reply {
             | Self::Bundle(_)
             | Self::IsFull(_)
             | Self::StoreReserve(_)
+            | Self::IsProgressing(_)
             | Self::Pubsub(_)
             | Self::Done
             | Self::Unchanged => None,

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::types::{Namespace, TraceId};
 use crate::model::version::{Ballot, Context, RequestId};
 pub use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
-use crate::wire::atomic::{Bundle, BundleReply, StagedRequest};
+use crate::wire::atomic::{Bundle, BundleId, BundleReply, StagedRequest};
 use crate::wire::backup::{BackupReply, BackupRequest};
 use crate::wire::blob::Blob;
 use crate::wire::catalog::{CatalogReply, CatalogRequest};
@@ -221,6 +221,8 @@ pub enum Request {
     OpenStoreReserve(Namespace),
     /// Protocol 5, peers only: store or use the staged record of an atomic namespace. The reply is [`Reply::Done`].
     Staged(StagedRequest),
+    /// Protocol 5, peers only: report whether the sender of a bundle should keep waiting for this owner.
+    IsProgressing(BundleId),
 }
 
 /// A node's reply to a request.
@@ -326,6 +328,8 @@ pub enum Reply {
     IsFull(bool),
     /// The response to [`Request::OpenStoreReserve`]: the bytes that the reserve has left.
     StoreReserve(u64),
+    /// The response to [`Request::IsProgressing`].
+    IsProgressing(bool),
 }
 
 impl From<ExplainableRequest> for Request {

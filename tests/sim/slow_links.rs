@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use dynamomini::model::internal_key::InternalKey;
+use dynamomini::storage::{DiskFaults, Durability};
 use dynamomini::types::Namespace;
 use tokio::time::sleep;
 
@@ -154,5 +155,34 @@ fn staged_record_of_a_crashed_sequencer_is_swept() {
         }
         assert_eq!(staged_records(&cluster).await, 0);
         assert_eq!(run(&mut cluster.listeners.connection(node), "EXISTS large").await, "0");
+    });
+}
+
+// The transfer takes more than half of the command's time.
+#[test]
+fn batch_that_makes_progress_is_not_repeated_at_another_owner() {
+    simulate(7, 0.0, |simulation| async move {
+        let cluster = start(simulation, atomic(3)).await;
+        let client = &mut cluster.listeners.connection(sequencer(&cluster).await % 3 + 1);
+        let before = sent(&cluster);
+        assert_eq!(run(client, "SETRANGE large 329999 x").await, "330000");
+        sleep(DRAIN_TIME).await;
+        assert_copies(sent(&cluster) - before, 330_000, 2);
+    });
+}
+
+#[test]
+fn script_leaves_a_sequencer_that_waits_for_its_disk() {
+    simulate(8, 0.0, |simulation| async move {
+        let setup = Setup { durability: Some(Durability::EveryBatch), ..atomic(3) };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let node = sequencer(&cluster).await;
+        let delay = Duration::from_secs(3);
+        cluster.host(node).disk.set_faults(DiskFaults { slow: Some((delay, delay)), ..DiskFaults::default() });
+        let client = &mut cluster.listeners.connection(node % 3 + 1);
+        // The first batch may not need the sequencer's disk.
+        for count in 1..=2 {
+            assert_eq!(run(client, "EVAL return(redis.call('incr','small')) 0").await, count.to_string());
+        }
     });
 }

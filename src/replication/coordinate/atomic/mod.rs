@@ -4,6 +4,7 @@
 //! A transaction takes this path:
 //!
 //! 1. [`sessions`] queues it on the node of its client, and [`delivery`] sends it to an owner as part of a bundle.
+//!    It stays with that owner for as long as the owner reports [`progress`].
 //! 2. That owner's [`sequencer`] runs the waiting bundles as a [`batch`]. [`execute`] runs one transaction on the
 //!    [`draft`], and blocking commands stay among the [`waiters`], where [`renewal`] and [`parking`] keep them alive.
 //! 3. The sequencer commits the batch's changes with a conditional write of the namespace's [`register`], and responds.
@@ -26,6 +27,7 @@ mod load;
 mod memory;
 mod native;
 mod parking;
+mod progress;
 mod register;
 mod renewal;
 mod request;

@@ -21,6 +21,7 @@ use crate::replication::coordinate::atomic::batch::{Batch, Pause};
 use crate::replication::coordinate::atomic::draft::{Draft, DraftState};
 use crate::replication::coordinate::atomic::execute::Environment;
 use crate::replication::coordinate::atomic::memory::BatchMemory;
+use crate::replication::coordinate::atomic::progress::Progress;
 use crate::replication::coordinate::atomic::register::{self, Register};
 use crate::replication::coordinate::atomic::request::Request;
 use crate::replication::coordinate::atomic::space::{Space, SpaceMonitor};
@@ -48,6 +49,8 @@ const INLINE_BYTES_MAX: usize = 64 * 1024;
 const IDLE_REGISTER_BYTES_MAX: usize = 16 * 1024;
 /// The size up to which a batch loads keys that only its later transactions need.
 const READ_AHEAD_BYTES: usize = 8 * 1024 * 1024;
+/// Once a batch has loaded this much, each further step counts as progress.
+const LONG_LOAD_BYTES: usize = 1024 * 1024;
 /// The time that a batch gets at least, in replica timeouts.
 const BATCH_TIMEOUTS_MIN: u32 = 4;
 /// The time between two searches for waiters whose lease has ended.
@@ -77,6 +80,7 @@ pub(super) struct Sequencer {
     place: Arc<Place>,
     /// Receives the root keys of collections that may have been deleted.
     orphans: mpsc::Sender<(Arc<Place>, Bytes)>,
+    progress: Arc<Progress>,
     draft: Arc<Draft>,
     batch: Arc<Mutex<Batch>>,
     /// The context of the register in `draft`, or `None` if the register must be read.
@@ -98,12 +102,14 @@ impl Sequencer {
         coordinator: Arc<Coordinator>,
         place: Arc<Place>,
         orphans: mpsc::Sender<(Arc<Place>, Bytes)>,
+        progress: Arc<Progress>,
     ) -> Self {
         let batch = Arc::new(Mutex::new(Batch::new(coordinator.env.rng("sequencer"))));
         Self {
             coordinator,
             place,
             orphans,
+            progress,
             draft: Arc::default(),
             batch,
             context: None,
@@ -247,6 +253,9 @@ impl Sequencer {
                 Pause::Load { required } => self.load(&storage, required).await?,
                 Pause::Probe(node) => self.probe(node).await,
             }
+            if self.draft.lock().batch.loaded_bytes > LONG_LOAD_BYTES {
+                self.progress.record(&self.place.namespace);
+            }
         }
 
         // The register cannot be written while the owners are full. Any changes were caused by reads, such as an expiry,
@@ -303,9 +312,8 @@ impl Sequencer {
     async fn stage(&mut self, storage: &Storage) -> Result<Arc<StagedRecord>, ServeError> {
         let record = StagedRecord::store(storage, &self.draft.lock().batch.changes);
         let text = "timed out sending large changes to the owners of the atomic namespace";
-        timeout_at(storage.scope.deadline, record.stored())
-            .await
-            .map_err(|_| ServeError::Unavailable(text.to_owned()))??;
+        let stored = self.progress.during(&self.place.namespace, timeout_at(storage.scope.deadline, record.stored()));
+        stored.await.map_err(|_| ServeError::Unavailable(text.to_owned()))??;
         Ok(record)
     }
 
@@ -416,7 +424,8 @@ impl Sequencer {
         }
         let batch = self.batch.clone();
         let environment = environment.clone();
-        self.coordinator.run_scripts(deadline, move || batch.lock().run(&environment)).await
+        let run = self.coordinator.run_scripts(deadline, move || batch.lock().run(&environment));
+        self.progress.during(&self.place.namespace, run).await
     }
 
     /// Provides what the draft needs. Only the first `required` keys are certain to be used.

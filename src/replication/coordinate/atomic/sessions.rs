@@ -23,7 +23,7 @@ use crate::replication::coordinate::atomic::delivery::{Delivery, POLL_TIME};
 use crate::replication::coordinate::atomic::renewal::Renewer;
 use crate::replication::coordinate::atomic::storage::Place;
 use crate::replication::limits;
-use crate::wire::atomic::{Bundle, BundleReply, Outcome, Relay, Transaction, Wait};
+use crate::wire::atomic::{Bundle, BundleId, BundleReply, Outcome, Relay, Transaction, Wait};
 use crate::wire::blob::Blob;
 use crate::wire::error::ServeError;
 
@@ -110,6 +110,11 @@ impl AtomicNamespaces {
     ) -> Result<BundleReply, ServeError> {
         let place = self.with_outbox(&bundle.namespace, |outbox| outbox.place.clone())?;
         self.delivery.serve(&place, bundle, sender, deadline).await
+    }
+
+    /// Checks whether the sender of a bundle should keep waiting for this node.
+    pub(crate) fn is_progressing(&self, bundle: &BundleId) -> bool {
+        self.delivery.progress.includes(bundle)
     }
 
     fn with_outbox<T>(&self, namespace: &Namespace, f: impl FnOnce(&mut Outbox) -> T) -> Result<T, ServeError> {
