@@ -199,7 +199,7 @@ impl<S: Storage> Keys for Executor<S> {
         }
         let value = self.divide_if_large(key, value)?;
         check_value(value.stored().len()).map_err(CommandError::err)?;
-        self.storage.put(key, KeyState { value: Some(value), expires_at });
+        self.storage.put(key, KeyState { value: Some(value), expires_at, omitted_bytes: 0 });
         Ok(())
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::commands::args::Args;
+use crate::commands::command::{Flag, KeyAccess};
 use crate::commands::envelope::{Caller, Payload, ScriptedTransaction, TransactionReply};
 use crate::commands::executor::Executor;
 use crate::commands::message::{Body, Message, to_args};
@@ -92,6 +93,12 @@ impl Interpreter for CommandInterpreter {
 
     fn is_expensive(&self, command: &[u8]) -> bool {
         envelope::is_expensive(command)
+    }
+
+    fn needs_value(&self, command: &[u8]) -> bool {
+        // Some of the reads that need only a header report the size of the value.
+        let command = envelope::command_name(command).and_then(table::find);
+        !command.is_some_and(|command| command.has(Flag::HeaderOnly) && command.access == KeyAccess::Write)
     }
 
     fn serve_script(&self, request: ScriptRequest) -> Option<Bytes> {
@@ -223,6 +230,13 @@ mod tests {
         let is_overwrite = |line: &&str| effect(ADMIN, line, None).is_overwrite;
         assert!(["DEL k", "set k nx", "set k v ex 5", "setex k 5 v"].iter().all(is_overwrite));
         assert!(!["getdel k", "getset k v", "set k v NX", "set k v keepttl", "expire k 0"].iter().any(is_overwrite));
+    }
+
+    #[test]
+    fn deletes_need_no_value() {
+        let needs_value = |line: &&str| interpreter().needs_value(&encode(ADMIN, line));
+        assert!(!["del k", "UNLINK k", "setnx k v"].iter().any(needs_value));
+        assert!(["getdel k", "expire k 1", "strlen k", "nope k"].iter().all(needs_value));
     }
 
     #[test]

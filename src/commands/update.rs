@@ -119,18 +119,30 @@ pub(crate) struct KeyState {
     pub(crate) value: Option<EncodedValue>,
     /// The expiry time in milliseconds since the Unix epoch.
     pub(crate) expires_at: Option<u64>,
+    /// The size of the stored value, if its contents were not read. Only a `HeaderOnly` command gets such a state.
+    pub(crate) omitted_bytes: usize,
 }
 
 impl KeyState {
     /// Decodes a stored value. Fails if a newer release wrote the value in a format that this release does not know.
     pub(crate) fn new(entry: Option<LiveValue>) -> Result<Self, CommandError> {
         let Some(LiveValue { value, expires_at }) = entry else { return Ok(Self::default()) };
-        Ok(Self { value: Some(EncodedValue::new(&value)?), expires_at })
+        Ok(Self { value: Some(EncodedValue::new(&value)?), expires_at, omitted_bytes: 0 })
+    }
+
+    /// Returns the state of a key whose stored value has `length` bytes. The value looks like an empty string.
+    pub(crate) fn of_header(length: usize, expires_at: Option<u64>) -> Self {
+        Self { value: Some(EncodedValue::empty(ValueKind::String)), expires_at, omitted_bytes: length }
     }
 
     /// Drops the contents of the value, and keeps its existence, type and expiry.
     pub(crate) fn into_header(self) -> Self {
-        Self { value: self.value.map(|value| EncodedValue::empty(value.kind())), expires_at: self.expires_at }
+        let omitted_bytes = self.size() + self.omitted_bytes;
+        Self {
+            value: self.value.map(|value| EncodedValue::empty(value.kind())),
+            expires_at: self.expires_at,
+            omitted_bytes,
+        }
     }
 
     /// Returns the size of the stored value in bytes.

@@ -385,8 +385,8 @@ impl Serve {
                     false => Reply::Apply(outcomes.into_iter().map(|outcome| outcome.map(drop)).collect()),
                 });
             }
-            Normalized::Fetch { keys, digest_only, confirmed } => {
-                return self.fetch(keys, FetchOptions { digest_only, confirmed }, scope.deadline).await;
+            Normalized::Fetch { keys, digest_only, confirmed, header_only } => {
+                return self.fetch(keys, FetchOptions { digest_only, confirmed, header_only }, scope.deadline).await;
             }
             Normalized::Other(request) => request,
         };

@@ -487,6 +487,12 @@ impl Engine {
         if let Self::Embedded(engine) = self { engine.record_bytes(storage_key) } else { 0 }
     }
 
+    /// Returns the header of a record without blocking, if the engine keeps it in memory.
+    pub(crate) fn get_header(&self, storage_key: &StorageKey) -> Option<StoredValue> {
+        self.check_read(std::slice::from_ref(storage_key)).ok()?;
+        if let Self::Embedded(engine) = self { engine.get_header(storage_key) } else { None }
+    }
+
     /// Checks whether [`Engine::get_for_update`] would have to ask a server for this record.
     #[cfg_attr(not(feature = "redis"), expect(unused_variables, reason = "only the Redis engine has a server"))]
     pub(crate) fn needs_round_trip(&self, storage_key: &StorageKey) -> bool {

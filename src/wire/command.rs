@@ -163,6 +163,12 @@ pub trait Interpreter: Send + Sync {
     /// on a thread that serves the network.
     fn is_expensive(&self, command: &[u8]) -> bool;
 
+    /// Returns whether the effect of a command may depend on the contents or the size of its key's value. If it does
+    /// not, [`Self::interpret`] may be given an empty value in place of the real one.
+    fn needs_value(&self, _command: &[u8]) -> bool {
+        true
+    }
+
     /// Serves another node's request to the script cache. If the request asks for a script and the script is cached,
     /// returns its source code.
     fn serve_script(&self, request: ScriptRequest) -> Option<Bytes>;

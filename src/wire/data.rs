@@ -144,6 +144,9 @@ pub struct GetRequest {
     /// Whether the read is strict: R replicas must hold the result before it is returned, so stale replicas are
     /// repaired first.
     pub strict: bool,
+    /// Whether large values may be [cut short](SiblingInfo::omitted_bytes). Only a node's own listeners can set this.
+    #[serde(skip)]
+    pub headers_only: bool,
 }
 
 /// The result of reading one key.
@@ -165,6 +168,9 @@ pub struct SiblingInfo {
     pub dot: Dot,
     /// The timestamp that the coordinator assigned to the write.
     pub stamp: Stamp,
+    /// The number of bytes that are missing from the end of the value, after a [read of headers](GetRequest::headers_only).
+    #[serde(skip)]
+    pub omitted_bytes: usize,
 }
 
 /// A request for one page of a scan.

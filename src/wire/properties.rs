@@ -179,6 +179,9 @@ impl Request {
             Self::Prepare(_) => (3, RequestKind::Prepare, OwnershipChanges, Members, 1),
             Self::Accept(proposals) => (3, RequestKind::Apply, OwnershipChanges, Members, proposals.len().max(1)),
             Self::Confirm { keys, .. } => (3, RequestKind::Fetch, GarbageCollection, Members, keys.len().max(1)),
+            Self::FetchHeaders { keys, .. } => {
+                (Self::HEADERS_PROTOCOL, RequestKind::Fetch, GarbageCollection, Members, keys.len().max(1))
+            }
             Self::Relay(relay) => (3, RequestKind::Apply, OwnershipChanges, Members, relay.items.len().max(1)),
             Self::Fence(_) => (3, RequestKind::Fence, GarbageCollection, Members, 0),
             Self::Gossip(_) => (1, RequestKind::Gossip, GarbageCollection, Members, 0),

@@ -107,6 +107,6 @@ pub enum Fetched {
     /// The record's digest.
     Digest(u64),
     /// The replica cannot confirm that its record is current, for example because it has promised a higher ballot. Sent
-    /// only in reply to `Request::Confirm`.
+    /// only if the request asks for a confirmation.
     Unconfirmed,
 }

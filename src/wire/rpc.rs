@@ -223,6 +223,21 @@ pub enum Request {
     Staged(StagedRequest),
     /// Protocol 5, peers only: report whether the sender of a bundle should keep waiting for this owner.
     IsProgressing(BundleId),
+    /// Protocol 5, peers only: read records whose values are not needed. The reply is [`Reply::Fetch`], in which a record
+    /// with large values ends a few bytes after its header.
+    FetchHeaders {
+        /// The keys, each with the trace ID of its request.
+        keys: Vec<(TraceId, StorageKeyRef)>,
+        /// Whether only the digests are wanted.
+        digest_only: bool,
+        /// Whether the replica must confirm its records, as for [`Request::Confirm`].
+        confirmed: bool,
+    },
+}
+
+impl Request {
+    /// The first protocol version that has [`Request::FetchHeaders`].
+    pub const HEADERS_PROTOCOL: u8 = 5;
 }
 
 /// A node's reply to a request.
@@ -428,6 +443,8 @@ mod tests {
         assert_eq!(hex(&Reply::Backup(BackupReply::Lineage(None))), "1c0000");
         let storage_key = StorageKeyRef { bucket: Bucket(1), key: Blob::copy(b"k") };
         assert_eq!(hex(&Request::Digests(vec![(TraceId(300), storage_key.clone())])), "2101ac0201016b");
+        let keys = vec![(TraceId(300), storage_key.clone())];
+        assert_eq!(hex(&Request::FetchHeaders { keys, digest_only: true, confirmed: false }), "3701ac0201016b0100");
         let write = ReplicaWrite { storage_key, record: Blob::copy(b"r"), hints: Vec::new(), reservation: None };
         assert_eq!(hex(&Request::ReplaceBatch(vec![(TraceId(300), write)])), "1f01ac0201016b01720000");
         let namespace = Namespace::new("n").unwrap();

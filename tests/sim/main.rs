@@ -43,6 +43,7 @@ mod expiry;
 mod forwarding;
 mod gc;
 mod gossip;
+mod headers;
 mod hints;
 mod jobs;
 mod kv;

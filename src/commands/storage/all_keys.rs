@@ -58,7 +58,7 @@ impl Storage for AllKeys {
             Some(header) => EncodedValue::open(header, key.clone(), self.store.clone()),
             None => EncodedValue::new(&live.value)?,
         };
-        Ok(KeyState { value: Some(value), expires_at: live.expires_at })
+        Ok(KeyState { value: Some(value), expires_at: live.expires_at, omitted_bytes: 0 })
     }
 
     fn put(&mut self, key: &Bytes, state: KeyState) {

@@ -46,6 +46,11 @@ pub const MAGIC: [u8; 4] = [0x89, b'D', b'M', b'c'];
 /// The format version that this release writes.
 const VERSION: u8 = 1;
 
+/// Checks whether the first bytes of a stored value prove that it is a string that is stored verbatim.
+pub fn is_plain_string(prefix: &[u8]) -> bool {
+    prefix.iter().zip(&MAGIC).any(|(byte, magic)| byte != magic)
+}
+
 /// A decoded value.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {

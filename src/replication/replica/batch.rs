@@ -262,7 +262,7 @@ pub(crate) fn plan(
             Some(record) => Mutation::Put { slot: storage_key.clone(), value: record.clone() },
             None => Mutation::Delete { slot: storage_key.clone() },
         });
-        headers.push(after.zip(entry.state.as_ref()).map_or(0, |(record, state)| record::header_bytes(record, state)));
+        headers.push(after.zip(entry.state.as_ref()).map_or(0, |(record, state)| record::indexed_bytes(record, state)));
         if storage_key.bucket != Bucket::SYSTEM {
             let lifetime = after.and_then(|record| record::lifetime(record));
             let after = after.and_then(|record| record::digest(record));

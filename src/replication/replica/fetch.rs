@@ -20,6 +20,16 @@ pub(crate) struct FetchOptions {
     pub(crate) digest_only: bool,
     /// Whether the replica must confirm its record.
     pub(crate) confirmed: bool,
+    /// Whether the reader has no use for the values. The replica then neither reads nor verifies large values, and
+    /// returns [only the first part](record::without_large_values) of their record.
+    pub(crate) header_only: bool,
+}
+
+impl FetchOptions {
+    /// Checks whether the replica must verify the record, because the reader may receive too little of it to do so.
+    fn needs_verification(self) -> bool {
+        self.digest_only || self.header_only
+    }
 }
 
 /// One replica's response to a read.
@@ -36,8 +46,8 @@ impl From<Fetched> for FetchedRecord {
 }
 
 impl Replica {
-    /// Reads one record for this node's coordinator, if the node serves reads. A full record is verified later, when it
-    /// is decoded.
+    /// Reads one record for this node's coordinator, if the node serves reads. A record that is read for its values is
+    /// verified later, when it is decoded.
     pub(crate) async fn fetch_one(
         &self,
         key: StorageKey,
@@ -46,7 +56,7 @@ impl Replica {
     ) -> Result<FetchedRecord, ServeError> {
         let epoch = self.wait_until_readable(deadline).await?;
         let ticket = self.acceptor.ticket(&key);
-        let stored = self.fetch_stored(vec![key.clone()], Some(deadline)).await?.pop().unwrap_or_default();
+        let stored = self.fetch_needed(std::slice::from_ref(&key), options, deadline).await?.pop().unwrap_or_default();
         let fetched = self.to_fetched(&key, stored, ticket, options)?;
         self.check_still_readable(epoch).map(|()| fetched)
     }
@@ -55,11 +65,13 @@ impl Replica {
     pub(crate) fn fetch_cached(&self, key: &StorageKey, options: FetchOptions) -> Option<FetchedRecord> {
         let epoch = self.check_readable().ok()?;
         let ticket = self.acceptor.ticket(key);
-        let stored = self
-            .engine
-            .get_cached(std::slice::from_ref(key))?
-            .pop()
-            .filter(|stored| stored.is_checked || !options.digest_only)?;
+        let stored = match self.sufficient_header(key, options) {
+            Some(header) => header,
+            None => self.engine.get_cached(std::slice::from_ref(key))?.pop()?,
+        };
+        if options.needs_verification() && !stored.is_checked && stored.value.is_some() {
+            return None;
+        }
         let _span = tracing::debug_span!("storage_read", keys = 1);
         let fetched = self.to_fetched(key, stored, ticket, options).ok()?;
         self.check_still_readable(epoch).ok().map(|()| fetched)
@@ -76,7 +88,7 @@ impl Replica {
         let mut outcomes = Vec::with_capacity(keys.len());
         loop {
             let done = outcomes.len();
-            let records = match self.fetch_some(&keys[done..], deadline).await {
+            let records = match self.fetch_needed(&keys[done..], options, deadline).await {
                 Ok(records) => records,
                 Err(error) => {
                     outcomes.resize_with(keys.len(), || Err(error.clone()));
@@ -102,6 +114,33 @@ impl Replica {
         }
     }
 
+    /// Returns a record's header, if the engine has it at hand and the read needs nothing else.
+    fn sufficient_header(&self, key: &StorageKey, options: FetchOptions) -> Option<StoredValue> {
+        if !options.header_only {
+            return None;
+        }
+        let header = self.engine.get_header(key)?;
+        (options.digest_only || record::without_large_values(header.value.as_ref()?).is_some()).then_some(header)
+    }
+
+    /// Like [`Self::fetch_some`], but reads only the headers where those are sufficient.
+    async fn fetch_needed(
+        &self,
+        keys: &[StorageKey],
+        options: FetchOptions,
+        deadline: Instant,
+    ) -> Result<Vec<StoredValue>, ServeError> {
+        if !options.header_only {
+            return self.fetch_some(keys, deadline).await;
+        }
+        let headers: Vec<_> = keys.iter().map(|key| self.sufficient_header(key, options)).collect();
+        let others = keys.iter().zip(&headers).filter(|(_, header)| header.is_none());
+        let others: Vec<StorageKey> = others.map(|(key, _)| key.clone()).collect();
+        let records = if others.is_empty() { Vec::new() } else { self.fetch_some(&others, deadline).await? };
+        let mut records = records.into_iter();
+        Ok(headers.into_iter().map_while(|header| header.or_else(|| records.next())).collect())
+    }
+
     /// Checks whether the keys with a prefix in a partition count towards a quorum. Call this before and after the read.
     pub(crate) fn check_range(&self, partition: PartitionId, prefix: &Bytes) -> Result<(), ServeError> {
         let bucket = self.locator.bucket_containing(partition).map_err(|error| storage_error(&error))?;
@@ -124,13 +163,14 @@ impl Replica {
     fn to_fetched(
         &self,
         key: &StorageKey,
-        stored: StoredValue,
+        mut stored: StoredValue,
         ticket: Ticket,
-        FetchOptions { digest_only, confirmed }: FetchOptions,
+        options: FetchOptions,
     ) -> Result<FetchedRecord, ServeError> {
-        // Verify the record now, because the receiver of a digest cannot.
-        if let Some(record) = stored.value.as_ref().filter(|_| digest_only && !stored.is_checked) {
+        let FetchOptions { digest_only, confirmed, header_only } = options;
+        if let Some(record) = stored.value.as_ref().filter(|_| options.needs_verification() && !stored.is_checked) {
             self.verify(&key.key, record)?;
+            stored.is_checked = true;
         }
         if !confirmed && self.acceptor.was_corrupt(key, ticket) {
             self.check_outdated_is_allowed(&key.key)?;
@@ -143,6 +183,11 @@ impl Replica {
             None => Fetched::Missing,
             Some(record) => match record::digest(&record) {
                 Some(digest) if digest_only => Fetched::Digest(digest),
+                // A slice would keep the values in memory.
+                _ if header_only => {
+                    let header = record::without_large_values(&record).map(Blob::copy);
+                    Fetched::Record(header.unwrap_or(Blob(record)))
+                }
                 _ => Fetched::Record(Blob(record)),
             },
         };

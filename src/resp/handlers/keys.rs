@@ -15,7 +15,7 @@ use crate::model::types::Namespace;
 use crate::net::Permission;
 use crate::placement::quorum::Quorum;
 use crate::resp::handlers::pages::Pages;
-use crate::resp::scope::{CommandScope, KeyWrite};
+use crate::resp::scope::{CommandScope, KeyPart, KeyWrite};
 use crate::resp::{atomic_request, databases, limits, topology};
 
 /// The maximum number of keys that one command deletes concurrently.
@@ -64,7 +64,7 @@ async fn delete(scope: &CommandScope, key: &Bytes) -> Result<bool, CommandError>
     if scope.writes_locally(key) {
         // Counting the key atomically would need the other sites. Delete it even if it seems absent, because the read
         // may use a smaller quorum than the write.
-        let existed = scope.read_header(key).await?.value.is_some();
+        let existed = scope.exists(key).await?;
         scope.write_all(vec![KeyWrite { key: key.clone(), value: None }]).await?;
         return Ok(existed);
     }
@@ -118,8 +118,8 @@ pub(in crate::resp) async fn keys(scope: CommandScope, args: Args) -> CommandRes
     let is_listed = key_filter(&scope).await;
     if literal_prefix(pattern).len() == pattern.len() && (1..=limits::KEY_MAX).contains(&pattern.len()) {
         // The pattern has no wildcards, so read the key instead of scanning.
-        let state = scope.read_header(pattern).await?;
-        return Ok(Reply::bulk_array(state.value.map(|_| pattern.clone()).filter(&is_listed)));
+        let found = scope.exists(pattern).await?.then(|| pattern.clone());
+        return Ok(Reply::bulk_array(found.filter(&is_listed)));
     }
 
     if let Some(result) = list_atomically(&scope, literal_prefix(pattern), &args).await {
@@ -152,7 +152,7 @@ pub(in crate::resp) async fn scan(scope: CommandScope, args: Args) -> CommandRes
     let mut keys: Vec<Bytes> = keys.into_iter().filter(|key| is_listed(key) && options.matches(key)).collect();
 
     if let Some(kind) = &options.kind {
-        let states = scope.read_headers(&keys).await?;
+        let states = scope.read_parts(&keys, KeyPart::Type).await?;
         let mut is_kind =
             states.iter().map(|state| state.value.as_ref().is_some_and(|value| is(kind, value.kind().name())));
         keys.retain(|_| is_kind.next().unwrap_or(false));

@@ -207,6 +207,10 @@ impl Embedded {
         self.core.get_cached_or_header(std::slice::from_ref(storage_key), |_| is_header_enough).ok()?.pop()?
     }
 
+    pub(super) fn get_header(&self, storage_key: &StorageKey) -> Option<StoredValue> {
+        self.core.shared.read().header(storage_key.bucket, &storage_key.key)
+    }
+
     pub(super) async fn get_many<T>(&self, storage_keys: &[StorageKey]) -> Result<Vec<T>, StoreError>
     where
         T: From<StoredValue> + Send + 'static,

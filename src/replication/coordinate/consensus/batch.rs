@@ -14,6 +14,7 @@ use crate::replication::coordinate::consensus::promises::{Inquiry, Promises};
 use crate::replication::coordinate::consensus::round::Round;
 use crate::replication::coordinate::key_queue::{Key, Pending};
 use crate::replication::coordinate::machine::Step;
+use crate::replication::coordinate::shared::Shared;
 use crate::replication::replica::voting::LocalRecord;
 use crate::wire::blob;
 use crate::wire::blob::Blob;
@@ -84,13 +85,15 @@ impl Batch {
         matches!(self.operations[0].operation(), Operation::Write(Write { condition: None, .. }))
     }
 
-    /// Checks whether all operations are deletes of a given version, as evictions are. They never look at the value.
-    pub(super) fn only_deletes_unchanged(&self) -> bool {
-        self.operations.iter().all(|pending| {
-            matches!(
-                pending.operation(),
-                Operation::Write(Write { value: None, condition: Some(Condition::IfCurrent), .. })
-            )
+    /// Checks whether an outcome may depend on the contents or the size of the key's current value.
+    pub(super) fn needs_value(&self, shared: &Shared) -> bool {
+        self.operations.iter().any(|pending| match pending.operation() {
+            Operation::Read => true,
+            // A write that replaces a value is checked against the quota with the size of that value.
+            Operation::Write(write) => write.value.is_some() && write.condition != Some(Condition::IfAbsent),
+            Operation::Command(_) => shared.interpreter.get().is_none_or(|interpreter| {
+                pending.submission.commands().any(|command| interpreter.needs_value(&command.encoded))
+            }),
         })
     }
 

@@ -453,7 +453,7 @@ impl Proposer {
         {
             return NEEDS_FULL_ROUND;
         }
-        let header_only = is_overwrite || batch.only_deletes_unchanged();
+        let header_only = is_overwrite || !batch.needs_value(step.shared);
         step.call_local(LocalCall::ReadBase { key: round.key.clone(), header_only });
         step.set_timer(round.deadline());
         Ok(Progress::Waiting(Phase::ReadingBase))
@@ -486,7 +486,7 @@ impl Proposer {
             return NEEDS_FULL_ROUND;
         }
         let Some(new) = new else {
-            let tally = round.confirm(&local, step);
+            let tally = round.confirm(&local, !self.batch.needs_value(step.shared), step);
             let expected = local.bytes.as_deref().and_then(record::digest).map_or(Fetched::Missing, Fetched::Digest);
             let decision = Decision::unchanged(outcomes, local.bytes, &local.state);
             return self.on_confirmations(round, (tally, expected, decision), false, step);

@@ -75,7 +75,7 @@ pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client, journal: &
         (Feature::Backups, Box::new(backups::Backups::new(client))),
         (Feature::Namespaces, Box::new(namespaces::Namespaces::new(plan, client))),
         (Feature::Renames, Box::new(renames::Renames::new(plan, cluster))),
-        (Feature::LargeValues, Box::new(large_values::LargeValues::new(client))),
+        (Feature::LargeValues, Box::new(large_values::LargeValues::new(plan, cluster, client))),
         (Feature::Quotas, Box::new(quotas::Quotas::new(plan, client, journal))),
         (Feature::Ledger, Box::new(ledger::Ledger::new(plan, cluster, client, journal))),
         (Feature::Queue, Box::new(queue::Queue::new(plan, cluster, journal))),
