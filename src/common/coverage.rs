@@ -93,6 +93,10 @@ branches! {
     // Reads and expiry
     /// The replicas of a read returned different digests.
     DigestMismatch,
+    /// A replica scanned a partition in order to count its keys.
+    PartitionCounted,
+    /// A coordinator listed a partition in order to count its keys, because no quorum agreed on the count.
+    PartitionListed,
     /// A read queried an extra replica.
     ReadHedged,
     /// A read started to repair stale replicas in the background.

@@ -47,7 +47,8 @@ use crate::wire::error::ServeError;
 use crate::wire::examine::{ExamineReply, ExamineRequest};
 use crate::wire::properties::{PAGE_COST, RequestKind};
 use crate::wire::rpc::{
-    GetRequest, KeyRead, PutAck, PutRequest, Reply, Request, ScanReply, ScanRequest, Traced, Verb, WriteMode,
+    CountReply, CountRequest, GetRequest, KeyRead, PutAck, PutRequest, Reply, Request, ScanReply, ScanRequest, Traced,
+    Verb, WriteMode,
 };
 use crate::wire::script::ScriptRequest;
 use crate::wire::status::ProcessUsage;
@@ -382,6 +383,24 @@ impl LocalClient {
         self.core().rate_limiter.charge(&principal.identity, &request.namespace, usage);
         match self.serve(principal, Request::Scan(request), 0, deadline).await {
             Reply::Scan(page) => Ok(page),
+            other => Err(into_error(other)),
+        }
+    }
+
+    /// Counts the keys of a namespace. Like a page of a scan, the request is charged to the rate limits here.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`LocalClient::get`].
+    pub async fn count(
+        &self,
+        principal: &Principal,
+        request: CountRequest,
+        deadline: Instant,
+    ) -> Result<CountReply, ServeError> {
+        let usage = Usage { requests: PAGE_COST, bytes: 0 };
+        self.core().rate_limiter.charge(&principal.identity, &request.namespace, usage);
+        match self.serve(principal, Request::Count(request), 0, deadline).await {
+            Reply::Count(count) => Ok(count),
             other => Err(into_error(other)),
         }
     }

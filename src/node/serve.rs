@@ -32,7 +32,9 @@ use crate::wire::changes::ChangesRequest;
 use crate::wire::error::ServeError;
 use crate::wire::normalize::{ClientWrite, Normalized};
 use crate::wire::properties::{Callers, RequestKind};
-use crate::wire::rpc::{Fetched, PageRequest, Reply, Request, ScanRequest, StorageKeyRef, Traced};
+use crate::wire::rpc::{
+    CountRequest, Fetched, PageRequest, PartitionCountsRequest, Reply, Request, ScanRequest, StorageKeyRef, Traced,
+};
 use crate::wire::script::ScriptRequest;
 use crate::wire::{blob, fields};
 
@@ -393,6 +395,8 @@ impl Serve {
 
         match request {
             Request::Scan(scan) => self.scan(scan, scope).await,
+            Request::Count(count) => Box::pin(self.count(count, scope)).await,
+            Request::PartitionCounts(request) => Box::pin(self.partition_counts(request, scope.deadline)).await,
             Request::DirectGet(get) => {
                 Box::pin(coordinate::direct_get(&core.coordinator, get, scope)).await.map(Reply::DirectRead)
             }
@@ -502,6 +506,26 @@ impl Serve {
             self.0.atomic.flush(&namespace, scope.deadline).await?;
         }
         Ok(Reply::Scan(page))
+    }
+
+    async fn count(&self, request: CountRequest, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
+        let CountRequest { namespace, mut r, exact_up_to } = request;
+        let core = &self.0;
+        let is_atomic = core.view().is_atomic(&namespace);
+        if is_atomic {
+            r = None;
+            core.atomic.flush(&namespace, scope.deadline).await?;
+        }
+        let count = coordinate::count(&core.coordinator, &namespace, r, core.env.wall_ms(), exact_up_to, scope).await?;
+        if is_atomic {
+            // The count is wrong if a restore has begun to delete keys meanwhile.
+            core.atomic.flush(&namespace, scope.deadline).await?;
+        }
+        Ok(Reply::Count(count))
+    }
+
+    async fn partition_counts(&self, request: PartitionCountsRequest, deadline: Instant) -> Result<Reply, ServeError> {
+        coordinate::partition_counts(&self.0, &request, deadline).await.map(Reply::PartitionCounts)
     }
 
     async fn changes(

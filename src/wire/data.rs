@@ -190,6 +190,34 @@ pub struct ScanRequest {
     pub keys_only: bool,
 }
 
+/// A request for the number of live keys in a namespace.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct CountRequest {
+    pub namespace: Namespace,
+    /// The number of replicas that must respond for each partition. Defaults to the namespace's R.
+    pub r: Option<Consistency>,
+    /// The number of keys from which the caller accepts a partial count, if a complete one would need more work.
+    pub exact_up_to: u64,
+}
+
+/// The number of live keys in some or all partitions of a namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CountReply {
+    /// The keys in the partitions that were counted.
+    pub keys: u64,
+    /// The number of those partitions.
+    pub counted: u32,
+    /// The number of all partitions.
+    pub partitions: u32,
+}
+
+impl CountReply {
+    /// Checks whether all partitions were counted.
+    pub fn is_exact(&self) -> bool {
+        self.counted == self.partitions
+    }
+}
+
 /// A position in a scan. It survives ownership changes and partition splits, because neither moves a key to another
 /// bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -111,6 +111,7 @@ impl Request {
             Self::DirectGet(_) => (3, RequestKind::Get, OwnershipChanges, Granted, 1),
             Self::Duplicates(_) => (4, RequestKind::Get, OwnershipChanges, Granted, 1),
             Self::Scan(_) => (1, RequestKind::Scan, OwnershipChanges, Granted, PAGE_COST),
+            Self::Count(_) => (5, RequestKind::Scan, OwnershipChanges, Granted, PAGE_COST),
             Self::Changes(_) => (2, RequestKind::Watch, Nothing, Granted, 0),
             Self::Watch { .. } => (1, RequestKind::Watch, Nothing, All, 0),
             Self::View => (1, RequestKind::View, GarbageCollection, All, 0),
@@ -201,6 +202,9 @@ impl Request {
             Self::IsProgressing(_) => (5, RequestKind::Upkeep, Nothing, Members, 0),
             Self::Clock => (3, RequestKind::Reap, Nothing, Members, 0),
             Self::FetchLivePage(_) => (3, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),
+            Self::PartitionCounts(_) => {
+                (Self::HEADERS_PROTOCOL, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST)
+            }
             Self::Pubsub(_) => (3, RequestKind::Watch, Nothing, Members, 0),
             Self::Script(_) => (3, RequestKind::Script, Nothing, Members, 1),
             Self::Drain => (1, RequestKind::Drain, Nothing, Members, 0),
@@ -248,6 +252,8 @@ impl Request {
             Self::DirectGet(get) => Some(&get.namespace),
             Self::Duplicates(request) => Some(&request.namespace),
             Self::Scan(scan) => Some(&scan.namespace),
+            Self::Count(count) => Some(&count.namespace),
+            Self::PartitionCounts(counts) => Some(&counts.namespace),
             Self::Changes(changes) => Some(&changes.namespace),
             _ => self.as_write().map(|put| &put.namespace),
         }
@@ -319,6 +325,8 @@ impl Reply {
             | Self::IsFull(_)
             | Self::StoreReserve(_)
             | Self::IsProgressing(_)
+            | Self::Count(_)
+            | Self::PartitionCounts(_)
             | Self::Pubsub(_)
             | Self::Done
             | Self::Unchanged => None,

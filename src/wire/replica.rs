@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::model::types::{Bucket, Condition, NodeId, PartitionId};
+use crate::model::types::{Bucket, Condition, Namespace, NodeId, PartitionId};
 use crate::model::version::{Context, RequestId};
 use crate::wire::blob::Blob;
 
@@ -96,6 +96,23 @@ pub struct LivePage {
     pub resume: Option<Blob>,
     /// The number of deleted and expired records that were omitted.
     pub skipped: u32,
+}
+
+/// A request for a replica's counts of live keys.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct PartitionCountsRequest {
+    pub namespace: Namespace,
+    pub partitions: Vec<PartitionId>,
+    /// The coordinator's wall clock, in milliseconds since the Unix epoch, which decides whether a value has expired.
+    pub wall_ms: u64,
+}
+
+/// The live keys that a replica has in one partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartitionCount {
+    pub keys: u64,
+    /// A hash that is equal on replicas that have counted the same keys.
+    pub digest: u64,
 }
 
 /// A replica's response for one key.

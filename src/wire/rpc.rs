@@ -17,8 +17,8 @@ use crate::wire::catalog::{CatalogReply, CatalogRequest};
 use crate::wire::changes::{ChangesReply, ChangesRequest};
 use crate::wire::consensus::{Accept, Applied, Fenced, Prepare, Prepared, Submission, Vote};
 pub use crate::wire::data::{
-    ExpiringPutRequest, GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest, RetryRequest, ScanCursor,
-    ScanReply, ScanRequest, SiblingInfo, WriteMode,
+    CountReply, CountRequest, ExpiringPutRequest, GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest,
+    RetryRequest, ScanCursor, ScanReply, ScanRequest, SiblingInfo, WriteMode,
 };
 use crate::wire::direct::{DirectGet, DirectRead, DuplicatesReply, DuplicatesRequest};
 use crate::wire::error;
@@ -34,7 +34,8 @@ use crate::wire::reap::{ReapReply, ReapRequest};
 use crate::wire::recovery::{Checkpoint, DroppedReply, DroppedRequest, LastSeen};
 use crate::wire::relay::{Receipts, RelayRequest};
 pub use crate::wire::replica::{
-    Fetched, LivePage, LivePageRequest, PageRequest, ReplicaWrite, ReserveRequest, StorageKeyRef,
+    Fetched, LivePage, LivePageRequest, PageRequest, PartitionCount, PartitionCountsRequest, ReplicaWrite,
+    ReserveRequest, StorageKeyRef,
 };
 use crate::wire::script::ScriptRequest;
 use crate::wire::status::NodeStatus;
@@ -233,10 +234,14 @@ pub enum Request {
         /// Whether the replica must confirm its records, as for [`Request::Confirm`].
         confirmed: bool,
     },
+    /// Protocol 5: count the keys of a namespace.
+    Count(CountRequest),
+    /// Protocol 5, peers only: return this replica's counts of keys.
+    PartitionCounts(PartitionCountsRequest),
 }
 
 impl Request {
-    /// The first protocol version that has [`Request::FetchHeaders`].
+    /// The first protocol version that has [`Request::FetchHeaders`] and [`Request::PartitionCounts`].
     pub const HEADERS_PROTOCOL: u8 = 5;
 }
 
@@ -345,6 +350,10 @@ pub enum Reply {
     StoreReserve(u64),
     /// The response to [`Request::IsProgressing`].
     IsProgressing(bool),
+    /// The response to [`Request::Count`].
+    Count(CountReply),
+    /// One count for each requested partition, in order. It is `None` if the replica has not counted the partition yet.
+    PartitionCounts(Vec<Option<PartitionCount>>),
 }
 
 impl From<ExplainableRequest> for Request {
@@ -374,7 +383,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::model::types::{Bucket, Consistency};
+    use crate::model::types::{Bucket, Consistency, PartitionId};
     use crate::wire::blob;
     use crate::wire::golden::hex;
 
@@ -456,6 +465,20 @@ mod tests {
         assert_eq!(hex(&Request::Duplicates(duplicates)), "30016e016b010102");
         let duplicates = DuplicatesReply { versions: Vec::new(), replaced: vec![request], read: None };
         assert_eq!(hex(&Reply::Duplicates(duplicates)), "2a0001010200");
+    }
+
+    #[test]
+    fn encoding_of_counts_is_stable() {
+        let namespace = Namespace::new("n").unwrap();
+        let count = CountRequest { namespace: namespace.clone(), r: None, exact_up_to: 7 };
+        assert_eq!(hex(&Request::Count(count)), "38016e0007");
+        let counts = PartitionCountsRequest { namespace, partitions: vec![PartitionId(16)], wall_ms: 7 };
+        assert_eq!(hex(&Request::PartitionCounts(counts)), "39016e011007");
+        assert_eq!(hex(&Reply::Count(CountReply { keys: 1, counted: 2, partitions: 3 })), "30010203");
+        assert_eq!(
+            hex(&Reply::PartitionCounts(vec![None, Some(PartitionCount { keys: 1, digest: 2 })])),
+            "310200010102"
+        );
     }
 
     proptest! {

@@ -14,13 +14,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{FutureExt, StreamExt, stream};
+use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use crate::common::knobs::Knob;
 use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
 use crate::model::keyspace::Keyspace;
 use crate::model::record::{self, RecordError};
-use crate::model::types::{Bucket, NodeId, PartitionId};
+use crate::model::types::{Bucket, ConflictPolicy, NodeId, PartitionId};
 use crate::model::version::Siblings;
 use crate::placement::quorum::Quorum;
 use crate::placement::ring::Ring;
@@ -82,9 +83,15 @@ pub(crate) async fn scan(
 
 /// Returns the number of buckets that are likely to contain `wanted` more records or bytes, given that the
 /// `buckets_read` buckets so far contained `found`. Reading more buckets would waste work on every replica.
-fn read_ahead(wanted: usize, found: usize, buckets_read: u32) -> usize {
+pub(super) fn read_ahead(wanted: usize, found: usize, buckets_read: u32) -> usize {
     let buckets_read = usize::try_from(buckets_read).unwrap_or(usize::MAX);
     wanted.saturating_mul(buckets_read).div_ceil(found.max(1)).clamp(1, CONCURRENCY)
+}
+
+/// Returns the time after which a replica ends its part of a listing early.
+pub(super) fn replica_soft_deadline(deadline: Instant) -> Instant {
+    let now = Instant::now();
+    now + REPLICA_PAGE_TIME.min(deadline.saturating_duration_since(now) / 4)
 }
 
 /// The records that a scan returns.
@@ -128,6 +135,20 @@ struct Page {
 /// Returns the last key up to which all pages are complete, or `None` if no page was cut short.
 fn horizon<'a>(pages: impl Iterator<Item = &'a Page>) -> Option<Bytes> {
     pages.filter_map(|page| page.resume.as_ref()).min().cloned()
+}
+
+/// Merges the pages that quorums have returned for the same range of keys.
+fn merge(quorums: Vec<Vec<Page>>) -> Page {
+    let mut merged = Page { resume: horizon(quorums.iter().flatten()), ..Page::default() };
+    for pages in quorums {
+        merged.skipped += pages.iter().map(|page| page.skipped).max().unwrap_or(0);
+        for (key, state) in pages.into_iter().flat_map(|page| page.records) {
+            if merged.resume.as_ref().is_none_or(|horizon| key <= *horizon) {
+                merged.records.entry(key).or_default().merge(&state);
+            }
+        }
+    }
+    merged
 }
 
 impl Scan<'_> {
@@ -203,18 +224,41 @@ impl Scan<'_> {
         let after = after.map(|key| self.keyspace.key(&key));
         let partitions = self.ring.partitions().within(bucket, self.coordinator.locator.buckets());
         let reads = partitions.map(|partition| self.read_quorum(bucket, partition, after.clone()).boxed());
-        let quorums = try_join_all(reads).await?;
+        Ok(merge(try_join_all(reads).await?))
+    }
 
-        let mut merged = Page { resume: horizon(quorums.iter().flatten()), ..Page::default() };
-        for pages in quorums {
-            merged.skipped += pages.iter().map(|page| page.skipped).max().unwrap_or(0);
-            for (key, state) in pages.into_iter().flat_map(|page| page.records) {
-                if merged.resume.as_ref().is_none_or(|horizon| key <= *horizon) {
-                    merged.records.entry(key).or_default().merge(&state);
-                }
+    /// Counts the live keys of a partition by listing them.
+    pub(super) async fn count_partition(
+        &self,
+        partition: PartitionId,
+        conflict: ConflictPolicy,
+    ) -> Result<u64, ServeError> {
+        let bucket = self.coordinator.locator.bucket_containing(partition).map_err(|error| storage_error(&error))?;
+        let mut keys = 0;
+        let mut after = None;
+        loop {
+            let page = merge(vec![self.read_quorum(bucket, partition, after).boxed().await?]);
+            for state in page.records.values() {
+                keys += u64::from(match conflict {
+                    ConflictPolicy::Siblings => state.live(self.wall_ms).next().is_some(),
+                    ConflictPolicy::LastWriteWins => state.latest(self.wall_ms).is_some(),
+                });
+            }
+            after = page.resume;
+            if after.is_none() {
+                return Ok(keys);
             }
         }
-        Ok(merged)
+    }
+
+    /// Checks whether some of a partition's owners form a quorum.
+    pub(super) fn is_quorum(&self, owners: &[NodeId], nodes: &[NodeId]) -> bool {
+        nodes.len() >= usize::from(self.needed.size()) && self.needed.is_met(owners, |owner| nodes.contains(owner))
+    }
+
+    /// Checks whether a node is known to serve requests for headers and counts.
+    pub(super) fn knows_headers(&self, node: NodeId) -> bool {
+        node == self.coordinator.id || self.coordinator.peer(node).protocol() >= Some(Request::HEADERS_PROTOCOL)
     }
 
     /// Returns the pages of a quorum. A replica that cannot read its whole page does not count towards the
@@ -233,8 +277,8 @@ impl Scan<'_> {
         let mut failures: Vec<ReplicaFailure> = Vec::new();
         let (mut unanswered, mut may_retry) = (Vec::new(), true);
         let is_met = |pages: &[(NodeId, Page)]| {
-            pages.len() >= usize::from(self.needed.size())
-                && self.needed.is_met(owners, |owner| pages.iter().any(|(node, _)| node == owner))
+            let nodes: SmallVec<[NodeId; 3]> = pages.iter().map(|(node, _)| *node).collect();
+            self.is_quorum(owners, &nodes)
         };
 
         while !is_met(&pages) {
@@ -380,7 +424,7 @@ impl Scan<'_> {
         Ok(Page { records: self.decode_whole(items)?, resume, skipped: 0 })
     }
 
-    fn options(&self) -> CallOptions {
+    pub(super) fn options(&self) -> CallOptions {
         self.scope.call_options(self.scope.deadline.min(Instant::now() + self.coordinator.timeouts.replica))
     }
 
@@ -448,8 +492,7 @@ pub(crate) async fn live_page(
     base.replica.check_range(range.partition, &range.prefix.0)?;
     let limit = page_limit(range);
     let bytes_max = Knob::ListingSize.size(limits::SCAN_PAGE_BYTES);
-    let started = Instant::now();
-    let soft_deadline = started + REPLICA_PAGE_TIME.min(deadline.saturating_duration_since(started) / 4);
+    let soft_deadline = replica_soft_deadline(deadline);
 
     let filter = if *keys_only { ScanFilter::Headers } else { ScanFilter::LiveValues(*wall_ms) };
     // Only backups read the internal records of an atomic namespace.

@@ -13,6 +13,7 @@ pub(crate) mod access_times;
 pub(crate) mod batch;
 pub(crate) mod collections;
 mod commit;
+pub(crate) mod counts;
 pub(crate) mod dedup;
 mod dedup_store;
 mod dropped;
@@ -76,6 +77,7 @@ use crate::model::version::{Ballot, Clock, Dot, RequestId, Siblings};
 use crate::replication::limits;
 use crate::replication::replica::acceptor::Acceptor;
 use crate::replication::replica::commit::Committer;
+use crate::replication::replica::counts::KeyCounts;
 use crate::replication::replica::dedup::SharedDedupTable;
 use crate::replication::replica::errors::shutting_down;
 pub(crate) use crate::replication::replica::errors::stopped_midway;
@@ -125,6 +127,7 @@ pub(crate) struct Replica {
     last_seen_writes: Arc<LastSeenWrites>,
     usage: Arc<UsageTable>,
     reserve: Arc<Reserve>,
+    counts: Arc<KeyCounts>,
     fence_count: Arc<AtomicU64>,
     /// The free memory of the whole node.
     pub(crate) headroom: Arc<Headroom>,
@@ -158,6 +161,7 @@ impl Replica {
         let hint_budget = Arc::new(HintBudget::new(settings.hints_max));
         let usage = Arc::new(UsageTable::new(*locator.hash()));
         let reserve = Arc::new(Reserve::default());
+        let counts = Arc::new(KeyCounts::new(*locator.hash(), shards.count()));
         let (writes, inboxes) = WriteQueues::new(shards);
         let (reads, read_inbox) = mpsc::channel(limits::REPLICA_QUEUE_MAX);
 
@@ -183,6 +187,7 @@ impl Replica {
                 hint_budget: hint_budget.clone(),
                 usage: usage.clone(),
                 reserve: reserve.clone(),
+                counts: counts.clone(),
                 clock: clock.clone(),
                 send_times: SendTimes::default(),
                 floor: DotFloor::default(),
@@ -210,6 +215,7 @@ impl Replica {
             last_seen_writes: Arc::default(),
             usage,
             reserve,
+            counts,
             fence_count: Arc::default(),
             headroom: Arc::default(),
         }
@@ -481,19 +487,6 @@ impl Replica {
     ) -> Result<ScanPage, StoreError> {
         let size = (self.engine.header_page_max(), limits::TREE_PAGE_BYTES);
         self.scan_filtered(partition, ScanKeys::new(prefix, after), size, ScanFilter::Headers).await
-    }
-
-    /// Like [`Self::scan_headers`], but skips the internal records in the keyspace of `prefix`.
-    pub(crate) async fn scan_user_headers(
-        &self,
-        partition: PartitionId,
-        prefix: &[u8],
-        after: Option<&[u8]>,
-    ) -> Result<ScanPage, StoreError> {
-        let size = (self.engine.header_page_max(), limits::TREE_PAGE_BYTES);
-        let excluded = record::internal_range(prefix);
-        let keys = ScanKeys { prefix, after, excluded: excluded.as_ref() };
-        self.scan_filtered(partition, keys, size, ScanFilter::Headers).await
     }
 
     /// Like [`Self::scan_headers`], but records that are not live at `wall_ms` may be left out.

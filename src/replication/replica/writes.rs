@@ -21,6 +21,7 @@ use crate::model::version::Clock;
 use crate::replication::replica::acceptor::BatchResult;
 use crate::replication::replica::batch::{self, BatchPlan, OpOutcome, PlanContext, PlannedChange, PlannedMint};
 use crate::replication::replica::commit::{self, BATCH_BYTES, Commit, Committer};
+use crate::replication::replica::counts::KeyCounts;
 use crate::replication::replica::errors::{storage_error, write_error};
 use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::hints::HintBudget;
@@ -59,6 +60,7 @@ pub(super) struct Writer {
     pub(super) hint_budget: Arc<HintBudget>,
     pub(super) usage: Arc<UsageTable>,
     pub(super) reserve: Arc<Reserve>,
+    pub(super) counts: Arc<KeyCounts>,
     /// The node's hybrid clock. Each batch is planned with a copy, so that the loops do not wait for each other.
     pub(super) clock: Arc<Mutex<Clock>>,
     // Each loop has its own send times and counter floor, because both relate only the writes to one key.
@@ -287,10 +289,15 @@ impl Writer {
             system: take(&mut plan.system),
         };
         usage_changes.iter_mut().for_each(|changes| self.usage.begin(changes));
+        let changes_counts =
+            self.counts.begin(self.shard, plan.changed.iter().filter_map(PlannedChange::presence_change));
         let tree_update =
             (!commit.mutations.is_empty()).then(|| trees.begin(epoch, take(&mut plan.changed), batch.wall_ms));
         let written = committer.commit(commit).await;
         usage_changes.iter().for_each(|changes| self.usage.end(changes, written.is_ok()));
+        if changes_counts {
+            self.counts.end(self.shard, epoch, &written);
+        }
         if let Some(tree_update) = tree_update {
             tree_update.end(&written);
             batch.end(&written, plan.written());

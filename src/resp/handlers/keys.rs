@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use rand::RngExt;
+use tokio::time::Instant;
 
 use crate::commands::args::{Args, ScanOptions, glob_matches, integer, is, literal_prefix, parse_cursor};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
@@ -14,16 +15,17 @@ use crate::commands::types::keys::{CopyOptions, SAME_KEY};
 use crate::model::types::Namespace;
 use crate::net::Permission;
 use crate::placement::quorum::Quorum;
-use crate::resp::handlers::pages::Pages;
+use crate::resp::handlers::pages::{Pages, SAMPLE_MIN};
 use crate::resp::scope::{CommandScope, KeyPart, KeyWrite};
 use crate::resp::{atomic_request, databases, limits, topology};
+use crate::wire::rpc::CountRequest;
 
 /// The maximum number of keys that one command deletes concurrently.
 const CONCURRENT_DELETES: usize = 32;
 /// The number of keys that `FLUSHDB` and `FLUSHALL` delete in one batch. The keys of a batch are deleted in sequence.
 /// Each page of the scan is split into such batches, which run concurrently.
 const FLUSH_BATCH_KEYS: usize = 128;
-/// The number of keys that `DBSIZE` counts before it extrapolates. At this sample size, the error is usually below 1%.
+/// The number of keys from which `DBSIZE` may extrapolate. At this sample size, the error is usually below 1%.
 const DBSIZE_SAMPLE: usize = 20_000;
 /// The minimum number of keys that `RANDOMKEY` tries to collect before it picks one of them.
 const RANDOMKEY_SAMPLE: usize = 64;
@@ -160,12 +162,27 @@ pub(in crate::resp) async fn scan(scope: CommandScope, args: Args) -> CommandRes
     Ok(page_reply(next.unwrap_or(0), keys))
 }
 
-/// Counts the keys. Beyond [`DBSIZE_SAMPLE`] keys, the total is extrapolated from the share of the hash space scanned
-/// so far.
+/// Counts the keys. If that would mean listing more than [`DBSIZE_SAMPLE`] keys, the total is extrapolated from the share
+/// of the hash space that was counted.
 pub(in crate::resp) async fn dbsize(scope: CommandScope, args: Args) -> CommandResult {
     if let Some(result) = list_atomically(&scope, &[], &args).await {
         return result;
     }
+    // Replicas do not count keys by hash slot.
+    let namespace = scope.namespace(&[]);
+    if scope.server.settings.mode != topology::Mode::Cluster && !scope.server.is_unused(namespace) {
+        let request =
+            CountRequest { namespace: namespace.clone(), r: scope.state.r, exact_up_to: DBSIZE_SAMPLE as u64 };
+        let deadline = Instant::now() + scope.server.settings.timeout;
+        let count = scope.server.local.count(scope.principal()?, request, deadline).await;
+        let count = count.map_err(|error| CommandError::from_read(&error))?;
+        let found = usize::try_from(count.keys).unwrap_or(usize::MAX);
+        // If the time ran out with too small a sample, continue with a scan, whose pages have their own deadlines.
+        if count.is_exact() || found >= SAMPLE_MIN {
+            return Ok(Reply::count(extrapolate(found, count.counted, count.partitions)));
+        }
+    }
+
     let (keys, next) = Pages::with_prefix(&scope, &[], None).read_to_bucket_boundary(DBSIZE_SAMPLE).await?;
     let buckets = scope.server.local.buckets();
     let scanned_buckets = next.unwrap_or(0);
@@ -174,9 +191,9 @@ pub(in crate::resp) async fn dbsize(scope: CommandScope, args: Args) -> CommandR
     Ok(Reply::count(if scanned_buckets == 0 { found } else { extrapolate(found, scanned_buckets, buckets) }))
 }
 
-/// Estimates the total number of keys, given the number `found` in the first `scanned_buckets` of all buckets.
-fn extrapolate(found: usize, scanned_buckets: u32, buckets: u32) -> usize {
-    let total = found as u128 * u128::from(buckets) / u128::from(scanned_buckets.max(1));
+/// Estimates the total number of keys, given the number `found` in some of the equal `parts` of the hash space.
+fn extrapolate(found: usize, counted_parts: u32, parts: u32) -> usize {
+    let total = found as u128 * u128::from(parts) / u128::from(counted_parts.max(1));
     usize::try_from(total).unwrap_or(usize::MAX)
 }
 
