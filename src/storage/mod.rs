@@ -134,6 +134,8 @@ pub struct ScanPage {
     pub more: bool,
     /// The number of corrupt regions that were skipped. Records that existed only there are missing.
     pub corrupt_regions: u64,
+    /// The number of dead records that the engine passed over, if the scan asked only for live ones.
+    pub skipped: usize,
 }
 
 impl ScanPage {

@@ -94,7 +94,7 @@ pub struct LivePage {
     pub items: Vec<(Blob, Blob)>,
     /// The last key examined, if the partition has more records.
     pub resume: Option<Blob>,
-    /// The number of deleted and expired records that were omitted.
+    /// The work of omitting deleted and expired records, in records. It is zero only if none was omitted.
     pub skipped: u32,
 }
 

@@ -159,3 +159,25 @@ fn counts_of_differing_replicas_are_not_used() {
         assert!(listed > 0);
     });
 }
+
+/// Counts the heap allocations of all nodes for a command.
+async fn allocations(cluster: &Cluster, redis: &mut Connection, command: &str) -> u64 {
+    (1..=3).for_each(|node| cluster.world(node).start_counting());
+    assert!(!redis.call(command).await.is_error());
+    (1..=3).map(|node| cluster.world(node).stop_counting().allocations).sum()
+}
+
+#[test]
+fn listing_does_not_copy_dead_keys() {
+    const DEAD_KEYS: u64 = 1_000;
+    simulate(5, 0.0, |simulation| async move {
+        let cluster = start(simulation, Kind::Ordinary).await;
+        let mut redis = cluster.listeners.connection(1);
+        run_all(&mut redis, std::iter::once("SET live v".to_owned())).await;
+        let before = allocations(&cluster, &mut redis, "KEYS *").await;
+        run_all(&mut redis, (0..DEAD_KEYS).map(|key| format!("SET {key} v PX 500"))).await;
+        sleep(Duration::from_secs(10)).await;
+        let after = allocations(&cluster, &mut redis, "KEYS *").await;
+        assert!(after < before + DEAD_KEYS, "{before} allocations without the dead keys, {after} with them");
+    });
+}

@@ -30,6 +30,7 @@ use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, get, keyspace, policy, quorum, quorum_error, ring};
 use crate::replication::limits;
 use crate::replication::quorum::ReplicaFailure;
+use crate::replication::replica::fetch::FetchOptions;
 use crate::replication::replica::locator::key_ref;
 use crate::replication::replica::{check_keyspace, storage_error};
 use crate::replication::stats::StorageCall;
@@ -44,6 +45,9 @@ use crate::wire::rpc::{
 const CONCURRENCY: usize = 16;
 /// The number of omitted records that are fetched from a replica in one request.
 const FETCH_KEYS: usize = 16;
+/// The number of dead records that the engine skips in its index for about the cost of returning one. They count as one
+/// record towards the limits of a page.
+const INDEX_SKIPS_PER_RECORD: usize = 16;
 /// The time after which a replica ends its page early. The size of a page of keys does not bound the time to read it,
 /// because a Redis server has to load each value in order to return its header.
 const REPLICA_PAGE_TIME: Duration = Duration::from_millis(100);
@@ -69,11 +73,7 @@ pub(crate) async fn scan(
     let scan = Scan { coordinator, ring, needed, keyspace, prefix, limit, wall_ms, selection, scope };
 
     let to_item = |_: &Bytes, key: &Bytes, state: &Siblings| {
-        let mut found = get::to_get_result(policy.conflict, &coordinator.locator.locate(keyspace, key), state, wall_ms);
-        if keys_only {
-            // A record that a replica omitted from its page is fetched with its values.
-            found.siblings.iter_mut().for_each(|sibling| sibling.value = Blob::default());
-        }
+        let found = get::to_get_result(policy.conflict, &coordinator.locator.locate(keyspace, key), state, wall_ms);
         let size = found.siblings.iter().map(|sibling| sibling.value.len()).sum();
         (!found.siblings.is_empty()).then_some((found, size))
     };
@@ -97,7 +97,7 @@ pub(super) fn replica_soft_deadline(deadline: Instant) -> Instant {
 /// The records that a scan returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Selection {
-    /// The live records of the user's keys. Their values may be empty.
+    /// The live records of the user's keys. Their values are empty.
     Keys,
     /// The live records of the user's keys.
     Values,
@@ -128,7 +128,7 @@ struct Page {
     records: BTreeMap<Bytes, Siblings>,
     /// The last key that was examined, or `None` if the page reached the end of its range.
     resume: Option<Bytes>,
-    /// The number of dead records that were omitted.
+    /// See [`LivePage::skipped`].
     skipped: usize,
 }
 
@@ -339,7 +339,7 @@ impl Scan<'_> {
             let missing = returned.iter().filter(|key| !page.records.contains_key(*key));
             let missing: Vec<StorageKey> = missing.map(|key| StorageKey { bucket, key: key.clone() }).collect();
             for keys in missing.chunks(FETCH_KEYS) {
-                let fetched = self.fetch(*node, keys).await.and_then(|records| self.decode_whole(records));
+                let fetched = self.fetch(*node, keys).await.and_then(|records| self.decode(records));
                 page.records.extend(fetched.map_err(|error| ReplicaFailure {
                     node: *node,
                     reason: error.reason,
@@ -350,20 +350,34 @@ impl Scan<'_> {
         Ok(())
     }
 
-    /// Returns the records that a replica has for these keys.
+    /// Returns the records that a replica has for these keys. For a scan of keys, they may lack their values.
     async fn fetch(&self, node: NodeId, keys: &[StorageKey]) -> Result<Vec<(Bytes, Bytes)>, PeerError> {
-        let records = if node == self.coordinator.id {
-            self.coordinator.replica.fetch_for_peer(keys.to_vec()).await?
+        let coordinator = self.coordinator;
+        let header_only = self.selection == Selection::Keys && self.knows_headers(node);
+        let options = self.options();
+        let fetched = if node == coordinator.id {
+            let epoch = coordinator.replica.check_readable()?;
+            let fetch = FetchOptions { digest_only: false, confirmed: false, header_only };
+            let fetched = coordinator.replica.fetch_verified(keys.to_vec(), fetch, options.deadline).await;
+            coordinator.replica.check_still_readable(epoch)?;
+            fetched
+        } else if header_only {
+            let keys = keys.iter().map(|key| (options.trace, key_ref(key))).collect();
+            let request = Request::FetchHeaders { keys, digest_only: false, confirmed: false };
+            match coordinator.peers.request(node, request, options).await? {
+                Reply::Fetch(fetched) => fetched,
+                other => return Err(unexpected(other)),
+            }
         } else {
-            let record = |fetched| match fetched? {
-                Fetched::Record(Blob(record)) => Ok(Some(record)),
-                Fetched::Missing => Ok(None),
-                Fetched::Digest(_) | Fetched::Unconfirmed => Err(ServeError::Invalid("expected a record".to_owned())),
-            };
-            let fetched = self.coordinator.peers.fetch(node, keys.iter().map(key_ref).collect(), false, self.options());
-            fetched.await?.into_iter().map(record).collect::<Result<Vec<_>, ServeError>>()?
+            coordinator.peers.fetch(node, keys.iter().map(key_ref).collect(), false, options).await?
         };
 
+        let record = |fetched| match fetched? {
+            Fetched::Record(Blob(record)) => Ok(Some(record)),
+            Fetched::Missing => Ok(None),
+            Fetched::Digest(_) | Fetched::Unconfirmed => Err(ServeError::Invalid("expected a record".to_owned())),
+        };
+        let records = fetched.into_iter().map(record).collect::<Result<Vec<_>, ServeError>>()?;
         if records.len() != keys.len() {
             return Err(PeerError {
                 reason: "returned a different number of records than requested".into(),
@@ -398,13 +412,7 @@ impl Scan<'_> {
             }
         };
 
-        let items = page.items.into_iter().map(|(key, record)| (key.0, record.0));
-        let records = if keys_only {
-            // A replica on protocol 4 sends whole records, which it has verified. They begin with their headers.
-            decode_each(items, |_, header| record::decode_header(header))?
-        } else {
-            self.decode_whole(items)?
-        };
+        let records = self.decode(page.items.into_iter().map(|(key, record)| (key.0, record.0)).collect())?;
         Ok(Page { records, resume: page.resume.map(|key| key.0), skipped: page.skipped as usize })
     }
 
@@ -421,34 +429,26 @@ impl Scan<'_> {
             }
         };
         let resume = items.last().filter(|_| more).map(|(key, _)| key.clone());
-        Ok(Page { records: self.decode_whole(items)?, resume, skipped: 0 })
+        Ok(Page { records: self.decode(items)?, resume, skipped: 0 })
     }
 
     pub(super) fn options(&self) -> CallOptions {
         self.scope.call_options(self.scope.deadline.min(Instant::now() + self.coordinator.timeouts.replica))
     }
 
-    /// Verifies and decodes records with their values.
-    fn decode_whole(
-        &self,
-        records: impl IntoIterator<Item = (Bytes, Bytes)>,
-    ) -> Result<BTreeMap<Bytes, Siblings>, PeerError> {
-        decode_each(records, |key, record| record::decode(self.coordinator.locator.hash(), key, record))
+    /// Decodes the records from one replica. For a scan of keys, only their headers are decoded, which the replica has
+    /// verified as far as it can.
+    fn decode(&self, records: Vec<(Bytes, Bytes)>) -> Result<BTreeMap<Bytes, Siblings>, PeerError> {
+        let decode_one = |(key, record): (Bytes, Bytes)| {
+            let state = match self.selection {
+                Selection::Keys => record::decode_header(&record),
+                _ => record::decode(self.coordinator.locator.hash(), &key, &record),
+            };
+            let reason = |error| format!("has an unreadable record: {error}").into();
+            Ok((key, state.map_err(|error| PeerError { reason: reason(error), maybe_executed: false })?))
+        };
+        records.into_iter().map(decode_one).collect()
     }
-}
-
-/// Decodes the records from one replica. `decode` receives the namespaced key and the record.
-fn decode_each(
-    records: impl IntoIterator<Item = (Bytes, Bytes)>,
-    decode: impl Fn(&[u8], &Bytes) -> Result<Siblings, RecordError>,
-) -> Result<BTreeMap<Bytes, Siblings>, PeerError> {
-    let decode_one = |(key, record): (Bytes, Bytes)| match decode(&key, &record) {
-        Ok(state) => Ok((key, state)),
-        Err(error) => {
-            Err(PeerError { reason: format!("has an unreadable record: {error}").into(), maybe_executed: false })
-        }
-    };
-    records.into_iter().map(decode_one).collect()
 }
 
 /// Returns a page of this node's replica, including dead records. Snapshots and coordinators on an older release
@@ -494,7 +494,8 @@ pub(crate) async fn live_page(
     let bytes_max = Knob::ListingSize.size(limits::SCAN_PAGE_BYTES);
     let soft_deadline = replica_soft_deadline(deadline);
 
-    let filter = if *keys_only { ScanFilter::Headers } else { ScanFilter::LiveValues(*wall_ms) };
+    let filter =
+        if *keys_only && !*with_deletes { ScanFilter::LiveHeaders(*wall_ms) } else { ScanFilter::LiveValues(*wall_ms) };
     // Only backups read the internal records of an atomic namespace.
     let excluded = if *with_deletes { None } else { record::internal_range(&range.prefix) };
     let is_dead = |record: &[u8]| {
@@ -513,6 +514,8 @@ pub(crate) async fn live_page(
         let keys = ScanKeys { prefix: &range.prefix, after: cursor, excluded: excluded.as_ref() };
         let read = base.replica.scan_filtered(range.partition, keys, (wanted, bytes_max), filter);
         let page = read_page(base, range.partition, read).await?;
+        let skipped = u32::try_from(page.skipped.div_ceil(INDEX_SKIPS_PER_RECORD)).unwrap_or(u32::MAX);
+        live.skipped = live.skipped.saturating_add(skipped);
 
         let mut records = page.items.into_iter();
         while live.items.len() < limit

@@ -135,8 +135,8 @@ impl EngineCore {
         let _call = self.monitor.begin();
         self.check_open()?;
 
-        let (keys, more) = self.shared.read().page(range);
-        let mut page = ScanPage { items: Vec::with_capacity(keys.len()), more, corrupt_regions: 0 };
+        let (keys, more, skipped) = self.shared.read().page(range);
+        let mut page = ScanPage { items: Vec::with_capacity(keys.len()), more, corrupt_regions: 0, skipped };
         for (key, header) in keys {
             if let Some(header) = header {
                 page.items.push((key, header));
@@ -250,7 +250,7 @@ impl EngineCore {
         let _call = self.monitor.begin();
         let mut log = self.writer();
 
-        let (keys, _) = self.shared.read().page(&ScanRange::first(bucket, limits::STORE_DELETE_STEP));
+        let (keys, ..) = self.shared.read().page(&ScanRange::first(bucket, limits::STORE_DELETE_STEP));
         let to_delete = |(key, _)| Mutation::Delete { slot: StorageKey { bucket, key } };
         let deletions: Vec<_> = keys.into_iter().map(to_delete).collect();
 

@@ -421,10 +421,10 @@ impl Index {
         self.row(bucket, key).map(|row| Location::decode(row.location))
     }
 
-    /// Returns the keys of one scan page, and whether more keys follow. If the scan accepts a record's header in place
-    /// of its value, the header is returned with the key.
-    pub(crate) fn page(&self, range: &ScanRange) -> (Vec<(Bytes, Option<Bytes>)>, bool) {
-        let Some(bucket) = table_index(&self.buckets, range.bucket) else { return (Vec::new(), false) };
+    /// Returns the keys of one scan page, whether more keys follow, and the number of dead records that were skipped. If
+    /// the scan accepts a record's header in place of its value, the header is returned with the key.
+    pub(crate) fn page(&self, range: &ScanRange) -> (Vec<(Bytes, Option<Bytes>)>, bool, usize) {
+        let Some(bucket) = table_index(&self.buckets, range.bucket) else { return (Vec::new(), false, 0) };
         let table = &self.buckets[bucket];
         let rows = range.intervals.iter().flat_map(|interval| {
             table.rows_from(Bound::Included(&interval.start[..])).take_while(|row| interval.ends_after(row.key))
@@ -443,16 +443,16 @@ impl Index {
             }
             let (location, header) = (Location::decode(location), if header == DEAD { &[] } else { header });
             if found.len() == range.limit || bytes >= range.bytes.max(1) {
-                return (found, true);
+                return (found, true, skipped);
             }
             let header = range.filter.accepts_header(header, location.bytes()).then(|| Bytes::copy_from_slice(header));
             bytes += key.len() + header.as_ref().map_or(location.bytes(), Bytes::len);
             found.push((Bytes::copy_from_slice(key), header));
             if skipped == STEP_ROWS {
-                return (found, true);
+                return (found, true, skipped);
             }
         }
-        (found, false)
+        (found, false, skipped)
     }
 
     /// Visits at most `max_rows` rows, starting at `cursor`, and returns the keys of the records that are stored in
