@@ -495,6 +495,18 @@ impl Engine {
         if let Self::Embedded(engine) = self { engine.get_header(storage_key) } else { None }
     }
 
+    /// Like [`Engine::get_header`] for several records, but may contact the Redis server in order to verify its cache.
+    pub(crate) async fn get_headers(
+        &self,
+        storage_keys: &[StorageKey],
+    ) -> Result<Vec<Option<StoredValue>>, StoreError> {
+        match self {
+            Self::Memory(_) | Self::Embedded(_) => Ok(storage_keys.iter().map(|key| self.get_header(key)).collect()),
+            #[cfg(feature = "redis")]
+            Self::Redis(engine) => Box::pin(engine.get_headers(storage_keys)).await,
+        }
+    }
+
     /// Checks whether [`Engine::get_for_update`] would have to ask a server for this record.
     #[cfg_attr(not(feature = "redis"), expect(unused_variables, reason = "only the Redis engine has a server"))]
     pub(crate) fn needs_round_trip(&self, storage_key: &StorageKey) -> bool {

@@ -30,6 +30,11 @@ impl FetchOptions {
     fn needs_verification(self) -> bool {
         self.digest_only || self.header_only
     }
+
+    /// Checks whether a read of headers needs nothing besides this header. It also returns small values.
+    fn is_satisfied_by(self, header: &StoredValue) -> bool {
+        self.digest_only || header.value.as_deref().and_then(record::without_large_values).is_some()
+    }
 }
 
 /// One replica's response to a read.
@@ -65,7 +70,8 @@ impl Replica {
     pub(crate) fn fetch_cached(&self, key: &StorageKey, options: FetchOptions) -> Option<FetchedRecord> {
         let epoch = self.check_readable().ok()?;
         let ticket = self.acceptor.ticket(key);
-        let stored = match self.sufficient_header(key, options) {
+        let header = if options.header_only { self.engine.get_header(key) } else { None };
+        let stored = match header.filter(|header| options.is_satisfied_by(header)) {
             Some(header) => header,
             None => self.engine.get_cached(std::slice::from_ref(key))?.pop()?,
         };
@@ -114,15 +120,6 @@ impl Replica {
         }
     }
 
-    /// Returns a record's header, if the engine has it at hand and the read needs nothing else.
-    fn sufficient_header(&self, key: &StorageKey, options: FetchOptions) -> Option<StoredValue> {
-        if !options.header_only {
-            return None;
-        }
-        let header = self.engine.get_header(key)?;
-        (options.digest_only || record::without_large_values(header.value.as_ref()?).is_some()).then_some(header)
-    }
-
     /// Like [`Self::fetch_some`], but reads only the headers where those are sufficient.
     async fn fetch_needed(
         &self,
@@ -133,7 +130,10 @@ impl Replica {
         if !options.header_only {
             return self.fetch_some(keys, deadline).await;
         }
-        let headers: Vec<_> = keys.iter().map(|key| self.sufficient_header(key, options)).collect();
+        let mut headers = self.engine.get_headers(keys).await.map_err(|error| storage_error(&error))?;
+        for header in &mut headers {
+            header.take_if(|header| !options.is_satisfied_by(header));
+        }
         let others = keys.iter().zip(&headers).filter(|(_, header)| header.is_none());
         let others: Vec<StorageKey> = others.map(|(key, _)| key.clone()).collect();
         let records = if others.is_empty() { Vec::new() } else { self.fetch_some(&others, deadline).await? };

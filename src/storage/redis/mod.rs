@@ -11,12 +11,14 @@
 //! | `link`, `sentinel` | connections, sessions and fencing |
 //! | `scripts` | the key layout and the Lua scripts |
 //! | `write`, `write_cache` | the write path |
+//! | `headers` | reads that do not need the values |
 //! | `failure` | the classification of errors |
 //!
 //! The background task that the `redis` crate spawns for each connection is not managed by the engine's `Env`. That
 //! task ends when its connection is dropped.
 
 mod failure;
+mod headers;
 mod link;
 mod open;
 mod scripts;
@@ -39,12 +41,11 @@ use futures_util::future::join;
 use tokio::time::MissedTickBehavior;
 
 use crate::common::env::{Env, StopOnDrop};
-use crate::model::record;
 use crate::model::types::{Bucket, Epoch, Partitions};
 use crate::storage::health::Fault;
 use crate::storage::redis::failure::Failure;
 use crate::storage::redis::link::{Link, Session};
-use crate::storage::redis::scripts::Reply;
+use crate::storage::redis::scripts::{Reply, Truncation};
 use crate::storage::redis::server::ServerInfo;
 use crate::storage::{
     Health, MemoryState, Mutation, OpenError, RedisConfig, ScanPage, ScanRange, Shortage, StorageKey, StoreError,
@@ -60,8 +61,6 @@ const RISKS_TIMEOUT: Duration = Duration::from_millis(500);
 const SESSIONS_PER_CALL: usize = 2;
 /// One in this many batches measures the load of the node.
 const BATCHES_PER_LOAD_SAMPLE: u64 = 8;
-/// The number of bytes that the server sends of each record in a scan of headers. Nearly all headers are shorter.
-const HEADER_PREFIX_BYTES: usize = 512;
 
 /// An open Redis store. Clones share it. Dropping the last clone without [`super::Engine::close`] counts as a crash.
 #[derive(Clone)]
@@ -182,20 +181,20 @@ impl Redis {
         Ok(keys.into_iter().zip(stored).find_map(|(key, stored)| stored.value.map(|_| key)))
     }
 
-    pub(super) async fn scan(&self, range: ScanRange) -> Result<ScanPage, StoreError> {
-        if range.filter.accepts_all_headers() {
-            // The server does not know where a header ends. If it has cut one short, read the page again in full.
-            let page = self.read_page(&range, Some(HEADER_PREFIX_BYTES)).await?;
-            let has_header = |prefix: &Bytes| prefix.len() < HEADER_PREFIX_BYTES || record::lifetime(prefix).is_some();
-            if page.items.iter().all(|(_, prefix)| has_header(prefix)) {
-                return Ok(page);
-            }
-        }
-        self.read_page(&range, None).await
+    pub(super) async fn get_headers(
+        &self,
+        storage_keys: &[StorageKey],
+    ) -> Result<Vec<Option<StoredValue>>, StoreError> {
+        self.link.get_headers(storage_keys).await
     }
 
-    async fn read_page(&self, range: &ScanRange, length_max: Option<usize>) -> Result<ScanPage, StoreError> {
-        let command = |session: &Session| self.link.scripts.scan(session.guard(), range, length_max);
+    pub(super) async fn scan(&self, range: ScanRange) -> Result<ScanPage, StoreError> {
+        if range.filter.accepts_all_headers()
+            && let Some(page) = self.link.scan_headers(&range).await?
+        {
+            return Ok(page);
+        }
+        let command = |session: &Session| self.link.scripts.scan(session.guard(), &range, Truncation::default());
         Ok(self.link.run_guarded(None, false, command, scripts::read_page).await?.1)
     }
 

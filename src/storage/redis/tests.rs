@@ -7,12 +7,15 @@ use std::time::Duration;
 use futures_util::FutureExt;
 
 use crate::common::env::{Env, World};
-use crate::model::types::Epoch;
-use crate::storage::contract::{eventually, get, identity, put, storage_key};
+use crate::model::record;
+use crate::model::types::{Bucket, Epoch};
+use crate::storage::contract::{delete, eventually, get, identity, put, record_with_siblings, storage_key};
 use crate::storage::redis::Redis;
 use crate::storage::redis::scripts::{Reply, read_reply, read_transaction};
 use crate::storage::redis::test_server::{TestServer, free_port, open};
-use crate::storage::{Engine, Health, Mutation, OpenError, RedisTlsIdentity, StoreConfig, StoreError, contract};
+use crate::storage::{
+    Engine, Health, Mutation, OpenError, RedisTlsIdentity, ScanFilter, ScanKeys, StoreConfig, StoreError, contract,
+};
 
 const ALWAYS: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
 const EVERY_SECOND: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "everysec"];
@@ -89,7 +92,7 @@ async fn flush_is_detected_by_reads_and_when_idle() {
     let epoch = engine.epoch();
     engine.write(epoch, vec![put(1, "a", "x")]).await.unwrap();
     server.command("FLUSHDB").await.unwrap();
-    let page = engine.scan(crate::model::types::Bucket(1), b"", None, 10, 1000).await;
+    let page = engine.scan(Bucket(1), b"", None, 10, 1000).await;
     assert_eq!(page, Err(StoreError::EpochChanged));
     let epoch = engine.epoch();
     server.command("DEL dm:meta").await.unwrap();
@@ -374,9 +377,46 @@ async fn overwrite_restores_externally_deleted_record() {
     let (engine, epoch) = open_with_transactions(&server).await;
     server.command("DEL dm:h:1 dm:z:1").await.unwrap();
     engine.write(epoch, vec![put(1, "a", "again")]).await.unwrap();
-    let page = engine.scan(crate::model::types::Bucket(1), b"", None, 10, 1000).await.unwrap();
+    let page = engine.scan(Bucket(1), b"", None, 10, 1000).await.unwrap();
     assert_eq!(page.items, [("a".into(), "again".into())]);
     assert_eq!((engine.size().await.unwrap().keys, engine.epoch()), (1, epoch));
+}
+
+/// Returns the digests that a scan of headers finds in bucket 1, and whether the server has read any value for it.
+async fn scan_digests(server: &TestServer, engine: &Engine) -> (Vec<Option<u64>>, bool) {
+    server.command("CONFIG RESETSTAT").await.unwrap();
+    let keys = ScanKeys::new(b"", None);
+    let page = engine.scan_filtered(Bucket(1), keys, (9, usize::MAX), ScanFilter::Headers).await.unwrap();
+    assert!(!page.more);
+    let redis::Value::BulkString(stats) = server.command("INFO commandstats").await.unwrap() else { panic!("no text") };
+    let digests = page.items.iter().map(|(_, header)| record::digest(header)).collect();
+    (digests, String::from_utf8(stats).unwrap().contains("cmdstat_hget:"))
+}
+
+#[tokio::test]
+async fn headers_of_large_records_are_cached() {
+    let Some(server) = TestServer::start(&[]).await else { return };
+    let [old, new, small] = [50_000, 60_000, 10].map(|bytes| record_with_siblings(b"k", 1, bytes));
+    let engine = server.open().await;
+    let batch = vec![put(1, "a", &old), put(1, "b", &old), put(1, "c", &old)];
+    engine.write_checked(engine.epoch(), batch, Vec::new(), true, None).await.unwrap();
+    assert_eq!(scan_digests(&server, &engine).await, (vec![record::digest(&old); 3], false));
+    let header = engine.get_headers(&[storage_key(1, "a")]).await.unwrap().remove(0).unwrap();
+    assert_eq!(header.value.as_deref(), record::without_large_values(&old));
+
+    // After a restart, only the first scan reads the values.
+    engine.close().await.unwrap();
+    let engine = server.open().await;
+    assert_eq!(scan_digests(&server, &engine).await, (vec![record::digest(&old); 3], true));
+    assert_eq!(scan_digests(&server, &engine).await, (vec![record::digest(&old); 3], false));
+
+    let batch = vec![put(1, "a", &new), put(1, "b", &new), put(1, "b", &small), delete(1, "c")];
+    engine.write_checked(engine.epoch(), batch, Vec::new(), true, None).await.unwrap();
+    assert_eq!(scan_digests(&server, &engine).await.0, [record::digest(&new), record::digest(&small)]);
+    assert_eq!(engine.get_headers(&[storage_key(1, "b"), storage_key(1, "c")]).await.unwrap(), [None, None]);
+
+    server.command("FLUSHALL").await.unwrap();
+    assert_eq!(engine.get_headers(&[storage_key(1, "a")]).await, Err(StoreError::EpochChanged));
 }
 
 #[tokio::test]
