@@ -166,7 +166,7 @@ enum Step {
     EvictFromCache,
     /// Commits a batch that reads the key, and then deletes it.
     Delete,
-    /// Commits a batch that changes only other keys, and sweeps the staged record if it is unused.
+    /// Commits a batch that changes only other keys.
     WriteOther,
     /// Confirms a batch that only reads the key.
     Read,
@@ -203,10 +203,16 @@ impl Namespace {
 
     /// Takes one step of a sequencer. Returns `None` if the step is not possible.
     fn step(self, state: &mut State, index: usize, step: Step) -> Option<()> {
+        if self.stages {
+            // Without a chosen reference, a run is like those without a staged record. Later changes of the key matter
+            // only to garbage collection.
+            let is_staging = matches!(step, Step::Stage(_) | Step::ProposeReference);
+            (is_staging || state.register.number > 0).then_some(())?;
+            (step != Step::Delete || self.collects_garbage).then_some(())?;
+        }
         let mut sequencer = state.sequencers[index];
         match step {
             Step::Stage(_) | Step::ProposeReference => self.stage(state, &mut sequencer, step)?,
-            _ if sequencer.staging.is_some() => return None,
             Step::ReadRegister | Step::ReadStaged(_) | Step::FindStagedDeleted => {
                 (state.is_readable(index) && sequencer.register.is_none()).then_some(())?;
                 sequencer.register = Some(state.read_register(step)?);
@@ -267,14 +273,10 @@ impl Namespace {
         }
 
         (stored.count_ones() >= if self.has(Bug::StageOnOne) { 1 } else { MAJORITY }).then_some(())?;
-        *sequencer = Sequencer::default();
-        if state.register.number == 0 {
-            let register = Register { number: 1, unapplied: Some(FIRST), has_reference: true };
-            state.register = register.encoded();
-            state.latest = FIRST;
-            sequencer.register = Some(register);
-            sequencer.guard = Some(false);
-        }
+        let register = Register { number: 1, unapplied: Some(FIRST), has_reference: true };
+        state.register = register.encoded();
+        state.latest = FIRST;
+        *sequencer = Sequencer { register: Some(register), guard: Some(false), ..Sequencer::default() };
         Some(())
     }
 
@@ -300,8 +302,7 @@ impl Namespace {
                 state.latest = Change { number: register.number, is_live: false };
                 (register.unapplied, sequencer.cached) = (Some(state.latest), None);
             }
-            let is_unused = !register.has_reference || self.has(Bug::SweepReferenced);
-            state.is_staged_deleted |= self.stages && step == Step::WriteOther && is_unused;
+            state.is_staged_deleted |= step == Step::WriteOther && self.has(Bug::SweepReferenced);
             state.register = register.encoded();
         }
         (sequencer.register, sequencer.guard) = (Some(register), register.unapplied.map(|_| false));
@@ -399,7 +400,13 @@ impl Model for Namespace {
 
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
         let mut next = state.clone();
-        self.apply(&mut next, action).map(|()| next)
+        self.apply(&mut next, action)?;
+        // Nobody reads the staged record once the register has dropped its reference.
+        if next.register.number > 0 && !next.register.has_reference {
+            next.staged = 0;
+            next.is_staged_deleted = false;
+        }
+        Some(next)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
