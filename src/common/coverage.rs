@@ -121,6 +121,10 @@ branches! {
     AtomicBundleAwaited,
     /// The changes of a batch were stored as a staged record.
     AtomicChangesStaged,
+    /// A batch was discarded, so that other bundles could run while its changes were being transferred.
+    AtomicBatchDeferred,
+    /// An owner derived a staged record from an earlier one.
+    AtomicStagedRecordDerived,
     /// A sequencer found a reference to a live staged record in the register.
     AtomicStagedRecordRead,
     /// An owner lacked a staged record, and was sent the data instead.

@@ -190,6 +190,8 @@ pub const ATOMIC_WRITTEN_BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
 pub const ATOMIC_KEY_OVERHEAD: usize = 64;
 /// Maximum number of transactions that wait on one node for one atomic namespace.
 pub const ATOMIC_QUEUED_MAX: usize = 64 * 1024;
+/// The time for which a large transaction may hold up those of other clients before they pass it.
+pub const ATOMIC_HOLDUP_MAX: Duration = Duration::from_millis(200);
 /// Maximum number of blocking commands that wait in one atomic namespace.
 pub const ATOMIC_WAITERS_MAX: usize = 32 * 1024;
 /// The time for which a snapshot outlives the last request of its backup.

@@ -1,5 +1,7 @@
 //! The messages of atomic namespaces (see `docs/design/atomic.md`). All need at least protocol 4.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -347,6 +349,22 @@ pub enum StagedStep {
         /// An owner that has the record.
         from: NodeId,
     },
+    /// Assembles the encoded record, and stores it. Its checksum covers the result.
+    Derive {
+        /// The ID of an earlier staged record.
+        base: u64,
+        /// The parts of the new record, in order.
+        pieces: Vec<Piece>,
+    },
+}
+
+/// A part of an encoded staged record.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Piece {
+    /// These bytes.
+    New(Blob),
+    /// These bytes of the earlier record.
+    Shared(Range<usize>),
 }
 
 /// The fields of a register apart from its changes.

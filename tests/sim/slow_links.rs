@@ -11,6 +11,7 @@ use crate::atomic::{run, stored};
 use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
 use crate::replicas::difference;
+use crate::resp_client::Connection;
 use crate::world::{Simulation, simulate};
 
 /// The bytes per second of every link.
@@ -44,6 +45,26 @@ async fn staged_records(cluster: &Cluster) -> usize {
         count += stored(cluster, node, |key| InternalKey::of(key) == Some(InternalKey::Staged)).await;
     }
     count
+}
+
+/// Runs commands while a bystander keeps incrementing a counter. Returns the last reply, and the number of increments that
+/// have completed before it.
+async fn run_beside(client: &mut Connection, commands: &str, mut bystander: Connection) -> (String, usize) {
+    let mut increments = 0;
+    let count = async {
+        loop {
+            sleep(Duration::from_millis(20)).await;
+            let reply = bystander.call("INCR small").await;
+            assert!(!reply.is_error(), "{reply}");
+            increments += 1;
+        }
+    };
+    let reply = tokio::select! {
+        biased;
+        reply = run(client, commands) => reply,
+        () = count => unreachable!("the bystander never stops"),
+    };
+    (reply, increments)
 }
 
 /// Returns the bytes that all nodes have sent.
@@ -184,5 +205,43 @@ fn script_leaves_a_sequencer_that_waits_for_its_disk() {
         for count in 1..=2 {
             assert_eq!(run(client, "EVAL return(redis.call('incr','small')) 0").await, count.to_string());
         }
+    });
+}
+
+// The copy is a new collection with a random ID, which its second run must get again.
+#[test]
+fn other_nodes_are_served_during_a_large_change() {
+    simulate(9, 0.0, |simulation| async move {
+        let cluster = start(simulation, atomic(3)).await;
+        let node = sequencer(&cluster).await;
+        let client = &mut cluster.listeners.connection(node);
+        for index in 0..25 {
+            let members: String = (0..10).map(|member| format!(" {index:02}{member}{}", "x".repeat(997))).collect();
+            assert!(!client.call(&format!("RPUSH list{members}")).await.is_error());
+        }
+        sleep(DRAIN_TIME).await;
+
+        let before = sent(&cluster);
+        let (reply, increments) =
+            run_beside(client, "COPY list copy", cluster.listeners.connection(node % 3 + 1)).await;
+        assert_eq!(reply, "1");
+        assert!(increments >= 3, "{increments}");
+        sleep(DRAIN_TIME).await;
+        assert_copies(sent(&cluster) - before, 250_000, 2);
+        assert_eq!(run(client, "LINDEX copy 249").await, run(client, "LINDEX list 249").await);
+        assert_eq!(staged_records(&cluster).await, 0);
+    });
+}
+
+#[test]
+fn repeated_write_continues_the_transfer_of_its_first_attempt() {
+    simulate(10, 0.0, |simulation| async move {
+        let cluster = start(simulation, atomic(3)).await;
+        let client = &mut cluster.listeners.connection(sequencer(&cluster).await);
+        let before = sent(&cluster);
+        assert!(client.call("SETRANGE large 699999 x").await.is_error());
+        assert_eq!(run(client, "SETRANGE large 699999 x").await, "700000");
+        sleep(DRAIN_TIME).await;
+        assert_copies(sent(&cluster) - before, 700_000, 2);
     });
 }

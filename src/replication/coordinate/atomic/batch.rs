@@ -3,7 +3,7 @@
 //! This performs no I/O. The [sequencer](super::sequencer) calls [`Batch::run`], loads what was missing, and calls it
 //! again. No result may leave the node before the batch's register has been chosen or confirmed.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use rand::Rng;
@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::common::knobs::Knob;
 use crate::common::meter::quantity;
+use crate::model::hash::ClusterHash;
 use crate::model::internal_key::{self, InternalKey};
 use crate::model::types::NodeId;
 use crate::replication::coordinate::atomic::draft::{Draft, DraftState, Failure};
@@ -36,6 +37,10 @@ const RECORDED_OUTPUT_MAX: usize = 1024 * 1024;
 const LOADS_MAX: usize = 8;
 /// The number of woken waiters whose session records are loaded together.
 const WOKEN_LOADED_MAX: usize = 32;
+
+/// A bundle may be deferred if it changes more than this, and only so often.
+const DEFERRED_BYTES_MIN: usize = 32 * 1024;
+const DEFERRALS_MAX: u8 = 3;
 
 /// The reason why [`Batch::run`] has returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -109,7 +114,11 @@ struct Running {
 pub(super) struct Batch {
     pub(super) queue: VecDeque<Request>,
     pub(super) waiters: Waiters,
+    /// The large bundles that wait for the transfer of their changes.
+    pub(super) deferred: Vec<Request>,
     rng: StdRng,
+    /// The secret from which the seeds of transactions are derived.
+    salt: u64,
     current: Option<Running>,
     /// The requests that this batch has handled, with their responses.
     finished: Vec<(Request, Result<BundleReply, ServeError>)>,
@@ -131,13 +140,19 @@ struct Work {
     completed: usize,
     loads: usize,
     look_ahead_time: Duration,
+    /// The size of the batch's changes at the end of the latest bundle.
+    changed_bytes: usize,
+    /// The sessions of the finished bundles that may be deferred.
+    deferrable: BTreeSet<u64>,
 }
 
 impl Batch {
-    pub(super) fn new(rng: StdRng) -> Self {
+    pub(super) fn new(mut rng: StdRng) -> Self {
         Self {
             queue: VecDeque::new(),
             waiters: Waiters::default(),
+            deferred: Vec::new(),
+            salt: rng.next_u64(),
             rng,
             current: None,
             finished: Vec::new(),
@@ -250,7 +265,8 @@ impl Batch {
             let text = "timed out waiting for earlier transactions in the atomic namespace".to_owned();
             Attempt::failed(ServeError::Overloaded(text))
         } else {
-            self.attempt(environment, &transactions[index].0, false, None)
+            let seed = self.seed(&running.request.bundle, index);
+            self.attempt(environment, &transactions[index].0, seed, false, None)
         };
         match attempt {
             Attempt::Ran { outcome, is_change } => {
@@ -305,6 +321,12 @@ impl Batch {
             // The register has room for this record beyond the limit of a transaction.
             draft.batch.failure = None;
         }
+
+        let total_bytes = draft.lock().batch.changes.bytes();
+        let own_bytes = total_bytes.saturating_sub(std::mem::replace(&mut self.work.changed_bytes, total_bytes));
+        if own_bytes > DEFERRED_BYTES_MIN && request.deferrals < DEFERRALS_MAX && request.bundle.wait.is_none() {
+            self.work.deferrable.insert(session);
+        }
         self.finished.push((request, Ok(BundleReply::Done(outcomes))));
     }
 
@@ -315,6 +337,7 @@ impl Batch {
         let request = self.waiters.get(session)?;
         let Wait { node: sender, has_blocked, .. } = *request.bundle.wait.as_ref()?;
         let transaction = request.bundle.transactions[0].0.clone();
+        let seed = self.seed(&request.bundle, 0);
         if self.waiters.is_expired(request, now) || has_blocked && self.responsive.get(&sender) == Some(&false) {
             self.waiters.remove(session)?.respond(Ok(BundleReply::Waiting));
             return None;
@@ -330,7 +353,7 @@ impl Batch {
 
         // An element that is handed to a node that has stopped would be lost.
         let unverified = (has_blocked && !self.responsive.contains_key(&sender)).then_some(sender);
-        match self.attempt(environment, &transaction, has_blocked, unverified) {
+        match self.attempt(environment, &transaction, seed, has_blocked, unverified) {
             Attempt::Paused(pause) => return Some(pause),
             Attempt::Blocks => {
                 self.waiters.mark_tried(ticket);
@@ -349,21 +372,24 @@ impl Batch {
         None
     }
 
+    /// Returns the seed of a transaction. All of its runs get the same one, so that they use the same keys and values.
+    fn seed(&self, bundle: &Bundle, index: usize) -> u64 {
+        let numbers = [bundle.session, bundle.sequence, index as u64].map(u64::to_le_bytes);
+        ClusterHash::key_fingerprint(self.salt, numbers.as_flattened())[0]
+    }
+
     /// Runs a transaction, and undoes it unless it has completed. If `unverified` is given, the transaction must not
     /// complete before that node has been probed.
     fn attempt(
         &mut self,
         environment: &Environment,
         transaction: &Transaction,
+        seed: u64,
         has_blocked: bool,
         unverified: Option<NodeId>,
     ) -> Attempt {
-        let mut draft = environment.draft.lock();
+        let draft = environment.draft.lock();
         debug_assert_eq!(draft.batch.failure, None, "a failure ends with its transaction");
-        if draft.batch.transaction.earlier_runs == 0 {
-            draft.batch.transaction.seed = self.rng.next_u64();
-        }
-        let seed = draft.batch.transaction.seed;
         let baseline = Baseline::of(&draft);
         drop(draft);
 
@@ -553,6 +579,37 @@ impl Batch {
         }
         self.waiters.wake_all();
         self.reset();
+    }
+
+    /// Checks whether the batch has a large bundle that may be deferred.
+    pub(super) fn can_defer(&self) -> bool {
+        !self.work.deferrable.is_empty()
+    }
+
+    /// Checks whether other bundles wait for those that may be deferred.
+    pub(super) fn holds_up_others(&self) -> bool {
+        self.has_work()
+            || self.finished.iter().any(|(request, _)| !self.work.deferrable.contains(&request.bundle.session))
+    }
+
+    /// Like [`Self::retry`], but the large bundles run again only after [`Self::resume`].
+    pub(super) fn defer(&mut self, now: Instant) {
+        let deferrable = std::mem::take(&mut self.work.deferrable);
+        for (mut request, _) in
+            self.finished.extract_if(.., |(request, _)| deferrable.contains(&request.bundle.session))
+        {
+            request.deferrals = request.deferrals.saturating_add(1);
+            self.deferred.push(request);
+        }
+        self.retry(now);
+    }
+
+    /// Puts the deferred bundles at the front of the queue.
+    pub(super) fn resume(&mut self) {
+        debug_assert!(!self.is_running(), "requests are added only between batches");
+        for request in self.deferred.drain(..).rev() {
+            self.queue.push_front(request);
+        }
     }
 
     /// Hands back the requests that wait for a batch.

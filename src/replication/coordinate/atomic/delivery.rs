@@ -253,7 +253,7 @@ impl Delivery {
             wait_for_evictions(coordinator, place, &bundle, deadline).await;
             let id = bundle.id();
             let (respond, response) = oneshot::channel();
-            self.enqueue(place, Request { bundle, deadline: lease, respond: Some(respond) })?;
+            self.enqueue(place, Request { bundle, deadline: lease, respond: Some(respond), deferrals: 0 })?;
             let response = tokio::select! {
                 biased;
                 response = response => response.ok(),

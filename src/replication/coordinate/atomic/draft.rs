@@ -86,7 +86,6 @@ impl BatchState {
 /// readings of the clock. Otherwise each run could need other keys, such as the pages of a collection with a new random ID.
 #[derive(Debug, Default)]
 pub(super) struct TransactionState {
-    pub(super) seed: u64,
     pub(super) earlier_runs: usize,
     readings: Vec<u64>,
     /// The number of readings that this run has used.

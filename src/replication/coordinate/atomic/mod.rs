@@ -8,7 +8,7 @@
 //! 2. That owner's [`sequencer`] runs the waiting bundles as a [`batch`]. [`execute`] runs one transaction on the
 //!    [`draft`], and blocking commands stay among the [`waiters`], where [`renewal`] and [`parking`] keep them alive.
 //! 3. The sequencer commits the batch's changes with a conditional write of the namespace's [`register`], and responds.
-//!    Large changes take a detour through [`staging`].
+//!    Large changes take a detour through [`staging`], and [`deferral`] lets other bundles pass meanwhile.
 //! 4. [`storage`] later stores the changes as ordinary records.
 //!
 //! [`native`], [`backup`] and [`load`] turn other requests into transactions. [`before_images`] keeps the old values that
@@ -18,6 +18,7 @@
 mod backup;
 mod batch;
 mod before_images;
+mod deferral;
 mod delivery;
 mod draft;
 mod eviction;

@@ -7,17 +7,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use rand::RngExt;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::millis;
 use crate::common::knobs::Knob;
 use crate::model::types::NodeId;
 use crate::replication::coordinate::atomic::batch::{Batch, Pause};
+use crate::replication::coordinate::atomic::deferral::{LargeBatch, Stager};
 use crate::replication::coordinate::atomic::draft::{Draft, DraftState};
 use crate::replication::coordinate::atomic::execute::Environment;
 use crate::replication::coordinate::atomic::memory::BatchMemory;
@@ -75,6 +77,13 @@ struct Unapplied {
     due: Instant,
 }
 
+/// The end of a batch that has not failed.
+enum Ending {
+    Committed,
+    /// The batch was not proposed, because its changes are still being transferred.
+    Deferred,
+}
+
 pub(super) struct Sequencer {
     coordinator: Arc<Coordinator>,
     place: Arc<Place>,
@@ -88,6 +97,7 @@ pub(super) struct Sequencer {
     unapplied: Option<Unapplied>,
     /// The record to which the register in `draft` refers.
     staged: Option<Arc<StagedRecord>>,
+    stager: Stager,
     /// The result of the task that is storing changes as records.
     applying: Option<oneshot::Receiver<Result<Changes, ServeError>>>,
     /// Whether the register should be rewritten once it has no changes.
@@ -115,6 +125,7 @@ impl Sequencer {
             context: None,
             unapplied: None,
             staged: None,
+            stager: Stager::default(),
             applying: None,
             is_bloated: false,
             conflicts: 0,
@@ -129,6 +140,7 @@ impl Sequencer {
         let mut expiry_due = Instant::now();
         loop {
             let now = Instant::now();
+            let awaited = self.stager.resume_if_ready(&mut self.batch.lock(), now);
             let has_work = {
                 let batch = &mut *self.batch.lock();
                 while let Ok(request) = inbox.try_recv() {
@@ -147,12 +159,13 @@ impl Sequencer {
             }
             self.apply_if_due(now);
             if has_work || self.should_shrink() {
-                self.complete_batch().await;
+                self.complete_batch(&inbox).await;
                 last_batch = Instant::now();
                 continue;
             }
 
-            let idle_at = last_batch + IDLE_TIMEOUT;
+            let idle_at = last_batch + if awaited.is_some() { limits::DEADLINE_MAX } else { IDLE_TIMEOUT };
+            let transfer = OptionFuture::from(awaited.as_deref().map(StagedRecord::stored));
             let apply_at = self.unapplied.as_ref().filter(|_| self.applying.is_none()).map(|unapplied| unapplied.due);
             tokio::select! {
                 biased;
@@ -161,6 +174,7 @@ impl Sequencer {
                     None => return,
                 },
                 () = self.finish_applying_or_log(), if self.applying.is_some() => {}
+                Some(_) = transfer => {}
                 // A request that is already in the inbox is still served. The next one starts a new sequencer.
                 () = env.stopped(), if !inbox.is_closed() => inbox.close(),
                 () = sleep_until(apply_at.unwrap_or(idle_at)) => if apply_at.is_none() { inbox.close() },
@@ -173,12 +187,12 @@ impl Sequencer {
     }
 
     /// Runs one batch, and responds to its requests or queues them again.
-    async fn complete_batch(&mut self) {
+    async fn complete_batch(&mut self, inbox: &mpsc::Receiver<Request>) {
         let started = Instant::now();
         let meters = self.coordinator.meters.clone();
-        let result = self.run_batch().await;
+        let result = self.run_batch(inbox).await;
         self.draft.lock().batch.memory = BatchMemory::default();
-        if result.is_err() {
+        if !matches!(result, Ok(Ending::Committed)) {
             // Without the register, nothing is known about the other keys.
             self.context = None;
             self.unapplied = None;
@@ -186,7 +200,15 @@ impl Sequencer {
             self.is_bloated = false;
         }
         match result {
-            Ok(()) => {
+            Ok(Ending::Deferred) => {
+                coverage::reached(Branch::AtomicBatchDeferred);
+                let batch = &mut *self.batch.lock();
+                batch.defer(Instant::now());
+                for request in &batch.deferred {
+                    self.progress.exempt(request.bundle.id(), request.deadline);
+                }
+            }
+            Ok(Ending::Committed) => {
                 self.conflicts = 0;
                 meters.atomic_batches.increment();
                 meters.atomic_transactions.count(self.batch.lock().commit());
@@ -216,7 +238,7 @@ impl Sequencer {
     /// Runs the waiting transactions on the latest known state, and then makes sure that this state was current: by
     /// replacing the register on the condition that it is unchanged, or by reading it again if nothing has changed.
     /// Fails with [`ServeError::Condition`] if another sequencer has changed the register.
-    async fn run_batch(&mut self) -> Result<(), ServeError> {
+    async fn run_batch(&mut self, inbox: &mpsc::Receiver<Request>) -> Result<Ending, ServeError> {
         debug_assert!(
             self.context.is_some() || self.unapplied.is_none() && self.applying.is_none(),
             "only the changes of a known register are stored as records"
@@ -265,7 +287,7 @@ impl Sequencer {
             if self.draft.lock().is_changed() {
                 self.unapplied = None;
                 self.applying = None;
-                return self.confirm(&storage).await.map(drop);
+                return self.confirm(&storage).await.map(|_| Ending::Committed);
             }
         }
 
@@ -274,7 +296,12 @@ impl Sequencer {
             debug_assert_ne!(space, Space::Full, "a failed write of the register would block reads");
             let mut staged = None;
             if self.should_stage(&storage, space) {
-                staged = Some(Box::pin(self.stage(&storage)).await?);
+                let run_time = storage.scope.arrived.elapsed();
+                let large = LargeBatch { storage: &storage, draft: &self.draft, batch: &self.batch, inbox, run_time };
+                staged = self.progress.during(&self.place.namespace, Box::pin(self.stager.stage(large))).await?;
+                if staged.is_none() {
+                    return Ok(Ending::Deferred);
+                }
             }
             self.propose(&storage, context, staged).await?
         } else {
@@ -283,7 +310,7 @@ impl Sequencer {
 
         self.context = Some(context);
         self.commit_draft(&storage);
-        Ok(())
+        Ok(Ending::Committed)
     }
 
     /// Adds the changes of the staged record to a register that has just been read.
@@ -306,15 +333,6 @@ impl Sequencer {
         self.draft.lock().batch.changes.bytes() > Knob::RegisterSize.size(INLINE_BYTES_MAX)
             && space == Space::Available
             && self.coordinator.all_members_speak(&storage.view, STAGING_PROTOCOL)
-    }
-
-    /// Stores the batch's changes on a majority as a staged record.
-    async fn stage(&mut self, storage: &Storage) -> Result<Arc<StagedRecord>, ServeError> {
-        let record = StagedRecord::store(storage, &self.draft.lock().batch.changes);
-        let text = "timed out sending large changes to the owners of the atomic namespace";
-        let stored = self.progress.during(&self.place.namespace, timeout_at(storage.scope.deadline, record.stored()));
-        stored.await.map_err(|_| ServeError::Unavailable(text.to_owned()))??;
-        Ok(record)
     }
 
     /// Replaces the register with the result of the batch, if it is unchanged. `staged` holds the batch's changes.
@@ -355,6 +373,7 @@ impl Sequencer {
         let context = storage.write_register(value, context).await?;
         if let Some(record) = staged {
             self.draft.lock().register.reference = Some(record.reference);
+            self.stager.on_chosen(&record);
             self.staged = Some(record);
         }
         Ok(context)

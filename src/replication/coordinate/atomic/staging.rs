@@ -38,7 +38,7 @@ use crate::replication::limits;
 use crate::replication::replica::locator::key_ref;
 use crate::replication::replica::{Apply, stopped_midway};
 use crate::storage::StorageKey;
-use crate::wire::atomic::{Entry, Reference, StagedRequest, StagedStep};
+use crate::wire::atomic::{Entry, Piece, Reference, StagedRequest, StagedStep};
 use crate::wire::blob::{self, Blob};
 use crate::wire::error::ServeError;
 
@@ -47,6 +47,8 @@ const LIVE: u64 = 1;
 const DELETED: u64 = 2;
 /// Only one owner in each other site receives a record of this size from the sequencer. The others copy it from there.
 const COPIED_BYTES_MIN: usize = 256 * 1024;
+/// A shorter value is not worth a reference to an earlier record.
+const SHARED_BYTES_MIN: usize = 64;
 
 /// The contents of a staged record.
 type Changes = Vec<(Blob, Entry)>;
@@ -82,13 +84,51 @@ struct Transfer {
 struct Plan {
     id: u64,
     record: (StorageKey, Bytes),
+    /// The encoded changes, which are the end of `record`.
+    value: Bytes,
     /// The owner from which each of these owners copies the record.
     sources: BTreeMap<NodeId, NodeId>,
     /// A signal for each owner, which succeeds if the owner has stored the record.
     arrivals: BTreeMap<NodeId, Signal<()>>,
 }
 
+/// A new staged record in terms of an earlier one, which is kept for as long as an owner may need it.
+struct Delta {
+    base: Arc<StagedRecord>,
+    pieces: Vec<Piece>,
+}
+
 impl Plan {
+    /// Returns the keys that have long values, each with its value and the offset of that in the encoded record.
+    fn values(&self) -> Vec<(Blob, Blob, usize)> {
+        let record = self.record.1.as_ptr_range();
+        let locate = |(key, entry): (Blob, Entry)| {
+            let value =
+                entry.value.filter(|value| value.len() >= SHARED_BYTES_MIN && record.contains(&value.as_ptr()))?;
+            let offset = value.as_ptr().addr() - record.start.addr();
+            Some((key, value, offset))
+        };
+        decode(&self.value).into_iter().flatten().filter_map(locate).collect()
+    }
+
+    /// Describes the record as a sequence of new bytes and of values that `base` has for the same keys.
+    fn pieces(&self, base: &Self) -> Vec<Piece> {
+        let known: BTreeMap<Blob, _> =
+            base.values().into_iter().map(|(key, value, offset)| (key, (value, offset))).collect();
+        let record = &self.record.1;
+        let mut pieces = Vec::new();
+        let mut end = 0;
+        for (key, value, offset) in self.values() {
+            if let Some(&(_, start)) = known.get(&key).filter(|(known, _)| *known == value) {
+                pieces.push(Piece::New(Blob(record.slice(end..offset))));
+                pieces.push(Piece::Shared(start..start + value.len()));
+                end = offset + value.len();
+            }
+        }
+        pieces.push(Piece::New(Blob(record.slice(end..))));
+        pieces
+    }
+
     /// Waits for the end of the transfer to an owner, and returns whether it has succeeded.
     async fn has_reached(&self, node: NodeId) -> bool {
         let Some(arrival) = self.arrivals.get(&node) else { return false };
@@ -96,8 +136,18 @@ impl Plan {
     }
 
     /// Gives the record to one owner in the cheapest way that works.
-    async fn deliver(&self, owner: &Owner) -> Result<(), PeerError> {
+    async fn deliver(&self, owner: &Owner, delta: Option<&Delta>) -> Result<(), PeerError> {
         let bytes = self.record.1.len();
+        if let Some(Delta { base, pieces }) = delta
+            && !owner.is_local()
+            && base.has_reached(owner.node).await
+        {
+            let step = StagedStep::Derive { base: base.reference.id, pieces: pieces.clone() };
+            match owner.request(self.id, step, bytes).await {
+                Err(error) if !error.maybe_executed => log_fallback(owner, &error),
+                result => return result,
+            }
+        }
         if let Some(&from) = self.sources.get(&owner.node)
             && self.has_reached(from).await
         {
@@ -111,8 +161,8 @@ impl Plan {
 }
 
 impl StagedRecord {
-    /// Starts storing the changes of a batch on the owners.
-    pub(super) fn store(storage: &Storage, changes: &Entries) -> Arc<Self> {
+    /// Starts storing the changes of a batch on the owners. Those that have `base` are not sent its values again.
+    pub(super) fn store(storage: &Storage, changes: &Entries, base: Option<Arc<Self>>) -> Arc<Self> {
         debug_assert!(!changes.is_empty(), "a reference covers at least one change");
         coverage::reached(Branch::AtomicChangesStaged);
         let coordinator = storage.coordinator.clone();
@@ -121,7 +171,9 @@ impl StagedRecord {
         let versions = || changes.iter().map(|(_, entry)| entry.version);
         let reference = Reference { id, first: versions().min().unwrap_or(0), last: versions().max().unwrap_or(0) };
         let stamp = changes.iter().map(|(_, entry)| entry.stamp).max().unwrap_or_default();
-        let value = Some(blob::encode(&changes.iter().collect::<Vec<_>>()));
+        let value = blob::encode(&changes.iter().collect::<Vec<_>>());
+        let value_bytes = value.len();
+        let value = Some(value);
         let record = place.encode(&coordinator, &key(id), &Entry { version: LIVE, stamp, value, ..Entry::default() });
 
         let mut senders = BTreeMap::new();
@@ -132,7 +184,12 @@ impl StagedRecord {
             arrivals.insert(node, arrival);
         }
         let sources = if record.1.len() >= COPIED_BYTES_MIN { sources(storage) } else { BTreeMap::new() };
-        let plan = Arc::new(Plan { id, record, sources, arrivals });
+        let value = record.1.slice(record.1.len() - value_bytes..);
+        let plan = Arc::new(Plan { id, record, value, sources, arrivals });
+        let delta = base.and_then(|base| {
+            let pieces = plan.pieces(&base.transfer.as_ref()?.plan);
+            Some(Arc::new(Delta { base, pieces }))
+        });
         let (cancel, cancelled) = signal::<()>();
         let (finish, stored) = signal();
         let transfer = Some(Transfer { plan: plan.clone(), stored, _cancel: cancel });
@@ -144,12 +201,13 @@ impl StagedRecord {
             senders.retain(|node, _| !owner.down.contains(node));
             let arrived = senders.remove(&owner.node);
             let plan = plan.clone();
+            let delta = delta.clone();
             let cancelled = cancelled.clone();
             let delivery = async move {
                 tokio::select! {
                     biased;
                     _ = cancelled => return Err(PeerError::from(stopped_midway())),
-                    delivered = plan.deliver(&owner) => delivered?,
+                    delivered = plan.deliver(&owner, delta.as_deref()) => delivered?,
                 }
                 if let Some(arrived) = arrived {
                     let _is_awaited = arrived.send(());
@@ -188,6 +246,35 @@ impl StagedRecord {
     pub(super) async fn stored(&self) -> Result<(), ServeError> {
         let Some(transfer) = &self.transfer else { return Ok(()) };
         transfer.stored.clone().await.map_err(|_| unapplied(stopped_midway()))?
+    }
+
+    /// Checks whether [`Self::stored`] would wait.
+    pub(super) fn is_in_transit(&self) -> bool {
+        self.transfer.as_ref().is_some_and(|transfer| transfer.stored.clone().now_or_never().is_none())
+    }
+
+    /// Waits for the end of this node's transfer to an owner, and returns whether it has succeeded.
+    async fn has_reached(&self, node: NodeId) -> bool {
+        let Some(transfer) = &self.transfer else { return false };
+        transfer.plan.has_reached(node).await
+    }
+
+    /// Returns the size of the values that a new record with these changes could take from this one.
+    fn shared_bytes(&self, changes: &Entries) -> usize {
+        let values = self.transfer.iter().flat_map(|transfer| transfer.plan.values());
+        let is_shared =
+            |key: &Blob, value: &Blob| changes.get(key).is_some_and(|entry| entry.value.as_ref() == Some(value));
+        values.filter(|(key, value, _)| is_shared(key, value)).map(|(_, value, _)| value.len()).sum()
+    }
+
+    /// Checks whether it is worth deriving a record with these changes from this one.
+    pub(super) fn is_base_for(&self, changes: &Entries) -> bool {
+        self.shared_bytes(changes) >= changes.bytes() / 8
+    }
+
+    /// Checks whether deriving a record with these changes from this one saves most of the transfer.
+    pub(super) fn has_most_of(&self, changes: &Entries) -> bool {
+        self.shared_bytes(changes) >= changes.bytes() / 2
     }
 
     /// Keeps the record until its changes are applied. This must precede the proposal of its reference.
@@ -237,11 +324,9 @@ impl StagedRecord {
         records: &[(StorageKey, Bytes)],
         superseded: &[Blob],
     ) -> Result<(), PeerError> {
-        if owner.node != self.coordinator.id {
+        if !owner.is_local() {
             // An owner whose transfer has failed may have the record nevertheless.
-            if let Some(transfer) = &self.transfer {
-                transfer.plan.has_reached(owner.node).await;
-            }
+            self.has_reached(owner.node).await;
             let bytes = records.iter().map(|(_, record)| record.len()).sum();
             match owner.request(self.reference.id, StagedStep::Unpack { superseded: superseded.to_vec() }, bytes).await
             {
@@ -313,6 +398,22 @@ pub(crate) async fn serve(
             let record = coordinator.peers.fetch_record(from, key_ref(&storage_key), options).await;
             let record = record.map_err(|error| ServeError::unavailable(error.reason))?.ok_or_else(missing)?;
             coordinator.replica.apply(Apply::new(storage_key, record)).await
+        }
+        StagedStep::Derive { base, pieces } => {
+            let base = coordinator.replica.fetch(vec![locate(base)]).await?.pop().flatten().ok_or_else(missing)?;
+            let mut record = Vec::new();
+            for piece in &pieces {
+                let bytes: &[u8] = match piece {
+                    Piece::New(bytes) => bytes,
+                    Piece::Shared(range) => base.get(range.clone()).ok_or_else(missing)?,
+                };
+                if record.len() + bytes.len() > limits::RECORD_MAX {
+                    return Err(ServeError::Limit(format!("the staged record exceeds {} bytes", limits::RECORD_MAX)));
+                }
+                record.extend_from_slice(bytes);
+            }
+            coverage::reached(Branch::AtomicStagedRecordDerived);
+            coordinator.replica.apply(Apply::new(storage_key, record.into())).await
         }
         StagedStep::Unpack { superseded } => {
             let value = coordinator.local_value(&place.keyspace, &key(id)).await?.ok_or_else(missing)?;

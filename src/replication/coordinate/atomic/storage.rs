@@ -282,6 +282,10 @@ pub(super) struct Owner {
 }
 
 impl Owner {
+    pub(super) fn is_local(&self) -> bool {
+        self.node == self.storage.coordinator.id
+    }
+
     /// Returns the options of a call that makes the owner store this many bytes.
     fn options(&self, bytes: usize) -> CallOptions {
         let timeout =
@@ -294,7 +298,7 @@ impl Owner {
         let coordinator = &self.storage.coordinator;
         for chunk in records.chunks(MESSAGE_RECORDS) {
             let options = self.options(chunk.iter().map(|(_, record)| record.len()).sum());
-            if self.node == coordinator.id {
+            if self.is_local() {
                 let apply = |(key, record): &(StorageKey, Bytes)| Apply {
                     hints: coordinator.replica.hint_keys(key, &self.down),
                     ..Apply::new(key.clone(), record.clone())

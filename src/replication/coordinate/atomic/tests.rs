@@ -78,7 +78,8 @@ impl Fixture {
     fn push(&mut self, bundle: Bundle) -> oneshot::Receiver<Response> {
         let (sender, response) = oneshot::channel();
         let now = Instant::now();
-        self.batch.push(Request { bundle, deadline: now + Duration::from_secs(1), respond: Some(sender) }, now);
+        self.batch
+            .push(Request { bundle, deadline: now + Duration::from_secs(1), respond: Some(sender), deferrals: 0 }, now);
         response
     }
 
