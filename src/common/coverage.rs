@@ -119,6 +119,8 @@ branches! {
     AtomicReserveUsed,
     /// A bundle stayed with its owner for more than half of its time, because that owner was making progress.
     AtomicBundleAwaited,
+    /// The other clients of a node passed a slow bundle in another session.
+    AtomicBundlePassed,
     /// The changes of a batch were stored as a staged record.
     AtomicChangesStaged,
     /// A batch was discarded, so that other bundles could run while its changes were being transferred.

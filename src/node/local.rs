@@ -312,20 +312,22 @@ impl LocalClient {
     }
 
     /// Runs encoded commands in an atomic namespace, and returns their reply. The commands are queued when the future
-    /// is first polled, and run in the order of the queue. The interpreter checks the client's grants.
+    /// is first polled, and run after the earlier ones of their connection. The interpreter checks the client's grants.
     ///
     /// # Errors
     /// Fails if the commands failed as a whole, or if their outcome is unknown.
     pub async fn transact(
         &self,
         principal: &Principal,
+        connection: u64,
         namespace: &Namespace,
         (encoded, may_write): (Bytes, bool),
         deadline: Instant,
     ) -> Result<Bytes, ServeError> {
         let admitted = self.0.serve.admit_transaction(principal.caller(encoded.len(), deadline), may_write)?;
         let transaction = Transaction::Commands { encoded: Blob(encoded), may_write };
-        let result = self.core().atomic.submit(namespace, transaction, deadline).await.and_then(into_reply);
+        let result =
+            self.core().atomic.submit_for(connection, namespace, transaction, deadline).await.and_then(into_reply);
         admitted.end(&principal.label, Ok(summary(&result)), &StageTimings::default());
         result
     }

@@ -245,3 +245,21 @@ fn repeated_write_continues_the_transfer_of_its_first_attempt() {
         assert_copies(sent(&cluster) - before, 700_000, 2);
     });
 }
+
+#[test]
+fn other_clients_of_a_node_pass_a_large_change_and_its_pipeline_does_not() {
+    simulate(11, 0.0, |simulation| async move {
+        let cluster = start(simulation, atomic(3)).await;
+        let node = sequencer(&cluster).await % 3 + 1;
+        let client = &mut cluster.listeners.connection(node);
+        client.send(&["SETRANGE large 299999 x"]).await.unwrap();
+        sleep(Duration::from_millis(10)).await;
+        client.send(&["STRLEN large"]).await.unwrap();
+
+        // This receives the reply to the first command.
+        let (reply, increments) = run_beside(client, "PING", cluster.listeners.connection(node)).await;
+        assert_eq!(reply, "300000");
+        assert!(increments >= 3, "{increments}");
+        assert_eq!(client.receive().await.unwrap().to_string(), "300000");
+    });
+}

@@ -35,6 +35,7 @@ impl AtomicNamespaces {
     ) {
         let atomic = self.clone();
         let GetRequest { namespace, keys, .. } = request;
+        let client = scope.trace.0;
         let read_all = async move |deadline: Instant| {
             let coordinator = atomic.coordinator();
             if keys.len() > limits::BATCH_KEYS_MAX {
@@ -45,7 +46,7 @@ impl AtomicNamespaces {
             coordinator.meters.gets.count(keys.len());
             let read = |key: &Blob| {
                 let location = coordinator.locator.locate(&keyspace, key);
-                let outcome = atomic.submit(&namespace, Transaction::Get(key.clone()), deadline);
+                let outcome = atomic.submit_for(client, &namespace, Transaction::Get(key.clone()), deadline);
                 async move {
                     let Output::Entry(entry) = outcome.await? else { return Err(unexpected_output()) };
                     // The sequencer has decided that the value has not expired.
@@ -73,6 +74,7 @@ impl AtomicNamespaces {
         };
         let acks = settings.policy.n / 2 + 1;
         let deadline = scope.deadline;
+        let client = scope.trace.0;
         let (request, items) = PutContext::new(&coordinator.shared, settings, put, scope, Box::new(respond));
 
         let mut writes = Vec::with_capacity(items.len());
@@ -83,7 +85,7 @@ impl AtomicNamespaces {
                 else {
                     return Err(unexpected_output());
                 };
-                Ok((context, self.submit(&namespace, Transaction::Put(key, Box::new(write)), deadline)))
+                Ok((context, self.submit_for(client, &namespace, Transaction::Put(key, Box::new(write)), deadline)))
             });
             writes.push(async move {
                 let (mut context, outcome) = submitted?;
