@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use dynamomini::model::internal_key::InternalKey;
+use dynamomini::model::record;
 use dynamomini::storage::{DiskFaults, Durability};
 use dynamomini::types::Namespace;
 use tokio::time::sleep;
@@ -10,7 +11,7 @@ use tokio::time::sleep;
 use crate::atomic::{run, stored};
 use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
-use crate::replicas::difference;
+use crate::replicas::{difference, records};
 use crate::resp_client::Connection;
 use crate::world::{Simulation, simulate};
 
@@ -36,6 +37,15 @@ async fn sequencer(cluster: &Cluster) -> usize {
         batches.push((cluster.counter(node, "atomic_batches").await, node));
     }
     batches.into_iter().max().unwrap().1
+}
+
+/// Returns the first byte of the register on node 1.
+async fn register_format(cluster: &Cluster) -> u8 {
+    let all = records(&cluster.engines()[&1], cluster.info.partitions.buckets()).await;
+    let is_register = |key: &[u8]| record::internal_kind(key) == Some(InternalKey::Register);
+    let ((_, key), saved) = all.iter().find(|((_, key), _)| is_register(key)).unwrap();
+    let state = record::decode(cluster.node(1).local().view().hash(), key, saved).unwrap();
+    state.latest(0).unwrap().value.as_ref().unwrap()[0]
 }
 
 /// Returns the number of live staged records on all nodes.
@@ -114,6 +124,7 @@ fn atomic_change_is_sent_to_each_owner_once() {
         sleep(DRAIN_TIME).await;
         assert_copies(sent(&cluster) - before, 150_000, 2);
         assert_eq!(stored(&cluster, 1, |key| key == b"large").await, 1);
+        assert_eq!(register_format(&cluster).await, 1, "release 0.3.0 can read an idle register");
         assert_eq!(staged_records(&cluster).await, 0);
         assert_eq!(difference(&cluster).await, None);
     });

@@ -100,7 +100,7 @@ pub(super) struct Sequencer {
     stager: Stager,
     /// The result of the task that is storing changes as records.
     applying: Option<oneshot::Receiver<Result<Changes, ServeError>>>,
-    /// Whether the register should be rewritten once it has no changes.
+    /// Whether the register should be rewritten once it has no changes. Release 0.3.0 cannot read one with a reference.
     is_bloated: bool,
     /// The number of batches that have lost to another sequencer since the last success.
     conflicts: u32,
@@ -317,6 +317,7 @@ impl Sequencer {
     async fn resolve(&mut self, storage: &Storage, register: &mut Register) -> Result<(), ServeError> {
         self.staged = None;
         let Some(reference) = register.reference else { return Ok(()) };
+        self.is_bloated = true;
         match Box::pin(StagedRecord::read(storage, reference)).await? {
             Some((record, changes)) => {
                 register.resolve(changes);
@@ -369,7 +370,8 @@ impl Sequencer {
                 None => draft.register.encode_with(header, &draft.batch.changes),
             }
         };
-        self.is_bloated = value.len() > Knob::RegisterSize.size(IDLE_REGISTER_BYTES_MAX);
+        let has_reference = staged.is_some() || self.staged.is_some();
+        self.is_bloated = has_reference || value.len() > Knob::RegisterSize.size(IDLE_REGISTER_BYTES_MAX);
         let context = storage.write_register(value, context).await?;
         if let Some(record) = staged {
             self.draft.lock().register.reference = Some(record.reference);
