@@ -11,7 +11,7 @@ use crate::commands::update::{KeyState, Keys, Update, UpdateContext, UpdateResul
 use crate::common::knobs::Knob;
 use crate::model::collection::{EncodedValue, Value, ValueKind};
 use crate::model::permission::Permission;
-use crate::wire::command::Expiry;
+use crate::wire::command::{Expiry, KeyPage};
 use crate::wire::rpc::check_value;
 
 /// The size above which a collection is stored in pages, if the storage has them.
@@ -208,6 +208,11 @@ impl<S: Storage> Keys for Executor<S> {
         let (write, reply) = update(self.context, old.clone())?;
         self.write(key, Some(&old), write)?;
         Ok(reply)
+    }
+
+    fn scan(&self, prefix: &[u8], cursor: u64, count: usize) -> Result<KeyPage, CommandError> {
+        self.authorize(Permission::Scan, prefix)?;
+        self.storage.scan(prefix, cursor, count)
     }
 
     fn list(&self, prefix: &[u8]) -> Result<Vec<Bytes>, CommandError> {

@@ -70,6 +70,7 @@ impl Interpreter for CommandInterpreter {
         };
         let mut executor = Executor::new(AllKeys::new(store, access), UpdateContext { now_ms, seed, default_expiry });
         executor.has_blocked = has_blocked;
+        executor.storage.is_single_command = matches!(body, Body::Command(_));
 
         match body {
             Body::Command(args) => Some(run_on_draft(&mut executor, &to_args(args)).encode(resp3)),

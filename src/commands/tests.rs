@@ -24,7 +24,7 @@ use crate::commands::{envelope, limits};
 use crate::model::internal_key::{PageSource, is_internal};
 use crate::model::permission::Permission;
 use crate::wire::blob::{self, Blob};
-use crate::wire::command::{Interpreter, LiveValue, Store, TransactionInputs};
+use crate::wire::command::{Interpreter, KeyPage, LiveValue, Store, TransactionInputs};
 use crate::wire::script::ScriptRequest;
 
 const NOW_MS: u64 = 1_000_000;
@@ -126,8 +126,10 @@ impl Store for Map {
         self.history.lock().push((key, previous));
     }
 
-    fn keys(&self, prefix: &[u8]) -> Option<Vec<Bytes>> {
-        Some(self.entries.lock().keys().filter(|key| key.starts_with(prefix) && !is_internal(key)).cloned().collect())
+    fn scan(&self, prefix: &[u8], _: u64, _: usize) -> KeyPage {
+        let keys =
+            self.entries.lock().keys().filter(|key| key.starts_with(prefix) && !is_internal(key)).cloned().collect();
+        KeyPage { keys, next: 0 }
     }
 
     fn misses(&self) -> usize {

@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::model::collection::{Edit, EncodedValue, Value, ValueKind};
-use crate::wire::command::{Expiry, Inputs, LiveValue};
+use crate::wire::command::{Expiry, Inputs, KeyPage, LiveValue};
 
 /// Computes the reply of a command from the state of its key, which is its first argument.
 pub(crate) type Read = fn(&[Bytes], UpdateContext, KeyState) -> CommandResult;
@@ -44,7 +44,10 @@ pub(crate) trait Keys {
     /// Reads a key, applies an update to it, and returns the update's reply.
     fn update(&mut self, key: &Bytes, update: Update<'_>) -> CommandResult;
 
-    /// Returns the keys that start with a prefix.
+    /// Returns about `count` of the keys that start with a prefix. A scan starts and ends with the cursor 0.
+    fn scan(&self, prefix: &[u8], cursor: u64, count: usize) -> Result<KeyPage, CommandError>;
+
+    /// Returns all keys that start with a prefix.
     fn list(&self, prefix: &[u8]) -> Result<Vec<Bytes>, CommandError>;
 
     /// Deletes all keys.

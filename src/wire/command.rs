@@ -87,6 +87,15 @@ pub struct Inputs<'a> {
     pub default_expiry: Option<u64>,
 }
 
+/// One step of a scan in a transaction.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct KeyPage {
+    /// The live keys that the step has found.
+    pub keys: Vec<Bytes>,
+    /// The cursor of the next step, or 0 at the end.
+    pub next: u64,
+}
+
 /// The keys of an atomic namespace, as a transaction sees them.
 ///
 /// Only some keys are in memory. A key that is not appears to be absent, which counts as a *miss*. A transaction with a
@@ -102,10 +111,10 @@ pub trait Store: PageSource {
     /// Writes a key, or deletes it if the value is `None`.
     fn put(&self, key: Bytes, value: Option<LiveValue>);
 
-    /// Returns the live keys that start with a prefix, or `None` if there are too many of them.
-    fn keys(&self, prefix: &[u8]) -> Option<Vec<Bytes>>;
+    /// Returns about `count` of the live keys that start with a prefix. A scan starts and ends with the cursor 0.
+    fn scan(&self, prefix: &[u8], cursor: u64, count: usize) -> KeyPage;
 
-    /// Returns the number of misses so far.
+    /// Returns the number of misses in this run. Missing the same key again need not count.
     fn misses(&self) -> usize;
 
     /// Checks whether the transaction has failed, because it has exceeded a limit or has found a corrupt page.

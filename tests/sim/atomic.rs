@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dynamomini::client::{ErrorKind, PutOptions, ScanOptions};
 use dynamomini::cluster::NamespaceSettings;
+use dynamomini::common::knobs::Knob;
 use dynamomini::limits;
 use dynamomini::model::collection::{EncodedValue, Value};
 use dynamomini::model::internal_key::{InternalKey, PageSource};
@@ -165,15 +166,44 @@ fn long_pipeline_of_large_writes_does_not_time_out() {
 }
 
 #[test]
-fn flushdb_deletes_more_keys_than_a_transaction_can_list() {
+fn transaction_lists_more_keys_than_a_single_command() {
     simulate(19, 0.0, |simulation| async move {
+        Knob::ListingSize.shrink(100);
         let cluster = start(simulation, 3).await;
         let client = &mut cluster.listeners.connection(1);
-        fill(client, "MSET", "k{} v", limits::ATOMIC_LISTED_MAX + 1).await;
-        assert!(run(client, "MULTI; FLUSHDB; EXEC").await.contains("more than 20000 keys"));
-        assert_eq!(run(client, "EXISTS k0 k20000").await, "2");
-        assert_eq!(run(client, "FLUSHDB").await, "OK");
-        assert_eq!(run(client, "MULTI; DBSIZE; EXEC").await, "[0]");
+        fill(client, "MSET", "k{} v", 500).await;
+        assert_eq!(run(client, "EVAL return\t#redis.call('keys','*') 0").await, "500");
+        assert!(matches!(client.call("KEYS *").await, Reply::Array(keys) if keys.len() == 500));
+        assert_eq!(run(client, "MULTI; FLUSHDB; DBSIZE; EXEC").await, "[OK 0]");
+    });
+}
+
+#[test]
+fn scan_in_a_script_has_a_cursor() {
+    simulate(22, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let client = &mut cluster.listeners.connection(1);
+        fill(client, "MSET", "k{} v", 600).await;
+
+        // Steps inside and outside a script continue each other.
+        let mut found = BTreeSet::new();
+        let mut cursor = "0".to_owned();
+        for command in ["EVAL return\tredis.call('scan',ARGV[1],'count',50) 0 {}", "SCAN {} COUNT 50"].iter().cycle() {
+            let Reply::Array(reply) = client.call(&command.replace("{}", &cursor)).await else { panic!("{command}") };
+            let Reply::Array(keys) = &reply[1] else { panic!("{reply:?}") };
+            assert!(keys.len() < 100 && keys.iter().all(|key| found.insert(key.to_string())), "{keys:?}");
+            cursor = reply[0].to_string().replace('"', "");
+            if cursor == "0" {
+                break;
+            }
+        }
+        assert_eq!(found.len(), 600);
+
+        // A complete scan sees the script's own changes.
+        let script = "redis.call('del','k1','k2') redis.call('mset','k3','w','knew','v','other','v') \
+                      local cursor,count='0',0 repeat local page=redis.call('scan',cursor,'match','k*') \
+                      cursor=page[1] count=count+#page[2] until cursor=='0' return count";
+        assert_eq!(run(client, &format!("EVAL {} 0", script.replace(' ', "\t"))).await, "599");
     });
 }
 

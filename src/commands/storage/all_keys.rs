@@ -9,13 +9,15 @@ use crate::commands::limits;
 use crate::commands::reply::CommandError;
 use crate::commands::storage::Storage;
 use crate::commands::update::KeyState;
+use crate::common::knobs::Knob;
 use crate::model::collection::{EncodedValue, Header};
 use crate::model::internal_key::PageSource;
 use crate::model::permission::Permission;
 use crate::wire::atomic::check_key;
-use crate::wire::command::{LiveValue, Store};
+use crate::wire::command::{KeyPage, LiveValue, Store};
 
-/// The error of a command that would have to list more keys than one transaction may.
+/// The error of a single command that would have to list too many keys. Its listener then works in pages instead, and
+/// recognizes the error by its text, so that text must not change.
 pub(crate) const TOO_MANY_KEYS: CommandError = CommandError::from_static(
     "ERR the command matches more than 20000 keys, which a transaction or script cannot list; use a longer prefix",
 );
@@ -25,11 +27,13 @@ const _: () = assert!(limits::ATOMIC_LISTED_MAX == 20_000, "the error names the 
 pub(crate) struct AllKeys {
     store: Arc<dyn Store>,
     access: Arc<Access>,
+    /// Whether the command is not part of a transaction or script.
+    pub(crate) is_single_command: bool,
 }
 
 impl AllKeys {
     pub(crate) fn new(store: Arc<dyn Store>, access: Access) -> Self {
-        Self { store, access: Arc::new(access) }
+        Self { store, access: Arc::new(access), is_single_command: false }
     }
 
     /// Returns the version of a key for `WATCH`.
@@ -69,8 +73,26 @@ impl Storage for AllKeys {
         self.store.put(key.clone(), Some(LiveValue { value: value.stored().clone(), expires_at: state.expires_at }));
     }
 
+    fn scan(&self, prefix: &[u8], cursor: u64, count: usize) -> Result<KeyPage, CommandError> {
+        Ok(self.store.scan(prefix, cursor, count))
+    }
+
     fn list(&self, prefix: &[u8]) -> Result<Vec<Bytes>, CommandError> {
-        self.store.keys(prefix).ok_or(TOO_MANY_KEYS)
+        // In a transaction or script, the keys count towards the data that it may read.
+        let max = if self.is_single_command { Knob::ListingSize.size(limits::ATOMIC_LISTED_MAX) } else { usize::MAX };
+        let mut keys = Vec::new();
+        let mut cursor = 0;
+        loop {
+            let mut page = self.store.scan(prefix, cursor, (max - keys.len()).saturating_add(1));
+            keys.append(&mut page.keys);
+            if keys.len() > max {
+                return Err(TOO_MANY_KEYS);
+            }
+            cursor = page.next;
+            if cursor == 0 {
+                return Ok(keys);
+            }
+        }
     }
 
     fn savepoint(&self) -> usize {

@@ -15,6 +15,7 @@ use crate::commands::update::KeyState;
 use crate::model::collection::EncodedValue;
 use crate::model::internal_key::PageSource;
 use crate::model::permission::Permission;
+use crate::wire::command::KeyPage;
 
 /// The keys of a transaction, with the changes that it has made so far.
 ///
@@ -38,7 +39,10 @@ pub(super) trait Storage: Clone + 'static {
     /// Writes an available key, or deletes it if the state has no value.
     fn put(&mut self, key: &Bytes, state: KeyState);
 
-    /// Returns the live keys that start with a prefix.
+    /// Returns about `count` of the live keys that start with a prefix. A scan starts and ends with the cursor 0.
+    fn scan(&self, prefix: &[u8], cursor: u64, count: usize) -> Result<KeyPage, CommandError>;
+
+    /// Returns all live keys that start with a prefix.
     fn list(&self, prefix: &[u8]) -> Result<Vec<Bytes>, CommandError>;
 
     fn savepoint(&self) -> Self::Savepoint;

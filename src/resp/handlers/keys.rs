@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::commands::args::{Args, ScanOptions, glob_matches, integer, is, literal_prefix, parse_cursor};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
-use crate::commands::types::database::{check_flush_options, page_reply};
+use crate::commands::types::database::{RANDOMKEY_SAMPLE, SCAN_COUNT, check_flush_options, page_reply};
 use crate::commands::types::keys::{CopyOptions, SAME_KEY};
 use crate::model::types::Namespace;
 use crate::net::Permission;
@@ -27,8 +27,6 @@ const CONCURRENT_DELETES: usize = 32;
 const FLUSH_BATCH_KEYS: usize = 128;
 /// The number of keys from which `DBSIZE` may extrapolate. At this sample size, the error is usually below 1%.
 const DBSIZE_SAMPLE: usize = 20_000;
-/// The minimum number of keys that `RANDOMKEY` tries to collect before it picks one of them.
-const RANDOMKEY_SAMPLE: usize = 64;
 
 pub(in crate::resp) async fn del(scope: CommandScope, args: Args) -> CommandResult {
     // A key that is listed twice is deleted once.
@@ -149,7 +147,7 @@ pub(in crate::resp) async fn scan(scope: CommandScope, args: Args) -> CommandRes
     let Some(bucket) = bucket else { return Ok(page_reply(0, Vec::new())) };
 
     let mut pages = Pages::with_prefix(&scope, key_prefix, Some(bucket)).single_step();
-    let (keys, next) = pages.read_to_bucket_boundary(options.count.unwrap_or(10)).await?;
+    let (keys, next) = pages.read_to_bucket_boundary(options.count.unwrap_or(SCAN_COUNT)).await?;
     let is_listed = key_filter(&scope).await;
     let mut keys: Vec<Bytes> = keys.into_iter().filter(|key| is_listed(key) && options.matches(key)).collect();
 
@@ -159,7 +157,7 @@ pub(in crate::resp) async fn scan(scope: CommandScope, args: Args) -> CommandRes
             states.iter().map(|state| state.value.as_ref().is_some_and(|value| is(kind, value.kind().name())));
         keys.retain(|_| is_kind.next().unwrap_or(false));
     }
-    Ok(page_reply(next.unwrap_or(0), keys))
+    Ok(page_reply(next.map_or(0, u64::from), keys))
 }
 
 /// Counts the keys. If that would mean listing more than [`DBSIZE_SAMPLE`] keys, the total is extrapolated from the share

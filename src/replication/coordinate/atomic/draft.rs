@@ -14,14 +14,17 @@ use crate::common::knobs::Knob;
 use crate::common::meter::quantity;
 use crate::model::collection;
 use crate::model::internal_key::{self, InternalKey, PageSource};
+use crate::model::keyspace::Keyspace;
 use crate::model::version::{RequestId, Stamp};
+use crate::replication::coordinate::atomic::listing::{Buckets, Listings};
 use crate::replication::coordinate::atomic::memory::{BatchMemory, Held};
 use crate::replication::coordinate::atomic::register::{self, Entries, Register};
 use crate::replication::limits;
+use crate::replication::replica::locator::KeyLocator;
 use crate::replication::replica::quota::QuotaCheck;
 use crate::wire::atomic::{Entry, RegisterHeader};
 use crate::wire::blob::Blob;
-use crate::wire::command::{LiveValue, Store};
+use crate::wire::command::{KeyPage, LiveValue, Store};
 use crate::wire::error::ServeError;
 
 /// The size of each of the cache's two generations between batches.
@@ -56,13 +59,10 @@ pub(super) struct BatchState {
     pub(super) header: RegisterHeader,
     pub(super) changes: Entries,
     undo: Vec<Undo>,
-    /// The live keys of each listed prefix before this batch, or `None` if there are too many.
-    listings: BTreeMap<Bytes, Option<Vec<Bytes>>>,
-    /// Whether each probed prefix had a live key before this batch.
-    pub(super) probes: BTreeMap<Bytes, bool>,
+    /// The listed keys, once a transaction has needed any.
+    listings: Option<Listings>,
     pub(super) needs: Needs,
     pub(super) transaction: TransactionState,
-    misses: usize,
     /// The reason why the current transaction has failed.
     pub(super) failure: Option<Failure>,
     /// The size of the records that were loaded for this batch.
@@ -119,15 +119,18 @@ pub(super) struct Needs {
     requested: BTreeSet<Bytes>,
     /// Further keys to load if there is room.
     ahead: BTreeSet<Bytes>,
-    /// The prefixes whose keys to list.
-    pub(super) prefixes: BTreeSet<Bytes>,
-    /// The prefixes for which it only matters whether they have any key.
-    pub(super) probes: BTreeSet<Bytes>,
+    /// The number of keys to list, by prefix and cursor.
+    pub(super) listings: BTreeMap<(Bytes, u64), usize>,
     /// Whether the register's changes must be stored as records.
     pub(super) flush: bool,
 }
 
 impl Needs {
+    /// Returns the number of distinct things that were missed.
+    fn count(&self) -> usize {
+        self.keys.len() + self.listings.len() + usize::from(self.flush)
+    }
+
     /// Returns the keys to load, followed by those that may be needed later.
     pub(super) fn take_keys(&mut self) -> Vec<Bytes> {
         let mut keys = std::mem::take(&mut self.keys);
@@ -295,8 +298,18 @@ impl DraftState {
     }
 
     /// Adds the result of a scan.
-    pub(super) fn load_listing(&mut self, prefix: Bytes, keys: Option<Vec<Bytes>>) {
-        self.batch.listings.insert(prefix, keys);
+    pub(super) fn load_listing(&mut self, locator: KeyLocator, keyspace: &Keyspace, prefix: Bytes, buckets: Buckets) {
+        let batch = &mut self.batch;
+        batch.loaded_bytes +=
+            buckets.values().flatten().map(|key| register::size(key, &Entry::default())).sum::<usize>();
+        let listings = batch.listings.get_or_insert_with(|| {
+            let mut listings = Listings::new(locator, keyspace.clone());
+            for (key, _) in batch.changes.iter().filter(|(key, _)| !internal_key::is_internal(key)) {
+                listings.note_write(key);
+            }
+            listings
+        });
+        listings.load(prefix, buckets);
     }
 
     /// Returns the state of a key without regard to its expiry, if it is in memory.
@@ -328,7 +341,6 @@ impl DraftState {
                 if self.batch.needs.requested.insert(key.clone()) {
                     self.batch.needs.keys.push(key);
                 }
-                self.batch.misses += 1;
                 Entry::default()
             }
         }
@@ -339,23 +351,32 @@ impl DraftState {
         self.register.unapplied.get(key).or_else(|| self.recent.get(key)).or_else(|| self.older.get(key))
     }
 
-    /// Checks whether a key with this prefix existed before this batch, or exists now. This may count as a miss.
-    pub(super) fn has_keys(&mut self, prefix: &Bytes) -> bool {
-        let Some(had_keys) = self.batch.probes.get(prefix) else {
-            self.batch.needs.probes.insert(prefix.clone());
-            self.batch.misses += 1;
-            return true;
-        };
-        let mut written = self.batch.changes.iter().filter(|(_, entry)| entry.value.is_some());
-        *had_keys || written.any(|(key, _)| key.starts_with(prefix) && !internal_key::is_internal(key))
+    /// Returns one step of a scan. If its first keys are not in memory, the scan appears to end, which counts as a miss.
+    fn scan(&mut self, prefix: &[u8], cursor: u64, count: usize) -> KeyPage {
+        let BatchState { listings, changes, needs, now_ms, .. } = &mut self.batch;
+        let is_live = |entry: &Entry| entry.value.is_some() && entry.expires_at.is_none_or(|at| *now_ms < at);
+        if let Some(page) = listings.as_ref().and_then(|it| it.scan(prefix, cursor, count, changes, &is_live)) {
+            return page;
+        }
+        // Each load doubles the listing, so a script that completes a scan in small steps runs only a few times.
+        let count = count.max(listings.as_ref().map_or(0, |listings| listings.loaded(prefix)));
+        let wanted = needs.listings.entry((Bytes::copy_from_slice(prefix), cursor)).or_default();
+        *wanted = count.max(*wanted);
+        KeyPage::default()
+    }
+
+    /// Checks whether a key with this prefix exists. This may count as a miss.
+    pub(super) fn has_keys(&mut self, prefix: &[u8]) -> bool {
+        let mut page = self.scan(prefix, 0, 1);
+        while page.keys.is_empty() && page.next != 0 {
+            page = self.scan(prefix, page.next, 1);
+        }
+        !page.keys.is_empty()
     }
 
     /// Counts a miss unless all earlier changes are stored as records.
     pub(super) fn require_flush(&mut self) {
-        if !self.register.unapplied.is_empty() {
-            self.batch.needs.flush = true;
-            self.batch.misses += 1;
-        }
+        self.batch.needs.flush |= !self.register.unapplied.is_empty();
     }
 
     /// Writes a key and returns its new version.
@@ -399,6 +420,9 @@ impl DraftState {
         let entry = self.stamped(entry);
         let version = entry.version;
         self.batch.transaction.written_bytes += register::size(&key, &entry) as u64;
+        if let Some(listings) = self.batch.listings.as_mut().filter(|_| !internal_key::is_internal(&key)) {
+            listings.note_write(&key);
+        }
         let previous = self.batch.changes.insert(key.clone(), entry);
         self.push_undo(key, previous, growth);
         version
@@ -435,8 +459,9 @@ impl DraftState {
         self.batch.orphans.extend(old);
     }
 
+    /// Returns the number of distinct misses since the last load.
     pub(super) fn misses(&self) -> usize {
-        self.batch.misses
+        self.batch.needs.count()
     }
 
     pub(super) fn savepoint(&self) -> usize {
@@ -584,18 +609,8 @@ impl Store for Draft {
         self.lock().put(key, value, None);
     }
 
-    fn keys(&self, prefix: &[u8]) -> Option<Vec<Bytes>> {
-        let batch = &mut self.lock().batch;
-        let Some(listing) = batch.listings.get(prefix) else {
-            batch.needs.prefixes.insert(Bytes::copy_from_slice(prefix));
-            batch.misses += 1;
-            return Some(Vec::new());
-        };
-        let is_live = |entry: &Entry| entry.value.is_some() && entry.expires_at.is_none_or(|at| batch.now_ms < at);
-        let unchanged = listing.as_ref()?.iter().filter(|key| batch.changes.get(key).is_none());
-        let written = batch.changes.iter().filter(|(key, entry)| key.starts_with(prefix) && is_live(entry));
-        let written = written.map(|(key, _)| key).filter(|key| !internal_key::is_internal(key));
-        Some(unchanged.chain(written).cloned().collect())
+    fn scan(&self, prefix: &[u8], cursor: u64, count: usize) -> KeyPage {
+        self.lock().scan(prefix, cursor, count)
     }
 
     fn misses(&self) -> usize {

@@ -6,7 +6,8 @@
 //! 1. [`sessions`] queues it on the node of its client, and [`delivery`] sends it to an owner as part of a bundle.
 //!    It stays with that owner for as long as the owner reports [`progress`].
 //! 2. That owner's [`sequencer`] runs the waiting bundles as a [`batch`]. [`execute`] runs one transaction on the
-//!    [`draft`], and blocking commands stay among the [`waiters`], where [`renewal`] and [`parking`] keep them alive.
+//!    [`draft`] and its [`listing`]s. Blocking commands stay among the [`waiters`], where [`renewal`] and [`parking`]
+//!    keep them alive.
 //! 3. The sequencer commits the batch's changes with a conditional write of the namespace's [`register`], and responds.
 //!    Large changes take a detour through [`staging`], and [`deferral`] lets other bundles pass meanwhile.
 //! 4. [`storage`] later stores the changes as ordinary records.
@@ -24,6 +25,7 @@ mod draft;
 mod eviction;
 mod execute;
 mod leases;
+mod listing;
 mod load;
 mod memory;
 mod native;

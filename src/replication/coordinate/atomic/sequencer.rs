@@ -455,18 +455,18 @@ impl Sequencer {
         let keys = needs.take_keys();
         debug_assert!(required <= keys.len(), "looking ahead only adds keys");
         // A scan reads only records, so it would miss the changes in the register.
-        if needs.flush || !needs.prefixes.is_empty() || !needs.probes.is_empty() {
+        if needs.flush || !needs.listings.is_empty() {
             self.flush(storage).await?;
         }
         // A listing at a later time would omit keys that the batch's transactions can still read.
         let now_ms = self.draft.lock().batch.now_ms;
-        for prefix in needs.probes {
-            let has_keys = storage.list(&prefix, 0, now_ms).await?.is_none();
-            self.draft.lock().batch.probes.insert(prefix, has_keys);
-        }
-        for prefix in needs.prefixes {
-            let keys = storage.list(&prefix, Knob::ListingSize.size(limits::ATOMIC_LISTED_MAX), now_ms).await?;
-            self.draft.lock().load_listing(prefix, keys);
+        for ((prefix, cursor), count) in needs.listings {
+            let buckets = storage.list(&prefix, cursor, count, now_ms).await?;
+            let mut draft = self.draft.lock();
+            draft.load_listing(self.coordinator.locator, &self.place.keyspace, prefix, buckets);
+            if draft.batch.loaded_bytes > Knob::TransactionSize.size(limits::ATOMIC_LOADED_BYTES_MAX) {
+                break;
+            }
         }
 
         // Even without memory, each load makes progress, because a removal must complete.

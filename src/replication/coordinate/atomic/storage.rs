@@ -9,15 +9,17 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::time::{Instant, timeout_at};
 
+use crate::common::knobs::Knob;
 use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
 use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::Keyspace;
 use crate::model::record;
-use crate::model::types::{ConflictPolicy, Consistency, Namespace, NodeId, TraceId};
+use crate::model::types::{Bucket, ConflictPolicy, Consistency, Namespace, NodeId, TraceId};
 use crate::model::version::{RequestId, Siblings};
 use crate::placement::quorum::{Quorum, SiteMajorities};
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
+use crate::replication::coordinate::atomic::listing::{self, Buckets};
 use crate::replication::coordinate::read_level::{ReadLevel, ReadMode};
 use crate::replication::coordinate::scope::{OwnedScope, StageTimings};
 use crate::replication::coordinate::{
@@ -33,7 +35,7 @@ use crate::wire::atomic::{Entry, StagedRequest, StagedStep};
 use crate::wire::blob::Blob;
 use crate::wire::consensus::{Applied, Operation, Submission, Write};
 use crate::wire::error::ServeError;
-use crate::wire::rpc::{KeyContext, ReplicaWrite, Reply, Request, ScanRequest, Verb};
+use crate::wire::rpc::{KeyContext, ReplicaWrite, Reply, Request, ScanCursor, ScanRequest, Verb};
 
 /// The number of records in one message to an owner.
 const MESSAGE_RECORDS: usize = limits::STORE_BATCH_MAX;
@@ -41,6 +43,10 @@ const MESSAGE_RECORDS: usize = limits::STORE_BATCH_MAX;
 const MESSAGE_TIMEOUTS: u32 = 4;
 /// The number of keys that are read concurrently.
 pub(super) const CONCURRENT_READS: usize = 128;
+/// The number of keys that a listing requests at least, because a smaller page would not be cheaper.
+const LISTED_KEYS_MIN: usize = 100;
+/// A listing ends with the bucket in which its keys reach this size.
+const LISTED_BYTES: usize = 4 * 1024 * 1024;
 /// Stands for the request of a change that no native client has sent.
 const NO_REQUEST: RequestId = RequestId { client: 0, sequence: 0 };
 
@@ -171,31 +177,50 @@ impl Storage {
         self.read(&storage_key, ReadLevel { needed: self.majority()?[0], mode: ReadMode::Plain }).await
     }
 
-    /// Lists the keys that start with `prefix` and are live at `now_ms`. Returns `None` if there are more than `max`.
-    pub(super) async fn list(&self, prefix: &Bytes, max: usize, now_ms: u64) -> Result<Option<Vec<Bytes>>, ServeError> {
-        let mut keys = Vec::new();
-        let mut cursor = None;
-        while keys.len() <= max {
-            let namespace = self.place.namespace.clone();
-            let prefix = Blob(prefix.clone());
+    /// Lists the keys that start with `prefix` and are live at `now_ms`, in whole buckets from `cursor` on. Stops once it
+    /// has `count` keys, or has reached the limits of one listing.
+    pub(super) async fn list(
+        &self,
+        prefix: &Bytes,
+        cursor: u64,
+        count: usize,
+        now_ms: u64,
+    ) -> Result<Buckets, ServeError> {
+        let Self { coordinator, place, .. } = self;
+        let locator = &coordinator.locator;
+        let first = listing::first_bucket(locator, cursor);
+        let until = Instant::now() + coordinator.timeouts.replica;
+        let mut buckets = Buckets::new();
+        let mut found = 0;
+        let mut bytes = 0;
+        let mut cursor = Some(ScanCursor { bucket: Bucket(first), after: None });
+        let end = loop {
+            // Beyond `count`, the pages grow so that the rest of a large bucket needs few requests.
+            let limit = count.saturating_sub(found).max(found).max(Knob::ListingSize.size(LISTED_KEYS_MIN));
             let request = ScanRequest {
-                namespace,
-                prefix,
+                namespace: place.namespace.clone(),
+                prefix: Blob(prefix.clone()),
                 cursor,
-                limit: u32::try_from(max + 1).unwrap_or(u32::MAX),
+                limit: u32::try_from(limit).unwrap_or(u32::MAX),
                 r: Some(Consistency::Quorum),
                 keys_only: true,
             };
-            let page = Box::pin(scan::scan(&self.coordinator, request, now_ms, self.scope.borrow()))
-                .await
-                .map_err(unapplied)?;
-            keys.extend(page.items.into_iter().map(|(key, _)| key.0));
-            cursor = page.next;
-            if cursor.is_none() {
-                return Ok(Some(keys).filter(|keys| keys.len() <= max));
+            let page =
+                Box::pin(scan::scan(coordinator, request, now_ms, self.scope.borrow())).await.map_err(unapplied)?;
+            for (Blob(key), _) in page.items {
+                found += 1;
+                bytes += key.len();
+                buckets.entry(locator.locate(&place.keyspace, &key).storage_key.bucket.0).or_default().push(key);
             }
-        }
-        Ok(None)
+
+            cursor = page.next;
+            let Some(ScanCursor { bucket: Bucket(unfinished), .. }) = cursor else { break locator.buckets().count() };
+            let complete = found - buckets.get(&unfinished).map_or(0, Vec::len);
+            if unfinished > first && (complete >= count || bytes >= LISTED_BYTES || Instant::now() >= until) {
+                break unfinished;
+            }
+        };
+        Ok((first..end).map(|bucket| (bucket, buckets.remove(&bucket).unwrap_or_default())).collect())
     }
 
     /// Stores chosen changes or before-images as records on a majority of the owners. The other owners get them in the
