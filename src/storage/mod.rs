@@ -507,6 +507,12 @@ impl Engine {
         }
     }
 
+    /// Reads a record from a local disk on the calling thread. Returns `None` if that fails, or if the engine has no disk.
+    pub(crate) fn get_blocking(&self, storage_key: &StorageKey) -> Option<StoredValue> {
+        self.check_read(std::slice::from_ref(storage_key)).ok()?;
+        if let Self::Embedded(engine) = self { engine.get_blocking(storage_key) } else { None }
+    }
+
     /// Checks whether [`Engine::get_for_update`] would have to ask a server for this record.
     #[cfg_attr(not(feature = "redis"), expect(unused_variables, reason = "only the Redis engine has a server"))]
     pub(crate) fn needs_round_trip(&self, storage_key: &StorageKey) -> bool {

@@ -3,6 +3,7 @@
 //! A command and its reply are opaque to the node. An [`Interpreter`] gives them their meaning.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -98,9 +99,9 @@ pub struct KeyPage {
 
 /// The keys of an atomic namespace, as a transaction sees them.
 ///
-/// Only some keys are in memory. A key that is not appears to be absent, which counts as a *miss*. A transaction with a
-/// miss is undone, and runs again when the key has been loaded. It should therefore continue for a while, in order to
-/// find the other keys that it needs.
+/// Only some keys are in memory. Any other key has a guessed value or appears to be absent, which counts as a *miss*. A
+/// transaction with a miss is undone, and runs again when the key has been loaded. It should therefore continue for a
+/// while, in order to find the other keys that it needs.
 pub trait Store: PageSource {
     /// Returns the live value of a key.
     fn get(&self, key: &[u8]) -> Option<LiveValue>;
@@ -116,6 +117,11 @@ pub trait Store: PageSource {
 
     /// Returns the number of misses in this run. Missing the same key again need not count.
     fn misses(&self) -> usize;
+
+    /// Returns the total duration of the transaction's runs that were undone.
+    fn time_in_earlier_runs(&self) -> Duration {
+        Duration::ZERO
+    }
 
     /// Checks whether the transaction has failed, because it has exceeded a limit or has found a corrupt page.
     fn has_failed(&self) -> bool;

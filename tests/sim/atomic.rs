@@ -108,6 +108,30 @@ fn declared_keys_of_a_script_are_loaded_together() {
     });
 }
 
+// Each key names the next one. The nodes restart, so the values are only on their disks.
+#[test]
+fn chain_of_undeclared_keys_is_loaded_together() {
+    simulate(23, 0.0, |simulation| async move {
+        let mut cluster = start_on_disks(simulation).await;
+        let links: String = (0..300).map(|n| format!(" k{n} {}", n + 1)).collect();
+        assert_eq!(run(&mut cluster.listeners.connection(1), &format!("MSET{links}")).await, "OK");
+        sleep(Duration::from_secs(1)).await;
+        for node in 1..=3 {
+            cluster.stop(node).await;
+            cluster.restart_node(node).await;
+            sleep(Duration::from_secs(10)).await;
+        }
+        let client = &mut cluster.listeners.connection(1);
+        assert_eq!(run(client, "INCR other").await, "1");
+
+        // One round trip for each key would take more than half a second.
+        let started = Instant::now();
+        let script = "local n=0 while redis.call('get','k'..n) do n=redis.call('get','k'..n) end return n";
+        assert_eq!(run(client, &format!("EVAL {} 0", script.replace(' ', "\t"))).await, r#""300""#);
+        assert!(started.elapsed() < Duration::from_millis(200), "{:?}", started.elapsed());
+    });
+}
+
 #[test]
 fn pops_from_a_list_that_is_not_cached_load_many_pages_at_once() {
     simulate(21, 0.0, |simulation| async move {

@@ -1,6 +1,7 @@
 //! The storage of an atomic namespace: the draft at its sequencer, as one client may use it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -113,6 +114,10 @@ impl Storage for AllKeys {
 
     fn misses(&self) -> usize {
         self.store.misses()
+    }
+
+    fn time_in_earlier_runs(&self) -> Duration {
+        self.store.time_in_earlier_runs()
     }
 
     fn has_failed(&self) -> bool {

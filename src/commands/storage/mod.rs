@@ -4,6 +4,7 @@ mod all_keys;
 mod one_key;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 pub(super) use all_keys::AllKeys;
 pub(crate) use all_keys::TOO_MANY_KEYS;
@@ -60,6 +61,10 @@ pub(super) trait Storage: Clone + 'static {
 
     fn misses(&self) -> usize {
         0
+    }
+
+    fn time_in_earlier_runs(&self) -> Duration {
+        Duration::ZERO
     }
 
     fn has_failed(&self) -> bool {

@@ -6,6 +6,7 @@ use tokio::time::Instant;
 
 use crate::model::record;
 use crate::model::types::PartitionId;
+use crate::model::version::Siblings;
 use crate::replication::replica::acceptor::Ticket;
 use crate::replication::replica::{Replica, check_keyspace, storage_error};
 use crate::storage::{StorageKey, StoredValue};
@@ -81,6 +82,20 @@ impl Replica {
         let _span = tracing::debug_span!("storage_read", keys = 1);
         let fetched = self.to_fetched(key, stored, ticket, options).ok()?;
         self.check_still_readable(epoch).ok().map(|()| fetched)
+    }
+
+    /// Returns the probable state of a key at once, or `None` if the read would fail or wait. With `may_block`, the thread
+    /// waits for a local disk. The state may be outdated, and counts towards no quorum.
+    pub(crate) fn peek(&self, key: &StorageKey, may_block: bool) -> Option<Siblings> {
+        let stored = match self.engine.get_cached_for_update(key, false) {
+            None if may_block => self.engine.get_blocking(key)?,
+            cached => cached?,
+        };
+        match &stored.value {
+            None => Some(Siblings::new()),
+            Some(record) if stored.is_checked => record::decode_checked(record).ok(),
+            Some(record) => record::decode(self.locator.hash(), &key.key, record).ok(),
+        }
     }
 
     /// Reads and verifies records for another node. Returns one outcome per key.

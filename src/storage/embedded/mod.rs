@@ -211,6 +211,10 @@ impl Embedded {
         self.core.shared.read().header(storage_key.bucket, &storage_key.key)
     }
 
+    pub(super) fn get_blocking(&self, storage_key: &StorageKey) -> Option<StoredValue> {
+        self.core.get_many::<StoredValue>(std::slice::from_ref(storage_key)).ok()?.pop()
+    }
+
     pub(super) async fn get_many<T>(&self, storage_keys: &[StorageKey]) -> Result<Vec<T>, StoreError>
     where
         T: From<StoredValue> + Send + 'static,

@@ -393,6 +393,7 @@ impl Batch {
         let baseline = Baseline::of(&draft);
         drop(draft);
 
+        let started = Instant::now();
         let outcome = environment.execute(transaction, seed, has_blocked);
 
         let draft = &mut *environment.draft.lock();
@@ -421,7 +422,7 @@ impl Batch {
                 baseline.restore(draft);
                 match undone {
                     Attempt::Ran { .. } => self.work.completed += 1,
-                    Attempt::Paused(_) => draft.batch.transaction = state.for_next_run(),
+                    Attempt::Paused(_) => draft.batch.transaction = state.for_next_run(started.elapsed()),
                     Attempt::Blocks => {}
                 }
                 undone

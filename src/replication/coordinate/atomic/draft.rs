@@ -2,9 +2,11 @@
 //!
 //! A key is looked up in the changes of the batch, then in the register, and then among the cached records. The cache
 //! is valid for as long as no other sequencer changes the register, which the end of every batch verifies. This module
-//! performs no I/O. It records the keys that it lacks, and the sequencer loads them.
+//! records the keys that it lacks, and the sequencer loads them. Meanwhile, a command may continue with a [`Guesser`]'s
+//! value, so that one run finds all keys of a transaction, as a reconnaissance query does in Calvin.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -36,6 +38,15 @@ const STAMP_LEAD_MAX_MS: u64 = 60_000;
 const OVERWRITTEN_BYTES_MAX: usize = 2 * limits::ATOMIC_CHANGED_BYTES_MAX;
 /// The number of runs after which a transaction reads ahead. One command needs a run for each level of a collection.
 const RUNS_BEFORE_READ_AHEAD: usize = 8;
+/// The number of runs after which a transaction evidently follows a chain of keys, so that guesses may wait for the disk.
+const RUNS_BEFORE_DISK_GUESSES: usize = 2;
+
+/// A source of the states that keys probably have. A run that has used a guess is always undone, so a wrong guess costs
+/// only another run.
+pub(super) trait Guesser: std::fmt::Debug + Send {
+    /// Returns the probable state of a key. `guessed_bytes` is the size of the earlier guesses since the last load.
+    fn guess(&self, key: &[u8], guessed_bytes: usize, wants_disk: bool) -> Option<Entry>;
+}
 
 /// The shared handle through which commands use the state.
 #[derive(Debug, Default)]
@@ -62,6 +73,7 @@ pub(super) struct BatchState {
     /// The listed keys, once a transaction has needed any.
     listings: Option<Listings>,
     pub(super) needs: Needs,
+    pub(super) guesser: Option<Box<dyn Guesser>>,
     pub(super) transaction: TransactionState,
     /// The reason why the current transaction has failed.
     pub(super) failure: Option<Failure>,
@@ -87,6 +99,8 @@ impl BatchState {
 #[derive(Debug, Default)]
 pub(super) struct TransactionState {
     pub(super) earlier_runs: usize,
+    /// The total duration of the earlier runs.
+    earlier_time: Duration,
     readings: Vec<u64>,
     /// The number of readings that this run has used.
     readings_used: usize,
@@ -97,9 +111,17 @@ pub(super) struct TransactionState {
 }
 
 impl TransactionState {
-    /// Returns the state in which the transaction runs again.
-    pub(super) fn for_next_run(self) -> Self {
-        Self { earlier_runs: self.earlier_runs + 1, readings_used: 0, written_bytes: 0, sorted_bytes: 0, ..self }
+    /// Returns the state in which the transaction runs again, after a run that took `elapsed`.
+    pub(super) fn for_next_run(self, elapsed: Duration) -> Self {
+        let earlier_time = self.earlier_time + elapsed;
+        Self {
+            earlier_runs: self.earlier_runs + 1,
+            earlier_time,
+            readings_used: 0,
+            written_bytes: 0,
+            sorted_bytes: 0,
+            ..self
+        }
     }
 
     /// Returns the size that the changes of the batch may have. A sorted set stores each member in two leaves, and may
@@ -117,6 +139,8 @@ pub(super) struct Needs {
     pub(super) keys: Vec<Bytes>,
     /// The same keys as a set.
     requested: BTreeSet<Bytes>,
+    /// The guesses that were used for some of those keys.
+    guesses: Entries,
     /// Further keys to load if there is room.
     ahead: BTreeSet<Bytes>,
     /// The number of keys to list, by prefix and cursor.
@@ -325,25 +349,46 @@ impl DraftState {
 
     /// Returns the state of a key. A key that is not in memory appears to be absent, and counts as a miss.
     pub(super) fn entry(&mut self, key: &[u8]) -> Entry {
-        let now_ms = self.batch.now_ms;
-        match self.peek(key).cloned() {
-            // As in an ordinary namespace, expiry is a write, so that a sequencer whose clock is behind cannot see the
-            // value again. It is not undone, because even a failed transaction may reveal it.
-            Some(entry) if entry.expires_at.is_some_and(|at| at <= now_ms || entry.value.is_none()) => {
-                self.note_orphan(&entry, None);
-                let tombstone = self.stamped(Entry::default());
-                self.batch.changes.insert(Bytes::copy_from_slice(key), tombstone.clone());
-                tombstone
-            }
-            Some(entry) => entry,
-            None => {
-                let key = Bytes::copy_from_slice(key);
-                if self.batch.needs.requested.insert(key.clone()) {
-                    self.batch.needs.keys.push(key);
-                }
-                Entry::default()
-            }
+        self.find(key).unwrap_or_default()
+    }
+
+    /// Like [`Self::entry`], but a miss returns a guess if there is one.
+    fn entry_or_guess(&mut self, key: &[u8]) -> Entry {
+        if let Some(entry) = self.find(key) {
+            return entry;
         }
+        let BatchState { needs, guesser, transaction, now_ms, .. } = &mut self.batch;
+        if let Some(earlier) = needs.guesses.get(key) {
+            return earlier.clone();
+        }
+        let wants_disk = transaction.earlier_runs >= RUNS_BEFORE_DISK_GUESSES;
+        let guess = guesser.as_ref().and_then(|guesser| guesser.guess(key, needs.guesses.bytes(), wants_disk));
+        let Some(guess) = guess.filter(|guess| guess.value.is_some() && guess.expires_at.is_none_or(|at| *now_ms < at))
+        else {
+            return Entry::default();
+        };
+        needs.guesses.insert(Bytes::copy_from_slice(key), guess.clone());
+        guess
+    }
+
+    /// Returns the state of a key, or counts a miss.
+    fn find(&mut self, key: &[u8]) -> Option<Entry> {
+        let Some(entry) = self.peek(key).cloned() else {
+            let key = Bytes::copy_from_slice(key);
+            if self.batch.needs.requested.insert(key.clone()) {
+                self.batch.needs.keys.push(key);
+            }
+            return None;
+        };
+        // As in an ordinary namespace, expiry is a write, so that a sequencer whose clock is behind cannot see the value
+        // again. It is not undone, because even a failed transaction may reveal it.
+        if entry.expires_at.is_some_and(|at| at <= self.batch.now_ms || entry.value.is_none()) {
+            self.note_orphan(&entry, None);
+            let tombstone = self.stamped(Entry::default());
+            self.batch.changes.insert(Bytes::copy_from_slice(key), tombstone.clone());
+            return Some(tombstone);
+        }
+        Some(entry)
     }
 
     /// Returns the state that a key had before this batch, if it is in memory.
@@ -536,7 +581,7 @@ impl DraftState {
 
 impl PageSource for Draft {
     fn page(&self, key: &[u8]) -> Option<Bytes> {
-        self.lock().entry(key).value.map(|page| page.0)
+        self.lock().entry_or_guess(key).value.map(|page| page.0)
     }
 
     fn report_unusable_page(&self) {
@@ -597,7 +642,7 @@ impl Store for Draft {
         if let Some(reads) = &mut state.batch.reads {
             reads.push(Bytes::copy_from_slice(key));
         }
-        let Entry { value, expires_at, .. } = state.entry(key);
+        let Entry { value, expires_at, .. } = state.entry_or_guess(key);
         Some(LiveValue { value: value?.0, expires_at })
     }
 
@@ -615,6 +660,10 @@ impl Store for Draft {
 
     fn misses(&self) -> usize {
         self.lock().misses()
+    }
+
+    fn time_in_earlier_runs(&self) -> Duration {
+        self.lock().batch.transaction.earlier_time
     }
 
     fn has_failed(&self) -> bool {

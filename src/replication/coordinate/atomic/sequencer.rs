@@ -28,7 +28,7 @@ use crate::replication::coordinate::atomic::register::{self, Register};
 use crate::replication::coordinate::atomic::request::Request;
 use crate::replication::coordinate::atomic::space::{Space, SpaceMonitor};
 use crate::replication::coordinate::atomic::staging::StagedRecord;
-use crate::replication::coordinate::atomic::storage::{CONCURRENT_READS, Place, Storage};
+use crate::replication::coordinate::atomic::storage::{CONCURRENT_READS, LocalRecords, Place, Storage};
 use crate::replication::coordinate::atomic::{before_images, leases};
 use crate::replication::coordinate::{Coordinator, failover, policy};
 use crate::replication::limits;
@@ -440,7 +440,16 @@ impl Sequencer {
     }
 
     async fn run_transactions(&self, environment: &Environment, deadline: Instant) -> Result<Pause, ServeError> {
-        if !self.batch.lock().is_expensive(environment) {
+        let is_on_worker = self.batch.lock().is_expensive(environment);
+        {
+            // Most batches find all their keys without guesses, and would only read the local records twice.
+            let batch = &mut self.draft.lock().batch;
+            if is_on_worker || batch.loaded_bytes > 0 {
+                let Self { coordinator, place, .. } = self;
+                batch.guesser = Some(Box::new(LocalRecords::new(coordinator.clone(), place.clone(), is_on_worker)));
+            }
+        }
+        if !is_on_worker {
             return Ok(self.batch.lock().run(environment));
         }
         let batch = self.batch.clone();

@@ -19,6 +19,7 @@ use crate::model::version::{RequestId, Siblings};
 use crate::placement::quorum::{Quorum, SiteMajorities};
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
+use crate::replication::coordinate::atomic::draft::Guesser;
 use crate::replication::coordinate::atomic::listing::{self, Buckets};
 use crate::replication::coordinate::read_level::{ReadLevel, ReadMode};
 use crate::replication::coordinate::scope::{OwnedScope, StageTimings};
@@ -47,6 +48,9 @@ pub(super) const CONCURRENT_READS: usize = 128;
 const LISTED_KEYS_MIN: usize = 100;
 /// A listing ends with the bucket in which its keys reach this size.
 const LISTED_BYTES: usize = 4 * 1024 * 1024;
+/// The size at which the guesses between two loads end, on a network thread and on a worker thread.
+const GUESSED_BYTES: usize = 1024 * 1024;
+const GUESSED_BYTES_ON_WORKER: usize = 16 * 1024 * 1024;
 /// Stands for the request of a change that no native client has sent.
 const NO_REQUEST: RequestId = RequestId { client: 0, sequence: 0 };
 
@@ -295,6 +299,37 @@ impl Storage {
             });
         }
         Ok(())
+    }
+}
+
+/// Guesses the states of keys from this node's replica, which is rarely behind the majority.
+pub(super) struct LocalRecords {
+    coordinator: Arc<Coordinator>,
+    place: Arc<Place>,
+    /// Whether the transactions run on a worker thread, which may wait for the disk.
+    is_on_worker: bool,
+}
+
+impl LocalRecords {
+    pub(super) fn new(coordinator: Arc<Coordinator>, place: Arc<Place>, is_on_worker: bool) -> Self {
+        Self { coordinator, place, is_on_worker }
+    }
+}
+
+impl std::fmt::Debug for LocalRecords {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LocalRecords").field("keyspace", &self.place.keyspace).finish_non_exhaustive()
+    }
+}
+
+impl Guesser for LocalRecords {
+    fn guess(&self, key: &[u8], guessed_bytes: usize, wants_disk: bool) -> Option<Entry> {
+        let limit = if self.is_on_worker { GUESSED_BYTES_ON_WORKER } else { GUESSED_BYTES };
+        if guessed_bytes >= Knob::TransactionSize.size(limit) {
+            return None;
+        }
+        let storage_key = self.coordinator.locator.locate(&self.place.keyspace, key).storage_key;
+        Some(entry_of(&self.coordinator.replica.peek(&storage_key, wants_disk && self.is_on_worker)?))
     }
 }
 
