@@ -222,8 +222,11 @@ impl<S: Storage> Keys for Executor<S> {
 
     fn clear(&mut self) -> Result<(), CommandError> {
         self.authorize(Permission::Delete, b"")?;
-        for key in self.list(b"")? {
-            self.storage.put(&key, KeyState::default());
+        self.authorize(Permission::Scan, b"")?;
+        if !self.storage.delete_all() {
+            for key in self.storage.list(b"")? {
+                self.storage.put(&key, KeyState::default());
+            }
         }
         Ok(())
     }

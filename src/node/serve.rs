@@ -493,14 +493,18 @@ impl Serve {
     async fn scan(&self, mut scan: ScanRequest, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
         let namespace = scan.namespace.clone();
         let is_atomic = self.0.view().is_atomic(&namespace);
+        let mut flushed = None;
         if is_atomic {
             scan.r = None;
-            self.0.atomic.flush(&namespace, scope.deadline).await?;
+            flushed = Some(self.0.atomic.prepare_scan(&namespace, scope.deadline).await?);
         }
         let span = tracing::debug_span!("coordinate_scan", limit = scan.limit);
         let coordinator = &self.0.coordinator;
-        let page =
+        let mut page =
             Box::pin(coordinate::scan(coordinator, scan, coordinator.env.wall_ms(), scope).instrument(span)).await?;
+        if let Some(flushed) = flushed {
+            flushed.remove_from(&mut page);
+        }
         if is_atomic && page.next.is_none() {
             // The scan must not appear complete if a restore has begun to delete keys meanwhile.
             self.0.atomic.flush(&namespace, scope.deadline).await?;

@@ -163,7 +163,8 @@ pub enum Transaction {
     Get(Blob),
     /// Writes a key for a native client.
     Put(Blob, Box<Write>),
-    /// Completes when all earlier changes are stored as records, so that a scan finds them.
+    /// Completes when all earlier changes are stored as records, so that a scan finds them. Returns the
+    /// [number of a `FLUSHDB`](RegisterHeader::flush_number) if the scan must omit its keys.
     Flush,
     /// Frees some pages of the collection with this root key if it was deleted, and otherwise works off a part of its
     /// backlog. Given the key of any other page, frees that page if no root covers it.
@@ -186,9 +187,9 @@ pub enum Transaction {
     Load(u64, LoadStep),
     /// Like `Flush`, for the restore with this lease. Returns the prefix of the keys to delete, unless none are left.
     StartClearing(u64),
-    /// Deletes records that a restore replaces.
+    /// Deletes records that a restore replaces, or that a `FLUSHDB` has left.
     Clear {
-        /// The number of the restore's lease.
+        /// The number of the lease.
         lease: u64,
         /// The keys of the records.
         keys: Vec<Blob>,
@@ -456,6 +457,16 @@ impl RegisterHeader {
             LeaseState::Restoring(restore) => Some((lease, restore)),
             _ => None,
         })
+    }
+
+    /// Returns the number of the `FLUSHDB` whose keys may still have records.
+    pub fn flush_number(&self) -> Option<u64> {
+        self.leases.iter().find(|lease| lease.state == LeaseState::Flushing).map(|lease| lease.number)
+    }
+
+    /// Checks whether a `FLUSHDB` has deleted the value that the change with this number has given to a key.
+    pub fn has_flushed(&self, key: &[u8], version: u64) -> bool {
+        self.flush_number().is_some_and(|number| version < number && !internal_key::is_internal(key))
     }
 
     /// Returns the error for a register that cannot be decoded.

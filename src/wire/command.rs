@@ -115,6 +115,11 @@ pub trait Store: PageSource {
     /// Returns about `count` of the live keys that start with a prefix. A scan starts and ends with the cursor 0.
     fn scan(&self, prefix: &[u8], cursor: u64, count: usize) -> KeyPage;
 
+    /// Deletes all keys without listing them. Returns false, and does nothing, if the caller must delete each key.
+    fn delete_all(&self) -> bool {
+        false
+    }
+
     /// Returns the number of misses in this run. Missing the same key again need not count.
     fn misses(&self) -> usize;
 

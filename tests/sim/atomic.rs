@@ -202,6 +202,46 @@ fn transaction_lists_more_keys_than_a_single_command() {
     });
 }
 
+// The sequencer may crash before it has deleted the records.
+#[test]
+fn flushdb_of_many_keys_is_one_change() {
+    for victim in [None, Some(1), Some(2), Some(3)] {
+        simulate(24, 0.0, move |simulation| async move {
+            Knob::ListingSize.shrink(1_000);
+            let mut cluster = start_on_disks(simulation).await;
+            let client = &mut cluster.listeners.connection(1);
+            fill(client, "MSET", "k{} v", 200).await;
+            fill(client, "RPUSH l", "m{}", 2_000).await;
+            let aborted = "EVAL redis.call('flushdb')string.rep('x',1e9) 0";
+            assert!(run(client, aborted).await.contains("memory limit"));
+            assert_eq!(run(client, "EXISTS k0 l").await, "2");
+
+            let watcher = &mut cluster.listeners.connection(1);
+            assert_eq!(run(watcher, "WATCH k1").await, "OK");
+            let flush = "MULTI; SET before v; FLUSHDB; SET k0 new; EXISTS before k1 l; DBSIZE; EXEC";
+            assert_eq!(run(client, flush).await, "[OK OK OK 0 1]");
+            assert!(stored(&cluster, 1, |key| key.starts_with(b"k")).await > 100, "the records are deleted later");
+            if let Some(victim) = victim {
+                cluster.crash(victim);
+                cluster.restart_node(victim).await;
+            } else {
+                assert_eq!(run(watcher, "MULTI; GET k1; EXEC").await, "nil");
+            }
+
+            let node = victim.map_or(1, |victim| victim % 3 + 1);
+            let client = &mut cluster.listeners.connection(node);
+            for _ in 0..2 {
+                assert_eq!(run(client, "SCAN 0 COUNT 1000 MATCH k1*").await, r#"["0" []]"#);
+                let reply = run(client, "MULTI; MGET k0 k199 before; KEYS *; DBSIZE; EXEC").await;
+                assert_eq!(reply, r#"[["new" nil nil] ["k0"] 1]"#);
+                sleep(Duration::from_secs(130)).await;
+            }
+            assert_eq!(stored(&cluster, node, |key| is_page(key) || InternalKey::of(key).is_none()).await, 1);
+            cluster.client(1).await.backup(0, &BackupRequest::StartSnapshot(Namespace::default())).await.unwrap();
+        });
+    }
+}
+
 #[test]
 fn scan_in_a_script_has_a_cursor() {
     simulate(22, 0.0, |simulation| async move {

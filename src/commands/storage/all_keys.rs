@@ -112,6 +112,10 @@ impl Storage for AllKeys {
         None
     }
 
+    fn delete_all(&mut self) -> bool {
+        self.store.delete_all()
+    }
+
     fn misses(&self) -> usize {
         self.store.misses()
     }

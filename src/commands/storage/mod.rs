@@ -59,6 +59,10 @@ pub(super) trait Storage: Clone + 'static {
 
     // The other methods matter only if keys are loaded on demand. `wire::command::Store` describes them.
 
+    fn delete_all(&mut self) -> bool {
+        false
+    }
+
     fn misses(&self) -> usize {
         0
     }

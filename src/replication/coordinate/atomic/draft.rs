@@ -28,6 +28,7 @@ use crate::wire::atomic::{Entry, RegisterHeader};
 use crate::wire::blob::Blob;
 use crate::wire::command::{KeyPage, LiveValue, Store};
 use crate::wire::error::ServeError;
+use crate::wire::load::{Lease, LeaseState};
 
 /// The size of each of the cache's two generations between batches.
 const CACHE_GENERATION_BYTES: usize = 4 * 1024 * 1024;
@@ -40,6 +41,9 @@ const OVERWRITTEN_BYTES_MAX: usize = 2 * limits::ATOMIC_CHANGED_BYTES_MAX;
 const RUNS_BEFORE_READ_AHEAD: usize = 8;
 /// The number of runs after which a transaction evidently follows a chain of keys, so that guesses may wait for the disk.
 const RUNS_BEFORE_DISK_GUESSES: usize = 2;
+/// The number and the size of the keys up to which `FLUSHDB` deletes their records itself.
+const FLUSHED_KEYS_MAX: usize = 2_000;
+const FLUSHED_BYTES_MAX: usize = 1024 * 1024;
 
 /// A source of the states that keys probably have. A run that has used a guess is always undone, so a wrong guess costs
 /// only another run.
@@ -72,6 +76,8 @@ pub(super) struct BatchState {
     undo: Vec<Undo>,
     /// The listed keys, once a transaction has needed any.
     listings: Option<Listings>,
+    /// Whether all members can read a register with leases, once a transaction has needed to know.
+    pub(super) is_upgraded: Option<bool>,
     pub(super) needs: Needs,
     pub(super) guesser: Option<Box<dyn Guesser>>,
     pub(super) transaction: TransactionState,
@@ -80,7 +86,8 @@ pub(super) struct BatchState {
     /// The size of the records that were loaded for this batch.
     pub(super) loaded_bytes: usize,
     pub(super) memory: BatchMemory,
-    /// The root keys of the collections that this batch may have deleted or left with a backlog.
+    /// The root keys of the collections that this batch may have deleted or left with a backlog, and the register's key
+    /// after a `FLUSHDB` that has left records.
     pub(super) orphans: BTreeSet<Bytes>,
     /// Whether every member can read a collection with a backlog.
     pub(super) may_defer_removals: bool,
@@ -147,12 +154,14 @@ pub(super) struct Needs {
     pub(super) listings: BTreeMap<(Bytes, u64), usize>,
     /// Whether the register's changes must be stored as records.
     pub(super) flush: bool,
+    /// Whether [`BatchState::is_upgraded`] must be set.
+    pub(super) members: bool,
 }
 
 impl Needs {
     /// Returns the number of distinct things that were missed.
     fn count(&self) -> usize {
-        self.keys.len() + self.listings.len() + usize::from(self.flush)
+        self.keys.len() + self.listings.len() + usize::from(self.flush) + usize::from(self.members)
     }
 
     /// Returns the keys to load, followed by those that may be needed later.
@@ -198,7 +207,8 @@ impl From<Failure> for ServeError {
     }
 }
 
-/// The information that undoes one write.
+/// The information that undoes one write. For the register's key, the version of `previous` is the earlier
+/// [`RegisterHeader::flush_number`].
 #[derive(Debug)]
 struct Undo {
     key: Bytes,
@@ -315,6 +325,8 @@ impl DraftState {
         self.batch.loaded_bytes += size;
         self.cache(&key, &entry);
         if is_inherited {
+            // The new number must not bring back a key that a `FLUSHDB` has deleted.
+            let entry = if self.batch.header.has_flushed(&key, 0) { Entry::default() } else { entry };
             self.write(key, entry, Growth::default());
             self.batch.undo.clear();
         }
@@ -357,16 +369,13 @@ impl DraftState {
         if let Some(entry) = self.find(key) {
             return entry;
         }
-        let BatchState { needs, guesser, transaction, now_ms, .. } = &mut self.batch;
+        let BatchState { needs, guesser, transaction, header, now_ms, .. } = &mut self.batch;
         if let Some(earlier) = needs.guesses.get(key) {
             return earlier.clone();
         }
         let wants_disk = transaction.earlier_runs >= RUNS_BEFORE_DISK_GUESSES;
         let guess = guesser.as_ref().and_then(|guesser| guesser.guess(key, needs.guesses.bytes(), wants_disk));
-        let Some(guess) = guess.filter(|guess| guess.value.is_some() && guess.expires_at.is_none_or(|at| *now_ms < at))
-        else {
-            return Entry::default();
-        };
+        let Some(guess) = guess.filter(|guess| is_live(key, guess, header, *now_ms)) else { return Entry::default() };
         needs.guesses.insert(Bytes::copy_from_slice(key), guess.clone());
         guess
     }
@@ -381,12 +390,18 @@ impl DraftState {
             return None;
         };
         // As in an ordinary namespace, expiry is a write, so that a sequencer whose clock is behind cannot see the value
-        // again. It is not undone, because even a failed transaction may reveal it.
-        if entry.expires_at.is_some_and(|at| at <= self.batch.now_ms || entry.value.is_none()) {
+        // again. It is not undone, because even a failed transaction may reveal it. A key that an earlier batch has
+        // flushed is deleted in the same way, so that its version does not change later.
+        let is_expired = entry.expires_at.is_some_and(|at| at <= self.batch.now_ms || entry.value.is_none());
+        if is_expired || entry.value.is_some() && self.register.header.has_flushed(key, entry.version) {
             self.note_orphan(&entry, None);
             let tombstone = self.stamped(Entry::default());
             self.batch.changes.insert(Bytes::copy_from_slice(key), tombstone.clone());
             return Some(tombstone);
+        }
+        // A `FLUSHDB` of this batch can still be undone.
+        if entry.value.is_some() && self.batch.header.has_flushed(key, entry.version) {
+            return Some(Entry { version: self.batch.header.flush_number().unwrap_or_default(), ..Entry::default() });
         }
         Some(entry)
     }
@@ -396,27 +411,71 @@ impl DraftState {
         self.register.unapplied.get(key).or_else(|| self.recent.get(key)).or_else(|| self.older.get(key))
     }
 
-    /// Returns one step of a scan. If its first keys are not in memory, the scan appears to end, which counts as a miss.
-    fn scan(&mut self, prefix: &[u8], cursor: u64, count: usize) -> KeyPage {
-        let BatchState { listings, changes, needs, now_ms, .. } = &mut self.batch;
-        let is_live = |entry: &Entry| entry.value.is_some() && entry.expires_at.is_none_or(|at| *now_ms < at);
+    /// Returns one step of a scan, or counts a miss.
+    fn scan(&mut self, prefix: &[u8], cursor: u64, count: usize) -> Option<KeyPage> {
+        let BatchState { listings, changes, needs, header, now_ms, .. } = &mut self.batch;
+        let is_live = |key: &[u8]| changes.get(key).is_some_and(|entry| is_live(key, entry, header, *now_ms));
+        if header.flush_number().is_some_and(|number| number > self.register.header.number) {
+            // This batch has deleted all earlier keys.
+            let written = changes.iter().map(|(key, _)| key).filter(|key| key.starts_with(prefix));
+            let keys = written.filter(|key| !internal_key::is_internal(key) && is_live(key)).cloned().collect();
+            return Some(KeyPage { keys, next: 0 });
+        }
         if let Some(page) = listings.as_ref().and_then(|it| it.scan(prefix, cursor, count, changes, &is_live)) {
-            return page;
+            return Some(page);
         }
         // Each load doubles the listing, so a script that completes a scan in small steps runs only a few times.
         let count = count.max(listings.as_ref().map_or(0, |listings| listings.loaded(prefix)));
         let wanted = needs.listings.entry((Bytes::copy_from_slice(prefix), cursor)).or_default();
         *wanted = count.max(*wanted);
-        KeyPage::default()
+        None
     }
 
     /// Checks whether a key with this prefix exists. This may count as a miss.
     pub(super) fn has_keys(&mut self, prefix: &[u8]) -> bool {
-        let mut page = self.scan(prefix, 0, 1);
-        while page.keys.is_empty() && page.next != 0 {
-            page = self.scan(prefix, page.next, 1);
+        let mut cursor = 0;
+        loop {
+            let page = self.scan(prefix, cursor, 1).unwrap_or_default();
+            cursor = page.next;
+            if !page.keys.is_empty() || cursor == 0 {
+                return !page.keys.is_empty();
+            }
         }
-        !page.keys.is_empty()
+    }
+
+    /// Deletes all keys by adding a lease, or counts a miss. Returns false if the caller must delete each key instead,
+    /// because there are only a few, or because some member would not know the lease.
+    fn delete_all(&mut self) -> bool {
+        let previous = self.batch.header.flush_number();
+        if previous.is_none() {
+            let keys_max = Knob::ListingSize.size(FLUSHED_KEYS_MAX);
+            let Some(page) = self.scan(b"", 0, keys_max + 1) else { return true };
+            let bytes: usize = page.keys.iter().map(|key| register::size(key, &Entry::default())).sum();
+            if page.next == 0 && page.keys.len() <= keys_max && bytes <= Knob::TransactionSize.size(FLUSHED_BYTES_MAX) {
+                return false;
+            }
+            self.batch.needs.members = self.batch.is_upgraded.is_none();
+            if self.batch.is_upgraded == Some(false) {
+                return false;
+            }
+        }
+
+        let number = self.next_number();
+        self.set_flush_number(Some(number));
+        let key = InternalKey::Register.key(&[]);
+        self.push_undo(key.clone(), previous.map(|version| Entry { version, ..Entry::default() }), Growth::default());
+        self.batch.orphans.insert(key);
+        true
+    }
+
+    fn set_flush_number(&mut self, number: Option<u64>) {
+        let leases = &mut self.batch.header.leases;
+        leases.retain(|lease| lease.state != LeaseState::Flushing);
+        if let Some(number) = number {
+            // Undoing a `FLUSHDB` must restore an equal header.
+            let index = leases.partition_point(|lease| lease.number < number);
+            leases.insert(index, Lease { number, active_ms: 0, state: LeaseState::Flushing });
+        }
     }
 
     /// Counts a miss unless all earlier changes are stored as records.
@@ -516,6 +575,9 @@ impl DraftState {
     pub(super) fn roll_back(&mut self, savepoint: usize) {
         for Undo { key, previous, .. } in self.batch.undo.split_off(savepoint).into_iter().rev() {
             match previous {
+                _ if InternalKey::of(&key) == Some(InternalKey::Register) => {
+                    self.set_flush_number(previous.map(|previous| previous.version));
+                }
                 Some(previous) => drop(self.batch.changes.insert(key, previous)),
                 None => drop(self.batch.changes.remove(&key)),
             }
@@ -563,9 +625,11 @@ impl DraftState {
         }
     }
 
-    /// Returns the quota that applies to writes. A restore is exempt, and no client can write while it lasts.
+    /// Returns the quota that applies to writes. A restore is exempt, and no client can write while it lasts. After a
+    /// `FLUSHDB`, the usage includes the deleted keys until their records are gone.
     fn quota(&self) -> Option<&QuotaCheck> {
-        self.batch.quota.as_ref().filter(|_| self.batch.header.restore().is_none())
+        let header = &self.batch.header;
+        self.batch.quota.as_ref().filter(|_| header.restore().is_none() && header.flush_number().is_none())
     }
 
     /// Checks that the namespace has room for the writes since a savepoint.
@@ -577,6 +641,10 @@ impl DraftState {
         let total = |own: i64, earlier: i64| if own > 0 { u64::try_from(own + earlier).unwrap_or(0) } else { 0 };
         quota.admit_growth(total(own.keys, earlier.keys), total(own.bytes, earlier.bytes))
     }
+}
+
+fn is_live(key: &[u8], entry: &Entry, header: &RegisterHeader, now_ms: u64) -> bool {
+    entry.value.is_some() && entry.expires_at.is_none_or(|at| now_ms < at) && !header.has_flushed(key, entry.version)
 }
 
 impl PageSource for Draft {
@@ -655,7 +723,11 @@ impl Store for Draft {
     }
 
     fn scan(&self, prefix: &[u8], cursor: u64, count: usize) -> KeyPage {
-        self.lock().scan(prefix, cursor, count)
+        self.lock().scan(prefix, cursor, count).unwrap_or_default()
+    }
+
+    fn delete_all(&self) -> bool {
+        self.lock().delete_all()
     }
 
     fn misses(&self) -> usize {
@@ -750,6 +822,35 @@ mod tests {
         state.begin(999, None, false);
         assert_eq!(state.entry(b"k").value, None);
         assert_eq!(state.misses(), 0);
+    }
+
+    #[test]
+    fn flush_of_many_keys_can_be_undone() {
+        let mut state = DraftState::default();
+        let put = |state: &mut DraftState, key: &'static str| {
+            state.put(key.into(), Some(LiveValue { value: "v".into(), expires_at: None }), None)
+        };
+        state.begin(1_000, None, false);
+        let number = state.next_number();
+        state.set_flush_number(Some(number));
+        put(&mut state, "old");
+        state.commit();
+
+        state.begin(2_000, None, false);
+        assert!(state.delete_all());
+        put(&mut state, "new");
+        assert_eq!(state.entry(b"old").value, None);
+        assert_eq!(state.scan(b"", 0, 10).unwrap().keys, ["new"]);
+        state.roll_back(0);
+        assert!(state.entry(b"old").value.is_some() && !state.is_changed());
+    }
+
+    #[test]
+    fn flush_deletes_keys_from_before_the_conversion() {
+        let mut state = DraftState::default();
+        state.set_flush_number(Some(1));
+        state.load("k".into(), Entry { value: Some(Blob::copy(b"v")), ..Entry::default() }, true);
+        assert_eq!(state.batch.changes.get(b"k").unwrap().value, None);
     }
 
     #[test]

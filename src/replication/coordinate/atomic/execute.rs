@@ -11,7 +11,7 @@ use crate::model::internal_key::{self, InternalKey, PageSource};
 use crate::model::types::Condition;
 use crate::model::version::Actor;
 use crate::replication::coordinate::atomic::draft::Draft;
-use crate::replication::coordinate::atomic::{before_images, leases};
+use crate::replication::coordinate::atomic::{before_images, flushing, leases};
 use crate::replication::limits;
 use crate::wire::atomic::{Entry, Outcome, Output, Snapshot, Transaction, check_key};
 use crate::wire::blob::Blob;
@@ -66,8 +66,9 @@ impl Environment {
             Transaction::Get(key) => self.get(key),
             Transaction::Put(key, write) => self.put(key, write),
             Transaction::Flush => {
-                self.draft.lock().require_flush();
-                Ok(Output::Done)
+                let draft = &mut *self.draft.lock();
+                draft.require_flush();
+                Ok(draft.register.header.flush_number().map_or(Output::Done, Output::Number))
             }
             Transaction::Wait(_) => Err(ServeError::Invalid("a step of a wait needs its own bundle".to_owned())),
             Transaction::FreePages(key) => self.free_pages(key),
@@ -105,7 +106,12 @@ impl Environment {
             Transaction::Load(lease, step) => leases::step(&mut self.draft.lock(), *lease, step).map(|()| Output::Done),
             Transaction::StartClearing(lease) => leases::start_clearing(&mut self.draft.lock(), *lease),
             Transaction::Clear { lease, keys, is_last } => {
-                leases::clear(&mut self.draft.lock(), *lease, keys, *is_last)
+                let draft = &mut *self.draft.lock();
+                if draft.register.header.flush_number() == Some(*lease) {
+                    flushing::clear(draft, *lease, keys, *is_last)
+                } else {
+                    leases::clear(draft, *lease, keys, *is_last)
+                }
             }
             Transaction::Restore(key, value, expires_at) => {
                 let draft = &mut *self.draft.lock();
@@ -277,6 +283,9 @@ impl Environment {
     fn start_snapshot(&self) -> Outcome {
         let draft = &mut *self.draft.lock();
         leases::check_unlocked(&draft.batch.header)?;
+        if draft.batch.header.flush_number().is_some() {
+            return Err(flushing::in_progress());
+        }
         if draft.batch.header.snapshots.len() >= limits::ATOMIC_SNAPSHOTS_MAX {
             return Err(ServeError::Limit(format!(
                 "the namespace is at its limit of {} concurrent backups and exports",

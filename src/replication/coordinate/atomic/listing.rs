@@ -10,7 +10,6 @@ use bytes::Bytes;
 use crate::model::keyspace::Keyspace;
 use crate::replication::coordinate::atomic::register::Entries;
 use crate::replication::replica::locator::KeyLocator;
-use crate::wire::atomic::Entry;
 use crate::wire::command::KeyPage;
 
 /// The keys of some buckets, by the number of the bucket. An empty bucket has an entry too.
@@ -46,14 +45,14 @@ impl Listings {
     }
 
     /// Returns the keys of the buckets from `cursor` on, with `changes` on top. Stops once it has `count` keys, or at a
-    /// bucket that is not loaded. Returns `None` if the first bucket is not loaded.
+    /// bucket that is not loaded. Returns `None` if the first bucket is not loaded. `is_live` judges the changed keys.
     pub(super) fn scan(
         &self,
         prefix: &[u8],
         cursor: u64,
         count: usize,
         changes: &Entries,
-        is_live: &dyn Fn(&Entry) -> bool,
+        is_live: &dyn Fn(&[u8]) -> bool,
     ) -> Option<KeyPage> {
         let buckets = self.stored.get(prefix)?;
         let first = first_bucket(&self.locator, cursor);
@@ -64,9 +63,7 @@ impl Listings {
             };
             keys.extend(stored.iter().filter(|key| changes.get(key).is_none()).cloned());
             let written = self.written.range((bucket, Bytes::new())..(bucket + 1, Bytes::new())).map(|(_, key)| key);
-            keys.extend(
-                written.filter(|key| key.starts_with(prefix) && changes.get(key).is_some_and(is_live)).cloned(),
-            );
+            keys.extend(written.filter(|key| key.starts_with(prefix) && is_live(key)).cloned());
         }
         Some(KeyPage { keys, next: 0 })
     }

@@ -15,6 +15,7 @@
 //! [`native`], [`backup`] and [`load`] turn other requests into transactions. [`before_images`] keeps the old values that
 //! backups read, and [`leases`] has the steps of restores and imports. [`space`] protects owners that are full,
 //! [`eviction`] shrinks caches, [`memory`] reserves the memory of a batch, and [`sweep`] deletes unused internal records.
+//! [`flushing`] completes a `FLUSHDB` of many keys.
 
 mod backup;
 mod batch;
@@ -24,6 +25,7 @@ mod delivery;
 mod draft;
 mod eviction;
 mod execute;
+mod flushing;
 mod leases;
 mod listing;
 mod load;

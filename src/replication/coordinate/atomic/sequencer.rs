@@ -22,6 +22,7 @@ use crate::replication::coordinate::atomic::batch::{Batch, Pause};
 use crate::replication::coordinate::atomic::deferral::{LargeBatch, Stager};
 use crate::replication::coordinate::atomic::draft::{Draft, DraftState};
 use crate::replication::coordinate::atomic::execute::Environment;
+use crate::replication::coordinate::atomic::flushing::Flushed;
 use crate::replication::coordinate::atomic::memory::BatchMemory;
 use crate::replication::coordinate::atomic::progress::Progress;
 use crate::replication::coordinate::atomic::register::{self, Register};
@@ -37,6 +38,7 @@ use crate::replication::replica::quota::QuotaCheck;
 use crate::replication::replica::stopped_midway;
 use crate::wire::atomic::{Entry, RegisterHeader};
 use crate::wire::error::ServeError;
+use crate::wire::load::outdated_members;
 use crate::wire::rpc::KeyContext;
 
 /// The register's changes are stored as records once they have this size, or after [`APPLY_DELAY`]. Until then, every
@@ -463,14 +465,19 @@ impl Sequencer {
         let mut needs = std::mem::take(&mut self.draft.lock().batch.needs);
         let keys = needs.take_keys();
         debug_assert!(required <= keys.len(), "looking ahead only adds keys");
+        if needs.members {
+            let report = self.coordinator.gossip.report().await?;
+            self.draft.lock().batch.is_upgraded = Some(outdated_members(&report, storage.view.layout()).is_empty());
+        }
         // A scan reads only records, so it would miss the changes in the register.
         if needs.flush || !needs.listings.is_empty() {
             self.flush(storage).await?;
         }
         // A listing at a later time would omit keys that the batch's transactions can still read.
         let now_ms = self.draft.lock().batch.now_ms;
+        let flushed = Flushed { number: self.draft.lock().register.header.flush_number() };
         for ((prefix, cursor), count) in needs.listings {
-            let buckets = storage.list(&prefix, cursor, count, now_ms).await?;
+            let buckets = storage.list(&prefix, cursor, count, now_ms, flushed).await?;
             let mut draft = self.draft.lock();
             draft.load_listing(self.coordinator.locator, &self.place.keyspace, prefix, buckets);
             if draft.batch.loaded_bytes > Knob::TransactionSize.size(limits::ATOMIC_LOADED_BYTES_MAX) {

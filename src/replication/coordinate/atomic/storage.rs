@@ -20,6 +20,7 @@ use crate::placement::quorum::{Quorum, SiteMajorities};
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::atomic::draft::Guesser;
+use crate::replication::coordinate::atomic::flushing::Flushed;
 use crate::replication::coordinate::atomic::listing::{self, Buckets};
 use crate::replication::coordinate::read_level::{ReadLevel, ReadMode};
 use crate::replication::coordinate::scope::{OwnedScope, StageTimings};
@@ -36,7 +37,7 @@ use crate::wire::atomic::{Entry, StagedRequest, StagedStep};
 use crate::wire::blob::Blob;
 use crate::wire::consensus::{Applied, Operation, Submission, Write};
 use crate::wire::error::ServeError;
-use crate::wire::rpc::{KeyContext, ReplicaWrite, Reply, Request, ScanCursor, ScanRequest, Verb};
+use crate::wire::rpc::{KeyContext, ReplicaWrite, Reply, Request, ScanCursor, ScanReply, ScanRequest, Verb};
 
 /// The number of records in one message to an owner.
 const MESSAGE_RECORDS: usize = limits::STORE_BATCH_MAX;
@@ -181,6 +182,25 @@ impl Storage {
         self.read(&storage_key, ReadLevel { needed: self.majority()?[0], mode: ReadMode::Plain }).await
     }
 
+    /// Reads one page of the keys that start with `prefix` and are live at `now_ms` from a majority.
+    pub(super) async fn scan_keys(
+        &self,
+        prefix: &[u8],
+        cursor: Option<ScanCursor>,
+        limit: usize,
+        now_ms: u64,
+    ) -> Result<ScanReply, ServeError> {
+        let request = ScanRequest {
+            namespace: self.place.namespace.clone(),
+            prefix: Blob::copy(prefix),
+            cursor,
+            limit: u32::try_from(limit).unwrap_or(u32::MAX),
+            r: Some(Consistency::Quorum),
+            keys_only: true,
+        };
+        Box::pin(scan::scan(&self.coordinator, request, now_ms, self.scope.borrow())).await.map_err(unapplied)
+    }
+
     /// Lists the keys that start with `prefix` and are live at `now_ms`, in whole buckets from `cursor` on. Stops once it
     /// has `count` keys, or has reached the limits of one listing.
     pub(super) async fn list(
@@ -189,6 +209,7 @@ impl Storage {
         cursor: u64,
         count: usize,
         now_ms: u64,
+        flushed: Flushed,
     ) -> Result<Buckets, ServeError> {
         let Self { coordinator, place, .. } = self;
         let locator = &coordinator.locator;
@@ -201,16 +222,8 @@ impl Storage {
         let end = loop {
             // Beyond `count`, the pages grow so that the rest of a large bucket needs few requests.
             let limit = count.saturating_sub(found).max(found).max(Knob::ListingSize.size(LISTED_KEYS_MIN));
-            let request = ScanRequest {
-                namespace: place.namespace.clone(),
-                prefix: Blob(prefix.clone()),
-                cursor,
-                limit: u32::try_from(limit).unwrap_or(u32::MAX),
-                r: Some(Consistency::Quorum),
-                keys_only: true,
-            };
-            let page =
-                Box::pin(scan::scan(coordinator, request, now_ms, self.scope.borrow())).await.map_err(unapplied)?;
+            let mut page = self.scan_keys(prefix, cursor, limit, now_ms).await?;
+            flushed.remove_from(&mut page);
             for (Blob(key), _) in page.items {
                 found += 1;
                 bytes += key.len();

@@ -111,7 +111,11 @@ impl Progress {
 /// Frees the pages of the collections that this node's sequencers have deleted.
 pub(super) async fn free_orphans(atomic: Arc<AtomicNamespaces>, mut orphans: Orphans) {
     while let Some((place, root_key)) = wait_idle(orphans.recv()).await {
-        let mut result = free_pages(&atomic, &place.namespace, root_key).await;
+        let mut result = if InternalKey::of(&root_key) == Some(InternalKey::Register) {
+            atomic.clear_flushed(&place).await
+        } else {
+            free_pages(&atomic, &place.namespace, root_key).await
+        };
         if result.is_ok() && orphans.is_empty() {
             result = atomic.flush(&place.namespace, Instant::now() + STEP_TIMEOUT).await;
         }
@@ -207,6 +211,9 @@ async fn sweep(atomic: &Arc<AtomicNamespaces>, place: &Place, progress: &mut Pro
 
     // This also stores the changes that a failed sequencer has left in the register. It fails during a restore.
     atomic.flush(&place.namespace, Instant::now() + STEP_TIMEOUT).await?;
+    if flushed.flush_number().is_some() {
+        atomic.clear_flushed(place).await?;
+    }
     // The flush may store old changes again, which must not cause another sweep. After the barrier, the replica has all
     // counted writes. Any write that the parts could miss therefore changes the counts.
     let Some(writes) = write_counts() else { return Ok(()) };

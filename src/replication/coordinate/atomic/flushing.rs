@@ -1,0 +1,105 @@
+//! Deletes the records that a `FLUSHDB` of many keys has left.
+//!
+//! Such a command only adds a lease to the register. While the lease exists, every key with a lower change number is
+//! absent, so the namespace is empty at once. A node then deletes those keys in steps, and the last step ends the lease.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::common::env::pause;
+use crate::model::types::Namespace;
+use crate::model::version::Actor;
+use crate::replication::coordinate::atomic::draft::DraftState;
+use crate::replication::coordinate::atomic::sessions::AtomicNamespaces;
+use crate::replication::coordinate::atomic::storage::{Place, Storage};
+use crate::replication::limits;
+use crate::wire::atomic::{Outcome, Output, Transaction};
+use crate::wire::blob::Blob;
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{KeyRead, ScanReply};
+
+/// The timeout of one step.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The keys that a `FLUSHDB` has deleted, but whose records may still exist.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Flushed {
+    /// The number of the lease, if there is one.
+    pub(super) number: Option<u64>,
+}
+
+impl Flushed {
+    fn includes(self, found: &KeyRead) -> bool {
+        self.number.is_some_and(|number| found.context.context.count(Actor::ATOMIC) < number)
+    }
+
+    /// Removes these keys from a page of a scan.
+    pub(crate) fn remove_from(self, page: &mut ScanReply) {
+        page.items.retain(|(_, found)| !self.includes(found));
+    }
+}
+
+/// Returns the error for a snapshot that would include the records of deleted keys.
+pub(super) fn in_progress() -> ServeError {
+    ServeError::Unavailable("the records of a FLUSHDB are still being deleted; try again later".to_owned())
+}
+
+/// Runs one step under the lease with this number, which must have been chosen.
+pub(super) fn clear(draft: &mut DraftState, number: u64, keys: &[Blob], is_last: bool) -> Outcome {
+    debug_assert_eq!(draft.register.header.flush_number(), Some(number));
+    for key in keys {
+        // Looking a key up deletes it, unless it has been written since. That deletion is discarded if the owners are
+        // full, so a write repeats it, which makes the step fail instead.
+        let entry = draft.entry(key);
+        if entry.value.is_none() && entry.version > draft.register.header.number {
+            draft.put(key.0.clone(), None, None);
+        }
+    }
+    if is_last {
+        draft.batch.header.leases.retain(|lease| lease.number != number);
+    }
+    Ok(Output::Done)
+}
+
+impl AtomicNamespaces {
+    /// Like [`Self::flush`], and returns the keys that the scan must omit.
+    pub(crate) async fn prepare_scan(
+        self: &Arc<Self>,
+        namespace: &Namespace,
+        deadline: Instant,
+    ) -> Result<Flushed, ServeError> {
+        let output = self.submit(namespace, Transaction::Flush, deadline).await?;
+        Ok(Flushed { number: if let Output::Number(number) = output { Some(number) } else { None } })
+    }
+
+    /// Deletes the records that the latest `FLUSHDB` has left, if any. Fails if another `FLUSHDB` takes over.
+    pub(super) async fn clear_flushed(self: &Arc<Self>, place: &Place) -> Result<(), ServeError> {
+        let coordinator = self.coordinator();
+        let place = &Arc::new(place.clone());
+        // All changes before the lease are now stored as records, so the scan finds every key that it covers.
+        let flushed = self.prepare_scan(&place.namespace, Instant::now() + STEP_TIMEOUT).await?;
+        let Some(lease) = flushed.number else { return Ok(()) };
+        let mut cursor = None;
+        loop {
+            let started = Instant::now();
+            let deadline = started + STEP_TIMEOUT;
+            let storage = Storage::open(coordinator, place, coordinator.in_flight.begin(), deadline)?;
+            // Expired keys are included, because a sequencer whose clock is behind could see them again.
+            let page = storage.scan_keys(&[], cursor, limits::SCAN_PAGE_MAX, 0).await?;
+            drop(storage);
+
+            cursor = page.next;
+            let is_last = cursor.is_none();
+            let keys =
+                page.items.into_iter().filter(|(_, found)| flushed.includes(found)).map(|(key, _)| key).collect();
+            self.submit(&place.namespace, Transaction::Clear { lease, keys, is_last }, deadline).await?;
+            if is_last {
+                return self.flush(&place.namespace, deadline).await;
+            }
+            // Leave at least half of the sequencer's time to the clients.
+            pause(started.elapsed()).await;
+        }
+    }
+}
