@@ -28,11 +28,19 @@ pub(super) struct Executor<S> {
     pub(super) is_scripted: bool,
     /// Whether the command is a blocking one that has waited before.
     pub(super) has_blocked: bool,
+    reads: Reads,
+}
+
+/// The part of its keys that the current command needs.
+#[derive(Debug, Clone, Copy)]
+enum Reads {
+    Values,
+    Headers { needs_type: bool },
 }
 
 impl<S: Storage> Executor<S> {
     pub(super) fn new(storage: S, context: UpdateContext) -> Self {
-        Self { storage, context, is_scripted: false, has_blocked: false }
+        Self { storage, context, is_scripted: false, has_blocked: false, reads: Reads::Values }
     }
 
     /// Returns the seed of the current command, and advances to that of the next command.
@@ -52,7 +60,11 @@ impl<S: Storage> Executor<S> {
         }
 
         let savepoint = self.storage.savepoint();
+        if command.has(Flag::HeaderOnly) {
+            self.reads = Reads::Headers { needs_type: command.has(Flag::ReadsType) };
+        }
         let result = self.evaluate(command, args);
+        self.reads = Reads::Values;
         if result.is_err() {
             self.storage.roll_back(&savepoint);
         } else if is_removal {
@@ -161,7 +173,10 @@ impl<S: Storage> Keys for Executor<S> {
 
     fn read(&self, key: &Bytes) -> Result<KeyState, CommandError> {
         self.check(key, Permission::Get)?;
-        self.storage.get(key)
+        match self.reads {
+            Reads::Values => self.storage.get(key),
+            Reads::Headers { needs_type } => self.storage.get_header(key, needs_type),
+        }
     }
 
     fn has_elements(&self, key: &Bytes, kind: ValueKind) -> Result<bool, CommandError> {

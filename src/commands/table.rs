@@ -266,7 +266,7 @@ pub(crate) static COMMANDS: &[Command] = &[
     update("rpush", -3, lists::rpush).with(AddsData).indexed(Push(End::Right)),
     update("rpushx", -3, lists::rpushx).with(AddsData),
     update("sadd", -3, sets::sadd).with(AddsData).indexed(Members(Set)),
-    whole_database("scan", -2, KeyAccess::Read, database::scan).via(Handler::Scan),
+    whole_database("scan", -2, KeyAccess::Read, database::scan).via(Handler::Scan).with(HeaderOnly).with(ReadsType),
     read("scard", 2, sets::scard).indexed(Length(Set)),
     listener("script", -2, Handler::Script).with(Barrier).subcommands(subcommands::SCRIPT),
     read_all("sdiff", -2, (1, -1, 1), sets::sdiff),

@@ -23,6 +23,15 @@ pub struct LiveValue {
     pub expires_at: Option<u64>,
 }
 
+/// The live value of a key, which may be cut short.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PartialValue {
+    /// The first part of the value, with its expiry.
+    pub live: LiveValue,
+    /// The number of bytes that are missing from the end of the value.
+    pub omitted_bytes: usize,
+}
+
 /// The expiry of a value that is being written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expiry {
@@ -105,6 +114,11 @@ pub struct KeyPage {
 pub trait Store: PageSource {
     /// Returns the live value of a key.
     fn get(&self, key: &[u8]) -> Option<LiveValue>;
+
+    /// Like [`Self::get`], but a large value need not be loaded. With `needs_type`, only a string is cut short.
+    fn get_header(&self, key: &[u8], _needs_type: bool) -> Option<PartialValue> {
+        self.get(key).map(|live| PartialValue { live, omitted_bytes: 0 })
+    }
 
     /// Returns a number that changes whenever the key is written or expires. It is zero if the key has no record.
     fn version(&self, key: &[u8]) -> u64;

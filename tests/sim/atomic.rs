@@ -242,6 +242,32 @@ fn flushdb_of_many_keys_is_one_change() {
     }
 }
 
+// Together, the values exceed what one transaction may read.
+#[test]
+fn header_commands_load_no_values() {
+    simulate(25, 0.0, |simulation| async move {
+        Knob::TransactionSize.shrink(256);
+        let cluster = start_on_disks(simulation).await;
+        let client = &mut cluster.listeners.connection(1);
+        let keys: String = (0..12).map(|n| format!(" k{n}")).collect();
+        for key in keys.split_whitespace() {
+            assert_eq!(run(client, &format!("SETRANGE {key} 49999 x")).await, "50000");
+        }
+        assert_eq!(run(client, "PEXPIRE k0 10000").await, "1");
+        sleep(Duration::from_secs(30)).await;
+
+        let before = bytes_read(&cluster);
+        let reads = format!("WATCH{keys}; MULTI; EXISTS{keys}; STRLEN k1; TYPE k2; TTL k3; SETNX k4 v; EXEC");
+        assert_eq!(run(client, &reads).await, "[11 50000 string -1 0]");
+        assert_eq!(run(client, &format!("DEL{}", keys.replace(" k1 ", " "))).await, "10");
+        assert!(bytes_read(&cluster) - before < 50_000);
+        assert_eq!(
+            run(client, "MULTI; STRLEN k1; APPEND k1 y; GETRANGE k1 -2 -1; EXEC").await,
+            r#"[50000 50001 "xy"]"#
+        );
+    });
+}
+
 #[test]
 fn scan_in_a_script_has_a_cursor() {
     simulate(22, 0.0, |simulation| async move {

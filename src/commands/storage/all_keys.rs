@@ -15,7 +15,7 @@ use crate::model::collection::{EncodedValue, Header};
 use crate::model::internal_key::PageSource;
 use crate::model::permission::Permission;
 use crate::wire::atomic::check_key;
-use crate::wire::command::{KeyPage, LiveValue, Store};
+use crate::wire::command::{KeyPage, LiveValue, PartialValue, Store};
 
 /// The error of a single command that would have to list too many keys. Its listener then works in pages instead, and
 /// recognizes the error by its text, so that text must not change.
@@ -41,6 +41,14 @@ impl AllKeys {
     pub(crate) fn version(&self, key: &[u8]) -> u64 {
         self.store.version(key)
     }
+
+    fn decode(&self, key: &Bytes, live: &LiveValue) -> Result<KeyState, CommandError> {
+        let value = match Header::decode(&live.value) {
+            Some(header) => EncodedValue::open(header, key.clone(), self.store.clone()),
+            None => EncodedValue::new(&live.value)?,
+        };
+        Ok(KeyState { value: Some(value), expires_at: live.expires_at, omitted_bytes: 0 })
+    }
 }
 
 impl Storage for AllKeys {
@@ -58,12 +66,17 @@ impl Storage for AllKeys {
     }
 
     fn get(&self, key: &Bytes) -> Result<KeyState, CommandError> {
-        let Some(live) = self.store.get(key) else { return Ok(KeyState::default()) };
-        let value = match Header::decode(&live.value) {
-            Some(header) => EncodedValue::open(header, key.clone(), self.store.clone()),
-            None => EncodedValue::new(&live.value)?,
-        };
-        Ok(KeyState { value: Some(value), expires_at: live.expires_at, omitted_bytes: 0 })
+        self.store.get(key).map_or_else(|| Ok(KeyState::default()), |live| self.decode(key, &live))
+    }
+
+    fn get_header(&self, key: &Bytes, needs_type: bool) -> Result<KeyState, CommandError> {
+        match self.store.get_header(key, needs_type) {
+            None => Ok(KeyState::default()),
+            Some(PartialValue { live, omitted_bytes: 0 }) => self.decode(key, &live),
+            Some(PartialValue { live, omitted_bytes }) => {
+                Ok(KeyState::of_header(live.value.len() + omitted_bytes, live.expires_at))
+            }
+        }
     }
 
     fn put(&mut self, key: &Bytes, state: KeyState) {

@@ -37,6 +37,12 @@ pub(super) trait Storage: Clone + 'static {
     /// Returns the state of an available key.
     fn get(&self, key: &Bytes) -> Result<KeyState, CommandError>;
 
+    /// Like [`Self::get`], but may return [only a header](KeyState::of_header). With `needs_type`, that happens only
+    /// for a string.
+    fn get_header(&self, key: &Bytes, _needs_type: bool) -> Result<KeyState, CommandError> {
+        self.get(key)
+    }
+
     /// Writes an available key, or deletes it if the state has no value.
     fn put(&mut self, key: &Bytes, state: KeyState);
 

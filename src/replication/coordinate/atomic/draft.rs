@@ -26,7 +26,7 @@ use crate::replication::replica::locator::KeyLocator;
 use crate::replication::replica::quota::QuotaCheck;
 use crate::wire::atomic::{Entry, RegisterHeader};
 use crate::wire::blob::Blob;
-use crate::wire::command::{KeyPage, LiveValue, Store};
+use crate::wire::command::{KeyPage, LiveValue, PartialValue, Store};
 use crate::wire::error::ServeError;
 use crate::wire::load::{Lease, LeaseState};
 
@@ -74,6 +74,8 @@ pub(super) struct BatchState {
     pub(super) header: RegisterHeader,
     pub(super) changes: Entries,
     undo: Vec<Undo>,
+    /// The keys of which only the headers were loaded.
+    headers: BTreeMap<Bytes, PartialEntry>,
     /// The listed keys, once a transaction has needed any.
     listings: Option<Listings>,
     /// Whether all members can read a register with leases, once a transaction has needed to know.
@@ -98,6 +100,20 @@ pub(super) struct BatchState {
 impl BatchState {
     pub(super) fn held(&self) -> Held {
         Held { requested_records: self.needs.keys.len(), changed_bytes: self.changes.bytes() }
+    }
+}
+
+/// The state of a key whose value may be cut short. It must never be written.
+#[derive(Debug, Clone, Default)]
+pub(super) struct PartialEntry {
+    pub(super) entry: Entry,
+    /// The number of bytes that are missing from the end of the value.
+    pub(super) omitted_bytes: usize,
+}
+
+impl From<Entry> for PartialEntry {
+    fn from(entry: Entry) -> Self {
+        Self { entry, omitted_bytes: 0 }
     }
 }
 
@@ -146,6 +162,8 @@ pub(super) struct Needs {
     pub(super) keys: Vec<Bytes>,
     /// The same keys as a set.
     requested: BTreeSet<Bytes>,
+    /// Those of them for which the header is enough.
+    pub(super) headers: BTreeSet<Bytes>,
     /// The guesses that were used for some of those keys.
     guesses: Entries,
     /// Further keys to load if there is room.
@@ -162,6 +180,19 @@ impl Needs {
     /// Returns the number of distinct things that were missed.
     fn count(&self) -> usize {
         self.keys.len() + self.listings.len() + usize::from(self.flush) + usize::from(self.members)
+    }
+
+    fn request(&mut self, key: &[u8], is_header_enough: bool) {
+        let key = Bytes::copy_from_slice(key);
+        if !is_header_enough {
+            self.headers.remove(&key);
+        }
+        if self.requested.insert(key.clone()) {
+            if is_header_enough {
+                self.headers.insert(key.clone());
+            }
+            self.keys.push(key);
+        }
     }
 
     /// Returns the keys to load, followed by those that may be needed later.
@@ -333,6 +364,13 @@ impl DraftState {
         true
     }
 
+    /// Adds the header of a record that was read from a majority. It is kept only for this batch.
+    pub(super) fn load_header(&mut self, key: Bytes, header: PartialEntry) {
+        debug_assert!(header.entry.version > 0, "an inherited record must be loaded as a whole");
+        self.batch.loaded_bytes += register::size(&key, &header.entry);
+        self.batch.headers.insert(key, header);
+    }
+
     /// Adds the result of a scan.
     pub(super) fn load_listing(&mut self, locator: KeyLocator, keyspace: &Keyspace, prefix: Bytes, buckets: Buckets) {
         let batch = &mut self.batch;
@@ -364,11 +402,13 @@ impl DraftState {
         self.find(key).unwrap_or_default()
     }
 
-    /// Like [`Self::entry`], but a miss returns a guess if there is one.
-    fn entry_or_guess(&mut self, key: &[u8]) -> Entry {
-        if let Some(entry) = self.find(key) {
-            return entry;
-        }
+    /// Like [`Self::entry`], but the value may be cut short.
+    pub(super) fn header(&mut self, key: &[u8]) -> Entry {
+        self.find_header(key, false).unwrap_or_default().entry
+    }
+
+    /// Returns the probable state of a key that was missed.
+    fn guess(&mut self, key: &[u8]) -> Entry {
         let BatchState { needs, guesser, transaction, header, now_ms, .. } = &mut self.batch;
         if let Some(earlier) = needs.guesses.get(key) {
             return earlier.clone();
@@ -383,12 +423,33 @@ impl DraftState {
     /// Returns the state of a key, or counts a miss.
     fn find(&mut self, key: &[u8]) -> Option<Entry> {
         let Some(entry) = self.peek(key).cloned() else {
-            let key = Bytes::copy_from_slice(key);
-            if self.batch.needs.requested.insert(key.clone()) {
-                self.batch.needs.keys.push(key);
-            }
+            self.batch.needs.request(key, false);
             return None;
         };
+        Some(self.unless_ended(key, entry))
+    }
+
+    /// Like [`Self::find`], but a large value may be cut short. With `needs_type`, such a value is always a string.
+    fn find_header(&mut self, key: &[u8], needs_type: bool) -> Option<PartialEntry> {
+        if let Some(entry) = self.peek(key).cloned() {
+            return Some(self.unless_ended(key, entry).into());
+        }
+        let Some(PartialEntry { entry, omitted_bytes }) = self.batch.headers.get(key).cloned() else {
+            self.batch.needs.request(key, true);
+            return None;
+        };
+        let entry = self.unless_ended(key, entry);
+        match &entry.value {
+            None => Some(entry.into()),
+            Some(prefix) if needs_type && !collection::is_plain_string(prefix) => {
+                self.find(key).map(PartialEntry::from)
+            }
+            Some(_) => Some(PartialEntry { entry, omitted_bytes }),
+        }
+    }
+
+    /// Returns the state of a key, or a tombstone if the key has expired or was flushed.
+    fn unless_ended(&mut self, key: &[u8], entry: Entry) -> Entry {
         // As in an ordinary namespace, expiry is a write, so that a sequencer whose clock is behind cannot see the value
         // again. It is not undone, because even a failed transaction may reveal it. A key that an earlier batch has
         // flushed is deleted in the same way, so that its version does not change later.
@@ -397,13 +458,19 @@ impl DraftState {
             self.note_orphan(&entry, None);
             let tombstone = self.stamped(Entry::default());
             self.batch.changes.insert(Bytes::copy_from_slice(key), tombstone.clone());
-            return Some(tombstone);
+            return tombstone;
         }
         // A `FLUSHDB` of this batch can still be undone.
         if entry.value.is_some() && self.batch.header.has_flushed(key, entry.version) {
-            return Some(Entry { version: self.batch.header.flush_number().unwrap_or_default(), ..Entry::default() });
+            return Entry { version: self.batch.header.flush_number().unwrap_or_default(), ..Entry::default() };
         }
-        Some(entry)
+        entry
+    }
+
+    fn note_read(&mut self, key: &[u8]) {
+        if let Some(reads) = &mut self.batch.reads {
+            reads.push(Bytes::copy_from_slice(key));
+        }
     }
 
     /// Returns the state that a key had before this batch, if it is in memory.
@@ -490,15 +557,15 @@ impl DraftState {
         let mut growth = Growth::default();
         if kind.is_none_or(InternalKey::is_user_data) {
             // A page is new unless the command has read it.
-            let old = if kind.is_none() && self.quota().is_some() {
-                Some(self.entry(&key))
+            let old = if kind.is_none() && (self.quota().is_some() || self.batch.headers.contains_key(&key)) {
+                self.find_header(&key, false)
             } else {
-                self.peek(&key).cloned()
+                self.peek(&key).cloned().map(PartialEntry::from)
             };
-            let old = old.unwrap_or_default();
+            let PartialEntry { entry: old, omitted_bytes } = old.unwrap_or_default();
             let size =
                 |value: &Option<Blob>| value.as_ref().map_or(0, |value| (key.len() + value.len()).cast_signed() as i64);
-            growth.bytes = size(&value) - size(&old.value);
+            growth.bytes = size(&value) - size(&old.value) - omitted_bytes.cast_signed() as i64;
             if kind.is_none() {
                 growth.keys = i64::from(value.is_some()) - i64::from(old.value.is_some());
                 self.note_orphan(&old, value.as_ref());
@@ -649,7 +716,8 @@ fn is_live(key: &[u8], entry: &Entry, header: &RegisterHeader, now_ms: u64) -> b
 
 impl PageSource for Draft {
     fn page(&self, key: &[u8]) -> Option<Bytes> {
-        self.lock().entry_or_guess(key).value.map(|page| page.0)
+        let mut state = self.lock();
+        state.find(key).unwrap_or_else(|| state.guess(key)).value.map(|page| page.0)
     }
 
     fn report_unusable_page(&self) {
@@ -686,7 +754,7 @@ impl PageSource for Draft {
 
     fn read_ahead(&self, key: &[u8]) {
         let mut state = self.lock();
-        if state.peek(key).is_none() {
+        if state.peek(key).is_none() && !state.batch.headers.contains_key(key) {
             state.batch.needs.ahead.insert(Bytes::copy_from_slice(key));
         }
     }
@@ -707,15 +775,21 @@ impl PageSource for Draft {
 impl Store for Draft {
     fn get(&self, key: &[u8]) -> Option<LiveValue> {
         let mut state = self.lock();
-        if let Some(reads) = &mut state.batch.reads {
-            reads.push(Bytes::copy_from_slice(key));
-        }
-        let Entry { value, expires_at, .. } = state.entry_or_guess(key);
+        state.note_read(key);
+        let Entry { value, expires_at, .. } = state.find(key).unwrap_or_else(|| state.guess(key));
         Some(LiveValue { value: value?.0, expires_at })
     }
 
+    fn get_header(&self, key: &[u8], needs_type: bool) -> Option<PartialValue> {
+        let mut state = self.lock();
+        state.note_read(key);
+        let PartialEntry { entry, omitted_bytes } =
+            state.find_header(key, needs_type).unwrap_or_else(|| state.guess(key).into());
+        Some(PartialValue { live: LiveValue { value: entry.value?.0, expires_at: entry.expires_at }, omitted_bytes })
+    }
+
     fn version(&self, key: &[u8]) -> u64 {
-        self.lock().entry(key).version
+        self.lock().header(key).version
     }
 
     fn put(&self, key: Bytes, value: Option<LiveValue>) {

@@ -83,7 +83,7 @@ impl Environment {
                 if draft.register.reference.is_some_and(|reference| InternalKey::Staged.key(&[reference.id]) == key.0) {
                     return Some(Ok(Output::Done));
                 }
-                let entry = draft.entry(key);
+                let entry = draft.header(key);
                 if entry.version == *version && entry.value.is_some() {
                     draft.put(key.0.clone(), None, None);
                 }
@@ -197,12 +197,12 @@ impl Environment {
         let failure = match write.condition {
             _ if decisions[byte] >> shift & Decision::Applied as u8 != 0 => {
                 // The version is reported only if no later write has replaced it.
-                let current = draft.entry(key);
+                let current = draft.header(key);
                 return Ok(Output::Number(if current.request == Some(write.request) { current.version } else { 0 }));
             }
             _ if decisions[byte] >> shift & Decision::Rejected as u8 != 0 => Some("the condition has failed"),
-            Some(Condition::IfAbsent) => draft.entry(key).value.map(|_| "the key already exists"),
-            Some(Condition::IfCurrent) => (draft.entry(key).version != write.context.context.count(Actor::ATOMIC))
+            Some(Condition::IfAbsent) => draft.header(key).value.map(|_| "the key already exists"),
+            Some(Condition::IfCurrent) => (draft.header(key).version != write.context.context.count(Actor::ATOMIC))
                 .then_some("the key has changed since it was read; read it again"),
             None => None,
         };

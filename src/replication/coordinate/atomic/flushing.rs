@@ -52,7 +52,7 @@ pub(super) fn clear(draft: &mut DraftState, number: u64, keys: &[Blob], is_last:
     for key in keys {
         // Looking a key up deletes it, unless it has been written since. That deletion is discarded if the owners are
         // full, so a write repeats it, which makes the step fail instead.
-        let entry = draft.entry(key);
+        let entry = draft.header(key);
         if entry.value.is_none() && entry.version > draft.register.header.number {
             draft.put(key.0.clone(), None, None);
         }

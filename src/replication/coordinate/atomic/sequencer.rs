@@ -487,16 +487,29 @@ impl Sequencer {
 
         // Even without memory, each load makes progress, because a removal must complete.
         let unconditional_bytes = self.draft.lock().batch.loaded_bytes + Knob::TransactionSize.size(READ_AHEAD_BYTES);
-        let read = |key: Bytes| async move { storage.read_record(&key).await.map(|found| (key, found)) };
+        let headers = &needs.headers;
+        let read = |key: Bytes| async move {
+            let found = if headers.contains(&key) {
+                storage.read_header(&key).await
+            } else {
+                storage.read_record(&key).await.map(|(entry, is_inherited)| (entry.into(), is_inherited))
+            };
+            found.map(|found| (key, found))
+        };
         let mut reads = stream::iter(keys).map(read).buffered(CONCURRENT_READS).enumerate();
         while let Some((index, read)) = reads.next().await {
-            let (key, (entry, is_inherited)) = match read {
+            let (key, (found, is_inherited)) = match read {
                 Err(_) if index >= required => break,
                 read => read?,
             };
             let mut draft = self.draft.lock();
-            let has_memory = draft.batch.memory.count_load(register::size(&key, &entry), index < required);
-            let has_room = draft.load(key, entry, is_inherited);
+            let has_memory = draft.batch.memory.count_load(register::size(&key, &found.entry), index < required);
+            let has_room = if found.omitted_bytes == 0 {
+                draft.load(key, found.entry, is_inherited)
+            } else {
+                draft.load_header(key, found);
+                true
+            };
             let limit = if index + 1 < required {
                 Knob::TransactionSize.size(limits::ATOMIC_LOADED_BYTES_MAX)
             } else {

@@ -19,7 +19,7 @@ use crate::model::version::{RequestId, Siblings};
 use crate::placement::quorum::{Quorum, SiteMajorities};
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
-use crate::replication::coordinate::atomic::draft::Guesser;
+use crate::replication::coordinate::atomic::draft::{Guesser, PartialEntry};
 use crate::replication::coordinate::atomic::flushing::Flushed;
 use crate::replication::coordinate::atomic::listing::{self, Buckets};
 use crate::replication::coordinate::read_level::{ReadLevel, ReadMode};
@@ -180,6 +180,24 @@ impl Storage {
     pub(super) async fn read_majority(&self, key: &[u8]) -> Result<Siblings, ServeError> {
         let storage_key = self.coordinator.locator.locate(&self.place.keyspace, key).storage_key;
         self.read(&storage_key, ReadLevel { needed: self.majority()?[0], mode: ReadMode::Plain }).await
+    }
+
+    /// Like [`Self::read_record`], but a large value is cut short, unless its record is from before the namespace became
+    /// atomic.
+    pub(super) async fn read_header(&self, key: &[u8]) -> Result<(PartialEntry, bool), ServeError> {
+        let Self { coordinator, place, view, .. } = self;
+        let storage_key = coordinator.locator.locate(&place.keyspace, key).storage_key;
+        let ring = ring(view, &place.namespace)?;
+        let policy = policy(view, &place.namespace)?;
+        let level = ReadLevel { needed: self.majority()?[0], mode: ReadMode::Plain };
+        let found = get::read_header(coordinator, ring, policy, &storage_key, level, self.scope.borrow()).await;
+        let found = found.map_err(unapplied)?;
+        if !found.state.versions().is_empty() && found.state.change_number() == 0 {
+            let (entry, is_inherited) = Box::pin(self.read_record(key)).await?;
+            return Ok((entry.into(), is_inherited));
+        }
+        let omitted_bytes = found.state.latest(0).map_or(0, |version| found.omitted_bytes(version.dot));
+        Ok((PartialEntry { entry: entry_of(&found.state), omitted_bytes }, false))
     }
 
     /// Reads one page of the keys that start with `prefix` and are live at `now_ms` from a majority.
