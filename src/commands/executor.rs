@@ -235,6 +235,11 @@ impl<S: Storage> Keys for Executor<S> {
         self.storage.list(prefix)
     }
 
+    fn count(&self) -> Result<usize, CommandError> {
+        self.authorize(Permission::Scan, b"")?;
+        self.storage.count()
+    }
+
     fn clear(&mut self) -> Result<(), CommandError> {
         self.authorize(Permission::Delete, b"")?;
         self.authorize(Permission::Scan, b"")?;

@@ -50,6 +50,9 @@ pub(crate) trait Keys {
     /// Returns all keys that start with a prefix.
     fn list(&self, prefix: &[u8]) -> Result<Vec<Bytes>, CommandError>;
 
+    /// Returns the number of keys.
+    fn count(&self) -> Result<usize, CommandError>;
+
     /// Deletes all keys.
     fn clear(&mut self) -> Result<(), CommandError>;
 }

@@ -33,7 +33,8 @@ use crate::wire::error::ServeError;
 use crate::wire::normalize::{ClientWrite, Normalized};
 use crate::wire::properties::{Callers, RequestKind};
 use crate::wire::rpc::{
-    CountRequest, Fetched, PageRequest, PartitionCountsRequest, Reply, Request, ScanRequest, StorageKeyRef, Traced,
+    CountReply, CountRequest, Fetched, PageRequest, PartitionCountsRequest, Reply, Request, ScanRequest, StorageKeyRef,
+    Traced,
 };
 use crate::wire::script::ScriptRequest;
 use crate::wire::{blob, fields};
@@ -518,7 +519,14 @@ impl Serve {
         let is_atomic = core.view().is_atomic(&namespace);
         if is_atomic {
             r = None;
-            core.atomic.flush(&namespace, scope.deadline).await?;
+            if !core.atomic.prepare_scan(&namespace, scope.deadline).await?.is_empty() {
+                // The replicas still count the keys that a `FLUSHDB` has deleted, so the caller must scan.
+                return Ok(Reply::Count(CountReply {
+                    keys: 0,
+                    counted: 0,
+                    partitions: core.view().partitions().count(),
+                }));
+            }
         }
         let count = coordinate::count(&core.coordinator, &namespace, r, core.env.wall_ms(), exact_up_to, scope).await?;
         if is_atomic {

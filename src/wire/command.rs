@@ -129,6 +129,12 @@ pub trait Store: PageSource {
     /// Returns about `count` of the live keys that start with a prefix. A scan starts and ends with the cursor 0.
     fn scan(&self, prefix: &[u8], cursor: u64, count: usize) -> KeyPage;
 
+    /// Returns the number of live keys, or `None` if the caller must list them. With `may_give_up`, it also returns
+    /// `None` if counting would hold up other transactions for long.
+    fn count(&self, _may_give_up: bool) -> Option<usize> {
+        None
+    }
+
     /// Deletes all keys without listing them. Returns false, and does nothing, if the caller must delete each key.
     fn delete_all(&self) -> bool {
         false

@@ -23,7 +23,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::anti_entropy::corrupt;
-use crate::cluster::{Cluster, Setup};
+use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
 use crate::replicas::{converged, records};
 use crate::resp_client::{Connection, Reply};
@@ -232,6 +232,7 @@ fn flushdb_of_many_keys_is_one_change() {
             let client = &mut cluster.listeners.connection(node);
             for _ in 0..2 {
                 assert_eq!(run(client, "SCAN 0 COUNT 1000 MATCH k1*").await, r#"["0" []]"#);
+                assert_eq!(run(client, "DBSIZE").await, "1");
                 let reply = run(client, "MULTI; MGET k0 k199 before; KEYS *; DBSIZE; EXEC").await;
                 assert_eq!(reply, r#"[["new" nil nil] ["k0"] 1]"#);
                 sleep(Duration::from_secs(130)).await;
@@ -265,6 +266,26 @@ fn header_commands_load_no_values() {
             run(client, "MULTI; STRLEN k1; APPEND k1 y; GETRANGE k1 -2 -1; EXEC").await,
             r#"[50000 50001 "xy"]"#
         );
+    });
+}
+
+#[test]
+fn dbsize_in_a_transaction_lists_no_keys() {
+    simulate(26, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let client = &mut cluster.listeners.connection(1);
+        fill(client, "MSET", "k{} v", 1_000).await;
+        run(client, "SETRANGE large 50000 x; SET expired v PX 100; SET renewed v PX 100").await;
+        sleep(Duration::from_secs(30)).await;
+        assert_eq!(run(client, "DBSIZE").await, "1001");
+
+        // The overwritten keys are not in the sequencer's memory.
+        let sent = || (1..=3).map(|node| cluster.network.sent_by(address(node).ip())).sum::<u64>();
+        let before = sent();
+        let changes = "MSET k0 w large w renewed w new w; DBSIZE; DEL k1 k2 absent expired new; DBSIZE";
+        assert_eq!(run(client, &format!("MULTI; {changes}; EXEC")).await, "[OK 1003 3 1000]");
+        assert_eq!(run(client, "DBSIZE").await, "1000");
+        assert!(sent() - before < 30_000, "{} bytes", sent() - before);
     });
 }
 

@@ -109,6 +109,14 @@ impl Storage for AllKeys {
         }
     }
 
+    fn count(&self) -> Result<usize, CommandError> {
+        match self.store.count(self.is_single_command) {
+            Some(count) => Ok(count),
+            None if self.is_single_command => Err(TOO_MANY_KEYS),
+            None => Ok(self.list(b"")?.len()),
+        }
+    }
+
     fn savepoint(&self) -> usize {
         self.store.savepoint()
     }

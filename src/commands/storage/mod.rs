@@ -52,6 +52,11 @@ pub(super) trait Storage: Clone + 'static {
     /// Returns all live keys that start with a prefix.
     fn list(&self, prefix: &[u8]) -> Result<Vec<Bytes>, CommandError>;
 
+    /// Returns the number of live keys.
+    fn count(&self) -> Result<usize, CommandError> {
+        Ok(self.list(b"")?.len())
+    }
+
     fn savepoint(&self) -> Self::Savepoint;
 
     /// Undoes the writes since a savepoint.

@@ -46,7 +46,7 @@ pub(crate) fn page_reply(next: u64, found: Vec<Bytes>) -> Reply {
 }
 
 pub(crate) fn dbsize(keys: &mut dyn Keys, _: &[Bytes]) -> CommandResult {
-    Ok(Reply::count(keys.list(b"")?.len()))
+    Ok(Reply::count(keys.count()?))
 }
 
 /// Picks one of the keys that follow a random cursor, or else one of the first keys.

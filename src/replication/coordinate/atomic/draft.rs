@@ -63,6 +63,9 @@ pub(super) struct DraftState {
     /// The cached records. A key in `older` moves to `recent` when it is used.
     recent: Entries,
     older: Entries,
+    /// The user's keys that were written since a `FLUSHDB` that still has its lease, without their values. They are known
+    /// only if this sequencer has run that command, and only while they are few.
+    since_flush: Option<Entries>,
     pub(super) batch: BatchState,
 }
 
@@ -78,6 +81,7 @@ pub(super) struct BatchState {
     headers: BTreeMap<Bytes, PartialEntry>,
     /// The listed keys, once a transaction has needed any.
     listings: Option<Listings>,
+    pub(super) key_count: KeyCount,
     /// Whether all members can read a register with leases, once a transaction has needed to know.
     pub(super) is_upgraded: Option<bool>,
     pub(super) needs: Needs,
@@ -101,6 +105,16 @@ impl BatchState {
     pub(super) fn held(&self) -> Held {
         Held { requested_records: self.needs.keys.len(), changed_bytes: self.changes.bytes() }
     }
+}
+
+/// The number of keys that were live before a batch.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum KeyCount {
+    #[default]
+    Unknown,
+    /// The owners could not count them quickly.
+    Slow,
+    Exact(usize),
 }
 
 /// The state of a key whose value may be cut short. It must never be written.
@@ -172,6 +186,8 @@ pub(super) struct Needs {
     pub(super) listings: BTreeMap<(Bytes, u64), usize>,
     /// Whether the register's changes must be stored as records.
     pub(super) flush: bool,
+    /// Whether the keys must be counted.
+    pub(super) key_count: bool,
     /// Whether [`BatchState::is_upgraded`] must be set.
     pub(super) members: bool,
 }
@@ -179,7 +195,11 @@ pub(super) struct Needs {
 impl Needs {
     /// Returns the number of distinct things that were missed.
     fn count(&self) -> usize {
-        self.keys.len() + self.listings.len() + usize::from(self.flush) + usize::from(self.members)
+        self.keys.len()
+            + self.listings.len()
+            + usize::from(self.flush)
+            + usize::from(self.key_count)
+            + usize::from(self.members)
     }
 
     fn request(&mut self, key: &[u8], is_header_enough: bool) {
@@ -298,6 +318,7 @@ impl DraftState {
         debug_assert!(self.register.header.number <= self.batch.header.number, "the batch builds on this register");
         let is_changed = self.is_changed();
         let mut batch = std::mem::take(&mut self.batch);
+        self.track_keys_since_flush(&batch);
         if is_changed {
             self.register.header = std::mem::take(&mut batch.header);
         }
@@ -306,6 +327,23 @@ impl DraftState {
         self.register.unapplied.append(std::mem::take(&mut batch.changes));
         self.trim_cache();
         batch
+    }
+
+    fn track_keys_since_flush(&mut self, batch: &BatchState) {
+        if batch.header.flush_number() != self.register.header.flush_number() {
+            self.since_flush = batch.header.flush_number().map(|_| Entries::default());
+        }
+        let Some(keys) = &mut self.since_flush else { return };
+        for (key, entry) in batch.changes.iter().filter(|(key, _)| !internal_key::is_internal(key)) {
+            if is_live(key, entry, &batch.header, 0) {
+                keys.insert(Bytes::copy_from_slice(key), Entry { value: Some(Blob::default()), ..*entry });
+            } else {
+                keys.remove(key);
+            }
+        }
+        if keys.bytes() > Knob::TransactionSize.size(FLUSHED_BYTES_MAX) {
+            self.since_flush = None;
+        }
     }
 
     fn trim_cache(&mut self) {
@@ -350,6 +388,8 @@ impl DraftState {
     pub(super) fn load(&mut self, key: Bytes, entry: Entry, is_inherited: bool) -> bool {
         debug_assert!(!is_inherited || entry.version == 0, "an inherited record has no change number");
         let size = register::size(&key, &entry);
+        // A count needs the earlier state of a key that the batch has overwritten.
+        let is_inherited = is_inherited && self.batch.changes.get(&key).is_none();
         if is_inherited && !self.batch.changes.is_empty() && self.batch.changes.bytes() + size > limits::VALUE_MAX {
             return false;
         }
@@ -480,14 +520,11 @@ impl DraftState {
 
     /// Returns one step of a scan, or counts a miss.
     fn scan(&mut self, prefix: &[u8], cursor: u64, count: usize) -> Option<KeyPage> {
-        let BatchState { listings, changes, needs, header, now_ms, .. } = &mut self.batch;
-        let is_live = |key: &[u8]| changes.get(key).is_some_and(|entry| is_live(key, entry, header, *now_ms));
-        if header.flush_number().is_some_and(|number| number > self.register.header.number) {
-            // This batch has deleted all earlier keys.
-            let written = changes.iter().map(|(key, _)| key).filter(|key| key.starts_with(prefix));
-            let keys = written.filter(|key| !internal_key::is_internal(key) && is_live(key)).cloned().collect();
+        if let Some(keys) = self.keys_since_flush(prefix) {
             return Some(KeyPage { keys, next: 0 });
         }
+        let BatchState { listings, changes, needs, header, now_ms, .. } = &mut self.batch;
+        let is_live = |key: &[u8]| changes.get(key).is_some_and(|entry| is_live(key, entry, header, *now_ms));
         if let Some(page) = listings.as_ref().and_then(|it| it.scan(prefix, cursor, count, changes, &is_live)) {
             return Some(page);
         }
@@ -496,6 +533,48 @@ impl DraftState {
         let wanted = needs.listings.entry((Bytes::copy_from_slice(prefix), cursor)).or_default();
         *wanted = count.max(*wanted);
         None
+    }
+
+    /// Returns the live keys with a prefix, if a `FLUSHDB` has deleted all keys that are not in memory.
+    fn keys_since_flush(&self, prefix: &[u8]) -> Option<Vec<Bytes>> {
+        let BatchState { changes, header, now_ms, .. } = &self.batch;
+        let is_in_this_batch = header.flush_number()? > self.register.header.number;
+        let earlier = if is_in_this_batch { None } else { Some(self.since_flush.as_ref()?) };
+        let unchanged = earlier.into_iter().flat_map(Entries::iter).filter(|(key, _)| changes.get(key).is_none());
+        let written = unchanged.chain(changes.iter().filter(|(key, _)| !internal_key::is_internal(key)));
+        let live = written.filter(|(key, entry)| key.starts_with(prefix) && is_live(key, entry, header, *now_ms));
+        Some(live.map(|(key, _)| key.clone()).collect())
+    }
+
+    /// Returns the number of live keys, which is the owners' count with the changes of this batch on top. This may count
+    /// as a miss. Returns `None` if the keys must be listed instead.
+    fn count_keys(&mut self, may_give_up: bool) -> Option<usize> {
+        if self.batch.header.flush_number().is_some() {
+            // The owners still count the deleted keys.
+            return self.keys_since_flush(b"").map(|keys| keys.len());
+        }
+        let mut count = 0;
+        match self.batch.key_count {
+            KeyCount::Exact(stored) => count = stored,
+            KeyCount::Slow if may_give_up => return None,
+            KeyCount::Unknown | KeyCount::Slow => self.batch.needs.key_count = true,
+        }
+
+        let now_ms = self.batch.now_ms;
+        let is_counted = |entry: &Entry| entry.value.is_some() && entry.expires_at.is_none_or(|at| now_ms < at);
+        let mut replaced = 0;
+        let mut missing = Vec::new();
+        for (key, entry) in self.batch.changes.iter().filter(|(key, _)| !internal_key::is_internal(key)) {
+            count += usize::from(is_counted(entry));
+            match self.committed(key).or_else(|| self.batch.headers.get(key).map(|header| &header.entry)) {
+                Some(old) => replaced += usize::from(is_counted(old)),
+                None => missing.push(key.clone()),
+            }
+        }
+        for key in missing {
+            self.batch.needs.request(&key, true);
+        }
+        Some(count.saturating_sub(replaced))
     }
 
     /// Checks whether a key with this prefix exists. This may count as a miss.
@@ -798,6 +877,10 @@ impl Store for Draft {
 
     fn scan(&self, prefix: &[u8], cursor: u64, count: usize) -> KeyPage {
         self.lock().scan(prefix, cursor, count).unwrap_or_default()
+    }
+
+    fn count(&self, may_give_up: bool) -> Option<usize> {
+        self.lock().count_keys(may_give_up)
     }
 
     fn delete_all(&self) -> bool {

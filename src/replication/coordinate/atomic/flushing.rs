@@ -31,6 +31,10 @@ pub(crate) struct Flushed {
 }
 
 impl Flushed {
+    pub(crate) fn is_empty(self) -> bool {
+        self.number.is_none()
+    }
+
     fn includes(self, found: &KeyRead) -> bool {
         self.number.is_some_and(|number| found.context.context.count(Actor::ATOMIC) < number)
     }

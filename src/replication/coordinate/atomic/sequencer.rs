@@ -20,7 +20,7 @@ use crate::common::knobs::Knob;
 use crate::model::types::NodeId;
 use crate::replication::coordinate::atomic::batch::{Batch, Pause};
 use crate::replication::coordinate::atomic::deferral::{LargeBatch, Stager};
-use crate::replication::coordinate::atomic::draft::{Draft, DraftState};
+use crate::replication::coordinate::atomic::draft::{Draft, DraftState, KeyCount};
 use crate::replication::coordinate::atomic::execute::Environment;
 use crate::replication::coordinate::atomic::flushing::Flushed;
 use crate::replication::coordinate::atomic::memory::BatchMemory;
@@ -470,11 +470,16 @@ impl Sequencer {
             self.draft.lock().batch.is_upgraded = Some(outdated_members(&report, storage.view.layout()).is_empty());
         }
         // A scan reads only records, so it would miss the changes in the register.
-        if needs.flush || !needs.listings.is_empty() {
+        if needs.flush || needs.key_count || !needs.listings.is_empty() {
             self.flush(storage).await?;
         }
         // A listing at a later time would omit keys that the batch's transactions can still read.
         let now_ms = self.draft.lock().batch.now_ms;
+        if needs.key_count {
+            let is_first_attempt = self.draft.lock().batch.key_count == KeyCount::Unknown;
+            let count = Box::pin(storage.count(now_ms, is_first_attempt)).await?;
+            self.draft.lock().batch.key_count = count.map_or(KeyCount::Slow, KeyCount::Exact);
+        }
         let flushed = Flushed { number: self.draft.lock().register.header.flush_number() };
         for ((prefix, cursor), count) in needs.listings {
             let buckets = storage.list(&prefix, cursor, count, now_ms, flushed).await?;

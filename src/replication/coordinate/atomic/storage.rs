@@ -25,7 +25,8 @@ use crate::replication::coordinate::atomic::listing::{self, Buckets};
 use crate::replication::coordinate::read_level::{ReadLevel, ReadMode};
 use crate::replication::coordinate::scope::{OwnedScope, StageTimings};
 use crate::replication::coordinate::{
-    Coordinator, consensus, get, has_quorums, keyspace, policy, quorum_error, recreated, ring, scan, write_obstacle,
+    Coordinator, consensus, count, get, has_quorums, keyspace, policy, quorum_error, recreated, ring, scan,
+    write_obstacle,
 };
 use crate::replication::limits;
 use crate::replication::quorum::{Tally, Verdict};
@@ -198,6 +199,19 @@ impl Storage {
         }
         let omitted_bytes = found.state.latest(0).map_or(0, |version| found.omitted_bytes(version.dot));
         Ok((PartialEntry { entry: entry_of(&found.state), omitted_bytes }, false))
+    }
+
+    /// Counts the keys that are live at `now_ms` in a majority. Returns `None` if that takes too long, which with
+    /// `is_hurried` is a quarter of a replica timeout.
+    pub(super) async fn count(&self, now_ms: u64, is_hurried: bool) -> Result<Option<usize>, ServeError> {
+        let Self { coordinator, place, .. } = self;
+        let mut scope = self.scope.borrow();
+        if is_hurried {
+            scope.deadline = scope.deadline.min(Instant::now() + coordinator.timeouts.replica / 2);
+        }
+        let counted = count(coordinator, &place.namespace, Some(Consistency::Quorum), now_ms, u64::MAX, scope).await;
+        let counted = counted.map_err(unapplied)?;
+        Ok(counted.is_exact().then(|| usize::try_from(counted.keys).unwrap_or(usize::MAX)))
     }
 
     /// Reads one page of the keys that start with `prefix` and are live at `now_ms` from a majority.
