@@ -131,6 +131,8 @@ branches! {
     AtomicStagedRecordRead,
     /// An owner lacked a staged record, and was sent the data instead.
     AtomicStagedRecordMissing,
+    /// The last records of a `FLUSHDB` were deleted in the background.
+    FlushCompleted,
 
     // Anti-entropy, recovery and garbage collection
     /// An exchange found its partition reserved by another exchange.

@@ -106,6 +106,8 @@ pub(crate) struct Setup {
     pub(crate) disconnects_at_gap: bool,
     /// The master name under which the Redis listeners answer Sentinel clients.
     pub(crate) sentinel_name: Option<&'static str>,
+    /// The namespace of Redis database 1.
+    pub(crate) second_database: Option<Namespace>,
     /// Makes joining nodes name no site.
     pub(crate) joins_without_site: bool,
     /// Makes joining nodes name the site `default`.
@@ -451,6 +453,7 @@ impl Cluster {
             // Like the daemon, set the address: a node that has yet to join is not in the layout.
             address: Some(format!("{}:6379", address(number).ip())),
             prefixes,
+            databases: [Namespace::default()].into_iter().chain(self.setup.second_database.clone()).collect(),
             disconnects_at_gap: self.setup.disconnects_at_gap,
             sentinel_name: self.setup.sentinel_name.map(str::to_owned),
             ..listeners::settings()

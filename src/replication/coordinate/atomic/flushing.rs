@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::pause;
 use crate::model::types::Namespace;
 use crate::model::version::Actor;
@@ -100,6 +101,7 @@ impl AtomicNamespaces {
                 page.items.into_iter().filter(|(_, found)| flushed.includes(found)).map(|(key, _)| key).collect();
             self.submit(&place.namespace, Transaction::Clear { lease, keys, is_last }, deadline).await?;
             if is_last {
+                coverage::reached(Branch::FlushCompleted);
                 return self.flush(&place.namespace, deadline).await;
             }
             // Leave at least half of the sequencer's time to the clients.
