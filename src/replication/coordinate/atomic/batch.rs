@@ -179,7 +179,11 @@ impl Batch {
         let mut transactions = self.queue.iter().flat_map(|request| &request.bundle.transactions);
         self.waiters.has_work()
             || transactions.any(|(transaction, _)| {
-                transaction.may_write() || matches!(transaction, Transaction::FreePages(_) | Transaction::Forget(..))
+                transaction.may_write()
+                    || matches!(
+                        transaction,
+                        Transaction::FreePages(_) | Transaction::Forget(..) | Transaction::Clear { .. }
+                    )
             })
     }
 

@@ -82,8 +82,6 @@ pub(super) struct BatchState {
     /// The listed keys, once a transaction has needed any.
     listings: Option<Listings>,
     pub(super) key_count: KeyCount,
-    /// Whether all members can read a register with leases, once a transaction has needed to know.
-    pub(super) is_upgraded: Option<bool>,
     pub(super) needs: Needs,
     pub(super) guesser: Option<Box<dyn Guesser>>,
     pub(super) transaction: TransactionState,
@@ -95,7 +93,7 @@ pub(super) struct BatchState {
     /// The root keys of the collections that this batch may have deleted or left with a backlog, and the register's key
     /// after a `FLUSHDB` that has left records.
     pub(super) orphans: BTreeSet<Bytes>,
-    /// Whether every member can read a collection with a backlog.
+    /// Whether every member can read a collection with a backlog, and the lease of a `FLUSHDB`.
     pub(super) may_defer_removals: bool,
     /// The user's keys that this batch has read, if their access times matter.
     pub(super) reads: Option<Vec<Bytes>>,
@@ -188,18 +186,12 @@ pub(super) struct Needs {
     pub(super) flush: bool,
     /// Whether the keys must be counted.
     pub(super) key_count: bool,
-    /// Whether [`BatchState::is_upgraded`] must be set.
-    pub(super) members: bool,
 }
 
 impl Needs {
     /// Returns the number of distinct things that were missed.
     fn count(&self) -> usize {
-        self.keys.len()
-            + self.listings.len()
-            + usize::from(self.flush)
-            + usize::from(self.key_count)
-            + usize::from(self.members)
+        self.keys.len() + self.listings.len() + usize::from(self.flush) + usize::from(self.key_count)
     }
 
     fn request(&mut self, key: &[u8], is_header_enough: bool) {
@@ -318,7 +310,7 @@ impl DraftState {
         debug_assert!(self.register.header.number <= self.batch.header.number, "the batch builds on this register");
         let is_changed = self.is_changed();
         let mut batch = std::mem::take(&mut self.batch);
-        self.track_keys_since_flush(&batch);
+        self.track_flush(&mut batch);
         if is_changed {
             self.register.header = std::mem::take(&mut batch.header);
         }
@@ -329,9 +321,12 @@ impl DraftState {
         batch
     }
 
-    fn track_keys_since_flush(&mut self, batch: &BatchState) {
-        if batch.header.flush_number() != self.register.header.flush_number() {
-            self.since_flush = batch.header.flush_number().map(|_| Entries::default());
+    /// Schedules the deletions that follow a `FLUSHDB` of the batch, and remembers the keys that were written since.
+    fn track_flush(&mut self, batch: &mut BatchState) {
+        let number = batch.header.flush_number();
+        if number != self.register.header.flush_number() {
+            self.since_flush = number.map(|_| Entries::default());
+            batch.orphans.extend(number.map(|_| InternalKey::Register.key(&[])));
         }
         let Some(keys) = &mut self.since_flush else { return };
         for (key, entry) in batch.changes.iter().filter(|(key, _)| !internal_key::is_internal(key)) {
@@ -414,8 +409,10 @@ impl DraftState {
     /// Adds the result of a scan.
     pub(super) fn load_listing(&mut self, locator: KeyLocator, keyspace: &Keyspace, prefix: Bytes, buckets: Buckets) {
         let batch = &mut self.batch;
-        batch.loaded_bytes +=
-            buckets.values().flatten().map(|key| register::size(key, &Entry::default())).sum::<usize>();
+        let bytes: usize = buckets.values().flatten().map(|key| register::size(key, &Entry::default())).sum();
+        batch.loaded_bytes += bytes;
+        // If the node lacks this memory, the transaction fails at the end of its next run.
+        batch.memory.count_load(bytes, true);
         let listings = batch.listings.get_or_insert_with(|| {
             let mut listings = Listings::new(locator, keyspace.clone());
             for (key, _) in batch.changes.iter().filter(|(key, _)| !internal_key::is_internal(key)) {
@@ -600,18 +597,29 @@ impl DraftState {
             if page.next == 0 && page.keys.len() <= keys_max && bytes <= Knob::TransactionSize.size(FLUSHED_BYTES_MAX) {
                 return false;
             }
-            self.batch.needs.members = self.batch.is_upgraded.is_none();
-            if self.batch.is_upgraded == Some(false) {
+            if !self.batch.may_defer_removals {
                 return false;
             }
         }
 
         let number = self.next_number();
         self.set_flush_number(Some(number));
-        let key = InternalKey::Register.key(&[]);
-        self.push_undo(key.clone(), previous.map(|version| Entry { version, ..Entry::default() }), Growth::default());
-        self.batch.orphans.insert(key);
+        let previous = previous.map(|version| Entry { version, ..Entry::default() });
+        self.push_undo(InternalKey::Register.key(&[]), previous, Growth::default());
         true
+    }
+
+    /// Deletes the record of a key, unless the key has been written since a `FLUSHDB` of an earlier batch. This may count
+    /// as a miss.
+    pub(super) fn delete_flushed(&mut self, key: &Bytes) {
+        let header = self.batch.headers.get(key).map(|header| &header.entry);
+        let Some(old) = self.committed(key).or(header).cloned() else { return self.batch.needs.request(key, true) };
+        // A read in this batch may have deleted the key already, but that change is discarded if the owners are full.
+        let is_rewritten = self.batch.changes.get(key).is_some_and(|entry| entry.value.is_some());
+        if old.value.is_some() && self.register.header.has_flushed(key, old.version) && !is_rewritten {
+            self.note_orphan(&old, None);
+            self.write(key.clone(), Entry::default(), Growth::default());
+        }
     }
 
     fn set_flush_number(&mut self, number: Option<u64>) {

@@ -15,7 +15,6 @@ use crate::model::version::Actor;
 use crate::replication::coordinate::atomic::draft::DraftState;
 use crate::replication::coordinate::atomic::sessions::AtomicNamespaces;
 use crate::replication::coordinate::atomic::storage::{Place, Storage};
-use crate::replication::limits;
 use crate::wire::atomic::{Outcome, Output, Transaction};
 use crate::wire::blob::Blob;
 use crate::wire::error::ServeError;
@@ -23,6 +22,8 @@ use crate::wire::rpc::{KeyRead, ScanReply};
 
 /// The timeout of one step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of keys in one step.
+const STEP_KEYS: usize = 512;
 
 /// The keys that a `FLUSHDB` has deleted, but whose records may still exist.
 #[derive(Debug, Clone, Copy)]
@@ -55,12 +56,7 @@ pub(super) fn in_progress() -> ServeError {
 pub(super) fn clear(draft: &mut DraftState, number: u64, keys: &[Blob], is_last: bool) -> Outcome {
     debug_assert_eq!(draft.register.header.flush_number(), Some(number));
     for key in keys {
-        // Looking a key up deletes it, unless it has been written since. That deletion is discarded if the owners are
-        // full, so a write repeats it, which makes the step fail instead.
-        let entry = draft.header(key);
-        if entry.value.is_none() && entry.version > draft.register.header.number {
-            draft.put(key.0.clone(), None, None);
-        }
+        draft.delete_flushed(&key.0);
     }
     if is_last {
         draft.batch.header.leases.retain(|lease| lease.number != number);
@@ -87,22 +83,27 @@ impl AtomicNamespaces {
         let flushed = self.prepare_scan(&place.namespace, Instant::now() + STEP_TIMEOUT).await?;
         let Some(lease) = flushed.number else { return Ok(()) };
         let mut cursor = None;
+        let mut limit = STEP_KEYS;
         loop {
             let started = Instant::now();
             let deadline = started + STEP_TIMEOUT;
             let storage = Storage::open(coordinator, place, coordinator.in_flight.begin(), deadline)?;
             // Expired keys are included, because a sequencer whose clock is behind could see them again.
-            let page = storage.scan_keys(&[], cursor, limits::SCAN_PAGE_MAX, 0).await?;
+            let page = storage.scan_keys(&[], cursor.clone(), limit, 0).await?;
             drop(storage);
 
-            cursor = page.next;
-            let is_last = cursor.is_none();
+            let is_last = page.next.is_none();
             let keys =
                 page.items.into_iter().filter(|(_, found)| flushed.includes(found)).map(|(key, _)| key).collect();
-            self.submit(&place.namespace, Transaction::Clear { lease, keys, is_last }, deadline).await?;
-            if is_last {
-                coverage::reached(Branch::FlushCompleted);
-                return self.flush(&place.namespace, deadline).await;
+            match self.submit(&place.namespace, Transaction::Clear { lease, keys, is_last }, deadline).await {
+                // Full owners have room only for small changes.
+                Err(error) if error.is_full() && limit > 1 => limit /= 2,
+                Err(error) => return Err(error),
+                Ok(_) if is_last => {
+                    coverage::reached(Branch::FlushCompleted);
+                    return self.flush(&place.namespace, deadline).await;
+                }
+                Ok(_) => cursor = page.next,
             }
             // Leave at least half of the sequencer's time to the clients.
             pause(started.elapsed()).await;

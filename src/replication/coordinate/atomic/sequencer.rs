@@ -38,7 +38,6 @@ use crate::replication::replica::quota::QuotaCheck;
 use crate::replication::replica::stopped_midway;
 use crate::wire::atomic::{Entry, RegisterHeader};
 use crate::wire::error::ServeError;
-use crate::wire::load::outdated_members;
 use crate::wire::rpc::KeyContext;
 
 /// The register's changes are stored as records once they have this size, or after [`APPLY_DELAY`]. Until then, every
@@ -64,7 +63,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(500);
 /// The time without requests after which a sequencer frees its memory.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// The first protocol whose nodes can read a collection with a backlog.
+/// The first protocol whose nodes can read a collection with a backlog, and the lease of a `FLUSHDB`.
 const BACKLOG_PROTOCOL: u8 = 5;
 /// The first protocol whose nodes can read a register with a reference, and leave staged records out of backups.
 const STAGING_PROTOCOL: u8 = 5;
@@ -465,10 +464,6 @@ impl Sequencer {
         let mut needs = std::mem::take(&mut self.draft.lock().batch.needs);
         let keys = needs.take_keys();
         debug_assert!(required <= keys.len(), "looking ahead only adds keys");
-        if needs.members {
-            let report = self.coordinator.gossip.report().await?;
-            self.draft.lock().batch.is_upgraded = Some(outdated_members(&report, storage.view.layout()).is_empty());
-        }
         // A scan reads only records, so it would miss the changes in the register.
         if needs.flush || needs.key_count || !needs.listings.is_empty() {
             self.flush(storage).await?;

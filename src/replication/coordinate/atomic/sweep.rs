@@ -111,11 +111,21 @@ impl Progress {
 /// Frees the pages of the collections that this node's sequencers have deleted.
 pub(super) async fn free_orphans(atomic: Arc<AtomicNamespaces>, mut orphans: Orphans) {
     while let Some((place, root_key)) = wait_idle(orphans.recv()).await {
-        let mut result = if InternalKey::of(&root_key) == Some(InternalKey::Register) {
-            atomic.clear_flushed(&place).await
-        } else {
-            free_pages(&atomic, &place.namespace, root_key).await
-        };
+        if InternalKey::of(&root_key) == Some(InternalKey::Register) {
+            // This can take minutes, and leaves orphans itself.
+            let env = &atomic.coordinator().env;
+            let atomic = atomic.clone();
+            env.spawn("clear_flushed", async move {
+                let clear = async {
+                    if let Err(error) = atomic.clear_flushed(&place).await {
+                        tracing::debug!(namespace = %place.namespace, %error, "failed to complete a FLUSHDB; will retry");
+                    }
+                };
+                atomic.coordinator().env.until_stopped(clear).await;
+            });
+            continue;
+        }
+        let mut result = free_pages(&atomic, &place.namespace, root_key).await;
         if result.is_ok() && orphans.is_empty() {
             result = atomic.flush(&place.namespace, Instant::now() + STEP_TIMEOUT).await;
         }
