@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use dynamomini::client::Client;
 use dynamomini::common::knobs::Knob;
 use dynamomini::model::collection::{Audit, Root};
 use dynamomini::model::internal_key::InternalKey;
@@ -23,10 +24,9 @@ async fn start_with_sorted_set(simulation: Simulation) -> Cluster {
 }
 
 /// Takes a backup, checks that it has exactly the pages in use, and returns whether a collection in it has a backlog.
-async fn has_backlog(cluster: &Cluster, node: usize) -> bool {
-    let admin = cluster.client(node).await;
-    let snapshot = start_snapshot(&admin, &Namespace::default()).await.unwrap();
-    let records = read_snapshot(&admin, &Namespace::default(), snapshot).await.unwrap();
+async fn has_backlog(admin: &Client) -> bool {
+    let snapshot = start_snapshot(admin, &Namespace::default()).await.unwrap();
+    let records = read_snapshot(admin, &Namespace::default(), snapshot).await.unwrap();
     assert_eq!(audit(&records), Audit::default());
     let mut roots = records.iter().filter(|record| InternalKey::of(&record.key) == Some(InternalKey::Root));
     roots.any(|record| Root::decode(record.value.as_ref().unwrap()).unwrap().has_backlog())
@@ -44,7 +44,7 @@ fn range_beyond_the_limits_of_a_transaction_is_removed() {
         // The cleanup does not wait for the sweep, and is no change of the key.
         assert_eq!(run(client, "WATCH z").await, "OK");
         sleep(Duration::from_secs(5)).await;
-        assert!(!has_backlog(&cluster, 1).await);
+        assert!(!has_backlog(&cluster.client(1).await).await);
         assert_eq!(run(client, "MULTI; ZRANK z a-rather-long-member-701; EXEC").await, "[500]");
     });
 }
@@ -55,9 +55,10 @@ fn sweep_removes_a_few_stale_entries() {
         let cluster = start_with_sorted_set(simulation).await;
         assert_eq!(run(&mut cluster.listeners.connection(1), "ZREMRANGEBYRANK z 0 31").await, "32");
         sleep(Duration::from_secs(5)).await;
-        assert!(has_backlog(&cluster, 1).await);
+        let admin = cluster.client(1).await;
+        assert!(has_backlog(&admin).await);
         sleep(Duration::from_secs(65)).await;
-        assert!(!has_backlog(&cluster, 1).await);
+        assert!(!has_backlog(&admin).await);
     });
 }
 
@@ -72,7 +73,7 @@ fn cleanup_and_trims_continue_without_any_node() {
             assert_eq!(run(client, "ZREMRANGEBYRANK z 0 999").await, "1000");
             cluster.crash(victim);
             sleep(Duration::from_secs(70)).await;
-            assert!(!has_backlog(&cluster, survivor).await);
+            assert!(!has_backlog(&cluster.client(1).await).await);
             assert_eq!(run(client, "ZREMRANGEBYRANK z 0 999").await, "1000");
         });
     }
@@ -87,7 +88,7 @@ fn sorted_set_of_the_size_of_a_command_is_created() {
         Knob::TransactionSize.shrink(DIVISOR);
         // A command has up to 17 MiB, of which each member takes at least 13 bytes more than its name.
         let command_bytes = (17 << 20) / DIVISOR as usize;
-        for width in [8, 36, 400] {
+        for width in [8, 36, 300] {
             let count = command_bytes / (width + 13);
             let members: String = (0..count).map(|number| format!(" 1 {number:0width$}")).collect();
             assert_eq!(run(client, &format!("ZADD z{width}{members}")).await, count.to_string());

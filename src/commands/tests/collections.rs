@@ -221,7 +221,8 @@ fn removal_of_a_range_costs_what_its_ends_need() {
         if !is_list {
             let removed = if line.contains("+inf") { 15_000 } else { 3_500 };
             assert_loads(&map, &format!("zscore k {}", name(removed)), "$-1", 5);
-            assert_loads(&map, &format!("zadd k {}", scored(removed)), ":1", 9);
+            // Until its position is known, an insertion also requests the three pages that lead to the first member.
+            assert_loads(&map, &format!("zadd k {}", scored(removed)), ":1", 11);
             assert_loads(
                 &map,
                 &format!("zscore k {}", name(removed)),
