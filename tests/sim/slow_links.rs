@@ -77,15 +77,19 @@ async fn run_beside(client: &mut Connection, commands: &str, mut bystander: Conn
     (reply, increments)
 }
 
-/// Returns the bytes that all nodes have sent.
-fn sent(cluster: &Cluster) -> u64 {
-    cluster.running().into_iter().map(|node| cluster.network.sent_by(address(node).ip())).sum()
+/// Returns the size of the messages that all nodes have received, which leaves out the packets that a link has dropped.
+async fn received(cluster: &Cluster) -> f64 {
+    let mut bytes = 0.0;
+    for node in cluster.running() {
+        bytes += cluster.metric(node, "dynamomini_net_received_bytes_total").await;
+    }
+    bytes
 }
 
-/// Checks that a value of `size` bytes was sent `copies` times. Headers, lost packets and other messages add some bytes.
+/// Checks that a value of `size` bytes was sent `copies` times. Other messages add some bytes.
 #[track_caller]
-fn assert_copies(bytes: u64, size: u64, copies: u64) {
-    assert!((copies * size..copies * size * 14 / 10).contains(&bytes), "{bytes} bytes for {copies} times {size}");
+fn assert_copies(bytes: f64, size: u32, copies: u32) {
+    assert_eq!((bytes / f64::from(size)).floor(), f64::from(copies), "{bytes} bytes for a value of {size}");
 }
 
 #[test]
@@ -93,10 +97,10 @@ fn record_is_sent_to_each_owner_once() {
     simulate(1, 0.0, |simulation| async move {
         let cluster = start(simulation, Setup { nodes: 3, strict: true, ..Setup::default() }).await;
         let client = &mut cluster.listeners.connection(1);
-        let before = sent(&cluster);
+        let before = received(&cluster).await;
         assert_eq!(run(client, "SETRANGE large 249999 x").await, "250000");
         sleep(DRAIN_TIME).await;
-        assert_copies(sent(&cluster) - before, 250_000, 2);
+        assert_copies(received(&cluster).await - before, 250_000, 2);
         assert_eq!(difference(&cluster).await, None);
     });
 }
@@ -104,12 +108,17 @@ fn record_is_sent_to_each_owner_once() {
 #[test]
 fn large_reply_of_an_owner_is_awaited() {
     simulate(2, 0.0, |simulation| async move {
-        let cluster = start(simulation, Setup { nodes: 4, strict: true, ..Setup::default() }).await;
+        let setup = Setup { nodes: 4, strict: true, ..Setup::default() };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
         assert_eq!(run(&mut cluster.listeners.connection(1), "SETRANGE large 249999 x").await, "250000");
+        for (from, to) in (1..=4).flat_map(|from| (1..=4).map(move |to| (address(from).ip(), address(to).ip()))) {
+            cluster.network.set(from, to, |link| link.bandwidth = Some(f64::from(BANDWIDTH)));
+        }
+
         // One of the nodes does not own the key.
         for node in 1..=4 {
             sleep(DRAIN_TIME).await;
-            assert_eq!(run(&mut cluster.listeners.connection(node), "GETRANGE large -1 -1").await, r#""x""#);
+            assert_eq!(run(&mut cluster.listeners.connection(node), "GETRANGE large -1 -1").await, r#""x""#, "n{node}");
         }
     });
 }
@@ -119,10 +128,10 @@ fn atomic_change_is_sent_to_each_owner_once() {
     simulate(3, 0.0, |simulation| async move {
         let cluster = start(simulation, atomic(3)).await;
         let client = &mut cluster.listeners.connection(sequencer(&cluster).await);
-        let before = sent(&cluster);
+        let before = received(&cluster).await;
         assert_eq!(run(client, "SETRANGE large 149999 x").await, "150000");
         sleep(DRAIN_TIME).await;
-        assert_copies(sent(&cluster) - before, 150_000, 2);
+        assert_copies(received(&cluster).await - before, 150_000, 2);
         assert_eq!(stored(&cluster, 1, |key| key == b"large").await, 1);
         assert_eq!(register_format(&cluster).await, 1, "release 0.3.0 can read an idle register");
         assert_eq!(staged_records(&cluster).await, 0);
@@ -143,7 +152,7 @@ fn atomic_change_crosses_the_link_between_sites_once() {
         let before = crossed();
         assert_eq!(run(&mut cluster.listeners.connection(node), "SETRANGE large 499999 x").await, "500000");
         sleep(Duration::from_secs(1)).await;
-        assert_copies(crossed() - before, 500_000, 1);
+        assert_copies((crossed() - before) as f64, 500_000, 1);
         assert_eq!(difference(&cluster).await, None);
     });
 }
@@ -196,10 +205,10 @@ fn batch_that_makes_progress_is_not_repeated_at_another_owner() {
     simulate(7, 0.0, |simulation| async move {
         let cluster = start(simulation, atomic(3)).await;
         let client = &mut cluster.listeners.connection(sequencer(&cluster).await % 3 + 1);
-        let before = sent(&cluster);
+        let before = received(&cluster).await;
         assert_eq!(run(client, "SETRANGE large 329999 x").await, "330000");
         sleep(DRAIN_TIME).await;
-        assert_copies(sent(&cluster) - before, 330_000, 2);
+        assert_copies(received(&cluster).await - before, 330_000, 2);
     });
 }
 
@@ -232,13 +241,13 @@ fn other_nodes_are_served_during_a_large_change() {
         }
         sleep(DRAIN_TIME).await;
 
-        let before = sent(&cluster);
+        let before = received(&cluster).await;
         let (reply, increments) =
             run_beside(client, "COPY list copy", cluster.listeners.connection(node % 3 + 1)).await;
         assert_eq!(reply, "1");
         assert!(increments >= 3, "{increments}");
         sleep(DRAIN_TIME).await;
-        assert_copies(sent(&cluster) - before, 250_000, 2);
+        assert_copies(received(&cluster).await - before, 250_000, 2);
         assert_eq!(run(client, "LINDEX copy 249").await, run(client, "LINDEX list 249").await);
         assert_eq!(staged_records(&cluster).await, 0);
     });
@@ -249,11 +258,11 @@ fn repeated_write_continues_the_transfer_of_its_first_attempt() {
     simulate(10, 0.0, |simulation| async move {
         let cluster = start(simulation, atomic(3)).await;
         let client = &mut cluster.listeners.connection(sequencer(&cluster).await);
-        let before = sent(&cluster);
+        let before = received(&cluster).await;
         assert!(client.call("SETRANGE large 699999 x").await.is_error());
         assert_eq!(run(client, "SETRANGE large 699999 x").await, "700000");
         sleep(DRAIN_TIME).await;
-        assert_copies(sent(&cluster) - before, 700_000, 2);
+        assert_copies(received(&cluster).await - before, 700_000, 2);
     });
 }
 
