@@ -68,10 +68,16 @@ impl Log {
     /// As in LFS, cleaning runs in bursts between two watermarks. The records that survive a burst fill files of their
     /// own, with few new records among them, and the files that are written between bursts hold only new records.
     pub(super) fn needs_cleaning(&mut self, index: &Index) -> bool {
-        let low_watermark =
-            index.live_bytes() / 2 + (limits::STORE_FILES_SLACK - limits::STORE_BURST_FILES) * self.file_length(index);
-        let garbage = || self.uncleaned(index).map(|(_, log_file)| log_file.garbage_bytes()).sum::<u64>();
-        self.is_cleaning = self.bytes_until_cleaning(index).is_none() || self.is_cleaning && garbage() > low_watermark;
+        let burst_bytes = limits::STORE_BURST_FILES * self.file_length(index);
+        // File heads and deletion entries may keep a log of tiny files above the low watermark.
+        let has_garbage = || {
+            let garbage: u64 = self.uncleaned(index).map(|(_, log_file)| log_file.garbage_bytes()).sum();
+            garbage > index.live_bytes() / 4 + burst_bytes
+        };
+        self.is_cleaning = match self.bytes_until_cleaning(index) {
+            None => true,
+            Some(bytes) => self.is_cleaning && bytes < burst_bytes && has_garbage(),
+        };
         self.is_cleaning
     }
 

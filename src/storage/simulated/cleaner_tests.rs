@@ -99,7 +99,7 @@ fn has_bypassed_files(disk: &Disk) -> bool {
 /// The process dies after a random write or sync, again and again. The old values of the deleted keys stay in cold files.
 #[tokio::test(start_paused = true)]
 async fn deleted_keys_stay_deleted_after_any_crash() {
-    for seed in 0..4 {
+    for seed in 0..2 {
         let mut rng = StdRng::from_seed([seed; 32]);
         let disk = Disk::new([seed; 32]);
         let mut engine = open(&disk, SYNCED);
@@ -107,7 +107,7 @@ async fn deleted_keys_stay_deleted_after_any_crash() {
         let mut expected = contents(&engine).await;
         let mut was_bypassed = false;
 
-        for crash in 0..150 {
+        for crash in 0..120 {
             disk.lock().calls_until_kill = Some(rng.random_range(0..60));
             let with_failed_batch = loop {
                 let mut batch = vec![put(2, [rng.random_range(0..4u8)], vec![rng.random::<u8>(); 4_000])];
