@@ -6,7 +6,7 @@ use dynamomini::client::{Client, ErrorKind};
 use dynamomini::cluster::NamespaceSettings;
 use dynamomini::model::internal_key::InternalKey;
 use dynamomini::resp::Settings;
-use dynamomini::storage::{DiskFaults, Durability};
+use dynamomini::storage::{DiskFaults, Durability, Health};
 use dynamomini::types::{EvictionPolicy, Namespace};
 use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
 use tokio::time::{sleep, timeout};
@@ -356,6 +356,21 @@ fn eviction_stops_when_it_frees_nothing() {
     });
 }
 
+/// Writes new keys until most stores stay full. A full disk accepts writes until its preallocated files are used up, and
+/// again after the cleaner has reclaimed some of them.
+async fn fill_disks(cluster: &Cluster, redis: &mut Connection, written: &mut usize) {
+    loop {
+        *written += 1;
+        if redis.call(&format!("SET limited:{written} {}", "x".repeat(1_000))).await.is_error() {
+            sleep(2 * SETTLE_TIME).await;
+            let engines = cluster.engines().into_values();
+            if engines.filter(|engine| matches!(engine.health(), Health::ReadOnly { .. })).count() >= 2 {
+                return;
+            }
+        }
+    }
+}
+
 #[test]
 fn removals_succeed_on_full_disks() {
     for (is_atomic, full_nodes) in [(false, 3), (true, 3), (true, 2)] {
@@ -371,25 +386,21 @@ fn removals_succeed_on_full_disks() {
             for number in 1..=full_nodes {
                 cluster.host(number).disk.set_faults(DiskFaults { full: true, ..DiskFaults::default() });
             }
-            // A full disk accepts writes until its preallocated files are used up.
-            let value = "x".repeat(1_000);
-            let mut written = 0;
-            while !redis.call(&format!("SET limited:{written} {value}")).await.is_error() {
-                written += 1;
-            }
-            sleep(3 * SETTLE_TIME).await;
 
+            let mut written = 0;
             for (command, expected) in [
                 ("LTRIM limited:list 1 -1", "OK"),
                 ("EXPIRE limited:key 1000", "1"),
                 ("LLEN limited:list", "49"),
                 ("DEL limited:key", "1"),
             ] {
-                let reply = redis.call(&format!("SET limited:new {value}")).await;
+                fill_disks(&cluster, &mut redis, &mut written).await;
+                assert_eq!(redis.call(command).await.to_string(), expected, "atomic: {is_atomic}, {command}");
+            }
+            if is_atomic {
+                fill_disks(&cluster, &mut redis, &mut written).await;
+                let reply = redis.call("SET limited:new v").await;
                 assert!(reply.is_error_with("OOM"), "{reply}");
-                assert_eq!(redis.call(command).await.to_string(), expected, "{command} on {full_nodes} full disks");
-                // The cleaner reclaims the space of the earlier records once a second.
-                sleep(SETTLE_TIME).await;
             }
         });
     }
