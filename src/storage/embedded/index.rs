@@ -48,6 +48,8 @@ const LOST: u32 = u32::MAX;
 
 /// Replaces the header of a dead record while memory is tight. The record is then read from disk when it is needed.
 const DEAD: &[u8] = &[0xff];
+/// The time for which an expired record keeps its header. Scans judge expiry by a time that may be slightly in the past.
+const COMPACTION_DELAY_MS: u64 = 10_000;
 /// The number of rows that one step of compaction visits, and that a scan skips at most between two results.
 const STEP_ROWS: usize = 4096;
 
@@ -102,8 +104,10 @@ pub(crate) struct Index {
     memory_bytes: u64,
     /// Only every `stride`th bucket is indexed. This is 1 unless recovery has run out of memory.
     stride: usize,
-    /// If set, the records that are deleted or have expired by this time need not keep their headers.
+    /// If set, the records that are deleted or have expired well before this time need not keep their headers.
     pub(super) compact_at: Option<u64>,
+    /// The time by which all records without their headers are dead.
+    compacted_until: u64,
     compaction: IndexCursor,
 }
 
@@ -169,6 +173,7 @@ impl Index {
             memory_bytes: 0,
             stride: 1,
             compact_at: None,
+            compacted_until: 0,
             compaction: IndexCursor::default(),
         }
     }
@@ -238,7 +243,7 @@ impl Index {
         let length = if entry.kind == EntryKind::Lost { LOST } else { entry.length };
         let location = Location { file, offset, length, checksum: entry.checksum };
         let Some(bucket) = table_index(&self.buckets, entry.bucket) else { return };
-        let kept = if self.compact_at.is_some_and(|wall_ms| is_dead(header, wall_ms)) { DEAD } else { header };
+        let kept = if self.compaction_time().is_some_and(|wall_ms| is_dead(header, wall_ms)) { DEAD } else { header };
         let row = Row { key: entry.key, location: &location.encode(), header: kept };
         if self.stride > 1 && (!bucket.is_multiple_of(self.stride) || entry.bucket == Bucket::SYSTEM) {
             return;
@@ -329,14 +334,20 @@ impl Index {
         Some(if row.header == DEAD { Row { header: &[], ..row } } else { row })
     }
 
+    /// Returns the time by which a record must be dead to lose its header, or `None` if all headers are kept. Also records
+    /// that headers may be dropped by that time.
+    fn compaction_time(&mut self) -> Option<u64> {
+        let wall_ms = self.compact_at?.saturating_sub(COMPACTION_DELAY_MS);
+        self.compacted_until = self.compacted_until.max(wall_ms);
+        Some(wall_ms)
+    }
+
     /// Drops the headers of some dead records, if [`Self::compact_at`] is set. Returns whether a pass over the index has
     /// ended.
     pub(super) fn compact_step(&mut self) -> bool {
-        let Some(wall_ms) = self.compact_at else { return true };
+        let Some(wall_ms) = self.compaction_time() else { return true };
         let mut cursor = std::mem::take(&mut self.compaction);
-        for (bucket, key) in
-            self.keys_where(&mut cursor, STEP_ROWS, |row| row.header != DEAD && is_dead(row.header, wall_ms))
-        {
+        for (bucket, key) in self.keys_where(&mut cursor, STEP_ROWS, |row| is_dead(row.header, wall_ms)) {
             if let Some((table, location)) = table_index(&self.buckets, bucket).zip(self.location(bucket, &key)) {
                 self.update_table(table, |table| {
                     table.insert(Row { key: &key, location: &location.encode(), header: DEAD })
@@ -434,10 +445,13 @@ impl Index {
         let mut bytes = 0;
         let mut skipped = 0;
         for Row { key, location, header } in rows {
+            let is_unwanted = match range.filter {
+                ScanFilter::LiveHeaders(wall_ms) if header == DEAD => wall_ms >= self.compacted_until,
+                ScanFilter::LiveHeaders(wall_ms) => is_dead(header, wall_ms),
+                _ => false,
+            };
             // Return some dead records too, so that the page ends and the caller's cursor advances.
-            if matches!(range.filter, ScanFilter::LiveHeaders(wall_ms) if is_dead(header, wall_ms))
-                && skipped < STEP_ROWS
-            {
+            if is_unwanted && skipped < STEP_ROWS {
                 skipped += 1;
                 continue;
             }
@@ -561,7 +575,7 @@ fn is_valueless(header: &[u8], location: &Location) -> bool {
 
 /// Checks whether a header belongs to a record that is deleted or has expired by `wall_ms`.
 fn is_dead(header: &[u8], wall_ms: u64) -> bool {
-    header == DEAD || record::lifetime(header).is_some_and(|lifetime| !lifetime.is_live(wall_ms))
+    record::lifetime(header).is_some_and(|lifetime| !lifetime.is_live(wall_ms))
 }
 
 fn subtract_live(files: &mut BTreeMap<u32, LogFile>, live: &mut u64, old: &Location, key: &[u8]) {
@@ -587,8 +601,12 @@ mod tests {
 
     /// Writes a record with one version to the key "k", and returns the record.
     fn put_record(index: &mut Index, value: Option<&'static str>) -> Bytes {
+        put_expiring(index, value, None)
+    }
+
+    fn put_expiring(index: &mut Index, value: Option<&'static str>, expires_at: Option<u64>) -> Bytes {
         let (request, stamp) = (RequestId { client: 1, sequence: 1 }, Stamp::at(1));
-        let version = NewVersion { request, after: Vec::new(), stamp, expires_at: None, value: value.map(Bytes::from) };
+        let version = NewVersion { request, after: Vec::new(), stamp, expires_at, value: value.map(Bytes::from) };
         let mut state = Siblings::new();
         state.put(&Context::new(), version, Actor { node: NodeId(1), epoch: Epoch(1) }, 0);
         let bytes = record::encode(&ClusterHash::new(&ClusterName::new("demo").unwrap()), b"k", &state);
@@ -604,6 +622,21 @@ mod tests {
         };
         index.put((1, 0), &entry, Some((&bytes, true)), &bytes[..entry.header_bytes()]);
         bytes
+    }
+
+    #[test]
+    fn compacted_record_is_listed_for_an_earlier_time() {
+        let mut index = Index::new(Partitions::new(16).unwrap(), 0);
+        put_expiring(&mut index, Some("v"), Some(500));
+        index.compact_at = Some(500 + COMPACTION_DELAY_MS);
+        while !index.compact_step() {}
+        assert_eq!(index.header(Bucket(0), b"k"), None);
+
+        let listed = |wall_ms| {
+            let range = ScanRange { filter: ScanFilter::LiveHeaders(wall_ms), ..ScanRange::first(Bucket(0), 9) };
+            index.page(&range).0.len()
+        };
+        assert_eq!([listed(499), listed(500)], [1, 0]);
     }
 
     #[test]
