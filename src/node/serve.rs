@@ -439,15 +439,6 @@ impl Serve {
             Request::Members => Box::pin(status::members(core)).await.map(|report| Reply::Members(Box::new(report))),
             Request::Keys(order) => Box::pin(gossip::serve_keys(&core.gossip, order)).await.map(Reply::Keys),
             Request::Log(filters) => self.log(filters.as_deref()).map(Reply::Log),
-            Request::SyncRoots(roots) => sync::responder::roots(&core.repairer, from, &roots).map(Reply::SyncRoots),
-            Request::SyncSums(sums) => sync::responder::sums(&core.repairer, from, &sums).map(Reply::SyncSums),
-            Request::SyncRecords(records) => {
-                Box::pin(sync::responder::records(&core.repairer, from, records)).await.map(Reply::SyncRecords)
-            }
-            Request::Reap(_) => {
-                Err(ServeError::Unavailable("tombstones are kept until all members are upgraded".to_owned()))
-            }
-            Request::Gc(request) => Box::pin(gc::serve(&core.repairer, request)).await.map(Reply::Gc),
             Request::Pubsub(request) => {
                 Box::pin(core.pubsub.serve(from, request, scope.deadline)).await.map(Reply::Pubsub)
             }
@@ -466,18 +457,33 @@ impl Serve {
             Request::Catalog(request) => {
                 Box::pin(catalog::serve(core, from, request, scope.deadline)).await.map(Reply::Catalog)
             }
-            Request::Checkpoint(checkpoint) => {
-                Box::pin(recovery::serve_checkpoint(&core.repairer, from, checkpoint)).await.map(Reply::Checkpoint)
-            }
-            Request::Dropped(dropped) => {
-                Box::pin(core.replica.dropped(&core.view(), dropped)).await.map(Reply::Dropped)
-            }
             Request::Tasks(request) => {
                 Box::pin(tasks::serve(core, request, scope.deadline)).await.map(|report| Reply::Tasks(Box::new(report)))
             }
             Request::Examine(request) => Box::pin(examine::serve(core, request)).await.map(Reply::Examined),
-            Request::Repair(repair) => sync::repair(&core.repairer, repair).map(|done| Reply::Repair(Box::new(done))),
             Request::Backup(request) => Box::pin(backup::serve(core, request, scope)).await.map(Reply::Backup),
+            other => Box::pin(self.reply_for_repair(from, other)).await,
+        }
+    }
+
+    /// Passes a request of anti-entropy, garbage collection or recovery to its handler.
+    async fn reply_for_repair(&self, from: &Identity, request: Request) -> Result<Reply, ServeError> {
+        let core = &self.0;
+        match request {
+            Request::SyncRoots(roots) => sync::responder::roots(&core.repairer, from, &roots).map(Reply::SyncRoots),
+            Request::SyncSums(sums) => sync::responder::sums(&core.repairer, from, &sums).map(Reply::SyncSums),
+            Request::SyncRecords(records) => {
+                sync::responder::records(&core.repairer, from, records).await.map(Reply::SyncRecords)
+            }
+            Request::Reap(_) => {
+                Err(ServeError::Unavailable("tombstones are kept until all members are upgraded".to_owned()))
+            }
+            Request::Gc(request) => gc::serve(&core.repairer, request).await.map(Reply::Gc),
+            Request::Checkpoint(checkpoint) => {
+                recovery::serve_checkpoint(&core.repairer, from, checkpoint).await.map(Reply::Checkpoint)
+            }
+            Request::Dropped(dropped) => core.replica.dropped(&core.view(), dropped).await.map(Reply::Dropped),
+            Request::Repair(repair) => sync::repair(&core.repairer, repair).map(|done| Reply::Repair(Box::new(done))),
             other => Err(ServeError::Internal(format!("no handler for a {} request", other.label()))),
         }
     }
