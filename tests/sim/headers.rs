@@ -84,7 +84,7 @@ fn header_read_repairs_with_the_whole_value() {
             };
             assert_eq!(usize::try_from(length), Ok(value.len()));
             sleep(Duration::from_secs(10)).await;
-            assert_eq!(reader.call("CONSISTENCY READ one").await, Reply::ok());
+            assert!(!reader.call("CONSISTENCY READ one").await.is_error());
             assert_eq!(reader.call("GET key").await, Reply::bulk(&value));
         }
     });

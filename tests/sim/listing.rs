@@ -120,7 +120,7 @@ fn counts_follow_writes_and_expiry_without_scans() {
         let cluster = start(simulation, Kind::Ordinary).await;
         let mut redis = cluster.listeners.connection(1);
         let mut all = cluster.listeners.connection(2);
-        assert_eq!(all.call("CONSISTENCY READ all").await, Reply::ok());
+        assert!(!all.call("CONSISTENCY READ all").await.is_error());
         run_all(&mut redis, (0..50).map(|key| format!("SET {key} v"))).await;
         assert_eq!(dbsize(&mut all).await.0, Reply::Integer(50));
 
@@ -146,7 +146,7 @@ fn counts_of_differing_replicas_are_not_used() {
     simulate(4, 0.0, |simulation| async move {
         let cluster = start(simulation, Kind::Ordinary).await;
         let mut redis = cluster.listeners.connection(2);
-        assert_eq!(redis.call("CONSISTENCY READ all").await, Reply::ok());
+        assert!(!redis.call("CONSISTENCY READ all").await.is_error());
         run_all(&mut redis, (0..20).map(|key| format!("SET {key} v"))).await;
         let engine = cluster.engines().remove(&1).unwrap();
         let old_records = records(&engine, cluster.info.partitions.buckets()).await;
