@@ -360,6 +360,8 @@ fn eviction_stops_when_it_frees_nothing() {
 /// again after the cleaner has reclaimed some of them.
 async fn fill_disks(cluster: &Cluster, redis: &mut Connection, written: &mut usize) {
     loop {
+        // The reserve of a simulated disk is smaller than the changes that a busy register carries.
+        sleep(PROMPT).await;
         *written += 1;
         if redis.call(&format!("SET limited:{written} {}", "x".repeat(1_000))).await.is_error() {
             sleep(2 * SETTLE_TIME).await;
