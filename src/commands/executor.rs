@@ -18,6 +18,8 @@ use crate::wire::rpc::check_value;
 const INLINE_BYTES_MAX: usize = 4096;
 /// The memory that a command takes for each argument, such as a key's state and its part of the reply.
 const ARGUMENT_MEMORY: usize = 256;
+/// The number of arguments above which an update is not computed until its key has been loaded.
+const SPECULATIVE_ARGS_MAX: usize = 1024;
 
 /// Runs the commands of one transaction, which all see the same current time.
 #[derive(Debug, Clone)]
@@ -105,6 +107,8 @@ impl<S: Storage> Executor<S> {
                 self.write(&args[1], None, write)?;
                 Ok(reply)
             }
+            // The transaction runs again after the miss, so this reply is discarded.
+            Run::Update(_) if args.len() > SPECULATIVE_ARGS_MAX && self.is_missing(&args[1])? => Ok(Reply::Null),
             Run::Update(parse) => self.update(&args[1], parse(args)?),
             Run::OnKeys(run) => run(self, args),
             Run::Blocking(form, attempt) => attempt(self, &form.without_timeout(args)?),
@@ -112,6 +116,16 @@ impl<S: Storage> Executor<S> {
                 Err(cannot_run(command))
             }
         }
+    }
+
+    /// Requests a key, and checks whether it has yet to be loaded.
+    fn is_missing(&self, key: &Bytes) -> Result<bool, CommandError> {
+        if !S::HAS_ALL_KEYS {
+            return Ok(false);
+        }
+        let misses = self.storage.misses();
+        self.read(key)?;
+        Ok(self.storage.misses() > misses)
     }
 
     /// Checks that a key is available, and that the client has a permission for it.

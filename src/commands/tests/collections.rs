@@ -61,6 +61,14 @@ fn new_collection_may_exceed_the_limits_of_a_value() {
     assert_eq!(run_cold(&map, "hlen large; hstrlen large 4").0, format!(":6 :{}", large.len()));
 }
 
+#[test]
+fn large_update_waits_for_its_key() {
+    let map = Arc::<Map>::default();
+    *map.cache.lock() = Some(Cache::default());
+    run(&map, &format!("rpush k{}", " x".repeat(2_000)));
+    assert_eq!((map.misses(), map.savepoint()), (1, 0));
+}
+
 /// Returns a name of 100 bytes, so that a few thousand members need inner pages.
 fn name(number: usize) -> String {
     format!("{number:0100}")

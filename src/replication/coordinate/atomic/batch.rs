@@ -552,7 +552,7 @@ impl Batch {
         let is_expensive = |encoded: &[u8]| environment.interpreter.as_ref().is_some_and(|it| it.is_expensive(encoded));
         environment.draft.lock().batch.loaded_bytes > Knob::TransactionSize.size(BATCH_BYTES)
             || transactions.any(|(transaction, _)| match transaction {
-                Transaction::Commands { encoded, .. } => is_expensive(encoded),
+                Transaction::Commands { encoded, .. } => encoded.len() > BATCH_BYTES || is_expensive(encoded),
                 Transaction::KeyCommand(_, command) => is_expensive(&command.encoded),
                 _ => false,
             })

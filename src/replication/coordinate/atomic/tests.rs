@@ -196,6 +196,15 @@ async fn one_load_serves_the_whole_batch() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn large_command_is_expensive() {
+    let mut fixture = Fixture::new();
+    drop(fixture.push(bundle(1, &["+a"])));
+    assert!(!fixture.batch.is_expensive(&fixture.environment));
+    drop(fixture.push(bundle(2, &[&"+".repeat(2 << 20)])));
+    assert!(fixture.batch.is_expensive(&fixture.environment));
+}
+
+#[tokio::test(start_paused = true)]
 async fn repeated_bundle_gets_recorded_outcomes() {
     let mut fixture = Fixture::new();
     assert_eq!(fixture.send(bundle(1, &["+k", "?k"])), counts(&[1, 1]));
