@@ -104,7 +104,7 @@ enum Phase {
     /// The end of another proposer's round. The timer starts a new round, which checks again.
     Deferring,
     ReadingBase,
-    /// The local record, which saves the owners in other sites from sending theirs.
+    /// The local record, which saves the other owners from sending an equal one.
     ReadingKnownRecord(Ballot, Deferred<Option<Bytes>>),
     Preparing(Box<Promises>),
     /// Whether the only replica's record is corrupt, after phase 1 has failed with the error.
@@ -557,7 +557,9 @@ impl Proposer {
 
         shared.meters.consensus_full_rounds.increment();
         self.ballot = ballot;
-        if !round.voters().any(|node| round.view.is_remote(node)) {
+        // The register of an atomic namespace can be large, and every batch is a full round during an ownership change.
+        let is_register = record::internal_kind(&round.key.key) == Some(InternalKey::Register);
+        if !is_register && !round.voters().any(|node| round.view.is_remote(node)) {
             return self.prepare(round, ballot, None, step);
         }
         let key = round.key.clone();
