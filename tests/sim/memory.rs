@@ -16,7 +16,7 @@ use crate::world::{Simulation, simulate};
 const NO_MEMORY: &str = "more memory than the node can spare";
 
 async fn start(simulation: Simulation, setup: Setup) -> Cluster {
-    Cluster::start_with(simulation, Conditions::default(), Setup { nodes: 1, quorum_of_one: true, ..setup }).await
+    Cluster::start_with(simulation, Conditions::default(), Setup { nodes: 1, copies: Some(1), ..setup }).await
 }
 
 /// Leaves the node only the allowances of its headroom, and waits until an idle sequencer has forgotten its cache.
