@@ -495,6 +495,18 @@ pub fn check_key(key: &[u8]) -> Result<(), ServeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::golden::hex;
+
+    #[test]
+    fn encoding_is_stable() {
+        let namespace = Namespace::new("n").unwrap();
+        let request = |step| hex(&StagedRequest { namespace: namespace.clone(), id: 7, step });
+        assert_eq!(request(StagedStep::Unpack { superseded: vec![Blob::copy(b"k")] }), "016e070001016b");
+        assert_eq!(request(StagedStep::Copy { from: NodeId(2) }), "016e070102");
+        let pieces = vec![Piece::New(Blob::copy(b"x")), Piece::Shared(4..5)];
+        assert_eq!(request(StagedStep::Derive { base: 3, pieces }), "016e07020302000178010405");
+        assert_eq!(hex(&BundleId { namespace, session: 1, sequence: 2 }), "016e0102");
+    }
 
     #[test]
     fn register_has_the_oldest_possible_format() {
