@@ -246,8 +246,14 @@ impl Delivery {
                 // Only that owner knows whether the bundle makes progress, so this node watches it for the sender.
                 let attempt = self.plan_attempts(place, &bundle, deadline).start_next(Instant::now());
                 let limit = attempt.map_or(TimeLimit::Unlimited, |(_, limit)| limit);
-                self.progress.exempt(bundle.id(), deadline);
-                return self.call(&view, node, &Bundle { relay, ..bundle }, limit, deadline).await;
+                let relayed = Bundle { relay, ..bundle };
+                self.progress.exempt(relayed.id(), deadline);
+                let reply = self.call(&view, node, &relayed, limit, deadline).await;
+                if reply.is_err() {
+                    // The sender may repeat the bundle at this node's own sequencer.
+                    self.progress.exempt(relayed.id(), Instant::now());
+                }
+                return reply;
             }
 
             wait_for_evictions(coordinator, place, &bundle, deadline).await;
