@@ -138,13 +138,7 @@ impl Batch for Gets {
     }
 
     fn request(&self, keys: Vec<Blob>, _retry: bool) -> Request {
-        Request::Get(GetRequest {
-            namespace: self.namespace.clone(),
-            keys,
-            r: self.r,
-            strict: self.strict,
-            headers_only: false,
-        })
+        Request::Get(GetRequest { namespace: self.namespace.clone(), keys, r: self.r, strict: self.strict })
     }
 
     fn level(&self, policy: &NamespacePolicy) -> Consistency {

@@ -2,50 +2,23 @@
 //!
 //! A value is cached once the server has acknowledged the write. The value is invalidated as soon as the next write to
 //! the same key starts. A write that gets no response therefore leaves no stale entry.
-//!
-//! The [headers](super::headers) of large records are cached separately, so that they outlast their values.
 
-use crate::model::record;
 use crate::storage::cache::Cache;
 use crate::storage::{Mutation, StorageKey, StoredValue};
 
-/// The headers get `1 / HEADERS_DIVISOR` of the capacity.
-const HEADERS_DIVISOR: usize = 8;
-
 /// The write cache of one session.
 #[derive(Debug)]
-pub(super) struct WriteCache {
-    values: Cache,
-    headers: Cache,
-}
+pub(super) struct WriteCache(Cache);
 
 impl WriteCache {
     /// Creates a cache with a capacity of `bytes_max`.
     pub(super) fn new(bytes_max: usize) -> Self {
-        let header_bytes = bytes_max / HEADERS_DIVISOR;
-        Self { values: Cache::new(bytes_max - header_bytes), headers: Cache::new(header_bytes) }
+        Self(Cache::new(bytes_max))
     }
 
     /// Returns the cached value of a key.
     pub(super) fn find(&self, storage_key: &StorageKey) -> Option<StoredValue> {
-        self.values.get(storage_key.bucket, &storage_key.key)
-    }
-
-    pub(super) fn has_headers(&self) -> bool {
-        self.headers.bytes() > 0
-    }
-
-    /// Returns the cached header of a large record.
-    pub(super) fn find_header(&self, storage_key: &StorageKey) -> Option<StoredValue> {
-        let stored = self.headers.get(storage_key.bucket, &storage_key.key)?;
-        Some(StoredValue { is_header: true, ..stored })
-    }
-
-    /// Caches the header of a record, if the record is large. `prefix` is the record or its first part.
-    pub(super) fn insert_header(&mut self, storage_key: &StorageKey, prefix: &[u8], is_checked: bool) {
-        if let Some(header) = record::without_large_values(prefix) {
-            self.headers.put(storage_key.bucket, &storage_key.key, header, is_checked);
-        }
+        self.0.get(storage_key.bucket, &storage_key.key)
     }
 
     /// Checks whether a batch only overwrites cached records.
@@ -57,10 +30,7 @@ impl WriteCache {
     /// Invalidates the keys of a batch that is about to be sent.
     pub(super) fn invalidate(&mut self, batch: &[Mutation]) {
         for storage_key in batch.iter().map(Mutation::storage_key) {
-            self.values.invalidate(storage_key.bucket, &storage_key.key);
-            if self.has_headers() {
-                self.headers.remove(storage_key.bucket, &storage_key.key);
-            }
+            self.0.invalidate(storage_key.bucket, &storage_key.key);
         }
     }
 
@@ -68,26 +38,18 @@ impl WriteCache {
     /// started. See [`StoredValue`] for `is_checked`.
     pub(super) fn insert(&mut self, batch: &[Mutation], is_checked: bool) {
         for mutation in batch {
-            // The batch may have changed the key before.
-            if self.has_headers() {
-                self.headers.remove(mutation.storage_key().bucket, &mutation.storage_key().key);
-            }
             match mutation {
                 Mutation::Put { slot: storage_key, value } => {
-                    self.values.put(storage_key.bucket, &storage_key.key, value, is_checked);
-                    if value.len() > record::SMALL_VALUES_MAX {
-                        self.insert_header(storage_key, value, is_checked);
-                    }
+                    self.0.put(storage_key.bucket, &storage_key.key, value, is_checked)
                 }
-                Mutation::Delete { slot: storage_key } => self.values.remove(storage_key.bucket, &storage_key.key),
+                Mutation::Delete { slot: storage_key } => self.0.remove(storage_key.bucket, &storage_key.key),
             }
         }
     }
 
     /// Invalidates all entries.
     pub(super) fn clear(&mut self) {
-        self.values.clear();
-        self.headers.clear();
+        self.0.clear();
     }
 }
 

@@ -31,7 +31,6 @@ pub(super) enum Situation {
     WriteAfterRestore,
     LargeRemoval,
     ScanOfSeveralPages,
-    FlushedDatabase,
 }
 
 thread_local! {
@@ -110,7 +109,6 @@ impl Summary {
                 Situation::WriteAfterRestore,
                 Situation::LargeRemoval,
                 Situation::ScanOfSeveralPages,
-                Situation::FlushedDatabase,
             ] {
                 assert!(self.situations.contains_key(&situation), "no seed encountered {situation:?}");
             }
