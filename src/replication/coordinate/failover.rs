@@ -28,7 +28,7 @@ pub(super) struct Attempts {
     pub(super) deadline: Instant,
     /// Whether an owner that answers its probes gets all of the time, because a script would not finish sooner elsewhere.
     pub(super) may_run_long: bool,
-    /// The time that an attempt needs at least. An owner is not left for one that would have less.
+    /// The minimum time for an attempt. The current owner keeps the request if the next attempt would get less.
     pub(super) time_min: Duration,
     /// The number of attempts so far.
     started: u8,
