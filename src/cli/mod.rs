@@ -57,7 +57,7 @@ mod write;
 mod tests;
 
 use std::future::Future;
-use std::time::Duration;
+use std::sync::Arc;
 
 use clap::{Parser, Subcommand};
 pub use failure::{AlreadyReported, Failure, Usage};
@@ -65,7 +65,7 @@ use futures_util::future::LocalBoxFuture;
 pub use output::Output;
 use tokio::runtime::Runtime;
 
-use crate::common::env::Env;
+use crate::common::env::{BlockingThreads, Env};
 use crate::config::node::LogConfig;
 use crate::daemon::{logging, raise_open_file_limit};
 
@@ -181,10 +181,6 @@ pub struct Context {
     pub verbose: u8,
 }
 
-/// How long tokio keeps an idle thread of its blocking pool. A node periodically checks its certificate files on such a
-/// thread. This duration is longer than the interval between those checks, so that the thread is reused.
-const BLOCKING_THREAD_KEEP_ALIVE: Duration = Duration::from_secs(60);
-
 impl Context {
     /// Runs a future to completion on a new runtime with `threads` worker threads, or one per core for `None`.
     ///
@@ -212,7 +208,7 @@ impl Context {
         // Tokio counts its timer ticks from the start of the runtime. The first call of `origin` records the current
         // instant, so calling it here lets `Env` count time from the same starting point.
         self.env.origin();
-        builder.enable_all().thread_keep_alive(BLOCKING_THREAD_KEEP_ALIVE).build()
+        builder.enable_all().build()
     }
 
     /// Starts logging for a subcommand that has no log settings: warnings by default, more with `-v`.
@@ -238,7 +234,9 @@ impl Cli {
     pub fn run(self) -> Result<(), Failure> {
         let json = self.json;
         raise_open_file_limit();
-        let context = Context { env: Env::real(), output: Output::new(json), verbose: self.verbose };
+        let threads = BlockingThreads::new();
+        let context =
+            Context { env: Env::new(Arc::new(threads.clone())), output: Output::new(json), verbose: self.verbose };
         let result = match self.command {
             Command::Node(args) => args.run(&context),
             Command::Dev(args) => args.run(&context),
@@ -272,6 +270,7 @@ impl Cli {
             Command::Completions(args) => args.run(&context),
             Command::Manual(args) => args.run(&context),
         };
+        threads.join();
         result.map_err(|error| Failure::new(error, json))
     }
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use crate::common::env::Env;
+use crate::model::types::NodeName;
 use crate::net::TlsFiles;
 use crate::net::certs::{Authority, CertsError, Subject, authority, store};
 
@@ -12,6 +13,8 @@ pub(super) const ADMIN: &str = "admin";
 pub(super) const CA_DAYS: u32 = 3650;
 /// The replication factor, if there are enough nodes.
 pub(super) const REPLICAS: u8 = 3;
+/// The size below which no Redis server rewrites its append-only file.
+const REWRITE_MIN_MIB: u32 = 128;
 
 /// Returns the TLS files of a node or client in a directory.
 pub(super) fn tls_files(dir: &Path, name: &str) -> TlsFiles {
@@ -50,20 +53,51 @@ pub(super) fn client_config(cluster: &str, nodes: Vec<String>, files: &TlsFiles)
 }
 
 /// Returns the configuration of a Redis server that stores one node's data. The server uses no TCP port.
-pub(super) fn redis_config(socket: &Path, dir: &Path, syncs_every_write: bool) -> String {
+pub(super) fn redis_config(node: &NodeName, socket: &Path, dir: &Path, syncs_every_write: bool) -> String {
     // With either `appendfsync` value, the server writes the append-only file before each reply, so killing the server
     // loses nothing. Compression would take most of the CPU time of each rewrite of that file.
     let sync = if syncs_every_write { "always" } else { "everysec" };
+    // Replicas receive the same writes. With equal thresholds, their servers would rewrite at the same moment, and no quorum
+    // could avoid them.
+    let percentage = rewrite_percentage(node);
+    let min_mib = REWRITE_MIN_MIB * percentage / 100;
     format!(
         "port 0\nunixsocket {}\nunixsocketperm 700\ndir {}\nappendonly yes\nappendfsync {sync}\nsave \"\"\n\
-         maxmemory-policy noeviction\nrdbcompression no\ndaemonize no\n",
+         maxmemory-policy noeviction\nrdbcompression no\ndaemonize no\n\
+         auto-aof-rewrite-percentage {percentage}\nauto-aof-rewrite-min-size {min_mib}mb\n",
         redis_string(socket),
         redis_string(dir),
     )
+}
+
+/// Returns the growth of its append-only file, from 100 to 199 percent, at which a node's Redis server rewrites that file.
+/// Steps of the golden ratio keep consecutive names far apart.
+fn rewrite_percentage(node: &NodeName) -> u32 {
+    let sum: u32 = node.as_str().bytes().map(u32::from).sum();
+    100 + sum * 38 % 100
 }
 
 /// Quotes a path for a Redis configuration.
 pub(super) fn redis_string(path: &Path) -> String {
     let text = path.display().to_string();
     format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn redis_servers_rewrite_at_different_sizes() {
+        for setting in ["auto-aof-rewrite-percentage ", "auto-aof-rewrite-min-size "] {
+            let threshold = |name: &str| -> u32 {
+                let config = redis_config(&NodeName::new(name).unwrap(), Path::new("socket"), Path::new("dir"), true);
+                let value = config.lines().find_map(|line| line.strip_prefix(setting)).unwrap();
+                value.trim_end_matches("mb").parse().unwrap()
+            };
+            let mut thresholds = ["n1", "n2", "n3", "n4", "n5"].map(threshold);
+            thresholds.sort_unstable();
+            assert!(thresholds.windows(2).all(|pair| pair[1] - pair[0] >= 10), "{setting}{thresholds:?}");
+        }
+    }
 }

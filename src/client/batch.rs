@@ -138,7 +138,13 @@ impl Batch for Gets {
     }
 
     fn request(&self, keys: Vec<Blob>, _retry: bool) -> Request {
-        Request::Get(GetRequest { namespace: self.namespace.clone(), keys, r: self.r, strict: self.strict })
+        Request::Get(GetRequest {
+            namespace: self.namespace.clone(),
+            keys,
+            r: self.r,
+            strict: self.strict,
+            headers_only: false,
+        })
     }
 
     fn level(&self, policy: &NamespacePolicy) -> Consistency {

@@ -89,8 +89,10 @@ pub(crate) enum Run {
 pub(crate) enum Flag {
     /// May increase the amount of stored data. Redis calls this `denyoom`.
     AddsData,
-    /// Needs only the existence, type and expiry of its keys.
+    /// Needs only the existence, expiry and size of its keys.
     HeaderOnly,
+    /// Needs the type of its keys in addition to what [`Self::HeaderOnly`] covers.
+    ReadsType,
     /// Reads every byte of a string. Other reads share the string without touching it.
     ScansString,
     /// Replies with null if and only if its key is absent.

@@ -260,6 +260,12 @@ pub(crate) fn decode_atomic<T: DeserializeOwned>(encoded: &Bytes) -> Option<T> {
     Some(message)
 }
 
+/// Returns the name of the command in an envelope, if the envelope holds a single command.
+pub(super) fn command_name(encoded: &[u8]) -> Option<&[u8]> {
+    let (Header::V1(_), arguments) = postcard::take_from_bytes(encoded).ok()? else { return None };
+    postcard::take_from_bytes::<&[u8]>(arguments).ok().map(|(name, _)| name)
+}
+
 /// Returns whether an envelope contains a script or a long transaction.
 pub(crate) fn is_expensive(encoded: &[u8]) -> bool {
     match postcard::take_from_bytes(encoded) {

@@ -11,11 +11,15 @@ use crate::commands::update::{KeyState, Keys, Update, UpdateContext, UpdateResul
 use crate::common::knobs::Knob;
 use crate::model::collection::{EncodedValue, Value, ValueKind};
 use crate::model::permission::Permission;
-use crate::wire::command::Expiry;
+use crate::wire::command::{Expiry, KeyPage};
 use crate::wire::rpc::check_value;
 
 /// The size above which a collection is stored in pages, if the storage has them.
 const INLINE_BYTES_MAX: usize = 4096;
+/// The memory that a command takes for each argument, such as a key's state and its part of the reply.
+const ARGUMENT_MEMORY: usize = 256;
+/// The number of arguments above which an update is not computed until its key has been loaded.
+const SPECULATIVE_ARGS_MAX: usize = 1024;
 
 /// Runs the commands of one transaction, which all see the same current time.
 #[derive(Debug, Clone)]
@@ -26,11 +30,19 @@ pub(super) struct Executor<S> {
     pub(super) is_scripted: bool,
     /// Whether the command is a blocking one that has waited before.
     pub(super) has_blocked: bool,
+    reads: Reads,
+}
+
+/// The part of its keys that the current command needs.
+#[derive(Debug, Clone, Copy)]
+enum Reads {
+    Values,
+    Headers { needs_type: bool },
 }
 
 impl<S: Storage> Executor<S> {
     pub(super) fn new(storage: S, context: UpdateContext) -> Self {
-        Self { storage, context, is_scripted: false, has_blocked: false }
+        Self { storage, context, is_scripted: false, has_blocked: false, reads: Reads::Values }
     }
 
     /// Returns the seed of the current command, and advances to that of the next command.
@@ -41,11 +53,23 @@ impl<S: Storage> Executor<S> {
     /// Runs a command. An error leaves all keys unchanged.
     pub(super) fn run(&mut self, command: &Command, args: &[Bytes]) -> CommandResult {
         debug_assert!(command.accepts_arity(args.len()), "the caller checks the arity");
+        let is_removal = command.access == KeyAccess::Write && !command.has(Flag::AddsData);
+        self.storage.begin_command(is_removal);
+        // All keys of a blocking command stay in memory while it waits, although it removes from only one.
+        if (!is_removal || command.is_blocking()) && !self.storage.reserve(args.len() * ARGUMENT_MEMORY) {
+            // The sequencer replaces this error with the reason.
+            return Err(CommandError::values_too_large());
+        }
+
         let savepoint = self.storage.savepoint();
+        if command.has(Flag::HeaderOnly) {
+            self.reads = Reads::Headers { needs_type: command.has(Flag::ReadsType) };
+        }
         let result = self.evaluate(command, args);
+        self.reads = Reads::Values;
         if result.is_err() {
             self.storage.roll_back(&savepoint);
-        } else if command.access == KeyAccess::Write && !command.has(Flag::AddsData) {
+        } else if is_removal {
             // As in Redis, the kind of a command decides. A removal can enlarge the stored form, because it may
             // divide a collection into pages or copy the remaining members, but it is the only way to make room.
             self.storage.exempt_from_limits(&savepoint);
@@ -83,6 +107,8 @@ impl<S: Storage> Executor<S> {
                 self.write(&args[1], None, write)?;
                 Ok(reply)
             }
+            // The transaction runs again after the miss, so this reply is discarded.
+            Run::Update(_) if args.len() > SPECULATIVE_ARGS_MAX && self.is_missing(&args[1])? => Ok(Reply::Null),
             Run::Update(parse) => self.update(&args[1], parse(args)?),
             Run::OnKeys(run) => run(self, args),
             Run::Blocking(form, attempt) => attempt(self, &form.without_timeout(args)?),
@@ -90,6 +116,16 @@ impl<S: Storage> Executor<S> {
                 Err(cannot_run(command))
             }
         }
+    }
+
+    /// Requests a key, and checks whether it has yet to be loaded.
+    fn is_missing(&self, key: &Bytes) -> Result<bool, CommandError> {
+        if !S::HAS_ALL_KEYS {
+            return Ok(false);
+        }
+        let misses = self.storage.misses();
+        self.read(key)?;
+        Ok(self.storage.misses() > misses)
     }
 
     /// Checks that a key is available, and that the client has a permission for it.
@@ -151,7 +187,10 @@ impl<S: Storage> Keys for Executor<S> {
 
     fn read(&self, key: &Bytes) -> Result<KeyState, CommandError> {
         self.check(key, Permission::Get)?;
-        self.storage.get(key)
+        match self.reads {
+            Reads::Values => self.storage.get(key),
+            Reads::Headers { needs_type } => self.storage.get_header(key, needs_type),
+        }
     }
 
     fn has_elements(&self, key: &Bytes, kind: ValueKind) -> Result<bool, CommandError> {
@@ -189,7 +228,7 @@ impl<S: Storage> Keys for Executor<S> {
         }
         let value = self.divide_if_large(key, value)?;
         check_value(value.stored().len()).map_err(CommandError::err)?;
-        self.storage.put(key, KeyState { value: Some(value), expires_at });
+        self.storage.put(key, KeyState { value: Some(value), expires_at, omitted_bytes: 0 });
         Ok(())
     }
 
@@ -200,15 +239,28 @@ impl<S: Storage> Keys for Executor<S> {
         Ok(reply)
     }
 
+    fn scan(&self, prefix: &[u8], cursor: u64, count: usize) -> Result<KeyPage, CommandError> {
+        self.authorize(Permission::Scan, prefix)?;
+        self.storage.scan(prefix, cursor, count)
+    }
+
     fn list(&self, prefix: &[u8]) -> Result<Vec<Bytes>, CommandError> {
         self.authorize(Permission::Scan, prefix)?;
         self.storage.list(prefix)
     }
 
+    fn count(&self) -> Result<usize, CommandError> {
+        self.authorize(Permission::Scan, b"")?;
+        self.storage.count()
+    }
+
     fn clear(&mut self) -> Result<(), CommandError> {
         self.authorize(Permission::Delete, b"")?;
-        for key in self.list(b"")? {
-            self.storage.put(&key, KeyState::default());
+        self.authorize(Permission::Scan, b"")?;
+        if !self.storage.delete_all() {
+            for key in self.storage.list(b"")? {
+                self.storage.put(&key, KeyState::default());
+            }
         }
         Ok(())
     }

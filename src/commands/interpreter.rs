@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::commands::args::Args;
+use crate::commands::command::{Flag, KeyAccess};
 use crate::commands::envelope::{Caller, Payload, ScriptedTransaction, TransactionReply};
 use crate::commands::executor::Executor;
 use crate::commands::message::{Body, Message, to_args};
@@ -69,6 +70,7 @@ impl Interpreter for CommandInterpreter {
         };
         let mut executor = Executor::new(AllKeys::new(store, access), UpdateContext { now_ms, seed, default_expiry });
         executor.has_blocked = has_blocked;
+        executor.storage.is_single_command = matches!(body, Body::Command(_));
 
         match body {
             Body::Command(args) => Some(run_on_draft(&mut executor, &to_args(args)).encode(resp3)),
@@ -92,6 +94,12 @@ impl Interpreter for CommandInterpreter {
 
     fn is_expensive(&self, command: &[u8]) -> bool {
         envelope::is_expensive(command)
+    }
+
+    fn needs_value(&self, command: &[u8]) -> bool {
+        // Some of the reads that need only a header report the size of the value.
+        let command = envelope::command_name(command).and_then(table::find);
+        !command.is_some_and(|command| command.has(Flag::HeaderOnly) && command.access == KeyAccess::Write)
     }
 
     fn serve_script(&self, request: ScriptRequest) -> Option<Bytes> {
@@ -130,7 +138,9 @@ fn transact_on_key(
 fn run_on_draft(executor: &mut Executor<AllKeys>, args: &[Bytes]) -> Reply {
     let savepoint = executor.storage.savepoint();
     let reply = Reply::from(table::find_forwarded(args).and_then(|command| executor.run(command, args)));
-    if reply.size() > limits::REDIS_TRANSACTION_REPLY_MAX {
+    let size = reply.size();
+    // If the storage has failed, the sequencer replaces this error with the reason.
+    if size > limits::REDIS_TRANSACTION_REPLY_MAX || !executor.storage.reserve(size) {
         executor.storage.roll_back(&savepoint);
         return Reply::Error(envelope::replies_too_large());
     }
@@ -221,6 +231,13 @@ mod tests {
         let is_overwrite = |line: &&str| effect(ADMIN, line, None).is_overwrite;
         assert!(["DEL k", "set k nx", "set k v ex 5", "setex k 5 v"].iter().all(is_overwrite));
         assert!(!["getdel k", "getset k v", "set k v NX", "set k v keepttl", "expire k 0"].iter().any(is_overwrite));
+    }
+
+    #[test]
+    fn deletes_need_no_value() {
+        let needs_value = |line: &&str| interpreter().needs_value(&encode(ADMIN, line));
+        assert!(!["del k", "UNLINK k", "setnx k v"].iter().any(needs_value));
+        assert!(["getdel k", "expire k 1", "strlen k", "nope k"].iter().all(needs_value));
     }
 
     #[test]

@@ -202,7 +202,7 @@ impl Index {
         let names: BTreeSet<&Bytes> = args[2..].iter().collect();
         let named = names.into_iter().filter_map(|name| Some(self.members.get(name)?.member(name)));
         let before = encode(self.kind, named.collect());
-        let state = KeyState { value: (!before.is_empty()).then(|| before.clone()), expires_at: None };
+        let state = KeyState { value: (!before.is_empty()).then(|| before.clone()), ..KeyState::default() };
         let result = match command.run {
             Run::Read(read) => read(args, executor.context(), state).map(|reply| (Write::Nothing, reply)),
             Run::Update(parse) => parse(args).and_then(|update| update(executor.context(), state)),

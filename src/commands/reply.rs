@@ -269,7 +269,7 @@ impl Reply {
 
     /// Returns the reply in RESP3 or RESP2.
     pub(crate) fn encode(&self, resp3: bool) -> Bytes {
-        let mut encoded = Vec::new();
+        let mut encoded = Vec::with_capacity(self.size());
         self.write(&mut encoded, resp3);
         encoded.into()
     }
@@ -344,6 +344,8 @@ impl Write for TextWriter<'_> {
 
 fn write_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     write_header(out, b'$', i64::try_from(bytes.len()).unwrap_or(i64::MAX));
+    // Without this, the line break would double the buffer of a large value.
+    out.reserve(bytes.len() + 2);
     out.extend_from_slice(bytes);
     out.extend_from_slice(b"\r\n");
 }

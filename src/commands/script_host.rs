@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -28,9 +29,9 @@ const NODE_OUT_OF_MEMORY: CommandError = CommandError::from_static(
     "OOM the script wrote nothing because the node is too close to its memory limit (storage.memory_limit_mib)",
 );
 
-/// The number of commands for which a script continues after it has last missed a key. Its results are discarded then,
-/// and it may be in a loop that only the missing key would end.
-const CALLS_AFTER_MISS_MAX: usize = 256;
+/// The minimum number of commands for which a script continues after it has last missed a key. Its results are discarded
+/// then, and it may be in a loop that only the missing key would end.
+const CALLS_AFTER_MISS: usize = 256;
 
 /// Runs the scripts of one transaction, which share the limits on time and output.
 pub(super) struct ScriptRunner {
@@ -112,7 +113,8 @@ impl ScriptRunner {
             indexing: IndexingRunner::default(),
             savepoint: executor.storage.savepoint(),
             misses,
-            calls_after_miss: None,
+            calls: 0,
+            calls_before_miss: 0,
             is_read_only,
             has_used_key: false,
             time_us: None,
@@ -122,7 +124,10 @@ impl ScriptRunner {
             other_key: None,
         }));
 
-        let timeout = self.runtime.limits().timeout.saturating_sub(self.stopwatch.elapsed());
+        // The runs that were undone share one limit. Until they reach it, a run is not charged for repeating their work.
+        let limit = self.runtime.limits().timeout;
+        let is_exhausted = executor.storage.time_in_earlier_runs() >= limit;
+        let timeout = if is_exhausted { Duration::ZERO } else { limit.saturating_sub(self.stopwatch.elapsed()) };
         let outcome = lua::run(Invocation {
             source,
             keys,
@@ -207,8 +212,9 @@ struct CommandHost<S: Storage> {
     savepoint: S::Savepoint,
     /// The storage's number of misses after the latest command.
     misses: usize,
-    /// The number of commands since the script's last miss, if it has had one.
-    calls_after_miss: Option<usize>,
+    /// The number of commands so far, and up to the last miss.
+    calls: usize,
+    calls_before_miss: usize,
     is_read_only: bool,
     has_used_key: bool,
     /// The script's `TIME`, which is read at its first use.
@@ -303,13 +309,14 @@ impl<S: Storage> Host for CommandHost<S> {
         let result = self.indexing.run(&mut self.executor, command, args);
         let storage = &self.executor.storage;
         storage.release_after(&self.savepoint);
+        self.calls += 1;
         if storage.misses() > self.misses {
             self.misses = storage.misses();
-            self.calls_after_miss = Some(0);
-        } else if let Some(calls) = &mut self.calls_after_miss {
-            *calls += 1;
+            self.calls_before_miss = self.calls;
         }
-        if storage.has_failed() || self.calls_after_miss > Some(CALLS_AFTER_MISS_MAX) {
+        // A run that ends here is at least twice as long as the previous one, so the cost of all runs is linear.
+        let calls_max = self.calls_before_miss + self.calls_before_miss.max(CALLS_AFTER_MISS);
+        if storage.has_failed() || self.misses > 0 && self.calls > calls_max {
             // In both cases the sequencer discards the outcome, so the reason does not matter.
             return Err(Abort::OtherKey);
         }

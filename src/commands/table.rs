@@ -5,8 +5,8 @@ use bytes::Bytes;
 use crate::commands::args::is;
 use crate::commands::command::Combine::{Acknowledge, Concatenate, Count};
 use crate::commands::command::Flag::{
-    AddsData, Barrier, HeaderOnly, LogsIn, NeedsAllKeys, NoAuth, NoScript, NullIfAbsent, ReadsClock, ScansString,
-    ShardChannels, Subscribes, Unsubscribes, WhileSubscribed, WholeDatabase,
+    AddsData, Barrier, HeaderOnly, LogsIn, NeedsAllKeys, NoAuth, NoScript, NullIfAbsent, ReadsClock, ReadsType,
+    ScansString, ShardChannels, Subscribes, Unsubscribes, WhileSubscribed, WholeDatabase,
 };
 use crate::commands::command::Indexed::{Element, Length, Members, Pop, Push};
 use crate::commands::command::{Command, Control, Handler, KeyAccess, KeyPositions, Run, SessionCommand};
@@ -235,7 +235,7 @@ pub(crate) static COMMANDS: &[Command] = &[
     update("lrem", 4, lists::lrem),
     update("lset", 4, lists::lset).with(AddsData),
     update("ltrim", 4, lists::ltrim),
-    read_all("memory", -2, (2, 2, 1), keys::memory).subcommands(subcommands::MEMORY),
+    read_all("memory", -2, (2, 2, 1), keys::memory).subcommands(subcommands::MEMORY).with(HeaderOnly),
     read_all("mget", -2, (1, -1, 1), strings::mget).splits(Concatenate),
     on_keys("mset", -3, (1, -1, 2), strings::mset).via(Handler::Mset).with(AddsData).overwrites().splits(Acknowledge),
     on_keys("msetnx", -3, (1, -1, 2), strings::msetnx).via(Handler::Msetnx).with(AddsData).with(HeaderOnly),
@@ -266,7 +266,7 @@ pub(crate) static COMMANDS: &[Command] = &[
     update("rpush", -3, lists::rpush).with(AddsData).indexed(Push(End::Right)),
     update("rpushx", -3, lists::rpushx).with(AddsData),
     update("sadd", -3, sets::sadd).with(AddsData).indexed(Members(Set)),
-    whole_database("scan", -2, KeyAccess::Read, database::scan).via(Handler::Scan),
+    whole_database("scan", -2, KeyAccess::Read, database::scan).via(Handler::Scan).with(HeaderOnly).with(ReadsType),
     read("scard", 2, sets::scard).indexed(Length(Set)),
     listener("script", -2, Handler::Script).with(Barrier).subcommands(subcommands::SCRIPT),
     read_all("sdiff", -2, (1, -1, 1), sets::sdiff),
@@ -292,7 +292,7 @@ pub(crate) static COMMANDS: &[Command] = &[
     update("srem", -3, sets::srem).indexed(Members(Set)),
     read("sscan", -3, sets::sscan),
     immediate("ssubscribe", -2, SessionCommand::Ssubscribe).with(Subscribes).with(ShardChannels),
-    read("strlen", 2, strings::strlen),
+    read("strlen", 2, strings::strlen).with(HeaderOnly).with(ReadsType),
     immediate("subscribe", -2, SessionCommand::Subscribe).with(Subscribes),
     read("substr", 4, strings::getrange),
     read_all("sunion", -2, (1, -1, 1), sets::sunion),
@@ -301,7 +301,7 @@ pub(crate) static COMMANDS: &[Command] = &[
     keyless("time", 1, keyless::time).with(ReadsClock),
     read_all("touch", -2, (1, -1, 1), keys::exists).with(HeaderOnly).splits(Count),
     read("ttl", 2, expiry::ttl).with(HeaderOnly),
-    read("type", 2, keys::type_of).with(HeaderOnly),
+    read("type", 2, keys::type_of).with(HeaderOnly).with(ReadsType),
     on_keys("unlink", -2, (1, -1, 1), keys::del).via(Handler::Del).with(HeaderOnly).overwrites().splits(Count),
     immediate("unsubscribe", -1, SessionCommand::Unsubscribe).with(Unsubscribes),
     control("unwatch", 1, Control::Unwatch),

@@ -5,6 +5,7 @@ mod collections;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -24,7 +25,7 @@ use crate::commands::{envelope, limits};
 use crate::model::internal_key::{PageSource, is_internal};
 use crate::model::permission::Permission;
 use crate::wire::blob::{self, Blob};
-use crate::wire::command::{Interpreter, LiveValue, Store, TransactionInputs};
+use crate::wire::command::{Interpreter, KeyPage, LiveValue, Store, TransactionInputs};
 use crate::wire::script::ScriptRequest;
 
 const NOW_MS: u64 = 1_000_000;
@@ -33,7 +34,7 @@ struct FixedRuntime;
 
 impl ScriptRuntime for FixedRuntime {
     fn limits(&self) -> ScriptLimits {
-        ScriptLimits { memory: 1 << 20, timeout: std::time::Duration::from_secs(60) }
+        ScriptLimits { memory: 1 << 20, timeout: Duration::from_secs(60) }
     }
 
     fn with_memory(&self, attempt: &mut dyn FnMut(usize) -> Option<Abort>) {
@@ -74,6 +75,7 @@ struct Map {
     transactions: Mutex<u64>,
     /// The number of writes of the latest run that a quota would ignore.
     exempt_writes: Mutex<usize>,
+    time_in_earlier_runs: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -99,6 +101,10 @@ impl PageSource for Map {
     fn report_unusable_page(&self) {
         assert!(self.misses() > 0, "a page is missing");
     }
+
+    fn may_defer_removals(&self) -> bool {
+        true
+    }
 }
 
 impl Store for Map {
@@ -122,12 +128,18 @@ impl Store for Map {
         self.history.lock().push((key, previous));
     }
 
-    fn keys(&self, prefix: &[u8]) -> Option<Vec<Bytes>> {
-        Some(self.entries.lock().keys().filter(|key| key.starts_with(prefix) && !is_internal(key)).cloned().collect())
+    fn scan(&self, prefix: &[u8], _: u64, _: usize) -> KeyPage {
+        let keys =
+            self.entries.lock().keys().filter(|key| key.starts_with(prefix) && !is_internal(key)).cloned().collect();
+        KeyPage { keys, next: 0 }
     }
 
     fn misses(&self) -> usize {
         self.cache.lock().as_ref().map_or(0, |cache| cache.missed.len())
+    }
+
+    fn time_in_earlier_runs(&self) -> Duration {
+        self.time_in_earlier_runs
     }
 
     fn has_failed(&self) -> bool {
@@ -213,6 +225,15 @@ fn aborted_transaction_changes_nothing() {
     assert!(run_as(&map, access, "set a 1; rename a b").starts_with("NOPERM"));
     assert!(run(&map, "set a 1; eval redis.call('incr','b')string.rep('x',1e7) 0").contains("memory limit"));
     assert_eq!(run(&map, "dbsize"), ":0");
+}
+
+#[test]
+fn earlier_runs_count_towards_the_time_limit() {
+    for (seconds, expected) in [(59, ":1000"), (60, "time limit")] {
+        let map = Arc::new(Map { time_in_earlier_runs: Duration::from_secs(seconds), ..Map::default() });
+        let reply = run(&map, "eval local\tn=0\tfor\t_=1,1000\tdo\tn=n+1\tend\treturn\tn 0");
+        assert!(reply.contains(expected), "{reply}");
+    }
 }
 
 #[test]

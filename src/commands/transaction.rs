@@ -63,7 +63,10 @@ fn run_until_abort<S: Storage>(
         let reply = Reply::from(result);
         reply_bytes += reply.size();
         // If the storage has failed, the sequencer replaces this error with the reason.
-        if reply_bytes > limits::REDIS_TRANSACTION_REPLY_MAX || executor.storage.has_failed() {
+        if reply_bytes > limits::REDIS_TRANSACTION_REPLY_MAX
+            || !executor.storage.reserve(reply_bytes)
+            || executor.storage.has_failed()
+        {
             return Err(envelope::replies_too_large());
         }
         replies.push(Blob(reply.encode(resp3)));

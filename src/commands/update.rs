@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::model::collection::{Edit, EncodedValue, Value, ValueKind};
-use crate::wire::command::{Expiry, Inputs, LiveValue};
+use crate::wire::command::{Expiry, Inputs, KeyPage, LiveValue};
 
 /// Computes the reply of a command from the state of its key, which is its first argument.
 pub(crate) type Read = fn(&[Bytes], UpdateContext, KeyState) -> CommandResult;
@@ -44,8 +44,14 @@ pub(crate) trait Keys {
     /// Reads a key, applies an update to it, and returns the update's reply.
     fn update(&mut self, key: &Bytes, update: Update<'_>) -> CommandResult;
 
-    /// Returns the keys that start with a prefix.
+    /// Returns about `count` of the keys that start with a prefix. A scan starts and ends with the cursor 0.
+    fn scan(&self, prefix: &[u8], cursor: u64, count: usize) -> Result<KeyPage, CommandError>;
+
+    /// Returns all keys that start with a prefix.
     fn list(&self, prefix: &[u8]) -> Result<Vec<Bytes>, CommandError>;
+
+    /// Returns the number of keys.
+    fn count(&self) -> Result<usize, CommandError>;
 
     /// Deletes all keys.
     fn clear(&mut self) -> Result<(), CommandError>;
@@ -119,18 +125,30 @@ pub(crate) struct KeyState {
     pub(crate) value: Option<EncodedValue>,
     /// The expiry time in milliseconds since the Unix epoch.
     pub(crate) expires_at: Option<u64>,
+    /// The size of the stored value, if its contents were not read. Only a `HeaderOnly` command gets such a state.
+    pub(crate) omitted_bytes: usize,
 }
 
 impl KeyState {
     /// Decodes a stored value. Fails if a newer release wrote the value in a format that this release does not know.
     pub(crate) fn new(entry: Option<LiveValue>) -> Result<Self, CommandError> {
         let Some(LiveValue { value, expires_at }) = entry else { return Ok(Self::default()) };
-        Ok(Self { value: Some(EncodedValue::new(&value)?), expires_at })
+        Ok(Self { value: Some(EncodedValue::new(&value)?), expires_at, omitted_bytes: 0 })
+    }
+
+    /// Returns the state of a key whose stored value has `length` bytes. The value looks like an empty string.
+    pub(crate) fn of_header(length: usize, expires_at: Option<u64>) -> Self {
+        Self { value: Some(EncodedValue::empty(ValueKind::String)), expires_at, omitted_bytes: length }
     }
 
     /// Drops the contents of the value, and keeps its existence, type and expiry.
     pub(crate) fn into_header(self) -> Self {
-        Self { value: self.value.map(|value| EncodedValue::empty(value.kind())), expires_at: self.expires_at }
+        let omitted_bytes = self.size() + self.omitted_bytes;
+        Self {
+            value: self.value.map(|value| EncodedValue::empty(value.kind())),
+            expires_at: self.expires_at,
+            omitted_bytes,
+        }
     }
 
     /// Returns the size of the stored value in bytes.

@@ -93,6 +93,10 @@ branches! {
     // Reads and expiry
     /// The replicas of a read returned different digests.
     DigestMismatch,
+    /// A replica scanned a partition in order to count its keys.
+    PartitionCounted,
+    /// A coordinator listed a partition in order to count its keys, because no quorum agreed on the count.
+    PartitionListed,
     /// A read queried an extra replica.
     ReadHedged,
     /// A read started to repair stale replicas in the background.
@@ -107,6 +111,28 @@ branches! {
     AtomicBatchRepeated,
     /// A bundle that may have had an effect was sent again.
     AtomicBundleRepeated,
+    /// A step of the cleanup that follows the removal of a large range from a collection ran.
+    BacklogCleaned,
+    /// A bundle waited for the evictions of an atomic cache.
+    AtomicWriteDelayed,
+    /// A batch ran on the reserves of full owners.
+    AtomicReserveUsed,
+    /// A bundle stayed with its owner for more than half of its time, because that owner was making progress.
+    AtomicBundleAwaited,
+    /// The other clients of a node passed a slow bundle in another session.
+    AtomicBundlePassed,
+    /// The changes of a batch were stored as a staged record.
+    AtomicChangesStaged,
+    /// A batch was discarded, so that other bundles could run while its changes were being transferred.
+    AtomicBatchDeferred,
+    /// An owner derived a staged record from an earlier one.
+    AtomicStagedRecordDerived,
+    /// A sequencer found a reference to a live staged record in the register.
+    AtomicStagedRecordRead,
+    /// An owner lacked a staged record, and was sent the data instead.
+    AtomicStagedRecordMissing,
+    /// The last records of a `FLUSHDB` were deleted in the background.
+    FlushCompleted,
 
     // Anti-entropy, recovery and garbage collection
     /// An exchange found its partition reserved by another exchange.
@@ -147,6 +173,8 @@ branches! {
     HandoverRaced,
 
     // Sites and pub/sub
+    /// A large frame made progress, so its request continued after its deadline.
+    TransferExtended,
     /// The relay of another site failed to take a record.
     RelayFailed,
     /// The relay of another site was slow to respond.
@@ -167,6 +195,10 @@ branches! {
     LogRecordCorrupt,
     /// The cleaner collected live records from an old log file.
     LogRecordsRelocated,
+    /// The cleaner copied a deletion entry, because an older log file may still hold the record.
+    LogDeletionCopied,
+    /// A log file was released before an older one.
+    LogFileBypassed,
     /// A full disk accepted a batch into its reserved space.
     DiskReserveUsed,
     /// A full disk rejected a batch.
@@ -175,6 +207,8 @@ branches! {
     DiskFaultRecovered,
     /// A node at its memory limit rejected a new key.
     OutOfMemoryRejected,
+    /// A read proceeded although the node had no memory for it.
+    ReadWithoutMemory,
 /// A cache evicted a key.
 KeyEvicted,
 }

@@ -23,7 +23,7 @@ pub enum Knob {
     ListingSize,
     /// The leases of snapshots and imports.
     LeaseTime,
-    /// The size above which a frame is sent on a bulk stream.
+    /// The size above which a frame is sent on a bulk stream, and a read reserves memory.
     BulkThreshold,
 }
 

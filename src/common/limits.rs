@@ -87,7 +87,7 @@ pub const ADDRESSES_MAX: usize = 16;
 
 /// Maximum number of keys in a multi-get or multi-put.
 pub const BATCH_KEYS_MAX: usize = 1_000;
-/// Maximum number of keys that one transaction in an atomic namespace lists.
+/// Maximum number of keys that a single `KEYS` command lists atomically in an atomic namespace.
 pub const ATOMIC_LISTED_MAX: usize = 20_000;
 /// Maximum total size of the keys and values in a multi-put.
 pub const BATCH_BYTES_MAX: usize = 16 * 1024 * 1024;

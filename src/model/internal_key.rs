@@ -24,11 +24,13 @@ pub enum InternalKey {
     Root = b'r',
     /// The outcomes of the latest bundle of a session.
     Session = b's',
+    /// The changes of a large batch, to which the register refers.
+    Staged = b't',
 }
 
 impl InternalKey {
-    const ALL: [Self; 6] =
-        [Self::Register, Self::BeforeImage, Self::ClientWrites, Self::Page, Self::Root, Self::Session];
+    const ALL: [Self; 7] =
+        [Self::Register, Self::BeforeImage, Self::ClientWrites, Self::Page, Self::Root, Self::Session, Self::Staged];
 
     /// Returns the kind of an internal key, or `None` for any other key.
     pub fn of(key: &[u8]) -> Option<Self> {
@@ -60,6 +62,17 @@ pub trait PageSource: std::fmt::Debug + Send + Sync {
     /// collection must be discarded.
     fn report_unusable_page(&self);
 
+    /// Reserves memory until the current command ends. If this returns false, the transaction has failed, and everything
+    /// that it has computed must be discarded.
+    fn reserve(&self, _bytes: usize) -> bool {
+        true
+    }
+
+    /// Like [`Self::reserve`], for a copy of a member.
+    fn reserve_copy(&self, _bytes: usize) -> bool {
+        true
+    }
+
     /// Checks whether the reader has had to wait for pages so often that it should request more than it needs now.
     fn is_reading_ahead(&self) -> bool {
         false
@@ -67,6 +80,17 @@ pub trait PageSource: std::fmt::Debug + Send + Sync {
 
     /// Announces that a record will probably be needed. The source may ignore this.
     fn read_ahead(&self, _key: &[u8]) {}
+
+    /// Checks whether a removal may leave a backlog in a root page, which release 0.3.0 cannot work with.
+    fn may_defer_removals(&self) -> bool {
+        false
+    }
+
+    /// Announces that the root page with this key is about to get a backlog.
+    fn schedule_cleanup(&self, _root_key: &Bytes) {}
+
+    /// Announces that members of this total size are about to be added to a sorted set, which stores them repeatedly.
+    fn expect_sorted_members(&self, _bytes: usize) {}
 }
 
 /// Checks whether a key is reserved for internal records.

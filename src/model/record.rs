@@ -19,9 +19,9 @@ use smallvec::SmallVec;
 
 use crate::model::hash::ClusterHash;
 use crate::model::internal_key::{self, InternalKey};
-use crate::model::keyspace;
 use crate::model::types::Namespace;
 use crate::model::version::{Actor, Ballot, Context, Dot, Entries, RequestId, Siblings, Stamp, Version, Versions};
+use crate::model::{collection, keyspace};
 
 const FORMAT: u8 = 1;
 const FORMAT_STRIPPED: u8 = 2;
@@ -29,6 +29,10 @@ const FORMAT_STRIPPED: u8 = 2;
 const PREFIX_LEN: usize = 1 + 8;
 /// The offset of the header in a stripped record.
 const STRIPPED_PREFIX_LEN: usize = PREFIX_LEN + 8;
+/// The total size of a record's values up to which a read of its header returns the values too.
+pub(crate) const SMALL_VALUES_MAX: usize = 4096;
+/// The number of bytes of larger values that accompany the header. They tell a string from a collection.
+const VALUE_PREFIX_LEN: usize = collection::MAGIC.len();
 
 /// The reason why stored bytes are not a valid record. Such bytes are never served.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -175,7 +179,7 @@ pub fn decode(hash: &ClusterHash, namespaced_key: &[u8], record: &Bytes) -> Resu
 /// # Errors
 /// Fails if the record is malformed or has an unknown format.
 pub(crate) fn decode_checked(record: &Bytes) -> Result<Siblings, RecordError> {
-    decode_with(record, true)
+    decode_with(record, Values::Whole)
 }
 
 /// Decodes the first part of a verified record. `prefix` must contain at least the whole header. All values are
@@ -184,7 +188,7 @@ pub(crate) fn decode_checked(record: &Bytes) -> Result<Siblings, RecordError> {
 /// # Errors
 /// Fails if the header is malformed or has an unknown format.
 pub fn decode_header(prefix: &Bytes) -> Result<Siblings, RecordError> {
-    decode_with(prefix, false)
+    decode_with(prefix, Values::Empty)
 }
 
 /// Returns the size of a record without its values.
@@ -192,11 +196,74 @@ pub fn header_bytes(record: &[u8], state: &Siblings) -> usize {
     record.len().saturating_sub(state.value_bytes())
 }
 
-fn decode_with(record: &Bytes, has_values: bool) -> Result<Siblings, RecordError> {
+/// Returns the size of the part of a record that an engine should keep at hand: the header, and the first bytes of large
+/// values.
+pub(crate) fn indexed_bytes(record: &[u8], state: &Siblings) -> usize {
+    let value_prefix = if state.value_bytes() > SMALL_VALUES_MAX { VALUE_PREFIX_LEN } else { 0 };
+    header_bytes(record, state) + value_prefix
+}
+
+/// Returns the header of a record with large values, and the first bytes of those values as far as `record` has them.
+/// Returns `None` if the values are small.
+pub(crate) fn without_large_values(record: &[u8]) -> Option<&[u8]> {
+    let (_, header_end) = read_lifetime(record).filter(|(lifetime, _)| lifetime.value_bytes > SMALL_VALUES_MAX)?;
+    Some(&record[..record.len().min(header_end + VALUE_PREFIX_LEN)])
+}
+
+/// The state of a key whose values may have been cut short. It must never be stored.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct PartialState {
+    pub(crate) state: Siblings,
+    /// The real length of each value that may be incomplete.
+    lengths: Vec<(Dot, usize)>,
+}
+
+impl From<Siblings> for PartialState {
+    fn from(state: Siblings) -> Self {
+        Self { state, lengths: Vec::new() }
+    }
+}
+
+impl PartialState {
+    /// Decodes the first part of a verified record, which must contain at least the whole header.
+    pub(crate) fn decode(prefix: &Bytes) -> Result<Self, RecordError> {
+        let mut lengths = Vec::new();
+        let state = decode_with(prefix, Values::Partial(&mut lengths))?;
+        Ok(Self { state, lengths })
+    }
+
+    /// Returns the number of bytes that are missing from the end of a version's value.
+    pub(crate) fn omitted_bytes(&self, dot: Dot) -> usize {
+        let Some((_, length)) = self.lengths.iter().find(|(other, _)| *other == dot) else { return 0 };
+        let version = self.state.versions().iter().find(|version| version.dot == dot);
+        version.and_then(|version| version.value.as_ref()).map_or(0, |value| length.saturating_sub(value.len()))
+    }
+
+    /// Merges another replica's state of the same key.
+    pub(crate) fn merge(&mut self, other: &Self) {
+        self.state.merge(&other.state);
+        self.lengths.extend_from_slice(&other.lengths);
+    }
+
+    /// Returns a later state of the same key, which may still hold the incomplete values of this one.
+    pub(crate) fn updated(&self, state: Siblings) -> Self {
+        Self { state, lengths: self.lengths.clone() }
+    }
+}
+
+/// The treatment of a record's values when it is decoded.
+enum Values<'a> {
+    Whole,
+    Empty,
+    /// The values are decoded as far as they are present. The list receives their real lengths.
+    Partial(&'a mut Vec<(Dot, usize)>),
+}
+
+fn decode_with(record: &Bytes, values: Values<'_>) -> Result<Siblings, RecordError> {
     match record.first() {
         Some(&(FORMAT | FORMAT_STRIPPED)) => {
             let header = header_and_values(record).ok_or(RecordError::Corrupt)?;
-            parse(record, header, has_values).ok_or(RecordError::Malformed)
+            parse(record, header, values).ok_or(RecordError::Malformed)
         }
         Some(&format) => Err(RecordError::UnknownFormat(format)),
         None => Err(RecordError::Corrupt),
@@ -357,7 +424,7 @@ fn take<T: DeserializeOwned>(rest: &mut &[u8]) -> Option<T> {
 }
 
 /// Decodes a record. `rest` is the part of the record that starts with the header.
-fn parse(record: &Bytes, mut rest: &[u8], has_values: bool) -> Option<Siblings> {
+fn parse(record: &Bytes, mut rest: &[u8], mut values: Values<'_>) -> Option<Siblings> {
     let mut context = Entries::new();
     for _ in 0..take::<usize>(&mut rest)? {
         context.push(take(&mut rest)?);
@@ -373,13 +440,19 @@ fn parse(record: &Bytes, mut rest: &[u8], has_values: bool) -> Option<Siblings> 
 
     // The values follow the header, in the order of their versions.
     for (version, length) in versions.iter_mut().zip(lengths) {
-        version.value = match length {
-            Some(length) if has_values => Some(record.slice_ref(rest.split_off(..usize::try_from(length).ok()?)?)),
-            Some(_) => Some(Bytes::new()),
-            None => None,
+        let Some(length) = length else { continue };
+        let length = usize::try_from(length).ok()?;
+        let present = match &mut values {
+            Values::Whole => length,
+            Values::Empty => 0,
+            Values::Partial(real_lengths) => {
+                real_lengths.push((version.dot, length));
+                length.min(rest.len())
+            }
         };
+        version.value = Some(record.slice_ref(rest.split_off(..present)?));
     }
-    (rest.is_empty() || !has_values).then_some(())?;
+    (rest.is_empty() || matches!(values, Values::Empty)).then_some(())?;
     Siblings::validated(Context::unvalidated(context), versions)
 }
 
@@ -453,6 +526,24 @@ mod tests {
             corrupt[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(check(&hash(), b"k", &corrupt.into()), Err(RecordError::Corrupt), "bit {bit}");
         }
+    }
+
+    #[test]
+    fn partial_state_knows_the_real_lengths() {
+        let state = siblings(&[Some(vec![1; SMALL_VALUES_MAX]), None, Some(vec![2; 10])]);
+        let record = encode(&hash(), b"k", &state);
+        assert_eq!(without_large_values(&record).unwrap().len(), indexed_bytes(&record, &state));
+        for length in header_bytes(&record, &state)..=record.len() {
+            let partial = PartialState::decode(&record.slice(..length)).unwrap();
+            for (version, whole) in partial.state.versions().iter().zip(state.versions()) {
+                let real_length = version.value.as_ref().map(|value| value.len() + partial.omitted_bytes(version.dot));
+                assert_eq!(real_length, whole.value.as_ref().map(Bytes::len));
+                assert!(whole.value.iter().zip(&version.value).all(|(whole, prefix)| whole.starts_with(prefix)));
+            }
+        }
+
+        let small = encode(&hash(), b"k", &siblings(&[Some(vec![1; SMALL_VALUES_MAX])]));
+        assert_eq!(without_large_values(&small), None);
     }
 
     #[test]

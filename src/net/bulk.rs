@@ -43,6 +43,14 @@ pub(crate) async fn send(
 pub(crate) struct SendGuard(Option<SendStream>);
 
 impl SendGuard {
+    /// Waits until the peer has acknowledged the whole frame, or the stream has failed.
+    pub(crate) async fn acknowledged(&self) {
+        if let Some(stream) = &self.0 {
+            // The reader of the reply reports a failure.
+            drop(stream.stopped().await);
+        }
+    }
+
     /// Disarms the guard, so that the whole frame is delivered.
     pub(crate) fn disarm(mut self) -> Option<SendStream> {
         self.0.take()

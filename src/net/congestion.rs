@@ -51,6 +51,11 @@ pub(crate) fn is_far(connection: &quinn::Connection) -> bool {
     path.is_ok_and(|path| path.stats.min_rtt().is_some_and(|rtt| rtt >= FAR_RTT))
 }
 
+/// Returns the number of bytes that the peer has acknowledged on the connection's current path.
+pub(crate) fn acked_bytes(connection: &quinn::Connection) -> u64 {
+    connection.congestion_state().into_any().downcast::<LossTolerant>().map_or(0, |path| path.stats.acked_total)
+}
+
 /// Creates the congestion controllers of one endpoint.
 #[derive(Debug, Clone)]
 pub(crate) struct LossTolerantConfig(Arc<CubicConfig>);
@@ -86,6 +91,8 @@ struct PathStats {
     has_persistent_congestion: bool,
     acked: u64,
     lost: u64,
+    /// Like `acked`, but never halved.
+    acked_total: u64,
 }
 
 impl PathStats {
@@ -99,6 +106,7 @@ impl PathStats {
             has_persistent_congestion: false,
             acked: 0,
             lost: 0,
+            acked_total: 0,
         }
     }
 
@@ -120,6 +128,7 @@ impl PathStats {
         self.is_far = rtt >= FAR_RTT;
         self.has_queue = rtt > min_smoothed + min_smoothed / QUEUE_DIVISOR + QUEUE_SLACK;
         self.has_persistent_congestion = false;
+        self.acked_total += bytes;
         self.record_bytes(bytes, 0);
     }
 

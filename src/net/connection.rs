@@ -10,18 +10,19 @@
 //!
 //! A connection does not reconnect (see [`crate::net::pool`]).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use parking_lot::Mutex;
 use quinn::{ReadError, RecvStream, WriteError};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 use crate::common::env::{Env, StopOnDrop};
 use crate::common::knobs::Knob;
-use crate::common::limits;
 use crate::net::connection_registry::{Direction, RegistryEntry};
 use crate::net::counters::NetCounters;
 use crate::net::error::{CloseCode, NetError, connection_lost};
@@ -30,8 +31,9 @@ use crate::net::frame::{FrameError, FrameReader, Placement, RequestHead, Status}
 use crate::net::keepalive::{Monitored, Silence, Wakeup};
 use crate::net::lane::{Lane, WriteFailed};
 use crate::net::peer::Peer;
-use crate::net::pending::Pending;
-use crate::net::{bulk, compression, congestion, frame, transit};
+use crate::net::pending::{Pending, ReplyOutcome, Ticket};
+use crate::net::transfer::{TransferDeadline, TransferTime};
+use crate::net::{bulk, compression, congestion, frame, limits, transit};
 
 /// Payload of a keepalive datagram. It only elicits an acknowledgement and is never read.
 const KEEPALIVE_PROBE: &[u8] = &[0];
@@ -86,6 +88,10 @@ pub(crate) struct ConnectionShared {
     peer: Arc<Peer>,
     pending: Pending,
     bulk_window: Semaphore,
+    /// The permits for transfers that continue after their deadline.
+    extensions: Semaphore,
+    /// The number of bytes that have arrived of each incomplete large reply, by request ID.
+    partial_replies: Mutex<BTreeMap<u64, u64>>,
     /// Number of lanes whose reply stream the peer has not yet closed.
     lanes_open: AtomicUsize,
     /// Number of bulk requests awaiting a reply.
@@ -127,6 +133,8 @@ impl Connection {
             peer: peer.clone(),
             pending: Pending::new(*started),
             bulk_window: Semaphore::new(limits::FRAME_MAX),
+            extensions: Semaphore::new(limits::TRANSFERS_EXTENDED_MAX),
+            partial_replies: Mutex::default(),
             lanes_open: AtomicUsize::new(0),
             bulk_pending: AtomicUsize::new(0),
             silence: Silence::default(),
@@ -172,9 +180,22 @@ impl Connection {
     ///
     /// # Errors
     /// See [`Connection::request`].
-    pub async fn request_until(
+    pub fn request_until(
         &self,
         deadline: Instant,
+        encode: impl FnOnce(&mut BytesMut),
+    ) -> impl Future<Output = Result<Bytes, NetError>> {
+        self.request_with(deadline, TransferTime::Counted, encode)
+    }
+
+    /// Like [`Connection::request_until`], but a large request or reply may postpone the deadline.
+    ///
+    /// # Errors
+    /// See [`Connection::request`].
+    pub async fn request_with(
+        &self,
+        deadline: Instant,
+        transfer_time: TransferTime,
         encode: impl FnOnce(&mut BytesMut),
     ) -> Result<Bytes, NetError> {
         let shared = &*self.0.shared;
@@ -194,18 +215,17 @@ impl Connection {
                 drop(ticket);
                 // Boxed, like the future that opens a lane, so that this rare path does not enlarge every request's
                 // future.
-                return Box::pin(self.send_bulk(Bytes::from_static(&[frame::BULK]), body, deadline)).await;
+                let prefix = Bytes::from_static(&[frame::BULK]);
+                return Box::pin(self.send_bulk(prefix, body, deadline, transfer_time)).await;
             }
             Placement::TooLarge(size) => return Err(NetError::TooLarge { size, max: limits::FRAME_MAX }),
         }
 
         shared.counters.frames_sent.increment();
-        match timeout_at(deadline, ticket.reply()).await {
-            Ok(Some(Ok((status, body)))) => shared.to_result(status, body),
-            Ok(Some(Err(error))) => Err(error),
-            Ok(None) => Err(shared.unanswered_error("the connection was dropped")),
-            Err(_) => Err(shared.on_request_timeout()),
+        if let Ok(outcome) = timeout_at(deadline, ticket.reply()).await {
+            return shared.outcome_to_result(outcome);
         }
+        Box::pin(shared.await_partial_reply(&mut ticket, deadline, transfer_time)).await
     }
 
     /// Ensures that the peer knows the normal transit time of a message on this connection. The peer compares later
@@ -255,14 +275,28 @@ impl Connection {
     /// # Errors
     /// See [`Connection::request`].
     pub async fn request_in_bulk(&self, timeout: Duration, body: Bytes) -> Result<Bytes, NetError> {
+        self.request_in_bulk_with(timeout, TransferTime::Counted, body).await
+    }
+
+    /// Like [`Connection::request_in_bulk`], but a large request or reply may extend the timeout.
+    ///
+    /// # Errors
+    /// See [`Connection::request`].
+    pub async fn request_in_bulk_with(
+        &self,
+        timeout: Duration,
+        transfer_time: TransferTime,
+        body: Bytes,
+    ) -> Result<Bytes, NetError> {
         let is_far = congestion::is_far(&self.0.shared.quic);
-        self.request_on_bulk_stream(timeout, body, is_far).await
+        self.request_on_bulk_stream(timeout, transfer_time, body, is_far).await
     }
 
     /// Like `request_in_bulk`, but the caller decides whether to compress.
     pub(crate) async fn request_on_bulk_stream(
         &self,
         timeout: Duration,
+        transfer_time: TransferTime,
         body: Bytes,
         is_compressed: bool,
     ) -> Result<Bytes, NetError> {
@@ -281,12 +315,18 @@ impl Connection {
             compression::put_length(buffer, length);
         });
 
-        let reply = self.send_bulk(prefix, body, deadline).await?;
+        let reply = self.send_bulk(prefix, body, deadline, transfer_time).await?;
         compression::decompress(reply, is_compressed).map_err(|error| self.0.shared.unanswered_error(error.to_string()))
     }
 
     /// Sends a request on a new bulk stream and reads the reply from the same stream.
-    async fn send_bulk(&self, prefix: Bytes, body: Bytes, deadline: Instant) -> Result<Bytes, NetError> {
+    async fn send_bulk(
+        &self,
+        prefix: Bytes,
+        body: Bytes,
+        deadline: Instant,
+        transfer_time: TransferTime,
+    ) -> Result<Bytes, NetError> {
         let shared = &*self.0.shared;
         if let Some(error) = shared.pending.end_error() {
             return Err(error.before_sending());
@@ -297,29 +337,41 @@ impl Connection {
 
         // The peer cannot execute the request before its last byte is written, so errors up to that point mean that it
         // was not executed.
-        let sent = timeout_at(deadline, async {
+        let not_written = || shared.not_sent_error("the request was not written before its deadline");
+        let opened = timeout_at(deadline, async {
             let permit = bulk::acquire(&shared.bulk_window, body.len()).await;
-            let (send, receive) =
-                shared.quic.open_bi().await.map_err(|error| shared.connection_error(&error).before_sending())?;
-            let write = bulk::send(send, [prefix, body], limits::DEADLINE_MAX);
-            let sent = write.await.map_err(|error| shared.not_sent_error(error.to_string()))?;
-            Ok((permit, sent, receive))
+            shared.quic.open_bi().await.map(|streams| (permit, streams))
         });
-        let (_permit, sent, receive) =
-            sent.await.map_err(|_| shared.not_sent_error("the request was not written before its deadline"))??;
+        let opened = opened.await.map_err(|_| not_written())?;
+        let (_permit, (send, receive)) = opened.map_err(|error| shared.connection_error(&error).before_sending())?;
 
-        shared.counters.bulk_streams.increment();
-        shared.counters.frames_sent.increment();
+        let mut deadline = TransferDeadline::new(deadline, transfer_time, &shared.extensions);
         let mut reader = FrameReader::bulk(receive);
-        let reply = timeout_at(deadline, reader.read_frame()).await;
-        let mut reply = reply.map_err(|_| shared.on_request_timeout())?.map_err(|error| {
-            shared
-                .quic
-                .close_reason()
-                .map_or_else(|| shared.unanswered_error(error.to_string()), |reason| shared.connection_error(&reason))
-        })?;
+        let mut sent = None;
+        let deliver = async {
+            let written = bulk::send(send, [prefix, body], limits::DEADLINE_MAX).await;
+            let sent = sent.insert(written.map_err(|error| shared.not_sent_error(error.to_string()))?);
+            shared.counters.bulk_streams.increment();
+            shared.counters.frames_sent.increment();
+            // The reply may arrive before the last acknowledgement.
+            tokio::select! {
+                biased;
+                filled = reader.fill() => filled.map(drop).map_err(|error| shared.read_error(&error)),
+                () = sent.acknowledged() => Ok(()),
+            }
+        };
+        // QUIC does not report the progress of one stream, but the bulk streams of a connection take turns.
+        let acked = || congestion::acked_bytes(&shared.quic);
+        let delivered = deadline.wait(deliver, acked(), acked).await;
+        delivered.ok_or_else(|| if sent.is_some() { shared.on_request_timeout() } else { not_written() })??;
 
-        drop(sent.disarm());
+        deadline.restart();
+        let received = AtomicU64::new(0);
+        let read = reader.read_frame_with(|partial| received.store(partial.len() as u64, Ordering::Relaxed));
+        let reply = deadline.wait(read, 0, || received.load(Ordering::Relaxed)).await;
+        let mut reply = reply.ok_or_else(|| shared.on_request_timeout())?.map_err(|error| shared.read_error(&error))?;
+
+        drop(sent.and_then(bulk::SendGuard::disarm));
         shared.counters.frames_received.increment();
         shared.counters.bytes_received.count(reply.len());
         let (_, status) = frame::take_reply(&mut reply).map_err(|error| shared.unanswered_error(error.to_string()))?;
@@ -510,6 +562,33 @@ impl ConnectionShared {
         self.unanswered_error("no reply before the deadline")
     }
 
+    /// Waits for the rest of a large reply whose deadline has passed, for as long as it keeps arriving.
+    async fn await_partial_reply(
+        &self,
+        ticket: &mut Ticket<'_>,
+        deadline: Instant,
+        transfer_time: TransferTime,
+    ) -> Result<Bytes, NetError> {
+        let id = ticket.id;
+        let received = || self.partial_replies.lock().get(&id).copied().unwrap_or(0);
+        let mut deadline = TransferDeadline::new(deadline, transfer_time, &self.extensions);
+        let outcome = deadline.wait(ticket.reply(), 0, received).await;
+        self.outcome_to_result(outcome.ok_or_else(|| self.on_request_timeout())?)
+    }
+
+    fn outcome_to_result(&self, outcome: Option<ReplyOutcome>) -> Result<Bytes, NetError> {
+        let (status, body) = outcome.ok_or_else(|| self.unanswered_error("the connection was dropped"))??;
+        self.to_result(status, body)
+    }
+
+    /// Returns the error for a bulk stream whose reply could not be read.
+    fn read_error(&self, error: &FrameError) -> NetError {
+        match self.quic.close_reason() {
+            Some(reason) => self.connection_error(&reason),
+            None => self.unanswered_error(error.to_string()),
+        }
+    }
+
     fn connection_error(&self, error: &quinn::ConnectionError) -> NetError {
         connection_lost(self.peer.label(), error)
     }
@@ -594,7 +673,19 @@ impl ConnectionShared {
         if FrameReader::kind(&mut receive).await? != Some(frame::BULK) {
             return Err(FrameError::Malformed);
         }
-        let mut reply = FrameReader::bulk(receive).read_frame().await?;
+        let mut partial_id = None;
+        let record_progress = |partial: &[u8]| {
+            partial_id = frame::peek_id(partial);
+            if let Some(id) = partial_id {
+                self.partial_replies.lock().insert(id, partial.len() as u64);
+            }
+        };
+        let reply = FrameReader::bulk(receive).read_frame_with(record_progress).await;
+        if let Some(id) = partial_id {
+            self.partial_replies.lock().remove(&id);
+        }
+
+        let mut reply = reply?;
         self.counters.bytes_received.count(reply.len());
         let (id, status) = frame::take_reply(&mut reply)?;
         self.deliver(&mut vec![(id, status, reply)]);

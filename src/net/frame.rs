@@ -168,6 +168,11 @@ pub(crate) fn take_reply(frame: &mut Bytes) -> Result<(u64, Status), FrameError>
     Ok((id, status))
 }
 
+/// Returns the ID at the start of a frame, if it has arrived.
+pub(crate) fn peek_id(partial: &[u8]) -> Option<u64> {
+    partial.first_chunk().map(|id| u64::from_le_bytes(*id))
+}
+
 /// Reads frames from a stream. Bytes are copied once, from the packets into a buffer that the returned frames share.
 pub(crate) struct FrameReader {
     stream: RecvStream,
@@ -214,10 +219,16 @@ impl FrameReader {
 
     /// Waits for the next complete frame.
     pub(crate) async fn read_frame(&mut self) -> Result<Bytes, FrameError> {
+        self.read_frame_with(|_| {}).await
+    }
+
+    /// Like [`Self::read_frame`], but calls `on_partial` with the received part of the frame before each wait.
+    pub(crate) async fn read_frame_with(&mut self, mut on_partial: impl FnMut(&[u8])) -> Result<Bytes, FrameError> {
         loop {
             if let Some(frame) = self.next()? {
                 return Ok(frame);
             }
+            on_partial(self.splitter.buffer.get(LENGTH..).unwrap_or_default());
             if !self.fill().await? {
                 return Err(FrameError::Truncated);
             }

@@ -17,6 +17,11 @@ pub const REQUEST_BYTES_PER_CONNECTION_MAX: usize = 128 * 1024 * 1024;
 pub const SOCKET_BUFFER: usize = 4 * 1024 * 1024;
 /// Maximum number of open bulk streams per connection.
 pub const BULK_STREAMS_MAX: u32 = 64;
+/// Maximum time by which a large frame that makes progress postpones the deadline of its request.
+pub const TRANSFER_TIME_MAX: Duration = Duration::from_secs(120);
+/// Maximum number of such postponed requests per connection. Further ones time out, so that an overloaded link still
+/// completes some transfers.
+pub const TRANSFERS_EXTENDED_MAX: usize = 16;
 /// Maximum number of concurrent handshakes. Further connections are refused.
 pub const HANDSHAKES_MAX: usize = 512;
 /// Number of concurrent handshakes above which a new peer must first validate its address.
@@ -72,5 +77,9 @@ const _: () = assert!(FRAME_MAX <= REQUEST_BYTES_PER_CONNECTION_MAX, "the larges
 const _: () = assert!(
     3 * IDLE_KEEPALIVE_INTERVAL.as_secs() < IDLE_CONNECTION_TIMEOUT.as_secs(),
     "a connection must survive two lost keepalives"
+);
+const _: () = assert!(
+    2 * TRANSFER_TIME_MAX.as_secs() < GC_GRACE.as_secs(),
+    "garbage collection must outwait a transfer whose operation has ended"
 );
 const _: () = assert!(UNVALIDATED_HANDSHAKES_MAX < HANDSHAKES_MAX && HANDSHAKES_MAX < CONNECTIONS_MAX);

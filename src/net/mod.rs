@@ -38,6 +38,8 @@ pub mod settings;
 #[doc(hidden)]
 pub mod tls;
 #[doc(hidden)]
+pub mod transfer;
+#[doc(hidden)]
 pub mod trust;
 mod udp;
 

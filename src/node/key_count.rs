@@ -1,20 +1,11 @@
-//! Estimates the number of live keys in a namespace from the record headers of this node's replica.
+//! Estimates the number of live keys in a namespace from the counts of this node's replica.
 //!
-//! Keys are spread evenly over the partitions, so any subset of the partitions is a fair sample. The count is exact if
-//! the node owns every partition and the namespace has fewer records than the sample size.
+//! Keys are spread evenly over the partitions, so any subset of the partitions is a fair sample.
 
-use bytes::Bytes;
-use futures_util::future::try_join_all;
-
-use crate::model::record;
 use crate::model::types::{Namespace, PartitionId};
-use crate::node::limits;
 use crate::replication::base::NodeHandles;
-use crate::replication::replica::garbage::NEVER;
+use crate::replication::replica::counts::{CountedKeyspace, KeyTotals};
 use crate::storage::StoreError;
-
-/// The maximum number of partitions that are read concurrently.
-const CONCURRENCY: usize = 16;
 
 /// The live keys of a namespace in the whole cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -27,84 +18,31 @@ pub struct KeyCount {
     pub average_ttl_ms: u64,
 }
 
-/// The totals of the partitions that have been read.
-#[derive(Debug, Default)]
-struct Sample {
-    partitions: u64,
-    /// The number of records, including deleted and expired ones.
-    records: u64,
-    keys: u64,
-    expiring: u64,
-    ttl_sum_ms: u128,
-}
-
-impl Sample {
-    fn add(&mut self, other: &Self) {
-        self.partitions += other.partitions;
-        self.records += other.records;
-        self.keys += other.keys;
-        self.expiring += other.expiring;
-        self.ttl_sum_ms += other.ttl_sum_ms;
-    }
-
-    /// Scales the sample up to all partitions. Returns `None` if the sample is empty.
-    fn extrapolate(&self, partitions: u32) -> Option<KeyCount> {
-        let scale = |count: u64| count.saturating_mul(partitions.into()).checked_div(self.partitions);
-        let average_ttl_ms = self.ttl_sum_ms.checked_div(self.expiring.into()).unwrap_or(0);
-        Some(KeyCount {
-            keys: scale(self.keys)?,
-            expiring: scale(self.expiring)?,
-            average_ttl_ms: u64::try_from(average_ttl_ms).unwrap_or(u64::MAX),
-        })
-    }
-}
-
 /// Estimates the number of keys in a namespace. Returns `None` if the namespace is unknown or this node owns none of
 /// its partitions.
 pub(super) async fn estimate(base: &NodeHandles, namespace: &Namespace) -> Result<Option<KeyCount>, StoreError> {
     let view = base.view();
-    let Some(ring) = view.copies(namespace).and_then(|copies| view.ring(copies)) else { return Ok(None) };
-    let Some(prefix) = view.keyspace(namespace).map(|keyspace| keyspace.key(&[])) else { return Ok(None) };
-    let mut owned = ring.owned(base.id).collect::<Vec<_>>().into_iter();
-
-    let mut sample = Sample::default();
-    // In a large namespace, the first few partitions already provide enough records for the sample. To avoid reading
-    // more than needed, read a single partition first, and double the number of partitions in each further step.
-    let mut batch = 1;
-    while sample.records < limits::REDIS_KEYSPACE_SAMPLE && owned.len() > 0 {
-        let mut reads = Vec::new();
-        for partition in owned.by_ref().take(batch) {
-            reads.push(read_partition(base, partition, &prefix));
-        }
-        try_join_all(reads).await?.iter().for_each(|partition| sample.add(partition));
-        batch = (2 * batch).min(CONCURRENCY);
-        tokio::task::yield_now().await;
-    }
-    Ok(sample.extrapolate(view.partitions().count()))
+    let Some(ring) = view.ring_of(namespace) else { return Ok(None) };
+    let Some(settings) = CountedKeyspace::new(&view, namespace, base.replica.epoch()) else { return Ok(None) };
+    let owned: Vec<PartitionId> = ring.owned(base.id).collect();
+    let wall_ms = base.env.wall_ms();
+    let totals = base.replica.count_keys(&settings, &owned, wall_ms, None).await?;
+    let sample: Vec<KeyTotals> = totals.into_iter().flatten().collect();
+    Ok(extrapolate(&sample, settings.partitions.count(), wall_ms))
 }
 
-async fn read_partition(base: &NodeHandles, partition: PartitionId, prefix: &[u8]) -> Result<Sample, StoreError> {
-    let now_ms = base.env.wall_ms();
-    let mut sample = Sample { partitions: 1, ..Sample::default() };
-    let mut after: Option<Bytes> = None;
-    loop {
-        let mut page = base.replica.scan_user_headers(partition, prefix, after.as_deref()).await?;
-        for lifetime in page.items.iter().filter_map(|(_, header)| record::lifetime(header)) {
-            sample.records += 1;
-            if lifetime.is_live(now_ms) {
-                sample.keys += 1;
-                if lifetime.live_until != NEVER {
-                    sample.expiring += 1;
-                    sample.ttl_sum_ms += u128::from(lifetime.live_until - now_ms);
-                }
-            }
-        }
-
-        after = page.items.pop().map(|(key, _)| key);
-        if !page.more || after.is_none() {
-            return Ok(sample);
-        }
-    }
+/// Scales the totals of some partitions up to all of them. Returns `None` if the sample is empty.
+fn extrapolate(sample: &[KeyTotals], partitions: u32, wall_ms: u64) -> Option<KeyCount> {
+    let keys: u64 = sample.iter().map(|totals| totals.keys).sum();
+    let expiring: u64 = sample.iter().map(|totals| totals.expiring).sum();
+    let expiry_sum: u128 = sample.iter().map(|totals| totals.expiry_sum).sum();
+    let average_expiry = u64::try_from(expiry_sum.checked_div(expiring.into()).unwrap_or(0)).unwrap_or(u64::MAX);
+    let scale = |count: u64| count.saturating_mul(partitions.into()).checked_div(sample.len() as u64);
+    Some(KeyCount {
+        keys: scale(keys)?,
+        expiring: scale(expiring)?,
+        average_ttl_ms: average_expiry.saturating_sub(wall_ms),
+    })
 }
 
 #[cfg(test)]
@@ -113,8 +51,8 @@ mod tests {
 
     #[test]
     fn sample_is_scaled_to_all_partitions() {
-        let sample = Sample { partitions: 4, records: 50, keys: 30, expiring: 10, ttl_sum_ms: 5_000 };
-        assert_eq!(sample.extrapolate(16), Some(KeyCount { keys: 120, expiring: 40, average_ttl_ms: 500 }));
-        assert_eq!(Sample::default().extrapolate(16), None);
+        let sample = [KeyTotals { keys: 15, digest: 0, expiring: 5, expiry_sum: 7_500 }; 2];
+        assert_eq!(extrapolate(&sample, 8, 1_000), Some(KeyCount { keys: 120, expiring: 40, average_ttl_ms: 500 }));
+        assert_eq!(extrapolate(&[], 8, 1_000), None);
     }
 }

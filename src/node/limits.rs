@@ -60,8 +60,6 @@ pub const REDIS_LIMITATION_RETENTION: Duration = Duration::from_secs(3600);
 pub const REDIS_LIMITATION_SUBJECTS_MAX: usize = 16;
 /// Maximum number of clients that a node lists for each of those commands or scripts.
 pub const REDIS_LIMITATION_CLIENTS_MAX: usize = 3;
-/// Number of records of a namespace that `INFO` examines before it extrapolates the number of keys.
-pub const REDIS_KEYSPACE_SAMPLE: u64 = 10_000;
 
 // Pub/sub.
 

@@ -47,7 +47,8 @@ use crate::wire::error::ServeError;
 use crate::wire::examine::{ExamineReply, ExamineRequest};
 use crate::wire::properties::{PAGE_COST, RequestKind};
 use crate::wire::rpc::{
-    GetRequest, KeyRead, PutAck, PutRequest, Reply, Request, ScanReply, ScanRequest, Traced, Verb, WriteMode,
+    CountReply, CountRequest, GetRequest, KeyRead, PutAck, PutRequest, Reply, Request, ScanReply, ScanRequest, Traced,
+    Verb, WriteMode,
 };
 use crate::wire::script::ScriptRequest;
 use crate::wire::status::ProcessUsage;
@@ -311,20 +312,22 @@ impl LocalClient {
     }
 
     /// Runs encoded commands in an atomic namespace, and returns their reply. The commands are queued when the future
-    /// is first polled, and run in the order of the queue. The interpreter checks the client's grants.
+    /// is first polled, and run after the earlier ones of their connection. The interpreter checks the client's grants.
     ///
     /// # Errors
     /// Fails if the commands failed as a whole, or if their outcome is unknown.
     pub async fn transact(
         &self,
         principal: &Principal,
+        connection: u64,
         namespace: &Namespace,
         (encoded, may_write): (Bytes, bool),
         deadline: Instant,
     ) -> Result<Bytes, ServeError> {
         let admitted = self.0.serve.admit_transaction(principal.caller(encoded.len(), deadline), may_write)?;
         let transaction = Transaction::Commands { encoded: Blob(encoded), may_write };
-        let result = self.core().atomic.submit(namespace, transaction, deadline).await.and_then(into_reply);
+        let result =
+            self.core().atomic.submit_for(connection, namespace, transaction, deadline).await.and_then(into_reply);
         admitted.end(&principal.label, Ok(summary(&result)), &StageTimings::default());
         result
     }
@@ -382,6 +385,24 @@ impl LocalClient {
         self.core().rate_limiter.charge(&principal.identity, &request.namespace, usage);
         match self.serve(principal, Request::Scan(request), 0, deadline).await {
             Reply::Scan(page) => Ok(page),
+            other => Err(into_error(other)),
+        }
+    }
+
+    /// Counts the keys of a namespace. Like a page of a scan, the request is charged to the rate limits here.
+    ///
+    /// # Errors
+    /// Fails in the same cases as [`LocalClient::get`].
+    pub async fn count(
+        &self,
+        principal: &Principal,
+        request: CountRequest,
+        deadline: Instant,
+    ) -> Result<CountReply, ServeError> {
+        let usage = Usage { requests: PAGE_COST, bytes: 0 };
+        self.core().rate_limiter.charge(&principal.identity, &request.namespace, usage);
+        match self.serve(principal, Request::Count(request), 0, deadline).await {
+            Reply::Count(count) => Ok(count),
             other => Err(into_error(other)),
         }
     }

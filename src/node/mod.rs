@@ -61,7 +61,6 @@ pub use report_cache::{Activity, Examination};
 pub use timeouts::Timeouts;
 
 use crate::common::env::Env;
-use crate::common::headroom::Headroom;
 use crate::common::log_limiter::LogLimiter;
 use crate::membership::members::gossip::{self, DriverCommand, Gossip, GossipError, GossipParts};
 #[cfg(feature = "cli")]
@@ -300,7 +299,7 @@ impl Node {
         let repairer = Repairer::new(base.clone(), ownership.clone(), timeouts.replica, data_dir, env);
         let replica_timeouts = ReplicaTimeouts { replica: timeouts.replica, hedge: timeouts.hedge };
         let coordinator = Coordinator::new(base.clone(), replica_timeouts);
-        let headroom: Arc<Headroom> = Arc::default();
+        let headroom = base.replica.headroom.clone();
         let core = Arc::new(Core {
             atomic: atomic::start(&coordinator),
             coordinator,
@@ -346,7 +345,7 @@ impl Node {
         Ok(Self { core, endpoint, storage, trees: trees_path })
     }
 
-    /// Keeps requests, replies and scripts within the memory limit that `probe` reports. Only the first call has an effect.
+    /// Keeps requests within the memory limit that `probe` reports. Only the first call has an effect.
     pub fn limit_memory(&self, probe: MemoryProbe) {
         self.core.headroom.measure_with(move || probe.measure().map(MemoryUsage::headroom));
     }

@@ -65,6 +65,7 @@ pub(crate) fn check(base: &NodeHandles, from: &Identity, request: &Request) -> R
         (Callers::Granted, Request::DirectGet(get)) => require(Permission::Get, &get.namespace, &get.key),
         (Callers::Granted, Request::Duplicates(get)) => require(Permission::Get, &get.namespace, &get.key),
         (Callers::Granted, Request::Scan(scan)) => require_scan(&scan.namespace, &scan.prefix),
+        (Callers::Granted, Request::Count(count)) => require_scan(&count.namespace, &[]),
         (Callers::Granted, Request::Changes(changes)) => require_scan(&changes.namespace, &changes.prefix),
         (Callers::Granted | Callers::Admins, _) if grants.is_none() => Ok(()),
         (Callers::Granted | Callers::Admins, _) => forbidden("an administrator"),

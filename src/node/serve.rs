@@ -23,7 +23,7 @@ use crate::node::request::{Caller, RequestTracker};
 use crate::node::{backup, catalog, examine, merge, rights, status, tasks, watch};
 use crate::replication::coordinate;
 use crate::replication::coordinate::scope::{OwnedScope, RequestScope, Respond, StageTimings};
-use crate::replication::coordinate::{ClientPut, consensus};
+use crate::replication::coordinate::{ClientPut, atomic, consensus};
 use crate::replication::repair::{gc, recovery, sync};
 use crate::replication::replica::fetch::FetchOptions;
 use crate::wire::atomic::Bundle;
@@ -32,7 +32,10 @@ use crate::wire::changes::ChangesRequest;
 use crate::wire::error::ServeError;
 use crate::wire::normalize::{ClientWrite, Normalized};
 use crate::wire::properties::{Callers, RequestKind};
-use crate::wire::rpc::{Fetched, PageRequest, Reply, Request, ScanRequest, StorageKeyRef, Traced};
+use crate::wire::rpc::{
+    CountReply, CountRequest, Fetched, PageRequest, PartitionCountsRequest, Reply, Request, ScanRequest, StorageKeyRef,
+    Traced,
+};
 use crate::wire::script::ScriptRequest;
 use crate::wire::{blob, fields};
 
@@ -385,14 +388,16 @@ impl Serve {
                     false => Reply::Apply(outcomes.into_iter().map(|outcome| outcome.map(drop)).collect()),
                 });
             }
-            Normalized::Fetch { keys, digest_only, confirmed } => {
-                return self.fetch(keys, FetchOptions { digest_only, confirmed }, scope.deadline).await;
+            Normalized::Fetch { keys, digest_only, confirmed, header_only } => {
+                return self.fetch(keys, FetchOptions { digest_only, confirmed, header_only }, scope.deadline).await;
             }
             Normalized::Other(request) => request,
         };
 
         match request {
             Request::Scan(scan) => self.scan(scan, scope).await,
+            Request::Count(count) => Box::pin(self.count(count, scope)).await,
+            Request::PartitionCounts(request) => Box::pin(self.partition_counts(request, scope.deadline)).await,
             Request::DirectGet(get) => {
                 Box::pin(coordinate::direct_get(&core.coordinator, get, scope)).await.map(Reply::DirectRead)
             }
@@ -434,21 +439,17 @@ impl Serve {
             Request::Members => Box::pin(status::members(core)).await.map(|report| Reply::Members(Box::new(report))),
             Request::Keys(order) => Box::pin(gossip::serve_keys(&core.gossip, order)).await.map(Reply::Keys),
             Request::Log(filters) => self.log(filters.as_deref()).map(Reply::Log),
-            Request::SyncRoots(roots) => sync::responder::roots(&core.repairer, from, &roots).map(Reply::SyncRoots),
-            Request::SyncSums(sums) => sync::responder::sums(&core.repairer, from, &sums).map(Reply::SyncSums),
-            Request::SyncRecords(records) => {
-                Box::pin(sync::responder::records(&core.repairer, from, records)).await.map(Reply::SyncRecords)
-            }
-            Request::Reap(_) => {
-                Err(ServeError::Unavailable("tombstones are kept until all members are upgraded".to_owned()))
-            }
-            Request::Gc(request) => Box::pin(gc::serve(&core.repairer, request)).await.map(Reply::Gc),
             Request::Pubsub(request) => {
                 Box::pin(core.pubsub.serve(from, request, scope.deadline)).await.map(Reply::Pubsub)
             }
             Request::Script(request) => Ok(Reply::Script(self.script(request))),
             Request::Bundle(bundle) => Box::pin(self.bundle(from, bundle, scope.deadline)).await,
+            Request::Staged(request) => {
+                Box::pin(atomic::serve_staged(&core.coordinator, request, scope)).await.map(|()| Reply::Done)
+            }
+            Request::IsProgressing(bundle) => Ok(Reply::IsProgressing(core.atomic.is_progressing(&bundle))),
             Request::IsFull => Ok(Reply::IsFull(core.replica.is_full())),
+            Request::OpenStoreReserve(name) => Box::pin(core.open_reserve(&name)).await.map(Reply::StoreReserve),
             Request::Clock => Ok(Reply::Clock(core.env.wall_ms())),
             Request::Drain => Box::pin(core.in_flight.drained()).map(|()| Ok(Reply::Done)).await,
             Request::IdleTimes(hashes) => core.replica.idle_times(&hashes).map(Reply::IdleTimes),
@@ -456,18 +457,33 @@ impl Serve {
             Request::Catalog(request) => {
                 Box::pin(catalog::serve(core, from, request, scope.deadline)).await.map(Reply::Catalog)
             }
-            Request::Checkpoint(checkpoint) => {
-                Box::pin(recovery::serve_checkpoint(&core.repairer, from, checkpoint)).await.map(Reply::Checkpoint)
-            }
-            Request::Dropped(dropped) => {
-                Box::pin(core.replica.dropped(&core.view(), dropped)).await.map(Reply::Dropped)
-            }
             Request::Tasks(request) => {
                 Box::pin(tasks::serve(core, request, scope.deadline)).await.map(|report| Reply::Tasks(Box::new(report)))
             }
             Request::Examine(request) => Box::pin(examine::serve(core, request)).await.map(Reply::Examined),
-            Request::Repair(repair) => sync::repair(&core.repairer, repair).map(|done| Reply::Repair(Box::new(done))),
             Request::Backup(request) => Box::pin(backup::serve(core, request, scope)).await.map(Reply::Backup),
+            other => Box::pin(self.reply_for_repair(from, other)).await,
+        }
+    }
+
+    /// Passes a request of anti-entropy, garbage collection or recovery to its handler.
+    async fn reply_for_repair(&self, from: &Identity, request: Request) -> Result<Reply, ServeError> {
+        let core = &self.0;
+        match request {
+            Request::SyncRoots(roots) => sync::responder::roots(&core.repairer, from, &roots).map(Reply::SyncRoots),
+            Request::SyncSums(sums) => sync::responder::sums(&core.repairer, from, &sums).map(Reply::SyncSums),
+            Request::SyncRecords(records) => {
+                sync::responder::records(&core.repairer, from, records).await.map(Reply::SyncRecords)
+            }
+            Request::Reap(_) => {
+                Err(ServeError::Unavailable("tombstones are kept until all members are upgraded".to_owned()))
+            }
+            Request::Gc(request) => gc::serve(&core.repairer, request).await.map(Reply::Gc),
+            Request::Checkpoint(checkpoint) => {
+                recovery::serve_checkpoint(&core.repairer, from, checkpoint).await.map(Reply::Checkpoint)
+            }
+            Request::Dropped(dropped) => core.replica.dropped(&core.view(), dropped).await.map(Reply::Dropped),
+            Request::Repair(repair) => sync::repair(&core.repairer, repair).map(|done| Reply::Repair(Box::new(done))),
             other => Err(ServeError::Internal(format!("no handler for a {} request", other.label()))),
         }
     }
@@ -484,19 +500,50 @@ impl Serve {
     async fn scan(&self, mut scan: ScanRequest, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
         let namespace = scan.namespace.clone();
         let is_atomic = self.0.view().is_atomic(&namespace);
+        let mut flushed = None;
         if is_atomic {
             scan.r = None;
-            self.0.atomic.flush(&namespace, scope.deadline).await?;
+            flushed = Some(self.0.atomic.prepare_scan(&namespace, scope.deadline).await?);
         }
         let span = tracing::debug_span!("coordinate_scan", limit = scan.limit);
         let coordinator = &self.0.coordinator;
-        let page =
+        let mut page =
             Box::pin(coordinate::scan(coordinator, scan, coordinator.env.wall_ms(), scope).instrument(span)).await?;
+        if let Some(flushed) = flushed {
+            flushed.remove_from(&mut page);
+        }
         if is_atomic && page.next.is_none() {
             // The scan must not appear complete if a restore has begun to delete keys meanwhile.
             self.0.atomic.flush(&namespace, scope.deadline).await?;
         }
         Ok(Reply::Scan(page))
+    }
+
+    async fn count(&self, request: CountRequest, scope: RequestScope<'_>) -> Result<Reply, ServeError> {
+        let CountRequest { namespace, mut r, exact_up_to } = request;
+        let core = &self.0;
+        let is_atomic = core.view().is_atomic(&namespace);
+        if is_atomic {
+            r = None;
+            if !core.atomic.prepare_scan(&namespace, scope.deadline).await?.is_empty() {
+                // The replicas still count the keys that a `FLUSHDB` has deleted, so the caller must scan.
+                return Ok(Reply::Count(CountReply {
+                    keys: 0,
+                    counted: 0,
+                    partitions: core.view().partitions().count(),
+                }));
+            }
+        }
+        let count = coordinate::count(&core.coordinator, &namespace, r, core.env.wall_ms(), exact_up_to, scope).await?;
+        if is_atomic {
+            // The count is wrong if a restore has begun to delete keys meanwhile.
+            core.atomic.flush(&namespace, scope.deadline).await?;
+        }
+        Ok(Reply::Count(count))
+    }
+
+    async fn partition_counts(&self, request: PartitionCountsRequest, deadline: Instant) -> Result<Reply, ServeError> {
+        coordinate::partition_counts(&self.0, &request, deadline).await.map(Reply::PartitionCounts)
     }
 
     async fn changes(

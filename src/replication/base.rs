@@ -13,7 +13,7 @@ use crate::membership::members::peers::Peers;
 use crate::membership::members::views::Views;
 use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::Keyspace;
-use crate::model::types::{NodeId, NodeName};
+use crate::model::types::{Namespace, NodeId, NodeName};
 use crate::placement::view::ClusterView;
 use crate::replication::replica::Replica;
 use crate::replication::replica::in_flight::InFlight;
@@ -57,6 +57,15 @@ impl NodeHandles {
         self.peers.snapshot(node)
     }
 
+    /// Checks whether every member is known to speak a protocol, from its current or its last connection.
+    pub(crate) fn all_members_speak(&self, view: &ClusterView, protocol: u8) -> bool {
+        view.members().iter().all(|(node, member)| {
+            *node == self.id
+                || self.peer(*node).last_protocol().is_some_and(|last| last >= protocol)
+                || view.layout().is_dead(&member.name)
+        })
+    }
+
     pub(crate) fn own_name(&self) -> NodeName {
         self.view().info().node.clone()
     }
@@ -69,6 +78,12 @@ impl NodeHandles {
         };
         let state = self.replica.decode(&storage_key.key, &record)?;
         Ok(state.latest(self.env.wall_ms()).and_then(|version| version.value.clone()))
+    }
+
+    /// Lets an atomic namespace use the reserve of the local store, and returns the bytes that the reserve has left.
+    pub(crate) async fn open_reserve(&self, namespace: &Namespace) -> Result<u64, ServeError> {
+        let Some(keyspace) = self.view().keyspace(namespace).cloned() else { return Ok(0) };
+        self.replica.open_reserve(&keyspace).await
     }
 
     /// Returns the header of an atomic namespace's register in the local replica, which may be outdated.

@@ -100,6 +100,10 @@ pub const HINTS_PROBE_BYTES: usize = 256 * 1024;
 pub const EVICTION_BATCH_MAX: usize = 1024;
 /// Maximum number of keys whose last reads are requested from another owner at a time.
 pub const EVICTION_SAMPLE_MAX: usize = 4 * EVICTION_BATCH_MAX;
+/// Maximum time for which a write waits for its cache to evict keys.
+pub const EVICTION_WAIT_MAX: Duration = Duration::from_secs(1);
+/// Interval at which a waiting write checks whether its cache has evicted enough.
+pub const EVICTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 // Diagnostics and the admin listener.
 
@@ -186,6 +190,8 @@ pub const ATOMIC_WRITTEN_BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
 pub const ATOMIC_KEY_OVERHEAD: usize = 64;
 /// Maximum number of transactions that wait on one node for one atomic namespace.
 pub const ATOMIC_QUEUED_MAX: usize = 64 * 1024;
+/// The time for which a large transaction may hold up those of other clients before they pass it.
+pub const ATOMIC_HOLDUP_MAX: Duration = Duration::from_millis(200);
 /// Maximum number of blocking commands that wait in one atomic namespace.
 pub const ATOMIC_WAITERS_MAX: usize = 32 * 1024;
 /// The time for which a snapshot outlives the last request of its backup.

@@ -45,7 +45,11 @@ pub(super) async fn send(
     is_expensive: bool,
 ) -> Result<Bytes, CommandError> {
     let encoded = prepare(scope, namespace, body, is_expensive).await?;
-    let reply = scope.server.local.transact(scope.principal()?, namespace, (encoded, may_write), scope.deadline).await;
+    let reply = scope
+        .server
+        .local
+        .transact(scope.principal()?, scope.state.id, namespace, (encoded, may_write), scope.deadline)
+        .await;
     reply.map_err(|error| CommandError::from_write(&error))
 }
 

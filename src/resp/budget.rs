@@ -145,6 +145,15 @@ impl MemoryBudget {
             "this node has reached its memory limit, or its limit of {limit} buffered bytes for Redis clients"
         )))
     }
+
+    /// Checks that a reply of `bytes` fits within the node's memory limit, whatever the fixed limits allow.
+    pub(super) fn check_memory_limit(&self, bytes: usize) -> Result<(), CommandError> {
+        let total = || self.server.buffered_bytes.load(Ordering::Relaxed).saturating_add(bytes);
+        if bytes <= UNCOUNTED_MAX || self.server.local.headroom().fits(bytes, total()) {
+            return Ok(());
+        }
+        Err(CommandError::unavailable(format!("a reply of {bytes} bytes would exceed this node's memory limit")))
+    }
 }
 
 impl Drop for MemoryBudget {

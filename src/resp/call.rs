@@ -14,7 +14,7 @@ use crate::resp::state::ConnectionState;
 
 /// The measurement of a command that has started but not finished.
 pub(super) struct Call {
-    command: &'static Command,
+    pub(super) command: &'static Command,
     pub(super) started: Instant,
     excerpt: Excerpt,
 }

@@ -541,8 +541,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 self.end_call(call, run(&args, dispatch::keyless_time(&self.session.server, command)).into())
             }
             _ => {
+                let bytes = args.iter().map(|arg| arg.len()).sum();
                 let admitted =
-                    rate_limit::admit(&self.session.server, &self.session.state, command.keys_of(&args), claim.bytes);
+                    rate_limit::admit(&self.session.server, &self.session.state, command.keys_of(&args), bytes);
                 match (admitted, atomic) {
                     (Err(error), _) => self.end_call(call, Reply::Error(error)),
                     (Ok(receipt), None) if claim.key().is_some() => {

@@ -12,7 +12,7 @@ use crate::commands::reply::{CommandError, CommandResult};
 use crate::commands::update::{KeyState, Put, Write};
 use crate::commands::{executor, table, unsupported};
 use crate::resp::handlers::{keys, pops, rename, strings};
-use crate::resp::scope::CommandScope;
+use crate::resp::scope::{CommandScope, KeyPart};
 use crate::resp::server::Server;
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
@@ -142,8 +142,21 @@ pub(super) fn keyless_time(server: &Server, command: &Command) -> u64 {
     if command.has(Flag::ReadsClock) { server.scripts.clock.next_us() } else { 0 }
 }
 
+fn needed_part(command: &Command) -> KeyPart {
+    if !command.has(Flag::HeaderOnly) {
+        KeyPart::Value
+    } else if command.has(Flag::ReadsType) {
+        KeyPart::Type
+    } else {
+        KeyPart::Header
+    }
+}
+
 async fn read_key(scope: &CommandScope, command: &Command, key: &Bytes) -> Result<KeyState, CommandError> {
-    if command.has(Flag::HeaderOnly) { scope.read_header(key).await } else { scope.read(key).await }
+    match needed_part(command) {
+        KeyPart::Value => scope.read(key).await,
+        part => scope.read_part(key, part).await,
+    }
 }
 
 /// Returns the state of each source key. If all keys of the command are the same, they all get the same state.
@@ -153,7 +166,10 @@ async fn read_sources(scope: &CommandScope, command: &Command, args: &[Bytes]) -
         return Ok(vec![state; command.sources_of(args).count()]);
     }
     let keys: Vec<Bytes> = command.sources_of(args).cloned().collect();
-    if command.has(Flag::HeaderOnly) { scope.read_headers(&keys).await } else { scope.read_all(&keys).await }
+    match needed_part(command) {
+        KeyPart::Value => scope.read_all(&keys).await,
+        part => scope.read_parts(&keys, part).await,
+    }
 }
 
 async fn put(scope: &CommandScope, key: &Bytes, put: Put) -> CommandResult {

@@ -92,7 +92,8 @@ impl Input {
     /// Returns the number of bytes to charge to the memory budget. This is the memory in use, or 0 if that memory is at
     /// most twice `READ_CHUNK`.
     pub(super) fn chargeable_bytes(&self) -> usize {
-        let bytes = self.buffer.capacity() + self.parser.buffered_bytes() + self.backlog_bytes();
+        let bytes =
+            self.buffer.capacity() + self.parser.buffered_bytes() + self.parser.list_bytes() + self.backlog_bytes();
         if bytes > 2 * READ_CHUNK { bytes } else { 0 }
     }
 

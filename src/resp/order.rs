@@ -34,7 +34,7 @@ enum Footprint {
 pub(super) struct Claim {
     footprint: Footprint,
     pub(super) writes: bool,
-    /// The total size of the command's arguments.
+    /// The memory of the command's arguments.
     pub(super) bytes: usize,
 }
 
@@ -44,7 +44,7 @@ impl Claim {
     pub(super) const NONE: Self = Self { footprint: Footprint::Nothing, writes: false, bytes: 0 };
 
     pub(super) fn for_command(command: &Command, args: &Args) -> Self {
-        let bytes = args.iter().map(Bytes::len).sum();
+        let bytes = args.iter().map(|arg| size_of::<Bytes>() + arg.len()).sum();
         if command.has(Flag::Barrier) || command.changes_subscriptions() {
             return Self::barrier(bytes);
         }

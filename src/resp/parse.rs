@@ -139,6 +139,11 @@ impl Parser {
         self.missing > 0
     }
 
+    /// Returns the memory of the list of arguments of a partly parsed command.
+    pub(super) fn list_bytes(&self) -> usize {
+        self.args.capacity() * size_of::<Bytes>()
+    }
+
     /// Returns the size of the arguments of a partly parsed command.
     pub(super) fn buffered_bytes(&self) -> usize {
         if self.missing > 0 { self.bytes } else { 0 }

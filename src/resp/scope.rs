@@ -7,7 +7,6 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::convert::identity;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +20,7 @@ use crate::commands::envelope::{Caller, CommandOutput, TransactionReply};
 use crate::commands::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use crate::commands::update::{KeyState, UpdateContext};
 use crate::common::env::Backoff;
-use crate::model::collection::Value;
+use crate::model::collection::{self, Value};
 use crate::model::types::{Condition, Consistency, Namespace};
 use crate::net::{Identity, Permission};
 use crate::node::{AuditOutcome, Principal};
@@ -34,7 +33,9 @@ use crate::wire::blob;
 use crate::wire::blob::Blob;
 use crate::wire::command::{CommandRequest, Expiry, LiveValue, Watch};
 use crate::wire::error::ServeError;
-use crate::wire::rpc::{GetRequest, KeyContext, KeyRead, PutItem, PutRequest, Verb, WriteMode, check_key, check_value};
+use crate::wire::rpc::{
+    GetRequest, KeyContext, KeyRead, PutItem, PutRequest, SiblingInfo, Verb, WriteMode, check_key, check_value,
+};
 
 /// Upper bound of the delay before the first retry. It doubles with each further retry.
 const BACKOFF_MIN: Duration = Duration::from_millis(2);
@@ -64,6 +65,16 @@ pub(super) struct CommandScope {
     pub(super) budget: Arc<MemoryBudget>,
     /// The sequence number of the command on its connection.
     pub(super) sequence: u64,
+}
+
+/// The part of a key that a read needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeyPart {
+    /// The existence, the expiry and the size.
+    Header,
+    /// The type too. A value that starts like a collection is read in full, because it is a string if it is malformed.
+    Type,
+    Value,
 }
 
 /// An unconditional write of one key.
@@ -181,7 +192,7 @@ impl CommandScope {
 
     /// Reads a key.
     pub(super) async fn read(&self, key: &Bytes) -> Result<KeyState, CommandError> {
-        let state = self.fetch(key).await?;
+        let state = self.read_part(key, KeyPart::Value).await?;
         if self.budget.fits(state.size()) {
             return Ok(state);
         }
@@ -189,32 +200,27 @@ impl CommandScope {
         // The value does not fit in the connection's memory budget. Drop the value, and read it again after all earlier
         // commands are answered. The reply can then be sent immediately.
         drop(state);
-        let state = self.after_earlier_commands().await?.fetch(key).await?;
+        let state = self.after_earlier_commands().await?.read_part(key, KeyPart::Value).await?;
         self.budget.check_server_limit(state.size())?;
         Ok(state)
     }
 
     /// Like [`Self::read`], for several keys. The states are in the order of the keys.
     pub(super) async fn read_all(&self, keys: &[Bytes]) -> Result<Vec<KeyState>, CommandError> {
-        let states = self.fetch_all(keys, identity).await?;
+        let states = self.read_parts(keys, KeyPart::Value).await?;
         if self.budget.fits(total_size(&states)) {
             return Ok(states);
         }
 
         drop(states);
-        let states = self.after_earlier_commands().await?.fetch_all(keys, identity).await?;
+        let states = self.after_earlier_commands().await?.read_parts(keys, KeyPart::Value).await?;
         self.budget.check_server_limit(total_size(&states))?;
         Ok(states)
     }
 
-    /// Reads the existence, type and expiry of a key. The value is dropped at once, so it needs no memory budget.
-    pub(super) async fn read_header(&self, key: &Bytes) -> Result<KeyState, CommandError> {
-        self.fetch(key).await.map(KeyState::into_header)
-    }
-
-    /// Like [`Self::read_header`], for several keys. Their values may have any total size.
-    pub(super) async fn read_headers(&self, keys: &[Bytes]) -> Result<Vec<KeyState>, CommandError> {
-        self.fetch_all(keys, KeyState::into_header).await
+    /// Checks whether a key exists.
+    pub(super) async fn exists(&self, key: &Bytes) -> Result<bool, CommandError> {
+        Ok(self.read_part(key, KeyPart::Header).await?.value.is_some())
     }
 
     /// Waits until all earlier commands of the connection are answered, and returns a scope with a new deadline. A client
@@ -231,19 +237,23 @@ impl CommandScope {
         Self { deadline: Instant::now() + self.server.settings.timeout, ..self.clone() }
     }
 
-    async fn fetch(&self, key: &Bytes) -> Result<KeyState, CommandError> {
-        let outcome = self.get(self.namespace(key), &[Blob(key.clone())]).await?.pop();
-        key_state(outcome.unwrap_or_else(|| Err(missing_outcome())))
+    /// Reads a part of a key, without regard to the memory budget. The caller must not keep the value.
+    pub(super) async fn read_part(&self, key: &Bytes, part: KeyPart) -> Result<KeyState, CommandError> {
+        key_state(self.get_one(key, part).await?, part)
     }
 
-    /// Reads keys in as many steps as their number and size need, and keeps the part of each state that `keep` returns.
-    async fn fetch_all(&self, keys: &[Bytes], keep: fn(KeyState) -> KeyState) -> Result<Vec<KeyState>, CommandError> {
+    /// Like [`Self::read_part`], for several keys, in as many steps as their number and size need. Unless the values are
+    /// wanted, they may have any total size.
+    pub(super) async fn read_parts(&self, keys: &[Bytes], part: KeyPart) -> Result<Vec<KeyState>, CommandError> {
         let mut states = Vec::with_capacity(keys.len());
         let mut size = 0;
         while states.len() < keys.len() {
             let scope = if states.is_empty() { Cow::Borrowed(self) } else { Cow::Owned(self.with_new_deadline()) };
-            for outcome in scope.get_some(&keys[states.len()..]).await? {
-                let state = keep(key_state(outcome)?);
+            for outcome in scope.get_some(&keys[states.len()..], part).await? {
+                let mut state = key_state(outcome.map_err(|error| CommandError::from_read(&error))?, part)?;
+                if part != KeyPart::Value {
+                    state = state.into_header();
+                }
                 size += state.size();
                 states.push(state);
             }
@@ -255,17 +265,17 @@ impl CommandScope {
     }
 
     /// Reads the first of these keys, and as many of the following keys as fit into one step.
-    async fn get_some(&self, keys: &[Bytes]) -> Result<Vec<Result<KeyRead, ServeError>>, CommandError> {
+    async fn get_some(&self, keys: &[Bytes], part: KeyPart) -> Result<Vec<Result<KeyRead, ServeError>>, CommandError> {
         debug_assert!(!keys.is_empty());
         let keys = &keys[..keys.len().min(limits::BATCH_KEYS_MAX)];
         let namespace = self.namespace(&keys[0]);
         if keys.iter().any(|key| self.namespace(key) != namespace) {
             let keys = &keys[..keys.len().min(CONCURRENT_READS)];
-            let reads = join_all(keys.iter().map(|key| self.get_one(key))).await;
+            let reads = join_all(keys.iter().map(|key| self.get_one(key, part))).await;
             return reads.into_iter().map(|read| read.map(Ok)).collect();
         }
 
-        let mut outcomes = self.get(namespace, &keys.iter().cloned().map(Blob).collect::<Vec<_>>()).await?;
+        let mut outcomes = self.get(namespace, &keys.iter().cloned().map(Blob).collect::<Vec<_>>(), part).await?;
         outcomes.resize_with(keys.len(), || Err(missing_outcome()));
         // The keys that no longer fit into the response have a limit error, and are left for the next step. A key that
         // exceeds a limit by itself is then the first one, and keeps its error.
@@ -279,6 +289,7 @@ impl CommandScope {
         &self,
         namespace: &Namespace,
         keys: &[Blob],
+        part: KeyPart,
     ) -> Result<Vec<Result<KeyRead, ServeError>>, CommandError> {
         let strict = self.state.is_watching;
         let r = if strict && self.state.r != Some(Consistency::All) { Some(Consistency::Quorum) } else { self.state.r };
@@ -287,10 +298,15 @@ impl CommandScope {
         self.open(principal, namespace, Permission::Get).await.map_err(|error| CommandError::from_read(&error))?;
 
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        let mut headers_only = part != KeyPart::Value;
         loop {
             let version = local.view().version();
-            let request = GetRequest { namespace: namespace.clone(), keys: keys.to_vec(), r, strict };
+            let request = GetRequest { namespace: namespace.clone(), keys: keys.to_vec(), r, strict, headers_only };
             let outcomes = local.get(principal, request, self.deadline).await;
+            if headers_only && part == KeyPart::Type && outcomes.iter().flatten().flatten().any(has_unknown_type) {
+                headers_only = false;
+                continue;
+            }
             let error = outcomes.as_ref().map_or_else(Some, |all| all.iter().find_map(|one| one.as_ref().err()));
             // While the owners change, they reject a read that was started under an earlier layout.
             let may_be_outdated = |error| {
@@ -315,21 +331,21 @@ impl CommandScope {
 
     /// Reads a key for `WATCH`. Returns the state that the key must still have when the transaction commits.
     pub(super) async fn watch(&self, key: &Bytes) -> Result<Watch, CommandError> {
-        Ok(watch_of(&self.get_one(key).await?))
+        Ok(watch_of(&self.get_one(key, KeyPart::Header).await?))
     }
 
     /// Like [`Self::watch`], and also returns the state of the key.
     pub(super) async fn read_and_watch(&self, key: &Bytes) -> Result<(KeyState, Watch), CommandError> {
         debug_assert!(self.state.is_watching, "the read must be linearizable");
-        let found = self.get_one(key).await?;
+        let found = self.get_one(key, KeyPart::Value).await?;
         let watch = watch_of(&found);
-        let state = key_state(Ok(found))?;
+        let state = key_state(found, KeyPart::Value)?;
         self.budget.check_server_limit(state.size())?;
         Ok((state, watch))
     }
 
-    async fn get_one(&self, key: &Bytes) -> Result<KeyRead, CommandError> {
-        let outcome = self.get(self.namespace(key), &[Blob(key.clone())]).await?.pop();
+    async fn get_one(&self, key: &Bytes, part: KeyPart) -> Result<KeyRead, CommandError> {
+        let outcome = self.get(self.namespace(key), &[Blob(key.clone())], part).await?.pop();
         outcome.unwrap_or_else(|| Err(missing_outcome())).map_err(|error| CommandError::from_read(&error))
     }
 
@@ -568,11 +584,20 @@ impl CommandScope {
     }
 }
 
-/// Converts the outcome of a read. If the key has siblings, Redis clients see the one with the latest timestamp.
-fn key_state(outcome: Result<KeyRead, ServeError>) -> Result<KeyState, CommandError> {
-    let found = outcome.map_err(|error| CommandError::from_read(&error))?;
+/// Converts the result of a read. If the key has siblings, Redis clients see the one with the latest timestamp.
+fn key_state(found: KeyRead, part: KeyPart) -> Result<KeyState, CommandError> {
     let newest = found.siblings.into_iter().max_by_key(|sibling| (sibling.stamp, sibling.dot));
-    KeyState::new(newest.map(|sibling| LiveValue { value: sibling.value.0, expires_at: sibling.expires_at }))
+    let Some(SiblingInfo { value, expires_at, omitted_bytes, .. }) = newest else { return Ok(KeyState::default()) };
+    debug_assert!(part != KeyPart::Value || omitted_bytes == 0, "only a read of headers cuts values short");
+    if part == KeyPart::Header || omitted_bytes > 0 {
+        return Ok(KeyState::of_header(value.len() + omitted_bytes, expires_at));
+    }
+    KeyState::new(Some(LiveValue { value: value.0, expires_at }))
+}
+
+/// Checks whether a read of headers has left out a value that may be a collection.
+fn has_unknown_type(found: &KeyRead) -> bool {
+    found.siblings.iter().any(|sibling| sibling.omitted_bytes > 0 && !collection::is_plain_string(&sibling.value))
 }
 
 fn watch_of(found: &KeyRead) -> Watch {

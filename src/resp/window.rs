@@ -18,7 +18,7 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::time::Instant;
 
 use crate::commands::args::Args;
-use crate::commands::command::{Command, Run};
+use crate::commands::command::{Command, KeyAccess, Run};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::common::coverage::{self, Branch};
 use crate::node::Receipt;
@@ -55,7 +55,14 @@ pub(super) struct Admission {
 impl Admission {
     /// Ends the command's measurement, and charges its reply to the rate limits and the memory budget.
     fn complete(self, server: &Server, budget: &MemoryBudget, result: CommandResult) -> CompletedReply {
-        let (reply, bytes) = Reply::from(result).enforce_size_limit();
+        let (mut reply, mut bytes) = Reply::from(result).enforce_size_limit();
+        // A reply can be much larger than the values that it was computed from. The reply to a write cannot be refused.
+        if self.call.command.access == KeyAccess::Read
+            && let Err(error) = budget.check_memory_limit(bytes)
+        {
+            reply = Reply::Error(error);
+            bytes = 0;
+        }
         if let Some(receipt) = self.receipt {
             receipt.charge_bytes(bytes);
         }

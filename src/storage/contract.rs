@@ -256,7 +256,7 @@ async fn scans_skip_the_excluded_range(engine: &Engine) {
 }
 
 /// Returns a record with this many siblings of equal size.
-fn record_with_siblings(key: &[u8], count: u64, value_bytes: usize) -> Bytes {
+pub(crate) fn record_with_siblings(key: &[u8], count: u64, value_bytes: usize) -> Bytes {
     let mut state = Siblings::new();
     for number in 1..=count {
         let request = RequestId { client: u64::MAX - number, sequence: 1 };

@@ -36,14 +36,25 @@ pub const STORE_FILES_SHARE: u64 = 16;
 /// Log cleaning (compaction) starts when the size of the garbage exceeds half the size of the live data plus the size
 /// of this many log files.
 pub const STORE_FILES_SLACK: u64 = 4;
-/// Number of bytes of the oldest log file that are cleaned (compacted) for each byte that a write batch appends.
+/// Number of log files that one burst of cleaning frees.
+pub const STORE_BURST_FILES: u64 = 2;
+/// Maximum number of log files, other than the oldest ones, that are released in one step. Each takes two syncs.
+pub const STORE_BRIDGES_PER_STEP: usize = 4;
+/// Number of bytes that the cleaner copies for each byte that a write batch appends during a burst.
 pub const STORE_CLEAN_SHARE: u64 = 3;
+/// Like [`STORE_CLEAN_SHARE`], for small batches. The higher it is, the fewer new records end up among the survivors.
+pub const STORE_CLEAN_SHARE_MAX: u64 = 7;
 /// Number of bytes that are cleaned with each write batch, in addition to the amount given by [`STORE_CLEAN_SHARE`].
 pub const STORE_CLEAN_MIN: u64 = 1024;
+/// Number of bytes of garbage that the cleaner can skip with the work that it takes to copy one byte.
+pub const STORE_SKIP_DISCOUNT: u64 = 8;
 /// Size of one step of background log cleaning.
 pub const STORE_CLEAN_PIECE: u64 = 256 * 1024;
 /// Maximum number of background log cleaning steps per maintenance interval.
 pub const STORE_CLEAN_PIECES: usize = 64;
+/// Maximum size of the keys and headers that wait in memory to be written to key files. Beyond it, a key file is built by
+/// reading its log file back.
+pub const STORE_PENDING_KEYS_MAX: usize = 16 * 1024 * 1024;
 /// Maximum number of steps per maintenance interval that drop the headers of dead records from the index.
 pub const STORE_COMPACTION_STEPS: usize = 64;
 /// Maximum number of unreadable values whose attempts are counted at the same time.
@@ -66,6 +77,8 @@ pub const STORE_RECOVERY_PAUSE_MAX: u32 = 7;
 /// Maximum number of records in a page of a header scan with the Redis engine. The server reads whole records in a
 /// script, which blocks its other commands for several microseconds per record.
 pub const REDIS_HEADER_PAGE_MAX: usize = TREE_PAGE_MAX;
+/// Maximum amount by which removals that store values may take a Redis server beyond its `maxmemory`.
+pub const REDIS_RESERVE_BYTES: u64 = 64 * 1024 * 1024;
 /// Maximum delay between attempts to reconnect to Redis.
 pub const REDIS_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Initial delay between attempts to reconnect to Redis.

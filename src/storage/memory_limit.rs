@@ -6,9 +6,10 @@
 //! | 65%, not counting the cache | namespaces with an eviction policy evict keys |
 //! | above 70% | the value cache shrinks |
 //! | 80%, not counting the cache | [`MemoryPressure::High`]: the node warns, and namespaces with an eviction policy take no new keys |
+//! | 88% | the [headroom](crate::common::headroom) is used up, so the node buffers only a few MiB of requests and replies |
 //! | 90%, not counting the cache | [`MemoryPressure::Critical`]: the node rejects new keys |
 //! | 95% during recovery | the store does not open |
-//! | 97% | the node buffers only a few MiB of requests and replies, and rejects deletes of keys that it does not have |
+//! | 97% | the node rejects deletes of keys that it does not have |
 //!
 //! Usage is the process's anonymous resident memory, so it includes allocator overhead and everything outside the
 //! store. The page cache is excluded, because the kernel reclaims it before it kills a process.
@@ -22,6 +23,8 @@ const EVICTION_PERCENT: u64 = 65;
 const CACHE_PERCENT: u64 = 70;
 const HIGH_PERCENT: u64 = 80;
 const CRITICAL_PERCENT: u64 = 90;
+/// Short-lived work stops below the critical level, so that one client's buffers do not cost the others their writes.
+const HEADROOM_PERCENT: u64 = CRITICAL_PERCENT - HYSTERESIS_PERCENT;
 const RECOVERY_PERCENT: u64 = 95;
 const CEILING_PERCENT: u64 = 97;
 /// Eviction does not shrink the index below this percentage of the limit, because that could not free much.
@@ -77,6 +80,12 @@ pub(crate) struct MemoryReport {
 }
 
 impl MemoryUsage {
+    /// Returns a measurement whose limit makes the pressure critical at `critical_bytes`.
+    #[cfg(feature = "redis")]
+    pub(super) fn with_critical_level(used: u64, critical_bytes: u64) -> Self {
+        Self { used, limit: (critical_bytes / CRITICAL_PERCENT).saturating_mul(100) }
+    }
+
     fn percent_of_limit(self, percent: u64) -> u64 {
         self.limit / 100 * percent
     }
@@ -106,14 +115,23 @@ impl MemoryUsage {
 
     /// Returns the index size above which caches evict keys. `peak_index_bytes` is the largest size that the index has had
     /// recently, because the allocator may not have returned that memory yet.
-    pub(super) fn index_target(self, cache_bytes: u64, peak_index_bytes: u64) -> u64 {
+    ///
+    /// The target falls only a little below the `previous` one, so that a burst of short-lived work evicts few keys.
+    pub(super) fn index_target(self, previous: Option<u64>, cache_bytes: u64, peak_index_bytes: u64) -> u64 {
         let other = self.used.saturating_sub(cache_bytes).saturating_sub(peak_index_bytes);
-        self.percent_of_limit(EVICTION_PERCENT).saturating_sub(other).max(self.percent_of_limit(INDEX_MIN_PERCENT))
+        let highest = self.percent_of_limit(EVICTION_PERCENT);
+        let lowest = previous.map_or(0, |previous| previous.min(highest).saturating_sub(self.sample_interval()));
+        highest.saturating_sub(other).max(lowest).max(self.percent_of_limit(INDEX_MIN_PERCENT))
     }
 
     /// Returns the memory that requests, replies and scripts may still take.
     pub(crate) fn headroom(self) -> u64 {
-        self.percent_of_limit(CEILING_PERCENT).saturating_sub(self.used)
+        self.percent_of_limit(HEADROOM_PERCENT).saturating_sub(self.used)
+    }
+
+    /// Checks whether not even a tombstone may add a key to the index.
+    pub(super) fn is_at_ceiling(self) -> bool {
+        self.used >= self.percent_of_limit(CEILING_PERCENT)
     }
 
     /// Returns the number of bytes by which the index may grow before memory usage must be measured again.
@@ -250,6 +268,18 @@ mod tests {
         for case @ (previous, used, cache, freed, expected) in cases {
             assert_eq!(MemoryUsage { used, limit: 1_000 }.pressure(previous, cache, freed), expected, "{case:?}");
         }
+    }
+
+    #[test]
+    fn short_lived_work_neither_rejects_keys_nor_empties_caches() {
+        let calm = MemoryUsage { used: 500, limit: 1_000 };
+        let burst = MemoryUsage { used: calm.used + calm.headroom(), ..calm };
+        assert!(burst.pressure(Normal, 0, 0) < Critical);
+
+        let target = calm.index_target(None, 0, 400);
+        let after = |samples| (0..samples).fold(target, |target, _| burst.index_target(Some(target), 0, 400));
+        assert_eq!([target, after(10), after(100)], [550, 500, 170]);
+        assert_eq!(calm.index_target(Some(170), 0, 400), target);
     }
 
     #[cfg(target_os = "linux")]

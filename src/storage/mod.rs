@@ -134,6 +134,8 @@ pub struct ScanPage {
     pub more: bool,
     /// The number of corrupt regions that were skipped. Records that existed only there are missing.
     pub corrupt_regions: u64,
+    /// The number of dead records that the engine passed over, if the scan asked only for live ones.
+    pub skipped: usize,
 }
 
 impl ScanPage {
@@ -177,11 +179,13 @@ struct WriteOptions {
     synced: bool,
     /// Whether the caller has validated the values. See [`StoredValue`].
     is_checked: bool,
+    /// Whether a full store may use its reserve for the batch, although the batch stores values.
+    uses_reserve: bool,
 }
 
 impl WriteOptions {
     /// A synced write of unvalidated values.
-    const SYNCED: Self = Self { synced: true, is_checked: false };
+    const SYNCED: Self = Self { synced: true, is_checked: false, uses_reserve: false };
 }
 
 /// A callback that runs once a batch is in the log, before the log is synced. From then on, only a crash of the machine
@@ -316,7 +320,12 @@ impl Engine {
     /// Returns the restrictions that the memory limit imposes. The engine does not reject new keys itself, because that
     /// would also fail the overwrites and deletes in the same batch.
     pub(crate) fn memory_state(&self) -> MemoryState {
-        if let Self::Embedded(engine) = self { engine.memory_state() } else { MemoryState::default() }
+        match self {
+            Self::Memory(_) => MemoryState::default(),
+            Self::Embedded(engine) => engine.memory_state(),
+            #[cfg(feature = "redis")]
+            Self::Redis(engine) => engine.memory_state(),
+        }
     }
 
     /// Returns whether the caller should reject new keys, because the index is close to the memory limit.
@@ -475,6 +484,35 @@ impl Engine {
         }
     }
 
+    /// Returns the memory that reading a record takes, or zero if the engine cannot know that in advance.
+    pub(crate) fn bytes_to_read(&self, storage_key: &StorageKey) -> usize {
+        if let Self::Embedded(engine) = self { engine.record_bytes(storage_key) } else { 0 }
+    }
+
+    /// Returns the header of a record without blocking, if the engine keeps it in memory.
+    pub(crate) fn get_header(&self, storage_key: &StorageKey) -> Option<StoredValue> {
+        self.check_read(std::slice::from_ref(storage_key)).ok()?;
+        if let Self::Embedded(engine) = self { engine.get_header(storage_key) } else { None }
+    }
+
+    /// Like [`Engine::get_header`] for several records, but may contact the Redis server in order to verify its cache.
+    pub(crate) async fn get_headers(
+        &self,
+        storage_keys: &[StorageKey],
+    ) -> Result<Vec<Option<StoredValue>>, StoreError> {
+        match self {
+            Self::Memory(_) | Self::Embedded(_) => Ok(storage_keys.iter().map(|key| self.get_header(key)).collect()),
+            #[cfg(feature = "redis")]
+            Self::Redis(engine) => Box::pin(engine.get_headers(storage_keys)).await,
+        }
+    }
+
+    /// Reads a record from a local disk on the calling thread. Returns `None` if that fails, or if the engine has no disk.
+    pub(crate) fn get_blocking(&self, storage_key: &StorageKey) -> Option<StoredValue> {
+        self.check_read(std::slice::from_ref(storage_key)).ok()?;
+        if let Self::Embedded(engine) = self { engine.get_blocking(storage_key) } else { None }
+    }
+
     /// Checks whether [`Engine::get_for_update`] would have to ask a server for this record.
     #[cfg_attr(not(feature = "redis"), expect(unused_variables, reason = "only the Redis engine has a server"))]
     pub(crate) fn needs_round_trip(&self, storage_key: &StorageKey) -> bool {
@@ -520,7 +558,7 @@ impl Engine {
     /// # Errors
     /// See [`Engine::write`].
     pub async fn write_unsynced(&self, epoch: Epoch, batch: Vec<Mutation>) -> Result<(), StoreError> {
-        self.apply(epoch, batch, Vec::new(), WriteOptions { synced: false, is_checked: false }, None).await
+        self.apply(epoch, batch, Vec::new(), WriteOptions { synced: false, ..WriteOptions::SYNCED }, None).await
     }
 
     /// Like [`Engine::write`], for values that the caller has validated. While they stay in memory, reads mark them as
@@ -534,7 +572,29 @@ impl Engine {
         synced: bool,
         before_sync: Option<BeforeSync>,
     ) -> Result<(), StoreError> {
-        self.apply(epoch, batch, headers, WriteOptions { synced, is_checked: true }, before_sync).await
+        self.apply(epoch, batch, headers, WriteOptions { synced, is_checked: true, uses_reserve: false }, before_sync)
+            .await
+    }
+
+    /// Like [`Engine::write_checked`], for a batch that helps to remove data. A full store accepts it into its reserve.
+    pub(crate) async fn write_removal(
+        &self,
+        epoch: Epoch,
+        batch: Vec<Mutation>,
+        headers: Vec<usize>,
+    ) -> Result<(), StoreError> {
+        self.apply(epoch, batch, headers, WriteOptions { synced: true, is_checked: true, uses_reserve: true }, None)
+            .await
+    }
+
+    /// Returns the approximate number of bytes that [`Engine::write_removal`] can still store.
+    pub(crate) async fn reserve_bytes(&self) -> Result<u64, StoreError> {
+        match self {
+            Self::Memory(_) => Ok(u64::MAX),
+            Self::Embedded(engine) => engine.reserve_bytes().await,
+            #[cfg(feature = "redis")]
+            Self::Redis(engine) => engine.reserve_bytes().await,
+        }
     }
 
     /// Returns whether this process syncs a log after each batch. Only then is a [`BeforeSync`] callback called.

@@ -1,5 +1,7 @@
 //! The messages of atomic namespaces (see `docs/design/atomic.md`). All need at least protocol 4.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +33,17 @@ pub struct Bundle {
     pub transactions: Vec<(Transaction, u64)>,
 }
 
+/// Identifies a bundle, in all attempts to deliver it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct BundleId {
+    /// The atomic namespace.
+    pub namespace: Namespace,
+    /// The ID of the session.
+    pub session: u64,
+    /// The number of the bundle in its session.
+    pub sequence: u64,
+}
+
 /// The condition under which an owner passes a bundle on to the preferred owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Relay {
@@ -43,6 +56,11 @@ pub enum Relay {
 }
 
 impl Bundle {
+    /// Returns the bundle's identity.
+    pub fn id(&self) -> BundleId {
+        BundleId { namespace: self.namespace.clone(), session: self.session, sequence: self.sequence }
+    }
+
     /// Returns the earliest protocol version that has all of the transactions.
     pub fn protocol(&self) -> u8 {
         use Transaction::{AcquireLease, Clear, Load, StartClearing, StartSnapshot};
@@ -145,10 +163,11 @@ pub enum Transaction {
     Get(Blob),
     /// Writes a key for a native client.
     Put(Blob, Box<Write>),
-    /// Completes when all earlier changes are stored as records, so that a scan finds them.
+    /// Completes when all earlier changes are stored as records, so that a scan finds them. Returns the
+    /// [number of a `FLUSHDB`](RegisterHeader::flush_number) if the scan must omit its keys.
     Flush,
-    /// Frees some pages of the collection with this root key, if the collection was deleted. Given the key of any other
-    /// page, frees that page if no root covers it.
+    /// Frees some pages of the collection with this root key if it was deleted, and otherwise works off a part of its
+    /// backlog. Given the key of any other page, frees that page if no root covers it.
     FreePages(Blob),
     /// Deletes an internal record if it still has this version.
     Forget(Blob, u64),
@@ -168,9 +187,9 @@ pub enum Transaction {
     Load(u64, LoadStep),
     /// Like `Flush`, for the restore with this lease. Returns the prefix of the keys to delete, unless none are left.
     StartClearing(u64),
-    /// Deletes records that a restore replaces.
+    /// Deletes records that a restore replaces, or that a `FLUSHDB` has left.
     Clear {
-        /// The number of the restore's lease.
+        /// The number of the lease.
         lease: u64,
         /// The keys of the records.
         keys: Vec<Blob>,
@@ -289,6 +308,66 @@ pub enum BundleReply {
     Ended(Vec<EndedWait>),
 }
 
+/// A register's reference to the staged record that holds the changes of one batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reference {
+    /// The random number in the key of the record.
+    pub id: u64,
+    /// The number of the batch's first change.
+    pub first: u64,
+    /// The number of the batch's last change.
+    pub last: u64,
+}
+
+impl Reference {
+    /// Checks whether a change of the register is in the staged record.
+    pub fn covers(self, entry: &Entry) -> bool {
+        (self.first..=self.last).contains(&entry.version)
+    }
+}
+
+/// A sequencer's request to another owner about a staged record. It needs protocol 5.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct StagedRequest {
+    /// The atomic namespace.
+    pub namespace: Namespace,
+    /// The ID of the record.
+    pub id: u64,
+    /// The work to do.
+    pub step: StagedStep,
+}
+
+/// The ways in which an owner can store data without receiving it from the sequencer.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum StagedStep {
+    /// Stores the changes in the record, whose batch has been chosen.
+    Unpack {
+        /// The keys to leave out, because the register has other changes of them.
+        superseded: Vec<Blob>,
+    },
+    /// Fetches the record from a nearer owner, and stores it.
+    Copy {
+        /// An owner that has the record.
+        from: NodeId,
+    },
+    /// Assembles the encoded record, and stores it. Its checksum covers the result.
+    Derive {
+        /// The ID of an earlier staged record.
+        base: u64,
+        /// The parts of the new record, in order.
+        pieces: Vec<Piece>,
+    },
+}
+
+/// A part of an encoded staged record.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Piece {
+    /// These bytes.
+    New(Blob),
+    /// These bytes of the earlier record.
+    Shared(Range<usize>),
+}
+
 /// The fields of a register apart from its changes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct RegisterHeader {
@@ -299,7 +378,7 @@ pub struct RegisterHeader {
     pub snapshots: Vec<Snapshot>,
     /// No pages are freed before this time. Only [`Transaction::Restore`] sets it.
     pub restoring_until_ms: u64,
-    /// The leases of restores and imports. They follow the other fields in format 2.
+    /// The leases of restores and imports. They follow the other fields from format 2 on.
     #[serde(skip)]
     pub leases: Vec<Lease>,
 }
@@ -318,12 +397,16 @@ pub struct Snapshot {
 impl RegisterHeader {
     /// The first byte of a register without leases and with at most one snapshot.
     const FORMAT_1: u8 = 1;
-    /// The first byte of any other register. Release 0.3.0 rejects it, and therefore cannot ignore a lease.
+    /// The first byte of any other register without a reference. Release 0.3.0 rejects it, and therefore cannot ignore a lease.
     const FORMAT_2: u8 = 2;
+    /// The first byte of a register with a reference, which follows the leases.
+    const FORMAT_3: u8 = 3;
 
     /// Encodes a register with this header, in the oldest format that can represent it.
-    pub fn encode_with(&self, changes: &impl Serialize) -> Blob {
-        if self.leases.is_empty() && self.snapshots.len() <= 1 {
+    pub fn encode_with(&self, reference: Option<Reference>, changes: &impl Serialize) -> Blob {
+        if let Some(reference) = reference {
+            blob::encode(&(Self::FORMAT_3, self, &self.leases, reference, changes))
+        } else if self.leases.is_empty() && self.snapshots.len() <= 1 {
             blob::encode(&(Self::FORMAT_1, self, changes))
         } else {
             blob::encode(&(Self::FORMAT_2, self, &self.leases, changes))
@@ -335,19 +418,23 @@ impl RegisterHeader {
     /// # Errors
     /// Fails if the register has an unknown format.
     pub fn decode(register: &Bytes) -> Result<Self, ServeError> {
-        Self::split(register).map(|(header, _)| header)
+        Self::split(register).map(|(header, ..)| header)
     }
 
-    /// Like [`Self::decode`], but also returns the encoded changes.
+    /// Like [`Self::decode`], but also returns the reference and the encoded changes.
     ///
     /// # Errors
     /// Fails if the register has an unknown format.
-    pub fn split(register: &Bytes) -> Result<(Self, Bytes), ServeError> {
+    pub fn split(register: &Bytes) -> Result<(Self, Option<Reference>, Bytes), ServeError> {
         match blob::decode_prefix::<(u8, Self)>(register) {
-            Ok(((Self::FORMAT_1, header), changes)) => Ok((header, changes)),
+            Ok(((Self::FORMAT_1, header), changes)) => Ok((header, None, changes)),
             Ok(((Self::FORMAT_2, header), rest)) => {
                 let (leases, changes) = blob::decode_prefix(&rest).map_err(|_| Self::unknown_format())?;
-                Ok((Self { leases, ..header }, changes))
+                Ok((Self { leases, ..header }, None, changes))
+            }
+            Ok(((Self::FORMAT_3, header), rest)) => {
+                let ((leases, reference), changes) = blob::decode_prefix(&rest).map_err(|_| Self::unknown_format())?;
+                Ok((Self { leases, ..header }, Some(reference), changes))
             }
             _ => Err(Self::unknown_format()),
         }
@@ -370,6 +457,16 @@ impl RegisterHeader {
             LeaseState::Restoring(restore) => Some((lease, restore)),
             _ => None,
         })
+    }
+
+    /// Returns the number of the `FLUSHDB` whose keys may still have records.
+    pub fn flush_number(&self) -> Option<u64> {
+        self.leases.iter().find(|lease| lease.state == LeaseState::Flushing).map(|lease| lease.number)
+    }
+
+    /// Checks whether a `FLUSHDB` has deleted the value that the change with this number has given to a key.
+    pub fn has_flushed(&self, key: &[u8], version: u64) -> bool {
+        self.flush_number().is_some_and(|number| version < number && !internal_key::is_internal(key))
     }
 
     /// Returns the error for a register that cannot be decoded.
@@ -398,21 +495,35 @@ pub fn check_key(key: &[u8]) -> Result<(), ServeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::golden::hex;
 
     #[test]
-    fn register_has_format_2_only_if_necessary() {
+    fn encoding_is_stable() {
+        let namespace = Namespace::new("n").unwrap();
+        let request = |step| hex(&StagedRequest { namespace: namespace.clone(), id: 7, step });
+        assert_eq!(request(StagedStep::Unpack { superseded: vec![Blob::copy(b"k")] }), "016e070001016b");
+        assert_eq!(request(StagedStep::Copy { from: NodeId(2) }), "016e070102");
+        let pieces = vec![Piece::New(Blob::copy(b"x")), Piece::Shared(4..5)];
+        assert_eq!(request(StagedStep::Derive { base: 3, pieces }), "016e07020302000178010405");
+        assert_eq!(hex(&BundleId { namespace, session: 1, sequence: 2 }), "016e0102");
+    }
+
+    #[test]
+    fn register_has_the_oldest_possible_format() {
         let snapshot = Snapshot { number: 4, started_ms: 5, until_ms: 6 };
         let lease = Lease { number: 7, active_ms: 8, state: LeaseState::Committed };
-        for (snapshots, leases, bytes) in [
-            (vec![], vec![], &[1, 9, 0, 3, 99][..]),
-            (vec![snapshot], vec![], &[1, 9, 1, 4, 5, 6, 3, 99]),
-            (vec![snapshot; 2], vec![], &[2, 9, 2, 4, 5, 6, 4, 5, 6, 3, 0, 99]),
-            (vec![], vec![lease], &[2, 9, 0, 3, 1, 7, 8, 3, 99]),
+        let reference = Reference { id: 10, first: 11, last: 12 };
+        for (snapshots, leases, reference, bytes) in [
+            (vec![], vec![], None, &[1, 9, 0, 3, 99][..]),
+            (vec![snapshot], vec![], None, &[1, 9, 1, 4, 5, 6, 3, 99]),
+            (vec![snapshot; 2], vec![], None, &[2, 9, 2, 4, 5, 6, 4, 5, 6, 3, 0, 99]),
+            (vec![], vec![lease], None, &[2, 9, 0, 3, 1, 7, 8, 3, 99]),
+            (vec![], vec![], Some(reference), &[3, 9, 0, 3, 0, 10, 11, 12, 99]),
         ] {
             let header = RegisterHeader { number: 9, snapshots, restoring_until_ms: 3, leases };
-            let encoded = header.encode_with(&99_u8).0;
+            let encoded = header.encode_with(reference, &99_u8).0;
             assert_eq!(encoded, bytes);
-            assert_eq!(RegisterHeader::split(&encoded), Ok((header, Bytes::from_static(&[99]))));
+            assert_eq!(RegisterHeader::split(&encoded), Ok((header, reference, Bytes::from_static(&[99]))));
         }
     }
 }

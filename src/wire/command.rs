@@ -3,6 +3,7 @@
 //! A command and its reply are opaque to the node. An [`Interpreter`] gives them their meaning.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,15 @@ pub struct LiveValue {
     pub value: Bytes,
     /// The expiry time in milliseconds since the Unix epoch, if the value has one.
     pub expires_at: Option<u64>,
+}
+
+/// The live value of a key, which may be cut short.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PartialValue {
+    /// The first part of the value, with its expiry.
+    pub live: LiveValue,
+    /// The number of bytes that are missing from the end of the value.
+    pub omitted_bytes: usize,
 }
 
 /// The expiry of a value that is being written.
@@ -87,14 +97,28 @@ pub struct Inputs<'a> {
     pub default_expiry: Option<u64>,
 }
 
+/// One step of a scan in a transaction.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct KeyPage {
+    /// The live keys that the step has found.
+    pub keys: Vec<Bytes>,
+    /// The cursor of the next step, or 0 at the end.
+    pub next: u64,
+}
+
 /// The keys of an atomic namespace, as a transaction sees them.
 ///
-/// Only some keys are in memory. A key that is not appears to be absent, which counts as a *miss*. A transaction with a
-/// miss is undone, and runs again when the key has been loaded. It should therefore continue for a while, in order to
-/// find the other keys that it needs.
+/// Only some keys are in memory. Any other key has a guessed value or appears to be absent, which counts as a *miss*. A
+/// transaction with a miss is undone, and runs again when the key has been loaded. It should therefore continue for a
+/// while, in order to find the other keys that it needs.
 pub trait Store: PageSource {
     /// Returns the live value of a key.
     fn get(&self, key: &[u8]) -> Option<LiveValue>;
+
+    /// Like [`Self::get`], but a large value need not be loaded. With `needs_type`, only a string is cut short.
+    fn get_header(&self, key: &[u8], _needs_type: bool) -> Option<PartialValue> {
+        self.get(key).map(|live| PartialValue { live, omitted_bytes: 0 })
+    }
 
     /// Returns a number that changes whenever the key is written or expires. It is zero if the key has no record.
     fn version(&self, key: &[u8]) -> u64;
@@ -102,13 +126,29 @@ pub trait Store: PageSource {
     /// Writes a key, or deletes it if the value is `None`.
     fn put(&self, key: Bytes, value: Option<LiveValue>);
 
-    /// Returns the live keys that start with a prefix, or `None` if there are too many of them.
-    fn keys(&self, prefix: &[u8]) -> Option<Vec<Bytes>>;
+    /// Returns about `count` of the live keys that start with a prefix. A scan starts and ends with the cursor 0.
+    fn scan(&self, prefix: &[u8], cursor: u64, count: usize) -> KeyPage;
 
-    /// Returns the number of misses so far.
+    /// Returns the number of live keys, or `None` if the caller must list them. With `may_give_up`, it also returns
+    /// `None` if counting would hold up other transactions for long.
+    fn count(&self, _may_give_up: bool) -> Option<usize> {
+        None
+    }
+
+    /// Deletes all keys without listing them. Returns false, and does nothing, if the caller must delete each key.
+    fn delete_all(&self) -> bool {
+        false
+    }
+
+    /// Returns the number of misses in this run. Missing the same key again need not count.
     fn misses(&self) -> usize;
 
-    /// Checks whether the transaction has failed, because it has changed too much or has found a corrupt page.
+    /// Returns the total duration of the transaction's runs that were undone.
+    fn time_in_earlier_runs(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    /// Checks whether the transaction has failed, because it has exceeded a limit or has found a corrupt page.
     fn has_failed(&self) -> bool;
 
     /// Returns the point to which [`Self::roll_back`] can return.
@@ -116,6 +156,10 @@ pub trait Store: PageSource {
 
     /// Undoes the writes since a savepoint.
     fn roll_back(&self, savepoint: usize);
+
+    /// Declares that the previous command has freed its memory. A command that only removes data runs even if memory is
+    /// short.
+    fn begin_command(&self, _is_removal: bool) {}
 
     /// Declares that the writes since a savepoint must succeed even if the namespace or its owners are full.
     fn exempt_from_limits(&self, savepoint: usize);
@@ -158,6 +202,12 @@ pub trait Interpreter: Send + Sync {
     /// Returns whether a command may run for a long time, as a Lua script can. Such a command must not be interpreted
     /// on a thread that serves the network.
     fn is_expensive(&self, command: &[u8]) -> bool;
+
+    /// Returns whether the effect of a command may depend on the contents or the size of its key's value. If it does
+    /// not, [`Self::interpret`] may be given an empty value in place of the real one.
+    fn needs_value(&self, _command: &[u8]) -> bool {
+        true
+    }
 
     /// Serves another node's request to the script cache. If the request asks for a script and the script is cached,
     /// returns its source code.

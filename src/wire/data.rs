@@ -144,6 +144,9 @@ pub struct GetRequest {
     /// Whether the read is strict: R replicas must hold the result before it is returned, so stale replicas are
     /// repaired first.
     pub strict: bool,
+    /// Whether large values may be [cut short](SiblingInfo::omitted_bytes). Only a node's own listeners can set this.
+    #[serde(skip)]
+    pub headers_only: bool,
 }
 
 /// The result of reading one key.
@@ -165,6 +168,9 @@ pub struct SiblingInfo {
     pub dot: Dot,
     /// The timestamp that the coordinator assigned to the write.
     pub stamp: Stamp,
+    /// The number of bytes that are missing from the end of the value, after a [read of headers](GetRequest::headers_only).
+    #[serde(skip)]
+    pub omitted_bytes: usize,
 }
 
 /// A request for one page of a scan.
@@ -182,6 +188,34 @@ pub struct ScanRequest {
     pub r: Option<Consistency>,
     /// Whether to omit values.
     pub keys_only: bool,
+}
+
+/// A request for the number of live keys in a namespace.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct CountRequest {
+    pub namespace: Namespace,
+    /// The number of replicas that must respond for each partition. Defaults to the namespace's R.
+    pub r: Option<Consistency>,
+    /// The number of keys from which the caller accepts a partial count, if a complete one would need more work.
+    pub exact_up_to: u64,
+}
+
+/// The number of live keys in some or all partitions of a namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CountReply {
+    /// The keys in the partitions that were counted.
+    pub keys: u64,
+    /// The number of those partitions.
+    pub counted: u32,
+    /// The number of all partitions.
+    pub partitions: u32,
+}
+
+impl CountReply {
+    /// Checks whether all partitions were counted.
+    pub fn is_exact(&self) -> bool {
+        self.counted == self.partitions
+    }
 }
 
 /// A position in a scan. It survives ownership changes and partition splits, because neither moves a key to another

@@ -497,7 +497,13 @@ mod tests {
         assert_eq!(hex(&ExamineRequest::Hour), "01");
         let key = ExamineRequest::Key { namespace: Namespace::default(), key: Blob::copy(b"k") };
         assert_eq!(hex(&key), "020764656661756c74016b");
-        let get = GetRequest { namespace: Namespace::default(), keys: Vec::new(), r: None, strict: false };
+        let get = GetRequest {
+            namespace: Namespace::default(),
+            keys: Vec::new(),
+            r: None,
+            strict: false,
+            headers_only: false,
+        };
         assert_eq!(hex(&ExamineRequest::Explain(ExplainableRequest::Get(get))), "03000764656661756c74000000");
     }
 

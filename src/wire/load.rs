@@ -43,6 +43,9 @@ pub enum LeaseState {
     Restoring(Restore),
     /// The load has taken effect. The lease remains so that a repeated commit succeeds.
     Committed,
+    /// A `FLUSHDB` has deleted every key whose change number is lower than the lease's, and their records are being
+    /// deleted. A lease in this state does not expire.
+    Flushing,
 }
 
 /// The state of a restore.

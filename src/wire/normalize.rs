@@ -26,7 +26,7 @@ pub enum Normalized {
         /// Whether the sender expects `Reply::Replaced` rather than `Reply::Apply`.
         reports_uncovered: bool,
     },
-    /// `Fetch`, `Digests` or `Confirm`.
+    /// `Fetch`, `Digests`, `Confirm` or `FetchHeaders`.
     Fetch {
         /// The keys to read from the replica.
         keys: Vec<StorageKeyRef>,
@@ -34,6 +34,8 @@ pub enum Normalized {
         digest_only: bool,
         /// Whether to return `Fetched::Unconfirmed` instead of a record that the replica cannot confirm as current.
         confirmed: bool,
+        /// Whether to leave out large values.
+        header_only: bool,
     },
     /// A request that has only one form.
     Other(Request),
@@ -73,13 +75,19 @@ impl Request {
                 Normalized::Merge { writes, traces, reports_uncovered: true }
             }
             Self::Fetch { storage_keys: keys, digest_only } => {
-                Normalized::Fetch { keys, digest_only, confirmed: false }
+                Normalized::Fetch { keys, digest_only, confirmed: false, header_only: false }
             }
-            Self::Digests(keys) => {
-                Normalized::Fetch { keys: without_traces(keys), digest_only: true, confirmed: false }
-            }
+            Self::Digests(keys) => Normalized::Fetch {
+                keys: without_traces(keys),
+                digest_only: true,
+                confirmed: false,
+                header_only: false,
+            },
             Self::Confirm { keys, digest_only } => {
-                Normalized::Fetch { keys: without_traces(keys), digest_only, confirmed: true }
+                Normalized::Fetch { keys: without_traces(keys), digest_only, confirmed: true, header_only: false }
+            }
+            Self::FetchHeaders { keys, digest_only, confirmed } => {
+                Normalized::Fetch { keys: without_traces(keys), digest_only, confirmed, header_only: true }
             }
             other => Normalized::Other(other),
         }

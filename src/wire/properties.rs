@@ -111,6 +111,7 @@ impl Request {
             Self::DirectGet(_) => (3, RequestKind::Get, OwnershipChanges, Granted, 1),
             Self::Duplicates(_) => (4, RequestKind::Get, OwnershipChanges, Granted, 1),
             Self::Scan(_) => (1, RequestKind::Scan, OwnershipChanges, Granted, PAGE_COST),
+            Self::Count(_) => (5, RequestKind::Scan, OwnershipChanges, Granted, PAGE_COST),
             Self::Changes(_) => (2, RequestKind::Watch, Nothing, Granted, 0),
             Self::Watch { .. } => (1, RequestKind::Watch, Nothing, All, 0),
             Self::View => (1, RequestKind::View, GarbageCollection, All, 0),
@@ -179,6 +180,9 @@ impl Request {
             Self::Prepare(_) => (3, RequestKind::Prepare, OwnershipChanges, Members, 1),
             Self::Accept(proposals) => (3, RequestKind::Apply, OwnershipChanges, Members, proposals.len().max(1)),
             Self::Confirm { keys, .. } => (3, RequestKind::Fetch, GarbageCollection, Members, keys.len().max(1)),
+            Self::FetchHeaders { keys, .. } => {
+                (Self::HEADERS_PROTOCOL, RequestKind::Fetch, GarbageCollection, Members, keys.len().max(1))
+            }
             Self::Relay(relay) => (3, RequestKind::Apply, OwnershipChanges, Members, relay.items.len().max(1)),
             Self::Fence(_) => (3, RequestKind::Fence, GarbageCollection, Members, 0),
             Self::Gossip(_) => (1, RequestKind::Gossip, GarbageCollection, Members, 0),
@@ -192,9 +196,15 @@ impl Request {
                 (bundle.protocol(), RequestKind::Watch, Nothing, Members, 0)
             }
             Self::Bundle(bundle) => (bundle.protocol(), RequestKind::Put, Nothing, Members, 0),
+            Self::Staged(_) => (5, RequestKind::Apply, OwnershipChanges, Members, PAGE_COST),
             Self::IdleTimes(_) | Self::IsFull => (4, RequestKind::Upkeep, Nothing, Members, 0),
+            Self::OpenStoreReserve(_) => (5, RequestKind::Upkeep, Nothing, Members, 0),
+            Self::IsProgressing(_) => (5, RequestKind::Upkeep, Nothing, Members, 0),
             Self::Clock => (3, RequestKind::Reap, Nothing, Members, 0),
             Self::FetchLivePage(_) => (3, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),
+            Self::PartitionCounts(_) => {
+                (Self::HEADERS_PROTOCOL, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST)
+            }
             Self::Pubsub(_) => (3, RequestKind::Watch, Nothing, Members, 0),
             Self::Script(_) => (3, RequestKind::Script, Nothing, Members, 1),
             Self::Drain => (1, RequestKind::Drain, Nothing, Members, 0),
@@ -210,6 +220,23 @@ impl Request {
         self.properties().protocol
     }
 
+    /// Checks whether the request only moves records between replicas, which is still useful after its deadline.
+    pub fn moves_records(&self) -> bool {
+        matches!(
+            self,
+            Self::Apply(_)
+                | Self::Replace(_)
+                | Self::ReplaceBatch(_)
+                | Self::Relay(_)
+                | Self::Prepare(_)
+                | Self::Accept(_)
+                | Self::Fetch { .. }
+                | Self::Confirm { .. }
+                | Self::SyncRecords(_)
+                | Self::Staged(_)
+        )
+    }
+
     /// Returns the label of the request type, for tracing.
     pub fn label(&self) -> &'static str {
         self.properties().kind.label()
@@ -220,10 +247,13 @@ impl Request {
         match self {
             Self::Submit(submission) => Some(&submission.namespace),
             Self::Bundle(bundle) => Some(&bundle.namespace),
+            Self::Staged(request) => Some(&request.namespace),
             Self::Get(get) => Some(&get.namespace),
             Self::DirectGet(get) => Some(&get.namespace),
             Self::Duplicates(request) => Some(&request.namespace),
             Self::Scan(scan) => Some(&scan.namespace),
+            Self::Count(count) => Some(&count.namespace),
+            Self::PartitionCounts(counts) => Some(&counts.namespace),
             Self::Changes(changes) => Some(&changes.namespace),
             _ => self.as_write().map(|put| &put.namespace),
         }
@@ -293,6 +323,10 @@ impl Reply {
             | Self::IdleTimes(_)
             | Self::Bundle(_)
             | Self::IsFull(_)
+            | Self::StoreReserve(_)
+            | Self::IsProgressing(_)
+            | Self::Count(_)
+            | Self::PartitionCounts(_)
             | Self::Pubsub(_)
             | Self::Done
             | Self::Unchanged => None,

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::model::types::{Bucket, Condition, NodeId, PartitionId};
+use crate::model::types::{Bucket, Condition, Namespace, NodeId, PartitionId};
 use crate::model::version::{Context, RequestId};
 use crate::wire::blob::Blob;
 
@@ -94,8 +94,25 @@ pub struct LivePage {
     pub items: Vec<(Blob, Blob)>,
     /// The last key examined, if the partition has more records.
     pub resume: Option<Blob>,
-    /// The number of deleted and expired records that were omitted.
+    /// The work of omitting deleted and expired records, in records. It is zero only if none was omitted.
     pub skipped: u32,
+}
+
+/// A request for a replica's counts of live keys.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct PartitionCountsRequest {
+    pub namespace: Namespace,
+    pub partitions: Vec<PartitionId>,
+    /// The coordinator's wall clock, in milliseconds since the Unix epoch, which decides whether a value has expired.
+    pub wall_ms: u64,
+}
+
+/// The live keys that a replica has in one partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartitionCount {
+    pub keys: u64,
+    /// A hash that is equal on replicas that have counted the same keys.
+    pub digest: u64,
 }
 
 /// A replica's response for one key.
@@ -107,6 +124,6 @@ pub enum Fetched {
     /// The record's digest.
     Digest(u64),
     /// The replica cannot confirm that its record is current, for example because it has promised a higher ballot. Sent
-    /// only in reply to `Request::Confirm`.
+    /// only if the request asks for a confirmation.
     Unconfirmed,
 }

@@ -7,18 +7,18 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::types::TraceId;
+use crate::model::types::{Namespace, TraceId};
 use crate::model::version::{Ballot, Context, RequestId};
 pub use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
-use crate::wire::atomic::{Bundle, BundleReply};
+use crate::wire::atomic::{Bundle, BundleId, BundleReply, StagedRequest};
 use crate::wire::backup::{BackupReply, BackupRequest};
 use crate::wire::blob::Blob;
 use crate::wire::catalog::{CatalogReply, CatalogRequest};
 use crate::wire::changes::{ChangesReply, ChangesRequest};
 use crate::wire::consensus::{Accept, Applied, Fenced, Prepare, Prepared, Submission, Vote};
 pub use crate::wire::data::{
-    ExpiringPutRequest, GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest, RetryRequest, ScanCursor,
-    ScanReply, ScanRequest, SiblingInfo, WriteMode,
+    CountReply, CountRequest, ExpiringPutRequest, GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest,
+    RetryRequest, ScanCursor, ScanReply, ScanRequest, SiblingInfo, WriteMode,
 };
 use crate::wire::direct::{DirectGet, DirectRead, DuplicatesReply, DuplicatesRequest};
 use crate::wire::error;
@@ -34,7 +34,8 @@ use crate::wire::reap::{ReapReply, ReapRequest};
 use crate::wire::recovery::{Checkpoint, DroppedReply, DroppedRequest, LastSeen};
 use crate::wire::relay::{Receipts, RelayRequest};
 pub use crate::wire::replica::{
-    Fetched, LivePage, LivePageRequest, PageRequest, ReplicaWrite, ReserveRequest, StorageKeyRef,
+    Fetched, LivePage, LivePageRequest, PageRequest, PartitionCount, PartitionCountsRequest, ReplicaWrite,
+    ReserveRequest, StorageKeyRef,
 };
 use crate::wire::script::ScriptRequest;
 use crate::wire::status::NodeStatus;
@@ -217,6 +218,31 @@ pub enum Request {
     Bundle(Bundle),
     /// Protocol 4, peers only: report whether the node rejects new keys.
     IsFull,
+    /// Protocol 5, peers only: let an atomic namespace use the reserve of a full store for its removals.
+    OpenStoreReserve(Namespace),
+    /// Protocol 5, peers only: store or use the staged record of an atomic namespace. The reply is [`Reply::Done`].
+    Staged(StagedRequest),
+    /// Protocol 5, peers only: report whether the sender of a bundle should keep waiting for this owner.
+    IsProgressing(BundleId),
+    /// Protocol 5, peers only: read records whose values are not needed. The reply is [`Reply::Fetch`], in which a record
+    /// with large values ends a few bytes after its header.
+    FetchHeaders {
+        /// The keys, each with the trace ID of its request.
+        keys: Vec<(TraceId, StorageKeyRef)>,
+        /// Whether only the digests are wanted.
+        digest_only: bool,
+        /// Whether the replica must confirm its records, as for [`Request::Confirm`].
+        confirmed: bool,
+    },
+    /// Protocol 5: count the keys of a namespace.
+    Count(CountRequest),
+    /// Protocol 5, peers only: return this replica's counts of keys.
+    PartitionCounts(PartitionCountsRequest),
+}
+
+impl Request {
+    /// The first protocol version that has [`Request::FetchHeaders`] and [`Request::PartitionCounts`].
+    pub const HEADERS_PROTOCOL: u8 = 5;
 }
 
 /// A node's reply to a request.
@@ -320,6 +346,14 @@ pub enum Reply {
     Bundle(BundleReply),
     /// The response to [`Request::IsFull`].
     IsFull(bool),
+    /// The response to [`Request::OpenStoreReserve`]: the bytes that the reserve has left.
+    StoreReserve(u64),
+    /// The response to [`Request::IsProgressing`].
+    IsProgressing(bool),
+    /// The response to [`Request::Count`].
+    Count(CountReply),
+    /// One count for each requested partition, in order. It is `None` if the replica has not counted the partition yet.
+    PartitionCounts(Vec<Option<PartitionCount>>),
 }
 
 impl From<ExplainableRequest> for Request {
@@ -349,7 +383,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::model::types::{Bucket, Consistency, Namespace};
+    use crate::model::types::{Bucket, Consistency, PartitionId};
     use crate::wire::blob;
     use crate::wire::golden::hex;
 
@@ -418,6 +452,8 @@ mod tests {
         assert_eq!(hex(&Reply::Backup(BackupReply::Lineage(None))), "1c0000");
         let storage_key = StorageKeyRef { bucket: Bucket(1), key: Blob::copy(b"k") };
         assert_eq!(hex(&Request::Digests(vec![(TraceId(300), storage_key.clone())])), "2101ac0201016b");
+        let keys = vec![(TraceId(300), storage_key.clone())];
+        assert_eq!(hex(&Request::FetchHeaders { keys, digest_only: true, confirmed: false }), "3701ac0201016b0100");
         let write = ReplicaWrite { storage_key, record: Blob::copy(b"r"), hints: Vec::new(), reservation: None };
         assert_eq!(hex(&Request::ReplaceBatch(vec![(TraceId(300), write)])), "1f01ac0201016b01720000");
         let namespace = Namespace::new("n").unwrap();
@@ -429,6 +465,20 @@ mod tests {
         assert_eq!(hex(&Request::Duplicates(duplicates)), "30016e016b010102");
         let duplicates = DuplicatesReply { versions: Vec::new(), replaced: vec![request], read: None };
         assert_eq!(hex(&Reply::Duplicates(duplicates)), "2a0001010200");
+    }
+
+    #[test]
+    fn encoding_of_counts_is_stable() {
+        let namespace = Namespace::new("n").unwrap();
+        let count = CountRequest { namespace: namespace.clone(), r: None, exact_up_to: 7 };
+        assert_eq!(hex(&Request::Count(count)), "38016e0007");
+        let counts = PartitionCountsRequest { namespace, partitions: vec![PartitionId(16)], wall_ms: 7 };
+        assert_eq!(hex(&Request::PartitionCounts(counts)), "39016e011007");
+        assert_eq!(hex(&Reply::Count(CountReply { keys: 1, counted: 2, partitions: 3 })), "30010203");
+        assert_eq!(
+            hex(&Reply::PartitionCounts(vec![None, Some(PartitionCount { keys: 1, digest: 2 })])),
+            "310200010102"
+        );
     }
 
     proptest! {

@@ -136,7 +136,13 @@ impl<'a> ReleasedClient<'a> {
     /// Runs every kind of read and write that the release has on a new key, and checks the results.
     pub(crate) async fn read_and_write(&mut self, namespace: &str) {
         let key = Blob::copy(format!("client/{}/key", self.last_request.client).as_bytes());
-        let get = GetRequest { namespace: namespace.parse().unwrap(), keys: vec![key.clone()], r: None, strict: false };
+        let get = GetRequest {
+            namespace: namespace.parse().unwrap(),
+            keys: vec![key.clone()],
+            r: None,
+            strict: false,
+            headers_only: false,
+        };
         let blind = KeyContext::default();
         assert!(self.view().await.namespaces.iter().any(|(name, _)| *name == get.namespace));
 

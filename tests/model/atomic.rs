@@ -2,7 +2,8 @@
 //!
 //! The other modules check that a register is linearizable, so this model treats it as a variable. It checks the rest:
 //! that every batch sees the latest chosen change of the key, although changes leave the register, owners fall behind or
-//! lose their disk, and tombstones are collected.
+//! lose their disk, and tombstones are collected. The first change is either in the register itself, or in a staged
+//! record to which the register refers.
 
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
@@ -13,6 +14,10 @@ const SERIALIZABLE: &str = "every batch sees the latest chosen change";
 const CONFLICT: &str = "a batch is repeated";
 const READ_AFTER_LOSS: &str = "a value is read from an owner that has lost its disk";
 const PURGE: &str = "a tombstone is collected";
+const STAGED_READ: &str = "the second sequencer reads the staged record";
+
+/// The change with which the first sequencer sets the key.
+const FIRST: Change = Change { number: 1, is_live: true };
 
 /// A deliberate mistake, which the checker must find.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +34,18 @@ enum Bug {
     IgnoreFence,
     /// Garbage collection does not wait for changes that are being stored.
     NoGuard,
+    /// The register refers to a staged record that a single owner has stored.
+    StageOnOne,
+    /// An acknowledgement of the staged record counts although its owner may have lost its disk since.
+    StageIgnoresFence,
+    /// The staged record is deleted once a single owner has stored its change.
+    DeleteStagedEarly,
+    /// The sweep deletes a staged record to which the register refers.
+    SweepReferenced,
+    /// The reference stays in the register for longer than a later change of the key.
+    KeepReference,
+    /// An owner also unpacks a change that a later one in the register has replaced.
+    UnpackSuperseded,
 }
 
 /// A change of the key. The default stands for a key without a record.
@@ -48,6 +65,15 @@ impl Change {
 struct Register {
     number: u8,
     unapplied: Option<Change>,
+    /// Whether the register refers to the staged record.
+    has_reference: bool,
+}
+
+impl Register {
+    /// Returns the form in which the register is proposed, which omits a change of the staged record.
+    fn encoded(self) -> Self {
+        Self { unapplied: self.unapplied.filter(|change| !self.has_reference || *change != FIRST), ..self }
+    }
 }
 
 /// A change on its way to the owners. Sets of owners are bit masks.
@@ -58,6 +84,8 @@ struct Applying {
     /// Whether the acknowledgements are still awaited. The messages may arrive in any case.
     is_awaited: bool,
     blocks_purge: bool,
+    /// Whether the register had its reference when the change was taken from it.
+    unpacks: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -72,6 +100,8 @@ struct Sequencer {
     /// The guard from before the register was last confirmed, and whether garbage collection is waiting for it.
     guard: Option<bool>,
     applying: Option<Applying>,
+    /// The owners that have acknowledged the staged record, until the sequencer proposes the reference.
+    staging: Option<u8>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -88,6 +118,10 @@ enum Recovery {
 struct State {
     register: Register,
     records: [Change; OWNERS],
+    /// The owners that have stored the staged record.
+    staged: u8,
+    /// Whether tombstones of the staged record are on their way, so that any read may find it deleted.
+    is_staged_deleted: bool,
     /// Sequencer `n` runs on owner `n`.
     sequencers: [Sequencer; 2],
     recovery: Recovery,
@@ -101,11 +135,33 @@ impl State {
     fn is_readable(&self, owner: usize) -> bool {
         !matches!(self.recovery, Recovery::Lost(lost) | Recovery::Fenced(lost, _) if lost == owner)
     }
+
+    /// Returns the register with the change of its staged record. A reference to an absent record is dropped.
+    fn read_register(&self, step: Step) -> Option<Register> {
+        let register = self.register;
+        let is_found = match step {
+            Step::ReadStaged(skipped) if register.has_reference => {
+                (0..OWNERS).all(|owner| owner == skipped || self.is_readable(owner)).then_some(())?;
+                self.staged & !(1 << skipped) != 0
+            }
+            Step::FindStagedDeleted if register.has_reference && self.is_staged_deleted => false,
+            Step::ReadRegister if !register.has_reference => false,
+            _ => return None,
+        };
+        let unapplied = register.unapplied.or(is_found.then_some(FIRST));
+        Some(Register { unapplied, has_reference: is_found, ..register })
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Step {
     ReadRegister,
+    /// Reads the staged record from all owners but this one.
+    ReadStaged(usize),
+    FindStagedDeleted,
+    Stage(usize),
+    /// Commits the batch that sets the key, with a reference to the staged record.
+    ProposeReference,
     ReadRecord(usize),
     EvictFromCache,
     /// Commits a batch that reads the key, and then deletes it.
@@ -115,7 +171,9 @@ enum Step {
     /// Confirms a batch that only reads the key.
     Read,
     StartApplying,
+    /// An owner receives the change, or unpacks it from the staged record.
     Store(usize),
+    UnpackSuperseded(usize),
     /// The remaining messages of a change are lost.
     StopApplying,
 }
@@ -135,6 +193,7 @@ struct Namespace {
     bug: Option<Bug>,
     loses_disk: bool,
     collects_garbage: bool,
+    stages: bool,
 }
 
 impl Namespace {
@@ -144,11 +203,19 @@ impl Namespace {
 
     /// Takes one step of a sequencer. Returns `None` if the step is not possible.
     fn step(self, state: &mut State, index: usize, step: Step) -> Option<()> {
+        if self.stages {
+            // Without a chosen reference, a run is like those without a staged record. Later changes of the key matter
+            // only to garbage collection.
+            let is_staging = matches!(step, Step::Stage(_) | Step::ProposeReference);
+            (is_staging || state.register.number > 0).then_some(())?;
+            (step != Step::Delete || self.collects_garbage).then_some(())?;
+        }
         let mut sequencer = state.sequencers[index];
         match step {
-            Step::ReadRegister => {
+            Step::Stage(_) | Step::ProposeReference => self.stage(state, &mut sequencer, step)?,
+            Step::ReadRegister | Step::ReadStaged(_) | Step::FindStagedDeleted => {
                 (state.is_readable(index) && sequencer.register.is_none()).then_some(())?;
-                sequencer.register = Some(state.register);
+                sequencer.register = Some(state.read_register(step)?);
             }
             Step::ReadRecord(owner) => {
                 let is_unknown = sequencer.register?.unapplied.or(sequencer.cached).is_none();
@@ -164,22 +231,52 @@ impl Namespace {
             Step::StartApplying => {
                 let change = sequencer.register?.unapplied.filter(|_| sequencer.applying.is_none())?;
                 let blocks_purge = sequencer.guard.take()?;
-                sequencer.applying = Some(Applying { change, stored: 0, is_awaited: true, blocks_purge });
+                let unpacks = sequencer.register?.has_reference;
+                sequencer.applying = Some(Applying { change, stored: 0, is_awaited: true, blocks_purge, unpacks });
             }
             Step::Store(owner) => {
                 let applying = sequencer.applying.as_mut().filter(|applying| applying.stored & 1 << owner == 0)?;
                 state.records[owner] = state.records[owner].max(applying.change);
                 applying.stored |= 1 << owner;
                 let is_stored = applying.stored.count_ones() >= MAJORITY || self.has(Bug::ApplyToOne);
+                state.is_staged_deleted |= applying.unpacks && self.has(Bug::DeleteStagedEarly);
                 if is_stored && std::mem::take(&mut applying.is_awaited) {
+                    if applying.unpacks && !self.has(Bug::KeepReference) {
+                        state.is_staged_deleted = true;
+                        sequencer.register.as_mut()?.has_reference = false;
+                    }
                     let unapplied = sequencer.register.as_mut().map(|register| &mut register.unapplied);
                     let stored = unapplied.and_then(|change| change.take_if(|change| *change == applying.change));
                     sequencer.cached = stored.or(sequencer.cached);
                 }
             }
+            Step::UnpackSuperseded(owner) => {
+                (self.has(Bug::UnpackSuperseded) && sequencer.applying?.unpacks).then_some(())?;
+                state.records[owner] = state.records[owner].max(FIRST);
+            }
             Step::StopApplying => drop(sequencer.applying.take()?),
         }
         state.sequencers[index] = sequencer;
+        Some(())
+    }
+
+    /// Stores the staged record on one owner, or proposes the reference to it.
+    fn stage(self, state: &mut State, sequencer: &mut Sequencer, step: Step) -> Option<()> {
+        let stored = sequencer.staging?;
+        if let Step::Stage(owner) = step {
+            // The owners are alike unless one of them loses its disk.
+            let is_distinct = self.loses_disk || owner == stored.count_ones() as usize;
+            (is_distinct && stored.count_ones() < MAJORITY && stored & 1 << owner == 0).then_some(())?;
+            state.staged |= 1 << owner;
+            sequencer.staging = Some(stored | 1 << owner);
+            return Some(());
+        }
+
+        (stored.count_ones() >= if self.has(Bug::StageOnOne) { 1 } else { MAJORITY }).then_some(())?;
+        let register = Register { number: 1, unapplied: Some(FIRST), has_reference: true };
+        state.register = register.encoded();
+        state.latest = FIRST;
+        *sequencer = Sequencer { register: Some(register), guard: Some(false), ..Sequencer::default() };
         Some(())
     }
 
@@ -205,7 +302,8 @@ impl Namespace {
                 state.latest = Change { number: register.number, is_live: false };
                 (register.unapplied, sequencer.cached) = (Some(state.latest), None);
             }
-            state.register = register;
+            state.is_staged_deleted |= step == Step::WriteOther && self.has(Bug::SweepReferenced);
+            state.register = register.encoded();
         }
         (sequencer.register, sequencer.guard) = (Some(register), register.unapplied.map(|_| false));
         Some(())
@@ -216,15 +314,20 @@ impl Namespace {
             (Action::Sequencer(index, step), _) => self.step(state, index, step)?,
             (Action::LoseDisk(owner), Recovery::NoLoss) if self.loses_disk => {
                 (state.records[owner], state.recovery) = (Change::default(), Recovery::Lost(owner));
+                state.staged &= !(1 << owner);
                 state.sequencers.get_mut(owner).into_iter().for_each(|sequencer| *sequencer = Sequencer::default());
             }
             (Action::Fence, Recovery::Lost(owner)) => {
                 state.recovery = Recovery::Fenced(owner, 1 << owner);
                 let applying = state.sequencers.iter_mut().filter_map(|sequencer| sequencer.applying.as_mut());
                 applying.for_each(|applying| applying.is_awaited &= self.has(Bug::IgnoreFence));
+                if state.sequencers[0].staging.is_some() && !self.has(Bug::StageIgnoresFence) {
+                    state.sequencers[0] = Sequencer::default();
+                }
             }
             (Action::CopyFrom(source), Recovery::Fenced(owner, copied)) if copied & 1 << source == 0 => {
                 state.records[owner] = state.records[owner].max(state.records[source]);
+                state.staged |= (state.staged >> source & 1) << owner;
                 let copied = copied | 1 << source;
                 state.recovery = if copied == 0b111 { Recovery::Done(owner) } else { Recovery::Fenced(owner, copied) };
             }
@@ -258,9 +361,15 @@ impl Model for Namespace {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
+        if self.stages {
+            // The first sequencer has run the batch that sets the key.
+            let first = Sequencer { staging: Some(0), ..Sequencer::default() };
+            return vec![State { sequencers: [first, Sequencer::default()], ..State::default() }];
+        }
+
         // The first sequencer has set the key. The other one knows nothing, or remembers that the key was absent.
-        let latest = Change { number: 1, is_live: true };
-        let register = Register { number: 1, unapplied: Some(latest) };
+        let latest = FIRST;
+        let register = Register { number: 1, unapplied: Some(latest), has_reference: false };
         let first = Sequencer { register: Some(register), guard: Some(false), ..Sequencer::default() };
         let outdated =
             Sequencer { register: Some(Register::default()), cached: Some(Change::default()), ..Sequencer::default() };
@@ -277,6 +386,11 @@ impl Model for Namespace {
             let messages = (0..OWNERS).map(Step::Store).chain(reads);
             let steps = [ReadRegister, EvictFromCache, StartApplying, StopApplying].into_iter();
             actions.extend(steps.chain(batches).chain(messages).map(|step| Action::Sequencer(index, step)));
+            if self.stages {
+                let at_owner = |owner| [Step::Stage(owner), Step::ReadStaged(owner), Step::UnpackSuperseded(owner)];
+                let steps = (0..OWNERS).flat_map(at_owner).chain([Step::ProposeReference, Step::FindStagedDeleted]);
+                actions.extend(steps.map(|step| Action::Sequencer(index, step)));
+            }
         }
         actions.extend([Action::Fence, Action::FindTombstone]);
         actions.extend(
@@ -286,7 +400,13 @@ impl Model for Namespace {
 
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
         let mut next = state.clone();
-        self.apply(&mut next, action).map(|()| next)
+        self.apply(&mut next, action)?;
+        // Nobody reads the staged record once the register has dropped its reference.
+        if next.register.number > 0 && !next.register.has_reference {
+            next.staged = 0;
+            next.is_staged_deleted = false;
+        }
+        Some(next)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
@@ -301,6 +421,9 @@ impl Model for Namespace {
                     .sequencers
                     .iter()
                     .any(|sequencer| sequencer.reading.0 == 1 << owner && sequencer.reading.1.is_live)
+            }),
+            Property::sometimes(STAGED_READ, |_, state: &State| {
+                state.sequencers[1].register.is_some_and(|register| register.has_reference)
             }),
             Property::sometimes(PURGE, |_, state: &State| {
                 state.collectable.is_some() && state.records == [Change::default(); OWNERS]
@@ -334,7 +457,39 @@ fn batches_see_the_latest_change_despite_garbage_collection() {
 fn planted_bugs_are_detected() {
     use Bug::{ApplyToOne, IgnoreFence, KeepCache, NoConfirmation, NoGuard, ReadFromOne};
     for bug in [ApplyToOne, ReadFromOne, NoConfirmation, KeepCache, IgnoreFence, NoGuard] {
-        let model = Namespace { bug: Some(bug), loses_disk: bug == IgnoreFence, collects_garbage: bug == NoGuard };
+        let model = Namespace {
+            bug: Some(bug),
+            loses_disk: bug == IgnoreFence,
+            collects_garbage: bug == NoGuard,
+            stages: false,
+        };
         check(model).assert_any_discovery(SERIALIZABLE);
+    }
+}
+
+#[test]
+fn staged_change_survives_a_lost_disk() {
+    let checker = check(Namespace { loses_disk: true, stages: true, ..Namespace::default() });
+    checker.assert_no_discovery(SERIALIZABLE);
+    checker.assert_any_discovery(STAGED_READ);
+    checker.assert_any_discovery(READ_AFTER_LOSS);
+}
+
+#[test]
+fn staged_change_does_not_return_after_garbage_collection() {
+    let checker = check(Namespace { collects_garbage: true, stages: true, ..Namespace::default() });
+    checker.assert_no_discovery(SERIALIZABLE);
+    checker.assert_any_discovery(STAGED_READ);
+    checker.assert_any_discovery(PURGE);
+}
+
+#[test]
+fn planted_bugs_of_staging_are_detected() {
+    use Bug::{DeleteStagedEarly, KeepReference, StageIgnoresFence, StageOnOne, SweepReferenced, UnpackSuperseded};
+    for bug in [StageOnOne, StageIgnoresFence, DeleteStagedEarly, SweepReferenced, KeepReference, UnpackSuperseded] {
+        let loses_disk = bug == StageIgnoresFence;
+        let collects_garbage = matches!(bug, KeepReference | UnpackSuperseded);
+        check(Namespace { bug: Some(bug), loses_disk, collects_garbage, stages: true })
+            .assert_any_discovery(SERIALIZABLE);
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dynamomini::client::{ErrorKind, PutOptions, ScanOptions};
 use dynamomini::cluster::NamespaceSettings;
+use dynamomini::common::knobs::Knob;
 use dynamomini::limits;
 use dynamomini::model::collection::{EncodedValue, Value};
 use dynamomini::model::internal_key::{InternalKey, PageSource};
@@ -22,7 +23,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::anti_entropy::corrupt;
-use crate::cluster::{Cluster, Setup};
+use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
 use crate::replicas::{converged, records};
 use crate::resp_client::{Connection, Reply};
@@ -107,6 +108,30 @@ fn declared_keys_of_a_script_are_loaded_together() {
     });
 }
 
+// Each key names the next one. The nodes restart, so the values are only on their disks.
+#[test]
+fn chain_of_undeclared_keys_is_loaded_together() {
+    simulate(23, 0.0, |simulation| async move {
+        let mut cluster = start_on_disks(simulation).await;
+        let links: String = (0..300).map(|n| format!(" k{n} {}", n + 1)).collect();
+        assert_eq!(run(&mut cluster.listeners.connection(1), &format!("MSET{links}")).await, "OK");
+        sleep(Duration::from_secs(1)).await;
+        for node in 1..=3 {
+            cluster.stop(node).await;
+            cluster.restart_node(node).await;
+            sleep(Duration::from_secs(10)).await;
+        }
+        let client = &mut cluster.listeners.connection(1);
+        assert_eq!(run(client, "INCR other").await, "1");
+
+        // One round trip for each key would take more than half a second.
+        let started = Instant::now();
+        let script = "local n=0 while redis.call('get','k'..n) do n=redis.call('get','k'..n) end return n";
+        assert_eq!(run(client, &format!("EVAL {} 0", script.replace(' ', "\t"))).await, r#""300""#);
+        assert!(started.elapsed() < Duration::from_millis(200), "{:?}", started.elapsed());
+    });
+}
+
 #[test]
 fn pops_from_a_list_that_is_not_cached_load_many_pages_at_once() {
     simulate(21, 0.0, |simulation| async move {
@@ -165,15 +190,131 @@ fn long_pipeline_of_large_writes_does_not_time_out() {
 }
 
 #[test]
-fn flushdb_deletes_more_keys_than_a_transaction_can_list() {
+fn transaction_lists_more_keys_than_a_single_command() {
     simulate(19, 0.0, |simulation| async move {
+        Knob::ListingSize.shrink(100);
         let cluster = start(simulation, 3).await;
         let client = &mut cluster.listeners.connection(1);
-        fill(client, "MSET", "k{} v", limits::ATOMIC_LISTED_MAX + 1).await;
-        assert!(run(client, "MULTI; FLUSHDB; EXEC").await.contains("more than 20000 keys"));
-        assert_eq!(run(client, "EXISTS k0 k20000").await, "2");
-        assert_eq!(run(client, "FLUSHDB").await, "OK");
-        assert_eq!(run(client, "MULTI; DBSIZE; EXEC").await, "[0]");
+        fill(client, "MSET", "k{} v", 500).await;
+        assert_eq!(run(client, "EVAL return\t#redis.call('keys','*') 0").await, "500");
+        assert!(matches!(client.call("KEYS *").await, Reply::Array(keys) if keys.len() == 500));
+        assert_eq!(run(client, "MULTI; FLUSHDB; DBSIZE; EXEC").await, "[OK 0]");
+    });
+}
+
+// The sequencer may crash before it has deleted the records.
+#[test]
+fn flushdb_of_many_keys_is_one_change() {
+    for victim in [None, Some(1), Some(2), Some(3)] {
+        simulate(24, 0.0, move |simulation| async move {
+            Knob::ListingSize.shrink(1_000);
+            let mut cluster = start_on_disks(simulation).await;
+            let client = &mut cluster.listeners.connection(1);
+            fill(client, "MSET", "k{} v", 200).await;
+            fill(client, "RPUSH l", "m{}", 2_000).await;
+            let aborted = "EVAL redis.call('flushdb')string.rep('x',1e9) 0";
+            assert!(run(client, aborted).await.contains("memory limit"));
+            assert_eq!(run(client, "EXISTS k0 l").await, "2");
+
+            let watcher = &mut cluster.listeners.connection(1);
+            assert_eq!(run(watcher, "WATCH k1").await, "OK");
+            let flush = "MULTI; SET before v; FLUSHDB; SET k0 new; EXISTS before k1 l; DBSIZE; EXEC";
+            assert_eq!(run(client, flush).await, "[OK OK OK 0 1]");
+            assert!(stored(&cluster, 1, |key| key.starts_with(b"k")).await > 100, "the records are deleted later");
+            if let Some(victim) = victim {
+                cluster.crash(victim);
+                cluster.restart_node(victim).await;
+            } else {
+                assert_eq!(run(watcher, "MULTI; GET k1; EXEC").await, "nil");
+            }
+
+            let node = victim.map_or(1, |victim| victim % 3 + 1);
+            let client = &mut cluster.listeners.connection(node);
+            for _ in 0..2 {
+                assert_eq!(run(client, "SCAN 0 COUNT 1000 MATCH k1*").await, r#"["0" []]"#);
+                assert_eq!(run(client, "DBSIZE").await, "1");
+                let reply = run(client, "MULTI; MGET k0 k199 before; KEYS *; DBSIZE; EXEC").await;
+                assert_eq!(reply, r#"[["new" nil nil] ["k0"] 1]"#);
+                sleep(Duration::from_secs(130)).await;
+            }
+            assert_eq!(stored(&cluster, node, |key| is_page(key) || InternalKey::of(key).is_none()).await, 1);
+            cluster.client(1).await.backup(0, &BackupRequest::StartSnapshot(Namespace::default())).await.unwrap();
+        });
+    }
+}
+
+// Together, the values exceed what one transaction may read.
+#[test]
+fn header_commands_load_no_values() {
+    simulate(25, 0.0, |simulation| async move {
+        Knob::TransactionSize.shrink(256);
+        let cluster = start_on_disks(simulation).await;
+        let client = &mut cluster.listeners.connection(1);
+        let keys: String = (0..12).map(|n| format!(" k{n}")).collect();
+        for key in keys.split_whitespace() {
+            assert_eq!(run(client, &format!("SETRANGE {key} 49999 x")).await, "50000");
+        }
+        assert_eq!(run(client, "PEXPIRE k0 10000").await, "1");
+        sleep(Duration::from_secs(30)).await;
+
+        let before = bytes_read(&cluster);
+        let reads = format!("WATCH{keys}; MULTI; EXISTS{keys}; STRLEN k1; TYPE k2; TTL k3; SETNX k4 v; EXEC");
+        assert_eq!(run(client, &reads).await, "[11 50000 string -1 0]");
+        assert_eq!(run(client, &format!("DEL{}", keys.replace(" k1 ", " "))).await, "10");
+        assert!(bytes_read(&cluster) - before < 50_000);
+        assert_eq!(
+            run(client, "MULTI; STRLEN k1; APPEND k1 y; GETRANGE k1 -2 -1; EXEC").await,
+            r#"[50000 50001 "xy"]"#
+        );
+    });
+}
+
+#[test]
+fn dbsize_in_a_transaction_lists_no_keys() {
+    simulate(26, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let client = &mut cluster.listeners.connection(1);
+        fill(client, "MSET", "k{} v", 1_000).await;
+        run(client, "SETRANGE large 50000 x; SET expired v PX 100; SET renewed v PX 100").await;
+        sleep(Duration::from_secs(30)).await;
+        assert_eq!(run(client, "DBSIZE").await, "1001");
+
+        // The overwritten keys are not in the sequencer's memory.
+        let sent = || (1..=3).map(|node| cluster.network.sent_by(address(node).ip())).sum::<u64>();
+        let before = sent();
+        let changes = "MSET k0 w large w renewed w new w; DBSIZE; DEL k1 k2 absent expired new; DBSIZE";
+        assert_eq!(run(client, &format!("MULTI; {changes}; EXEC")).await, "[OK 1003 3 1000]");
+        assert_eq!(run(client, "DBSIZE").await, "1000");
+        assert!(sent() - before < 30_000, "{} bytes", sent() - before);
+    });
+}
+
+#[test]
+fn scan_in_a_script_has_a_cursor() {
+    simulate(22, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let client = &mut cluster.listeners.connection(1);
+        fill(client, "MSET", "k{} v", 600).await;
+
+        // Steps inside and outside a script continue each other.
+        let mut found = BTreeSet::new();
+        let mut cursor = "0".to_owned();
+        for command in ["EVAL return\tredis.call('scan',ARGV[1],'count',50) 0 {}", "SCAN {} COUNT 50"].iter().cycle() {
+            let Reply::Array(reply) = client.call(&command.replace("{}", &cursor)).await else { panic!("{command}") };
+            let Reply::Array(keys) = &reply[1] else { panic!("{reply:?}") };
+            assert!(keys.len() < 100 && keys.iter().all(|key| found.insert(key.to_string())), "{keys:?}");
+            cursor = reply[0].to_string().replace('"', "");
+            if cursor == "0" {
+                break;
+            }
+        }
+        assert_eq!(found.len(), 600);
+
+        // A complete scan sees the script's own changes.
+        let script = "redis.call('del','k1','k2') redis.call('mset','k3','w','knew','v','other','v') \
+                      local cursor,count='0',0 repeat local page=redis.call('scan',cursor,'match','k*') \
+                      cursor=page[1] count=count+#page[2] until cursor=='0' return count";
+        assert_eq!(run(client, &format!("EVAL {} 0", script.replace(' ', "\t"))).await, "599");
     });
 }
 

@@ -143,7 +143,13 @@ fn request_from_non_member_gets_retryable_error() {
     simulate(4, 0.1, |simulation: Simulation| async move {
         let cluster = Cluster::start(simulation, CONDITIONS, 3).await;
         let keys = vec![Bytes::from("key").into()];
-        let request = Request::Get(GetRequest { namespace: Namespace::default(), keys, r: None, strict: false });
+        let request = Request::Get(GetRequest {
+            namespace: Namespace::default(),
+            keys,
+            r: None,
+            strict: false,
+            headers_only: false,
+        });
         let Reply::Error(error) = cluster.request_as("node/gone", 1, request).await.unwrap() else {
             panic!("a request from a non-member was served")
         };

@@ -106,6 +106,8 @@ pub(crate) struct Setup {
     pub(crate) disconnects_at_gap: bool,
     /// The master name under which the Redis listeners answer Sentinel clients.
     pub(crate) sentinel_name: Option<&'static str>,
+    /// The namespace of Redis database 1.
+    pub(crate) second_database: Option<Namespace>,
     /// Makes joining nodes name no site.
     pub(crate) joins_without_site: bool,
     /// Makes joining nodes name the site `default`.
@@ -149,15 +151,20 @@ pub(crate) struct Host {
     is_memory_low: Arc<AtomicBool>,
 }
 
+/// Returns a probe with a limit of 1,000 MiB, which measures 94% of that while `is_low` is set.
+fn memory_probe(is_low: &Arc<AtomicBool>) -> MemoryProbe {
+    let is_low = is_low.clone();
+    MemoryProbe::new(move || {
+        let used_mib = if is_low.load(Ordering::Relaxed) { 940 } else { 100 };
+        Some(MemoryUsage { used: used_mib << 20, limit: 1_000 << 20 })
+    })
+}
+
 impl Host {
     fn new(seed: [u8; 32], limits_memory: bool) -> Self {
         let (disk, is_memory_low) = (Disk::new(seed), Arc::new(AtomicBool::new(false)));
         if limits_memory {
-            let is_low = is_memory_low.clone();
-            disk.set_memory_probe(MemoryProbe::new(move || {
-                let used_mib = if is_low.load(Ordering::Relaxed) { 940 } else { 100 };
-                Some(MemoryUsage { used: used_mib << 20, limit: 1_000 << 20 })
-            }));
+            disk.set_memory_probe(memory_probe(&is_memory_low));
         }
         Self { disk, files: TempDir::new().unwrap(), skew_ms: 0, is_memory_low }
     }
@@ -438,11 +445,15 @@ impl Cluster {
         };
         let node = Node::start(parts, &world.env()).await.map_err(|error| self.exit(number, &world, error))?;
         node.make_atomic(self.setup.atomic.clone());
+        if let Some(host) = self.hosts.get(&number).filter(|_| self.setup.limits_memory) {
+            node.limit_memory(memory_probe(&host.is_memory_low));
+        }
         let prefixes = self.setup.namespaces.iter().map(|(name, _)| (format!("{name}:"), name.clone())).collect();
         let settings = dynamomini::resp::Settings {
             // Like the daemon, set the address: a node that has yet to join is not in the layout.
             address: Some(format!("{}:6379", address(number).ip())),
             prefixes,
+            databases: [Namespace::default()].into_iter().chain(self.setup.second_database.clone()).collect(),
             disconnects_at_gap: self.setup.disconnects_at_gap,
             sentinel_name: self.setup.sentinel_name.map(str::to_owned),
             ..listeners::settings()

@@ -1,17 +1,20 @@
 //! Listings of keys, which replicas serve from the headers of their records.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{Client, Found, PutOptions, ScanOptions};
-use dynamomini::storage::Durability;
+use dynamomini::common::coverage::{self, Branch};
+use dynamomini::storage::{Durability, Mutation, StorageKey};
 use dynamomini::types::Namespace;
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
 use crate::redis_namespaces::Kind;
-use crate::resp_client::Reply;
+use crate::replicas::records;
+use crate::resp_client::{Connection, Reply};
 use crate::world::{Simulation, simulate};
 
 /// Starts three nodes on disks, without value caches.
@@ -94,4 +97,87 @@ fn listings_neither_read_nor_send_values() {
             }
         });
     }
+}
+
+/// Returns the reply to `DBSIZE`, with the number of partitions that replicas have scanned for it, and the number of steps
+/// in which the coordinator has listed partitions.
+async fn dbsize(redis: &mut Connection) -> (Reply, u64, u64) {
+    coverage::take();
+    let reply = redis.call("DBSIZE").await;
+    let reached = BTreeMap::from_iter(coverage::take());
+    (reply, reached[&Branch::PartitionCounted], reached[&Branch::PartitionListed])
+}
+
+async fn run_all(redis: &mut Connection, commands: impl Iterator<Item = String>) {
+    let replies = redis.pipeline(&commands.collect::<Vec<_>>()).await;
+    assert!(!replies.iter().any(Reply::is_error), "{replies:?}");
+    sleep(Duration::from_secs(1)).await;
+}
+
+#[test]
+fn counts_follow_writes_and_expiry_without_scans() {
+    simulate(3, 0.0, |simulation| async move {
+        let cluster = start(simulation, Kind::Ordinary).await;
+        let mut redis = cluster.listeners.connection(1);
+        let mut all = cluster.listeners.connection(2);
+        assert!(!all.call("CONSISTENCY READ all").await.is_error());
+        run_all(&mut redis, (0..50).map(|key| format!("SET {key} v"))).await;
+        assert_eq!(dbsize(&mut all).await.0, Reply::Integer(50));
+
+        run_all(&mut redis, (40..100).map(|key| format!("SET {key} v EX 20"))).await;
+        run_all(&mut redis, (0..10).map(|key| format!("DEL {key}"))).await;
+        run_all(&mut redis, (90..100).map(|key| format!("PERSIST {key}"))).await;
+        let client = cluster.client(1).await;
+        for value in ["one", "two"] {
+            client.put("siblings", value, PutOptions::default()).await.unwrap();
+        }
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(dbsize(&mut redis).await, (Reply::Integer(91), 0, 0));
+
+        sleep(Duration::from_secs(20)).await;
+        assert_eq!(dbsize(&mut redis).await, (Reply::Integer(41), 0, 0));
+        assert_eq!(dbsize(&mut all).await, (Reply::Integer(41), 0, 0));
+    });
+}
+
+/// The deletes are undone on n1, which therefore counts more keys than the others.
+#[test]
+fn counts_of_differing_replicas_are_not_used() {
+    simulate(4, 0.0, |simulation| async move {
+        let cluster = start(simulation, Kind::Ordinary).await;
+        let mut redis = cluster.listeners.connection(2);
+        assert!(!redis.call("CONSISTENCY READ all").await.is_error());
+        run_all(&mut redis, (0..20).map(|key| format!("SET {key} v"))).await;
+        let engine = cluster.engines().remove(&1).unwrap();
+        let old_records = records(&engine, cluster.info.partitions.buckets()).await;
+        run_all(&mut redis, (0..10).map(|key| format!("DEL {key}"))).await;
+
+        let revert = |((bucket, key), value)| Mutation::Put { slot: StorageKey { bucket, key }, value };
+        engine.write(engine.epoch(), old_records.into_iter().map(revert).collect()).await.unwrap();
+        let (size, _, listed) = dbsize(&mut redis).await;
+        assert_eq!(size, Reply::Integer(10));
+        assert!(listed > 0);
+    });
+}
+
+/// Counts the heap allocations of all nodes for a command.
+async fn allocations(cluster: &Cluster, redis: &mut Connection, command: &str) -> u64 {
+    (1..=3).for_each(|node| cluster.world(node).start_counting());
+    assert!(!redis.call(command).await.is_error());
+    (1..=3).map(|node| cluster.world(node).stop_counting().allocations).sum()
+}
+
+#[test]
+fn listing_does_not_copy_dead_keys() {
+    const DEAD_KEYS: u64 = 1_000;
+    simulate(5, 0.0, |simulation| async move {
+        let cluster = start(simulation, Kind::Ordinary).await;
+        let mut redis = cluster.listeners.connection(1);
+        run_all(&mut redis, std::iter::once("SET live v".to_owned())).await;
+        let before = allocations(&cluster, &mut redis, "KEYS *").await;
+        run_all(&mut redis, (0..DEAD_KEYS).map(|key| format!("SET {key} v PX 500"))).await;
+        sleep(Duration::from_secs(10)).await;
+        let after = allocations(&cluster, &mut redis, "KEYS *").await;
+        assert!(after < before + DEAD_KEYS, "{before} allocations without the dead keys, {after} with them");
+    });
 }

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use dynamomini::client::{Client, ErrorKind};
 use dynamomini::cluster::NamespaceSettings;
+use dynamomini::model::internal_key::InternalKey;
 use dynamomini::resp::Settings;
-use dynamomini::storage::Durability;
+use dynamomini::storage::{DiskFaults, Durability, Health};
 use dynamomini::types::{EvictionPolicy, Namespace};
 use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
 use tokio::time::{sleep, timeout};
 
+use crate::atomic::{is_page, stored};
 use crate::cluster::{Cluster, Setup};
 use crate::listeners;
 use crate::network::Conditions;
@@ -172,10 +174,7 @@ fn cache_keeps_the_keys_that_are_read() {
             for round in 0..20 {
                 live += count_live(&mut redis, &format!("limited:cold{round}/"), 20).await;
             }
-            let mut evicted = 0.0;
-            for number in cluster.running() {
-                evicted += cluster.metric_sum(number, "dynamomini_evicted_keys_total").await;
-            }
+            let evicted = evicted_keys(&cluster).await;
             // With more than N nodes, each node estimates the usage from about 60 keys.
             let max = if nodes > 3 { 110 } else { 100 };
             assert!(hot == 10 && (70..=max).contains(&live), "{nodes} nodes keep {live} keys, and {hot} hot ones");
@@ -210,6 +209,201 @@ fn value_that_can_never_fit_evicts_nothing() {
             assert_eq!(client.set("new", part.repeat(2)).await.unwrap_err().kind(), ErrorKind::Limit);
             sleep(SETTLE_TIME).await;
             assert_eq!(count_live(&mut redis, "limited:", 20).await, 20);
+        });
+    }
+}
+
+async fn start_atomic(simulation: Simulation, max_bytes: u64, policy: &str) -> (Cluster, Connection) {
+    let mut settings = settings(None, Some(max_bytes), policy);
+    settings.atomic = Some(true);
+    let (cluster, _, redis) = start(simulation, 3, settings).await;
+    cluster.wait_until_atomic(&[limited()]).await;
+    sleep(SETTLE_TIME).await;
+    (cluster, redis)
+}
+
+/// Returns a command that adds elements of 100 bytes to a list.
+fn push(key: &str, bytes: usize) -> String {
+    format!("RPUSH {key}{}", format!(" {}", "x".repeat(100)).repeat(bytes / 100))
+}
+
+async fn used_bytes(cluster: &Cluster, number: usize) -> f64 {
+    cluster.metric_sum(number, "dynamomini_namespace_bytes").await
+}
+
+async fn evicted_keys(cluster: &Cluster) -> f64 {
+    let mut evicted = 0.0;
+    for number in cluster.running() {
+        evicted += cluster.metric_sum(number, "dynamomini_evicted_keys_total").await;
+    }
+    evicted
+}
+
+/// A client writes paged collections as fast as it can, until it has written four times the quota.
+#[test]
+fn atomic_cache_of_collections_keeps_up_with_its_writer() {
+    const QUOTA: u32 = 1_000_000;
+    simulate(1, 0.0, |simulation| async move {
+        let (cluster, mut redis) = start_atomic(simulation, QUOTA.into(), "allkeys-lru").await;
+        let mut peak: f64 = 0.0;
+        for first in (0..660).step_by(5) {
+            let commands: Vec<String> = (first..first + 5).map(|key| push(&format!("limited:{key}"), 6_000)).collect();
+            assert_eq!(redis.pipeline(&commands).await, vec![Reply::Integer(60); 5]);
+            peak = peak.max(used_bytes(&cluster, 1).await / f64::from(QUOTA));
+        }
+        assert!(peak < 1.15, "the cache has held {peak} times its quota");
+
+        sleep(Duration::from_secs(1)).await;
+        let used = used_bytes(&cluster, 1).await / f64::from(QUOTA);
+        assert!((0.9..=1.0).contains(&used), "the cache holds {used} times its quota");
+        let roots = stored(&cluster, 1, |key| InternalKey::of(key) == Some(InternalKey::Root)).await;
+        assert_eq!(roots as f64, 660.0 - evicted_keys(&cluster).await);
+    });
+}
+
+/// The pages of an expired collection remain until the next sweep.
+#[test]
+fn expired_collection_displaces_no_live_keys() {
+    simulate(1, 0.0, |simulation| async move {
+        let (cluster, mut redis) = start_atomic(simulation, 100_000, "allkeys-lru").await;
+        assert_eq!(redis.call(&push("limited:report", 80_000)).await, Reply::Integer(800));
+        assert_eq!(redis.call("PEXPIRE limited:report 500").await, Reply::Integer(1));
+        sleep(Duration::from_secs(2)).await;
+        assert!(stored(&cluster, 1, is_page).await > 0);
+
+        for key in 0..80 {
+            assert_eq!(redis.call(&format!("SET limited:{key} {}", "x".repeat(1_000))).await, Reply::ok());
+        }
+        sleep(SETTLE_TIME).await;
+        assert_eq!(evicted_keys(&cluster).await, 0.0);
+    });
+}
+
+#[test]
+fn collection_counts_for_as_long_as_a_key_refers_to_it() {
+    simulate(1, 0.0, |simulation| async move {
+        let (mut cluster, mut redis) = start_atomic(simulation, 100_000, "noeviction").await;
+        assert_eq!(redis.call(&push("limited:a", 80_000)).await, Reply::Integer(800));
+        assert_eq!(redis.call("RENAME limited:a limited:b").await, Reply::ok());
+        sleep(PROMPT).await;
+        let used = used_bytes(&cluster, 2).await;
+        assert!((80_000.0..90_000.0).contains(&used), "{used} bytes");
+
+        // A node that restarts finds the same size in its store.
+        cluster.stop(2).await;
+        cluster.restart_node(2).await;
+        sleep(SETTLE_TIME).await;
+        assert_eq!(used_bytes(&cluster, 2).await, used);
+
+        let another = push("limited:c", 80_000);
+        assert!(redis.call(&another).await.is_error_with("OOM"));
+        let replies = redis.pipeline(&["MULTI", "DEL limited:b", &another, "EXEC"]).await;
+        assert_eq!(replies[3].to_string(), "[1 800]");
+    });
+}
+
+#[test]
+fn collection_cannot_outgrow_its_cache_in_small_steps() {
+    simulate(1, 0.0, |simulation| async move {
+        let (cluster, mut redis) = start_atomic(simulation, 50_000, "allkeys-lru").await;
+        for _ in 0..4 {
+            assert!(!redis.call(&push("limited:list", 10_000)).await.is_error());
+            sleep(PROMPT).await;
+        }
+        assert_over_quota(&mut redis, &push("limited:list", 10_000), "--max-bytes").await;
+        sleep(SETTLE_TIME).await;
+        assert_eq!(evicted_keys(&cluster).await, 0.0);
+    });
+}
+
+#[test]
+fn eviction_reads_no_values() {
+    simulate(1, 0.0, |simulation| async move {
+        let (cluster, client, mut redis) = start(simulation, 3, settings(Some(100), None, "allkeys-lru")).await;
+        // The values fit into the first log file, which therefore needs no cleaning.
+        for key in 0..4 {
+            assert_eq!(redis.call(&format!("SET limited:{key} {}", "x".repeat(5_000))).await, Reply::ok());
+        }
+        sleep(SETTLE_TIME).await;
+        let bytes_read = || (1..=3).map(|number| cluster.host(number).disk.bytes_read()).sum::<u64>();
+        let before = bytes_read();
+        client.alter_namespace(limited(), settings(Some(1), None, "allkeys-lru")).await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        assert!(evicted_keys(&cluster).await >= 3.0);
+        assert!(bytes_read() - before < 5_000, "{} bytes were read", bytes_read() - before);
+    });
+}
+
+/// The disks are short of space while a node is down. A tombstone with its hint is larger than a small value.
+#[test]
+fn eviction_stops_when_it_frees_nothing() {
+    simulate(1, 0.0, |simulation| async move {
+        let (mut cluster, _, mut redis) = start(simulation, 3, settings(None, None, "allkeys-lru")).await;
+        set_all(&mut redis, "limited:small", 20, "").await;
+        for key in ["limited:large", "durable"] {
+            for index in 0..20 {
+                assert_eq!(redis.call(&format!("SET {key}{index} {}", "x".repeat(5_000))).await, Reply::ok());
+            }
+        }
+        cluster.crash(3);
+        sleep(3 * SETTLE_TIME).await;
+        for number in cluster.running() {
+            cluster.host(number).disk.limit_capacity(40_000);
+        }
+        sleep(6 * SETTLE_TIME).await;
+        assert_eq!(evicted_keys(&cluster).await, 20.0);
+        assert_eq!(count_live(&mut redis, "limited:small", 20).await, 20);
+    });
+}
+
+/// Writes new keys until most stores stay full. A full disk accepts writes until its preallocated files are used up, and
+/// again after the cleaner has reclaimed some of them.
+async fn fill_disks(cluster: &Cluster, redis: &mut Connection, written: &mut usize) {
+    loop {
+        // The reserve of a simulated disk is smaller than the changes that a busy register carries.
+        sleep(PROMPT).await;
+        *written += 1;
+        if redis.call(&format!("SET limited:{written} {}", "x".repeat(1_000))).await.is_error() {
+            sleep(2 * SETTLE_TIME).await;
+            let engines = cluster.engines().into_values();
+            if engines.filter(|engine| matches!(engine.health(), Health::ReadOnly { .. })).count() >= 2 {
+                return;
+            }
+        }
+    }
+}
+
+#[test]
+fn removals_succeed_on_full_disks() {
+    for (is_atomic, full_nodes) in [(false, 3), (true, 3), (true, 2)] {
+        simulate(1, 0.0, move |simulation| async move {
+            let mut settings = NamespaceSettings::default();
+            settings.atomic = Some(is_atomic);
+            let (cluster, _, mut redis) = start(simulation, 3, settings).await;
+            if is_atomic {
+                cluster.wait_until_atomic(&[limited()]).await;
+            }
+            assert_eq!(redis.call(&push("limited:list", 5_000)).await, Reply::Integer(50));
+            assert_eq!(redis.call("SET limited:key v").await, Reply::ok());
+            for number in 1..=full_nodes {
+                cluster.host(number).disk.set_faults(DiskFaults { full: true, ..DiskFaults::default() });
+            }
+
+            let mut written = 0;
+            for (command, expected) in [
+                ("LTRIM limited:list 1 -1", "OK"),
+                ("EXPIRE limited:key 1000", "1"),
+                ("LLEN limited:list", "49"),
+                ("DEL limited:key", "1"),
+            ] {
+                fill_disks(&cluster, &mut redis, &mut written).await;
+                assert_eq!(redis.call(command).await.to_string(), expected, "atomic: {is_atomic}, {command}");
+            }
+            if is_atomic {
+                fill_disks(&cluster, &mut redis, &mut written).await;
+                let reply = redis.call("SET limited:new v").await;
+                assert!(reply.is_error_with("OOM"), "{reply}");
+            }
         });
     }
 }

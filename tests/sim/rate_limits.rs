@@ -125,7 +125,13 @@ fn batches_and_responses_are_charged() {
         assert_eq!(cluster.metric_sum(1, "dynamomini_rate_limited_total").await, 2.0);
 
         // A client of an earlier release gets `Overloaded`, an error that it understands and retries.
-        let get = GetRequest { namespace: Namespace::default(), keys: vec![Blob::copy(b"k")], r: None, strict: false };
+        let get = GetRequest {
+            namespace: Namespace::default(),
+            keys: vec![Blob::copy(b"k")],
+            r: None,
+            strict: false,
+            headers_only: false,
+        };
         let reply = cluster.request_as("admin/c1", 1, Request::Get(get)).await.unwrap();
         let WireReply::Error(error) = reply else { panic!("{reply:?}") };
         assert!(matches!(error.clone().into_public(), ServeError::Overloaded(_)), "{error:?}");

@@ -60,7 +60,7 @@ pub(super) fn configure(paths: &ClusterPaths, name: &NodeName, durability: Optio
     std::fs::create_dir_all(&dir)?;
     let text = format!(
         "# Written by `dynamomini dev` at each start.\n{}logfile {}\n",
-        provision::redis_config(&socket, &dir, matches!(durability, None | Some("every-batch"))),
+        provision::redis_config(name, &socket, &dir, matches!(durability, None | Some("every-batch"))),
         provision::redis_string(&paths.redis_log(name)),
     );
     directory::write_atomically(&paths.redis_config(name), &text)

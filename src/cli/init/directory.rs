@@ -143,7 +143,8 @@ fn write_node(env: &Env, dir: &Path, plan: &Plan, node: &NewNode, ca: &Authority
     write("node.toml", &node_config::text(plan, node))?;
     write("install", include_str!("../../../deploy/install"))?;
     if plan.settings.storage == Storage::Redis {
-        write("redis.conf", &provision::redis_config(Path::new(REDIS_SOCKET), Path::new(REDIS_DIR), true))?;
+        let config = provision::redis_config(&node.name, Path::new(REDIS_SOCKET), Path::new(REDIS_DIR), true);
+        write("redis.conf", &config)?;
         write("dynamomini-redis.service", include_str!("../../../deploy/dynamomini-redis.service"))?;
     }
     Ok(())

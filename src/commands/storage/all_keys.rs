@@ -1,6 +1,7 @@
 //! The storage of an atomic namespace: the draft at its sequencer, as one client may use it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -9,13 +10,15 @@ use crate::commands::limits;
 use crate::commands::reply::CommandError;
 use crate::commands::storage::Storage;
 use crate::commands::update::KeyState;
+use crate::common::knobs::Knob;
 use crate::model::collection::{EncodedValue, Header};
 use crate::model::internal_key::PageSource;
 use crate::model::permission::Permission;
 use crate::wire::atomic::check_key;
-use crate::wire::command::{LiveValue, Store};
+use crate::wire::command::{KeyPage, LiveValue, PartialValue, Store};
 
-/// The error of a command that would have to list more keys than one transaction may.
+/// The error of a single command that would have to list too many keys. Its listener then works in pages instead, and
+/// recognizes the error by its text, so that text must not change.
 pub(crate) const TOO_MANY_KEYS: CommandError = CommandError::from_static(
     "ERR the command matches more than 20000 keys, which a transaction or script cannot list; use a longer prefix",
 );
@@ -25,16 +28,26 @@ const _: () = assert!(limits::ATOMIC_LISTED_MAX == 20_000, "the error names the 
 pub(crate) struct AllKeys {
     store: Arc<dyn Store>,
     access: Arc<Access>,
+    /// Whether the command is not part of a transaction or script.
+    pub(crate) is_single_command: bool,
 }
 
 impl AllKeys {
     pub(crate) fn new(store: Arc<dyn Store>, access: Access) -> Self {
-        Self { store, access: Arc::new(access) }
+        Self { store, access: Arc::new(access), is_single_command: false }
     }
 
     /// Returns the version of a key for `WATCH`.
     pub(crate) fn version(&self, key: &[u8]) -> u64 {
         self.store.version(key)
+    }
+
+    fn decode(&self, key: &Bytes, live: &LiveValue) -> Result<KeyState, CommandError> {
+        let value = match Header::decode(&live.value) {
+            Some(header) => EncodedValue::open(header, key.clone(), self.store.clone()),
+            None => EncodedValue::new(&live.value)?,
+        };
+        Ok(KeyState { value: Some(value), expires_at: live.expires_at, omitted_bytes: 0 })
     }
 }
 
@@ -53,12 +66,17 @@ impl Storage for AllKeys {
     }
 
     fn get(&self, key: &Bytes) -> Result<KeyState, CommandError> {
-        let Some(live) = self.store.get(key) else { return Ok(KeyState::default()) };
-        let value = match Header::decode(&live.value) {
-            Some(header) => EncodedValue::open(header, key.clone(), self.store.clone()),
-            None => EncodedValue::new(&live.value)?,
-        };
-        Ok(KeyState { value: Some(value), expires_at: live.expires_at })
+        self.store.get(key).map_or_else(|| Ok(KeyState::default()), |live| self.decode(key, &live))
+    }
+
+    fn get_header(&self, key: &Bytes, needs_type: bool) -> Result<KeyState, CommandError> {
+        match self.store.get_header(key, needs_type) {
+            None => Ok(KeyState::default()),
+            Some(PartialValue { live, omitted_bytes: 0 }) => self.decode(key, &live),
+            Some(PartialValue { live, omitted_bytes }) => {
+                Ok(KeyState::of_header(live.value.len() + omitted_bytes, live.expires_at))
+            }
+        }
     }
 
     fn put(&mut self, key: &Bytes, state: KeyState) {
@@ -69,8 +87,34 @@ impl Storage for AllKeys {
         self.store.put(key.clone(), Some(LiveValue { value: value.stored().clone(), expires_at: state.expires_at }));
     }
 
+    fn scan(&self, prefix: &[u8], cursor: u64, count: usize) -> Result<KeyPage, CommandError> {
+        Ok(self.store.scan(prefix, cursor, count))
+    }
+
     fn list(&self, prefix: &[u8]) -> Result<Vec<Bytes>, CommandError> {
-        self.store.keys(prefix).ok_or(TOO_MANY_KEYS)
+        // In a transaction or script, the keys count towards the data that it may read.
+        let max = if self.is_single_command { Knob::ListingSize.size(limits::ATOMIC_LISTED_MAX) } else { usize::MAX };
+        let mut keys = Vec::new();
+        let mut cursor = 0;
+        loop {
+            let mut page = self.store.scan(prefix, cursor, (max - keys.len()).saturating_add(1));
+            keys.append(&mut page.keys);
+            if keys.len() > max {
+                return Err(TOO_MANY_KEYS);
+            }
+            cursor = page.next;
+            if cursor == 0 {
+                return Ok(keys);
+            }
+        }
+    }
+
+    fn count(&self) -> Result<usize, CommandError> {
+        match self.store.count(self.is_single_command) {
+            Some(count) => Ok(count),
+            None if self.is_single_command => Err(TOO_MANY_KEYS),
+            None => Ok(self.list(b"")?.len()),
+        }
     }
 
     fn savepoint(&self) -> usize {
@@ -89,12 +133,28 @@ impl Storage for AllKeys {
         None
     }
 
+    fn delete_all(&mut self) -> bool {
+        self.store.delete_all()
+    }
+
     fn misses(&self) -> usize {
         self.store.misses()
     }
 
+    fn time_in_earlier_runs(&self) -> Duration {
+        self.store.time_in_earlier_runs()
+    }
+
     fn has_failed(&self) -> bool {
         self.store.has_failed()
+    }
+
+    fn begin_command(&self, is_removal: bool) {
+        self.store.begin_command(is_removal);
+    }
+
+    fn reserve(&self, bytes: usize) -> bool {
+        self.store.reserve(bytes)
     }
 
     fn exempt_from_limits(&self, savepoint: &usize) {

@@ -4,6 +4,7 @@ mod all_keys;
 mod one_key;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 pub(super) use all_keys::AllKeys;
 pub(crate) use all_keys::TOO_MANY_KEYS;
@@ -15,6 +16,7 @@ use crate::commands::update::KeyState;
 use crate::model::collection::EncodedValue;
 use crate::model::internal_key::PageSource;
 use crate::model::permission::Permission;
+use crate::wire::command::KeyPage;
 
 /// The keys of a transaction, with the changes that it has made so far.
 ///
@@ -35,11 +37,25 @@ pub(super) trait Storage: Clone + 'static {
     /// Returns the state of an available key.
     fn get(&self, key: &Bytes) -> Result<KeyState, CommandError>;
 
+    /// Like [`Self::get`], but may return [only a header](KeyState::of_header). With `needs_type`, that happens only
+    /// for a string.
+    fn get_header(&self, key: &Bytes, _needs_type: bool) -> Result<KeyState, CommandError> {
+        self.get(key)
+    }
+
     /// Writes an available key, or deletes it if the state has no value.
     fn put(&mut self, key: &Bytes, state: KeyState);
 
-    /// Returns the live keys that start with a prefix.
+    /// Returns about `count` of the live keys that start with a prefix. A scan starts and ends with the cursor 0.
+    fn scan(&self, prefix: &[u8], cursor: u64, count: usize) -> Result<KeyPage, CommandError>;
+
+    /// Returns all live keys that start with a prefix.
     fn list(&self, prefix: &[u8]) -> Result<Vec<Bytes>, CommandError>;
+
+    /// Returns the number of live keys.
+    fn count(&self) -> Result<usize, CommandError> {
+        Ok(self.list(b"")?.len())
+    }
 
     fn savepoint(&self) -> Self::Savepoint;
 
@@ -54,12 +70,26 @@ pub(super) trait Storage: Clone + 'static {
 
     // The other methods matter only if keys are loaded on demand. `wire::command::Store` describes them.
 
+    fn delete_all(&mut self) -> bool {
+        false
+    }
+
     fn misses(&self) -> usize {
         0
     }
 
+    fn time_in_earlier_runs(&self) -> Duration {
+        Duration::ZERO
+    }
+
     fn has_failed(&self) -> bool {
         false
+    }
+
+    fn begin_command(&self, _is_removal: bool) {}
+
+    fn reserve(&self, _bytes: usize) -> bool {
+        true
     }
 
     fn exempt_from_limits(&self, _savepoint: &Self::Savepoint) {}

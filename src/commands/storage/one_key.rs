@@ -11,7 +11,7 @@ use crate::commands::update::KeyState;
 use crate::model::collection::EncodedValue;
 use crate::model::internal_key::PageSource;
 use crate::model::permission::Permission;
-use crate::wire::command::{KeyChange, LiveValue};
+use crate::wire::command::{KeyChange, KeyPage, LiveValue};
 
 const OTHER_KEY: CommandError =
     CommandError::from_static("ERR the command uses a key other than the one key of its transaction or script");
@@ -72,6 +72,10 @@ impl Storage for OneKey {
     fn put(&mut self, key: &Bytes, state: KeyState) {
         debug_assert!(self.check_key(key).is_ok(), "the executor checks every key");
         self.changed = Some(state);
+    }
+
+    fn scan(&self, _: &[u8], _: u64, _: usize) -> Result<KeyPage, CommandError> {
+        Err(OTHER_KEY)
     }
 
     fn list(&self, _: &[u8]) -> Result<Vec<Bytes>, CommandError> {

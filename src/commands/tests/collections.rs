@@ -61,6 +61,14 @@ fn new_collection_may_exceed_the_limits_of_a_value() {
     assert_eq!(run_cold(&map, "hlen large; hstrlen large 4").0, format!(":6 :{}", large.len()));
 }
 
+#[test]
+fn large_update_waits_for_its_key() {
+    let map = Arc::<Map>::default();
+    *map.cache.lock() = Some(Cache::default());
+    run(&map, &format!("rpush k{}", " x".repeat(2_000)));
+    assert_eq!((map.misses(), map.savepoint()), (1, 0));
+}
+
 /// Returns a name of 100 bytes, so that a few thousand members need inner pages.
 fn name(number: usize) -> String {
     format!("{number:0100}")
@@ -194,6 +202,45 @@ fn removal_of_most_members_costs_what_the_rest_needs() {
 
         let reply = run_cold(&map, &format!("ttl k; {rest}")).0;
         assert!(reply.starts_with(":5 :100 ") && reply.ends_with(&name(expected)), "{line}: {reply}");
+    }
+}
+
+// Each tree has 1,000 leaves, and the ranges cover from 200 to 700 of them.
+#[test]
+fn removal_of_a_range_costs_what_its_ends_need() {
+    for (line, count) in [
+        ("zremrangebyscore k -inf (4000", 16_000),
+        ("zremrangebyrank k 3000 16999", 6_000),
+        ("zremrangebyscore k 12000 +inf", 12_000),
+        ("ltrim k 7000 12999", 6_000),
+    ] {
+        let map = Arc::default();
+        let is_list = line.starts_with('l');
+        if is_list {
+            fill(&map, "rpush k", 0..20_000, name);
+        } else {
+            fill(&map, "zadd k", 0..20_000, scored);
+        }
+        let (_, cost) = run_cold(&map, line);
+        // The leaves next to the ends are freed at once, and an inner page of a list has up to 96 of them.
+        assert!(cost.loaded < 12 && cost.written < if is_list { 200 } else { 40 }, "{line}: {cost:?}");
+        assert_pages_match(&map);
+        assert_loads(&map, if is_list { "llen k" } else { "zcard k" }, &format!(":{count}"), 1);
+        if !is_list {
+            let removed = if line.contains("+inf") { 15_000 } else { 3_500 };
+            assert_loads(&map, &format!("zscore k {}", name(removed)), "$-1", 5);
+            // Until its position is known, an insertion also requests the three pages that lead to the first member.
+            assert_loads(&map, &format!("zadd k {}", scored(removed)), ":1", 11);
+            assert_loads(
+                &map,
+                &format!("zscore k {}", name(removed)),
+                &format!("${} {removed}", removed.to_string().len()),
+                5,
+            );
+            assert!(run_cold(&map, "zscan k 0").1.loaded <= 6, "{line}");
+            let reply = run_cold(&map, "rename k moved; copy moved k; zcard k; zintercard 2 k moved").0;
+            assert_eq!(reply, format!("+OK :1 :{0} :{0}", count + 1), "{line}");
+        }
     }
 }
 

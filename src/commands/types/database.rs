@@ -7,20 +7,25 @@ use crate::commands::args::{ScanOptions, glob_matches, is, literal_prefix, parse
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::update::Keys;
 
+/// The number of keys that a step of `SCAN` examines without `COUNT`.
+pub(crate) const SCAN_COUNT: usize = 10;
+/// The minimum number of keys that `RANDOMKEY` tries to collect before it picks one of them.
+pub(crate) const RANDOMKEY_SAMPLE: usize = 64;
+
 pub(crate) fn keys(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
     let pattern = &args[1];
     let listed = keys.list(literal_prefix(pattern))?;
     Ok(Reply::bulk_array(listed.into_iter().filter(|key| glob_matches(pattern, key))))
 }
 
-/// Runs `SCAN`, which returns all keys for any valid cursor.
 pub(crate) fn scan(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
-    parse_cursor(&args[1])?;
+    let cursor = parse_cursor(&args[1])?;
     let options = ScanOptions::parse(&args[2..], true)?;
     let prefix = options.pattern.as_deref().map_or(&[][..], literal_prefix);
+    let page = keys.scan(prefix, cursor, options.count.unwrap_or(SCAN_COUNT))?;
 
     let mut found = Vec::new();
-    for key in keys.list(prefix)? {
+    for key in page.keys {
         if !options.matches(&key) {
             continue;
         }
@@ -32,25 +37,32 @@ pub(crate) fn scan(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
             found.push(key);
         }
     }
-    Ok(page_reply(0, found))
+    Ok(page_reply(page.next, found))
 }
 
 /// Builds a `SCAN` reply from the next cursor and the keys.
-pub(crate) fn page_reply(next: u32, found: Vec<Bytes>) -> Reply {
+pub(crate) fn page_reply(next: u64, found: Vec<Bytes>) -> Reply {
     Reply::Array(vec![Reply::bulk_str(&next.to_string()), Reply::bulk_array(found)])
 }
 
 pub(crate) fn dbsize(keys: &mut dyn Keys, _: &[Bytes]) -> CommandResult {
-    Ok(Reply::count(keys.list(b"")?.len()))
+    Ok(Reply::count(keys.count()?))
 }
 
+/// Picks one of the keys that follow a random cursor, or else one of the first keys.
 pub(crate) fn randomkey(keys: &mut dyn Keys, _: &[Bytes]) -> CommandResult {
-    let mut listed = keys.list(b"")?;
-    if listed.is_empty() {
-        return Ok(Reply::Null);
+    let mut rng = keys.context().rng();
+    for start in [rng.random(), 0] {
+        let mut page = keys.scan(b"", start, RANDOMKEY_SAMPLE)?;
+        while page.keys.is_empty() && page.next != 0 {
+            page = keys.scan(b"", page.next, RANDOMKEY_SAMPLE)?;
+        }
+        if !page.keys.is_empty() {
+            let index = rng.random_range(0..page.keys.len());
+            return Ok(Reply::Bulk(page.keys.swap_remove(index)));
+        }
     }
-    let index = keys.context().rng().random_range(0..listed.len());
-    Ok(Reply::Bulk(listed.swap_remove(index)))
+    Ok(Reply::Null)
 }
 
 pub(crate) fn flushdb(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {

@@ -150,7 +150,7 @@ pub(crate) fn hincrbyfloat(args: &[Bytes]) -> Parsed<'_> {
 pub(crate) fn hrandfield(args: &[Bytes], context: UpdateContext, current: KeyState) -> CommandResult {
     let (count, with_values) = parse_sample_args(&args[2..], "withvalues")?;
     let hash = current.collection(ValueKind::Hash)?;
-    let mut sampled = sample(&hash, context.rng(), count.unwrap_or(1))?.into_iter().map(|entry| entry.member);
+    let mut sampled = sample(&hash, context.rng(), count.unwrap_or(1))?.map(|entry| entry.member);
     Ok(match count {
         None => sampled.next().map_or(Reply::Null, |field| name_reply(&hash, field)),
         Some(_) if with_values => {

@@ -115,7 +115,8 @@ pub(crate) fn memory(args: &[Bytes], states: Vec<KeyState>) -> CommandResult {
     const RECORD_OVERHEAD: usize = 64;
     match (&args[1..], &states[..]) {
         ([subcommand, key, ..], [state]) if is(subcommand, "usage") => {
-            Ok(state.value.as_ref().map_or(Reply::Null, |_| Reply::count(RECORD_OVERHEAD + key.len() + state.size())))
+            let size = RECORD_OVERHEAD + key.len() + state.size() + state.omitted_bytes;
+            Ok(state.value.as_ref().map_or(Reply::Null, |_| Reply::count(size)))
         }
         _ => Err(CommandError::from_static(
             "ERR only MEMORY USAGE is supported; see the node's metrics for its memory usage",

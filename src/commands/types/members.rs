@@ -163,28 +163,32 @@ pub(super) fn parse_sample_args(args: &[Bytes], keyword: &str) -> Result<(Option
 }
 
 /// Returns up to `count` distinct random members. If `count` is negative, returns `-count` members, which may repeat.
-pub(super) fn sample(collection: &EncodedValue, rng: StdRng, count: i64) -> Result<Vec<Entry<'_>>, CommandError> {
-    let indices = sample_indices(rng, collection.len(), count)?;
-    if indices.len() == 1 || collection.is_paged() {
-        return Ok(indices.into_iter().filter_map(|index| collection.entry(index)).collect());
-    }
-    let entries: Vec<Entry<'_>> = collection.entries().collect();
-    Ok(indices.into_iter().map(|index| entries[index].clone()).collect())
+pub(super) fn sample(
+    collection: &EncodedValue,
+    rng: StdRng,
+    count: i64,
+) -> Result<impl Iterator<Item = Entry<'_>>, CommandError> {
+    let indices = sample_indices(rng, collection, count)?;
+    let is_decoded = indices.len() > 1 && !collection.is_paged();
+    let entries: Vec<Entry<'_>> = if is_decoded { collection.entries().collect() } else { Vec::new() };
+    let entry = move |index: usize| if is_decoded { entries.get(index).cloned() } else { collection.entry(index) };
+    Ok(indices.into_iter().filter_map(entry))
 }
 
-fn sample_indices(mut rng: StdRng, length: usize, count: i64) -> Result<Vec<usize>, CommandError> {
-    let amount = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
-    if length == 0 {
+fn sample_indices(mut rng: StdRng, collection: &EncodedValue, count: i64) -> Result<Vec<usize>, CommandError> {
+    let length = collection.len();
+    let mut amount = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
+    if count >= 0 {
+        amount = amount.min(length);
+    } else if length > 0 && amount > limits::REDIS_LISTED_MAX {
+        return Err(CommandError::from_static("ERR value is out of range"));
+    }
+    if length == 0 || !collection.reserve_members(amount) {
         return Ok(Vec::new());
     }
 
     if count >= 0 {
-        let sampled = index::sample(&mut rng, length, amount.min(length));
-        return Ok(sampled.into_vec());
-    }
-
-    if amount > limits::REDIS_LISTED_MAX {
-        return Err(CommandError::from_static("ERR value is out of range"));
+        return Ok(index::sample(&mut rng, length, amount).into_vec());
     }
     Ok((0..amount).map(|_| rng.random_range(0..length)).collect())
 }

@@ -185,7 +185,7 @@ pub(crate) fn zrandmember(args: &[Bytes], context: UpdateContext, current: KeySt
     let (count, with_scores) = parse_sample_args(&args[2..], "withscores")?;
     let sorted = current.collection(ValueKind::SortedSet)?;
     let sampled = sample(&sorted, context.rng(), count.unwrap_or(1))?;
-    let mut sampled = sampled.into_iter().map(|entry| scored(&sorted, entry.member));
+    let mut sampled = sampled.map(|entry| scored(&sorted, entry.member));
     Ok(match count {
         None => Reply::bulk_or_null(sampled.next().map(|(_, member)| member)),
         Some(_) => members_reply(sampled, with_scores),

@@ -74,7 +74,8 @@ pub(crate) fn spop(args: &[Bytes]) -> Parsed<'_> {
 
     update(move |context, current| {
         let set = current.collection(ValueKind::Set)?;
-        let sampled = sample(&set, context.rng(), i64::try_from(count.unwrap_or(1)).unwrap_or(i64::MAX))?;
+        let sampled: Vec<_> =
+            sample(&set, context.rng(), i64::try_from(count.unwrap_or(1)).unwrap_or(i64::MAX))?.collect();
         let mut edit = set.edit();
         sampled.iter().for_each(|entry| edit.remove(entry.span.clone()));
 
@@ -91,7 +92,7 @@ pub(crate) fn srandmember(args: &[Bytes], context: UpdateContext, current: KeySt
     let (count, _) = parse_sample_args(&args[2..], "")?;
     let set = current.collection(ValueKind::Set)?;
     let sampled = sample(&set, context.rng(), count.unwrap_or(1))?;
-    let mut names = sampled.iter().map(|entry| name_reply(&set, entry.member));
+    let mut names = sampled.map(|entry| name_reply(&set, entry.member));
     Ok(if count.is_some() { Reply::Array(names.collect()) } else { names.next().unwrap_or(Reply::Null) })
 }
 

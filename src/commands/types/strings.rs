@@ -26,7 +26,7 @@ pub(crate) fn get(_: &[Bytes], _: UpdateContext, current: KeyState) -> CommandRe
 }
 
 pub(crate) fn strlen(_: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
-    Ok(Reply::count(string(current.value)?.map_or(0, |bytes| bytes.len())))
+    Ok(Reply::count(string(current.value)?.map_or(0, |bytes| bytes.len()) + current.omitted_bytes))
 }
 
 pub(crate) fn getrange(args: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {

@@ -15,6 +15,8 @@ mod idle;
 mod jobs;
 #[cfg(feature = "server")]
 mod pool;
+#[cfg(feature = "cli")]
+mod threads;
 #[cfg(feature = "server")]
 mod workers;
 
@@ -33,6 +35,8 @@ pub use jobs::{JobStatus, pause, run_concurrently, track, wait_idle};
 pub(crate) use pool::IoPool;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+#[cfg(feature = "cli")]
+pub(crate) use threads::BlockingThreads;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -227,7 +231,7 @@ impl Env {
     }
 
     /// Checks whether tasks have recently had to wait for a core. Larger batches then save more time than it takes to
-    /// collect them. The delay is measured by [`Self::blocking`], which the embedded engine calls for every write.
+    /// collect them. The delay is measured by [`Self::blocking`], which the storage engines call as they write.
     pub fn is_cpu_bound(&self) -> bool {
         self.world.is_cpu_bound(Duration::from_micros(self.scheduling_delay_us.load(Ordering::Relaxed)))
     }

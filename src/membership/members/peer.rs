@@ -222,6 +222,11 @@ impl PeerSnapshot {
         self.peer.as_ref()?.link.protocol()
     }
 
+    /// Like [`Self::protocol`], but also if the connection has ended.
+    pub(crate) fn last_protocol(&self) -> Option<u8> {
+        self.peer.as_ref()?.link.last_protocol()
+    }
+
     /// Returns the round-trip time, if the member is connected.
     pub(crate) fn rtt(&self) -> Option<Duration> {
         self.peer.as_ref()?.link.rtt()

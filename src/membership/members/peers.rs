@@ -21,6 +21,7 @@ use crate::model::connect_failure::ConnectFailureCause;
 use crate::model::types::{NodeId, NodeName, TraceId};
 use crate::model::version::Ballot;
 use crate::net::link::{Link, LinkSettings, LinkState};
+use crate::net::transfer::TransferTime;
 use crate::net::{Endpoint, NetError};
 use crate::placement::view::ClusterView;
 use crate::wire::consensus::Fenced;
@@ -63,7 +64,7 @@ impl From<ServeError> for PeerError {
 pub(crate) struct CallOptions {
     /// The trace ID of the request that caused the call.
     pub(crate) trace: TraceId,
-    /// The time after which the caller no longer waits for a response.
+    /// The time after which the caller no longer waits for a response, unless large records are still moving.
     pub(crate) deadline: Instant,
     /// The layout version that the call is based on, or `None` if the call does not depend on the layout.
     pub(crate) layout: Option<u64>,
@@ -449,7 +450,7 @@ impl Peers {
             blob::append(&traced, frame);
             frame.extend_from_slice(&trailer);
         };
-        let response = connection.request_until(options.deadline, encode).await;
+        let response = connection.request_with(options.deadline, transfer_time(&traced.request), encode).await;
 
         if let Err(error @ NetError::Unanswered { .. }) = &response {
             tracing::debug!(request = %options.trace, %node, %error, "no response from peer");
@@ -485,10 +486,12 @@ impl Peers {
         let peer = self.get(node).ok_or_else(not_a_member)?;
 
         let protocol = request.protocol();
+        let transfer_time = transfer_time(&request);
         let mut body = BytesMut::new();
         blob::append(&Traced::untraced(request), &mut body);
         let sent = body.len() as u64;
-        let response = peer.link.request_in_bulk(protocol, deadline - Instant::now(), body.freeze()).await?;
+        let connection = peer.link.connection_with_protocol(protocol, deadline).await?;
+        let response = connection.request_in_bulk_with(deadline - Instant::now(), transfer_time, body.freeze()).await?;
 
         let reply = fields::decode(&response).map_err(|error| PeerError {
             reason: format!("sent an undecodable response: {error}").into(),
@@ -499,6 +502,10 @@ impl Peers {
             reply => Ok((reply, Traffic { sent, received: response.len() as u64 })),
         }
     }
+}
+
+fn transfer_time(request: &Request) -> TransferTime {
+    if request.moves_records() { TransferTime::Excluded } else { TransferTime::Counted }
 }
 
 /// Returns the address to try if a member's host name does not lead to it. After a restart with a new IP address, DNS

@@ -30,8 +30,12 @@ pub struct Inventory {
 struct RootOutline {
     /// The fingerprint of the key that owns the collection.
     owner: [u64; 2],
-    primary: TreeOutline,
-    by_name: TreeOutline,
+    /// The number of members.
+    count: usize,
+    /// Whether the sizes of the trees are valid for each of the [`KINDS`].
+    is_valid_as: [bool; KINDS.len()],
+    /// Both trees, and the subtrees that were detached from them.
+    trees: Vec<TreeOutline>,
 }
 
 #[derive(Debug, Clone)]
@@ -106,16 +110,17 @@ impl Inventory {
             return None;
         }
         let kind = KINDS.iter().position(|kind| *kind == header.kind)?;
-        let names = if header.kind == ValueKind::SortedSet { header.count } else { 0 };
+        if root.count != header.count || !root.is_valid_as[kind] {
+            return None;
+        }
 
         let mut used = Vec::new();
-        let mut unvisited = vec![
-            (&root.primary.links, root.primary.height, header.count),
-            (&root.by_name.links, root.by_name.height, names),
-        ];
+        let total = |links: &[Link]| links.iter().map(|link| link.count).sum::<usize>();
+        let mut unvisited: Vec<_> =
+            root.trees.iter().map(|tree| (&tree.links, tree.height, total(&tree.links))).collect();
         while let Some((links, height, count)) = unvisited.pop() {
             // The second condition bounds the work for a malformed tree that has several links to one page.
-            if links.iter().map(|link| link.count).sum::<usize>() != count || used.len() > self.pages.len() {
+            if total(links) != count || used.len() > self.pages.len() {
                 return None;
             }
             for link in links {
@@ -137,11 +142,13 @@ impl RootOutline {
     fn decode(id: u64, page: &[u8]) -> Option<Self> {
         let root = Root::decode(page)?;
         let outline = |tree: &Tree| Some(TreeOutline { height: tree.height, links: tree.links()? });
-        Some(Self {
-            owner: ClusterHash::key_fingerprint(id, &root.owner),
-            primary: outline(&root.primary)?,
-            by_name: outline(&root.by_name)?,
-        })
+        let mut trees = vec![outline(&root.primary)?, outline(&root.by_name)?];
+        for subtree in &root.backlog.detached {
+            trees.push(TreeOutline { height: subtree.height, links: Box::new([subtree.link]) });
+        }
+        let count = root.primary.len()?;
+        let is_valid_as = KINDS.map(|kind| root.matches(kind, count));
+        Some(Self { owner: ClusterHash::key_fingerprint(id, &root.owner), count, is_valid_as, trees })
     }
 }
 

@@ -14,6 +14,7 @@ mod inventory;
 mod paged;
 #[cfg(test)]
 mod paged_tests;
+mod range_tombstones;
 mod tree;
 
 use std::cmp::Ordering;
@@ -25,7 +26,7 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 pub use edit::{Edit, Entry, Position};
 pub use inventory::{Audit, Inventory};
-pub use paged::{Header, Pages, Root};
+pub use paged::{Cleanup, Header, Pages, Root};
 
 use crate::common::knobs::Knob;
 use crate::model::collection::paged::Paged;
@@ -36,10 +37,19 @@ use crate::model::limits;
 /// The size at which [`Value::encode_parts`] starts the next part.
 const PART_BYTES: usize = 1024 * 1024;
 
+/// The memory that a member takes in a reply or a decoded value, including a copy of up to [`SMALL_PART_BYTES`].
+const MEMBER_MEMORY: usize = 128;
+const SMALL_PART_BYTES: usize = 64;
+
 /// The prefix of every stored collection. Its first byte cannot start a UTF-8 character, so no text begins with it.
 pub const MAGIC: [u8; 4] = [0x89, b'D', b'M', b'c'];
 /// The format version that this release writes.
 const VERSION: u8 = 1;
+
+/// Checks whether the first bytes of a stored value prove that it is a string that is stored verbatim.
+pub fn is_plain_string(prefix: &[u8]) -> bool {
+    prefix.iter().zip(&MAGIC).any(|(byte, magic)| byte != magic)
+}
 
 /// A decoded value.
 #[derive(Debug, Clone, PartialEq)]
@@ -481,12 +491,19 @@ impl EncodedValue {
         }
     }
 
-    /// Iterates over the members with these indices. Yields nothing if a page is not available.
+    /// Iterates over the members with these indices, and reserves the memory to collect them. Yields nothing if a page or
+    /// that memory is not available.
     pub fn members_at(&self, indices: Range<usize>) -> Members<'_> {
-        self.try_members_at(indices).unwrap_or_else(|| Members::of_slices(self.kind, Vec::new()))
+        let members = if self.reserve_members(indices.len()) { self.try_members_at(indices) } else { None };
+        members.unwrap_or_else(|| Members::of_slices(self.kind, Vec::new()))
     }
 
-    /// Like [`Self::members_at`], for a caller that must not read on if a page is not available.
+    /// [Reserves](PageSource::reserve) the memory to collect this many members of a paged collection.
+    pub fn reserve_members(&self, count: usize) -> bool {
+        self.paged.as_ref().is_none_or(|paged| paged.source.reserve(count.saturating_mul(MEMBER_MEMORY)))
+    }
+
+    /// Like [`Self::members_at`], for a search that keeps no members and must not read on if a page is not available.
     pub fn try_members_at(&self, indices: Range<usize>) -> Option<Members<'_>> {
         match &self.paged {
             Some(paged) => paged.members_at(indices),
@@ -541,17 +558,23 @@ impl EncodedValue {
     /// collection without pages is returned in one step. `count` must not be zero.
     pub fn scan(&self, cursor: u64, count: usize) -> (Vec<Member<'_>>, u64) {
         match &self.paged {
+            Some(_) if !self.reserve_members(count.min(self.count)) => (Vec::new(), 0),
             Some(paged) => paged.scan(cursor, count).unwrap_or_default(),
             None => (self.reader().collect(), 0),
         }
     }
 
-    /// Converts a slice borrowed from one of the members into `Bytes`. Only a paged collection copies it.
+    /// Converts a slice borrowed from one of the members into `Bytes`. Only a paged collection copies it. The result is
+    /// empty if the memory for that cannot be [reserved](PageSource::reserve).
     ///
     /// # Panics
     /// Panics if `part` does not point into this value.
     pub fn part(&self, part: &[u8]) -> Bytes {
-        if self.is_paged() { Bytes::copy_from_slice(part) } else { self.bytes.slice_ref(part) }
+        match &self.paged {
+            Some(paged) if part.len() > SMALL_PART_BYTES && !paged.source.reserve_copy(part.len()) => Bytes::new(),
+            Some(_) => Bytes::copy_from_slice(part),
+            None => self.bytes.slice_ref(part),
+        }
     }
 
     /// Returns the contents of a string, or `None` for a collection.

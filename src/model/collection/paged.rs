@@ -6,6 +6,10 @@
 //!
 //! The root page also names the key that owns it. A collection is therefore deleted by removing its header, and a
 //! background job frees the pages of every root that its key no longer refers to.
+//!
+//! The removal of a large range is *deferred* in the same way. It rewrites only the pages at the ends of the range, and
+//! leaves a *backlog* in the root page: the detached subtrees, and the [range tombstones](super::range_tombstones) of a
+//! sorted set. The backlog follows the fields that release 0.3.0 knows, and is not stored if it is empty.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -15,7 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::common::knobs::Knob;
 use crate::model::collection::cursor::Cursor;
-use crate::model::collection::tree::{Changes, HashedName, LEAF_BYTES, PageWrites, Shape, Sort, Tree};
+use crate::model::collection::range_tombstones::RangeTombstones;
+use crate::model::collection::tree::{self, Changes, HashedName, PageWrites, Shape, Sort, Subtree, Tree};
 use crate::model::collection::{MAGIC, Member, Members, ValueKind};
 use crate::model::hash::ClusterHash;
 use crate::model::internal_key::{InternalKey, PageSource};
@@ -27,15 +32,21 @@ const VERSION: u8 = 2;
 /// The number of pages that [`Root::free_by_number`] deletes at a time.
 const FREED_NUMBERS_MAX: u64 = 256;
 
-/// The number of leaves that a removal must free before copying the remaining members is considered.
-const COPY_FREED_LEAVES_MIN: usize = 32;
-/// A remainder is copied if it is this many times smaller than the removed range. Freeing a leaf changes about that
-/// fraction of the leaf's size, so the copy is the smaller change.
+/// The size of the smallest removal that is deferred. In a sorted set, each member can cost a leaf by name.
+const DEFERRED_MEMBERS_MIN: usize = 128;
+/// A cleanup is urgent while at least one of this many entries by name is stale. A pass reads all leaves, so a few stale
+/// entries are left to the periodic sweep, and to the steps that follow later removals.
+const URGENT_ENTRIES_PER_STALE: usize = 64;
+
+/// The size of the smallest removal after which the remaining members may be copied.
+const COPY_REMOVED_MIN: usize = 512;
+/// The remainder of a list is copied if it has this many times fewer members than the removed range.
 const COPY_RATIO: usize = 32;
-/// The same ratio for the remainder of a sorted set, up to [`SORTED_COPY_BYTES_MAX`]. A removal in place would read every
-/// page of both trees, and write most pages of the tree by name.
+/// The same ratio for a sorted set, whose leaves by name would stay almost empty.
 const SORTED_COPY_RATIO: usize = 4;
-const SORTED_COPY_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// The size of the largest remainder that is copied if the removal could be deferred instead, and if it could not.
+const COPY_BYTES_MAX: usize = 256 * 1024;
+const UNDEFERRED_COPY_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The records that a change of a collection writes: internal keys with their values. `None` deletes a record.
 pub type Pages = Vec<(Bytes, Option<Bytes>)>;
@@ -52,6 +63,9 @@ pub struct Header {
 }
 
 impl Header {
+    /// The size of the stored value.
+    pub const ENCODED_LEN: usize = MAGIC.len() + 2 + 2 * size_of::<u64>();
+
     /// Decodes a stored value. Returns `None` unless it is a header.
     pub fn decode(stored: &[u8]) -> Option<Self> {
         let [VERSION, kind, rest @ ..] = stored.strip_prefix(&MAGIC)? else { return None };
@@ -85,12 +99,35 @@ pub struct Root {
     pub(super) primary: Tree,
     /// The members of a sorted set by name. It is empty for the other types.
     pub(super) by_name: Tree,
+    #[serde(skip)]
+    pub(super) backlog: Backlog,
+}
+
+/// The work that deferred removals have left.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Backlog {
+    pub(super) detached: Vec<Subtree>,
+    /// There are tombstones exactly if the tree by name has stale entries.
+    pub(super) tombstones: RangeTombstones,
+}
+
+/// A step that reduces the backlog of a collection.
+#[derive(Debug)]
+pub struct Cleanup {
+    /// The records to write.
+    pub pages: Pages,
+    /// Whether a further step is worth taking at once.
+    pub is_urgent: bool,
 }
 
 impl Root {
     /// Decodes a root page.
     pub fn decode(page: &[u8]) -> Option<Self> {
-        postcard::from_bytes(page).ok()
+        let (mut root, rest) = postcard::take_from_bytes::<Self>(page).ok()?;
+        if !rest.is_empty() {
+            root.backlog = postcard::from_bytes(rest).ok()?;
+        }
+        Some(root)
     }
 
     /// Checks whether an encoded root page may refer to the page with this number.
@@ -100,7 +137,75 @@ impl Root {
 
     fn encode(&self) -> Bytes {
         // Encoding into a `Vec` cannot fail.
-        postcard::to_extend(self, Vec::new()).unwrap_or_default().into()
+        let mut page = postcard::to_extend(self, Vec::new()).unwrap_or_default();
+        if self.has_backlog() {
+            page = postcard::to_extend(&self.backlog, page).unwrap_or_default();
+        }
+        page.into()
+    }
+
+    /// Checks whether deferred removals have left work for [`Self::clean_some`].
+    pub fn has_backlog(&self) -> bool {
+        !self.backlog.detached.is_empty() || !self.backlog.tombstones.is_empty()
+    }
+
+    /// Checks whether the sizes of the trees are those of a collection with this type and number of members.
+    pub(super) fn matches(&self, kind: ValueKind, count: usize) -> bool {
+        let names = if kind == ValueKind::SortedSet { count } else { 0 };
+        let stale = self.by_name.len().and_then(|entries| entries.checked_sub(names));
+        self.primary.len() == Some(count)
+            && stale.is_some_and(|stale| (stale == 0) == self.backlog.tombstones.is_empty())
+    }
+
+    /// Ends the tombstones once they have nothing left to hide.
+    fn drop_unused_tombstones(&mut self) {
+        if !self.backlog.tombstones.is_empty() && self.by_name.len() == self.primary.len() {
+            self.backlog.tombstones = RangeTombstones::default();
+        }
+    }
+
+    /// Works off a part of the backlog of the collection with this ID. Its members and its header do not change. Returns
+    /// `None` if a page is not available.
+    pub fn clean_some(mut self, id: u64, source: &dyn PageSource) -> Option<Cleanup> {
+        debug_assert!(self.has_backlog());
+        let shape = Shape { source, id, kind: ValueKind::SortedSet, sort: Sort::Name, tombstones: None };
+        let mut writes = PageWrites { next_page: self.next_page, ..PageWrites::default() };
+        let mut is_urgent = true;
+        if self.backlog.detached.is_empty() {
+            is_urgent = self.remove_stale_entries(shape, &mut writes)?;
+        } else {
+            tree::free_subtrees(&mut self.backlog.detached, shape, &mut writes)?;
+        }
+        self.next_page = writes.next_page;
+        writes.pages.push((InternalKey::Root.key(&[id]), Some(self.encode())));
+        Some(Cleanup { pages: writes.pages, is_urgent: is_urgent && self.has_backlog() })
+    }
+
+    /// Removes the stale entries from the next group of leaves by name. Returns whether the next group is urgent.
+    fn remove_stale_entries(&mut self, shape: Shape<'_>, writes: &mut PageWrites) -> Option<bool> {
+        let cursor = self.backlog.tombstones.start_step();
+        let shape = Shape { tombstones: Some(&self.backlog.tombstones), ..shape };
+        let tree = &self.by_name;
+        let len = tree.len()?;
+        let first = tree.partition_point(shape, |order, _| order < cursor)?;
+        let group = tree.group_of(shape, first.min(len.checked_sub(1)?))?;
+        let mut entries = tree.entries_at(shape, group.clone())?;
+
+        // The next group may start with the hash with which this one ends.
+        let next = shape.order(&entries.last()?.member) + 1;
+        let end = tree.partition_point(shape, |order, _| order < next)?;
+        entries.extend(tree.entries_at(shape, group.end..end)?);
+
+        let stale = (group.start..).zip(&entries).filter(|(_, entry)| entry.is_stale);
+        let removed: Vec<Range<usize>> = stale.map(|(index, _)| index..index + 1).collect();
+        let is_dense = removed.len() * URGENT_ENTRIES_PER_STALE >= entries.len();
+        self.by_name = tree.apply(shape, &Changes { removed, inserted: Vec::new() }, writes)?;
+        self.backlog.tombstones.finish_step((end < len).then_some(next));
+        self.drop_unused_tombstones();
+
+        // With corrupt pages, a pass can miss stale entries. Ending their tombstones would make the whole set unusable.
+        let is_valid = self.matches(ValueKind::SortedSet, self.primary.len()?);
+        is_valid.then_some(is_dense || self.backlog.tombstones.are_many())
     }
 
     /// Frees some of the pages of the deleted collection with this ID. The last step deletes the root page. Returns
@@ -110,18 +215,21 @@ impl Root {
             return None;
         }
         // Freeing whole leaves decodes none of them, so their kind and order do not matter.
-        let shape = Shape { source, id, kind: ValueKind::List, sort: Sort::Index };
-        let mut writes = PageWrites { next_page: self.next_page, pages: Vec::new() };
-        let mut remaining = 0;
-        for tree in [&mut self.primary, &mut self.by_name] {
-            let (len, tail) = (tree.len()?, tree.tail_len(shape)?);
-            let removed = std::iter::once(len - tail..len).collect();
-            *tree = tree.apply(shape, &Changes { removed, inserted: Vec::new() }, &mut writes)?;
-            remaining += len - tail;
+        let shape = Shape { source, id, kind: ValueKind::List, sort: Sort::Index, tombstones: None };
+        let mut writes = PageWrites { next_page: self.next_page, ..PageWrites::default() };
+        if self.backlog.detached.is_empty() {
+            for tree in [&mut self.primary, &mut self.by_name] {
+                let Some(last) = tree.len()?.checked_sub(1) else { continue };
+                let removed = vec![tree.group_of(shape, last)?];
+                *tree = tree.apply(shape, &Changes { removed, inserted: Vec::new() }, &mut writes)?;
+            }
+        } else {
+            tree::free_subtrees(&mut self.backlog.detached, shape, &mut writes)?;
         }
+        let has_pages = self.primary.len()? > 0 || self.by_name.len()? > 0;
         // The collection is incomplete now, so no header may ever match it again.
         (self.owner, self.next_page) = (Bytes::new(), writes.next_page);
-        writes.pages.push((InternalKey::Root.key(&[id]), (remaining > 0).then(|| self.encode())));
+        writes.pages.push((InternalKey::Root.key(&[id]), has_pages.then(|| self.encode())));
         Some(writes.pages)
     }
 
@@ -136,7 +244,7 @@ impl Root {
 
 /// The cheaper way to apply changes to a paged collection.
 pub(super) enum Method<'a> {
-    /// Rewrite the affected pages.
+    /// Rewrite the affected pages, or leave most of them to the cleanup.
     InPlace,
     /// Store these remaining members as a new collection. The old one is freed in the background, as after `DEL`.
     Copy(Vec<Member<'a>>),
@@ -147,7 +255,7 @@ pub(super) enum Method<'a> {
 pub(super) struct Paged {
     pub(super) header: Header,
     key: Bytes,
-    source: Arc<dyn PageSource>,
+    pub(super) source: Arc<dyn PageSource>,
     root: OnceLock<Option<Root>>,
     /// The pages that must be stored together with the header, if this collection is the result of a change.
     pub(super) unsaved: Pages,
@@ -168,9 +276,7 @@ impl Paged {
     fn root(&self) -> Option<&Root> {
         let read = || {
             let root = Root::decode(&self.source.page(&self.header.root_key())?)?;
-            let names = if self.header.kind == ValueKind::SortedSet { self.header.count } else { 0 };
-            let is_consistent = root.primary.len() == Some(self.header.count) && root.by_name.len() == Some(names);
-            (is_consistent && root.owner == self.key).then_some(root)
+            (root.matches(self.header.kind, self.header.count) && root.owner == self.key).then_some(root)
         };
         let root = self.root.get_or_init(read).as_ref();
         if root.is_none() {
@@ -180,7 +286,7 @@ impl Paged {
     }
 
     fn shape(&self, sort: Sort) -> Shape<'_> {
-        Shape { source: &*self.source, id: self.header.id, kind: self.header.kind, sort }
+        Shape { source: &*self.source, id: self.header.id, kind: self.header.kind, sort, tombstones: None }
     }
 
     fn primary(&self) -> Option<(&Tree, Shape<'_>)> {
@@ -193,10 +299,11 @@ impl Paged {
     }
 
     fn by_name(&self) -> Option<(&Tree, Shape<'_>)> {
-        match self.header.kind {
-            ValueKind::SortedSet => Some((&self.root()?.by_name, self.shape(Sort::Name))),
-            _ => self.primary(),
+        if self.header.kind != ValueKind::SortedSet {
+            return self.primary();
         }
+        let root = self.root()?;
+        Some((&root.by_name, Shape { tombstones: Some(&root.backlog.tombstones), ..self.shape(Sort::Name) }))
     }
 
     /// Iterates over the members with these indices.
@@ -213,12 +320,8 @@ impl Paged {
 
     /// Returns the member with this name, and its index in the order of names.
     pub(super) fn look_up(&self, name: &[u8]) -> Option<(usize, Member<'_>)> {
-        let ((tree, shape), wanted) = (self.by_name()?, ClusterHash::member_order(self.header.id, name));
-        let first = tree.partition_point(shape, |order, _| order < wanted)?;
-        let member_at = |index| tree.members_at(shape, index..index + 1)?.next();
-        // Different names may have the same hash.
-        let candidates = (first..self.header.count).map_while(|index| Some((index, member_at(index)?)));
-        candidates.take_while(|(_, member)| shape.order(member) == wanted).find(|(_, member)| member.name == name)
+        let (tree, shape) = self.by_name()?;
+        tree.find_all(shape, &[HashedName { hash: ClusterHash::member_order(self.header.id, name), name }])?.pop()
     }
 
     /// Like [`Self::look_up`] for many names. The members that exist are returned in the order of their indices.
@@ -246,47 +349,50 @@ impl Paged {
         let first = tree.partition_point(shape, |order, _| order < cursor.start)?;
 
         // A step that restarts have enlarged stays within the limits of one value.
-        let mut members = Vec::new();
+        let mut entries = tree.entries_at(shape, first..first.saturating_add(cursor.step_len(count)))?;
+        let mut taken = 0;
         let mut bytes = 0;
-        for member in tree.members_at(shape, first..first.saturating_add(cursor.step_len(count)))? {
-            bytes += member.encoded_len(shape.kind);
-            if members.len() >= count && bytes > limits::VALUE_MAX {
+        for entry in &entries {
+            bytes += entry.member.encoded_len(shape.kind);
+            if taken >= count && bytes > limits::VALUE_MAX {
                 break;
             }
-            members.push(member);
+            taken += 1;
         }
+        entries.truncate(taken);
 
         // Not every hash is a valid cursor, so the step also takes the members up to the next one.
-        let next = cursor.encode_above(shape.order(members.last()?));
+        let next = cursor.encode_above(shape.order(&entries.last()?.member));
         let end = tree.partition_point(shape, |order, _| order < next)?;
-        members.extend(tree.members_at(shape, first + members.len()..end)?);
-        Some((members, if end < self.header.count { next } else { 0 }))
+        entries.extend(tree.entries_at(shape, first + taken..end)?);
+
+        // Stale entries count towards the size of the step, which may therefore be empty.
+        let members = entries.into_iter().filter(|entry| !entry.is_stale).map(|entry| entry.member).collect();
+        Some((members, if end < tree.len()? { next } else { 0 }))
     }
 
-    /// Chooses how to apply changes. The remainder is copied only if one or two ranges cover most of the collection.
+    /// Returns the number of members that changes remove from a list or a sorted set, if they consist of nothing but one
+    /// or two ranges. Returns zero otherwise.
+    fn trimmed_len(&self, changes: &Changes<'_>) -> usize {
+        let has_ranges = matches!(self.header.kind, ValueKind::List | ValueKind::SortedSet);
+        if !has_ranges || !changes.inserted.is_empty() || changes.removed.len() > 2 {
+            return 0;
+        }
+        changes.removed.iter().map(ExactSizeIterator::len).sum()
+    }
+
+    /// Chooses how to apply changes. The remainder is copied only if it is small, and most of the collection is trimmed.
     pub(super) fn choose_method(&self, changes: &Changes<'_>) -> Option<Method<'_>> {
-        let ratio = match self.header.kind {
-            ValueKind::List => COPY_RATIO,
-            ValueKind::SortedSet => SORTED_COPY_RATIO,
-            ValueKind::String | ValueKind::Hash | ValueKind::Set => return Some(Method::InPlace),
-        };
-        let removed: usize = changes.removed.iter().map(ExactSizeIterator::len).sum();
+        let ratio = if self.header.kind == ValueKind::SortedSet { SORTED_COPY_RATIO } else { COPY_RATIO };
+        let removed = self.trimmed_len(changes);
         let kept = self.header.count.saturating_sub(removed);
-        if !changes.inserted.is_empty() || changes.removed.len() > 2 || kept == 0 || kept > removed / ratio {
+        if removed < Knob::PageSize.size(COPY_REMOVED_MIN) || kept == 0 || kept > removed / ratio {
             return Some(Method::InPlace);
         }
+        let bytes_max = if self.source.may_defer_removals() { COPY_BYTES_MAX } else { UNDEFERRED_COPY_BYTES_MAX };
+        let bytes_max = Knob::TransactionSize.size(bytes_max);
 
-        let (tree, shape) = self.primary()?;
-        let freed = changes.removed.iter().map(|indices| tree.leaves_within(shape, indices.clone()));
-        let freed = freed.sum::<Option<usize>>()?;
-        if freed < COPY_FREED_LEAVES_MIN {
-            return Some(Method::InPlace);
-        }
-        let freed_bytes = freed * Knob::PageSize.size(LEAF_BYTES);
-        let bytes_max =
-            (freed_bytes / ratio).min(Knob::TransactionSize.size(SORTED_COPY_BYTES_MAX)).max(freed_bytes / COPY_RATIO);
-
-        // The remaining members may be much larger than the removed ones, so they are read in growing steps.
+        // The size of the remainder is extrapolated from the members that have been read, in growing steps.
         let mut members = Vec::new();
         let mut bytes = 0;
         let mut start = 0;
@@ -294,11 +400,11 @@ impl Paged {
         for gap in changes.removed.iter().chain([&end]) {
             while start < gap.start {
                 let until = gap.start.min(start + 1 + 3 * members.len());
-                for member in tree.members_at(shape, start..until)? {
-                    bytes += member.encoded_len(shape.kind);
+                for member in self.members_at(start..until)? {
+                    bytes += member.encoded_len(self.header.kind);
                     members.push(member);
                 }
-                if bytes > bytes_max {
+                if kept.saturating_mul(bytes) > bytes_max.saturating_mul(members.len()) {
                     return Some(Method::InPlace);
                 }
                 start = until;
@@ -320,24 +426,50 @@ impl Paged {
         }
 
         let ((primary, shape), root) = (self.primary()?, self.root()?);
-        let mut writes = PageWrites { next_page: root.next_page, pages: Vec::new() };
+        let is_deferred =
+            self.trimmed_len(&changes) >= Knob::PageSize.size(DEFERRED_MEMBERS_MIN) && self.source.may_defer_removals();
+        let mut writes = PageWrites { next_page: root.next_page, ..PageWrites::default() };
+        let mut backlog = root.backlog.clone();
+        // Every step is taken even if another has failed, so that all unavailable pages are requested together.
         let mut by_name = Some(Tree::default());
         match shape.sort {
             Sort::Index => {}
             Sort::Name => changes.inserted = self.place_by_name(&changes.inserted)?,
+            // A tree without inner pages is as cheap to rewrite as one step of its cleanup.
+            Sort::Score if is_deferred && root.by_name.height > 0 && !backlog.tombstones.is_full() => {
+                by_name = Some(root.by_name.clone());
+                for &Range { start, end } in &changes.removed {
+                    match self.members_at(start.saturating_sub(1)..start).zip(self.members_at(end..end + 1)) {
+                        Some((mut after, mut before)) => {
+                            backlog.tombstones.add(after.next(), before.next(), root.next_page);
+                        }
+                        None => by_name = None,
+                    }
+                }
+                self.source.schedule_cleanup(&self.header.root_key());
+            }
             Sort::Score => {
-                // Every step is taken even if another has failed, so that all unavailable pages are requested together.
+                let sizes = changes.inserted.iter().map(|(_, member)| member.encoded_len(shape.kind));
+                self.source.expect_sorted_members(sizes.sum());
                 let old = changes.removed.iter().filter_map(|indices| self.members_at(indices.clone())).flatten();
                 let found = self.look_up_all(old.map(|member| member.name)).filter(|found| found.len() == removed);
                 by_name = found.zip(self.place_by_name(&changes.inserted)).and_then(|(found, inserted)| {
                     let removed = found.into_iter().map(|(index, _)| index..index + 1).collect();
-                    root.by_name.apply(self.shape(Sort::Name), &Changes { removed, inserted }, &mut writes)
+                    let (tree, shape) = self.by_name()?;
+                    tree.apply(shape, &Changes { removed, inserted }, &mut writes)
                 });
             }
         }
+        writes.may_detach = is_deferred;
         let primary = primary.apply(shape, &changes, &mut writes)?;
+        if !writes.detached.is_empty() {
+            backlog.detached.append(&mut writes.detached);
+            self.source.schedule_cleanup(&self.header.root_key());
+        }
 
-        let root = Root { owner: self.key.clone(), next_page: writes.next_page, primary, by_name: by_name? };
+        let mut root =
+            Root { owner: self.key.clone(), next_page: writes.next_page, primary, by_name: by_name?, backlog };
+        root.drop_unused_tombstones();
         writes.pages.push((self.header.root_key(), Some(root.encode())));
         edited.unsaved = writes.pages;
         Some(edited)

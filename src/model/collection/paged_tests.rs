@@ -1,7 +1,7 @@
-//! Compares paged collections with the same collections in one value.
+//! Compares paged collections with the same collections in one value or in a map.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -9,6 +9,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::model::hash::ClusterHash;
+use crate::model::internal_key::InternalKey;
 
 const KEY: Bytes = Bytes::from_static(b"key");
 
@@ -17,6 +18,7 @@ struct Memory {
     pages: Mutex<BTreeMap<Bytes, Bytes>>,
     reads: AtomicUsize,
     unusable: AtomicUsize,
+    may_defer_removals: AtomicBool,
 }
 
 impl PageSource for Memory {
@@ -27,6 +29,10 @@ impl PageSource for Memory {
 
     fn report_unusable_page(&self) {
         self.unusable.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn may_defer_removals(&self) -> bool {
+        self.may_defer_removals.load(Ordering::Relaxed)
     }
 }
 
@@ -49,6 +55,38 @@ impl Memory {
         let memory = Arc::new(Self::default());
         let paged = memory.store(&EncodedValue::paged(value, 7, KEY, memory.clone()));
         (memory, paged)
+    }
+
+    fn create_deferring(value: &Value) -> (Arc<Self>, EncodedValue) {
+        let (memory, paged) = Self::create(value);
+        memory.may_defer_removals.store(true, Ordering::Relaxed);
+        (memory, paged)
+    }
+
+    fn root(&self) -> Option<Root> {
+        Some(Root::decode(&self.page(&InternalKey::Root.key(&[7]))?).unwrap())
+    }
+
+    /// Takes up to this many steps of the cleanup, and opens the collection again.
+    fn clean(self: &Arc<Self>, value: &EncodedValue, steps: usize) -> EncodedValue {
+        for _ in 0..steps {
+            let Some(root) = self.root().filter(Root::has_backlog) else { break };
+            let pages = root.clean_some(7, &**self).unwrap().pages;
+            assert!(pages.len() < 400, "a step has changed {} pages", pages.len());
+            self.write(&pages);
+        }
+        EncodedValue::open(Header::decode(value.stored()).unwrap(), KEY, self.clone())
+    }
+
+    /// Checks that the collection has all of its pages, and that there are no others.
+    fn assert_complete(&self, value: &EncodedValue) {
+        let mut inventory = Inventory::default();
+        inventory.set(&KEY, Some(value.stored()));
+        for (key, page) in self.pages.lock().iter() {
+            inventory.set(key, Some(page));
+        }
+        assert_eq!(inventory.audit(), Audit::default());
+        assert_eq!(self.unusable.load(Ordering::Relaxed), 0);
     }
 }
 
@@ -122,6 +160,151 @@ fn paged_collection_equals_inline_collection() {
             memory.write(&Root::decode(&root).unwrap().free_some(7, &*memory).unwrap());
         }
         assert_eq!((memory.pages.lock().len(), memory.unusable.load(Ordering::Relaxed)), (0, 0), "{kind:?}");
+    }
+}
+
+fn without(value: &EncodedValue, indices: Range<usize>) -> EncodedValue {
+    let mut edit = value.edit();
+    edit.remove(value.span(indices));
+    edit.apply()
+}
+
+/// Checks a sorted set in the order of its scores, by a scan, and by looking up each of `names`.
+fn assert_equals_map(paged: &EncodedValue, map: &BTreeMap<Bytes, f64>, names: &[Bytes]) {
+    let mut expected: Vec<(f64, Bytes)> = map.iter().map(|(name, score)| (*score, name.clone())).collect();
+    expected.sort_by(by_score);
+    assert!(paged.read() == Value::SortedSet(expected));
+
+    let mut scanned = BTreeMap::new();
+    let mut cursor = 0;
+    loop {
+        let (members, next) = paged.scan(cursor, 300);
+        for member in members {
+            assert_eq!(scanned.insert(paged.part(member.name), member.score), None);
+        }
+        cursor = next;
+        if cursor == 0 {
+            break;
+        }
+    }
+    assert!(scanned == *map);
+
+    for name in names {
+        assert_eq!(paged.member(name).map(|member| member.score), map.get(name).copied());
+    }
+    let found = paged.members_named(&names.iter().map(|name| &name[..]).collect());
+    assert_eq!(found.len(), names.iter().filter(|name| map.contains_key(*name)).count());
+}
+
+// Removed members often return with the same score, while their stale entries still exist.
+#[test]
+fn sorted_set_with_deferred_removals_equals_a_map() {
+    const NAMES: u32 = 2_500;
+    for (seed, scores) in [(1, 1), (2, 5), (3, 100_000)] {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut map: BTreeMap<Bytes, f64> =
+            (0..NAMES).map(|number| (name(number), f64::from(number % scores))).collect();
+        let mut initial: Vec<(f64, Bytes)> = map.iter().map(|(name, score)| (*score, name.clone())).collect();
+        initial.sort_by(by_score);
+        let (memory, mut paged) = Memory::create_deferring(&Value::SortedSet(initial));
+
+        let mut backlogs = 0;
+        for _ in 0..80 {
+            let amount = if map.len() < 1_200 { 1_000 } else { rng.random_range(1..60) };
+            let numbers: BTreeSet<u32> = (0..amount).map(|_| rng.random_range(0..NAMES)).collect();
+            let names: Vec<Bytes> = numbers.iter().map(|number| name(*number)).collect();
+            paged = match if map.len() < 1_200 { 0 } else { rng.random_range(0..10) } {
+                choice @ 0..3 => {
+                    let mut edit = paged.edit();
+                    for entry in paged.find_all(names.iter()).into_values() {
+                        edit.remove(entry.span);
+                        map.remove(entry.member.name);
+                    }
+                    let mut added = Vec::new();
+                    for (number, name) in numbers.iter().zip(&names).filter(|_| choice < 2) {
+                        let score = f64::from(if rng.random() { *number } else { rng.random_range(0..NAMES) } % scores);
+                        map.insert(name.clone(), score);
+                        added.push(Member::scored(name, score));
+                    }
+                    edit.insert_sorted(added);
+                    memory.store(&edit.apply())
+                }
+                3..6 => {
+                    let len = rng.random_range(100..400);
+                    let last = map.len() - len;
+                    let start = [0, last, rng.random_range(0..last)][rng.random_range(0..3)];
+                    for member in paged.members_at(start..start + len) {
+                        map.remove(member.name);
+                    }
+                    memory.store(&without(&paged, start..start + len))
+                }
+                _ => memory.clean(&paged, rng.random_range(1..8)),
+            };
+            backlogs += usize::from(memory.root().unwrap().has_backlog());
+            assert_equals_map(&paged, &map, &names);
+            memory.assert_complete(&paged);
+        }
+        assert!(backlogs > 20, "only {backlogs} states had a backlog");
+
+        paged = memory.clean(&paged, 100);
+        assert_equals_map(&paged, &map, &[]);
+        memory.assert_complete(&paged);
+        assert!(is_format_of_release_0_3(&memory, map.len()));
+    }
+}
+
+/// Checks whether release 0.3.0 would read and rewrite all of a sorted set's root page.
+fn is_format_of_release_0_3(memory: &Memory, count: usize) -> bool {
+    let page = memory.page(&InternalKey::Root.key(&[7])).unwrap();
+    let (root, rest) = postcard::take_from_bytes::<Root>(&page).unwrap();
+    rest.is_empty() && root.by_name.len() == Some(count)
+}
+
+#[test]
+fn removal_is_deferred_only_if_the_source_allows_it() {
+    for may_defer in [false, true] {
+        let (memory, paged) = Memory::create(&value_of(ValueKind::SortedSet, 2_000));
+        memory.may_defer_removals.store(may_defer, Ordering::Relaxed);
+        memory.store(&without(&paged, 0..500));
+        assert_eq!(is_format_of_release_0_3(&memory, 1_500), !may_defer);
+    }
+}
+
+#[test]
+fn repeated_trims_of_one_end_share_a_tombstone() {
+    let (memory, mut paged) = Memory::create_deferring(&value_of(ValueKind::SortedSet, 4_000));
+    for _ in 0..20 {
+        paged = memory.store(&without(&paged, 0..128));
+    }
+    assert!(!memory.root().unwrap().backlog.tombstones.are_many());
+    for start in 1..=10 {
+        paged = memory.store(&without(&paged, start..start + 128));
+    }
+    assert!(memory.root().unwrap().backlog.tombstones.are_many());
+}
+
+#[test]
+fn backlog_is_freed_with_or_without_its_collection() {
+    for kind in [ValueKind::List, ValueKind::SortedSet] {
+        for is_deleted in [false, true] {
+            let (memory, paged) = Memory::create_deferring(&value_of(kind, 5_000));
+            let before = memory.pages.lock().len();
+            let paged = memory.store(&without(&paged, 500..4_000));
+            assert!(!memory.root().unwrap().backlog.detached.is_empty());
+            if is_deleted {
+                while let Some(root) = memory.root() {
+                    memory.write(&root.free_some(7, &*memory).unwrap());
+                }
+                assert!(memory.pages.lock().is_empty(), "{kind:?}");
+            } else {
+                let paged = memory.clean(&paged, 100);
+                memory.assert_complete(&paged);
+                assert!(
+                    !memory.root().unwrap().has_backlog() && memory.pages.lock().len() < before * 3 / 4,
+                    "{kind:?}"
+                );
+            }
+        }
     }
 }
 

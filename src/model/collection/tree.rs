@@ -4,7 +4,8 @@
 //! its index or by its sort key, with one page per level. A leaf holds members in the encoding of a small collection.
 //! Pages are read on demand, and a method returns `None` if it needs a page that is not available.
 //!
-//! A page that grows too large is split, and an empty page is freed. Pages are never merged.
+//! A page that grows too large is split, and an empty page is freed. Pages are never merged. A large removal detaches the
+//! subtrees that it empties, without reading them.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -13,12 +14,13 @@ use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use crate::common::knobs::Knob;
+use crate::model::collection::range_tombstones::RangeTombstones;
 use crate::model::collection::{Member, Members, Reader, ValueKind};
 use crate::model::hash::ClusterHash;
 use crate::model::internal_key::{InternalKey, PageSource};
 
 /// The size above which a leaf is split.
-pub(super) const LEAF_BYTES: usize = 2048;
+const LEAF_BYTES: usize = 2048;
 /// The size above which an inner page is split. Every change rewrites one inner page per level.
 const INNER_BYTES: usize = 1536;
 /// The number of children that an inner page may have regardless of their size.
@@ -29,6 +31,8 @@ const CHILD_BYTES: usize = 16;
 const HEIGHT_MAX: u8 = 32;
 /// The number of names up to which a search compares each of them with every member of a leaf.
 const COMPARED_NAMES_MAX: usize = 4;
+/// The number of inner pages that [`free_subtrees`] frees at a time.
+const FREED_INNER_PAGES_MAX: usize = 4;
 
 /// The order of a tree's members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +53,8 @@ pub(super) struct Shape<'a> {
     pub(super) id: u64,
     pub(super) kind: ValueKind,
     pub(super) sort: Sort,
+    /// The tombstones of a sorted set, if this is its tree by name.
+    pub(super) tombstones: Option<&'a RangeTombstones>,
 }
 
 impl Shape<'_> {
@@ -59,6 +65,11 @@ impl Shape<'_> {
             Sort::Name => ClusterHash::member_order(self.id, member.name),
             Sort::Score => member.score.to_bits(),
         }
+    }
+
+    /// Checks whether a member of the leaf with this page number has been removed from the collection.
+    fn is_stale(&self, page: u64, member: &Member<'_>) -> bool {
+        self.tombstones.is_some_and(|tombstones| tombstones.hides(page, member))
     }
 
     fn page_key(&self, page: u64) -> Bytes {
@@ -122,7 +133,7 @@ fn total(children: &[Child]) -> Option<usize> {
 }
 
 /// A reference to a page, without its sort key.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Link {
     pub(super) page: u64,
     /// The number of members in and below the page.
@@ -139,6 +150,45 @@ fn links(children: &[Child]) -> Option<Box<[Link]>> {
 pub(super) fn links_in(page: &[u8]) -> Option<Box<[Link]>> {
     let (children, []) = postcard::take_from_bytes::<Vec<Child>>(page).ok()? else { return None };
     links(&children)
+}
+
+/// An inner page that was detached from its tree. It has yet to be freed, together with the pages below it.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Subtree {
+    pub(super) link: Link,
+    /// The number of levels below the page.
+    pub(super) height: u8,
+}
+
+/// Frees the top pages of the last few subtrees. Their children are freed too if they are leaves, and become subtrees
+/// otherwise.
+pub(super) fn free_subtrees(subtrees: &mut Vec<Subtree>, shape: Shape<'_>, writes: &mut PageWrites) -> Option<()> {
+    let freed = subtrees.split_off(subtrees.len().saturating_sub(FREED_INNER_PAGES_MAX));
+    // Request all pages before failing, so that they are loaded together.
+    let pages: Vec<_> = freed.iter().map(|subtree| shape.source.page(&shape.page_key(subtree.link.page))).collect();
+    for (subtree, page) in freed.into_iter().zip(pages) {
+        let links = links_in(&page?)?;
+        if links.iter().map(|link| link.count).sum::<usize>() != subtree.link.count {
+            return None;
+        }
+        for link in links {
+            if subtree.height > 1 {
+                subtrees.push(Subtree { link, height: subtree.height - 1 });
+            } else {
+                writes.pages.push((shape.page_key(link.page), None));
+            }
+        }
+        writes.pages.push((shape.page_key(subtree.link.page), None));
+    }
+    Some(())
+}
+
+/// An entry of a tree by name.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct NameEntry<'a> {
+    pub(super) member: Member<'a>,
+    /// Whether a range tombstone hides the entry.
+    pub(super) is_stale: bool,
 }
 
 /// A name with the hash by which it is sorted.
@@ -164,6 +214,9 @@ pub(super) struct PageWrites {
     pub(super) next_page: u64,
     /// Internal keys with their new values. `None` frees a page.
     pub(super) pages: Vec<(Bytes, Option<Bytes>)>,
+    /// Whether an inner page that loses all of its members is detached instead of being freed.
+    pub(super) may_detach: bool,
+    pub(super) detached: Vec<Subtree>,
 }
 
 impl Tree {
@@ -198,35 +251,42 @@ impl Tree {
     /// that it can load them together.
     pub(super) fn members_at(&self, shape: Shape<'_>, indices: Range<usize>) -> Option<Members<'_>> {
         let mut slices = Vec::new();
-        let is_complete =
-            indices.is_empty() || collect_slices(&self.children, self.height, shape, indices, &mut slices);
+        let is_complete = indices.is_empty()
+            || visit_slices(&self.children, self.height, shape, indices, &mut |_, slice| slices.push(slice));
         is_complete.then(|| Members::of_slices(shape.kind, slices))
     }
 
+    /// Like [`Self::members_at`], for a tree that may have stale entries.
+    pub(super) fn entries_at(&self, shape: Shape<'_>, indices: Range<usize>) -> Option<Vec<NameEntry<'_>>> {
+        let mut entries = Vec::new();
+        let is_complete = visit_slices(&self.children, self.height, shape, indices, &mut |page, rest| {
+            for member in (Reader { kind: shape.kind, rest }) {
+                entries.push(NameEntry { member, is_stale: shape.is_stale(page, &member) });
+            }
+        });
+        is_complete.then_some(entries)
+    }
+
     /// Finds members with their indices in a tree that is sorted by name. `names` must be sorted by hash, and the result
-    /// has that order too. Each page is visited once, and all unavailable pages are requested before this fails.
+    /// has that order too. Stale entries are skipped. Each page is visited once, and all unavailable pages are requested
+    /// before this fails.
     pub(super) fn find_all(&self, shape: Shape<'_>, names: &[HashedName<'_>]) -> Option<Vec<(usize, Member<'_>)>> {
         debug_assert!(shape.sort == Sort::Name && names.is_sorted_by_key(|name| name.hash));
         let mut found = Vec::new();
         collect_named(&self.children, self.height, shape, 0, names, &mut found).then_some(found)
     }
 
-    /// Returns the number of leaves all of whose members have one of these indices. This reads only inner pages.
-    pub(super) fn leaves_within(&self, shape: Shape<'_>, indices: Range<usize>) -> Option<usize> {
-        count_leaves(&self.children, self.height, shape, indices)
-    }
-
-    /// Returns the number of members in the leaves of the last page above the leaves.
-    pub(super) fn tail_len(&self, shape: Shape<'_>) -> Option<usize> {
+    /// Returns the indices of the members in the *group* of this member: the leaves that have the same parent as its own.
+    pub(super) fn group_of(&self, shape: Shape<'_>, index: usize) -> Option<Range<usize>> {
         let mut children = &self.children[..];
+        let mut start = 0;
         for height in (1..=self.height).rev() {
-            match children.last().map(|last| last.load(shape, height)) {
-                Some(Some(Node::Inner(next))) => children = next,
-                Some(_) => return None,
-                None => break,
-            }
+            let (child, within) = overlapping(children, index - start..index - start + 1).next()?;
+            let Node::Inner(next) = child.load(shape, height)? else { return None };
+            children = next;
+            start = index - within.start;
         }
-        total(children)
+        Some(start..start + total(children)?)
     }
 
     /// Returns the tree with the changes applied, and adds its changed pages to `writes`.
@@ -258,19 +318,20 @@ fn overlapping(children: &[Child], indices: Range<usize>) -> impl Iterator<Item 
     })
 }
 
-/// Appends the encoded members with these indices, as one slice per leaf. Returns whether all pages were available.
-fn collect_slices<'a>(
+/// Visits the encoded members with these indices, as one slice per leaf with its page number. Returns whether all pages
+/// were available.
+fn visit_slices<'a>(
     children: &'a [Child],
     height: u8,
     shape: Shape<'_>,
     indices: Range<usize>,
-    slices: &mut Vec<&'a [u8]>,
+    visit: &mut dyn FnMut(u64, &'a [u8]),
 ) -> bool {
     let mut is_complete = true;
     for (child, within) in overlapping(children, indices) {
         match child.load(shape, height) {
-            Some(Node::Inner(next)) => is_complete &= collect_slices(next, height - 1, shape, within, slices),
-            Some(Node::Leaf(bytes)) => slices.push(Reader { kind: shape.kind, rest: bytes }.slice(within)),
+            Some(Node::Inner(next)) => is_complete &= visit_slices(next, height - 1, shape, within, visit),
+            Some(Node::Leaf(bytes)) => visit(child.page, Reader { kind: shape.kind, rest: bytes }.slice(within)),
             None => is_complete = false,
         }
     }
@@ -281,23 +342,6 @@ fn collect_slices<'a>(
         }
     }
     is_complete
-}
-
-fn count_leaves(children: &[Child], height: u8, shape: Shape<'_>, indices: Range<usize>) -> Option<usize> {
-    let mut leaves = 0;
-    let mut is_complete = true;
-    for (child, within) in overlapping(children, indices) {
-        if height == 0 {
-            leaves += usize::from(within.len() == child.count);
-        } else if let Some(Node::Inner(next)) = child.load(shape, height)
-            && let Some(count) = count_leaves(next, height - 1, shape, within)
-        {
-            leaves += count;
-        } else {
-            is_complete = false;
-        }
-    }
-    is_complete.then_some(leaves)
 }
 
 /// Appends the members with these names. The first member of `children` has the index `start`. Returns whether all pages
@@ -330,7 +374,9 @@ fn collect_named<'a>(
                         let hash = shape.order(&member);
                         candidates = with_hashes(names, hash, hash);
                     }
-                    if candidates.iter().any(|candidate| candidate.name == member.name) {
+                    if candidates.iter().any(|candidate| candidate.name == member.name)
+                        && !shape.is_stale(child.page, &member)
+                    {
                         found.push((index, member));
                     }
                 }
@@ -384,6 +430,10 @@ impl<'a> Editor<'a> {
             self.writes.pages.push((self.shape.page_key(child.page), None));
             return Some(());
         }
+        if is_emptied && !has_insertion && self.writes.may_detach {
+            self.writes.detached.push(Subtree { link: Link { page: child.page, count: child.count }, height });
+            return Some(());
+        }
 
         let replacements = match child.load(self.shape, height)? {
             Node::Inner(children) => {
@@ -398,9 +448,16 @@ impl<'a> Editor<'a> {
                     members
                         .extend(std::iter::from_fn(|| inserted.next_if(|(at, _)| *at <= index).map(|(_, new)| *new)));
                     while removed.next_if(|removed| removed.end <= index).is_some() {}
-                    members.extend(old.next().filter(|_| removed.peek().is_none_or(|removed| index < removed.start)));
+                    let is_kept = removed.peek().is_none_or(|removed| index < removed.start);
+                    members.extend(old.next().filter(|member| is_kept && !self.shape.is_stale(child.page, member)));
                 }
-                self.write_leaves(Some(child.page), &members)
+                // Under its old number, the leaf could hide a new member.
+                if members.iter().any(|member| self.shape.is_stale(child.page, member)) {
+                    self.writes.pages.push((self.shape.page_key(child.page), None));
+                    self.write_leaves(None, &members)
+                } else {
+                    self.write_leaves(Some(child.page), &members)
+                }
             }
         };
         edited.extend(replacements);

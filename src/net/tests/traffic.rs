@@ -7,6 +7,7 @@ use tokio::task::JoinSet;
 
 use super::*;
 use crate::net::limits;
+use crate::net::transfer::TransferTime;
 
 #[tokio::test]
 async fn bodies_of_all_sizes_round_trip() {
@@ -105,7 +106,13 @@ async fn compressed_bodies_round_trip() {
     let connection = connect(&client, address).await.unwrap();
     let text = Bytes::from("2 apples, 1 loaf of bread; ".repeat(1_000));
     for (body, is_compressed) in [(text.clone(), true), (Bytes::from_static(b"short"), true), (text.clone(), false)] {
-        assert_eq!(connection.request_on_bulk_stream(TIMEOUT, body.clone(), is_compressed).await.unwrap(), body);
+        assert_eq!(
+            connection
+                .request_on_bulk_stream(TIMEOUT, TransferTime::Counted, body.clone(), is_compressed)
+                .await
+                .unwrap(),
+            body
+        );
     }
     for saved in [&client.counters().compression_saved, &server.counters().compression_saved] {
         let saved = usize::try_from(saved.get()).unwrap();

@@ -79,7 +79,13 @@ mod tests {
 
     #[test]
     fn only_administrators_can_explain() {
-        let get = GetRequest { namespace: Namespace::default(), keys: Vec::new(), r: None, strict: false };
+        let get = GetRequest {
+            namespace: Namespace::default(),
+            keys: Vec::new(),
+            r: None,
+            strict: false,
+            headers_only: false,
+        };
         let wrapped = || {
             Ok::<_, ()>(Traced::untraced(Request::Examine(ExamineRequest::Explain(ExplainableRequest::Get(
                 get.clone(),

@@ -117,7 +117,7 @@ impl MessageLog {
     }
 
     /// Removes the first entry unless its publisher is still waiting. Returns whether an entry was removed.
-    fn evict_first(&mut self) -> bool {
+    pub(super) fn evict_first(&mut self) -> bool {
         if self.first >= self.unanswered {
             return false;
         }

@@ -84,6 +84,15 @@ impl Relay {
         self.check_not_isolated()?;
         let now = Instant::now();
         let mut log = self.log.lock();
+        let headroom = &self.base.replica.headroom;
+        let size = message.payload.len();
+        while !headroom.fits(size, log.bytes() + size) {
+            if !log.evict_first() {
+                let text = "this node has reached its memory limit for messages that wait for other nodes";
+                return Err(ServeError::Overloaded(text.to_owned()));
+            }
+        }
+        headroom.take(size, log.bytes() + size);
         let (sequence, mut remote) = log.append(message.clone(), now)?;
         let starts_trimming = !self.is_trimming.swap(true, Ordering::Relaxed);
         drop(log);

@@ -37,7 +37,7 @@ pub(crate) async fn direct_get(
     coordinator.meters.direct_gets.increment();
     coordinator.meters.gets.count(usize::from(is_primary));
 
-    let options = FetchOptions { digest_only: false, confirmed: strict };
+    let options = FetchOptions { digest_only: false, confirmed: strict, header_only: false };
     let storage_key = &location.storage_key;
     let stored = match coordinator.replica.fetch_one(storage_key.clone(), options, scope.deadline).await?.fetched {
         Fetched::Missing => None,
@@ -82,7 +82,7 @@ pub(crate) async fn find_duplicates(
             replaced.push(request);
         }
     }
-    let options = FetchOptions { digest_only: false, confirmed: false };
+    let options = FetchOptions { digest_only: false, confirmed: false, header_only: false };
     let state = match replica.fetch_one(storage_key.clone(), options, scope.deadline).await?.fetched {
         Fetched::Record(record) => replica.decode(&storage_key.key, &record.0)?,
         Fetched::Missing | Fetched::Unconfirmed | Fetched::Digest(_) => Siblings::new(),

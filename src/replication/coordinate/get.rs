@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 use tracing::Instrument;
 
 use crate::common::limits;
+use crate::model::record::PartialState;
 use crate::model::types::{ConflictPolicy, Namespace, NamespacePolicy};
 use crate::model::version::{Siblings, Version, request_ids};
 use crate::placement::quorum::Quorum;
@@ -72,13 +73,14 @@ struct Get {
     client_kind: ClientKind,
     conflict: ConflictPolicy,
     is_sloppy: bool,
+    headers_only: bool,
 }
 
 impl Get {
     /// Validates a request and takes out its keys.
     fn new(
         coordinator: &Arc<Coordinator>,
-        GetRequest { namespace, keys, r, strict }: GetRequest,
+        GetRequest { namespace, keys, r, strict, headers_only }: GetRequest,
         client_kind: ClientKind,
     ) -> Result<(Self, Vec<Blob>), ServeError> {
         if keys.len() > limits::BATCH_KEYS_MAX {
@@ -91,7 +93,20 @@ impl Get {
         let needed = quorum(&view, &namespace, Verb::Read, r)?;
         coordinator.meters.gets.count(keys.len());
         let (coordinator, is_sloppy) = (coordinator.clone(), sloppy && !strict);
-        Ok((Self { coordinator, view, namespace, needed, is_strict: strict, client_kind, conflict, is_sloppy }, keys))
+        Ok((
+            Self {
+                coordinator,
+                view,
+                namespace,
+                needed,
+                is_strict: strict,
+                client_kind,
+                conflict,
+                is_sloppy,
+                headers_only,
+            },
+            keys,
+        ))
     }
 
     /// Starts the read of one key.
@@ -110,11 +125,12 @@ impl Get {
         match plan() {
             Ok((replicas, location, level)) => {
                 let key = location.storage_key.clone();
-                let finish = move |state, scope: &OwnedScope| match state {
-                    Ok(state) => self.finish(location, state, scope, respond),
+                let header_only = self.headers_only;
+                let finish = move |found, scope: &OwnedScope| match found {
+                    Ok(found) => self.finish(location, found, scope, respond),
                     Err(error) => respond(Err(error), scope),
                 };
-                start_read(&coordinator, replicas, key, level, scope, finish);
+                start_read(&coordinator, replicas, key, level, header_only, scope, finish);
             }
             Err(error) => respond(Err(error), &scope),
         }
@@ -127,25 +143,28 @@ impl Get {
 
     /// Responds with the state that a read has found. If the value has expired, and the read is at a level that
     /// consensus can serve, the key is deleted first.
-    fn finish(self, location: KeyLocation, state: Siblings, scope: &OwnedScope, respond: impl Respond<KeyRead>) {
+    fn finish(self, location: KeyLocation, found: PartialState, scope: &OwnedScope, respond: impl Respond<KeyRead>) {
         let wall_ms = self.coordinator.env.wall_ms();
         let uses_consensus = |level: ReadLevel| matches!(level.mode, ReadMode::Linearizable | ReadMode::Joint);
-        if !state.has_expired(self.conflict, wall_ms) || !self.strongest_level(&location).is_ok_and(uses_consensus) {
-            return respond(Ok(self.to_result(&location, &state, wall_ms)), scope);
+        let has_expired = found.state.has_expired(self.conflict, wall_ms);
+        if !has_expired || !self.strongest_level(&location).is_ok_and(uses_consensus) {
+            return respond(Ok(self.to_result(&location, &found, wall_ms)), scope);
         }
 
         let (coordinator, scope) = (self.coordinator.clone(), scope.clone());
         let delete = async move {
             let Self { conflict, needed, is_sloppy, .. } = self;
             let read = ExpiredRead { location: &location, conflict, needed, is_sloppy };
-            let to_result = |state: &Siblings, wall_ms| self.to_result(&location, state, wall_ms);
-            respond(read.finish(&self.coordinator, state, scope.borrow(), to_result).await, &scope);
+            let to_result =
+                |state: &Siblings, wall_ms| self.to_result(&location, &found.updated(state.clone()), wall_ms);
+            respond(read.finish(&self.coordinator, found.state.clone(), scope.borrow(), to_result).await, &scope);
         };
         coordinator.env.spawn("expire", delete.in_current_span());
     }
 
-    fn to_result(&self, location: &KeyLocation, state: &Siblings, wall_ms: u64) -> KeyRead {
-        match self.client_kind {
+    fn to_result(&self, location: &KeyLocation, found: &PartialState, wall_ms: u64) -> KeyRead {
+        let state = &found.state;
+        let mut read = match self.client_kind {
             ClientKind::Native => to_get_result(self.conflict, location, state, wall_ms),
             // Return only the newest version, or nothing if that version has expired. Falling back to an older sibling
             // would make a replaced value visible again.
@@ -153,7 +172,11 @@ impl Get {
                 self.coordinator.meters.siblings_left_out.count(usize::from(state.live(wall_ms).count() > 1));
                 to_get_result(ConflictPolicy::LastWriteWins, location, state, wall_ms)
             }
+        };
+        for sibling in &mut read.siblings {
+            sibling.omitted_bytes = found.omitted_bytes(sibling.dot);
         }
+        read
     }
 }
 
@@ -163,11 +186,13 @@ fn start_read(
     replicas: Replicas<'_>,
     key: StorageKey,
     level: ReadLevel,
+    header_only: bool,
     scope: OwnedScope,
-    respond: impl Respond<Siblings>,
+    respond: impl Respond<PartialState>,
 ) {
     if level.mode == ReadMode::Joint || !level.needed.needs_several_sites() {
-        return coordinator.start(key.bucket, Read::new(coordinator, replicas, key, level, scope, respond));
+        let bucket = key.bucket;
+        return coordinator.start(bucket, Read::new(coordinator, replicas, key, level, header_only, scope, respond));
     }
 
     // Each site is read separately, because an owner cannot stand in for one in another site.
@@ -175,12 +200,13 @@ fn start_read(
         let (sender, state) = oneshot::channel();
         let respond = move |state, scope: &OwnedScope| drop(sender.send((state, scope.stages.clone())));
         let level = ReadLevel { needed, ..level };
-        coordinator.start(key.bucket, Read::new(coordinator, replicas, key.clone(), level, scope.clone(), respond));
+        let read = Read::new(coordinator, replicas, key.clone(), level, header_only, scope.clone(), respond);
+        coordinator.start(key.bucket, read);
         state
     };
     let mut sites: FuturesUnordered<_> = level.needed.by_site().map(read_site).collect();
     let merge = async move {
-        let mut merged = Siblings::new();
+        let mut merged = PartialState::default();
         while let Some(site) = sites.next().await {
             let (state, stages) = site.unwrap_or_else(|_| (Err(stopped_midway()), StageTimings::default()));
             scope.stages.merge(&stages);
@@ -204,7 +230,22 @@ pub(super) async fn read(
     scope: RequestScope<'_>,
 ) -> Result<Siblings, ServeError> {
     let replicas = Replicas { ring, policy, partition: coordinator.locator.partition_in(ring, key) };
-    scope.wait_for(|scope, respond| start_read(coordinator, replicas, key.clone(), level, scope, respond)).await
+    let found =
+        scope.wait_for(|scope, respond| start_read(coordinator, replicas, key.clone(), level, false, scope, respond));
+    Ok(found.await?.state)
+}
+
+/// Like [`read`], but large values may be cut short.
+pub(super) async fn read_header(
+    coordinator: &Coordinator,
+    ring: &Ring,
+    policy: &NamespacePolicy,
+    key: &StorageKey,
+    level: ReadLevel,
+    scope: RequestScope<'_>,
+) -> Result<PartialState, ServeError> {
+    let replicas = Replicas { ring, policy, partition: coordinator.locator.partition_in(ring, key) };
+    scope.wait_for(|scope, respond| start_read(coordinator, replicas, key.clone(), level, true, scope, respond)).await
 }
 
 /// Collects the outcomes until their values exceed the size limit of a response. The remaining keys are not read, and
@@ -245,6 +286,7 @@ pub(crate) fn to_get_result(
         expires_at: version.expires_at,
         dot: version.dot,
         stamp: state.visible_stamp(version),
+        omitted_bytes: 0,
     };
 
     let siblings = match conflict {

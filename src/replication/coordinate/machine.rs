@@ -229,7 +229,8 @@ impl Step<'_> {
         self.set_timer(self.timer.map_or(at, |timer| timer.min(at)));
     }
 
-    /// Calls a peer. Every call gets one response, at the latest when its deadline has passed.
+    /// Calls a peer. Every call gets one response, at the latest when its deadline has passed and no large record is
+    /// still being transferred for it.
     pub(super) fn call(&mut self, node: NodeId, call: PeerCall, options: CallOptions) {
         debug_assert_ne!(node, self.shared.id, "a node does not send messages to itself");
         let (token, span) = (self.token(), self.span.clone());

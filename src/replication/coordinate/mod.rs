@@ -12,14 +12,15 @@
 //! | any other put | `put` | `write`, `fanout` |
 //! | a write from another site | `pass_on` | `fanout`; the sender runs `relay` |
 //!
-//! Rare requests are asynchronous functions: `scan`, `changes` for watches, `records` and `restore` for backups, and
-//! `direct_get` for clients that coordinate a read themselves.
+//! Rare requests are asynchronous functions: `scan`, `count`, `changes` for watches, `records` and `restore` for
+//! backups, and `direct_get` for clients that coordinate a read themselves.
 
 pub(crate) mod atomic;
 mod call;
 mod changes;
 pub(crate) mod consensus;
 mod coordinator;
+mod count;
 pub(crate) mod dedup;
 mod direct_get;
 mod driver;
@@ -53,6 +54,7 @@ mod write;
 
 pub(crate) use changes::changes;
 pub(crate) use coordinator::Coordinator;
+pub(crate) use count::{count, partition_counts};
 pub(crate) use direct_get::{direct_get, find_duplicates};
 pub(crate) use expiry::delete_unchanged;
 pub(crate) use get::get;

@@ -47,7 +47,7 @@ pub(super) struct Outbox {
 /// The type of a message, which determines the type of its responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    Digests { confirmed: bool },
+    Digests { confirmed: bool, header_only: bool },
     Stores,
     Proposals,
     Relays,
@@ -83,8 +83,14 @@ struct Caller {
 }
 
 impl Outbox {
-    pub(super) fn push(&mut self, peers: &Peers, outgoing: Outgoing, now: Instant) {
+    pub(super) fn push(&mut self, peers: &Peers, mut outgoing: Outgoing, now: Instant) {
         let node = outgoing.node;
+        if let PeerCall::Fetch(_, options) = &mut outgoing.call
+            && options.header_only
+        {
+            // An older peer is asked for whole records, which serve the same purpose.
+            options.header_only = peers.snapshot(node).protocol() >= Some(Request::HEADERS_PROTOCOL);
+        }
         self.add(outgoing, now, || if peers.snapshot(node).accepts_batches() { CALLS_MAX } else { 1 });
     }
 
@@ -158,8 +164,10 @@ impl Kind {
         match call {
             // A node's own background reads are not batched with client reads, because the peer must not count them
             // as foreground load.
-            PeerCall::Fetch(_, FetchOptions { digest_only: true, confirmed }) if trace != TraceId::NONE => {
-                Self::Digests { confirmed: *confirmed }
+            PeerCall::Fetch(_, FetchOptions { digest_only: true, confirmed, header_only })
+                if trace != TraceId::NONE =>
+            {
+                Self::Digests { confirmed: *confirmed, header_only: *header_only }
             }
             PeerCall::Fetch(..) => Self::Fetch,
             PeerCall::Store(_) => Self::Stores,
@@ -175,8 +183,11 @@ impl Kind {
     /// Returns a request without items, or `None` if a message of this kind holds only one call.
     fn empty_batch(self, options: CallOptions) -> Option<Request> {
         Some(match self {
-            Self::Digests { confirmed: false } => Request::Digests(Vec::new()),
-            Self::Digests { confirmed: true } => Request::Confirm { keys: Vec::new(), digest_only: true },
+            Self::Digests { confirmed, header_only: true } => {
+                Request::FetchHeaders { keys: Vec::new(), digest_only: true, confirmed }
+            }
+            Self::Digests { confirmed: false, .. } => Request::Digests(Vec::new()),
+            Self::Digests { confirmed: true, .. } => Request::Confirm { keys: Vec::new(), digest_only: true },
             Self::Stores => Request::ReplaceBatch(Vec::new()),
             Self::Proposals => Request::Accept(Vec::new()),
             Self::Relays => {
@@ -203,15 +214,17 @@ fn size(call: &PeerCall) -> usize {
 impl Message {
     fn add(&mut self, call: PeerCall, trace: TraceId) {
         match (&mut self.request, call) {
-            (Request::Digests(keys) | Request::Confirm { keys, .. }, PeerCall::Fetch(key, _)) => {
-                keys.push((trace, key))
-            }
+            (
+                Request::Digests(keys) | Request::Confirm { keys, .. } | Request::FetchHeaders { keys, .. },
+                PeerCall::Fetch(key, _),
+            ) => keys.push((trace, key)),
             (Request::ReplaceBatch(writes), PeerCall::Store(write)) => writes.push((trace, write)),
             (Request::Accept(proposals), PeerCall::Accept(accept)) => proposals.push((trace, accept)),
             (Request::Relay(relay), PeerCall::Relay(item)) => relay.items.push((trace, item)),
             (_, PeerCall::Probe) => {}
-            (request, PeerCall::Fetch(key, FetchOptions { digest_only, confirmed })) => {
+            (request, PeerCall::Fetch(key, FetchOptions { digest_only, confirmed, header_only })) => {
                 *request = match confirmed {
+                    _ if header_only => Request::FetchHeaders { keys: vec![(trace, key)], digest_only, confirmed },
                     true => Request::Confirm { keys: vec![(trace, key)], digest_only },
                     false => Request::Fetch { storage_keys: vec![key], digest_only },
                 }
@@ -335,7 +348,7 @@ mod tests {
 
     fn digest(node: u64, layout: u64, bytes: usize, confirmed: bool) -> Outgoing {
         let key = StorageKeyRef { bucket: Bucket(0), key: Blob(Bytes::from(vec![0; bytes])) };
-        let call = PeerCall::Fetch(key, FetchOptions { digest_only: true, confirmed });
+        let call = PeerCall::Fetch(key, FetchOptions { digest_only: true, confirmed, header_only: false });
         let options = CallOptions { trace: TraceId(1), deadline: Instant::now(), layout: Some(layout) };
         Outgoing { token: Token::default(), node: NodeId(node), call, options, span: Span::none() }
     }

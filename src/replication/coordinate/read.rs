@@ -6,6 +6,9 @@
 //! A linearizable read also needs each replica to confirm its record. By confirming, a replica reports that it has not
 //! promised a consensus ballot higher than the record's ballot. If the replicas differ or do not confirm, the read is
 //! submitted to [`consensus`] instead.
+//!
+//! A read of the header follows the same steps, but the replicas leave out large values while they are being compared.
+//! Merging, repair and consensus always use whole records.
 
 use std::time::Duration;
 
@@ -17,7 +20,7 @@ use tokio::time::Instant;
 use crate::common::coverage;
 use crate::common::coverage::Branch;
 use crate::membership::members::peers::{CallOptions, PeerError};
-use crate::model::record;
+use crate::model::record::{self, PartialState};
 use crate::model::types::NodeId;
 use crate::model::version::{Context, Siblings};
 use crate::replication::coordinate::call::{LocalCall, PeerCall, Response};
@@ -42,13 +45,15 @@ use crate::wire::rpc::{Fetched, ReplicaWrite, Verb};
 pub(super) struct Read {
     key: StorageKey,
     level: ReadLevel,
+    /// Whether the reader has no use for the values.
+    header_only: bool,
     /// The owners that can contribute to the quorum.
     owners: SmallVec<[NodeId; 3]>,
     /// The longest round-trip time among the replicas that are queried first.
     rtt: Duration,
     scope: OwnedScope,
     /// Taken when the client has its result.
-    respond: Option<Box<dyn Respond<Siblings>>>,
+    respond: Option<Box<dyn Respond<PartialState>>>,
     phase: Phase,
     /// The start time of the current phase.
     started: Instant,
@@ -58,7 +63,7 @@ pub(super) struct Read {
     /// The time without a response after which another replica is queried.
     hedge_delay: Duration,
     /// The decoded records received so far, with their digests.
-    records: SmallVec<[(u64, Siblings); 1]>,
+    records: SmallVec<[(u64, PartialState); 1]>,
     /// Whether a replica has declined to confirm its record.
     is_unconfirmed: bool,
 }
@@ -103,8 +108,8 @@ impl StateMachine for Read {
             (Event::Response(node, Response::Stored(stored)), _) => return self.on_repaired(node, stored, step),
             (Event::Response(_, Response::Applied(applied)), _) => {
                 step.shared.record_stage(&self.scope.stages, Stage::GetMerge, step.since(self.started));
-                return self
-                    .finish(applied.and_then(|applied| consensus::read::state(step.shared, &self.key, applied)));
+                let state = applied.and_then(|applied| consensus::read::state(step.shared, &self.key, applied));
+                return self.finish(state.map(PartialState::from));
             }
             (Event::Start | Event::Response(..), _) => return Status::Running,
         };
@@ -122,13 +127,15 @@ impl Read {
         replicas: Replicas<'_>,
         key: StorageKey,
         level: ReadLevel,
+        header_only: bool,
         scope: OwnedScope,
-        respond: impl Respond<Siblings>,
+        respond: impl Respond<PartialState>,
     ) -> Self {
         let (candidates, rtt) = replicas.candidates(shared, level);
         Self {
             key,
             level,
+            header_only,
             owners: level.needed.eligible(replicas.owners()).into(),
             rtt,
             respond: Some(Box::new(respond)),
@@ -163,8 +170,14 @@ impl Read {
         if first.is_empty() { GetStep::GiveUp } else { GetStep::Wait }
     }
 
+    /// Checks whether the replicas may leave out values in the current phase.
+    fn accepts_headers(&self) -> bool {
+        self.header_only && matches!(self.phase, Phase::Comparing)
+    }
+
     fn fetch(&mut self, node: NodeId, digest_only: bool, step: &mut Step<'_>) {
-        let options = FetchOptions { digest_only, confirmed: self.level.is_confirmed() };
+        let options =
+            FetchOptions { digest_only, confirmed: self.level.is_confirmed(), header_only: self.accepts_headers() };
         let deadline = step.replica_deadline();
         if node == step.shared.id {
             return step.call_local(LocalCall::Fetch { key: self.key.clone(), options, deadline });
@@ -218,7 +231,13 @@ impl Read {
             }
             // An unreadable record counts as a failure. It must not be mistaken for a missing key.
             Fetched::Record(record) => {
-                let state = decode_one(shared.locator.hash(), &self.key.key, &record.0, found.is_checked);
+                let state = if self.accepts_headers() && record::is_header_only(&record) {
+                    // The replica has verified the record from which it took the header.
+                    PartialState::decode(&record.0)
+                } else {
+                    decode_one(shared.locator.hash(), &self.key.key, &record.0, found.is_checked)
+                        .map(PartialState::from)
+                };
                 let state = state.map_err(|error| {
                     if node == shared.id {
                         shared.replica.report_unreadable(shared.replica.trees().partition_of(&self.key.key), &error);
@@ -264,8 +283,8 @@ impl Read {
             }
             _ if is_merging => return self.merge(step),
             GetStep::Agreed => {
-                if let Some(state) = self.agreed_state() {
-                    return self.finish(self.unless_only_fallbacks(state, shared));
+                if let Some(found) = self.agreed_state() {
+                    return self.finish(self.check_not_only_fallbacks(&found.state, shared).map(|()| found));
                 }
             }
             GetStep::Differ(_) => {
@@ -289,17 +308,17 @@ impl Read {
     }
 
     /// Returns the state that all replicas agree on, or `None` if they all sent only a digest and none sent the record.
-    fn agreed_state(&mut self) -> Option<Siblings> {
-        let Some(digest) = self.quorum.replies().first()?.1 else { return Some(Siblings::new()) };
+    fn agreed_state(&mut self) -> Option<PartialState> {
+        let Some(digest) = self.quorum.replies().first()?.1 else { return Some(PartialState::default()) };
         let index = self.records.iter().position(|(record_digest, _)| *record_digest == digest)?;
         Some(self.records.swap_remove(index).1)
     }
 
-    /// Returns the state, unless it is empty and no owner has responded. A fallback node holds only the writes that it
+    /// Fails if the state is empty and no owner has responded. A fallback node holds only the writes that it
     /// accepted on behalf of an owner, so it cannot prove that a key is absent.
-    fn unless_only_fallbacks(&self, state: Siblings, shared: &Shared) -> Result<Siblings, ServeError> {
+    fn check_not_only_fallbacks(&self, state: &Siblings, shared: &Shared) -> Result<(), ServeError> {
         if !state.is_empty() || self.quorum.replies().iter().any(|(node, _)| self.owners.contains(node)) {
-            return Ok(state);
+            return Ok(());
         }
         let failure = |node: &NodeId| ReplicaFailure { node: *node, reason: "is down".into(), maybe_applied: false };
         let failures: Vec<ReplicaFailure> = self.owners.iter().map(failure).collect();
@@ -308,16 +327,18 @@ impl Read {
 
     /// Merges the replicas' records.
     fn merge(&mut self, step: &mut Step<'_>) -> Status {
-        let mut states = self.records.iter().map(|(_, state)| state);
+        let mut states = self.records.iter().map(|(_, found)| &found.state);
         let mut merged = states.next().cloned().unwrap_or_default();
         states.for_each(|state| merged.merge(state));
-        let merged = match self.unless_only_fallbacks(merged, step.shared) {
-            Ok(merged) if merged.versions().len() > 1 => merged,
-            Ok(merged) => return self.repair(merged, step),
-            Err(error) => return self.finish(Err(error)),
-        };
+        if let Err(error) = self.check_not_only_fallbacks(&merged, step.shared) {
+            return self.finish(Err(error));
+        }
+        if merged.versions().len() <= 1 {
+            return self.repair(merged, step);
+        }
 
-        let record_of = |digest: u64| self.records.iter().find(|(other, _)| *other == digest).map(|(_, state)| state);
+        let record_of =
+            |digest: u64| self.records.iter().find(|(other, _)| *other == digest).map(|(_, found)| &found.state);
         let replies = self.quorum.replies().iter().filter(|(node, _)| self.owners.contains(node));
         let records = replies.filter_map(|(node, digest)| Some((*node, record_of((*digest)?)?.clone()))).collect();
         let (key, scope) = (self.key.clone(), self.scope.clone());
@@ -343,7 +364,7 @@ impl Read {
         let is_awaited = self.level.mode == ReadMode::Repairing;
         let permit = if is_awaited || !holders.is_waiting() { None } else { shared.background_permit() };
         if !holders.is_waiting() || !is_awaited && permit.is_none() {
-            return self.finish(Ok(state));
+            return self.finish(Ok(state.into()));
         }
 
         coverage::reached(if is_awaited { Branch::ReadRepairBeforeReply } else { Branch::ReadRepairInBackground });
@@ -360,7 +381,7 @@ impl Read {
             }
         }
         if let Some(respond) = self.respond.take_if(|_| !is_awaited) {
-            respond(Ok(state.clone()), &self.scope);
+            respond(Ok(state.clone().into()), &self.scope);
         }
         self.phase = Phase::Repairing { state, holders, _permit: permit };
         Status::Running
@@ -383,7 +404,7 @@ impl Read {
 
         let needed = self.level.needed;
         let result = match self.respond.is_none() || holders.agreed().count() >= usize::from(needed.size()) {
-            true => Ok(std::mem::take(state)),
+            true => Ok(std::mem::take(state).into()),
             false => Err(quorum_error(step.shared, Verb::Read, needed, holders.agreed(), holders.failures(), false)),
         };
         self.finish(result)
@@ -404,7 +425,7 @@ impl Read {
         }
     }
 
-    fn finish(&mut self, result: Result<Siblings, ServeError>) -> Status {
+    fn finish(&mut self, result: Result<PartialState, ServeError>) -> Status {
         if let Some(respond) = self.respond.take() {
             respond(result, &self.scope);
         }

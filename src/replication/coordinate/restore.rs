@@ -223,7 +223,7 @@ async fn read_owner(
             base.replica
                 .fetch_verified(
                     keys.cloned().collect(),
-                    FetchOptions { digest_only, confirmed: false },
+                    FetchOptions { digest_only, confirmed: false, header_only: false },
                     options.deadline,
                 )
                 .await

@@ -14,13 +14,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use futures_util::{FutureExt, StreamExt, stream};
+use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use crate::common::knobs::Knob;
 use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
 use crate::model::keyspace::Keyspace;
 use crate::model::record::{self, RecordError};
-use crate::model::types::{Bucket, NodeId, PartitionId};
+use crate::model::types::{Bucket, ConflictPolicy, NodeId, PartitionId};
 use crate::model::version::Siblings;
 use crate::placement::quorum::Quorum;
 use crate::placement::ring::Ring;
@@ -29,6 +30,7 @@ use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, get, keyspace, policy, quorum, quorum_error, ring};
 use crate::replication::limits;
 use crate::replication::quorum::ReplicaFailure;
+use crate::replication::replica::fetch::FetchOptions;
 use crate::replication::replica::locator::key_ref;
 use crate::replication::replica::{check_keyspace, storage_error};
 use crate::replication::stats::StorageCall;
@@ -43,6 +45,9 @@ use crate::wire::rpc::{
 const CONCURRENCY: usize = 16;
 /// The number of omitted records that are fetched from a replica in one request.
 const FETCH_KEYS: usize = 16;
+/// The number of dead records that the engine skips in its index for about the cost of returning one. They count as one
+/// record towards the limits of a page.
+const INDEX_SKIPS_PER_RECORD: usize = 16;
 /// The time after which a replica ends its page early. The size of a page of keys does not bound the time to read it,
 /// because a Redis server has to load each value in order to return its header.
 const REPLICA_PAGE_TIME: Duration = Duration::from_millis(100);
@@ -68,11 +73,7 @@ pub(crate) async fn scan(
     let scan = Scan { coordinator, ring, needed, keyspace, prefix, limit, wall_ms, selection, scope };
 
     let to_item = |_: &Bytes, key: &Bytes, state: &Siblings| {
-        let mut found = get::to_get_result(policy.conflict, &coordinator.locator.locate(keyspace, key), state, wall_ms);
-        if keys_only {
-            // A record that a replica omitted from its page is fetched with its values.
-            found.siblings.iter_mut().for_each(|sibling| sibling.value = Blob::default());
-        }
+        let found = get::to_get_result(policy.conflict, &coordinator.locator.locate(keyspace, key), state, wall_ms);
         let size = found.siblings.iter().map(|sibling| sibling.value.len()).sum();
         (!found.siblings.is_empty()).then_some((found, size))
     };
@@ -82,15 +83,21 @@ pub(crate) async fn scan(
 
 /// Returns the number of buckets that are likely to contain `wanted` more records or bytes, given that the
 /// `buckets_read` buckets so far contained `found`. Reading more buckets would waste work on every replica.
-fn read_ahead(wanted: usize, found: usize, buckets_read: u32) -> usize {
+pub(super) fn read_ahead(wanted: usize, found: usize, buckets_read: u32) -> usize {
     let buckets_read = usize::try_from(buckets_read).unwrap_or(usize::MAX);
     wanted.saturating_mul(buckets_read).div_ceil(found.max(1)).clamp(1, CONCURRENCY)
+}
+
+/// Returns the time after which a replica ends its part of a listing early.
+pub(super) fn replica_soft_deadline(deadline: Instant) -> Instant {
+    let now = Instant::now();
+    now + REPLICA_PAGE_TIME.min(deadline.saturating_duration_since(now) / 4)
 }
 
 /// The records that a scan returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Selection {
-    /// The live records of the user's keys. Their values may be empty.
+    /// The live records of the user's keys. Their values are empty.
     Keys,
     /// The live records of the user's keys.
     Values,
@@ -121,13 +128,27 @@ struct Page {
     records: BTreeMap<Bytes, Siblings>,
     /// The last key that was examined, or `None` if the page reached the end of its range.
     resume: Option<Bytes>,
-    /// The number of dead records that were omitted.
+    /// See [`LivePage::skipped`].
     skipped: usize,
 }
 
 /// Returns the last key up to which all pages are complete, or `None` if no page was cut short.
 fn horizon<'a>(pages: impl Iterator<Item = &'a Page>) -> Option<Bytes> {
     pages.filter_map(|page| page.resume.as_ref()).min().cloned()
+}
+
+/// Merges the pages that quorums have returned for the same range of keys.
+fn merge(quorums: Vec<Vec<Page>>) -> Page {
+    let mut merged = Page { resume: horizon(quorums.iter().flatten()), ..Page::default() };
+    for pages in quorums {
+        merged.skipped += pages.iter().map(|page| page.skipped).max().unwrap_or(0);
+        for (key, state) in pages.into_iter().flat_map(|page| page.records) {
+            if merged.resume.as_ref().is_none_or(|horizon| key <= *horizon) {
+                merged.records.entry(key).or_default().merge(&state);
+            }
+        }
+    }
+    merged
 }
 
 impl Scan<'_> {
@@ -203,18 +224,41 @@ impl Scan<'_> {
         let after = after.map(|key| self.keyspace.key(&key));
         let partitions = self.ring.partitions().within(bucket, self.coordinator.locator.buckets());
         let reads = partitions.map(|partition| self.read_quorum(bucket, partition, after.clone()).boxed());
-        let quorums = try_join_all(reads).await?;
+        Ok(merge(try_join_all(reads).await?))
+    }
 
-        let mut merged = Page { resume: horizon(quorums.iter().flatten()), ..Page::default() };
-        for pages in quorums {
-            merged.skipped += pages.iter().map(|page| page.skipped).max().unwrap_or(0);
-            for (key, state) in pages.into_iter().flat_map(|page| page.records) {
-                if merged.resume.as_ref().is_none_or(|horizon| key <= *horizon) {
-                    merged.records.entry(key).or_default().merge(&state);
-                }
+    /// Counts the live keys of a partition by listing them.
+    pub(super) async fn count_partition(
+        &self,
+        partition: PartitionId,
+        conflict: ConflictPolicy,
+    ) -> Result<u64, ServeError> {
+        let bucket = self.coordinator.locator.bucket_containing(partition).map_err(|error| storage_error(&error))?;
+        let mut keys = 0;
+        let mut after = None;
+        loop {
+            let page = merge(vec![self.read_quorum(bucket, partition, after).boxed().await?]);
+            for state in page.records.values() {
+                keys += u64::from(match conflict {
+                    ConflictPolicy::Siblings => state.live(self.wall_ms).next().is_some(),
+                    ConflictPolicy::LastWriteWins => state.latest(self.wall_ms).is_some(),
+                });
+            }
+            after = page.resume;
+            if after.is_none() {
+                return Ok(keys);
             }
         }
-        Ok(merged)
+    }
+
+    /// Checks whether some of a partition's owners form a quorum.
+    pub(super) fn is_quorum(&self, owners: &[NodeId], nodes: &[NodeId]) -> bool {
+        nodes.len() >= usize::from(self.needed.size()) && self.needed.is_met(owners, |owner| nodes.contains(owner))
+    }
+
+    /// Checks whether a node is known to serve requests for headers and counts.
+    pub(super) fn knows_headers(&self, node: NodeId) -> bool {
+        node == self.coordinator.id || self.coordinator.peer(node).protocol() >= Some(Request::HEADERS_PROTOCOL)
     }
 
     /// Returns the pages of a quorum. A replica that cannot read its whole page does not count towards the
@@ -233,8 +277,8 @@ impl Scan<'_> {
         let mut failures: Vec<ReplicaFailure> = Vec::new();
         let (mut unanswered, mut may_retry) = (Vec::new(), true);
         let is_met = |pages: &[(NodeId, Page)]| {
-            pages.len() >= usize::from(self.needed.size())
-                && self.needed.is_met(owners, |owner| pages.iter().any(|(node, _)| node == owner))
+            let nodes: SmallVec<[NodeId; 3]> = pages.iter().map(|(node, _)| *node).collect();
+            self.is_quorum(owners, &nodes)
         };
 
         while !is_met(&pages) {
@@ -295,7 +339,7 @@ impl Scan<'_> {
             let missing = returned.iter().filter(|key| !page.records.contains_key(*key));
             let missing: Vec<StorageKey> = missing.map(|key| StorageKey { bucket, key: key.clone() }).collect();
             for keys in missing.chunks(FETCH_KEYS) {
-                let fetched = self.fetch(*node, keys).await.and_then(|records| self.decode_whole(records));
+                let fetched = self.fetch(*node, keys).await.and_then(|records| self.decode(records));
                 page.records.extend(fetched.map_err(|error| ReplicaFailure {
                     node: *node,
                     reason: error.reason,
@@ -306,20 +350,34 @@ impl Scan<'_> {
         Ok(())
     }
 
-    /// Returns the records that a replica has for these keys.
+    /// Returns the records that a replica has for these keys. For a scan of keys, they may lack their values.
     async fn fetch(&self, node: NodeId, keys: &[StorageKey]) -> Result<Vec<(Bytes, Bytes)>, PeerError> {
-        let records = if node == self.coordinator.id {
-            self.coordinator.replica.fetch_for_peer(keys.to_vec()).await?
+        let coordinator = self.coordinator;
+        let header_only = self.selection == Selection::Keys && self.knows_headers(node);
+        let options = self.options();
+        let fetched = if node == coordinator.id {
+            let epoch = coordinator.replica.check_readable()?;
+            let fetch = FetchOptions { digest_only: false, confirmed: false, header_only };
+            let fetched = coordinator.replica.fetch_verified(keys.to_vec(), fetch, options.deadline).await;
+            coordinator.replica.check_still_readable(epoch)?;
+            fetched
+        } else if header_only {
+            let keys = keys.iter().map(|key| (options.trace, key_ref(key))).collect();
+            let request = Request::FetchHeaders { keys, digest_only: false, confirmed: false };
+            match coordinator.peers.request(node, request, options).await? {
+                Reply::Fetch(fetched) => fetched,
+                other => return Err(unexpected(other)),
+            }
         } else {
-            let record = |fetched| match fetched? {
-                Fetched::Record(Blob(record)) => Ok(Some(record)),
-                Fetched::Missing => Ok(None),
-                Fetched::Digest(_) | Fetched::Unconfirmed => Err(ServeError::Invalid("expected a record".to_owned())),
-            };
-            let fetched = self.coordinator.peers.fetch(node, keys.iter().map(key_ref).collect(), false, self.options());
-            fetched.await?.into_iter().map(record).collect::<Result<Vec<_>, ServeError>>()?
+            coordinator.peers.fetch(node, keys.iter().map(key_ref).collect(), false, options).await?
         };
 
+        let record = |fetched| match fetched? {
+            Fetched::Record(Blob(record)) => Ok(Some(record)),
+            Fetched::Missing => Ok(None),
+            Fetched::Digest(_) | Fetched::Unconfirmed => Err(ServeError::Invalid("expected a record".to_owned())),
+        };
+        let records = fetched.into_iter().map(record).collect::<Result<Vec<_>, ServeError>>()?;
         if records.len() != keys.len() {
             return Err(PeerError {
                 reason: "returned a different number of records than requested".into(),
@@ -354,13 +412,7 @@ impl Scan<'_> {
             }
         };
 
-        let items = page.items.into_iter().map(|(key, record)| (key.0, record.0));
-        let records = if keys_only {
-            // A replica on protocol 4 sends whole records, which it has verified. They begin with their headers.
-            decode_each(items, |_, header| record::decode_header(header))?
-        } else {
-            self.decode_whole(items)?
-        };
+        let records = self.decode(page.items.into_iter().map(|(key, record)| (key.0, record.0)).collect())?;
         Ok(Page { records, resume: page.resume.map(|key| key.0), skipped: page.skipped as usize })
     }
 
@@ -377,34 +429,26 @@ impl Scan<'_> {
             }
         };
         let resume = items.last().filter(|_| more).map(|(key, _)| key.clone());
-        Ok(Page { records: self.decode_whole(items)?, resume, skipped: 0 })
+        Ok(Page { records: self.decode(items)?, resume, skipped: 0 })
     }
 
-    fn options(&self) -> CallOptions {
+    pub(super) fn options(&self) -> CallOptions {
         self.scope.call_options(self.scope.deadline.min(Instant::now() + self.coordinator.timeouts.replica))
     }
 
-    /// Verifies and decodes records with their values.
-    fn decode_whole(
-        &self,
-        records: impl IntoIterator<Item = (Bytes, Bytes)>,
-    ) -> Result<BTreeMap<Bytes, Siblings>, PeerError> {
-        decode_each(records, |key, record| record::decode(self.coordinator.locator.hash(), key, record))
+    /// Decodes the records from one replica. For a scan of keys, only their headers are decoded, which the replica has
+    /// verified as far as it can.
+    fn decode(&self, records: Vec<(Bytes, Bytes)>) -> Result<BTreeMap<Bytes, Siblings>, PeerError> {
+        let decode_one = |(key, record): (Bytes, Bytes)| {
+            let state = match self.selection {
+                Selection::Keys => record::decode_header(&record),
+                _ => record::decode(self.coordinator.locator.hash(), &key, &record),
+            };
+            let reason = |error| format!("has an unreadable record: {error}").into();
+            Ok((key, state.map_err(|error| PeerError { reason: reason(error), maybe_executed: false })?))
+        };
+        records.into_iter().map(decode_one).collect()
     }
-}
-
-/// Decodes the records from one replica. `decode` receives the namespaced key and the record.
-fn decode_each(
-    records: impl IntoIterator<Item = (Bytes, Bytes)>,
-    decode: impl Fn(&[u8], &Bytes) -> Result<Siblings, RecordError>,
-) -> Result<BTreeMap<Bytes, Siblings>, PeerError> {
-    let decode_one = |(key, record): (Bytes, Bytes)| match decode(&key, &record) {
-        Ok(state) => Ok((key, state)),
-        Err(error) => {
-            Err(PeerError { reason: format!("has an unreadable record: {error}").into(), maybe_executed: false })
-        }
-    };
-    records.into_iter().map(decode_one).collect()
 }
 
 /// Returns a page of this node's replica, including dead records. Snapshots and coordinators on an older release
@@ -448,10 +492,10 @@ pub(crate) async fn live_page(
     base.replica.check_range(range.partition, &range.prefix.0)?;
     let limit = page_limit(range);
     let bytes_max = Knob::ListingSize.size(limits::SCAN_PAGE_BYTES);
-    let started = Instant::now();
-    let soft_deadline = started + REPLICA_PAGE_TIME.min(deadline.saturating_duration_since(started) / 4);
+    let soft_deadline = replica_soft_deadline(deadline);
 
-    let filter = if *keys_only { ScanFilter::Headers } else { ScanFilter::LiveValues(*wall_ms) };
+    let filter =
+        if *keys_only && !*with_deletes { ScanFilter::LiveHeaders(*wall_ms) } else { ScanFilter::LiveValues(*wall_ms) };
     // Only backups read the internal records of an atomic namespace.
     let excluded = if *with_deletes { None } else { record::internal_range(&range.prefix) };
     let is_dead = |record: &[u8]| {
@@ -470,6 +514,8 @@ pub(crate) async fn live_page(
         let keys = ScanKeys { prefix: &range.prefix, after: cursor, excluded: excluded.as_ref() };
         let read = base.replica.scan_filtered(range.partition, keys, (wanted, bytes_max), filter);
         let page = read_page(base, range.partition, read).await?;
+        let skipped = u32::try_from(page.skipped.div_ceil(INDEX_SKIPS_PER_RECORD)).unwrap_or(u32::MAX);
+        live.skipped = live.skipped.saturating_add(skipped);
 
         let mut records = page.items.into_iter();
         while live.items.len() < limit

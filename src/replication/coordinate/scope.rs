@@ -29,7 +29,9 @@ impl TraceIds {
             Request::Digests(storage_keys) => storage_keys.iter().map(|(trace, _)| *trace).collect(),
             Request::Accept(proposals) => proposals.iter().map(|(trace, _)| *trace).collect(),
             Request::Relay(relay) => relay.items.iter().map(|(trace, _)| *trace).collect(),
-            Request::Confirm { keys, .. } => keys.iter().map(|(trace, _)| *trace).collect(),
+            Request::Confirm { keys, .. } | Request::FetchHeaders { keys, .. } => {
+                keys.iter().map(|(trace, _)| *trace).collect()
+            }
             _ => Vec::new(),
         };
         Self(message.trace, batched)

@@ -20,7 +20,7 @@ use crate::placement::ring::Ring;
 use crate::replication::base::NodeHandles;
 use crate::replication::limits;
 use crate::replication::replica::garbage::NEVER;
-use crate::replication::replica::{access_times, usage};
+use crate::replication::replica::{access_times, collections, usage};
 use crate::storage::StoreError;
 use crate::wire::rpc::{Reply, Request};
 
@@ -32,6 +32,8 @@ const SAMPLE_MIN: usize = 256;
 const SAMPLE_LIFETIME: Duration = Duration::from_secs(2);
 /// The timeout for another owner's report. Without the report, the choice is only less accurate.
 const IDLE_TIMES_TIMEOUT: Duration = Duration::from_millis(500);
+/// The approximate amount by which the header of a record grows when it becomes a tombstone.
+const TOMBSTONE_GROWTH: usize = 32;
 
 /// A key that may be evicted.
 pub(super) struct Candidate {
@@ -41,6 +43,8 @@ pub(super) struct Candidate {
     pub(super) header: Bytes,
     /// The size that counts towards the quota.
     pub(super) bytes: u64,
+    /// The ID of the key's paged collection.
+    pub(super) collection: Option<u64>,
     /// The time of the last use or of the expiry. The earliest is evicted first.
     rank: u64,
 }
@@ -118,7 +122,7 @@ impl Sweep {
         source: Source<'_>,
         size: usize,
     ) -> Result<Vec<Candidate>, StoreError> {
-        let Source { keyspace, policy, partitions, .. } = source;
+        let Source { keyspace, partitions, .. } = source;
         let (prefix, wall_ms) = (keyspace.key(b""), base.env.wall_ms());
         // Each node starts at a different partition, so that the owners rarely choose the same keys.
         let first = match self.partition {
@@ -133,7 +137,7 @@ impl Sweep {
             if self.partition.replace(partition) != Some(partition) {
                 self.after = None;
             }
-            // An eviction stores a hint for each owner that is down.
+            // An eviction stores a hint for each owner that is down, and its tombstone stays until they have returned.
             let owners = source.ring.preference_list(partition).iter();
             let hints = owners.filter(|owner| source.must_free_space && !base.peer(**owner).is_connected()).count();
             loop {
@@ -142,11 +146,8 @@ impl Sweep {
                 }
                 let page = base.replica.scan_live_headers(partition, &prefix, self.after.as_deref(), wall_ms).await?;
                 self.after = page.items.last().filter(|_| page.more).map(|(key, _)| key.clone());
-                let items = page
-                    .items
-                    .into_iter()
-                    .filter(|(key, header)| hints == 0 || frees_space(header, hints * base.replica.hint_bytes(key)));
-                let found = items.filter_map(|item| candidate(base, policy, partition, item, wall_ms));
+                let found = page.items.into_iter().filter_map(|item| candidate(base, source, partition, item, wall_ms));
+                let found = found.filter(|candidate| hints == 0 || frees_space(base, candidate, hints));
                 sample.extend(found.map(|candidate| (candidate.key.clone(), candidate)));
                 if self.after.is_none() {
                     break;
@@ -157,15 +158,16 @@ impl Sweep {
     }
 }
 
-/// Checks whether the store shrinks if a record becomes a tombstone with hints of this size.
-fn frees_space(header: &[u8], hint_bytes: usize) -> bool {
-    record::lifetime(header).is_some_and(|lifetime| lifetime.value_bytes > hint_bytes)
+/// Checks whether the store shrinks if a candidate becomes a tombstone with this many hints.
+fn frees_space(base: &NodeHandles, candidate: &Candidate, hints: usize) -> bool {
+    let added = TOMBSTONE_GROWTH + hints * base.replica.hint_bytes(&candidate.key);
+    candidate.bytes > (usage::user_key_len(&candidate.key) + added) as u64
 }
 
 /// Ranks a record by what this node knows. Returns `None` if the policy may not evict it.
 fn candidate(
     base: &NodeHandles,
-    policy: EvictionPolicy,
+    Source { keyspace, policy, .. }: Source<'_>,
     partition: PartitionId,
     (key, header): (Bytes, Bytes),
     wall_ms: u64,
@@ -181,7 +183,14 @@ fn candidate(
             lifetime.written_at.max(idle_ms.map_or(0, |idle_ms| wall_ms.saturating_sub(idle_ms)))
         }
     };
-    Some(Candidate { partition, bytes: usage::usage_of(&key, Some(lifetime), wall_ms).bytes, key, header, rank })
+    let mut bytes = usage::usage_of(&key, Some(lifetime), wall_ms).bytes;
+    let mut collection = None;
+    if collections::may_be_header(lifetime) {
+        let table = base.replica.usage();
+        collection = table.collection_of(keyspace, partition, &key);
+        bytes += collection.map_or(0, |id| table.page_bytes(keyspace, id));
+    }
+    Some(Candidate { partition, key, header, bytes, collection, rank })
 }
 
 /// Raises the rank of each candidate to the time of its last read at any other owner.

@@ -8,10 +8,14 @@ use tokio::time::{Instant, timeout};
 
 use crate::common::env::{pause, track, wait_idle};
 use crate::model::keyspace::Keyspace;
+use crate::model::record;
 use crate::model::types::PartitionId;
 use crate::replication::base::NodeHandles;
 use crate::replication::quota::revision;
-use crate::storage::StoreError;
+use crate::replication::replica::usage::Count;
+use crate::replication::replica::{collections, storage_error};
+use crate::storage::StorageKey;
+use crate::wire::error::ServeError;
 
 /// The time between two passes.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -53,15 +57,16 @@ async fn count(
     keyspace: &Keyspace,
     partition: PartitionId,
     worked: &mut Duration,
-) -> Result<(), StoreError> {
+) -> Result<(), ServeError> {
     let usage = base.replica.usage();
     let Some(mut count) = usage.begin_count(keyspace, partition, base.env.wall_ms()) else { return Ok(()) };
     let (began, prefix) = (Instant::now(), keyspace.key(b""));
     let mut after: Option<Bytes> = None;
     // Sleep only between partitions, because every write during the scan of a partition blurs its count.
     loop {
-        let mut page = base.replica.scan_live_headers(partition, &prefix, after.as_deref(), count.wall_ms()).await?;
-        page.items.iter().for_each(|(key, header)| count.add(key, header));
+        let page = base.replica.scan_live_headers(partition, &prefix, after.as_deref(), count.wall_ms()).await;
+        let mut page = page.map_err(|error| storage_error(&error))?;
+        add_page(base, partition, &page.items, &mut count).await?;
         after = page.items.pop().map(|(key, _)| key);
         if !page.more || after.is_none() {
             break;
@@ -73,6 +78,36 @@ async fn count(
     // The quota is not enforced until the first pass has ended, so that pass does not sleep.
     if *worked >= WORK_SLICE && usage.estimate(keyspace).is_some() {
         pause((std::mem::take(worked) * SLEEP_FACTOR).min(INTERVAL)).await;
+    }
+    Ok(())
+}
+
+/// Adds the records of one page of a scan. Only the value of a paged collection's header names the collection, so the
+/// values of that size are read.
+async fn add_page(
+    base: &NodeHandles,
+    partition: PartitionId,
+    items: &[(Bytes, Bytes)],
+    count: &mut Count,
+) -> Result<(), ServeError> {
+    let bucket = base.locator.bucket_containing(partition).map_err(|error| storage_error(&error))?;
+    let mut unread = Vec::new();
+    for (key, header) in items {
+        count.add(key, header);
+        if !record::lifetime(header).is_some_and(collections::may_be_header) {
+            continue;
+        }
+        if !record::is_header_only(header) {
+            count.add_reference(key, header);
+        } else if record::decode_header(header).is_ok_and(|state| state.change_number() > 0) {
+            unread.push(StorageKey { bucket, key: key.clone() });
+        }
+    }
+    if !unread.is_empty() {
+        let records = base.replica.fetch(unread.clone()).await?;
+        for (storage_key, record) in unread.iter().zip(records) {
+            count.add_reference(&storage_key.key, &record.unwrap_or_default());
+        }
     }
     Ok(())
 }

@@ -4,31 +4,35 @@
 //! tombstone hides every older value.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::future::join_all;
-use tokio::time::{Instant, timeout_at};
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::common::coverage::{self, Branch};
-use crate::common::env::{pause, track, wait_idle};
+use crate::common::env::{track, wait_idle};
 use crate::membership::members::peer::Access;
 use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::Keyspace;
-use crate::model::types::{EvictionPolicy, Namespace, NamespaceUsage, NodeId, PartitionId, Quota, TraceId};
+use crate::model::record;
+use crate::model::types::{Namespace, NamespaceUsage, NodeId, PartitionId, Quota, TraceId};
 use crate::model::version::request_ids;
-use crate::model::{collection, record};
 use crate::placement::quorum::Quorum;
 use crate::placement::view::ClusterView;
-use crate::replication::coordinate::atomic::AtomicNamespaces;
-use crate::replication::coordinate::delete_unchanged;
+use crate::replication::coordinate::atomic::{AtomicNamespaces, Eviction};
 use crate::replication::coordinate::scope::{RequestScope, StageTimings};
+use crate::replication::coordinate::{Coordinator, delete_unchanged};
 use crate::replication::limits;
 use crate::replication::quota::candidates::{Candidate, Source, Sweep};
 use crate::replication::quota::{revision, tracked};
 use crate::replication::replica::storage_error;
-use crate::replication::replica::usage::Tracked;
-use crate::storage::Shortage;
+use crate::replication::replica::usage::{Throttle, Tracked};
+use crate::storage::{Shortage, StorageKey};
 use crate::wire::blob::Blob;
 use crate::wire::error::ServeError;
 use crate::wire::rpc::KeyContext;
@@ -39,15 +43,20 @@ const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// store. It is also the pause after a pass that could not evict.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two measurements of a store that has no shortage.
-const SHORTAGE_INTERVAL: Duration = Duration::from_millis(100);
+const SHORTAGE_INTERVAL: Duration = Duration::from_millis(50);
 /// The timeout of one eviction.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time for which evictions must keep failing before a cache rejects writes. It outlasts a failover.
 const STUCK_AFTER: Duration = Duration::from_secs(5);
-/// The number of keys by which a cache may exceed its quota without slowing down its writes, if that is more than a tenth.
-const BACKLOG_MIN: u64 = 256;
+/// The number of caches that evict at the same time.
+const CONCURRENT_PASSES: usize = 8;
+/// A batch takes no further key once its values have this size. The sequencer of an atomic namespace reads them.
+const BATCH_BYTES: u64 = 16 * 1024 * 1024;
 /// The approximate index memory that an eviction frees before the tombstone is collected.
 const INDEX_BYTES_PER_KEY: u64 = 64;
+/// A memory shortage leaves the caches as many records as would free this percentage of the memory limit. Other data has
+/// caused that shortage, and emptying the caches would not end it.
+const KEPT_INDEX_PERCENT: u64 = 1;
 
 /// The state of evicting from one cache.
 #[derive(Default)]
@@ -59,12 +68,24 @@ struct Evictor {
     resume_at: Option<Instant>,
 }
 
-/// Runs the eviction loop. Without a shortage, it examines only the caches that exceed their quotas.
+/// A pass that has ended.
+struct Finished {
+    keyspace: Keyspace,
+    evictor: Evictor,
+    evicted: usize,
+}
+
+/// Runs the eviction loop. Without a shortage, it examines only the caches that exceed their quotas. The passes through
+/// different caches run concurrently, so a cache whose evictions are slow does not delay the others.
 pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
     let coordinator = atomic.coordinator();
     let usage = coordinator.replica.usage();
     let mut view = coordinator.view();
     let mut caches = owned_caches(coordinator.id, &view);
+    let permits = Semaphore::new(CONCURRENT_PASSES);
+    let mut passes = FuturesUnordered::new();
+    let mut running: BTreeSet<Keyspace> = BTreeSet::new();
+    let mut ended: Vec<Finished> = Vec::new();
     let mut evictors: BTreeMap<Keyspace, Evictor> = BTreeMap::new();
     let mut shortage = Shortage::default();
     let mut measured = Instant::now();
@@ -79,7 +100,7 @@ pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
             evictors.retain(|keyspace, _| caches.contains_key(keyspace));
             due = caches.keys().cloned().collect();
         }
-        if caches.is_empty() {
+        if caches.is_empty() && running.is_empty() {
             wait_idle(coordinator.views.wait_until(|latest| revision(latest) != revision(&view))).await;
             continue;
         }
@@ -90,42 +111,81 @@ pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
             retry_at = Instant::now() + INTERVAL;
         }
         if shortage != Shortage::default() || measured.elapsed() >= SHORTAGE_INTERVAL {
-            let result = coordinator.replica.shortage().await;
+            // The passes must keep running, because one of them may be reconnecting to the store.
+            let mut measurement = pin!(coordinator.replica.shortage());
+            let result = loop {
+                tokio::select! {
+                    biased;
+                    result = &mut measurement => break result,
+                    Some(finished) = passes.next() => ended.push(finished),
+                }
+            };
             track("measure the free space of the store", "", &result);
             shortage = result.unwrap_or_default();
             measured = Instant::now();
         }
-        let mut shares: BTreeMap<&Keyspace, NamespaceUsage> = BTreeMap::new();
-        if shortage != Shortage::default() {
-            let local: Vec<NamespaceUsage> = caches.keys().map(|keyspace| usage.local(keyspace)).collect();
-            shares.extend(caches.keys().zip(divide(shortage, &local)));
-            shares.retain(|_, share| *share != NamespaceUsage::default());
-            due.extend(shares.keys().copied().cloned());
+        let shares = shares(coordinator, &caches, shortage);
+        let is_available = |keyspace: &&Keyspace| !running.contains(*keyspace) && !deferred.contains(*keyspace);
+        due.extend(shares.keys().filter(is_available).cloned());
+
+        let ready: Vec<Keyspace> = due.extract_if(.., |keyspace| !running.contains(keyspace)).collect();
+        for keyspace in ready {
+            let Some(cache) = caches.get(&keyspace) else { continue };
+            let share = shares.get(&keyspace).copied().unwrap_or_default();
+            let evictor = evictors.remove(&keyspace).unwrap_or_default();
+            passes.push(evictor.run_pass(&atomic, &permits, view.clone(), cache.clone(), share));
+            deferred.remove(&keyspace);
+            running.insert(keyspace);
         }
 
-        let mut evicted = 0;
-        for keyspace in std::mem::take(&mut due) {
-            let Some(cache) = caches.get(&keyspace) else { continue };
-            let share = shares.get(&keyspace).copied();
-            let evictor = evictors.entry(keyspace.clone()).or_default();
-            let count = evictor.pass(&atomic, &view, cache, share.unwrap_or_default()).await;
-            evicted += count;
-            if count > 0 {
-                due.insert(keyspace);
-            } else if share.is_some() || usage.is_pressed(&keyspace) {
-                deferred.insert(keyspace);
-            } else {
-                evictor.failing_since = None;
+        let written = async {
+            drop(timeout_at(retry_at, usage.cache_written.notified()).await);
+            sleep(BATCH_DELAY).await;
+        };
+        if running.is_empty() {
+            wait_idle(written).await;
+        } else if ended.is_empty() {
+            tokio::select! {
+                biased;
+                Some(finished) = passes.next() => ended.push(finished),
+                () = written => {}
             }
         }
 
-        if evicted == 0 {
-            drop(wait_idle(timeout_at(retry_at, usage.cache_written.notified())).await);
+        // During a shortage, a write to any cache concerns all of them.
+        if ended.is_empty() && !shares.is_empty() {
+            due.append(&mut deferred);
         }
-        if evicted < limits::EVICTION_BATCH_MAX / 8 {
-            pause(BATCH_DELAY).await;
+        for Finished { keyspace, mut evictor, evicted } in ended.drain(..) {
+            if evicted > 0 {
+                due.insert(keyspace.clone());
+            } else if shares.contains_key(&keyspace) || usage.is_pressed(&keyspace) {
+                deferred.insert(keyspace.clone());
+            } else {
+                evictor.failing_since = None;
+            }
+            running.remove(&keyspace);
+            evictors.insert(keyspace, evictor);
         }
     }
+}
+
+/// Returns the amount that each cache must free because of a shortage, unless that is nothing.
+fn shares(
+    coordinator: &Coordinator,
+    caches: &BTreeMap<Keyspace, Tracked>,
+    shortage: Shortage,
+) -> BTreeMap<Keyspace, NamespaceUsage> {
+    if shortage == Shortage::default() {
+        return BTreeMap::new();
+    }
+    let usage = coordinator.replica.usage();
+    let local: Vec<NamespaceUsage> = caches.keys().map(|keyspace| usage.local(keyspace)).collect();
+    let records = caches.keys().map(|keyspace| usage.local_records(keyspace)).sum();
+    let memory_limit =
+        coordinator.replica.memory_report().and_then(|report| report.usage).map_or(0, |usage| usage.limit);
+    let shares = caches.keys().cloned().zip(divide(shortage, &local, records, memory_limit));
+    shares.filter(|(_, share)| *share != NamespaceUsage::default()).collect()
 }
 
 /// Returns the caches of which a node owns a part.
@@ -135,13 +195,14 @@ fn owned_caches(node: NodeId, view: &ClusterView) -> BTreeMap<Keyspace, Tracked>
 }
 
 /// Divides a shortage among the caches, in proportion to their local sizes. Each cache frees only half of its share at a
-/// time, because the other owners are likely to be evicting too.
-fn divide(shortage: Shortage, local: &[NamespaceUsage]) -> Vec<NamespaceUsage> {
-    let (keys, bytes) = local.iter().fold((0, 0), |(keys, bytes), usage| (keys + usage.keys, bytes + usage.bytes));
-    let share = |amount: u64, part: u64, whole: u64| scale(amount.min(whole), part, whole).div_ceil(2);
+/// time, because the other owners are likely to be evicting too. `records` is the number of all their keys and pages.
+fn divide(shortage: Shortage, local: &[NamespaceUsage], records: u64, memory_limit: u64) -> Vec<NamespaceUsage> {
+    let kept_records = scale(memory_limit, KEPT_INDEX_PERCENT, 100) / INDEX_BYTES_PER_KEY;
+    let freed_records = shortage.index_bytes.div_ceil(INDEX_BYTES_PER_KEY).min(records.saturating_sub(kept_records));
+    let bytes: u64 = local.iter().map(|usage| usage.bytes).sum();
     let to_free = |usage: &NamespaceUsage| NamespaceUsage {
-        keys: share(shortage.index_bytes.div_ceil(INDEX_BYTES_PER_KEY), usage.keys, keys),
-        bytes: share(shortage.record_bytes, usage.bytes, bytes),
+        keys: scale(freed_records, usage.keys, records).div_ceil(2),
+        bytes: scale(shortage.record_bytes.min(bytes), usage.bytes, bytes).div_ceil(2),
     };
     local.iter().map(to_free).collect()
 }
@@ -172,6 +233,30 @@ fn excess(
 }
 
 impl Evictor {
+    /// Runs one [pass](Self::pass) as soon as a permit is free.
+    async fn run_pass(
+        mut self,
+        atomic: &Arc<AtomicNamespaces>,
+        permits: &Semaphore,
+        view: Arc<ClusterView>,
+        cache: Tracked,
+        shortage: NamespaceUsage,
+    ) -> Finished {
+        let usage = atomic.coordinator().replica.usage();
+        let permit = permits.acquire().await;
+        let evicted = self.pass(atomic, &view, &cache, shortage).await;
+        drop(permit);
+
+        // Writes wait only while evictions make progress.
+        if evicted == 0 {
+            usage.set_throttle(&cache.keyspace, Throttle::Never);
+        }
+        if evicted < limits::EVICTION_BATCH_MAX / 8 && !usage.is_behind(&cache.keyspace.key(b"")) {
+            sleep(BATCH_DELAY).await;
+        }
+        Finished { keyspace: cache.keyspace, evictor: self, evicted }
+    }
+
     /// Evicts one batch from a cache if it exceeds its quota, or must free `shortage`. Returns the number of keys.
     async fn pass(
         &mut self,
@@ -187,7 +272,6 @@ impl Evictor {
         let register =
             atomic_namespace(view, keyspace).map(|namespace| view.place(&namespace, &InternalKey::Register.key(&[])).1);
         if !coordinator.replica.is_caught_up() || self.resume_at.is_some_and(|at| Instant::now() < at) {
-            usage.set_behind(keyspace, false);
             return 0;
         }
 
@@ -201,32 +285,26 @@ impl Evictor {
             ring.preference_list(register.unwrap_or(*partition)).iter().find(is_up) == Some(&coordinator.id)
         };
         let led: Vec<PartitionId> = cache.owned.iter().copied().filter(leads).collect();
-        let over_quota =
-            excess(cache.quota, total, usage.sum(keyspace, &led), led.len() as u64, cache.partitions.count().into());
+        let led_usage = if led.len() == cache.owned.len() { usage.local(keyspace) } else { usage.sum(keyspace, &led) };
+        let over_quota = excess(cache.quota, total, led_usage, led.len() as u64, cache.partitions.count().into());
         let none = NamespaceUsage::default();
         let (wanted, partitions) = if shortage == none { (over_quota, &led) } else { (shortage, &cache.owned) };
         if wanted == none {
             self.failing_since = None;
             usage.set_stuck(keyspace, false);
-            usage.set_behind(keyspace, false);
             return 0;
         }
 
-        if register.is_some() && atomic.has_unfreed_pages(keyspace).await == Ok(true) {
+        // The sequencer rejects all other transactions during a restore.
+        if register.is_some() && coordinator.register_header(keyspace).await.is_ok_and(|it| it.restore().is_some()) {
             return 0;
         }
 
-        // In an atomic namespace, a small record may be the header of a large collection.
-        let must_free_space = shortage.keys == 0 && shortage.bytes > 0 && register.is_none();
+        let must_free_space = shortage.keys == 0 && shortage.bytes > 0;
         let source = Source { keyspace, policy: cache.quota.eviction, ring, partitions, must_free_space };
         let average_bytes = total.bytes.checked_div(total.keys).unwrap_or(0).max(1);
-        let backlog = wanted.keys.max(wanted.bytes / average_bytes);
-        let backlog_max = if shortage == none {
-            BACKLOG_MIN.max(total.keys / 10 / view.members().len().max(1) as u64)
-        } else {
-            total.keys / 200
-        };
-        usage.set_behind(keyspace, backlog > backlog_max);
+        let is_short = shortage.keys.max(shortage.bytes / average_bytes) > total.keys / 200;
+        usage.set_throttle(keyspace, if is_short { Throttle::Always } else { Throttle::FarAboveQuota });
         let began = Instant::now();
         let result = self.evict(atomic, source, wanted, average_bytes).await;
         track("evict keys", keyspace.namespace(), &result);
@@ -241,7 +319,7 @@ impl Evictor {
         };
         self.resume_at = delay.map(|delay| Instant::now() + delay);
         if delay.is_some() {
-            usage.set_behind(keyspace, false);
+            usage.set_throttle(keyspace, Throttle::Never);
         }
         result.unwrap_or(0)
     }
@@ -260,33 +338,31 @@ impl Evictor {
         let refilled = self.sweep.refill(coordinator, source, count.min(limits::EVICTION_BATCH_MAX)).await;
         refilled.map_err(|error| storage_error(&error))?;
 
-        let (namespace, mut evictions) = (atomic_namespace(&coordinator.view(), source.keyspace), Vec::new());
+        let mut candidates = Vec::new();
+        let mut bytes = 0;
         while wanted != NamespaceUsage::default()
-            && evictions.len() < limits::EVICTION_BATCH_MAX
+            && candidates.len() < limits::EVICTION_BATCH_MAX
+            && bytes < BATCH_BYTES
             && let Some(candidate) = self.sweep.pop()
         {
             wanted = NamespaceUsage {
                 keys: wanted.keys.saturating_sub(1),
                 bytes: wanted.bytes.saturating_sub(candidate.bytes),
             };
-            // The size of a paged collection shows only once its pages are freed.
-            if let Some((_, key)) = namespace.as_ref().and_then(|_| record::split_namespaced_key(&candidate.key))
-                && let Ok(Some(value)) = coordinator.local_value(source.keyspace, &key).await
-                && collection::Header::decode(&value).is_some()
-            {
-                wanted.bytes = 0;
-            }
-            evictions.push(evict_key(atomic, source.policy, candidate));
+            bytes += candidate.bytes;
+            candidates.push(candidate);
         }
-        let results = join_all(evictions).await;
-        if let Some(namespace) = namespace.as_ref().filter(|_| !results.is_empty()) {
-            atomic.flush(namespace, Instant::now() + EVICTION_TIMEOUT).await?;
-        }
+        let results = delete(atomic, source, candidates).await?;
+        let evicted = results.iter().filter(|result| result.is_ok()).count();
+        coverage::reached_if(evicted > 0, Branch::KeyEvicted);
+        coordinator.meters.evicted_keys.count(evicted);
+
         // This node's own copies of the deletes may still be queued, and the next pass must see them.
         coordinator.replica.barrier().await?;
+        let has_failed = |result: &Result<(), ServeError>| !matches!(result, Ok(()) | Err(ServeError::Condition(_)));
         match results.first() {
-            Some(Err(error)) if results.iter().all(Result::is_err) => Err(error.clone()),
-            _ => Ok(results.iter().filter(|result| **result == Ok(true)).count()),
+            Some(Err(error)) if results.iter().all(has_failed) => Err(error.clone()),
+            _ => Ok(evicted),
         }
     }
 }
@@ -296,55 +372,66 @@ fn atomic_namespace(view: &ClusterView, keyspace: &Keyspace) -> Option<Namespace
     Namespace::new(keyspace.namespace()).ok().filter(|namespace| view.is_atomic(namespace))
 }
 
-/// Deletes a key unless it has changed since it was sampled. Returns whether the key was deleted.
-async fn evict_key(
+/// Deletes each candidate unless it has changed since it was sampled. Returns the results of the attempts.
+async fn delete(
     atomic: &Arc<AtomicNamespaces>,
-    policy: EvictionPolicy,
-    Candidate { partition, key, header, .. }: Candidate,
-) -> Result<bool, ServeError> {
+    source: Source<'_>,
+    candidates: Vec<Candidate>,
+) -> Result<Vec<Result<(), ServeError>>, ServeError> {
     let coordinator = atomic.coordinator();
-    let locator = &coordinator.locator;
-    let located = record::position(locator.hash(), &key).zip(locator.storage_key_in(partition, key));
-    let Some(((position, storage_key), state)) = located.zip(record::decode_header(&header).ok()) else {
-        return Err(ServeError::Unavailable("the record is unreadable".to_owned()));
-    };
-    let mut request_ids = state.requests_seen();
-    request_ids::trim(&mut request_ids);
-    let context = KeyContext { position, context: state.context().clone(), request_ids };
-
+    let view = coordinator.view();
     // Check the policy again, so that no key is evicted under a policy that has been replaced.
-    let (view, arrived) = (coordinator.view(), Instant::now());
-    let has_policy = |(namespace, _)| {
-        view.catalog().quota(&namespace).eviction == policy && locator.tree_of(&view, &storage_key).is_some()
-    };
-    if !record::split_namespaced_key(&storage_key.key).is_some_and(has_policy) {
-        return Ok(false);
+    let namespace = Namespace::new(source.keyspace.namespace()).ok().filter(|namespace| {
+        view.catalog().quota(namespace).eviction == source.policy && view.keyspace(namespace) == Some(source.keyspace)
+    });
+    let Some(namespace) = namespace else { return Ok(Vec::new()) };
+
+    let is_atomic = atomic.serves(&view, &namespace);
+    let mut results = Vec::new();
+    let mut evictions = Vec::new();
+    let mut deletes = Vec::new();
+    for Candidate { partition, key, header, collection, .. } in candidates {
+        let locator = &coordinator.locator;
+        let located = record::position(locator.hash(), &key).zip(locator.storage_key_in(partition, key));
+        let Some(((position, storage_key), state)) = located.zip(record::decode_header(&header).ok()) else {
+            results.push(Err(ServeError::Unavailable("the record is unreadable".to_owned())));
+            continue;
+        };
+        let mut request_ids = state.requests_seen();
+        request_ids::trim(&mut request_ids);
+        let context = KeyContext { position, context: state.context().clone(), request_ids };
+        if !is_atomic {
+            deletes.push(delete_ordinary(coordinator, view.version(), storage_key, context));
+        } else if let Some((_, key)) = record::split_namespaced_key(&storage_key.key) {
+            evictions.push(Eviction { key: Blob(key), context, collection });
+        }
     }
-    let (stages, work) = (StageTimings::default(), coordinator.in_flight.begin());
+    results.extend(join_all(deletes).await);
+    if !evictions.is_empty() {
+        results.extend(atomic.evict(&namespace, evictions, EVICTION_TIMEOUT).await?);
+    }
+    Ok(results)
+}
+
+async fn delete_ordinary(
+    coordinator: &Coordinator,
+    layout: u64,
+    storage_key: StorageKey,
+    context: KeyContext,
+) -> Result<(), ServeError> {
+    let arrived = Instant::now();
+    let stages = StageTimings::default();
+    let work = coordinator.in_flight.begin();
     let scope = RequestScope {
         trace: TraceId::NONE,
         arrived,
         sent: None,
         deadline: arrived + EVICTION_TIMEOUT,
-        layout: view.version(),
+        layout,
         stages: &stages,
         work: &work,
     };
-    let deleted = match record::split_namespaced_key(&storage_key.key) {
-        Some((namespace, key)) if atomic.serves(&view, &namespace) => {
-            atomic.delete_unchanged(&namespace, Blob(key), context, scope.deadline).await
-        }
-        _ => delete_unchanged(coordinator, &storage_key, Quorum::any(1), context, scope).await.map(drop),
-    };
-    match deleted {
-        Ok(()) => {
-            coverage::reached(Branch::KeyEvicted);
-            coordinator.meters.evicted_keys.increment();
-            Ok(true)
-        }
-        Err(ServeError::Condition(_)) => Ok(false),
-        Err(error) => Err(error),
-    }
+    delete_unchanged(coordinator, &storage_key, Quorum::any(1), context, scope).await.map(drop)
 }
 
 #[cfg(test)]
@@ -365,7 +452,17 @@ mod tests {
     #[test]
     fn shortage_is_divided_by_size() {
         let shortage = Shortage { index_bytes: 80 * INDEX_BYTES_PER_KEY, record_bytes: 0 };
-        assert_eq!(divide(shortage, &[keys(300), keys(100), keys(0)]), [keys(30), keys(10), keys(0)]);
-        assert_eq!(divide(shortage, &[keys(0)]), [keys(0)]);
+        assert_eq!(divide(shortage, &[keys(300), keys(100), keys(0)], 400, 0), [keys(30), keys(10), keys(0)]);
+        assert_eq!(divide(shortage, &[keys(0)], 0, 0), [keys(0)]);
+    }
+
+    #[test]
+    fn shortage_spares_caches_that_hold_almost_no_memory() {
+        let shortage = Shortage { index_bytes: u64::MAX, record_bytes: 0 };
+        let memory_limit = 100_000 * INDEX_BYTES_PER_KEY;
+        assert_eq!(divide(shortage, &[keys(1_000)], 1_000, memory_limit), [keys(0)]);
+        assert_eq!(divide(shortage, &[keys(1_200)], 1_200, memory_limit), [keys(100)]);
+        // Most of these records are pages.
+        assert_eq!(divide(shortage, &[keys(20)], 2_000, memory_limit), [keys(5)]);
     }
 }

@@ -19,6 +19,7 @@ use crate::model::version::{Actor, Ballot, Clock, Dot, NewVersion, PutOutcome, R
 use crate::placement::catalog::Catalog;
 use crate::replication::limits;
 use crate::replication::replica::acceptor::Acceptor;
+use crate::replication::replica::counts::{Presence, PresenceChange};
 use crate::replication::replica::dedup::SharedDedupTable;
 use crate::replication::replica::dedup_store::{self, Fingerprint};
 use crate::replication::replica::errors::{check_keyspace, storage_error};
@@ -97,7 +98,7 @@ pub(crate) enum OpOutcome {
     Voted(Vec<Result<Vote, ServeError>>),
 }
 
-/// A change to one record, as the hash trees need it.
+/// A change to one record, as the hash trees and the counts need it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PlannedChange {
     pub(crate) storage_key: StorageKey,
@@ -106,6 +107,17 @@ pub(crate) struct PlannedChange {
     pub(crate) after: Option<u64>,
     /// The lifetime of the new record, unless the batch removes the record.
     pub(crate) lifetime: Option<Lifetime>,
+    presence_before: Presence,
+    presence_after: Presence,
+}
+
+impl PlannedChange {
+    /// Returns the effect on the counts of keys, if there may be one.
+    pub(super) fn presence_change(&self) -> Option<PresenceChange> {
+        let before = (self.before != PreviousRecord::Unreadable).then_some(self.presence_before);
+        let after = self.presence_after;
+        (before != Some(after)).then(|| PresenceChange { key: self.storage_key.key.clone(), before, after })
+    }
 }
 
 /// A planned batch that has not been stored yet.
@@ -161,6 +173,7 @@ struct BatchEntry {
     is_accepted: bool,
     /// The stored state before the batch.
     before: PreviousRecord,
+    presence_before: Presence,
 }
 
 impl BatchEntry {
@@ -210,8 +223,13 @@ impl BatchEntry {
             Some(Some(digest)) if state.is_some() || format_error.is_some() => PreviousRecord::Digest(digest),
             Some(_) => PreviousRecord::Unreadable,
         };
-        Self { record: stored.bytes, state, format_error, before, ..Self::default() }
+        let presence_before = presence(stored.bytes.as_ref(), state.as_ref());
+        Self { record: stored.bytes, state, format_error, before, presence_before, ..Self::default() }
     }
+}
+
+fn presence(record: Option<&Bytes>, state: Option<&Siblings>) -> Presence {
+    record.zip(state).map(|(record, state)| Presence::of(record, state)).unwrap_or_default()
 }
 
 /// Plans a batch. `stored` holds the current value of each of `storage_keys`, which are sorted and distinct.
@@ -262,11 +280,16 @@ pub(crate) fn plan(
             Some(record) => Mutation::Put { slot: storage_key.clone(), value: record.clone() },
             None => Mutation::Delete { slot: storage_key.clone() },
         });
-        headers.push(after.zip(entry.state.as_ref()).map_or(0, |(record, state)| record::header_bytes(record, state)));
+        headers.push(after.zip(entry.state.as_ref()).map_or(0, |(record, state)| record::indexed_bytes(record, state)));
         if storage_key.bucket != Bucket::SYSTEM {
-            let lifetime = after.and_then(|record| record::lifetime(record));
-            let after = after.and_then(|record| record::digest(record));
-            changed.push(PlannedChange { storage_key: storage_key.clone(), before: entry.before, after, lifetime });
+            changed.push(PlannedChange {
+                storage_key: storage_key.clone(),
+                before: entry.before,
+                after: after.and_then(|record| record::digest(record)),
+                lifetime: after.and_then(|record| record::lifetime(record)),
+                presence_before: entry.presence_before,
+                presence_after: presence(after, entry.state.as_ref()),
+            });
         }
     }
 

@@ -44,6 +44,8 @@ pub(super) struct Commit {
     pub(super) system: SystemChanges,
     /// Whether the batch must be on disk before it is acknowledged.
     pub(super) synced: bool,
+    /// Whether a full store may use its [reserve](super::reserve) for the batch.
+    pub(super) uses_reserve: bool,
     /// The new versions, each with its coordinator's reply. They are sent as soon as the batch is in the log, so that
     /// the other owners sync their copies at the same time as this node.
     pub(super) new_versions: Vec<(MintReply, Minted)>,
@@ -54,6 +56,7 @@ impl Commit {
     fn has_space_for(&self, next: &Self) -> bool {
         let bytes = |mutation: &Mutation| if let Mutation::Put { value, .. } = mutation { value.len() } else { 0 };
         self.epoch == next.epoch
+            && self.uses_reserve == next.uses_reserve
             && self.mutations.len() + next.mutations.len() <= MUTATIONS_MAX
             && self.mutations.iter().map(bytes).sum::<usize>() < BATCH_BYTES
     }
@@ -135,7 +138,7 @@ impl Committer {
 
     /// Stores a group together with its changes to the shared state.
     async fn store(&self, state: &mut CommitState, group: Commit) -> Result<(), StoreError> {
-        let Commit { epoch, mut mutations, headers, system, synced, new_versions } = group;
+        let Commit { epoch, mut mutations, headers, system, synced, uses_reserve, new_versions } = group;
         if !self.dedup.lock().is_current(epoch) {
             // The epoch has changed, or an earlier group has failed with an unknown outcome. In both cases the write
             // loops must reload the table and plan their batches again.
@@ -170,8 +173,13 @@ impl Committer {
 
             let began = Instant::now();
             // Every record in a batch was either encoded locally or verified on arrival.
-            let write = self.engine.write_checked(epoch, mutations, headers, synced, before_sync);
-            let (written, ()) = join(write, send_new_versions).await;
+            let written = if uses_reserve {
+                Box::pin(self.engine.write_removal(epoch, mutations, headers)).await
+            } else {
+                join(self.engine.write_checked(epoch, mutations, headers, synced, before_sync), send_new_versions)
+                    .await
+                    .0
+            };
             self.meters.record_storage_call(StorageCall::Write, began.elapsed(), &written);
 
             // A group that fails to sync may stay in the store, including its deduplication entries.

@@ -1,9 +1,14 @@
 //! Maps storage errors to the errors that callers receive.
 
+use std::time::Duration;
+
 use crate::model::record;
 use crate::placement::catalog::Catalog;
 use crate::storage::StoreError;
 use crate::wire::error::ServeError;
+
+/// After this timeout, the node assumes that a batch with an unknown outcome can no longer take effect.
+pub(super) const UNKNOWN_OUTCOME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the error for a request that arrives during shutdown.
 pub(super) fn shutting_down() -> ServeError {

@@ -6,6 +6,7 @@ use tokio::time::Instant;
 
 use crate::model::record;
 use crate::model::types::PartitionId;
+use crate::model::version::Siblings;
 use crate::replication::replica::acceptor::Ticket;
 use crate::replication::replica::{Replica, check_keyspace, storage_error};
 use crate::storage::{StorageKey, StoredValue};
@@ -20,6 +21,21 @@ pub(crate) struct FetchOptions {
     pub(crate) digest_only: bool,
     /// Whether the replica must confirm its record.
     pub(crate) confirmed: bool,
+    /// Whether the reader has no use for the values. The replica then neither reads nor verifies large values, and
+    /// returns [only the first part](record::without_large_values) of their record.
+    pub(crate) header_only: bool,
+}
+
+impl FetchOptions {
+    /// Checks whether the replica must verify the record, because the reader may receive too little of it to do so.
+    fn needs_verification(self) -> bool {
+        self.digest_only || self.header_only
+    }
+
+    /// Checks whether a read of headers needs nothing besides this header. It also returns small values.
+    fn is_satisfied_by(self, header: &StoredValue) -> bool {
+        self.digest_only || header.value.as_deref().and_then(record::without_large_values).is_some()
+    }
 }
 
 /// One replica's response to a read.
@@ -36,8 +52,8 @@ impl From<Fetched> for FetchedRecord {
 }
 
 impl Replica {
-    /// Reads one record for this node's coordinator, if the node serves reads. A full record is verified later, when it
-    /// is decoded.
+    /// Reads one record for this node's coordinator, if the node serves reads. A record that is read for its values is
+    /// verified later, when it is decoded.
     pub(crate) async fn fetch_one(
         &self,
         key: StorageKey,
@@ -46,7 +62,7 @@ impl Replica {
     ) -> Result<FetchedRecord, ServeError> {
         let epoch = self.wait_until_readable(deadline).await?;
         let ticket = self.acceptor.ticket(&key);
-        let stored = self.fetch_stored(vec![key.clone()], Some(deadline)).await?.pop().unwrap_or_default();
+        let stored = self.fetch_needed(std::slice::from_ref(&key), options, deadline).await?.pop().unwrap_or_default();
         let fetched = self.to_fetched(&key, stored, ticket, options)?;
         self.check_still_readable(epoch).map(|()| fetched)
     }
@@ -55,14 +71,31 @@ impl Replica {
     pub(crate) fn fetch_cached(&self, key: &StorageKey, options: FetchOptions) -> Option<FetchedRecord> {
         let epoch = self.check_readable().ok()?;
         let ticket = self.acceptor.ticket(key);
-        let stored = self
-            .engine
-            .get_cached(std::slice::from_ref(key))?
-            .pop()
-            .filter(|stored| stored.is_checked || !options.digest_only)?;
+        let header = if options.header_only { self.engine.get_header(key) } else { None };
+        let stored = match header.filter(|header| options.is_satisfied_by(header)) {
+            Some(header) => header,
+            None => self.engine.get_cached(std::slice::from_ref(key))?.pop()?,
+        };
+        if options.needs_verification() && !stored.is_checked && stored.value.is_some() {
+            return None;
+        }
         let _span = tracing::debug_span!("storage_read", keys = 1);
         let fetched = self.to_fetched(key, stored, ticket, options).ok()?;
         self.check_still_readable(epoch).ok().map(|()| fetched)
+    }
+
+    /// Returns the probable state of a key at once, or `None` if the read would fail or wait. With `may_block`, the thread
+    /// waits for a local disk. The state may be outdated, and counts towards no quorum.
+    pub(crate) fn peek(&self, key: &StorageKey, may_block: bool) -> Option<Siblings> {
+        let stored = match self.engine.get_cached_for_update(key, false) {
+            None if may_block => self.engine.get_blocking(key)?,
+            cached => cached?,
+        };
+        match &stored.value {
+            None => Some(Siblings::new()),
+            Some(record) if stored.is_checked => record::decode_checked(record).ok(),
+            Some(record) => record::decode(self.locator.hash(), &key.key, record).ok(),
+        }
     }
 
     /// Reads and verifies records for another node. Returns one outcome per key.
@@ -73,23 +106,54 @@ impl Replica {
         deadline: Instant,
     ) -> Vec<Result<Fetched, ServeError>> {
         let tickets: SmallVec<[Ticket; 1]> = keys.iter().map(|key| self.acceptor.ticket(key)).collect();
-        let records = match self.fetch_stored(keys.clone(), Some(deadline)).await {
-            Ok(records) => records,
-            Err(error) => return keys.iter().map(|_| Err(error.clone())).collect(),
-        };
+        let mut outcomes = Vec::with_capacity(keys.len());
+        loop {
+            let done = outcomes.len();
+            let records = match self.fetch_needed(&keys[done..], options, deadline).await {
+                Ok(records) => records,
+                Err(error) => {
+                    outcomes.resize_with(keys.len(), || Err(error.clone()));
+                    return outcomes;
+                }
+            };
 
-        // Read the catalog after the records. If records were deleted because their namespace was dropped, the catalog
-        // then shows the drop.
-        let catalog = self.trees.catalog();
-        let to_fetched = |((key, mut stored), ticket): ((&StorageKey, StoredValue), Ticket)| {
-            check_keyspace(&catalog, &key.key)?;
-            if let Some(record) = stored.value.as_ref().filter(|_| !stored.is_checked) {
-                self.verify(&key.key, record)?;
-                stored.is_checked = true;
+            // Read the catalog after the records. If records were deleted because their namespace was dropped, the
+            // catalog then shows the drop.
+            let catalog = self.trees.catalog();
+            let to_fetched = |((key, mut stored), ticket): ((&StorageKey, StoredValue), &Ticket)| {
+                check_keyspace(&catalog, &key.key)?;
+                if let Some(record) = stored.value.as_ref().filter(|_| !stored.is_checked) {
+                    self.verify(&key.key, record)?;
+                    stored.is_checked = true;
+                }
+                Ok(self.to_fetched(key, stored, *ticket, options)?.fetched)
+            };
+            outcomes.extend(keys[done..].iter().zip(records).zip(&tickets[done..]).map(to_fetched));
+            if outcomes.len() == keys.len() {
+                return outcomes;
             }
-            Ok(self.to_fetched(key, stored, ticket, options)?.fetched)
-        };
-        keys.iter().zip(records).zip(tickets).map(to_fetched).collect()
+        }
+    }
+
+    /// Like [`Self::fetch_some`], but reads only the headers where those are sufficient.
+    async fn fetch_needed(
+        &self,
+        keys: &[StorageKey],
+        options: FetchOptions,
+        deadline: Instant,
+    ) -> Result<Vec<StoredValue>, ServeError> {
+        if !options.header_only {
+            return self.fetch_some(keys, deadline).await;
+        }
+        let mut headers = self.engine.get_headers(keys).await.map_err(|error| storage_error(&error))?;
+        for header in &mut headers {
+            header.take_if(|header| !options.is_satisfied_by(header));
+        }
+        let others = keys.iter().zip(&headers).filter(|(_, header)| header.is_none());
+        let others: Vec<StorageKey> = others.map(|(key, _)| key.clone()).collect();
+        let records = if others.is_empty() { Vec::new() } else { self.fetch_some(&others, deadline).await? };
+        let mut records = records.into_iter();
+        Ok(headers.into_iter().map_while(|header| header.or_else(|| records.next())).collect())
     }
 
     /// Checks whether the keys with a prefix in a partition count towards a quorum. Call this before and after the read.
@@ -114,13 +178,14 @@ impl Replica {
     fn to_fetched(
         &self,
         key: &StorageKey,
-        stored: StoredValue,
+        mut stored: StoredValue,
         ticket: Ticket,
-        FetchOptions { digest_only, confirmed }: FetchOptions,
+        options: FetchOptions,
     ) -> Result<FetchedRecord, ServeError> {
-        // Verify the record now, because the receiver of a digest cannot.
-        if let Some(record) = stored.value.as_ref().filter(|_| digest_only && !stored.is_checked) {
+        let FetchOptions { digest_only, confirmed, header_only } = options;
+        if let Some(record) = stored.value.as_ref().filter(|_| options.needs_verification() && !stored.is_checked) {
             self.verify(&key.key, record)?;
+            stored.is_checked = true;
         }
         if !confirmed && self.acceptor.was_corrupt(key, ticket) {
             self.check_outdated_is_allowed(&key.key)?;
@@ -133,6 +198,11 @@ impl Replica {
             None => Fetched::Missing,
             Some(record) => match record::digest(&record) {
                 Some(digest) if digest_only => Fetched::Digest(digest),
+                // A slice would keep the values in memory.
+                _ if header_only => {
+                    let header = record::without_large_values(&record).map(Blob::copy);
+                    Fetched::Record(header.unwrap_or(Blob(record)))
+                }
                 _ => Fetched::Record(Blob(record)),
             },
         };

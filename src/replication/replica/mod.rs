@@ -11,7 +11,9 @@
 pub(crate) mod acceptor;
 pub(crate) mod access_times;
 pub(crate) mod batch;
+pub(crate) mod collections;
 mod commit;
+pub(crate) mod counts;
 pub(crate) mod dedup;
 mod dedup_store;
 mod dropped;
@@ -32,6 +34,7 @@ pub(crate) mod pace;
 pub(crate) mod quota;
 pub(crate) mod read_gate;
 mod reads;
+mod reserve;
 mod send_times;
 pub(crate) mod shards;
 mod size_cache;
@@ -67,12 +70,14 @@ use tracing::Instrument;
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::{Env, millis};
+use crate::common::headroom::Headroom;
 use crate::model::record::{self, RecordError};
 use crate::model::types::{Bucket, Epoch, NodeId, PartitionId};
 use crate::model::version::{Ballot, Clock, Dot, RequestId, Siblings};
 use crate::replication::limits;
 use crate::replication::replica::acceptor::Acceptor;
 use crate::replication::replica::commit::Committer;
+use crate::replication::replica::counts::KeyCounts;
 use crate::replication::replica::dedup::SharedDedupTable;
 use crate::replication::replica::errors::shutting_down;
 pub(crate) use crate::replication::replica::errors::stopped_midway;
@@ -88,6 +93,7 @@ pub(crate) use crate::replication::replica::op::{
 use crate::replication::replica::op::{Op, Purge, ReplyTo};
 use crate::replication::replica::read_gate::ReadGate;
 use crate::replication::replica::reads::{QueuedRead, serve_reads};
+use crate::replication::replica::reserve::Reserve;
 use crate::replication::replica::send_times::SendTimes;
 use crate::replication::replica::shards::Shards;
 use crate::replication::replica::size_cache::SizeCache;
@@ -120,7 +126,11 @@ pub(crate) struct Replica {
     hint_budget: Arc<HintBudget>,
     last_seen_writes: Arc<LastSeenWrites>,
     usage: Arc<UsageTable>,
+    reserve: Arc<Reserve>,
+    counts: Arc<KeyCounts>,
     fence_count: Arc<AtomicU64>,
+    /// The free memory of the whole node.
+    pub(crate) headroom: Arc<Headroom>,
 }
 
 /// The settings of a [`Replica`].
@@ -150,6 +160,8 @@ impl Replica {
         let acceptor = Arc::new(Acceptor::new(env.wall_ms(), shards));
         let hint_budget = Arc::new(HintBudget::new(settings.hints_max));
         let usage = Arc::new(UsageTable::new(*locator.hash()));
+        let reserve = Arc::new(Reserve::default());
+        let counts = Arc::new(KeyCounts::new(*locator.hash(), shards.count()));
         let (writes, inboxes) = WriteQueues::new(shards);
         let (reads, read_inbox) = mpsc::channel(limits::REPLICA_QUEUE_MAX);
 
@@ -174,6 +186,8 @@ impl Replica {
                 journal: journal.clone(),
                 hint_budget: hint_budget.clone(),
                 usage: usage.clone(),
+                reserve: reserve.clone(),
+                counts: counts.clone(),
                 clock: clock.clone(),
                 send_times: SendTimes::default(),
                 floor: DotFloor::default(),
@@ -200,7 +214,10 @@ impl Replica {
             hint_budget,
             last_seen_writes: Arc::default(),
             usage,
+            reserve,
+            counts,
             fence_count: Arc::default(),
+            headroom: Arc::default(),
         }
     }
 
@@ -413,9 +430,10 @@ impl Replica {
             return Ok(records);
         }
 
-        let (reply, response) = oneshot::channel();
-        let read = QueuedRead { storage_keys, queued_at: Instant::now(), deadline, reply };
-        let result = async {
+        let result = async move {
+            let _memory = self.reserve_for_read(&storage_keys, deadline).await?;
+            let (reply, response) = oneshot::channel();
+            let read = QueuedRead { storage_keys, queued_at: Instant::now(), deadline, reply };
             self.reads.send(read).await.map_err(|_| shutting_down())?;
             response.await.map_err(|_| shutting_down())?
         };
@@ -469,19 +487,6 @@ impl Replica {
     ) -> Result<ScanPage, StoreError> {
         let size = (self.engine.header_page_max(), limits::TREE_PAGE_BYTES);
         self.scan_filtered(partition, ScanKeys::new(prefix, after), size, ScanFilter::Headers).await
-    }
-
-    /// Like [`Self::scan_headers`], but skips the internal records in the keyspace of `prefix`.
-    pub(crate) async fn scan_user_headers(
-        &self,
-        partition: PartitionId,
-        prefix: &[u8],
-        after: Option<&[u8]>,
-    ) -> Result<ScanPage, StoreError> {
-        let size = (self.engine.header_page_max(), limits::TREE_PAGE_BYTES);
-        let excluded = record::internal_range(prefix);
-        let keys = ScanKeys { prefix, after, excluded: excluded.as_ref() };
-        self.scan_filtered(partition, keys, size, ScanFilter::Headers).await
     }
 
     /// Like [`Self::scan_headers`], but records that are not live at `wall_ms` may be left out.

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use crate::common::meter::quantity;
+use crate::model::collection::Header;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{NamespaceUsage, Quota};
 use crate::replication::limits;
@@ -17,6 +18,7 @@ use crate::wire::error::ServeError;
 /// The limits that apply to a write of one key.
 #[derive(Debug, Clone)]
 pub(crate) struct QuotaCheck {
+    table: Arc<UsageTable>,
     keyspace: Keyspace,
     key_len: usize,
     quota: Quota,
@@ -27,10 +29,11 @@ pub(crate) struct QuotaCheck {
 
 impl QuotaCheck {
     /// Returns the check for a namespaced key, or `None` if every write of the key fits.
-    pub(crate) fn new(table: &UsageTable, memory: impl FnOnce() -> MemoryState, key: &[u8]) -> Option<Self> {
+    pub(crate) fn new(table: &Arc<UsageTable>, memory: impl FnOnce() -> MemoryState, key: &[u8]) -> Option<Self> {
         let QuotaState { keyspace, quota, enforced } = table.quota_state(key)?;
         let yields_memory = quota.is_cache() && memory().pressure >= MemoryPressure::High;
-        let check = Self { keyspace, key_len: usage::user_key_len(key), quota, usage: enforced, yields_memory };
+        let key_len = usage::user_key_len(key);
+        let check = Self { table: table.clone(), keyspace, key_len, quota, usage: enforced, yields_memory };
         (check.limits_growth() || check.cache_bytes().is_some()).then_some(check)
     }
 
@@ -42,6 +45,16 @@ impl QuotaCheck {
     /// Returns the quota of bytes if the namespace is a cache.
     pub(crate) fn cache_bytes(&self) -> Option<u64> {
         self.quota.max_bytes.filter(|_| self.quota.is_cache())
+    }
+
+    /// Returns the size of the stored pages of a collection.
+    pub(crate) fn page_bytes(&self, id: u64) -> u64 {
+        self.table.page_bytes(&self.keyspace, id)
+    }
+
+    /// Returns the size of the stored pages to which a value refers, which is 0 unless the value is a header.
+    pub(crate) fn referenced_bytes(&self, value: &[u8]) -> u64 {
+        Header::decode(value).map_or(0, |header| self.page_bytes(header.id))
     }
 
     /// Checks whether [`Self::admit`] could reject a value of this size.
@@ -90,8 +103,11 @@ impl QuotaCheck {
             }
             _ => return Ok(()),
         };
-        let eviction =
-            if quota.is_cache() { format!(", and {} finds no key to evict", quota.eviction) } else { String::new() };
+        let eviction = if quota.is_cache() {
+            format!(", and {} finds no key to evict or keeps failing", quota.eviction)
+        } else {
+            String::new()
+        };
         Err(ServeError::over_quota(&format!(
             "namespace {namespace} is limited to {exceeded}{eviction}; delete keys, or raise the limit with \
              `dynamomini namespace set`"
@@ -131,9 +147,9 @@ impl Replica {
         Ok(hashes.iter().map(|hash| self.usage.idle_ms(*hash, wall_ms)).collect())
     }
 
-    /// Returns the approximate size of a hint for a key in the store.
+    /// Returns the approximate amount by which a hint for a key enlarges the store. A hint for a whole bucket adds nothing.
     pub(crate) fn hint_bytes(&self, key: &[u8]) -> usize {
-        self.engine.entry_bytes(key.len())
+        if self.engine.memory_state().is_tight { 0 } else { self.engine.entry_bytes(key.len()) }
     }
 
     /// Returns the amounts that caches should free to keep the store away from its limits.
@@ -145,13 +161,15 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::types::{EvictionPolicy, Namespace};
+    use crate::model::hash::ClusterHash;
+    use crate::model::types::{ClusterName, EvictionPolicy, Namespace};
 
     fn check(max_keys: Option<u64>, max_bytes: Option<u64>) -> QuotaCheck {
         let (quota, usage) =
             (Quota { max_keys, max_bytes, ..Quota::default() }, NamespaceUsage { keys: 10, bytes: 100 });
         let keyspace = Keyspace::configured(&Namespace::default());
-        QuotaCheck { keyspace, key_len: 3, quota, usage: Some(usage), yields_memory: false }
+        let table = Arc::new(UsageTable::new(ClusterHash::new(&ClusterName::new("demo").unwrap())));
+        QuotaCheck { table, keyspace, key_len: 3, quota, usage: Some(usage), yields_memory: false }
     }
 
     #[test]

@@ -1,19 +1,77 @@
-//! The read loop, which combines concurrent reads into one storage call.
+//! The read loop, which combines concurrent reads into one storage call, and the memory of reads.
 
 use std::sync::Arc;
 
 use tokio::sync::mpsc;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tracing::Instrument;
 
 use crate::common::env::Env;
+use crate::common::headroom::ReadPermit;
+use crate::common::knobs::Knob;
 use crate::common::limits;
+use crate::replication::replica::Replica;
 use crate::replication::replica::errors::storage_error;
 use crate::replication::replica::op::ReplyTo;
 use crate::replication::replica::writes::{EPOCH_ATTEMPTS, next};
 use crate::replication::stats::{Meters, Stage, StorageCall};
 use crate::storage::{Engine, StorageKey, StoreError, StoredValue};
 use crate::wire::error::ServeError;
+
+/// A read up to this size reserves no memory. The limits on concurrent requests bound the total of such reads.
+const UNRESERVED_BYTES_MAX: usize = 32 * 1024;
+/// The size after which a read of many records takes no further record.
+const STEP_BYTES: usize = 1024 * 1024;
+
+impl Replica {
+    /// Waits until the node has memory for these records, if they are large.
+    pub(super) async fn reserve_for_read(
+        &self,
+        keys: &[StorageKey],
+        deadline: Option<Instant>,
+    ) -> Result<Option<ReadPermit>, ServeError> {
+        let bytes: usize = keys.iter().map(|key| self.engine.bytes_to_read(key)).sum();
+        if bytes <= Knob::BulkThreshold.size(UNRESERVED_BYTES_MAX) {
+            return Ok(None);
+        }
+        let deadline = deadline.unwrap_or_else(|| Instant::now() + limits::DEADLINE_MAX);
+        match Box::pin(timeout_at(deadline, self.headroom.wait_for(bytes))).await {
+            Ok(permit) => Ok(Some(permit)),
+            Err(_) => Err(ServeError::Deadline("the read timed out while the node was short of memory".to_owned())),
+        }
+    }
+
+    /// Reads the first of these records, and as many of the following ones as fit into one step. A caller that needs only
+    /// digests can then drop each step's values before it reads the next.
+    pub(super) async fn fetch_some(
+        &self,
+        keys: &[StorageKey],
+        deadline: Instant,
+    ) -> Result<Vec<StoredValue>, ServeError> {
+        // An empty read is a health check, so it must reach the store.
+        if !keys.is_empty()
+            && let Some(records) = self.engine.get_cached(keys)
+        {
+            let _span = tracing::debug_span!("storage_read", keys = keys.len());
+            return Ok(records);
+        }
+        self.fetch_stored(keys[..self.read_step_len(keys.iter())].to_vec(), Some(deadline)).await
+    }
+
+    /// Returns the number of leading records that may be read together. It is zero only if there are no keys.
+    pub(crate) fn read_step_len<'a>(&self, keys: impl Iterator<Item = &'a StorageKey>) -> usize {
+        let mut len = 0;
+        let mut bytes = 0;
+        for key in keys {
+            len += 1;
+            bytes += self.engine.bytes_to_read(key);
+            if bytes > Knob::BulkThreshold.size(STEP_BYTES) {
+                break;
+            }
+        }
+        len
+    }
+}
 
 /// A queued read.
 pub(super) struct QueuedRead {

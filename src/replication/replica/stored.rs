@@ -39,7 +39,12 @@ impl HeaderOnlyRecords {
     /// Checks whether a batch may be planned from record headers alone. If the plan turns out to need a value, the
     /// batch is planned again with the full record. Planning must therefore have no lasting side effects.
     pub(crate) fn is_allowed(ops: &[Op]) -> bool {
-        ops.iter().all(|op| matches!(op, Op::Mint(..) | Op::Apply(..) | Op::Accept(..) | Op::Purge(..) | Op::Strip(..)))
+        ops.iter().all(|op| {
+            matches!(
+                op,
+                Op::Mint(..) | Op::Apply(..) | Op::Accept(..) | Op::Purge(..) | Op::Strip(..) | Op::RaiseCeiling(..)
+            )
+        })
     }
 
     pub(crate) fn new(storage_keys: &[StorageKey], stored: &[StoredRecord]) -> Self {

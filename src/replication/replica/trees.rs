@@ -27,7 +27,7 @@ use crate::placement::catalog::Catalog;
 use crate::placement::view::{Atomicity, ClusterView};
 use crate::replication::merkle::{Forest, PendingBatch, ScannedRecord, Shape, TreeChange};
 use crate::replication::replica::batch::PlannedChange;
-use crate::replication::replica::errors::is_uncertain;
+use crate::replication::replica::errors::{UNKNOWN_OUTCOME_TIMEOUT, is_uncertain};
 use crate::replication::replica::garbage::{Garbage, NEVER};
 use crate::replication::replica::stored::PreviousRecord;
 use crate::storage::{StorageKey, StoreError};
@@ -36,8 +36,6 @@ use crate::wire::sync::TreeId;
 /// The minimum time between two rebuilds of a partition's trees after corruption is found. It gives the previous
 /// rebuild, and the repair that follows it, time to finish.
 const REBUILD_INTERVAL_MIN: Duration = Duration::from_secs(60);
-/// After this timeout, the node assumes that a batch with an unknown outcome can no longer take effect.
-const UNKNOWN_OUTCOME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The hash trees of this node.
 #[derive(Debug)]

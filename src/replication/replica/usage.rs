@@ -3,6 +3,8 @@
 //! Each owned partition is counted by a scan (see `replication::quota`), and the write loops keep the count current. A
 //! count includes the records that were live at the time of its scan, so an expired key counts until the next scan. Keys
 //! are spread evenly, so the owned partitions are a fair sample of the whole namespace.
+//!
+//! The pages of an atomic namespace are counted separately, as parts of their [`collections`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -17,9 +19,13 @@ use crate::model::keyspace::Keyspace;
 use crate::model::record::{self, Lifetime};
 use crate::model::types::{NamespaceUsage, PartitionId, Partitions, Quota};
 use crate::replication::replica::access_times::{self, AccessTimes};
+use crate::replication::replica::collections::{self, Collections, Parts, Reference};
 
 /// The longest time for which expired keys count towards a namespace that is far from its quota.
 const RECOUNT_AFTER_MS: u64 = 30_000;
+const TYPICAL_PAGE_BYTES: u64 = 1536;
+/// A cache may exceed its quota by a twentieth, or by these amounts, before its writes wait.
+const BACKLOG_MIN: NamespaceUsage = NamespaceUsage { keys: 256, bytes: 64 * 1024 };
 
 /// A keyspace whose usage is counted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,6 +43,16 @@ pub(super) struct UsageChange {
     pub(super) key: Bytes,
     pub(super) before: Option<Lifetime>,
     pub(super) after: Option<Lifetime>,
+    /// The ID of the paged collection whose header the record now holds.
+    pub(super) collection: Option<u64>,
+}
+
+/// The condition under which the writes to a cache wait for this node's evictions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Throttle {
+    Never,
+    FarAboveQuota,
+    Always,
 }
 
 /// The usage of all tracked keyspaces.
@@ -68,14 +84,14 @@ struct KeyspaceUsage {
     /// The sum of the partitions that have been counted, and their number.
     total: NamespaceUsage,
     counted: u64,
+    collections: Collections,
     /// Whether all owned partitions have been counted at some time. Until then, the sample is too small.
     is_known: bool,
     /// The partition that is being scanned. [`UsageTable::track`] resets it, because the result may no longer apply.
     counting: Option<PartitionId>,
     /// Whether a cache is unable to evict keys, and must therefore reject writes at its quota.
     is_stuck: bool,
-    /// Whether a cache is being written faster than it evicts, so that its writes must wait.
-    is_behind: bool,
+    throttle: Throttle,
     /// The wall-clock times at which no partition needs a scan. Any change of a partition empties the range.
     current_during: Range<u64>,
 }
@@ -102,6 +118,7 @@ pub(crate) struct Count {
     wall_ms: u64,
     usage: NamespaceUsage,
     next_expiry: u64,
+    parts: Parts,
 }
 
 /// The state from which a write to a keyspace is admitted or rejected.
@@ -113,20 +130,22 @@ pub(super) struct QuotaState {
     pub(super) enforced: Option<NamespaceUsage>,
 }
 
-/// Returns the amount that a record counts for, if it was live at `wall_ms`.
+/// Returns the amount that a record counts for by itself, if it was live at `wall_ms`.
 pub(crate) fn usage_of(key: &[u8], lifetime: Option<Lifetime>, wall_ms: u64) -> NamespaceUsage {
-    let Some(lifetime) = lifetime.filter(|lifetime| lifetime.is_live(wall_ms)) else {
+    if lifetime.is_none_or(|lifetime| !lifetime.is_live(wall_ms)) || record::internal_kind(key).is_some() {
         return NamespaceUsage::default();
-    };
-    let bytes = (user_key_len(key) + lifetime.value_bytes) as u64;
-    match record::internal_kind(key) {
-        None => NamespaceUsage { keys: 1, bytes },
-        Some(kind) => NamespaceUsage { keys: 0, bytes: if kind.is_user_data() { bytes } else { 0 } },
     }
+    NamespaceUsage { keys: 1, bytes: live_bytes(key, lifetime, wall_ms) }
+}
+
+/// Returns the size of a record's key and values, or 0 if the record was not live at `wall_ms`.
+fn live_bytes(key: &[u8], lifetime: Option<Lifetime>, wall_ms: u64) -> u64 {
+    let live = lifetime.filter(|lifetime| lifetime.is_live(wall_ms));
+    live.map_or(0, |live| (user_key_len(key) + live.value_bytes) as u64)
 }
 
 /// Returns the length of a namespaced key without its keyspace.
-pub(super) fn user_key_len(key: &[u8]) -> usize {
+pub(crate) fn user_key_len(key: &[u8]) -> usize {
     key.len() - record::keyspace_of(key).map_or(0, |keyspace| keyspace.len() + 1)
 }
 
@@ -145,16 +164,32 @@ impl Count {
 
     pub(crate) fn add(&mut self, key: &[u8], header: &[u8]) {
         let lifetime = record::lifetime(header).filter(|lifetime| lifetime.is_live(self.wall_ms));
-        self.usage = replaced(self.usage, NamespaceUsage::default(), usage_of(key, lifetime, self.wall_ms));
-        self.next_expiry = lifetime.map_or(self.next_expiry, |lifetime| lifetime.live_until.min(self.next_expiry));
+        let Some(lifetime) = lifetime else { return };
+        self.usage = replaced(self.usage, NamespaceUsage::default(), usage_of(key, Some(lifetime), self.wall_ms));
+        self.next_expiry = self.next_expiry.min(lifetime.live_until);
+        if let Some(id) = collections::page_owner(key) {
+            self.parts.add_page(id, live_bytes(key, Some(lifetime), self.wall_ms));
+        }
+    }
+
+    /// Adds the collection to which a complete record refers, if any.
+    pub(crate) fn add_reference(&mut self, key: &[u8], record: &[u8]) {
+        if let Some((id, lifetime)) = collections::referenced_id(record).zip(record::lifetime(record)) {
+            self.parts.add_header(key, Reference { id, live_until: lifetime.live_until });
+        }
     }
 }
 
 impl KeyspaceUsage {
+    /// Returns the usage of the counted partitions.
+    fn local(&self) -> NamespaceUsage {
+        NamespaceUsage { keys: self.total.keys, bytes: self.total.bytes + self.collections.live_bytes() }
+    }
+
     fn estimate(&self) -> Option<NamespaceUsage> {
         let scale = |amount: u64| amount.saturating_mul(self.partitions.count().into()).checked_div(self.counted);
-        Some(NamespaceUsage { keys: scale(self.total.keys)?, bytes: scale(self.total.bytes)? })
-            .filter(|_| self.is_known)
+        let local = self.local();
+        Some(NamespaceUsage { keys: scale(local.keys)?, bytes: scale(local.bytes)? }).filter(|_| self.is_known)
     }
 
     /// Returns the usage that writes are checked against. A cache has none for as long as it can evict keys.
@@ -168,12 +203,24 @@ impl KeyspaceUsage {
         is_near(usage.keys, self.quota.max_keys) || is_near(usage.bytes, self.quota.max_bytes)
     }
 
-    /// Checks whether this is a cache that exceeds its quota, or that rejects or delays writes.
+    /// Checks whether this is a cache that exceeds its quota, or that rejects writes.
     fn is_pressed(&self) -> bool {
         let usage = self.estimate().unwrap_or_default();
         let exceeds = |amount: u64, max: Option<u64>| max.is_some_and(|max| amount > max);
         let is_over_quota = exceeds(usage.keys, self.quota.max_keys) || exceeds(usage.bytes, self.quota.max_bytes);
-        self.quota.is_cache() && (is_over_quota || self.is_stuck || self.is_behind)
+        self.quota.is_cache() && (is_over_quota || self.is_stuck)
+    }
+
+    fn is_behind(&self) -> bool {
+        if self.throttle != Throttle::FarAboveQuota {
+            return self.throttle == Throttle::Always;
+        }
+        let usage = self.estimate().unwrap_or_default();
+        let is_far_above = |amount: u64, max: Option<u64>, backlog_min: u64| {
+            max.is_some_and(|max| amount.saturating_sub(max) > backlog_min.max(max / 20))
+        };
+        is_far_above(usage.keys, self.quota.max_keys, BACKLOG_MIN.keys)
+            || is_far_above(usage.bytes, self.quota.max_bytes, BACKLOG_MIN.bytes)
     }
 
     fn add_up(&mut self) {
@@ -224,12 +271,17 @@ impl UsageTable {
                 owned: owned.into_iter().map(|partition| (partition, kept(partition))).collect(),
                 total: NamespaceUsage::default(),
                 counted: 0,
+                collections: Collections::default(),
                 is_known: old.as_ref().is_some_and(|old| old.is_known),
                 counting: None,
                 is_stuck: false,
-                is_behind: false,
+                throttle: Throttle::Never,
                 current_during: 0..0,
             };
+            if let Some(old) = old {
+                usage.collections = old.collections;
+                usage.collections.retain(|partition| usage.owned.contains_key(&partition));
+            }
             usage.add_up();
             keyspaces.insert(keyspace, usage);
         }
@@ -250,9 +302,10 @@ impl UsageTable {
                 *partition = PartitionUsage::default();
             }
             usage.add_up();
+            usage.collections = Collections::default();
             usage.is_known = false;
             usage.is_stuck = false;
-            usage.is_behind = false;
+            usage.throttle = Throttle::Never;
         }
     }
 
@@ -263,10 +316,26 @@ impl UsageTable {
 
     /// Returns the usage of all owned partitions.
     pub(crate) fn local(&self, keyspace: &Keyspace) -> NamespaceUsage {
-        self.keyspaces.lock().get(keyspace).map(|usage| usage.total).unwrap_or_default()
+        self.keyspaces.lock().get(keyspace).map(KeyspaceUsage::local).unwrap_or_default()
     }
 
-    /// Checks whether a keyspace is a cache that exceeds its quota, or that rejects or delays writes.
+    /// Returns the approximate number of live records in all owned partitions, including pages.
+    pub(crate) fn local_records(&self, keyspace: &Keyspace) -> u64 {
+        let records = |usage: &KeyspaceUsage| usage.total.keys + usage.collections.live_bytes() / TYPICAL_PAGE_BYTES;
+        self.keyspaces.lock().get(keyspace).map_or(0, records)
+    }
+
+    /// Returns the size of the pages of a collection, whether or not a key refers to it.
+    pub(crate) fn page_bytes(&self, keyspace: &Keyspace, id: u64) -> u64 {
+        self.keyspaces.lock().get(keyspace).map_or(0, |usage| usage.collections.page_bytes(id))
+    }
+
+    /// Returns the ID of the paged collection that a namespaced key holds.
+    pub(crate) fn collection_of(&self, keyspace: &Keyspace, partition: PartitionId, key: &[u8]) -> Option<u64> {
+        self.keyspaces.lock().get(keyspace)?.collections.id_of(partition, key)
+    }
+
+    /// Checks whether a keyspace is a cache that exceeds its quota, or that rejects writes.
     pub(crate) fn is_pressed(&self, keyspace: &Keyspace) -> bool {
         self.keyspaces.lock().get(keyspace).is_some_and(KeyspaceUsage::is_pressed)
     }
@@ -288,7 +357,7 @@ impl UsageTable {
         }
     }
 
-    /// Returns the usage of some owned partitions.
+    /// Returns the usage of some owned partitions, without any pages.
     pub(crate) fn sum(&self, keyspace: &Keyspace, partitions: &[PartitionId]) -> NamespaceUsage {
         let (keyspaces, none) = (self.keyspaces.lock(), NamespaceUsage::default());
         let counted = partitions.iter().filter_map(|partition| keyspaces.get(keyspace)?.owned.get(partition));
@@ -318,16 +387,16 @@ impl UsageTable {
         }
     }
 
-    /// Records whether a cache has fallen behind with evicting.
-    pub(crate) fn set_behind(&self, keyspace: &Keyspace, is_behind: bool) {
+    /// Sets the condition under which the writes to a cache wait.
+    pub(crate) fn set_throttle(&self, keyspace: &Keyspace, throttle: Throttle) {
         if let Some(usage) = self.keyspaces.lock().get_mut(keyspace) {
-            usage.is_behind = is_behind;
+            usage.throttle = throttle;
         }
     }
 
     /// Checks whether the cache of a namespaced key has fallen behind with evicting.
     pub(crate) fn is_behind(&self, key: &[u8]) -> bool {
-        let is_behind = |name: &str| self.keyspaces.lock().get(name).is_some_and(|usage| usage.is_behind);
+        let is_behind = |name: &str| self.keyspaces.lock().get(name).is_some_and(KeyspaceUsage::is_behind);
         self.is_active() && record::keyspace_of(key).is_some_and(is_behind)
     }
 
@@ -343,7 +412,7 @@ impl UsageTable {
     /// Ends the changes that [`Self::begin`] has kept. A batch that has failed may have been stored anyway.
     pub(super) fn end(&self, changes: &[UsageChange], is_stored: bool) {
         let mut keyspaces = self.keyspaces.lock();
-        for UsageChange { key, before, after } in changes {
+        for UsageChange { key, before, after, collection } in changes {
             let Some((usage, id)) = self.locate(&mut keyspaces, key) else { continue };
             let Some(partition) = usage.owned.get_mut(&id) else { continue };
             usage.current_during = 0..0;
@@ -357,6 +426,14 @@ impl UsageTable {
                 partition.next_expiry =
                     live.map_or(partition.next_expiry, |after| after.live_until.min(partition.next_expiry));
                 usage.total = replaced(usage.total, old, partition.usage);
+
+                if let Some(owner) = collections::page_owner(key) {
+                    let old_bytes = live_bytes(key, *before, counted_at);
+                    usage.collections.resize_page(id, owner, old_bytes, live_bytes(key, *after, counted_at));
+                } else {
+                    let header = collection.zip(live).map(|(id, live)| Reference { id, live_until: live.live_until });
+                    usage.collections.set_header(id, key, header);
+                }
             }
         }
 
@@ -385,6 +462,7 @@ impl UsageTable {
             if usage.current_during.contains(&wall_ms) {
                 continue;
             }
+            usage.collections.expire(wall_ms);
             let is_urgent = usage.is_near_quota();
             let mut current_during = 0..u64::MAX;
             for (id, partition) in &mut usage.owned {
@@ -416,7 +494,13 @@ impl UsageTable {
         let usage = keyspaces.get_mut(keyspace)?;
         let partition = usage.owned.get(&id)?;
         usage.counting = Some(id);
-        Some(Count { before: *partition, wall_ms, usage: NamespaceUsage::default(), next_expiry: u64::MAX })
+        Some(Count {
+            before: *partition,
+            wall_ms,
+            usage: NamespaceUsage::default(),
+            next_expiry: u64::MAX,
+            parts: Parts::default(),
+        })
     }
 
     /// Replaces the count of a partition with the result of a scan.
@@ -435,6 +519,7 @@ impl UsageTable {
             if is_exact { count.next_expiry } else { count.next_expiry.min(count.wall_ms + RECOUNT_AFTER_MS) };
         partition.inexact_since = (!is_exact).then_some(partition.begun);
         usage.total = replaced(usage.total, old, count.usage);
+        usage.collections.replace(id, count.parts);
         usage.is_known |= usage.counted == usage.owned.len() as u64;
         usage.current_during = 0..0;
         self.report_change(&keyspaces, keyspace.as_str());

@@ -48,6 +48,7 @@ impl Replica {
             // The read loop lets concurrent proposers share the round trip.
             Box::pin(self.fetch_stored(vec![key.clone()], None)).await?.pop()
         } else {
+            let _memory = self.reserve_for_read(std::slice::from_ref(key), None).await?;
             let read = self.engine.get_for_update(std::slice::from_ref(key), |_| header_only).await;
             read.map_err(|error| storage_error(&error))?.0.pop()
         };

@@ -127,11 +127,14 @@ pub(super) async fn page(
     let bytes = bytes.max(limits::TREE_PAGE_BYTES);
     let mut after = keys.after.map(<[u8]>::to_vec);
     let mut corrupt_regions = 0;
+    let mut skipped = 0;
     loop {
         let keys = ScanKeys { after: after.as_deref(), ..keys };
         let mut page = engine.scan_filtered(bucket, keys, (limit, bytes), filter).await?;
         corrupt_regions += page.corrupt_regions;
         page.corrupt_regions = corrupt_regions;
+        skipped += page.skipped;
+        page.skipped = skipped;
         let Some(last) = page.items.last().map(|(key, _): &(Bytes, Bytes)| key.to_vec()) else { return Ok(page) };
         page.items
             .retain(|(key, _)| record::position(locator.hash(), key).is_some_and(|position| partition.holds(position)));

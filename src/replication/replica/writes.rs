@@ -21,19 +21,21 @@ use crate::model::version::Clock;
 use crate::replication::replica::acceptor::BatchResult;
 use crate::replication::replica::batch::{self, BatchPlan, OpOutcome, PlanContext, PlannedChange, PlannedMint};
 use crate::replication::replica::commit::{self, BATCH_BYTES, Commit, Committer};
+use crate::replication::replica::counts::KeyCounts;
 use crate::replication::replica::errors::{storage_error, write_error};
 use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::hints::HintBudget;
 use crate::replication::replica::journal::Journal;
 use crate::replication::replica::op::{self, Mint, MintProgress, MintReply, MintResult, Minted, Op};
 use crate::replication::replica::quota::QuotaCheck;
+use crate::replication::replica::reserve::Reserve;
 use crate::replication::replica::send_times::SendTimes;
 use crate::replication::replica::stored::{HeaderOnlyRecords, StoredRecord};
 use crate::replication::replica::usage::{UsageChange, UsageTable};
 use crate::replication::replica::write_queues::QueuedWrite;
-use crate::replication::replica::{hint_record, stored};
+use crate::replication::replica::{collections, hint_record, stored};
 use crate::replication::stats::{Stage, StorageCall};
-use crate::storage::{Health, StorageKey, StoreError};
+use crate::storage::{Health, Mutation, StorageKey, StoreError};
 use crate::wire::error::ServeError;
 
 /// A batch is closed once it touches this many keys, which leaves space for the keys of the batch's last operation.
@@ -57,6 +59,8 @@ pub(super) struct Writer {
     pub(super) journal: Arc<Journal>,
     pub(super) hint_budget: Arc<HintBudget>,
     pub(super) usage: Arc<UsageTable>,
+    pub(super) reserve: Arc<Reserve>,
+    pub(super) counts: Arc<KeyCounts>,
     /// The node's hybrid clock. Each batch is planned with a copy, so that the loops do not wait for each other.
     pub(super) clock: Arc<Mutex<Clock>>,
     // Each loop has its own send times and counter floor, because both relate only the writes to one key.
@@ -125,13 +129,14 @@ impl Writer {
 
             let ops: Vec<Op> = gathered.into_iter().map(|write| write.op).collect();
             let span = tracing::debug_span!("write_batch", operations = ops.len());
-            // A full store accepts only batches that consist of deletes. Write each operation separately, so that the
-            // deletes do not fail together with other writes.
+            // A full store accepts only batches that consist of removals. Write each operation separately, so that the
+            // removals do not fail together with other writes.
             let is_full = matches!(committer.engine.health(), Health::ReadOnly { .. });
-            let separate = if is_full { ops } else { self.write(&committer, ops).instrument(span.clone()).await };
+            let separate =
+                if is_full { ops } else { self.write(&committer, ops, false).instrument(span.clone()).await };
             for op in separate {
-                let unanswered = self.write(&committer, vec![op]).instrument(span.clone()).await;
-                debug_assert!(unanswered.is_empty(), "a single operation is always answered");
+                let unanswered = self.write(&committer, vec![op], true).instrument(span.clone()).await;
+                debug_assert!(unanswered.is_empty(), "a separate operation is always answered");
             }
         }
     }
@@ -144,9 +149,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Plans and stores one batch, then replies to every operation. If an unreadable record fails a batch of several
-    /// operations, they are returned instead, so that the caller can write them separately.
-    async fn write(&mut self, committer: &Committer, mut ops: Vec<Op>) -> Vec<Op> {
+    /// Plans and stores one batch, then replies to every operation. If the store turns out to be full, or if an unreadable
+    /// record fails a batch of several operations, they are returned instead, so that the caller can write them separately.
+    async fn write(&mut self, committer: &Committer, mut ops: Vec<Op>, is_separate: bool) -> Vec<Op> {
         // A put whose coordinator has given up would create a version that is never replicated.
         ops.retain(|op| !op.is_abandoned());
         committer.meters.store_batches.increment();
@@ -154,7 +159,7 @@ impl Writer {
 
         let mut result = Err(AttemptError::EpochChanged);
         for _ in 0..EPOCH_ATTEMPTS {
-            result = self.write_once(committer, &ops).await;
+            result = self.write_once(committer, &ops, is_separate).await;
             if !matches!(result, Err(AttemptError::EpochChanged)) {
                 break;
             }
@@ -167,7 +172,8 @@ impl Writer {
             Err(_) => BatchResult::NotStored,
         };
         committer.acceptor.end_batch(self.shard, batch_result);
-        if matches!(result, Err(AttemptError::ReadFailed(_))) && ops.len() > 1 {
+        let is_full = matches!(&result, Err(AttemptError::Failed(error)) if error.is_full());
+        if is_full && !is_separate || matches!(result, Err(AttemptError::ReadFailed(_))) && ops.len() > 1 {
             return ops;
         }
 
@@ -189,11 +195,16 @@ impl Writer {
     }
 
     /// Plans and stores a batch in one storage epoch.
-    async fn write_once(&mut self, committer: &Committer, ops: &[Op]) -> Result<BatchPlan, AttemptError> {
+    async fn write_once(
+        &mut self,
+        committer: &Committer,
+        ops: &[Op],
+        is_separate: bool,
+    ) -> Result<BatchPlan, AttemptError> {
         self.load_floor_and_ceiling(committer).await?;
         let mut full_records = Vec::new();
         loop {
-            let plan = self.try_write(committer, ops, &full_records).await?;
+            let plan = self.try_write(committer, ops, is_separate, &full_records).await?;
             if plan.needs_full_records.is_empty() {
                 return Ok(plan);
             }
@@ -208,6 +219,7 @@ impl Writer {
         &mut self,
         committer: &Committer,
         ops: &[Op],
+        is_separate: bool,
         full_records: &[StorageKey],
     ) -> Result<BatchPlan, AttemptError> {
         let Committer { engine, hash, node, meters, trees, gate, dedup, acceptor, .. } = committer;
@@ -233,7 +245,7 @@ impl Writer {
         let memory = engine.memory_state();
         let is_tracked = self.usage.tracks_any(storage_keys.iter().map(|key| &key.key[..]));
         let quota_check = |key: &StorageKey| is_tracked.then(|| QuotaCheck::new(&self.usage, || memory, &key.key))?;
-        let lifetimes = is_tracked.then(|| lifetimes(&storage_keys, &stored));
+        let lifetimes = (is_tracked || is_separate).then(|| lifetimes(&storage_keys, &stored));
         let mut context = PlanContext {
             hash,
             node: *node,
@@ -262,20 +274,30 @@ impl Writer {
             engine.revalidate(epoch).await?;
         }
 
+        let mut usage_changes = lifetimes.map(|lifetimes| usage_changes(&lifetimes, &plan.changed, &plan.mutations));
+        let uses_reserve = match (ops, &usage_changes) {
+            ([op], Some(changes)) if is_separate => self.reserve.admits(op, changes),
+            _ => false,
+        };
         let commit = Commit {
             epoch,
             synced: !ops.iter().all(Op::may_be_unsynced),
+            uses_reserve,
             new_versions: if engine.syncs_every_batch() { new_versions(ops, &plan) } else { Vec::new() },
             mutations: take(&mut plan.mutations),
             headers: take(&mut plan.headers),
             system: take(&mut plan.system),
         };
-        let mut usage_changes = lifetimes.map(|lifetimes| usage_changes(&lifetimes, &plan.changed));
         usage_changes.iter_mut().for_each(|changes| self.usage.begin(changes));
+        let changes_counts =
+            self.counts.begin(self.shard, plan.changed.iter().filter_map(PlannedChange::presence_change));
         let tree_update =
             (!commit.mutations.is_empty()).then(|| trees.begin(epoch, take(&mut plan.changed), batch.wall_ms));
         let written = committer.commit(commit).await;
         usage_changes.iter().for_each(|changes| self.usage.end(changes, written.is_ok()));
+        if changes_counts {
+            self.counts.end(self.shard, epoch, &written);
+        }
         if let Some(tree_update) = tree_update {
             tree_update.end(&written);
             batch.end(&written, plan.written());
@@ -299,13 +321,24 @@ fn lifetimes(keys: &[StorageKey], stored: &[StoredRecord]) -> BTreeMap<StorageKe
     keys.iter().zip(stored).filter(|(key, _)| key.bucket != Bucket::SYSTEM).filter_map(lifetime).collect()
 }
 
-fn usage_changes(lifetimes: &BTreeMap<StorageKey, Lifetime>, changed: &[PlannedChange]) -> Vec<UsageChange> {
-    let change = |PlannedChange { storage_key, lifetime, .. }: &PlannedChange| UsageChange {
-        key: storage_key.key.clone(),
-        before: lifetimes.get(storage_key).copied(),
-        after: *lifetime,
+fn usage_changes(
+    lifetimes: &BTreeMap<StorageKey, Lifetime>,
+    changed: &[PlannedChange],
+    mutations: &[Mutation],
+) -> Vec<UsageChange> {
+    let change = |(PlannedChange { storage_key, lifetime, .. }, mutation): (&PlannedChange, &Mutation)| {
+        debug_assert_eq!(storage_key, mutation.storage_key(), "the changes are in the order of their mutations");
+        let collection = match mutation {
+            Mutation::Put { value, .. } if lifetime.is_some_and(collections::may_be_header) => {
+                collections::referenced_id(value)
+            }
+            _ => None,
+        };
+        let before = lifetimes.get(storage_key).copied();
+        UsageChange { key: storage_key.key.clone(), before, after: *lifetime, collection }
     };
-    changed.iter().map(change).collect()
+    let records = mutations.iter().filter(|mutation| mutation.storage_key().bucket != Bucket::SYSTEM);
+    changed.iter().zip(records).map(change).collect()
 }
 
 /// Reads the records of a batch, and starts a new epoch if the batch is about to overwrite a corrupt record. Also

@@ -6,27 +6,27 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use rand::RngExt;
+use tokio::time::Instant;
 
 use crate::commands::args::{Args, ScanOptions, glob_matches, integer, is, literal_prefix, parse_cursor};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
-use crate::commands::types::database::{check_flush_options, page_reply};
+use crate::commands::types::database::{RANDOMKEY_SAMPLE, SCAN_COUNT, check_flush_options, page_reply};
 use crate::commands::types::keys::{CopyOptions, SAME_KEY};
 use crate::model::types::Namespace;
 use crate::net::Permission;
 use crate::placement::quorum::Quorum;
-use crate::resp::handlers::pages::Pages;
-use crate::resp::scope::{CommandScope, KeyWrite};
+use crate::resp::handlers::pages::{Pages, SAMPLE_MIN};
+use crate::resp::scope::{CommandScope, KeyPart, KeyWrite};
 use crate::resp::{atomic_request, databases, limits, topology};
+use crate::wire::rpc::CountRequest;
 
 /// The maximum number of keys that one command deletes concurrently.
 const CONCURRENT_DELETES: usize = 32;
 /// The number of keys that `FLUSHDB` and `FLUSHALL` delete in one batch. The keys of a batch are deleted in sequence.
 /// Each page of the scan is split into such batches, which run concurrently.
 const FLUSH_BATCH_KEYS: usize = 128;
-/// The number of keys that `DBSIZE` counts before it extrapolates. At this sample size, the error is usually below 1%.
+/// The number of keys from which `DBSIZE` may extrapolate. At this sample size, the error is usually below 1%.
 const DBSIZE_SAMPLE: usize = 20_000;
-/// The minimum number of keys that `RANDOMKEY` tries to collect before it picks one of them.
-const RANDOMKEY_SAMPLE: usize = 64;
 
 pub(in crate::resp) async fn del(scope: CommandScope, args: Args) -> CommandResult {
     // A key that is listed twice is deleted once.
@@ -64,7 +64,7 @@ async fn delete(scope: &CommandScope, key: &Bytes) -> Result<bool, CommandError>
     if scope.writes_locally(key) {
         // Counting the key atomically would need the other sites. Delete it even if it seems absent, because the read
         // may use a smaller quorum than the write.
-        let existed = scope.read_header(key).await?.value.is_some();
+        let existed = scope.exists(key).await?;
         scope.write_all(vec![KeyWrite { key: key.clone(), value: None }]).await?;
         return Ok(existed);
     }
@@ -118,8 +118,8 @@ pub(in crate::resp) async fn keys(scope: CommandScope, args: Args) -> CommandRes
     let is_listed = key_filter(&scope).await;
     if literal_prefix(pattern).len() == pattern.len() && (1..=limits::KEY_MAX).contains(&pattern.len()) {
         // The pattern has no wildcards, so read the key instead of scanning.
-        let state = scope.read_header(pattern).await?;
-        return Ok(Reply::bulk_array(state.value.map(|_| pattern.clone()).filter(&is_listed)));
+        let found = scope.exists(pattern).await?.then(|| pattern.clone());
+        return Ok(Reply::bulk_array(found.filter(&is_listed)));
     }
 
     if let Some(result) = list_atomically(&scope, literal_prefix(pattern), &args).await {
@@ -147,25 +147,40 @@ pub(in crate::resp) async fn scan(scope: CommandScope, args: Args) -> CommandRes
     let Some(bucket) = bucket else { return Ok(page_reply(0, Vec::new())) };
 
     let mut pages = Pages::with_prefix(&scope, key_prefix, Some(bucket)).single_step();
-    let (keys, next) = pages.read_to_bucket_boundary(options.count.unwrap_or(10)).await?;
+    let (keys, next) = pages.read_to_bucket_boundary(options.count.unwrap_or(SCAN_COUNT)).await?;
     let is_listed = key_filter(&scope).await;
     let mut keys: Vec<Bytes> = keys.into_iter().filter(|key| is_listed(key) && options.matches(key)).collect();
 
     if let Some(kind) = &options.kind {
-        let states = scope.read_headers(&keys).await?;
+        let states = scope.read_parts(&keys, KeyPart::Type).await?;
         let mut is_kind =
             states.iter().map(|state| state.value.as_ref().is_some_and(|value| is(kind, value.kind().name())));
         keys.retain(|_| is_kind.next().unwrap_or(false));
     }
-    Ok(page_reply(next.unwrap_or(0), keys))
+    Ok(page_reply(next.map_or(0, u64::from), keys))
 }
 
-/// Counts the keys. Beyond [`DBSIZE_SAMPLE`] keys, the total is extrapolated from the share of the hash space scanned
-/// so far.
+/// Counts the keys. If that would mean listing more than [`DBSIZE_SAMPLE`] keys, the total is extrapolated from the share
+/// of the hash space that was counted.
 pub(in crate::resp) async fn dbsize(scope: CommandScope, args: Args) -> CommandResult {
     if let Some(result) = list_atomically(&scope, &[], &args).await {
         return result;
     }
+    // Replicas do not count keys by hash slot.
+    let namespace = scope.namespace(&[]);
+    if scope.server.settings.mode != topology::Mode::Cluster && !scope.server.is_unused(namespace) {
+        let request =
+            CountRequest { namespace: namespace.clone(), r: scope.state.r, exact_up_to: DBSIZE_SAMPLE as u64 };
+        let deadline = Instant::now() + scope.server.settings.timeout;
+        let count = scope.server.local.count(scope.principal()?, request, deadline).await;
+        let count = count.map_err(|error| CommandError::from_read(&error))?;
+        let found = usize::try_from(count.keys).unwrap_or(usize::MAX);
+        // If the time ran out with too small a sample, continue with a scan, whose pages have their own deadlines.
+        if count.is_exact() || found >= SAMPLE_MIN {
+            return Ok(Reply::count(extrapolate(found, count.counted, count.partitions)));
+        }
+    }
+
     let (keys, next) = Pages::with_prefix(&scope, &[], None).read_to_bucket_boundary(DBSIZE_SAMPLE).await?;
     let buckets = scope.server.local.buckets();
     let scanned_buckets = next.unwrap_or(0);
@@ -174,9 +189,9 @@ pub(in crate::resp) async fn dbsize(scope: CommandScope, args: Args) -> CommandR
     Ok(Reply::count(if scanned_buckets == 0 { found } else { extrapolate(found, scanned_buckets, buckets) }))
 }
 
-/// Estimates the total number of keys, given the number `found` in the first `scanned_buckets` of all buckets.
-fn extrapolate(found: usize, scanned_buckets: u32, buckets: u32) -> usize {
-    let total = found as u128 * u128::from(buckets) / u128::from(scanned_buckets.max(1));
+/// Estimates the total number of keys, given the number `found` in some of the equal `parts` of the hash space.
+fn extrapolate(found: usize, counted_parts: u32, parts: u32) -> usize {
+    let total = found as u128 * u128::from(parts) / u128::from(counted_parts.max(1));
     usize::try_from(total).unwrap_or(usize::MAX)
 }
 
@@ -223,8 +238,8 @@ async fn flush(scope: &CommandScope, args: &Args, namespaces: BTreeSet<&Namespac
     result
 }
 
-/// Deletes all keys of the namespaces, page by page. Keys that are written concurrently may survive. A small atomic
-/// namespace is emptied in one transaction instead.
+/// Deletes all keys of the namespaces, page by page. Keys that are written concurrently may survive. An atomic
+/// namespace is emptied in one transaction instead, unless it is large and some member runs release 0.3.0.
 async fn delete_all(scope: &CommandScope, namespaces: BTreeSet<&Namespace>) -> CommandResult {
     for namespace in &namespaces {
         scope.authorize(Permission::Scan, namespace, &[])?;

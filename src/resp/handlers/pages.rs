@@ -15,7 +15,7 @@ use crate::wire::rpc::{ScanCursor, ScanRequest};
 const PAGE_MIN: usize = 100;
 
 /// The number of keys below which a sample is too small to be cut short by a slow scan.
-const SAMPLE_MIN: usize = 1_000;
+pub(super) const SAMPLE_MIN: usize = 1_000;
 /// The number of request timeouts after which even a small sample is cut short.
 const SAMPLE_TIMEOUTS_MAX: u32 = 4;
 

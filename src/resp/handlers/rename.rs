@@ -31,7 +31,9 @@ pub(in crate::resp) async fn renamenx(scope: CommandScope, args: Args) -> Comman
 /// Renames a key. Returns whether its value has moved.
 async fn rename_key(mut scope: CommandScope, from: &Bytes, to: &Bytes, replaces: bool) -> Result<bool, CommandError> {
     if from == to {
-        scope.read_header(from).await?.value.ok_or(CommandError::NO_SUCH_KEY)?;
+        if !scope.exists(from).await? {
+            return Err(CommandError::NO_SUCH_KEY);
+        }
         return Ok(false);
     }
     scope.validate(from, &[Permission::Get, Permission::Delete])?;

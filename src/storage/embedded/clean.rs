@@ -1,8 +1,8 @@
-//! The log cleaner. It copies the live records of the oldest log file to the newest, so that the oldest file can be
-//! released. Each write batch carries a few of these copies.
+//! The log cleaner. It copies the live records of a sealed file, the *victim*, to the newest file, so that the victim can
+//! be [released](super::release). Each write batch carries some of these copies. [`super::space`] chooses the victim.
 //!
-//! A deletion entry exists only to hide older versions of its record. The cleaner always works on the oldest file, so
-//! no earlier file can still hold such a version. The cleaner can therefore drop the deletion entries that it finds.
+//! A deletion entry hides the older versions of its record, which any earlier file may still hold. The cleaner therefore
+//! copies it like a live record, unless the victim is the oldest file or the key has been written again.
 
 use std::io;
 
@@ -17,7 +17,7 @@ use crate::storage::embedded::format::{
     Content, Entry, EntryCursor, EntryKind, FRAME_HEAD_LEN, FrameHead, Framing, HeaderLength,
 };
 use crate::storage::embedded::index::Lookup;
-use crate::storage::embedded::log::{Cleaner, CurrentFile, Log, SharedIndex};
+use crate::storage::embedded::log::{Cleaner, Log, SharedIndex};
 use crate::storage::embedded::table::Key;
 use crate::storage::limits;
 
@@ -26,17 +26,28 @@ const READ_AHEAD: u64 = 4096;
 /// `collect_remaining` searches the index for leftover live records. Each step visits this many index rows.
 const SEARCH_ROWS: usize = 16_384;
 
-/// A live record that is to be copied to the newest log file. Its value is `None` if the value is lost.
+/// A live record or a deletion entry that is to be copied to the newest log file.
 pub(super) struct Relocated {
     bucket: Bucket,
     key: Key,
-    value: Option<Bytes>,
+    content: RelocatedContent,
     header: HeaderLength,
+}
+
+/// The owned form of [`Content`].
+enum RelocatedContent {
+    Value(Bytes),
+    Deleted,
+    Lost,
 }
 
 impl Relocated {
     pub(super) fn entry(&self) -> Entry<'_> {
-        let content = self.value.as_ref().map_or(Content::Lost, |value| Content::Value(value));
+        let content = match &self.content {
+            RelocatedContent::Value(value) => Content::Value(value),
+            RelocatedContent::Deleted => Content::Deleted,
+            RelocatedContent::Lost => Content::Lost,
+        };
         Entry { bucket: self.bucket, key: &self.key, content, header: self.header }
     }
 }
@@ -61,35 +72,51 @@ impl CleanBatch {
 }
 
 impl Log {
-    /// Scans the next `bytes` of the oldest file and returns the live records that it finds, up to a total size of
-    /// `space`. The caller writes those records with the next frame. If that write fails, `collect_remaining` finds
-    /// them again.
-    pub(super) fn clean(&mut self, shared: &SharedIndex, bytes: u64, space: u64) -> Vec<Relocated> {
+    /// Continues to clean until it has done as much work as copying `bytes`. Returns the entries to copy, up to a total
+    /// size of `space`. The caller writes them with the next frame, and then clears
+    /// [`Cleaner::has_unwritten_deletions`].
+    pub(super) fn clean(&mut self, shared: &SharedIndex, bytes: u64, space: u64, disk_is_full: bool) -> Vec<Relocated> {
         if self.cleaner.paused_until.is_some_and(|until| Instant::now() < until) {
             return Vec::new();
+        }
+        // The last write has failed. The index still leads to its live records, but only a new scan finds its deletions.
+        if self.cleaner.has_unwritten_deletions {
+            self.cleaner = Cleaner::default();
         }
 
         let mut batch = CleanBatch { relocated: Vec::new(), space, is_full: false };
         let mut scanned = 0;
         while scanned < bytes && !batch.is_full {
             let index = shared.read();
-            let newest = self.current.as_ref().map_or(self.file_number, CurrentFile::number);
-            let Some((&file, log_file)) = index.files.range(self.cleaned_through + 1..newest).next() else { break };
+            let Some(file) = self.choose_victim(&index, disk_is_full) else { break };
+            let Some(log_file) = index.files.get(&file) else { break };
+            if self.cleaner.file != file {
+                self.cleaner = Cleaner { file, offset: log_file.framing.first_frame(), ..Cleaner::default() };
+            }
 
-            if !log_file.has_live_records() {
-                self.cleaned_through = file;
+            let is_oldest = self.uncleaned(&index).next().is_some_and(|(oldest, _)| oldest == file);
+            if !is_oldest && self.cleaner.is_scan_incomplete {
+                self.require_order();
                 continue;
             }
-            if self.cleaner.file != file {
-                shared.read_errors.forget_before(file);
-                self.cleaner = Cleaner { file, offset: log_file.framing.first_frame(), ..Cleaner::default() };
+
+            let keeps_deletions = !is_oldest && log_file.deletion_bytes() > 0;
+            let is_scanned = self.cleaner.entries.is_none() && self.cleaner.offset >= log_file.end;
+            let has_copied_deletions = is_scanned && !self.cleaner.has_unwritten_deletions;
+            if !log_file.has_live_records() && (!keeps_deletions || has_copied_deletions) {
+                self.cleaned.insert(file);
+                shared.read_errors.forget_file(file);
+                if disk_is_full || self.needs_cleaning(&index) {
+                    continue;
+                }
+                break;
             }
 
             let (end, framing) = (log_file.end, log_file.framing);
             let disk_file = log_file.file.clone();
             drop(index);
 
-            if self.cleaner.entries.is_none() && self.cleaner.offset >= end {
+            if is_scanned {
                 if batch.relocated.is_empty()
                     && let Err(error) = self.cleaner.collect_remaining(shared, bytes - scanned, &mut batch)
                 {
@@ -98,19 +125,21 @@ impl Log {
                 break;
             }
 
-            let read = match self.cleaner.entries {
-                None => self.cleaner.next_frame(&*disk_file, framing, end).map(|()| FRAME_HEAD_LEN as u64),
-                Some(_) => self.cleaner.next_record(shared, &mut batch),
-            };
-            match read {
-                Ok(bytes) => scanned += bytes,
-                Err(error) => {
-                    // If only this frame is unreadable, `collect_remaining` finds the rest of the file's records.
-                    if self.cleaner.entries.is_none() && is_reachable(&*disk_file) {
-                        self.cleaner.offset = end;
+            while scanned < bytes && !batch.is_full && (self.cleaner.entries.is_some() || self.cleaner.offset < end) {
+                let read = match self.cleaner.entries {
+                    None => self.cleaner.next_frame(&*disk_file, framing, end).map(|()| FRAME_HEAD_LEN as u64),
+                    Some(_) => self.cleaner.next_entry(shared, keeps_deletions, &mut batch),
+                };
+                match read {
+                    Ok(bytes) => scanned += bytes,
+                    Err(error) => {
+                        // If only this frame is unreadable, `collect_remaining` finds the rest of the file's records.
+                        if self.cleaner.entries.is_none() && is_reachable(&*disk_file) {
+                            self.cleaner.offset = end;
+                        }
+                        self.cleaner.pause(&error);
+                        return batch.relocated;
                     }
-                    self.cleaner.pause(&error);
-                    break;
                 }
             }
         }
@@ -120,7 +149,7 @@ impl Log {
 }
 
 impl Cleaner {
-    /// Searches the index for live records that are still in the oldest file, and collects up to `bytes` of them. The
+    /// Searches the index for live records that are still in the victim, and collects up to `bytes` of them. The
     /// earlier scan of the file's frames can leave records behind: a frame may be corrupt, a value may have been
     /// unreadable, or the write that carried the copied records may have failed.
     fn collect_remaining(&mut self, shared: &SharedIndex, bytes: u64, batch: &mut CleanBatch) -> io::Result<()> {
@@ -158,6 +187,7 @@ impl Cleaner {
         let head = framing.frame_head(&self.frame).filter(|head| self.offset + head.length() <= end);
         let Some(head) = head else {
             self.offset = end;
+            self.is_scan_incomplete = true;
             return Ok(());
         };
 
@@ -174,45 +204,55 @@ impl Cleaner {
         } else {
             // The length in a corrupt head cannot be trusted either.
             self.offset = end;
+            self.is_scan_incomplete = true;
         }
         Ok(())
     }
 
     /// Pauses cleaning after a failed read, so that the following batches do not all wait for a failing device.
     fn pause(&mut self, error: &io::Error) {
-        tracing::warn!(%error, "failed to read the oldest log file for cleaning; will retry");
+        tracing::warn!(%error, "failed to read a log file for cleaning; will retry");
+        self.is_scan_incomplete = true;
         self.paused_until = Some(Instant::now() + limits::STORE_MAINTENANCE_INTERVAL);
     }
 
-    /// Advances by one entry and collects the record if it is live. Returns the length of the entry and its value.
-    fn next_record(&mut self, shared: &SharedIndex, batch: &mut CleanBatch) -> io::Result<u64> {
+    /// Advances by one entry and collects it if it is still needed. Returns the work that this took.
+    fn next_entry(&mut self, shared: &SharedIndex, keeps_deletions: bool, batch: &mut CleanBatch) -> io::Result<u64> {
         let Some(mut entries) = self.entries else { return Ok(0) };
         let Some(entry) = entries.next(&self.frame) else {
             self.entries = None;
             return Ok(0);
         };
 
-        let frame_length = FrameHead::decode(&self.frame).map_or(0, |frame_length| frame_length.length());
-        let offset = self.offset - frame_length + entry.offset;
-        // A deletion entry is never live, so it needs no index lookup.
-        let location =
-            if entry.kind == EntryKind::Deleted { None } else { shared.read().location(entry.bucket, entry.key) };
-        if let Some(location) =
-            location.filter(|location| (location.file, u64::from(location.offset)) == (self.file, offset))
-        {
-            if !batch.try_reserve(location.size(entry.key)) {
-                return Ok(0);
-            }
-            batch.relocated.extend(read_for_relocation(
-                shared,
-                entry.bucket,
-                Key::from_slice(entry.key),
-                entry.header,
-            )?);
+        let is_deletion = entry.kind == EntryKind::Deleted;
+        let is_needed = if is_deletion {
+            keeps_deletions && shared.read().location(entry.bucket, entry.key).is_none()
+        } else {
+            let frame_length = FrameHead::decode(&self.frame).map_or(0, |head| head.length());
+            let offset = self.offset - frame_length + entry.offset;
+            let location = shared.read().location(entry.bucket, entry.key);
+            location.is_some_and(|location| (location.file, u64::from(location.offset)) == (self.file, offset))
+        };
+        let size = format::ENTRY_LEN as u64 + entry.key.len() as u64 + u64::from(entry.length);
+        if !is_needed {
+            self.entries = Some(entries);
+            return Ok(size / limits::STORE_SKIP_DISCOUNT);
+        }
+        if !batch.try_reserve(size) {
+            return Ok(0);
         }
 
+        let key = Key::from_slice(entry.key);
+        if is_deletion {
+            coverage::reached(Branch::LogDeletionCopied);
+            self.has_unwritten_deletions = true;
+            let content = RelocatedContent::Deleted;
+            batch.relocated.push(Relocated { bucket: entry.bucket, key, content, header: HeaderLength::NONE });
+        } else {
+            batch.relocated.extend(read_for_relocation(shared, entry.bucket, key, entry.header)?);
+        }
         self.entries = Some(entries);
-        Ok(format::ENTRY_LEN as u64 + entry.key.len() as u64 + u64::from(entry.length))
+        Ok(size)
     }
 }
 
@@ -238,5 +278,6 @@ fn read_for_relocation(
             }
         },
     };
-    Ok(Some(Relocated { bucket, key, value, header }))
+    let content = value.map_or(RelocatedContent::Lost, RelocatedContent::Value);
+    Ok(Some(Relocated { bucket, key, content, header }))
 }

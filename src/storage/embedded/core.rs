@@ -135,8 +135,8 @@ impl EngineCore {
         let _call = self.monitor.begin();
         self.check_open()?;
 
-        let (keys, more) = self.shared.read().page(range);
-        let mut page = ScanPage { items: Vec::with_capacity(keys.len()), more, corrupt_regions: 0 };
+        let (keys, more, skipped) = self.shared.read().page(range);
+        let mut page = ScanPage { items: Vec::with_capacity(keys.len()), more, corrupt_regions: 0, skipped };
         for (key, header) in keys {
             if let Some(header) = header {
                 page.items.push((key, header));
@@ -212,8 +212,10 @@ impl EngineCore {
     /// header from it. The store would then treat the record as intact, although the hash trees count it as unreadable.
     fn remove_key_file(&self, number: u32) {
         let mut index = self.shared.write();
-        let Some(log_file) = index.files.get_mut(&number).filter(|log_file| log_file.has_key_file) else { return };
-        log_file.has_key_file = false;
+        let Some(log_file) = index.files.get_mut(&number) else { return };
+        if log_file.key_file.take().is_none() {
+            return;
+        }
         let name = key_file::name(&log_file.name);
         drop(index);
 
@@ -248,13 +250,18 @@ impl EngineCore {
         let _call = self.monitor.begin();
         let mut log = self.writer();
 
-        let (keys, _) = self.shared.read().page(&ScanRange::first(bucket, limits::STORE_DELETE_STEP));
+        let (keys, ..) = self.shared.read().page(&ScanRange::first(bucket, limits::STORE_DELETE_STEP));
         let to_delete = |(key, _)| Mutation::Delete { slot: StorageKey { bucket, key } };
         let deletions: Vec<_> = keys.into_iter().map(to_delete).collect();
 
         if !deletions.is_empty() {
             let batch = Batch { mutations: &deletions, headers: &[] };
-            self.commit(&mut log, batch, WriteOptions { synced: self.syncs_every_batch(), is_checked: false }, None)?;
+            self.commit(
+                &mut log,
+                batch,
+                WriteOptions { synced: self.syncs_every_batch(), ..WriteOptions::SYNCED },
+                None,
+            )?;
         }
         Ok(deletions.len() as u64)
     }
@@ -303,13 +310,21 @@ impl EngineCore {
         Shortage { index_bytes: self.budget.index_excess(index_bytes), record_bytes }
     }
 
+    pub(super) fn reserve_bytes(&self) -> u64 {
+        match self.monitor.fault() {
+            None => u64::MAX,
+            Some(Fault::Full(_)) => self.writer().removal_bytes(&self.shared.read()),
+            Some(_) => 0,
+        }
+    }
+
     /// Measures the free disk space, and updates [`Self::live_target`].
     pub(super) fn check_disk_space(&self) {
         let target = self.disk.free_bytes().and_then(|free| self.writer().live_target(&self.shared.read(), free));
         self.live_target.store(target.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// Writes a batch. If the log needs cleaning, the same frame also carries some live records of the oldest file.
+    /// Writes a batch. If the log needs cleaning, the same frame also carries some live records of an older file.
     fn commit(
         &self,
         log: &mut Log,
@@ -323,10 +338,11 @@ impl EngineCore {
         let reason = match self.monitor.fault() {
             Some(Fault::Full(reason)) => reason,
             _ => {
-                let needs_cleaning = log.needs_cleaning(&self.shared.read());
-                let clean_bytes = limits::STORE_CLEAN_SHARE * format::length(batch.entries()) + limits::STORE_CLEAN_MIN;
-                let relocated =
-                    if needs_cleaning { log.clean(&self.shared, clean_bytes, u64::MAX) } else { Vec::new() };
+                let index = self.shared.read();
+                let needs_cleaning = log.needs_cleaning(&index);
+                let budget = needs_cleaning.then(|| log.cleaning_budget(&index, format::length(batch.entries())));
+                drop(index);
+                let relocated = budget.map_or_else(Vec::new, |bytes| log.clean(&self.shared, bytes, u64::MAX, false));
                 match self.append(log, &relocated, batch, options, Purpose::Records, before_sync) {
                     Err(StoreError::Full(reason)) => reason,
                     result => return result,
@@ -337,8 +353,12 @@ impl EngineCore {
         // The disk is full. Only deletes, bookkeeping and the empty batch that renews the epoch may use the space that
         // is reserved for this situation.
         let index = self.shared.read();
-        let is_admitted = batch.mutations.is_empty()
-            || log.admits_when_full(&index, batch.effect(&index), format::length(batch.entries()));
+        let effect = match batch.effect(&index) {
+            BatchEffect::Stores if options.uses_reserve => BatchEffect::DeletesAndGrows,
+            effect => effect,
+        };
+        let is_admitted =
+            batch.mutations.is_empty() || log.admits_when_full(&index, effect, format::length(batch.entries()));
         drop(index);
         if is_admitted {
             coverage::reached(Branch::DiskReserveUsed);
@@ -370,6 +390,9 @@ impl EngineCore {
         let is_applied = log.last_frame == trailer.position.commits;
         if is_applied {
             self.record_frame(&trailer);
+            if !relocated.is_empty() {
+                log.cleaner.has_unwritten_deletions = false;
+            }
         }
         written.map_err(|error| {
             let reported = self.report_write_error(&error);
@@ -409,7 +432,7 @@ impl EngineCore {
         // Copy only as much as fits in the current file. If the ends of files were left unused, cleaning could use more
         // space than it frees.
         let space = log.space_in_current();
-        let relocated = log.clean(&self.shared, limits::STORE_CLEAN_PIECE, space);
+        let relocated = log.clean(&self.shared, limits::STORE_CLEAN_PIECE, space, is_full);
         if relocated.is_empty() {
             return Ok(());
         }
@@ -421,8 +444,10 @@ impl EngineCore {
                 .try_for_each(|name| self.disk.remove(name))
                 .map_err(|error| self.report_write_error(&error))?;
         }
-        let options = WriteOptions { synced: self.syncs_every_batch(), is_checked: false };
-        self.append(log, &relocated, Batch::default(), options, Purpose::Maintenance, None)
+        let options = WriteOptions { synced: self.syncs_every_batch(), ..WriteOptions::SYNCED };
+        // The reserve is sized for cleaning from the oldest file, so no other victim may use it.
+        let purpose = if is_full { Purpose::Maintenance } else { Purpose::Records };
+        self.append(log, &relocated, Batch::default(), options, purpose, None)
     }
 
     /// Tries to recover from a fault, with exponential backoff. Recovery succeeds once enough spare files have been

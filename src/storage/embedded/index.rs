@@ -18,8 +18,10 @@ use crate::storage::embedded::format;
 use crate::storage::embedded::format::{
     DecodedEntry, ENTRY_LEN, EntryCursor, EntryKind, FRAME_HEAD_LEN, FileHead, FrameHead, Framing,
 };
+use crate::storage::embedded::key_file::KeyFile;
 use crate::storage::embedded::table::{EncodedLocation, Key, Row, Table};
-use crate::storage::{ScanFilter, ScanRange, StoreSize, StoredValue};
+use crate::storage::epoch::BatchTrailer;
+use crate::storage::{ScanFilter, ScanRange, StoreSize, StoredValue, limits};
 
 /// The position and checksum of a record's value in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,6 +48,8 @@ const LOST: u32 = u32::MAX;
 
 /// Replaces the header of a dead record while memory is tight. The record is then read from disk when it is needed.
 const DEAD: &[u8] = &[0xff];
+/// The time for which an expired record keeps its header. Scans judge expiry by a time that may be slightly in the past.
+const COMPACTION_DELAY_MS: u64 = 10_000;
 /// The number of rows that one step of compaction visits, and that a scan skips at most between two results.
 const STEP_ROWS: usize = 4096;
 
@@ -68,10 +72,14 @@ pub(crate) struct LogFile {
     pub(super) end: u64,
     /// The bytes of live records.
     live_bytes: u64,
+    /// The bytes of deletion entries.
+    deletion_bytes: u64,
     /// The number of the last valid frame before this file.
     pub(super) follows: u64,
-    /// Whether the file's key file has been written.
-    pub(super) has_key_file: bool,
+    /// The trailer of the last frame, or `None` if the file has never had a frame.
+    pub(super) last_trailer: Option<BatchTrailer>,
+    /// `None` if the file must be read back to build its key file.
+    pub(super) key_file: Option<KeyFile>,
 }
 
 /// A frame that has been written but not yet synced.
@@ -96,8 +104,10 @@ pub(crate) struct Index {
     memory_bytes: u64,
     /// Only every `stride`th bucket is indexed. This is 1 unless recovery has run out of memory.
     stride: usize,
-    /// If set, the records that are deleted or have expired by this time need not keep their headers.
+    /// If set, the records that are deleted or have expired well before this time need not keep their headers.
     pub(super) compact_at: Option<u64>,
+    /// The time by which all records without their headers are dead.
+    compacted_until: u64,
     compaction: IndexCursor,
 }
 
@@ -112,7 +122,28 @@ pub(super) struct IndexCursor {
 impl LogFile {
     pub(super) fn new(name: String, file: Arc<dyn DiskFile>, head: &FileHead) -> Self {
         let FileHead { framing, follows, .. } = *head;
-        Self { name, file, framing, end: framing.first_frame(), live_bytes: 0, follows, has_key_file: false }
+        let end = framing.first_frame();
+        Self { name, file, framing, end, live_bytes: 0, deletion_bytes: 0, follows, last_trailer: None, key_file: None }
+    }
+
+    /// Returns the number of the last frame in this file or before it.
+    pub(super) fn last_frame(&self) -> u64 {
+        self.last_trailer.map_or(self.follows, |trailer| trailer.position.commits)
+    }
+
+    /// Drops the frames from offset `end` on, which have been copied to the next file. `last_frame` precedes them.
+    pub(super) fn end_at(&mut self, end: u64, last_frame: u64) {
+        self.end = end;
+        self.deletion_bytes = self.deletion_bytes.min(end - self.framing.first_frame());
+        self.key_file = None;
+        if let Some(trailer) = &mut self.last_trailer {
+            trailer.position.commits = last_frame;
+        }
+    }
+
+    /// Returns an upper bound for the bytes of the file's deletion entries. They count as garbage.
+    pub(super) fn deletion_bytes(&self) -> u64 {
+        self.deletion_bytes
     }
 
     pub(super) fn live_bytes(&self) -> u64 {
@@ -142,6 +173,7 @@ impl Index {
             memory_bytes: 0,
             stride: 1,
             compact_at: None,
+            compacted_until: 0,
             compaction: IndexCursor::default(),
         }
     }
@@ -160,6 +192,7 @@ impl Index {
         if matches!(payload, Payload::Values { .. }) {
             self.cache.prefetch(std::iter::from_fn(|| ahead.next(metadata)).map(|entry| (entry.bucket, entry.key)));
         }
+        let mut deletion_bytes = 0;
         while let Some(entry) = entries.next(metadata) {
             let (value, header) = match &mut payload {
                 Payload::Values { is_checked } => {
@@ -170,7 +203,10 @@ impl Index {
             };
 
             match entry.kind {
-                EntryKind::Deleted => self.remove(entry.bucket, entry.key),
+                EntryKind::Deleted => {
+                    deletion_bytes += (ENTRY_LEN + entry.key.len()) as u64;
+                    self.remove(entry.bucket, entry.key);
+                }
                 EntryKind::Value => self.put((file, frame_offset), &entry, value, header.unwrap_or_default()),
                 EntryKind::Lost => self.put((file, frame_offset), &entry, None, &[]),
             }
@@ -178,6 +214,20 @@ impl Index {
 
         if let Some(log_file) = self.files.get_mut(&file) {
             log_file.end = log_file.end.max(frame_offset + head.length());
+            log_file.deletion_bytes += deletion_bytes;
+            log_file.last_trailer = Some(head.trailer);
+        }
+    }
+
+    /// Adds a frame that has been written at `frame_offset` to the key file of its log file.
+    pub(super) fn collect_keys(&mut self, file: u32, frame_offset: u64, head: &FrameHead, frame: &[u8]) {
+        let key_files = self.files.values().filter_map(|log_file| log_file.key_file.as_ref());
+        let pending_bytes: usize = key_files.map(KeyFile::pending_bytes).sum();
+        let Some(log_file) = self.files.get_mut(&file) else { return };
+        if pending_bytes > limits::STORE_PENDING_KEYS_MAX {
+            log_file.key_file = None;
+        } else if let Some(key_file) = &mut log_file.key_file {
+            key_file.add(frame_offset, head, frame);
         }
     }
 
@@ -193,7 +243,7 @@ impl Index {
         let length = if entry.kind == EntryKind::Lost { LOST } else { entry.length };
         let location = Location { file, offset, length, checksum: entry.checksum };
         let Some(bucket) = table_index(&self.buckets, entry.bucket) else { return };
-        let kept = if self.compact_at.is_some_and(|wall_ms| is_dead(header, wall_ms)) { DEAD } else { header };
+        let kept = if self.compaction_time().is_some_and(|wall_ms| is_dead(header, wall_ms)) { DEAD } else { header };
         let row = Row { key: entry.key, location: &location.encode(), header: kept };
         if self.stride > 1 && (!bucket.is_multiple_of(self.stride) || entry.bucket == Bucket::SYSTEM) {
             return;
@@ -284,14 +334,20 @@ impl Index {
         Some(if row.header == DEAD { Row { header: &[], ..row } } else { row })
     }
 
+    /// Returns the time by which a record must be dead to lose its header, or `None` if all headers are kept. Also records
+    /// that headers may be dropped by that time.
+    fn compaction_time(&mut self) -> Option<u64> {
+        let wall_ms = self.compact_at?.saturating_sub(COMPACTION_DELAY_MS);
+        self.compacted_until = self.compacted_until.max(wall_ms);
+        Some(wall_ms)
+    }
+
     /// Drops the headers of some dead records, if [`Self::compact_at`] is set. Returns whether a pass over the index has
     /// ended.
     pub(super) fn compact_step(&mut self) -> bool {
-        let Some(wall_ms) = self.compact_at else { return true };
+        let Some(wall_ms) = self.compaction_time() else { return true };
         let mut cursor = std::mem::take(&mut self.compaction);
-        for (bucket, key) in
-            self.keys_where(&mut cursor, STEP_ROWS, |row| row.header != DEAD && is_dead(row.header, wall_ms))
-        {
+        for (bucket, key) in self.keys_where(&mut cursor, STEP_ROWS, |row| is_dead(row.header, wall_ms)) {
             if let Some((table, location)) = table_index(&self.buckets, bucket).zip(self.location(bucket, &key)) {
                 self.update_table(table, |table| {
                     table.insert(Row { key: &key, location: &location.encode(), header: DEAD })
@@ -376,10 +432,10 @@ impl Index {
         self.row(bucket, key).map(|row| Location::decode(row.location))
     }
 
-    /// Returns the keys of one scan page, and whether more keys follow. If the scan accepts a record's header in place
-    /// of its value, the header is returned with the key.
-    pub(crate) fn page(&self, range: &ScanRange) -> (Vec<(Bytes, Option<Bytes>)>, bool) {
-        let Some(bucket) = table_index(&self.buckets, range.bucket) else { return (Vec::new(), false) };
+    /// Returns the keys of one scan page, whether more keys follow, and the number of dead records that were skipped. If
+    /// the scan accepts a record's header in place of its value, the header is returned with the key.
+    pub(crate) fn page(&self, range: &ScanRange) -> (Vec<(Bytes, Option<Bytes>)>, bool, usize) {
+        let Some(bucket) = table_index(&self.buckets, range.bucket) else { return (Vec::new(), false, 0) };
         let table = &self.buckets[bucket];
         let rows = range.intervals.iter().flat_map(|interval| {
             table.rows_from(Bound::Included(&interval.start[..])).take_while(|row| interval.ends_after(row.key))
@@ -389,25 +445,28 @@ impl Index {
         let mut bytes = 0;
         let mut skipped = 0;
         for Row { key, location, header } in rows {
+            let is_unwanted = match range.filter {
+                ScanFilter::LiveHeaders(wall_ms) if header == DEAD => wall_ms >= self.compacted_until,
+                ScanFilter::LiveHeaders(wall_ms) => is_dead(header, wall_ms),
+                _ => false,
+            };
             // Return some dead records too, so that the page ends and the caller's cursor advances.
-            if matches!(range.filter, ScanFilter::LiveHeaders(wall_ms) if is_dead(header, wall_ms))
-                && skipped < STEP_ROWS
-            {
+            if is_unwanted && skipped < STEP_ROWS {
                 skipped += 1;
                 continue;
             }
             let (location, header) = (Location::decode(location), if header == DEAD { &[] } else { header });
             if found.len() == range.limit || bytes >= range.bytes.max(1) {
-                return (found, true);
+                return (found, true, skipped);
             }
             let header = range.filter.accepts_header(header, location.bytes()).then(|| Bytes::copy_from_slice(header));
             bytes += key.len() + header.as_ref().map_or(location.bytes(), Bytes::len);
             found.push((Bytes::copy_from_slice(key), header));
             if skipped == STEP_ROWS {
-                return (found, true);
+                return (found, true, skipped);
             }
         }
-        (found, false)
+        (found, false, skipped)
     }
 
     /// Visits at most `max_rows` rows, starting at `cursor`, and returns the keys of the records that are stored in
@@ -516,7 +575,7 @@ fn is_valueless(header: &[u8], location: &Location) -> bool {
 
 /// Checks whether a header belongs to a record that is deleted or has expired by `wall_ms`.
 fn is_dead(header: &[u8], wall_ms: u64) -> bool {
-    header == DEAD || record::lifetime(header).is_some_and(|lifetime| !lifetime.is_live(wall_ms))
+    record::lifetime(header).is_some_and(|lifetime| !lifetime.is_live(wall_ms))
 }
 
 fn subtract_live(files: &mut BTreeMap<u32, LogFile>, live: &mut u64, old: &Location, key: &[u8]) {
@@ -542,8 +601,12 @@ mod tests {
 
     /// Writes a record with one version to the key "k", and returns the record.
     fn put_record(index: &mut Index, value: Option<&'static str>) -> Bytes {
+        put_expiring(index, value, None)
+    }
+
+    fn put_expiring(index: &mut Index, value: Option<&'static str>, expires_at: Option<u64>) -> Bytes {
         let (request, stamp) = (RequestId { client: 1, sequence: 1 }, Stamp::at(1));
-        let version = NewVersion { request, after: Vec::new(), stamp, expires_at: None, value: value.map(Bytes::from) };
+        let version = NewVersion { request, after: Vec::new(), stamp, expires_at, value: value.map(Bytes::from) };
         let mut state = Siblings::new();
         state.put(&Context::new(), version, Actor { node: NodeId(1), epoch: Epoch(1) }, 0);
         let bytes = record::encode(&ClusterHash::new(&ClusterName::new("demo").unwrap()), b"k", &state);
@@ -559,6 +622,21 @@ mod tests {
         };
         index.put((1, 0), &entry, Some((&bytes, true)), &bytes[..entry.header_bytes()]);
         bytes
+    }
+
+    #[test]
+    fn compacted_record_is_listed_for_an_earlier_time() {
+        let mut index = Index::new(Partitions::new(16).unwrap(), 0);
+        put_expiring(&mut index, Some("v"), Some(500));
+        index.compact_at = Some(500 + COMPACTION_DELAY_MS);
+        while !index.compact_step() {}
+        assert_eq!(index.header(Bucket(0), b"k"), None);
+
+        let listed = |wall_ms| {
+            let range = ScanRange { filter: ScanFilter::LiveHeaders(wall_ms), ..ScanRange::first(Bucket(0), 9) };
+            index.page(&range).0.len()
+        };
+        assert_eq!([listed(499), listed(500)], [1, 0]);
     }
 
     #[test]

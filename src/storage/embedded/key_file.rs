@@ -5,6 +5,9 @@
 //! For each frame, a key file holds the frame's offset (8 bytes), its head and its entries. If any of the frame's
 //! values has a header, the entries are followed by a checksum (8 bytes) and the headers. If any value that has a
 //! header was corrupt, zeros are written in place of the checksum and of all the frame's headers.
+//!
+//! The writer collects these copies while it appends the frames, and maintenance writes them out. A log file is read back
+//! only if that was interrupted, as by a restart, or if the file has turned out to be corrupt.
 
 use std::io;
 
@@ -18,13 +21,92 @@ const CHECKSUM_BYTES: usize = 8;
 /// The amount of data that is written at a time.
 const BUFFER_BYTES: usize = 128 * 1024;
 
+/// The state of a key file that covers, or will cover, every frame of its log file.
+pub(super) struct KeyFile {
+    /// The length of the part that is in the file.
+    written: u64,
+    /// The rest of the content.
+    pending: Vec<u8>,
+}
+
+/// A part of a key file that has yet to be written.
+pub(super) struct Chunk {
+    offset: u64,
+    bytes: Vec<u8>,
+}
+
+impl KeyFile {
+    /// Starts the key file of an empty log file.
+    pub(super) fn empty() -> Self {
+        Self { written: 0, pending: Vec::with_capacity(BUFFER_BYTES) }
+    }
+
+    /// Describes a key file whose first `written` bytes cover its log file.
+    pub(super) fn complete(written: u64) -> Self {
+        Self { written, pending: Vec::new() }
+    }
+
+    pub(super) fn pending_bytes(&self) -> usize {
+        self.pending.len()
+    }
+
+    /// Adds the copy of a sealed frame, which was written at `offset` of the log file.
+    pub(super) fn add(&mut self, offset: u64, head: &FrameHead, frame: &[u8]) {
+        let metadata = &frame[..FRAME_HEAD_LEN + head.entries_len as usize];
+        self.pending.extend_from_slice(&offset.to_le_bytes());
+        self.pending.extend_from_slice(metadata);
+
+        let checksum_at = self.pending.len();
+        let headers_at = checksum_at + CHECKSUM_BYTES;
+        self.pending.resize(headers_at, 0);
+        let mut entries = EntryCursor::new(head);
+        while let Some(entry) = entries.next(metadata) {
+            if let Some(value) = entry.value(frame) {
+                self.pending.extend_from_slice(&value[..entry.header_bytes()]);
+            }
+        }
+
+        if self.pending.len() == headers_at {
+            self.pending.truncate(checksum_at);
+        } else {
+            let checksum = format::checksum(&self.pending[headers_at..]);
+            self.pending[checksum_at..headers_at].copy_from_slice(&checksum.to_le_bytes());
+        }
+    }
+
+    /// Removes the pending bytes if they are due: all of them if the log file is sealed, and otherwise only a large
+    /// amount. The caller must write them, or else drop this state.
+    pub(super) fn take_chunk(&mut self, is_sealed: bool) -> Option<Chunk> {
+        let bytes_min = if is_sealed { 1 } else { BUFFER_BYTES };
+        if self.pending.len() < bytes_min {
+            return None;
+        }
+        let chunk = Chunk { offset: self.written, bytes: std::mem::take(&mut self.pending) };
+        self.written += chunk.bytes.len() as u64;
+        Some(chunk)
+    }
+}
+
+impl Chunk {
+    /// Writes the chunk to the key file of a log file, without syncing it.
+    pub(super) fn write(&self, disk: &dyn Disk, log_name: &str) -> io::Result<()> {
+        let keys = if self.offset == 0 { disk.create(&name(log_name))? } else { disk.open(&name(log_name))? };
+        keys.write(self.offset, &self.bytes)
+    }
+}
+
 /// Returns the name of a log file's key file.
 pub(super) fn name(log_name: &str) -> String {
     format!("{}.keys", log_name.trim_end_matches(".log"))
 }
 
-/// Writes the key file of a log file, without syncing it.
-pub(super) fn write(disk: &dyn Disk, log_name: &str, file: &dyn DiskFile, chain: ExpectedFrames<'_>) -> io::Result<()> {
+/// Reads a log file back and writes its key file, without syncing it.
+pub(super) fn rebuild(
+    disk: &dyn Disk,
+    log_name: &str,
+    file: &dyn DiskFile,
+    chain: ExpectedFrames<'_>,
+) -> io::Result<KeyFile> {
     let keys = disk.create(&name(log_name))?;
     // Allocate once. A buffer that grows gradually would fault in new pages for every file.
     let mut buffer = Vec::with_capacity(2 * BUFFER_BYTES);
@@ -49,17 +131,18 @@ pub(super) fn write(disk: &dyn Disk, log_name: &str, file: &dyn DiskFile, chain:
         }
         Ok(true)
     })?;
-    keys.write(written, &buffer)
+    keys.write(written, &buffer)?;
+    Ok(KeyFile::complete(written + buffer.len() as u64))
 }
 
 /// Validates a key file, and then calls `on_frame` with the offset, head, metadata and headers of every frame. Returns
-/// false if the key file does not cover the whole log file.
+/// `None` if the key file does not cover the whole log file.
 pub(super) fn read(
     disk: &dyn Disk,
     log_name: &str,
     chain: ExpectedFrames<'_>,
     mut on_frame: impl FnMut(u64, &FrameHead, &[u8], &[u8]),
-) -> io::Result<bool> {
+) -> io::Result<Option<KeyFile>> {
     let keys = disk.open(&name(log_name))?;
     let mut reader = Reader::strict(&*keys)?;
 
@@ -73,7 +156,7 @@ pub(super) fn read(
             .filter(|(head, _)| head.previous == last && head.number() > last);
         let Some((head, length)) = next.filter(|(_, length)| position + OFFSET_BYTES + length <= reader.length())
         else {
-            return Ok(false);
+            return Ok(None);
         };
         last = head.number();
         frames.push((offset, head, length));
@@ -85,7 +168,7 @@ pub(super) fn read(
     for (offset, head, length) in frames {
         let frame = reader.bytes(position + OFFSET_BYTES, length)?.unwrap_or_default();
         let Some((metadata, section)) = frame.split_at_checked(FRAME_HEAD_LEN + head.entries_len as usize) else {
-            return Ok(false);
+            return Ok(None);
         };
         let is_intact =
             |(sum, headers): &(&[u8; CHECKSUM_BYTES], &[u8])| format::checksum(headers).to_le_bytes() == **sum;
@@ -97,7 +180,7 @@ pub(super) fn read(
         );
         position += OFFSET_BYTES + length;
     }
-    Ok(true)
+    Ok(Some(KeyFile::complete(position)))
 }
 
 /// Verifies the copy of one frame in a key file. `position` is the offset of the copy in the key file, and `offset` is
@@ -150,7 +233,7 @@ mod tests {
         let disk = Directory::open(dir.path().join("log"), PositionFile::new(dir.path().join("memo"))).unwrap();
         let file = disk.create("1.log").unwrap();
         file.write(FIRST_FRAME_OFFSET, &frame).unwrap();
-        write(
+        rebuild(
             &disk,
             "1.log",
             &*file,
@@ -161,5 +244,9 @@ mod tests {
         let (offset, metadata) = (b"\0\x20\0\0\0\0\0\0", &frame[..FRAME_HEAD_LEN + format::ENTRY_LEN + 3]);
         let expected = [offset, metadata, &format::checksum(b"0123456789abcdef").to_le_bytes(), b"0123456789abcdef"];
         assert_eq!(std::fs::read(dir.path().join("log/1.keys")).unwrap(), expected.concat());
+
+        let mut collected = KeyFile::empty();
+        collected.add(FIRST_FRAME_OFFSET, &FrameHead::decode(&frame).unwrap(), &frame);
+        assert_eq!(collected.pending, expected.concat());
     }
 }

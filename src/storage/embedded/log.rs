@@ -5,6 +5,7 @@
 //! they never reached the disk. The file's unsynced frames are still in memory, and the next file starts with a copy of
 //! them. After a crash, the store likewise starts a new file with a copy of the frames that may not have been synced.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use crate::storage::embedded::format::{
     Entry, EntryCursor, FIRST_FRAME_OFFSET, FileHead, FrameHead, Framing, Gap, Salt,
 };
 use crate::storage::embedded::index::{Index, IndexCursor, LogFile, Payload, UnsyncedFrame};
+use crate::storage::embedded::key_file::KeyFile;
 use crate::storage::embedded::read_errors::ReadErrors;
 use crate::storage::embedded::sync_mark::SyncMark;
 use crate::storage::embedded::table::Key;
@@ -54,7 +56,7 @@ impl SharedIndex {
 pub(super) enum Purpose {
     /// New records, which must not use the [reserve](super::space).
     Records,
-    /// Cleaning, the engine's own frames, and deletes on a full disk.
+    /// The engine's own frames, and cleaning and deletes on a full disk.
     Maintenance,
 }
 
@@ -64,6 +66,8 @@ pub(crate) struct Log {
     pub(super) owner: String,
     /// The minimum length of a file.
     pub(super) file_min: u64,
+    /// The maximum length of a file, unless a single frame is longer.
+    pub(super) file_max: u64,
     /// The file that frames are appended to. `None` at startup and after a failed write.
     pub(super) current: Option<CurrentFile>,
     /// The highest file number used so far.
@@ -72,8 +76,12 @@ pub(crate) struct Log {
     pub(super) last_frame: u64,
     /// The number of the last frame that is known to be on disk.
     pub(super) durable_frame: u64,
-    /// The files up to this number contain no live records.
-    pub(super) cleaned_through: u32,
+    /// The files that are no longer needed once all frames are durable, and wait to be [released](super::release).
+    pub(super) cleaned: BTreeSet<u32>,
+    /// The files up to this number must be cleaned oldest first. See [`Self::require_order`].
+    pub(super) in_order_through: u32,
+    /// Whether a burst of cleaning is in progress. See [`Self::needs_cleaning`].
+    pub(super) is_cleaning: bool,
     /// The known ranges of missing frames.
     pub(super) gaps: Vec<Gap>,
     pub(super) spares: Vec<SpareFile>,
@@ -90,7 +98,7 @@ pub(crate) struct Log {
     pub(super) rng: StdRng,
 }
 
-/// The cleaner's position in the oldest file.
+/// The cleaner's position in the file that it is cleaning.
 #[derive(Default)]
 pub(super) struct Cleaner {
     pub(super) file: u32,
@@ -101,6 +109,10 @@ pub(super) struct Cleaner {
     pub(super) entries: Option<EntryCursor>,
     /// The end of the pause after a failed read.
     pub(super) paused_until: Option<Instant>,
+    /// Whether a frame was corrupt or a read has failed, so that the scan may have missed deletion entries.
+    pub(super) is_scan_incomplete: bool,
+    /// Whether the scan has collected deletion entries that are not in the log yet.
+    pub(super) has_unwritten_deletions: bool,
     /// Live records that the scan of the file's frames left behind. Either their frame is corrupt, or reading or
     /// copying them failed.
     pub(super) missed: Vec<(Bucket, Key)>,
@@ -110,8 +122,8 @@ pub(super) struct Cleaner {
 
 /// The newest file.
 pub(super) struct CurrentFile {
-    file: Arc<dyn DiskFile>,
-    head: FileHead,
+    pub(super) file: Arc<dyn DiskFile>,
+    pub(super) head: FileHead,
     end: u64,
     pub(super) capacity: u64,
     /// Whether the disk has already allocated the whole capacity.
@@ -215,6 +227,7 @@ impl Log {
 
         let index = &mut *shared.write();
         index.apply_frame(file, offset, &head, &frame, Payload::Values { is_checked: options.is_checked });
+        index.collect_keys(file, offset, &head, &frame);
         if options.synced {
             index.unsynced = Vec::new();
         } else {
@@ -237,7 +250,7 @@ impl Log {
     }
 
     /// Syncs the newest file, and abandons it if the sync fails. Returns whether all frames are durable.
-    fn sync_newest(&mut self, shared: &SharedIndex) -> bool {
+    pub(super) fn sync_newest(&mut self, shared: &SharedIndex) -> bool {
         if shared.read().unsynced.is_empty() {
             return true;
         }
@@ -285,6 +298,8 @@ impl Log {
             // previous file, so stop appending to that file.
             self.current = None;
             self.return_spare(spare);
+            // Recovery may also find that file in the log, although the index does not list it.
+            self.require_order();
             return Err(error);
         }
 
@@ -293,8 +308,16 @@ impl Log {
         self.mark_durable();
 
         let SpareFile { name, file, capacity, is_preallocated } = spare;
-        let index = &mut *shared.write();
-        index.files.insert(head.number, LogFile::new(name, file.clone(), &head));
+        let mut index = shared.write();
+        if let Some(first) = unsynced.first()
+            && let Some(previous) = index.files.get_mut(&first.file)
+        {
+            previous.end_at(first.offset, head.follows);
+        }
+        let mut log_file = LogFile::new(name, file.clone(), &head);
+        // The frames in memory are sealed for the previous file, so they cannot be copied to this file's key file.
+        log_file.key_file = unsynced.is_empty().then(KeyFile::empty);
+        index.files.insert(head.number, log_file);
         index.unsynced = Vec::new();
 
         let mut end = FIRST_FRAME_OFFSET;
@@ -305,42 +328,9 @@ impl Log {
             end += frame.len() as u64;
         }
         self.current = Some(CurrentFile { file, head, end, capacity, is_preallocated });
-        self.retire_cleaned(index);
+        drop(index);
+        self.retire_cleaned(shared);
         Ok(())
-    }
-
-    /// Turns cleaned files into spare files. Unlike [`Self::start_file`], this normally needs no free space.
-    pub(super) fn release(&mut self, shared: &SharedIndex) -> io::Result<()> {
-        // The cleaned files may be reused only after the newer copies of their records are durable.
-        let is_durable = self.sync_newest(shared);
-        let oldest = self.oldest_needed(shared);
-        if let Some(current) = self.current.as_mut().filter(|_| is_durable) {
-            current.head.oldest = oldest;
-            match rewrite_head(&*current.file, &current.head) {
-                Ok(()) => {
-                    self.retire_cleaned(&mut shared.write());
-                    return Ok(());
-                }
-                Err(error) => tracing::warn!(%error, "failed to update the header of a log file; starting a new file"),
-            }
-        }
-        self.current = None;
-        self.start_file(shared, 0, Purpose::Maintenance)
-    }
-
-    fn oldest_needed(&self, shared: &SharedIndex) -> u32 {
-        shared.read().files.range(self.cleaned_through + 1..).next().map_or(self.file_number, |(oldest, _)| *oldest)
-    }
-
-    /// Moves cleaned files to the spares. The `oldest` field in the newest file's head must already be updated on disk,
-    /// so that recovery no longer reads these files.
-    fn retire_cleaned(&mut self, index: &mut Index) {
-        while let Some(first) = index.files.first_entry().filter(|first| *first.key() <= self.cleaned_through) {
-            debug_assert!(!first.get().has_live_records(), "a file is reused only after its records were copied");
-            let LogFile { name, file, .. } = first.remove();
-            let capacity = file.allocated().unwrap_or(0);
-            self.spares.push(SpareFile { name, file, capacity, is_preallocated: true });
-        }
     }
 
     /// Handles a file that could not be initialized: puts it back among the spares, or removes it if it was not
@@ -395,14 +385,4 @@ fn initialize_file(spare: &SpareFile, head: &FileHead, unsynced: &[UnsyncedFrame
 
     spare.file.write(0, &head.encode())?;
     spare.file.sync()
-}
-
-/// Overwrites the two copies of a file's head one at a time, so that a crash leaves at least one of them intact.
-fn rewrite_head(file: &dyn DiskFile, head: &FileHead) -> io::Result<()> {
-    let encoded = head.encode();
-    for (offset, copy) in (0..).step_by(format::BLOCK).zip(encoded.chunks(format::BLOCK)) {
-        file.write(offset, copy)?;
-        file.sync()?;
-    }
-    Ok(())
 }

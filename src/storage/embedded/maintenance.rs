@@ -89,7 +89,7 @@ impl EngineCore {
     pub(super) fn trim(&self) -> io::Result<()> {
         let sealed: Vec<u32> = self.shared.read().files.keys().rev().skip(1).copied().collect();
         for number in sealed {
-            let Some((file, end)) = self.file_to_trim(&self.writer(), number) else { continue };
+            let Some((file, mut end)) = self.file_to_trim(&self.writer(), number) else { continue };
             let mut length = file.length()?;
             if length <= 2 * end {
                 continue;
@@ -98,9 +98,9 @@ impl EngineCore {
             while length > end {
                 // The lock keeps the file from being reused. Truncating in steps limits how long writes wait.
                 let log = self.writer();
-                if self.file_to_trim(&log, number).is_none() {
-                    break;
-                }
+                let Some((_, current_end)) = self.file_to_trim(&log, number) else { break };
+                // The file may have got a bridge in the meantime.
+                end = current_end;
                 length = length.saturating_sub(limits::STORE_TRIM_PIECE).max(end);
                 file.truncate(length)?;
                 MutexGuard::unlock_fair(log);
@@ -117,27 +117,56 @@ impl EngineCore {
         index.files.get(&number).filter(|_| log.gaps.is_empty()).map(|log_file| (log_file.file.clone(), log_file.end))
     }
 
-    /// Writes the missing key files of sealed log files.
-    pub(super) fn write_key_files(&self) -> io::Result<()> {
-        loop {
-            let Some((number, name, file, chain)) = self.next_without_key_file() else { return Ok(()) };
-            key_file::write(&*self.disk, &name, &*file, chain)?;
-            if let Some(log_file) = self.shared.write().files.get_mut(&number) {
-                log_file.has_key_file = true;
+    /// Writes the keys that the writer has collected to their key files.
+    pub(super) fn write_collected_keys(&self) -> io::Result<()> {
+        let mut chunks = Vec::new();
+        for (position, (number, log_file)) in self.shared.write().files.iter_mut().rev().enumerate() {
+            if let Some(chunk) = log_file.key_file.as_mut().and_then(|key_file| key_file.take_chunk(position > 0)) {
+                chunks.push((*number, log_file.name.clone(), chunk));
             }
         }
+
+        let mut result = Ok(());
+        for (number, name, chunk) in chunks {
+            if let Err(error) = chunk.write(&*self.disk, &name) {
+                if let Some(log_file) = self.shared.write().files.get_mut(&number) {
+                    log_file.key_file = None;
+                }
+                result = Err(error);
+            }
+        }
+        result
+    }
+
+    /// Completes the key files of all sealed log files.
+    pub(super) fn write_key_files(&self) -> io::Result<()> {
+        self.write_collected_keys()?;
+        while let Some((number, name, file, chain)) = self.next_without_key_file() {
+            let key_file = key_file::rebuild(&*self.disk, &name, &*file, chain)?;
+            // Start over if the file has got a bridge in the meantime.
+            let mut index = self.shared.write();
+            let is_current = last_frame(&index, number) == chain.last;
+            if let Some(log_file) = index.files.get_mut(&number).filter(|_| is_current) {
+                log_file.key_file = Some(key_file);
+            }
+        }
+        Ok(())
     }
 
     fn next_without_key_file(&self) -> Option<(u32, String, Arc<dyn DiskFile>, ExpectedFrames<'static>)> {
         let index = self.shared.read();
-        let pairs = index.files.iter().zip(index.files.values().skip(1));
-        let (next, (number, log_file)) =
-            pairs.map(|(log_file, next)| (next, log_file)).find(|(_, (_, log_file))| !log_file.has_key_file)?;
+        let mut pairs = index.files.iter().zip(index.files.values().skip(1));
+        let ((number, log_file), next) = pairs.find(|((_, log_file), _)| log_file.key_file.is_none())?;
         let evidence = Evidence::default();
         let chain =
             ExpectedFrames { framing: log_file.framing, follows: log_file.follows, last: Some(next.follows), evidence };
         Some((*number, log_file.name.clone(), log_file.file.clone(), chain))
     }
+}
+
+/// Returns the number of the frame with which a sealed file ends, according to the next file.
+fn last_frame(index: &Index, number: u32) -> Option<u64> {
+    index.files.range(number + 1..).next().map(|(_, next)| next.follows)
 }
 
 /// Creates a file of zeros. It syncs in small steps, so that it never delays a sync of the log for long.

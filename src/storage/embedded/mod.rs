@@ -1,8 +1,8 @@
 //! The embedded engine: an append-only log in reusable files, with an in-memory index of all keys.
 //!
 //! Each batch becomes one frame. The frame is appended to the newest file, synced if [`Durability`] requires it, and
-//! only then applied to the index. With each batch, a cleaner copies a few live records from the oldest file to the
-//! newest, until the oldest file can be reused. `docs/design/stored-form.md` explains the design and the format.
+//! only then applied to the index. When there is enough garbage, each batch also carries live records from an older file,
+//! until that file can be reused. `docs/design/stored-form.md` explains the design and the format.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -10,7 +10,7 @@
 //! | `disk` | the file system interface, which simulations replace |
 //! | `format` | the encoding of file heads and frames |
 //! | `index`, `table` | the location and header of each record |
-//! | `log`, `clean`, `maintenance`, `space` | appending, cleaning, spare files and the disk space policy |
+//! | `log`, `clean`, `release`, `maintenance`, `space` | appending, cleaning, spare files and the disk space policy |
 //! | `open`, `recovery`, `walk`, `key_file`, `sync_mark` | recovery at startup |
 //! | `budget` | enforcement of the memory limit |
 //! | `read_errors` | the decision whether an unreadable value is lost |
@@ -32,6 +32,7 @@ mod migration;
 pub(crate) mod open;
 mod read_errors;
 pub(crate) mod recovery;
+mod release;
 mod space;
 pub(crate) mod sync_mark;
 mod table;
@@ -131,6 +132,13 @@ impl Embedded {
         Self { core, readers, scope: Arc::new(StopOnDrop(scope)) }
     }
 
+    /// Keeps new log files at the minimum length, so that a small store has as many files as a large one.
+    #[cfg(test)]
+    pub(crate) fn keep_files_short(&self) {
+        let mut log = self.core.writer();
+        log.file_max = log.file_min;
+    }
+
     pub(super) fn buckets(&self) -> Partitions {
         self.core.buckets
     }
@@ -149,6 +157,10 @@ impl Embedded {
 
     pub(super) fn shortage(&self) -> Shortage {
         self.core.shortage()
+    }
+
+    pub(super) async fn reserve_bytes(&self) -> Result<u64, StoreError> {
+        self.run(|core| Ok(core.reserve_bytes())).await
     }
 
     pub(super) fn memory_report(&self) -> MemoryReport {
@@ -187,8 +199,20 @@ impl Embedded {
         self.core.get_cached(storage_keys)
     }
 
+    pub(super) fn record_bytes(&self, storage_key: &StorageKey) -> usize {
+        self.core.shared.read().location(storage_key.bucket, &storage_key.key).map_or(0, |location| location.bytes())
+    }
+
     pub(super) fn get_cached_or_header(&self, storage_key: &StorageKey, is_header_enough: bool) -> Option<StoredValue> {
         self.core.get_cached_or_header(std::slice::from_ref(storage_key), |_| is_header_enough).ok()?.pop()?
+    }
+
+    pub(super) fn get_header(&self, storage_key: &StorageKey) -> Option<StoredValue> {
+        self.core.shared.read().header(storage_key.bucket, &storage_key.key)
+    }
+
+    pub(super) fn get_blocking(&self, storage_key: &StorageKey) -> Option<StoredValue> {
+        self.core.get_many::<StoredValue>(std::slice::from_ref(storage_key)).ok()?.pop()
     }
 
     pub(super) async fn get_many<T>(&self, storage_keys: &[StorageKey]) -> Result<Vec<T>, StoreError>
@@ -460,6 +484,12 @@ fn run_maintenance(core: &EngineCore) {
 
     if let Err(error) = core.poll_loss_markers() {
         tracing::warn!(%error, "failed to check the loss marker; will retry");
+    }
+    // On a full disk, the spare files get the free space first.
+    if core.monitor.fault().is_none()
+        && let Err(error) = core.write_collected_keys()
+    {
+        tracing::debug!(%error, "failed to write a key file; will rebuild it from the log");
     }
     core.retry_failed_reads();
     reclaim_space(core);

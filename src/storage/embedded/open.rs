@@ -199,6 +199,7 @@ fn digest(gaps: &[Gap]) -> Option<u64> {
 /// opens read-only until space is available.
 fn start_session(core: &EngineCore, trailer: &BatchTrailer) -> io::Result<()> {
     let mut log = core.writer();
+    log.sync_spares();
     let started = log.start_file(&core.shared, 0, Purpose::Maintenance);
     let written = started.and_then(|()| {
         log.append(&core.shared, trailer, std::iter::empty(), (WriteOptions::SYNCED, Purpose::Maintenance), None)

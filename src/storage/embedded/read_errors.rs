@@ -69,7 +69,7 @@ impl ReadErrors {
         }
         let is_lost = value.is_lost();
 
-        // Keep the values of the oldest files, because the cleaner waits for them.
+        // Keep the values of the oldest files, because the cleaner starts with those after a failed read.
         if values.len() > limits::STORE_FAILING_VALUES_MAX {
             values.pop_last();
         }
@@ -83,10 +83,9 @@ impl ReadErrors {
         }
     }
 
-    /// Forgets the values in the files before `oldest`, which are no longer part of the log.
-    pub(super) fn forget_before(&self, oldest: u32) {
-        let mut values = self.values.lock();
-        *values = values.split_off(&(oldest, 0));
+    /// Forgets the values in a file that has been cleaned.
+    pub(super) fn forget_file(&self, cleaned: u32) {
+        self.values.lock().retain(|(file, _), _| *file != cleaned);
     }
 
     /// Checks whether a value is failing, but does not count as lost yet.

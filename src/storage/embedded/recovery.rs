@@ -35,7 +35,7 @@
 //! | the file is sealed, or the position file shows that the log reached this frame number | resume; loss |
 //! | any other frame | the log ends before it; loss |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
@@ -48,7 +48,7 @@ use crate::model::types::Partitions;
 use crate::storage::embedded::budget::{Overflow, RecoveryBudget};
 use crate::storage::embedded::disk::{Disk, DiskFile, is_reachable, read_salvaging};
 use crate::storage::embedded::format::{
-    EntryCursor, EntryKind, FIRST_FRAME_OFFSET, FileHead, FileStart, FrameHead, Gap,
+    EntryCursor, EntryKind, FIRST_FRAME_OFFSET, FileHead, FileStart, FrameHead, Framing, Gap,
 };
 use crate::storage::embedded::index::{Index, LogFile, Payload, UnsyncedFrame};
 use crate::storage::embedded::log::{Cleaner, Log, SharedIndex, SpareFile};
@@ -57,6 +57,7 @@ use crate::storage::embedded::walk::{Evidence, ExpectedFrames, Reader, walk};
 use crate::storage::embedded::{format, key_file, sync_mark};
 use crate::storage::epoch::{BatchTrailer, SavedPosition};
 use crate::storage::error::EIO;
+use crate::storage::limits;
 use crate::storage::memory_limit::MemoryProbe;
 
 /// The count of file numbers to skip when a file's head cannot be read. That file may be the newest one, so its number
@@ -172,15 +173,19 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
     coverage::reached_if(has_lost_frames, Branch::LogFramesLost);
     let unsynced = index.unsynced.first().and_then(|unsynced| FrameHead::decode(&unsynced.frame));
 
-    let log = Log {
+    let is_regular = gaps.is_empty() && live.values().all(|live| live.head.framing != Framing::Unsalted);
+    let mut log = Log {
         disk,
         owner,
         file_min,
+        file_max: limits::STORE_FILE_MAX.max(file_min),
         current: None,
         file_number: newest.as_ref().map_or(0, |newest| newest.number) + skipped,
         last_frame,
         durable_frame: unsynced.map_or(last_frame, |first| first.previous),
-        cleaned_through: newest.as_ref().map_or(0, |newest| newest.oldest.saturating_sub(1)),
+        cleaned: BTreeSet::new(),
+        in_order_through: 0,
+        is_cleaning: false,
         gaps,
         spares,
         name_counter,
@@ -190,6 +195,9 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
         next_salt: rng.random(),
         rng,
     };
+    if !is_regular {
+        log.require_order();
+    }
     Ok(Recovered {
         log,
         shared: SharedIndex::new(index),
@@ -297,19 +305,16 @@ impl Replay<'_> {
         file: &dyn DiskFile,
         chain: ExpectedFrames<'_>,
     ) -> io::Result<()> {
-        let has_key_file = chain.last.is_some()
-            && key_file::read(disk, name, chain, |offset, head, metadata, headers| {
+        if chain.last.is_some() {
+            let read = key_file::read(disk, name, chain, |offset, head, metadata, headers| {
                 self.index.apply_frame(number, offset, head, metadata, Payload::Headers(headers));
                 self.trailer = Some(head.trailer);
                 self.budget.check(self.index);
-            })
-            .unwrap_or(false);
-
-        if has_key_file {
-            if let Some(log_file) = self.index.files.get_mut(&number) {
-                log_file.has_key_file = true;
+            });
+            if let (Ok(Some(key_file)), Some(log_file)) = (read, self.index.files.get_mut(&number)) {
+                log_file.key_file = Some(key_file);
+                return Ok(());
             }
-            return Ok(());
         }
 
         let mut reader = Reader::salvaging(file)?;

@@ -1,16 +1,18 @@
-//! The disk space policy: when to clean, how many spare files to keep, and which batches a full disk still accepts.
+//! The disk space policy: when to clean and which file, how many spare files to keep, and which batches a full disk still accepts.
 //!
 //! It takes free space to reclaim disk space: a delete appends a tombstone, and the cleaner copies the live records of
-//! the oldest file before it can release that file. Writes of new records therefore may not use the *reserve*, a set of
+//! a file before it can release that file. Writes of new records therefore may not use the *reserve*, a set of
 //! preallocated spare files. The reserve covers the cleaner's needs plus some *headroom* for deletes. Once the disk is
 //! full, the reserve is divided as follows:
 //!
 //! | write | must leave free |
 //! |---|---|
 //! | new records | rejected |
-//! | deletes whose tombstones are larger than the deleted records | what the cleaner needs, and half of the headroom |
+//! | deletes whose tombstones are larger than the deleted records, and removals that store values | what the cleaner needs, and half of the headroom |
 //! | other deletes, and updates of system records | what the cleaner needs, and a quarter of the headroom; nothing if cleaning cannot help |
-//! | the cleaner | nothing |
+//! | the cleaner, which then starts with the oldest file | nothing |
+
+use std::cmp::Reverse;
 
 use crate::storage::embedded::format::{ALIGNMENT, FIRST_FRAME_OFFSET, FRAME_HEAD_LEN};
 use crate::storage::embedded::index::{Index, LogFile};
@@ -43,14 +45,14 @@ pub(super) enum ReclaimStep {
     Release,
     /// Start a new file, so that the current one can be cleaned or truncated.
     Rotate,
-    /// Copy some live records out of the oldest file.
+    /// Copy some live records out of a file.
     Clean,
 }
 
 impl Log {
     /// Returns the next step that reclaims space, or `None` if no step is worthwhile.
-    pub(super) fn next_reclaim_step(&self, index: &Index, disk_is_full: bool) -> Option<ReclaimStep> {
-        if index.files.range(..=self.cleaned_through).next().is_some() {
+    pub(super) fn next_reclaim_step(&mut self, index: &Index, disk_is_full: bool) -> Option<ReclaimStep> {
+        if !self.cleaned.is_empty() {
             return Some(ReclaimStep::Release);
         }
 
@@ -62,9 +64,72 @@ impl Log {
     }
 
     /// Checks whether the files hold enough garbage to be cleaned.
-    pub(super) fn needs_cleaning(&self, index: &Index) -> bool {
-        let used: u64 = index.files.range(self.cleaned_through + 1..).map(|(_, log_file)| log_file.end).sum();
-        used > index.live_bytes() + index.live_bytes() / 2 + limits::STORE_FILES_SLACK * self.file_length(index)
+    ///
+    /// As in LFS, cleaning runs in bursts between two watermarks. The records that survive a burst fill files of their
+    /// own, with few new records among them, and the files that are written between bursts hold only new records.
+    pub(super) fn needs_cleaning(&mut self, index: &Index) -> bool {
+        let burst_bytes = limits::STORE_BURST_FILES * self.file_length(index);
+        // File heads and deletion entries may keep a log of tiny files above the low watermark.
+        let has_garbage = || {
+            let garbage: u64 = self.uncleaned(index).map(|(_, log_file)| log_file.garbage_bytes()).sum();
+            garbage > index.live_bytes() / 4 + burst_bytes
+        };
+        self.is_cleaning = match self.bytes_until_cleaning(index) {
+            None => true,
+            Some(bytes) => self.is_cleaning && bytes < burst_bytes && has_garbage(),
+        };
+        self.is_cleaning
+    }
+
+    /// Returns the distance to the high watermark, or `None` if the log is beyond it.
+    fn bytes_until_cleaning(&self, index: &Index) -> Option<u64> {
+        let used: u64 = self.uncleaned(index).map(|(_, log_file)| log_file.end).sum();
+        let slack = index.live_bytes() / 2 + limits::STORE_FILES_SLACK * self.file_length(index);
+        (index.live_bytes() + slack).checked_sub(used)
+    }
+
+    /// Returns the files that have not been cleaned, oldest first.
+    pub(super) fn uncleaned<'a>(&'a self, index: &'a Index) -> impl Iterator<Item = (u32, &'a LogFile)> {
+        let files = index.files.iter().map(|(number, log_file)| (*number, log_file));
+        files.filter(|(number, _)| !self.cleaned.contains(number))
+    }
+
+    /// Returns the sealed file to clean.
+    pub(super) fn choose_victim(&self, index: &Index, disk_is_full: bool) -> Option<u32> {
+        let newest = self.current.as_ref().map_or(self.file_number, CurrentFile::number);
+        let candidates = || self.uncleaned(index).take_while(|(number, _)| *number < newest);
+        let (oldest, _) = candidates().next()?;
+        if disk_is_full || oldest <= self.in_order_through {
+            return Some(oldest);
+        }
+        if candidates().any(|(number, _)| number == self.cleaner.file) {
+            return Some(self.cleaner.file);
+        }
+
+        // Only the oldest file can drop its deletion entries. They must not take up more than half of the garbage.
+        let deletion_bytes: u64 = candidates().map(|(_, log_file)| log_file.deletion_bytes()).sum();
+        if deletion_bytes > index.live_bytes() / 4 + self.file_length(index) {
+            return Some(oldest);
+        }
+
+        // This is the cost-benefit rule of LFS and RAMCloud: the freed bytes per unit of work, weighted by age. The garbage
+        // of a young file is still growing, so it pays to wait for that file.
+        let benefit = |(number, log_file): &(u32, &LogFile)| {
+            let copied = log_file.live_bytes() + if *number == oldest { 0 } else { log_file.deletion_bytes() };
+            let freed = log_file.end.saturating_sub(copied);
+            let cost = copied + freed / limits::STORE_SKIP_DISCOUNT;
+            let ratio = freed as f64 / cost as f64 * f64::from(newest - number).sqrt();
+            // Non-negative floating-point numbers have the same order as their bits.
+            (ratio.to_bits(), Reverse(*number))
+        };
+        candidates().max_by_key(benefit).map(|(number, _)| number)
+    }
+
+    /// Returns the amount of cleaning that accompanies a batch of `bytes`.
+    pub(super) fn cleaning_budget(&self, index: &Index, bytes: u64) -> u64 {
+        let step_max = limits::STORE_CLEAN_PIECE.min(self.file_length(index) / 4);
+        let dense = (limits::STORE_CLEAN_SHARE_MAX * bytes).min(step_max);
+        dense.max(limits::STORE_CLEAN_SHARE * bytes) + limits::STORE_CLEAN_MIN
     }
 
     /// Checks whether a full disk can accept a batch of `bytes`.
@@ -73,11 +138,16 @@ impl Log {
         let headroom = self.headroom(self.max_live_bytes(index));
         match effect {
             BatchEffect::Stores => false,
-            BatchEffect::DeletesAndGrows => leaves(headroom / 2),
+            BatchEffect::DeletesAndGrows => bytes <= self.removal_bytes(index),
             BatchEffect::DeletesAndShrinks | BatchEffect::Bookkeeping => {
                 leaves(headroom / 4) || !self.cleaning_can_help(index)
             }
         }
+    }
+
+    /// Returns the size of the largest batch with the effect [`BatchEffect::DeletesAndGrows`] that a full disk accepts.
+    pub(super) fn removal_bytes(&self, index: &Index) -> u64 {
+        self.free_bytes().saturating_sub(cleaning_demand(index) + self.headroom(self.max_live_bytes(index)) / 2)
     }
 
     /// Returns the amount of live data that the disk can hold in the long run, or `None` while more than a third of the
@@ -94,7 +164,7 @@ impl Log {
     /// Returns the length of new files. It grows with the store, so that there are a few dozen files.
     pub(super) fn file_length(&self, index: &Index) -> u64 {
         let proportional = (index.used_bytes() / limits::STORE_FILES_SHARE).next_power_of_two();
-        proportional.clamp(self.file_min, limits::STORE_FILE_MAX.max(self.file_min))
+        proportional.clamp(self.file_min, self.file_max)
     }
 
     pub(super) fn spare_bytes(&self) -> u64 {
@@ -145,8 +215,11 @@ impl Log {
     /// wrong length stays until it has been replaced, because a full disk may not have room for the replacement.
     pub(super) fn take_surplus(&mut self, index: &Index) -> Vec<String> {
         let target = self.spare_target(index);
-        // One extra file keeps a steady workload from alternately removing and creating files.
-        let max_bytes = target + self.file_length(index);
+        // Extra files keep a steady workload from alternately removing and creating files: one, plus those that a burst of
+        // cleaning has freed and that the log will fill before the next burst.
+        let length = self.file_length(index);
+        let burst_files = (self.bytes_until_cleaning(index).unwrap_or(0) / length).min(limits::STORE_BURST_FILES);
+        let max_bytes = target + (1 + burst_files) * length;
         let is_well_sized = self.size_filter(index);
         let mut total = self.spare_bytes();
         let mut well_sized: u64 = self.spares.iter().filter(&is_well_sized).map(|spare| spare.capacity).sum();

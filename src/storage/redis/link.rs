@@ -31,7 +31,7 @@ use crate::storage::redis::scripts::{Guard, Meta, Reply, Scripts};
 use crate::storage::redis::sentinel::{Comparison, Sentinel};
 use crate::storage::redis::server::ServerInfo;
 use crate::storage::redis::write_cache::WriteCache;
-use crate::storage::{OpenError, RedisConfig, RedisSecrets, RedisTls, StoreError, epoch, limits};
+use crate::storage::{MemoryState, OpenError, RedisConfig, RedisSecrets, RedisTls, StoreError, epoch, limits};
 
 /// Opens connections to the server, with the configured address, credentials and timeouts.
 #[derive(Debug)]
@@ -199,8 +199,12 @@ pub(super) struct Link {
     /// Whether the previous process ended uncleanly.
     pub(super) had_unclean_shutdown: bool,
     pub(super) session: Mutex<Option<Session>>,
+    /// The restrictions that follow from the latest measurement of the server's memory.
+    pub(super) memory: Mutex<MemoryState>,
     /// Serializes writes.
     pub(super) write_lock: tokio::sync::Mutex<()>,
+    /// The number of batches that callers have started to write.
+    pub(super) batches: AtomicU64,
     /// The capacity of each session's write cache.
     pub(super) cache_bytes: usize,
     /// Held during a handshake, so that concurrent callers share one handshake.

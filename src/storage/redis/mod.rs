@@ -11,12 +11,14 @@
 //! | `link`, `sentinel` | connections, sessions and fencing |
 //! | `scripts` | the key layout and the Lua scripts |
 //! | `write`, `write_cache` | the write path |
+//! | `headers` | reads that do not need the values |
 //! | `failure` | the classification of errors |
 //!
 //! The background task that the `redis` crate spawns for each connection is not managed by the engine's `Env`. That
 //! task ends when its connection is dropped.
 
 mod failure;
+mod headers;
 mod link;
 mod open;
 mod scripts;
@@ -35,19 +37,19 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join;
 use tokio::time::MissedTickBehavior;
 
 use crate::common::env::{Env, StopOnDrop};
-use crate::model::record;
 use crate::model::types::{Bucket, Epoch, Partitions};
 use crate::storage::health::Fault;
 use crate::storage::redis::failure::Failure;
 use crate::storage::redis::link::{Link, Session};
-use crate::storage::redis::scripts::Reply;
+use crate::storage::redis::scripts::{Reply, Truncation};
 use crate::storage::redis::server::ServerInfo;
 use crate::storage::{
-    Health, Mutation, OpenError, RedisConfig, ScanPage, ScanRange, Shortage, StorageKey, StoreError, StoreIdentity,
-    StoreSize, StoredValue, Warning, WriteOptions, limits,
+    Health, MemoryState, Mutation, OpenError, RedisConfig, ScanPage, ScanRange, Shortage, StorageKey, StoreError,
+    StoreIdentity, StoreSize, StoredValue, Warning, WriteOptions, limits,
 };
 
 /// The maximum time that `close` waits for the monitoring task to finish.
@@ -57,8 +59,8 @@ const RISKS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The number of sessions that one call may use. A call tries the current session, and retries in a new session if the
 /// current session turns out to be stale.
 const SESSIONS_PER_CALL: usize = 2;
-/// The number of bytes that the server sends of each record in a scan of headers. Nearly all headers are shorter.
-const HEADER_PREFIX_BYTES: usize = 512;
+/// One in this many batches measures the load of the node.
+const BATCHES_PER_LOAD_SAMPLE: u64 = 8;
 
 /// An open Redis store. Clones share it. Dropping the last clone without [`super::Engine::close`] counts as a crash.
 #[derive(Clone)]
@@ -135,15 +137,30 @@ impl Redis {
         headers: &[usize],
         options: WriteOptions,
     ) -> Result<(), StoreError> {
-        let written = self.link.write(Some(epoch), &batch, options.is_checked).await;
-        if matches!(written, Err(StoreError::Full(_)))
-            && let Some(slot) = self.find_deleted(&batch, headers).await?
-        {
-            // Redis does not enforce `maxmemory` in a script that has already written, and always allows a delete.
-            batch.insert(0, Mutation::Delete { slot });
-            return self.link.write(Some(epoch), &batch, options.is_checked).await;
+        let write = self.link.write(Some(epoch), &batch, options.is_checked);
+        let (written, ()) = join(write, self.link.sample_load()).await;
+        if !matches!(written, Err(StoreError::Full(_))) {
+            return written;
         }
-        written
+
+        // Redis does not enforce `maxmemory` in a script that has already written, and always allows a delete. No record
+        // has an empty key, so deleting that key changes nothing.
+        let slot = match self.find_deleted(&batch, headers).await? {
+            Some(slot) => slot,
+            None if options.uses_reserve && self.reserve_bytes().await? > 0 => {
+                StorageKey { bucket: Bucket::SYSTEM, key: Bytes::new() }
+            }
+            None => return written,
+        };
+        batch.insert(0, Mutation::Delete { slot });
+        self.link.write(Some(epoch), &batch, options.is_checked).await
+    }
+
+    pub(super) async fn reserve_bytes(&self) -> Result<u64, StoreError> {
+        match self.link.monitor.fault() {
+            Some(Fault::ReadOnly(_) | Fault::Down(_)) => Ok(0),
+            _ => Ok(self.measure_memory().await?.reserve_bytes()),
+        }
     }
 
     /// Returns the key of a record that the batch removes, or replaces with a tombstone. Returns `None` if there is no such
@@ -164,20 +181,20 @@ impl Redis {
         Ok(keys.into_iter().zip(stored).find_map(|(key, stored)| stored.value.map(|_| key)))
     }
 
-    pub(super) async fn scan(&self, range: ScanRange) -> Result<ScanPage, StoreError> {
-        if range.filter.accepts_all_headers() {
-            // The server does not know where a header ends. If it has cut one short, read the page again in full.
-            let page = self.read_page(&range, Some(HEADER_PREFIX_BYTES)).await?;
-            let has_header = |prefix: &Bytes| prefix.len() < HEADER_PREFIX_BYTES || record::lifetime(prefix).is_some();
-            if page.items.iter().all(|(_, prefix)| has_header(prefix)) {
-                return Ok(page);
-            }
-        }
-        self.read_page(&range, None).await
+    pub(super) async fn get_headers(
+        &self,
+        storage_keys: &[StorageKey],
+    ) -> Result<Vec<Option<StoredValue>>, StoreError> {
+        self.link.get_headers(storage_keys).await
     }
 
-    async fn read_page(&self, range: &ScanRange, length_max: Option<usize>) -> Result<ScanPage, StoreError> {
-        let command = |session: &Session| self.link.scripts.scan(session.guard(), range, length_max);
+    pub(super) async fn scan(&self, range: ScanRange) -> Result<ScanPage, StoreError> {
+        if range.filter.accepts_all_headers()
+            && let Some(page) = self.link.scan_headers(&range).await?
+        {
+            return Ok(page);
+        }
+        let command = |session: &Session| self.link.scripts.scan(session.guard(), &range, Truncation::default());
         Ok(self.link.run_guarded(None, false, command, scripts::read_page).await?.1)
     }
 
@@ -196,11 +213,20 @@ impl Redis {
         self.link.get_many(&[]).await.map(drop)
     }
 
+    pub(super) fn memory_state(&self) -> MemoryState {
+        *self.link.memory.lock()
+    }
+
     pub(super) async fn shortage(&self) -> Result<Shortage, StoreError> {
+        Ok(Shortage { index_bytes: 0, record_bytes: self.measure_memory().await?.excess_memory() })
+    }
+
+    async fn measure_memory(&self) -> Result<ServerInfo, StoreError> {
         let session = self.link.session().await?;
-        let server = ServerInfo::query(&mut session.connection.clone()).await;
+        let server = ServerInfo::query_memory(&mut session.connection.clone()).await;
         let server = server.map_err(|error| self.link.handle_failure(&session, Failure::of(&error)))?;
-        Ok(Shortage { index_bytes: 0, record_bytes: server.excess_memory() })
+        self.link.record_memory(&server);
+        Ok(server)
     }
 
     pub(super) async fn size(&self) -> Result<StoreSize, StoreError> {
@@ -235,6 +261,14 @@ impl Redis {
 }
 
 impl Link {
+    /// Keeps [`Env::is_cpu_bound`] up to date, which makes a busy node collect larger batches. That measurement needs
+    /// blocking jobs, and this engine has none of its own.
+    async fn sample_load(&self) {
+        if self.batches.fetch_add(1, Ordering::Relaxed).is_multiple_of(BATCHES_PER_LOAD_SAMPLE) {
+            self.env.blocking(|| ()).await;
+        }
+    }
+
     /// Reads the records that are not cached, and verifies the sentinel even if all of them are.
     async fn get_many(&self, storage_keys: &[StorageKey]) -> Result<Vec<StoredValue>, StoreError> {
         let _call = self.monitor.begin();
@@ -320,6 +354,11 @@ impl Link {
         ))
     }
 
+    fn record_memory(&self, server: &ServerInfo) {
+        let mut memory = self.memory.lock();
+        *memory = server.memory_state(*memory);
+    }
+
     fn write_rejection(&self) -> StoreError {
         match self.monitor.fault() {
             Some(Fault::Full(reason)) => StoreError::Full(reason),
@@ -357,6 +396,7 @@ impl Link {
     async fn refresh_server_info(&self, evicted: &mut Option<u64>) {
         let Ok(mut session) = self.session().await else { return };
         let Ok(server) = ServerInfo::query(&mut session.connection).await else { return };
+        self.record_memory(&server);
 
         let losing = server.losing_data(evicted.unwrap_or_else(|| server.evicted()));
         *evicted = Some(server.evicted());

@@ -82,7 +82,9 @@ pub(super) async fn open(
         closed: AtomicBool::new(false),
         had_unclean_shutdown: matches!(&state, PositionFileState::Valid(saved) if !saved.clean),
         session: Mutex::new(None),
+        memory: Mutex::default(),
         write_lock: tokio::sync::Mutex::new(()),
+        batches: AtomicU64::new(0),
         cache_bytes: config.cache_bytes,
         state: tokio::sync::Mutex::new(connection_state),
     };

@@ -43,21 +43,24 @@ if count ~= 0 then redis.call('HINCRBY', KEYS[1], 'keys', count) end
 return {0, redis.call('HINCRBY', KEYS[1], 'seq', 1)}
 ";
 
-/// Scans a bucket. `ARGV[3]` onwards are the record limit, the byte limit, the length to which values are truncated (0
-/// for none), and then the lower and upper bound of each interval. The last element of the result is 1 if more records
-/// follow.
+/// Scans a bucket. `ARGV[3]` onwards are the record limit, the byte limit, the two fields of a [`Truncation`], and then
+/// the lower and upper bound of each interval. The last element of the result is 1 if more records follow.
 ///
 /// Redis cannot read a part of a hash's field. The byte limit therefore counts whole values, which bounds the time for
 /// which the script blocks the server.
 const SCAN: &str = r"
 local remaining, size_max, length_max = tonumber(ARGV[3]), tonumber(ARGV[4]), tonumber(ARGV[5])
+local omit_above = tonumber(ARGV[6])
 local seq, items, size = tonumber(meta[2] or '0'), {}, 0
-for at = 6, #ARGV, 2 do
+for at = 7, #ARGV, 2 do
   local names = redis.call('ZRANGEBYLEX', KEYS[3], ARGV[at], ARGV[at + 1], 'LIMIT', 0, remaining + 1)
   for _, name in ipairs(names) do
     if remaining == 0 or size >= size_max then return {0, seq, items, 1} end
     remaining = remaining - 1
-    local value = redis.call('HGET', KEYS[2], name)
+    local value = ''
+    if omit_above == 0 or redis.call('HSTRLEN', KEYS[2], name) <= omit_above then
+      value = redis.call('HGET', KEYS[2], name)
+    end
     if value then
       size = size + #name + #value
       if length_max > 0 and #value > length_max then value = string.sub(value, 1, length_max) end
@@ -107,6 +110,15 @@ pub(super) struct Guard<'a> {
     pub(super) sentinel: &'a str,
     /// The lowest acceptable write count.
     pub(super) min_commits: u64,
+}
+
+/// The parts of the values that a scan leaves out. Zero means no limit.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Truncation {
+    /// The length to which values are truncated.
+    pub(super) length_max: usize,
+    /// The length above which a value is not read, and is returned as empty.
+    pub(super) omit_above: usize,
 }
 
 /// The response of a guarded script.
@@ -169,12 +181,12 @@ impl Scripts {
         cmd
     }
 
-    /// Reads a page. If `length_max` is set, the server truncates each value to that length.
-    pub(super) fn scan(&self, guard: Guard<'_>, range: &ScanRange, length_max: Option<usize>) -> Cmd {
+    pub(super) fn scan(&self, guard: Guard<'_>, range: &ScanRange, truncation: Truncation) -> Cmd {
         let mut cmd = evalsha(&self.scan, 3);
         cmd.arg(&self.meta).arg(self.hash_key(range.bucket)).arg(self.sorted_set_key(range.bucket));
         cmd.arg(guard.sentinel).arg(guard.min_commits);
-        cmd.arg(range.limit).arg(range.bytes.clamp(1, SCAN_BYTES_MAX)).arg(length_max.unwrap_or(0));
+        cmd.arg(range.limit).arg(range.bytes.clamp(1, SCAN_BYTES_MAX));
+        cmd.arg(truncation.length_max).arg(truncation.omit_above);
         for interval in &range.intervals {
             let lower = [b"[", &interval.start[..]].concat();
             let upper = interval.end.as_ref().map_or(b"+".to_vec(), |end| [b"(", &end[..]].concat());
@@ -322,7 +334,7 @@ pub(super) fn read_reply<T>(value: Value, parse_result: impl FnOnce(Vec<Value>) 
 pub(super) fn read_page(parts: Vec<Value>) -> Option<ScanPage> {
     let [Value::Array(items), Value::Int(more)] = <[Value; 2]>::try_from(parts).ok()? else { return None };
     let mut items = items.into_iter();
-    let mut page = ScanPage { items: Vec::with_capacity(items.len() / 2), more: more == 1, corrupt_regions: 0 };
+    let mut page = ScanPage { items: Vec::with_capacity(items.len() / 2), more: more == 1, ..ScanPage::default() };
     while let Some(key) = items.next() {
         page.items.push((read_bytes(key)??, read_bytes(items.next()?)??));
     }

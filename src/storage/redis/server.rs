@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use redis::RedisError;
 use redis::aio::MultiplexedConnection;
 
-use crate::storage::{OpenError, Warning};
+use crate::storage::{MemoryPressure, MemoryState, MemoryUsage, OpenError, Warning, limits};
 
 /// The server's statistics and relevant configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -41,6 +41,12 @@ impl ServerInfo {
         Ok(server)
     }
 
+    /// Queries only the server's memory statistics.
+    pub(super) async fn query_memory(connection: &mut MultiplexedConnection) -> Result<Self, RedisError> {
+        let info: String = redis::cmd("INFO").arg("memory").query_async(connection).await?;
+        Ok(Self { info: parse_info(&info), ..Self::default() })
+    }
+
     /// Returns the server's run ID, which changes with every restart.
     pub(super) fn run_id(&self) -> &str {
         self.info("run_id")
@@ -61,10 +67,31 @@ impl ServerInfo {
         self.info("used_memory").parse().unwrap_or(0)
     }
 
+    fn memory_limit(&self) -> Option<u64> {
+        self.info("maxmemory").parse::<u64>().ok().filter(|limit| *limit > 0)
+    }
+
     /// Returns the memory in use beyond three quarters of `maxmemory`, which is 0 if the server has no limit.
     pub(super) fn excess_memory(&self) -> u64 {
-        let limit = self.info("maxmemory").parse::<u64>().ok().filter(|limit| *limit > 0);
-        limit.map_or(0, |limit| self.used_memory().saturating_sub(limit / 4 * 3))
+        self.memory_limit().map_or(0, |limit| self.used_memory().saturating_sub(limit / 4 * 3))
+    }
+
+    /// Returns the memory that is left for removals, which may exceed `maxmemory`.
+    pub(super) fn reserve_bytes(&self) -> u64 {
+        let limit = self.memory_limit().unwrap_or(u64::MAX);
+        limit.saturating_add(limits::REDIS_RESERVE_BYTES).saturating_sub(self.used_memory())
+    }
+
+    /// Applies the [memory policy](crate::storage::memory_limit) to the server. Its `maxmemory` stands for the usage at
+    /// which a node rejects new keys, and the server enforces that level itself.
+    pub(super) fn memory_state(&self, previous: MemoryState) -> MemoryState {
+        let Some(limit) = self.memory_limit() else { return MemoryState::default() };
+        let usage = MemoryUsage::with_critical_level(self.used_memory(), limit);
+        MemoryState {
+            pressure: usage.pressure(previous.pressure, 0, 0).min(MemoryPressure::High),
+            is_tight: usage.is_tight(previous.is_tight, 0),
+            ..MemoryState::default()
+        }
     }
 
     /// Returns the reason why the server may be losing data, if any. `evicted` is the eviction count at the last check.

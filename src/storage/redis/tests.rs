@@ -1,16 +1,21 @@
 //! Tests against a real Redis server: the conformance suite, flushes, crashes, rollbacks and limits.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use crate::common::env::Env;
-use crate::model::types::Epoch;
-use crate::storage::contract::{eventually, get, identity, put, storage_key};
+use crate::common::env::{Env, World};
+use crate::model::record;
+use crate::model::types::{Bucket, Epoch};
+use crate::storage::contract::{delete, eventually, get, identity, put, record_with_siblings, storage_key};
 use crate::storage::redis::Redis;
 use crate::storage::redis::scripts::{Reply, read_reply, read_transaction};
 use crate::storage::redis::test_server::{TestServer, free_port, open};
-use crate::storage::{Engine, Health, OpenError, RedisTlsIdentity, StoreConfig, StoreError, contract};
+use crate::storage::{
+    Engine, Health, Mutation, OpenError, RedisTlsIdentity, ScanFilter, ScanKeys, StoreConfig, StoreError, contract,
+};
 
 const ALWAYS: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
 const EVERY_SECOND: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "everysec"];
@@ -39,6 +44,30 @@ async fn redis_engine_passes_contract() {
     contract::check(&server.open().await).await;
 }
 
+/// Counts the blocking jobs, each of which measures whether the node is CPU-bound.
+#[derive(Default)]
+struct CountingWorld(AtomicU64);
+
+impl World for CountingWorld {
+    fn blocking(&self, job: Box<dyn FnOnce() + Send + 'static>) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+        job();
+    }
+}
+
+#[tokio::test]
+async fn writes_measure_the_load_of_the_node() {
+    let Some(server) = TestServer::start(&[]).await else { return };
+    let world = Arc::new(CountingWorld::default());
+    let config = StoreConfig::Redis(server.config());
+    let engine = Engine::open(&config, &identity("n1"), &Env::new(world.clone())).await.unwrap().0;
+    let before = world.0.load(Ordering::Relaxed);
+    for _ in 0..10 * super::BATCHES_PER_LOAD_SAMPLE {
+        assert!(write_succeeds(&engine, "a").await);
+    }
+    assert!(world.0.load(Ordering::Relaxed) - before >= 10);
+}
+
 #[tokio::test]
 async fn write_after_flush_is_rejected() {
     let Some(server) = TestServer::start(&[]).await else { return };
@@ -63,7 +92,7 @@ async fn flush_is_detected_by_reads_and_when_idle() {
     let epoch = engine.epoch();
     engine.write(epoch, vec![put(1, "a", "x")]).await.unwrap();
     server.command("FLUSHDB").await.unwrap();
-    let page = engine.scan(crate::model::types::Bucket(1), b"", None, 10, 1000).await;
+    let page = engine.scan(Bucket(1), b"", None, 10, 1000).await;
     assert_eq!(page, Err(StoreError::EpochChanged));
     let epoch = engine.epoch();
     server.command("DEL dm:meta").await.unwrap();
@@ -348,9 +377,46 @@ async fn overwrite_restores_externally_deleted_record() {
     let (engine, epoch) = open_with_transactions(&server).await;
     server.command("DEL dm:h:1 dm:z:1").await.unwrap();
     engine.write(epoch, vec![put(1, "a", "again")]).await.unwrap();
-    let page = engine.scan(crate::model::types::Bucket(1), b"", None, 10, 1000).await.unwrap();
+    let page = engine.scan(Bucket(1), b"", None, 10, 1000).await.unwrap();
     assert_eq!(page.items, [("a".into(), "again".into())]);
     assert_eq!((engine.size().await.unwrap().keys, engine.epoch()), (1, epoch));
+}
+
+/// Returns the digests that a scan of headers finds in bucket 1, and whether the server has read any value for it.
+async fn scan_digests(server: &TestServer, engine: &Engine) -> (Vec<Option<u64>>, bool) {
+    server.command("CONFIG RESETSTAT").await.unwrap();
+    let keys = ScanKeys::new(b"", None);
+    let page = engine.scan_filtered(Bucket(1), keys, (9, usize::MAX), ScanFilter::Headers).await.unwrap();
+    assert!(!page.more);
+    let redis::Value::BulkString(stats) = server.command("INFO commandstats").await.unwrap() else { panic!("no text") };
+    let digests = page.items.iter().map(|(_, header)| record::digest(header)).collect();
+    (digests, String::from_utf8(stats).unwrap().contains("cmdstat_hget:"))
+}
+
+#[tokio::test]
+async fn headers_of_large_records_are_cached() {
+    let Some(server) = TestServer::start(&[]).await else { return };
+    let [old, new, small] = [50_000, 60_000, 10].map(|bytes| record_with_siblings(b"k", 1, bytes));
+    let engine = server.open().await;
+    let batch = vec![put(1, "a", &old), put(1, "b", &old), put(1, "c", &old)];
+    engine.write_checked(engine.epoch(), batch, Vec::new(), true, None).await.unwrap();
+    assert_eq!(scan_digests(&server, &engine).await, (vec![record::digest(&old); 3], false));
+    let header = engine.get_headers(&[storage_key(1, "a")]).await.unwrap().remove(0).unwrap();
+    assert_eq!(header.value.as_deref(), record::without_large_values(&old));
+
+    // After a restart, only the first scan reads the values.
+    engine.close().await.unwrap();
+    let engine = server.open().await;
+    assert_eq!(scan_digests(&server, &engine).await, (vec![record::digest(&old); 3], true));
+    assert_eq!(scan_digests(&server, &engine).await, (vec![record::digest(&old); 3], false));
+
+    let batch = vec![put(1, "a", &new), put(1, "b", &new), put(1, "b", &small), delete(1, "c")];
+    engine.write_checked(engine.epoch(), batch, Vec::new(), true, None).await.unwrap();
+    assert_eq!(scan_digests(&server, &engine).await.0, [record::digest(&new), record::digest(&small)]);
+    assert_eq!(engine.get_headers(&[storage_key(1, "b"), storage_key(1, "c")]).await.unwrap(), [None, None]);
+
+    server.command("FLUSHALL").await.unwrap();
+    assert_eq!(engine.get_headers(&[storage_key(1, "a")]).await, Err(StoreError::EpochChanged));
 }
 
 #[tokio::test]
@@ -382,6 +448,34 @@ async fn full_server_can_be_opened_and_accepts_tombstones() {
     write("a", 4).await.unwrap();
     assert_eq!(get(&engine, 1, "a").await.as_deref(), Some(&b"gone"[..]));
     assert_eq!(engine.size().await.unwrap().keys, 1);
+
+    engine.write_removal(engine.epoch(), vec![put(1, "register", "value")], vec![1]).await.unwrap();
+    assert_eq!(get(&engine, 1, "register").await.as_deref(), Some(&b"value"[..]));
+    assert_eq!(engine.size().await.unwrap().keys, 2);
+}
+
+#[tokio::test]
+async fn memory_policy_follows_maxmemory() {
+    use crate::storage::MemoryPressure::{High, Normal};
+
+    let Some(server) = TestServer::start(&[]).await else { return };
+    let engine = server.open().await;
+    // The record makes the server's own fluctuations negligible.
+    let record = Mutation::Put { slot: storage_key(1, "large"), value: vec![0; 8 << 20].into() };
+    engine.write(engine.epoch(), vec![record]).await.unwrap();
+    for (percent, is_tight, is_short, pressure) in
+        [(20, false, false, Normal), (71, true, false, Normal), (82, true, true, Normal), (95, true, true, High)]
+    {
+        // The server frees the buffers of the write in its own time.
+        eventually("the state matches the usage", async || {
+            let used = engine.size().await.unwrap().bytes;
+            server.command(&format!("CONFIG SET maxmemory {}", used * 100 / percent)).await.unwrap();
+            let shortage = engine.shortage().await.unwrap();
+            let state = engine.memory_state();
+            (state.is_tight, shortage.record_bytes > 0, state.pressure) == (is_tight, is_short, pressure)
+        })
+        .await;
+    }
 }
 
 #[tokio::test]

@@ -2,23 +2,50 @@
 //!
 //! A value is cached once the server has acknowledged the write. The value is invalidated as soon as the next write to
 //! the same key starts. A write that gets no response therefore leaves no stale entry.
+//!
+//! The [headers](super::headers) of large records are cached separately, so that they outlast their values.
 
+use crate::model::record;
 use crate::storage::cache::Cache;
 use crate::storage::{Mutation, StorageKey, StoredValue};
 
+/// The headers get `1 / HEADERS_DIVISOR` of the capacity.
+const HEADERS_DIVISOR: usize = 8;
+
 /// The write cache of one session.
 #[derive(Debug)]
-pub(super) struct WriteCache(Cache);
+pub(super) struct WriteCache {
+    values: Cache,
+    headers: Cache,
+}
 
 impl WriteCache {
     /// Creates a cache with a capacity of `bytes_max`.
     pub(super) fn new(bytes_max: usize) -> Self {
-        Self(Cache::new(bytes_max))
+        let header_bytes = bytes_max / HEADERS_DIVISOR;
+        Self { values: Cache::new(bytes_max - header_bytes), headers: Cache::new(header_bytes) }
     }
 
     /// Returns the cached value of a key.
     pub(super) fn find(&self, storage_key: &StorageKey) -> Option<StoredValue> {
-        self.0.get(storage_key.bucket, &storage_key.key)
+        self.values.get(storage_key.bucket, &storage_key.key)
+    }
+
+    pub(super) fn has_headers(&self) -> bool {
+        self.headers.bytes() > 0
+    }
+
+    /// Returns the cached header of a large record.
+    pub(super) fn find_header(&self, storage_key: &StorageKey) -> Option<StoredValue> {
+        let stored = self.headers.get(storage_key.bucket, &storage_key.key)?;
+        Some(StoredValue { is_header: true, ..stored })
+    }
+
+    /// Caches the header of a record, if the record is large. `prefix` is the record or its first part.
+    pub(super) fn insert_header(&mut self, storage_key: &StorageKey, prefix: &[u8], is_checked: bool) {
+        if let Some(header) = record::without_large_values(prefix) {
+            self.headers.put(storage_key.bucket, &storage_key.key, header, is_checked);
+        }
     }
 
     /// Checks whether a batch only overwrites cached records.
@@ -30,7 +57,10 @@ impl WriteCache {
     /// Invalidates the keys of a batch that is about to be sent.
     pub(super) fn invalidate(&mut self, batch: &[Mutation]) {
         for storage_key in batch.iter().map(Mutation::storage_key) {
-            self.0.invalidate(storage_key.bucket, &storage_key.key);
+            self.values.invalidate(storage_key.bucket, &storage_key.key);
+            if self.has_headers() {
+                self.headers.remove(storage_key.bucket, &storage_key.key);
+            }
         }
     }
 
@@ -38,18 +68,26 @@ impl WriteCache {
     /// started. See [`StoredValue`] for `is_checked`.
     pub(super) fn insert(&mut self, batch: &[Mutation], is_checked: bool) {
         for mutation in batch {
+            // The batch may have changed the key before.
+            if self.has_headers() {
+                self.headers.remove(mutation.storage_key().bucket, &mutation.storage_key().key);
+            }
             match mutation {
                 Mutation::Put { slot: storage_key, value } => {
-                    self.0.put(storage_key.bucket, &storage_key.key, value, is_checked)
+                    self.values.put(storage_key.bucket, &storage_key.key, value, is_checked);
+                    if value.len() > record::SMALL_VALUES_MAX {
+                        self.insert_header(storage_key, value, is_checked);
+                    }
                 }
-                Mutation::Delete { slot: storage_key } => self.0.remove(storage_key.bucket, &storage_key.key),
+                Mutation::Delete { slot: storage_key } => self.values.remove(storage_key.bucket, &storage_key.key),
             }
         }
     }
 
     /// Invalidates all entries.
     pub(super) fn clear(&mut self) {
-        self.0.clear();
+        self.values.clear();
+        self.headers.clear();
     }
 }
 

@@ -231,6 +231,7 @@ impl DiskFile for FileHandle {
 
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.with(|state, content| {
+            state.count_call();
             let offset = usize::try_from(offset).map_err(io::Error::other)?;
             if offset + bytes.len() > content.cached.len() || state.thin {
                 state.check_space()?;
@@ -254,6 +255,7 @@ impl DiskFile for FileHandle {
 
     fn sync(&self) -> io::Result<()> {
         self.with(|state, content| {
+            state.count_call();
             if state.rng.random_bool(state.faults.failing_writes) {
                 // Like Linux, mark the pages as clean even though the sync failed.
                 for sector in std::mem::take(&mut content.dirty) {
@@ -295,6 +297,14 @@ impl FileHandle {
 }
 
 impl DiskState {
+    /// Counts a write or a sync, and makes it the last call of the process if that is due.
+    fn count_call(&mut self) {
+        if self.calls_until_kill == Some(0) {
+            self.process += 1;
+        }
+        self.calls_until_kill = self.calls_until_kill.and_then(|calls| calls.checked_sub(1));
+    }
+
     fn check_space(&self) -> io::Result<()> {
         if self.faults.full { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
     }

@@ -4,6 +4,8 @@
 //! A disk outlives the engines that are opened on it. Reads see all earlier writes, as with a page cache. A power cut
 //! keeps what was synced, plus an arbitrary subset of the unsynced sectors.
 
+#[cfg(test)]
+mod cleaner_tests;
 mod files;
 #[cfg(test)]
 mod memory_tests;
@@ -101,6 +103,8 @@ struct DiskState {
     file_min: u64,
     memory_probe: Option<MemoryProbe>,
     faults: DiskFaults,
+    /// The number of writes and syncs after which the process is killed.
+    calls_until_kill: Option<u32>,
     bytes_read: u64,
     bytes_written: u64,
     rng: StdRng,
@@ -123,6 +127,7 @@ impl Disk {
             file_min: FILE_MIN,
             memory_probe: None,
             faults: DiskFaults::default(),
+            calls_until_kill: None,
             bytes_read: 0,
             bytes_written: 0,
             rng,

@@ -33,7 +33,7 @@ fn unsalted_frame(trailer: BatchTrailer, key: &str, value: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the name and head of each log file that has a head, oldest first.
-fn log_files(disk: &Disk) -> Vec<(String, FileHead)> {
+pub(super) fn log_files(disk: &Disk) -> Vec<(String, FileHead)> {
     let files = &disk.lock().files;
     let with_head = |name: String| match FileStart::decode(files.bytes(&name)) {
         FileStart::Head(head) => Some((name, head)),
@@ -53,7 +53,7 @@ fn locate(disk: &Disk, bytes: &[u8]) -> (String, usize) {
     log_files(disk).into_iter().rev().find_map(search).unwrap()
 }
 
-fn flip(disk: &Disk, bytes: &[u8]) {
+pub(super) fn flip(disk: &Disk, bytes: &[u8]) {
     let (name, at) = locate(disk, bytes);
     disk.lock().files.change(&name, at as u64, 1, |byte| byte[0] ^= 1);
 }
@@ -270,10 +270,10 @@ async fn open_with_bad_sector() -> (Disk, Engine) {
     (disk, engine)
 }
 
-/// Writes 1 MB of garbage, which makes the cleaner work on the oldest file. The writes are spread over `duration`.
-async fn churn(engine: &Engine, duration: Duration) {
+/// Writes 4 MB of garbage, after which the first file is old enough to be cleaned. The writes are spread over `duration`.
+pub(super) async fn churn(engine: &Engine, duration: Duration) {
     for _ in 0..500 {
-        engine.write(engine.epoch(), vec![put(2, "churn", vec![1; 2_000])]).await.unwrap();
+        engine.write(engine.epoch(), vec![put(2, "churn", vec![1; 8_000])]).await.unwrap();
         tokio::time::sleep(duration / 500).await;
     }
 }
@@ -292,6 +292,7 @@ async fn passing_read_error_destroys_nothing() {
         disk.lock().files.repair_sectors();
         churn(&engine, Duration::from_secs(30)).await;
         assert!(engine.size().await.unwrap().bytes < 400_000, "cleaning did not resume");
+        assert!(log_files(&disk).pop().unwrap().1.oldest > 1, "the first file was not cleaned");
         assert_eq!(get(&engine, 1, "victim").await.unwrap().len(), 10_010);
         assert_eq!(get(&engine, 1, "before").await.unwrap(), "intact");
     }
@@ -336,6 +337,7 @@ async fn unreadable_block_in_a_value_costs_only_its_record() {
     // The unreadable block must not stop the cleaner from reclaiming space either.
     churn(&engine, Duration::ZERO).await;
     assert!(engine.size().await.unwrap().bytes < 400_000);
+    assert!(log_files(&disk).pop().unwrap().1.oldest > 1, "the first file was not cleaned");
     check(&engine).await;
 }
 

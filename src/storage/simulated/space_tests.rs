@@ -4,7 +4,7 @@ use rand::seq::SliceRandom;
 
 use super::tests::open;
 use super::*;
-use crate::storage::contract::{contents, delete, eventually, get, put};
+use crate::storage::contract::{contents, delete, eventually, get, put, storage_key};
 use crate::storage::{Engine, Health, Mutation, StoreError};
 
 const SYNCED: Durability = Durability::EveryBatch;
@@ -127,6 +127,28 @@ async fn restarts_on_a_full_disk_keep_the_reserve() {
         eventually("keys are deleted", async || write_tombstones(&engine, keys).await.is_ok()).await;
     }
     eventually("the store accepts writes", async || engine.health() == Health::Ok).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn files_are_sealed_without_being_read() {
+    let disk = Disk::new([3; 32]);
+    disk.set_file_length(1 << 20);
+    let engine = open(&disk, SYNCED);
+    // The first key file is written in several chunks. The last batch starts the third log file.
+    for (first, count, length) in [(0, 1_000, 200), (1_000, 1_000, 200), (2_000, 1, 900_000), (2_001, 1, 900_000)] {
+        let batch = (first..first + count).map(|key| record(key, length)).collect();
+        engine.write_checked(engine.epoch(), batch, vec![160; count as usize], true, None).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(2)).await;
+    }
+    assert_eq!(disk.bytes_read(), 0);
+
+    // Recovery needs only the key files of the sealed log files, so it does not notice that their frames are gone.
+    disk.kill();
+    disk.lock().files.change("000001.log", 8_192, 300_000, |frames| frames.fill(0));
+    let engine = open(&disk, SYNCED);
+    assert_eq!((engine.size().await.unwrap().keys, engine.has_lost_records()), (2_002, false));
+    let (stored, _) = engine.get_for_update(&[storage_key(1, 1_999u32.to_be_bytes())], |_| true).await.unwrap();
+    assert_eq!(stored[0].value.as_deref(), Some(&[1; 160][..]));
 }
 
 #[tokio::test(start_paused = true)]

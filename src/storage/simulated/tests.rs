@@ -325,8 +325,9 @@ async fn records_of_corrupt_frame_are_relocated_gradually() {
     let disk = Disk::new([12; 32]);
     let engine = open(&disk, Durability::EveryBatch);
     let keys: Vec<StorageKey> = (0..100u8).map(|n| storage_key(1, [n])).collect();
-    let batch = (0..100u8).map(|n| put(1, [n], vec![n; 4_000])).collect();
-    engine.write_checked(engine.epoch(), batch, vec![HEADER; keys.len()], true, None).await.unwrap();
+    // The last record becomes garbage, which makes the file worth cleaning.
+    let batch = (0..100u8).map(|n| put(1, [n], vec![n; 4_000])).chain([put(2, "other", vec![1; 1_000_000])]).collect();
+    engine.write_checked(engine.epoch(), batch, vec![HEADER; keys.len() + 1], true, None).await.unwrap();
     disk.corrupt_key(&keys[0]);
 
     let mut moved = 0;
@@ -395,6 +396,8 @@ struct Model {
     rng: StdRng,
     disk: Disk,
     durability: Durability,
+    /// The share of the changes that go to a few hot keys. Files with other keys then outlive newer files.
+    hot_share: f64,
     engine: Engine,
     /// The expected contents.
     current: Contents,
@@ -417,17 +420,20 @@ impl Model {
         let possible_states = vec![Contents::new()];
         let history = BTreeMap::new();
         let epochs = BTreeSet::from([engine.epoch()]);
-        Self { rng, disk, durability, engine, current, possible_states, history, epochs }
+        let hot_share = if seed.is_multiple_of(2) { 0.0 } else { 0.9 };
+        Self { rng, disk, durability, hot_share, engine, current, possible_states, history, epochs }
     }
 
     fn batch(&mut self) -> Vec<Mutation> {
         let rng = &mut self.rng;
         let history = &mut self.history;
+        let hot_share = self.hot_share;
         // Some batches only delete, so that a full disk accepts them.
         let deleting = if rng.random_bool(0.2) { 1.0 } else { 0.2 };
         let mut change = || {
             let bucket = rng.random_range(0..4u32);
-            let key = format!("k{}", rng.random_range(0..24));
+            let keys = if rng.random_bool(hot_share) { 2 } else { 24 };
+            let key = format!("k{}", rng.random_range(0..keys));
             if rng.random_bool(deleting) {
                 return delete(bucket, key);
             }
@@ -521,6 +527,7 @@ impl Model {
         let found = contents(&self.engine).await;
         let possible = found == self.current || self.possible_states.contains(&found);
         assert!(possible, "{case}: recovered an impossible state or lost synced data (power cut: {cut})");
+        assert!(!self.engine.has_lost_records(), "{case}: recovery reported a loss (power cut: {cut})");
         let keeps_epoch = !cut && self.durability == Durability::EveryBatch;
         assert_eq!(self.epochs.insert(self.engine.epoch()), !keeps_epoch, "{case}: unexpected epoch");
         (self.current, self.possible_states) = (found.clone(), vec![found]);

@@ -245,7 +245,6 @@ fn check_atomic_limits() {
                 "Values that the commands of one transaction write in total",
                 size(usize::try_from(limits::ATOMIC_WRITTEN_BYTES_MAX).unwrap()),
             ),
-            ("Keys that one transaction lists", count(limits::ATOMIC_LISTED_MAX)),
             ("Transactions that wait on one node", count(limits::ATOMIC_QUEUED_MAX)),
             ("Blocked clients", count(limits::ATOMIC_WAITERS_MAX)),
             ("Concurrent backups and exports", count(limits::ATOMIC_SNAPSHOTS_MAX)),

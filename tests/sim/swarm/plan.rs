@@ -87,6 +87,8 @@ pub(super) enum Feature {
     ReliableQueue,
     /// Restores, imports and backups of an atomic namespace are interrupted and stalled.
     Restores,
+    /// Scripts scan, count and flush an atomic database.
+    Databases,
     OwnershipChange,
     /// A second round of faults begins while the nodes remove the tombstones of the first.
     GarbageCollection,
@@ -97,7 +99,7 @@ pub(super) enum Feature {
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 45] = [
+const FEATURES: [(Feature, u32); 46] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
@@ -139,6 +141,7 @@ const FEATURES: [(Feature, u32); 45] = [
     (Feature::Queue, 20),
     (Feature::ReliableQueue, 35),
     (Feature::Restores, 12),
+    (Feature::Databases, 12),
     (Feature::OwnershipChange, 25),
     (Feature::GarbageCollection, 8),
     (Feature::Outage, 45),
@@ -172,6 +175,8 @@ pub(super) const COLLECTIONS: &str = "collections";
 pub(super) const LEDGER: &str = "ledger";
 pub(super) const QUEUE: &str = "queue";
 pub(super) const RESTORED: &str = "restored";
+/// The namespace of database 1.
+pub(super) const DATABASE: &str = "database";
 
 pub(super) fn namespace(name: &str) -> Namespace {
     Namespace::new(name).unwrap()
@@ -319,6 +324,7 @@ impl Plan {
             (self.has(Feature::Collections) && self.has(Feature::AtomicCollections)).then(|| namespace(COLLECTIONS)),
             self.has(Feature::Queue).then(|| namespace(QUEUE)),
             self.has(Feature::Restores).then(|| namespace(RESTORED)),
+            self.has(Feature::Databases).then(|| namespace(DATABASE)),
         ];
         Setup {
             atomic: atomic.into_iter().flatten().collect(),
@@ -333,6 +339,7 @@ impl Plan {
             hints_max: self.has(Feature::FewHints).then(|| self.rng("hints").random_range(0..4)),
             reap_after: self.has(Feature::GarbageCollection).then_some(limits::REAP_AFTER_MIN),
             namespaces: self.namespaces(),
+            second_database: self.has(Feature::Databases).then(|| namespace(DATABASE)),
             survives_crash: true,
             limits_memory: true,
             waits_for_unreadable_disk: true,
@@ -371,6 +378,7 @@ impl Plan {
             (Some(Feature::Ledger), LEDGER, strict(Consistency::Quorum)),
             (Some(Feature::Queue), QUEUE, strict(Consistency::Quorum)),
             (Some(Feature::Restores), RESTORED, strict(Consistency::Quorum)),
+            (Some(Feature::Databases), DATABASE, strict(Consistency::Quorum)),
             (Some(Feature::LargeValues), VALUES, strict(Consistency::Quorum)),
             (Some(Feature::Collections), COLLECTIONS, strict(Consistency::Quorum)),
             (None, SHARED, strict(Consistency::Quorum)),

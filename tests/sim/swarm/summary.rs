@@ -31,6 +31,7 @@ pub(super) enum Situation {
     WriteAfterRestore,
     LargeRemoval,
     ScanOfSeveralPages,
+    FlushedDatabase,
 }
 
 thread_local! {
@@ -109,6 +110,7 @@ impl Summary {
                 Situation::WriteAfterRestore,
                 Situation::LargeRemoval,
                 Situation::ScanOfSeveralPages,
+                Situation::FlushedDatabase,
             ] {
                 assert!(self.situations.contains_key(&situation), "no seed encountered {situation:?}");
             }

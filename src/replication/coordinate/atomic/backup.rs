@@ -4,15 +4,17 @@
 //! each key also writes a before-image of it. A record that is newer than the snapshot is replaced with that image.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::common::knobs::Knob;
 use crate::model::internal_key::InternalKey;
 use crate::model::types::{Namespace, NodeName};
 use crate::model::version::Siblings;
+use crate::replication::coordinate::atomic::flushing;
 use crate::replication::coordinate::atomic::native::unexpected_output;
 use crate::replication::coordinate::atomic::sessions::AtomicNamespaces;
 use crate::replication::coordinate::atomic::storage::state_of;
@@ -31,6 +33,8 @@ use crate::wire::rpc::{self, Fetched, ScanCursor, Verb};
 
 /// The number of before-images that are read concurrently.
 const CONCURRENCY: usize = 4;
+/// The time between two attempts to start a snapshot while the records of a `FLUSHDB` are being deleted.
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl AtomicNamespaces {
     /// Starts a snapshot, and returns its number.
@@ -42,9 +46,12 @@ impl AtomicNamespaces {
         // Release 0.3.0 cannot read a register with several snapshots.
         let is_upgraded = self.outdated_members().await?.is_empty();
         let start = if is_upgraded { Transaction::StartSnapshot } else { Transaction::KeepSnapshot(None) };
-        let Output::Number(number) = self.submit(namespace, start, scope.deadline).await? else {
-            return Err(unexpected_output());
-        };
+        let mut started = self.submit(namespace, start.clone(), scope.deadline).await;
+        while started == Err(flushing::in_progress()) && Instant::now() + 2 * FLUSH_POLL_INTERVAL < scope.deadline {
+            sleep(FLUSH_POLL_INTERVAL).await;
+            started = self.submit(namespace, start.clone(), scope.deadline).await;
+        }
+        let Output::Number(number) = started? else { return Err(unexpected_output()) };
         let flushed = self.flush(namespace, scope.deadline).await;
         if flushed.is_err()
             && let Err(error) = self.submit(namespace, Transaction::EndSnapshot(number), scope.deadline).await

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::common::knobs::Knob;
 use crate::common::meter::quantity;
+use crate::model::hash::ClusterHash;
 use crate::model::internal_key::{self, InternalKey};
 use crate::model::types::NodeId;
 use crate::replication::coordinate::atomic::draft::{Draft, DraftState, Failure};
@@ -36,6 +37,10 @@ const RECORDED_OUTPUT_MAX: usize = 1024 * 1024;
 const LOADS_MAX: usize = 8;
 /// The number of woken waiters whose session records are loaded together.
 const WOKEN_LOADED_MAX: usize = 32;
+
+/// A bundle may be deferred if it changes more than this, and only so often.
+const DEFERRED_BYTES_MIN: usize = 32 * 1024;
+const DEFERRALS_MAX: u8 = 3;
 
 /// The reason why [`Batch::run`] has returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -109,7 +114,11 @@ struct Running {
 pub(super) struct Batch {
     pub(super) queue: VecDeque<Request>,
     pub(super) waiters: Waiters,
+    /// The large bundles that wait for the transfer of their changes.
+    pub(super) deferred: Vec<Request>,
     rng: StdRng,
+    /// The secret from which the seeds of transactions are derived.
+    salt: u64,
     current: Option<Running>,
     /// The requests that this batch has handled, with their responses.
     finished: Vec<(Request, Result<BundleReply, ServeError>)>,
@@ -131,13 +140,19 @@ struct Work {
     completed: usize,
     loads: usize,
     look_ahead_time: Duration,
+    /// The size of the batch's changes at the end of the latest bundle.
+    changed_bytes: usize,
+    /// The sessions of the finished bundles that may be deferred.
+    deferrable: BTreeSet<u64>,
 }
 
 impl Batch {
-    pub(super) fn new(rng: StdRng) -> Self {
+    pub(super) fn new(mut rng: StdRng) -> Self {
         Self {
             queue: VecDeque::new(),
             waiters: Waiters::default(),
+            deferred: Vec::new(),
+            salt: rng.next_u64(),
             rng,
             current: None,
             finished: Vec::new(),
@@ -157,6 +172,19 @@ impl Batch {
 
     pub(super) fn has_work(&self) -> bool {
         !self.queue.is_empty() || self.waiters.has_work()
+    }
+
+    /// Checks whether any waiting transaction could remove data.
+    pub(super) fn may_remove(&self) -> bool {
+        let mut transactions = self.queue.iter().flat_map(|request| &request.bundle.transactions);
+        self.waiters.has_work()
+            || transactions.any(|(transaction, _)| {
+                transaction.may_write()
+                    || matches!(
+                        transaction,
+                        Transaction::FreePages(_) | Transaction::Forget(..) | Transaction::Clear { .. }
+                    )
+            })
     }
 
     /// Adds a request for the next batch.
@@ -241,7 +269,8 @@ impl Batch {
             let text = "timed out waiting for earlier transactions in the atomic namespace".to_owned();
             Attempt::failed(ServeError::Overloaded(text))
         } else {
-            self.attempt(environment, &transactions[index].0, false, None)
+            let seed = self.seed(&running.request.bundle, index);
+            self.attempt(environment, &transactions[index].0, seed, false, None)
         };
         match attempt {
             Attempt::Ran { outcome, is_change } => {
@@ -296,6 +325,12 @@ impl Batch {
             // The register has room for this record beyond the limit of a transaction.
             draft.batch.failure = None;
         }
+
+        let total_bytes = draft.lock().batch.changes.bytes();
+        let own_bytes = total_bytes.saturating_sub(std::mem::replace(&mut self.work.changed_bytes, total_bytes));
+        if own_bytes > DEFERRED_BYTES_MIN && request.deferrals < DEFERRALS_MAX && request.bundle.wait.is_none() {
+            self.work.deferrable.insert(session);
+        }
         self.finished.push((request, Ok(BundleReply::Done(outcomes))));
     }
 
@@ -306,6 +341,7 @@ impl Batch {
         let request = self.waiters.get(session)?;
         let Wait { node: sender, has_blocked, .. } = *request.bundle.wait.as_ref()?;
         let transaction = request.bundle.transactions[0].0.clone();
+        let seed = self.seed(&request.bundle, 0);
         if self.waiters.is_expired(request, now) || has_blocked && self.responsive.get(&sender) == Some(&false) {
             self.waiters.remove(session)?.respond(Ok(BundleReply::Waiting));
             return None;
@@ -321,7 +357,7 @@ impl Batch {
 
         // An element that is handed to a node that has stopped would be lost.
         let unverified = (has_blocked && !self.responsive.contains_key(&sender)).then_some(sender);
-        match self.attempt(environment, &transaction, has_blocked, unverified) {
+        match self.attempt(environment, &transaction, seed, has_blocked, unverified) {
             Attempt::Paused(pause) => return Some(pause),
             Attempt::Blocks => {
                 self.waiters.mark_tried(ticket);
@@ -340,24 +376,28 @@ impl Batch {
         None
     }
 
+    /// Returns the seed of a transaction. All of its runs get the same one, so that they use the same keys and values.
+    fn seed(&self, bundle: &Bundle, index: usize) -> u64 {
+        let numbers = [bundle.session, bundle.sequence, index as u64].map(u64::to_le_bytes);
+        ClusterHash::key_fingerprint(self.salt, numbers.as_flattened())[0]
+    }
+
     /// Runs a transaction, and undoes it unless it has completed. If `unverified` is given, the transaction must not
     /// complete before that node has been probed.
     fn attempt(
         &mut self,
         environment: &Environment,
         transaction: &Transaction,
+        seed: u64,
         has_blocked: bool,
         unverified: Option<NodeId>,
     ) -> Attempt {
-        let mut draft = environment.draft.lock();
+        let draft = environment.draft.lock();
         debug_assert_eq!(draft.batch.failure, None, "a failure ends with its transaction");
-        if draft.batch.transaction.earlier_runs == 0 {
-            draft.batch.transaction.seed = self.rng.next_u64();
-        }
-        let seed = draft.batch.transaction.seed;
         let baseline = Baseline::of(&draft);
         drop(draft);
 
+        let started = Instant::now();
         let outcome = environment.execute(transaction, seed, has_blocked);
 
         let draft = &mut *environment.draft.lock();
@@ -386,7 +426,7 @@ impl Batch {
                 baseline.restore(draft);
                 match undone {
                     Attempt::Ran { .. } => self.work.completed += 1,
-                    Attempt::Paused(_) => draft.batch.transaction = state.for_next_run(),
+                    Attempt::Paused(_) => draft.batch.transaction = state.for_next_run(started.elapsed()),
                     Attempt::Blocks => {}
                 }
                 undone
@@ -406,15 +446,25 @@ impl Batch {
         // After a miss, the outcome is meaningless.
         let failure = draft.batch.failure.take();
         let has_miss = draft.misses() > baseline.misses;
-        if has_miss && draft.batch.loaded_bytes <= Knob::TransactionSize.size(limits::ATOMIC_LOADED_BYTES_MAX) {
+        let held = draft.batch.held();
+        let has_memory = draft.batch.memory.admit_transaction(held);
+        if has_miss
+            && has_memory
+            && draft.batch.loaded_bytes <= Knob::TransactionSize.size(limits::ATOMIC_LOADED_BYTES_MAX)
+        {
             return Err(Attempt::Paused(Pause::Load { required: draft.batch.needs.keys.len() }));
         }
 
         // A transaction that reaches a limit gets the next batch to itself, and fails only if it reaches the limit there.
         let shares_read_limit = has_miss && self.work.completed > 0;
         let shares_write_limit = failure == Some(Failure::TooLarge) && baseline.has_changes;
-        if shares_read_limit || shares_write_limit {
+        let lacks_memory = !has_memory || failure == Some(Failure::OutOfMemory);
+        if shares_read_limit || shares_write_limit || lacks_memory && self.work.completed > 0 {
             return Err(Attempt::Paused(Pause::Done));
+        }
+        if lacks_memory {
+            self.is_closed = true;
+            return Err(Attempt::failed(Failure::OutOfMemory.into()));
         }
         if has_miss {
             self.is_closed = true;
@@ -438,11 +488,22 @@ impl Batch {
 
         let fits = match self.space {
             Space::Available => true,
-            Space::OutOfMemory => !draft.grows_since(baseline.savepoint),
+            Space::OutOfMemory | Space::Reserve(_) => !draft.grows_since(baseline.savepoint),
             Space::Full => !baseline.differs_from(draft),
         };
         if !fits {
             return Err(Attempt::failed(Space::error()));
+        }
+        if let Space::Reserve(bytes) = self.space
+            && draft.batch.changes.bytes() > bytes
+            && baseline.differs_from(draft)
+        {
+            let may_fit_alone = baseline.has_changes;
+            return Err(if may_fit_alone {
+                Attempt::Paused(Pause::Done)
+            } else {
+                Attempt::failed(Space::reserve_error(bytes))
+            });
         }
         if let Some(quota) = &self.quota {
             check_value_sizes(quota, draft, baseline.savepoint).map_err(Attempt::failed)?;
@@ -491,7 +552,7 @@ impl Batch {
         let is_expensive = |encoded: &[u8]| environment.interpreter.as_ref().is_some_and(|it| it.is_expensive(encoded));
         environment.draft.lock().batch.loaded_bytes > Knob::TransactionSize.size(BATCH_BYTES)
             || transactions.any(|(transaction, _)| match transaction {
-                Transaction::Commands { encoded, .. } => is_expensive(encoded),
+                Transaction::Commands { encoded, .. } => encoded.len() > BATCH_BYTES || is_expensive(encoded),
                 Transaction::KeyCommand(_, command) => is_expensive(&command.encoded),
                 _ => false,
             })
@@ -523,6 +584,37 @@ impl Batch {
         }
         self.waiters.wake_all();
         self.reset();
+    }
+
+    /// Checks whether the batch has a large bundle that may be deferred.
+    pub(super) fn can_defer(&self) -> bool {
+        !self.work.deferrable.is_empty()
+    }
+
+    /// Checks whether other bundles wait for those that may be deferred.
+    pub(super) fn holds_up_others(&self) -> bool {
+        self.has_work()
+            || self.finished.iter().any(|(request, _)| !self.work.deferrable.contains(&request.bundle.session))
+    }
+
+    /// Like [`Self::retry`], but the large bundles run again only after [`Self::resume`].
+    pub(super) fn defer(&mut self, now: Instant) {
+        let deferrable = std::mem::take(&mut self.work.deferrable);
+        for (mut request, _) in
+            self.finished.extract_if(.., |(request, _)| deferrable.contains(&request.bundle.session))
+        {
+            request.deferrals = request.deferrals.saturating_add(1);
+            self.deferred.push(request);
+        }
+        self.retry(now);
+    }
+
+    /// Puts the deferred bundles at the front of the queue.
+    pub(super) fn resume(&mut self) {
+        debug_assert!(!self.is_running(), "requests are added only between batches");
+        for request in self.deferred.drain(..).rev() {
+            self.queue.push_front(request);
+        }
     }
 
     /// Hands back the requests that wait for a batch.
@@ -561,26 +653,26 @@ impl Batch {
     }
 }
 
-/// Checks that each key and collection that was written since a savepoint could fit into a cache. Only the written pages
-/// of a collection count, because its whole size is unknown.
+/// Checks that each key and collection that has grown since a savepoint could fit into a cache.
 fn check_value_sizes(quota: &QuotaCheck, draft: &DraftState, savepoint: usize) -> Result<(), ServeError> {
-    let is_large = quota.cache_bytes().is_some_and(|max| draft.batch.changes.bytes() as u64 > max);
-    if !is_large || !draft.grows_since(savepoint) || draft.batch.header.restore().is_some() {
+    if quota.cache_bytes().is_none() || !draft.grows_since(savepoint) || draft.batch.header.restore().is_some() {
         return Ok(());
     }
-    let mut collections: BTreeMap<Option<u64>, u64> = BTreeMap::new();
-    for key in draft.written_since(savepoint).collect::<BTreeSet<_>>() {
-        let Some(value) = draft.batch.changes.get(key).and_then(|entry| entry.value.as_ref()) else { continue };
-        let bytes = (key.len() + value.len()) as u64;
-        match InternalKey::of(key) {
-            None => quota.admit_size(bytes)?,
-            Some(kind) if kind.is_user_data() => {
-                *collections.entry(internal_key::first_number(key)).or_default() += bytes;
-            }
-            Some(_) => {}
+    let mut collections: BTreeMap<u64, i64> = BTreeMap::new();
+    for (key, added_bytes) in draft.added_since(savepoint) {
+        let kind = InternalKey::of(key);
+        if let Some(id) = internal_key::first_number(key).filter(|_| kind.is_some_and(InternalKey::is_user_data)) {
+            *collections.entry(id).or_default() += added_bytes;
+        } else if kind.is_none()
+            && let Some(value) = draft.batch.changes.get(key).and_then(|entry| entry.value.as_ref())
+        {
+            quota.admit_size((key.len() + value.len()) as u64)?;
         }
     }
-    collections.into_values().try_for_each(|bytes| quota.admit_size(bytes))
+    for (id, added_bytes) in collections.into_iter().filter(|(_, added_bytes)| *added_bytes > 0) {
+        quota.admit_size(quota.page_bytes(id).saturating_add_signed(added_bytes))?;
+    }
+    Ok(())
 }
 
 /// Returns the response to a bundle if another attempt of it has been recorded, or if its sender has moved on.

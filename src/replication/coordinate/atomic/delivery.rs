@@ -20,14 +20,16 @@ use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{Consistency, NodeId, TraceId};
 use crate::placement::view::ClusterView;
+use crate::replication::coordinate::atomic::progress::Progress;
 use crate::replication::coordinate::atomic::request::{Request, Response};
 use crate::replication::coordinate::atomic::sequencer::Sequencer;
+use crate::replication::coordinate::atomic::space::wait_for_evictions;
 use crate::replication::coordinate::atomic::storage::Place;
 use crate::replication::coordinate::consensus::{Fitness, fitness};
-use crate::replication::coordinate::failover::{self, Attempts, TimeLimit};
+use crate::replication::coordinate::failover::{self, Attempts, Stall, TimeLimit};
 use crate::replication::coordinate::{Coordinator, is_hopeless};
 use crate::replication::limits;
-use crate::wire::atomic::{Bundle, BundleReply, Relay, Transaction};
+use crate::wire::atomic::{Bundle, BundleReply, Output, Relay, Transaction};
 use crate::wire::error::ServeError;
 use crate::wire::rpc::{self, Reply, Verb};
 
@@ -39,16 +41,23 @@ const RETRY_TIMEOUTS: u32 = 10;
 /// The time for which a sequencer holds the request of a command that keeps waiting.
 pub(super) const POLL_TIME: Duration = Duration::from_secs(1);
 
+/// The time that is allowed for each byte of a bundle, because its owner cannot report progress before it has arrived.
+const BYTE_DELAY: Duration = Duration::from_micros(4);
+/// The first protocol version in which an owner reports its progress.
+const PROGRESS_PROTOCOL: u8 = 5;
+
 /// The sequencers of this node, and the way to those of the other nodes.
 pub(super) struct Delivery {
     pub(super) coordinator: Arc<Coordinator>,
     sequencers: Mutex<BTreeMap<Keyspace, mpsc::Sender<Request>>>,
-    pub(super) orphans: mpsc::Sender<(Arc<Place>, Bytes)>,
+    orphans: mpsc::Sender<(Arc<Place>, Bytes)>,
+    pub(super) progress: Arc<Progress>,
 }
 
 impl Delivery {
     pub(super) fn new(coordinator: Arc<Coordinator>, orphans: mpsc::Sender<(Arc<Place>, Bytes)>) -> Self {
-        Self { coordinator, sequencers: Mutex::default(), orphans }
+        let progress = Arc::new(Progress::new(coordinator.timeouts.replica));
+        Self { coordinator, sequencers: Mutex::default(), orphans, progress }
     }
 
     /// Sends a bundle to one owner after another until a sequencer responds. After a failure, `bundle.is_repeated`
@@ -109,8 +118,11 @@ impl Delivery {
         let coordinator = &self.coordinator;
         let owners: SmallVec<[NodeId; 3]> = place.owners(&coordinator.view()).read.into();
         let has_one_owner = owners.len() == 1;
+        let is_outdated =
+            |node: &NodeId| coordinator.peer(*node).protocol().is_some_and(|protocol| protocol < PROGRESS_PROTOCOL);
+        let hides_progress = self.has_script(bundle) && owners.iter().any(is_outdated);
         let mut attempts = Attempts::new(owners, deadline);
-        attempts.may_run_long = has_one_owner || bundle.wait.is_some() || self.has_script(bundle);
+        attempts.may_run_long = has_one_owner || bundle.wait.is_some() || hides_progress;
         // The response to an abandoned attempt is discarded, so moving on must leave another owner enough time.
         attempts.time_min = coordinator.timeouts.replica;
         attempts
@@ -128,13 +140,51 @@ impl Delivery {
     ) -> Result<BundleReply, ServeError> {
         let coordinator = &self.coordinator;
         if node != coordinator.id {
-            return self.call(view, node, bundle.clone(), limit, deadline).await;
+            return self.call(view, node, bundle, limit, deadline).await;
         }
         tokio::select! {
             biased;
             response = self.serve(place, bundle.clone(), node, deadline) => response,
-            error = failover::watch(coordinator, node, limit) => Err(sequencer_error(view, node, error)),
+            error = self.watch(node, bundle, limit) => Err(sequencer_error(view, node, error)),
         }
+    }
+
+    /// Like [`failover::watch`], but the time limit does not apply while the owner makes progress.
+    async fn watch(&self, node: NodeId, bundle: &Bundle, limit: TimeLimit) -> PeerError {
+        let coordinator = &self.coordinator;
+        let TimeLimit::HalfUntil(deadline) = limit else { return failover::watch(coordinator, node, limit).await };
+        let out_of_time = async {
+            let bytes: usize = bundle.transactions.iter().map(|(transaction, _)| transaction.size()).sum();
+            let transfer_time =
+                BYTE_DELAY * u32::try_from(if node == coordinator.id { 0 } else { bytes }).unwrap_or(u32::MAX);
+            let now = Instant::now();
+            let mut due = now + deadline.saturating_duration_since(now) / 2 + transfer_time;
+            while due + coordinator.timeouts.replica / 2 < deadline {
+                sleep_until(due).await;
+                // Few bundles take this long, so the future should not enlarge all of them.
+                if !Box::pin(self.is_progressing(node, bundle)).await {
+                    return failover::abandon(coordinator, node, Stall::OutOfTime);
+                }
+                coverage::reached(Branch::AtomicBundleAwaited);
+                due += coordinator.timeouts.replica / 2;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            error = failover::watch(coordinator, node, TimeLimit::Unlimited) => error,
+            error = out_of_time => error,
+        }
+    }
+
+    async fn is_progressing(&self, node: NodeId, bundle: &Bundle) -> bool {
+        let coordinator = &self.coordinator;
+        if node == coordinator.id {
+            return self.progress.includes(&bundle.id());
+        }
+        let options = CallOptions::internal(failover::probe_interval(coordinator, node));
+        let reply = coordinator.peers.send(node, rpc::Request::IsProgressing(bundle.id()), options).await;
+        matches!(reply, Ok(Reply::IsProgressing(true)))
     }
 
     fn has_script(&self, bundle: &Bundle) -> bool {
@@ -150,7 +200,7 @@ impl Delivery {
         &self,
         view: &ClusterView,
         node: NodeId,
-        bundle: Bundle,
+        bundle: &Bundle,
         limit: TimeLimit,
         deadline: Instant,
     ) -> Result<BundleReply, ServeError> {
@@ -161,8 +211,8 @@ impl Delivery {
         let options = CallOptions { trace, deadline, layout: Some(view.version()) };
         let response = tokio::select! {
             biased;
-            response = coordinator.peers.request(node, rpc::Request::Bundle(bundle), options) => response,
-            error = failover::watch(coordinator, node, limit) => Err(error),
+            response = coordinator.peers.request(node, rpc::Request::Bundle(bundle.clone()), options) => response,
+            error = self.watch(node, bundle, limit) => Err(error),
         };
         match response {
             Ok(Reply::Bundle(reply)) => Ok(reply),
@@ -193,11 +243,23 @@ impl Delivery {
         let mut is_contended = !bundle.is_repeated && coordinator.is_contended(&place.register);
         loop {
             if let Some((node, relay)) = self.next_hop(place.owners(&view).read, bundle.relay, sender, is_contended) {
-                return self.call(&view, node, Bundle { relay, ..bundle }, TimeLimit::Unlimited, deadline).await;
+                // Only that owner knows whether the bundle makes progress, so this node watches it for the sender.
+                let attempt = self.plan_attempts(place, &bundle, deadline).start_next(Instant::now());
+                let limit = attempt.map_or(TimeLimit::Unlimited, |(_, limit)| limit);
+                let relayed = Bundle { relay, ..bundle };
+                self.progress.exempt(relayed.id(), deadline);
+                let reply = self.call(&view, node, &relayed, limit, deadline).await;
+                if reply.is_err() {
+                    // The sender may repeat the bundle at this node's own sequencer.
+                    self.progress.exempt(relayed.id(), Instant::now());
+                }
+                return reply;
             }
 
+            wait_for_evictions(coordinator, place, &bundle, deadline).await;
+            let id = bundle.id();
             let (respond, response) = oneshot::channel();
-            self.enqueue(place, Request { bundle, deadline: lease, respond: Some(respond) })?;
+            self.enqueue(place, Request { bundle, deadline: lease, respond: Some(respond), deferrals: 0 })?;
             let response = tokio::select! {
                 biased;
                 response = response => response.ok(),
@@ -205,7 +267,15 @@ impl Delivery {
                 () = sleep_until(lease) => None,
             };
             match response.ok_or_else(|| no_response(&view, coordinator.id))? {
-                Response::Reply(reply) => return reply,
+                Response::Reply(reply) => {
+                    if let Ok(BundleReply::Done(outcomes)) = &reply
+                        && outcomes.iter().flatten().map(Output::size).sum::<usize>() > limits::LANE_FRAME_MAX
+                    {
+                        // The reply may take long to arrive, and another owner would have to send it too.
+                        self.progress.exempt(id, deadline);
+                    }
+                    return reply;
+                }
                 Response::Returned(returned) => {
                     bundle = returned;
                     is_contended = true;
@@ -260,7 +330,8 @@ impl Delivery {
         inbox.try_send(request).map_err(|_| ServeError::Internal("a new queue is full".to_owned()))?;
         sequencers.retain(|_, inbox| !inbox.is_closed());
         sequencers.insert(place.keyspace.clone(), inbox);
-        let sequencer = Sequencer::new(self.coordinator.clone(), place.clone(), self.orphans.clone());
+        let sequencer =
+            Sequencer::new(self.coordinator.clone(), place.clone(), self.orphans.clone(), self.progress.clone());
         self.coordinator.env.spawn("sequencer", sequencer.run(requests));
         Ok(())
     }

@@ -2,25 +2,33 @@
 //!
 //! A key is looked up in the changes of the batch, then in the register, and then among the cached records. The cache
 //! is valid for as long as no other sequencer changes the register, which the end of every batch verifies. This module
-//! performs no I/O. It records the keys that it lacks, and the sequencer loads them.
+//! records the keys that it lacks, and the sequencer loads them. Meanwhile, a command may continue with a [`Guesser`]'s
+//! value, so that one run finds all keys of a transaction, as a reconnaissance query does in Calvin.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::common::headroom::Headroom;
 use crate::common::knobs::Knob;
 use crate::common::meter::quantity;
 use crate::model::collection;
 use crate::model::internal_key::{self, InternalKey, PageSource};
+use crate::model::keyspace::Keyspace;
 use crate::model::version::{RequestId, Stamp};
+use crate::replication::coordinate::atomic::listing::{Buckets, Listings};
+use crate::replication::coordinate::atomic::memory::{BatchMemory, Held};
 use crate::replication::coordinate::atomic::register::{self, Entries, Register};
 use crate::replication::limits;
+use crate::replication::replica::locator::KeyLocator;
 use crate::replication::replica::quota::QuotaCheck;
 use crate::wire::atomic::{Entry, RegisterHeader};
 use crate::wire::blob::Blob;
-use crate::wire::command::{LiveValue, Store};
+use crate::wire::command::{KeyPage, LiveValue, PartialValue, Store};
 use crate::wire::error::ServeError;
+use crate::wire::load::{Lease, LeaseState};
 
 /// The size of each of the cache's two generations between batches.
 const CACHE_GENERATION_BYTES: usize = 4 * 1024 * 1024;
@@ -31,6 +39,18 @@ const STAMP_LEAD_MAX_MS: u64 = 60_000;
 const OVERWRITTEN_BYTES_MAX: usize = 2 * limits::ATOMIC_CHANGED_BYTES_MAX;
 /// The number of runs after which a transaction reads ahead. One command needs a run for each level of a collection.
 const RUNS_BEFORE_READ_AHEAD: usize = 8;
+/// The number of runs after which a transaction evidently follows a chain of keys, so that guesses may wait for the disk.
+const RUNS_BEFORE_DISK_GUESSES: usize = 2;
+/// The number and the size of the keys up to which `FLUSHDB` deletes their records itself.
+const FLUSHED_KEYS_MAX: usize = 2_000;
+const FLUSHED_BYTES_MAX: usize = 1024 * 1024;
+
+/// A source of the states that keys probably have. A run that has used a guess is always undone, so a wrong guess costs
+/// only another run.
+pub(super) trait Guesser: std::fmt::Debug + Send {
+    /// Returns the probable state of a key. `guessed_bytes` is the size of the earlier guesses since the last load.
+    fn guess(&self, key: &[u8], guessed_bytes: usize, wants_disk: bool) -> Option<Entry>;
+}
 
 /// The shared handle through which commands use the state.
 #[derive(Debug, Default)]
@@ -43,6 +63,9 @@ pub(super) struct DraftState {
     /// The cached records. A key in `older` moves to `recent` when it is used.
     recent: Entries,
     older: Entries,
+    /// The user's keys that were written since a `FLUSHDB` that still has its lease, without their values. They are known
+    /// only if this sequencer has run that command, and only while they are few.
+    since_flush: Option<Entries>,
     pub(super) batch: BatchState,
 }
 
@@ -54,40 +77,93 @@ pub(super) struct BatchState {
     pub(super) header: RegisterHeader,
     pub(super) changes: Entries,
     undo: Vec<Undo>,
-    /// The live keys of each listed prefix before this batch, or `None` if there are too many.
-    listings: BTreeMap<Bytes, Option<Vec<Bytes>>>,
-    /// Whether each probed prefix had a live key before this batch.
-    pub(super) probes: BTreeMap<Bytes, bool>,
+    /// The keys of which only the headers were loaded.
+    headers: BTreeMap<Bytes, PartialEntry>,
+    /// The listed keys, once a transaction has needed any.
+    listings: Option<Listings>,
+    pub(super) key_count: KeyCount,
     pub(super) needs: Needs,
+    pub(super) guesser: Option<Box<dyn Guesser>>,
     pub(super) transaction: TransactionState,
-    misses: usize,
     /// The reason why the current transaction has failed.
     pub(super) failure: Option<Failure>,
     /// The size of the records that were loaded for this batch.
     pub(super) loaded_bytes: usize,
-    /// The root keys of the collections that this batch may have deleted.
+    pub(super) memory: BatchMemory,
+    /// The root keys of the collections that this batch may have deleted or left with a backlog, and the register's key
+    /// after a `FLUSHDB` that has left records.
     pub(super) orphans: BTreeSet<Bytes>,
+    /// Whether every member can read a collection with a backlog, and the lease of a `FLUSHDB`.
+    pub(super) may_defer_removals: bool,
     /// The user's keys that this batch has read, if their access times matter.
     pub(super) reads: Option<Vec<Bytes>>,
+}
+
+impl BatchState {
+    pub(super) fn held(&self) -> Held {
+        Held { requested_records: self.needs.keys.len(), changed_bytes: self.changes.bytes() }
+    }
+}
+
+/// The number of keys that were live before a batch.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum KeyCount {
+    #[default]
+    Unknown,
+    /// The owners could not count them quickly.
+    Slow,
+    Exact(usize),
+}
+
+/// The state of a key whose value may be cut short. It must never be written.
+#[derive(Debug, Clone, Default)]
+pub(super) struct PartialEntry {
+    pub(super) entry: Entry,
+    /// The number of bytes that are missing from the end of the value.
+    pub(super) omitted_bytes: usize,
+}
+
+impl From<Entry> for PartialEntry {
+    fn from(entry: Entry) -> Self {
+        Self { entry, omitted_bytes: 0 }
+    }
 }
 
 /// The state of the current transaction, which runs again after each miss. All runs get the same seed and the same
 /// readings of the clock. Otherwise each run could need other keys, such as the pages of a collection with a new random ID.
 #[derive(Debug, Default)]
 pub(super) struct TransactionState {
-    pub(super) seed: u64,
     pub(super) earlier_runs: usize,
+    /// The total duration of the earlier runs.
+    earlier_time: Duration,
     readings: Vec<u64>,
     /// The number of readings that this run has used.
     readings_used: usize,
     /// The size of all writes of this run, including those that it has overwritten.
     written_bytes: u64,
+    /// The size of the members that this run has added to sorted sets.
+    sorted_bytes: usize,
 }
 
 impl TransactionState {
-    /// Returns the state in which the transaction runs again.
-    pub(super) fn for_next_run(self) -> Self {
-        Self { earlier_runs: self.earlier_runs + 1, readings_used: 0, written_bytes: 0, ..self }
+    /// Returns the state in which the transaction runs again, after a run that took `elapsed`.
+    pub(super) fn for_next_run(self, elapsed: Duration) -> Self {
+        let earlier_time = self.earlier_time + elapsed;
+        Self {
+            earlier_runs: self.earlier_runs + 1,
+            earlier_time,
+            readings_used: 0,
+            written_bytes: 0,
+            sorted_bytes: 0,
+            ..self
+        }
+    }
+
+    /// Returns the size that the changes of the batch may have. A sorted set stores each member in two leaves, and may
+    /// repeat it in inner pages. Those copies may take the size of the limit once more.
+    fn changed_bytes_max(&self) -> usize {
+        let limit = Knob::TransactionSize.size(limits::ATOMIC_CHANGED_BYTES_MAX);
+        limit + limit.min(self.sorted_bytes.saturating_mul(2))
     }
 }
 
@@ -98,17 +174,39 @@ pub(super) struct Needs {
     pub(super) keys: Vec<Bytes>,
     /// The same keys as a set.
     requested: BTreeSet<Bytes>,
+    /// Those of them for which the header is enough.
+    pub(super) headers: BTreeSet<Bytes>,
+    /// The guesses that were used for some of those keys.
+    guesses: Entries,
     /// Further keys to load if there is room.
     ahead: BTreeSet<Bytes>,
-    /// The prefixes whose keys to list.
-    pub(super) prefixes: BTreeSet<Bytes>,
-    /// The prefixes for which it only matters whether they have any key.
-    pub(super) probes: BTreeSet<Bytes>,
+    /// The number of keys to list, by prefix and cursor.
+    pub(super) listings: BTreeMap<(Bytes, u64), usize>,
     /// Whether the register's changes must be stored as records.
     pub(super) flush: bool,
+    /// Whether the keys must be counted.
+    pub(super) key_count: bool,
 }
 
 impl Needs {
+    /// Returns the number of distinct things that were missed.
+    fn count(&self) -> usize {
+        self.keys.len() + self.listings.len() + usize::from(self.flush) + usize::from(self.key_count)
+    }
+
+    fn request(&mut self, key: &[u8], is_header_enough: bool) {
+        let key = Bytes::copy_from_slice(key);
+        if !is_header_enough {
+            self.headers.remove(&key);
+        }
+        if self.requested.insert(key.clone()) {
+            if is_header_enough {
+                self.headers.insert(key.clone());
+            }
+            self.keys.push(key);
+        }
+    }
+
     /// Returns the keys to load, followed by those that may be needed later.
     pub(super) fn take_keys(&mut self) -> Vec<Bytes> {
         let mut keys = std::mem::take(&mut self.keys);
@@ -121,6 +219,8 @@ impl Needs {
 pub(super) enum Failure {
     TooLarge,
     TooManyRewrites,
+    TooManyCopies,
+    OutOfMemory,
     CorruptPage,
 }
 
@@ -136,6 +236,13 @@ impl From<Failure> for ServeError {
                  whole string; split the transaction",
                 quantity::bytes(limits::ATOMIC_WRITTEN_BYTES_MAX)
             )),
+            Failure::TooManyCopies => Self::transaction_too_large(&format!(
+                "return more than {} of members; request fewer",
+                quantity::bytes(limits::ATOMIC_LOADED_BYTES_MAX as u64)
+            )),
+            Failure::OutOfMemory => Self::transaction_too_large(
+                "need more memory than the node can spare; split it, or raise the memory limit",
+            ),
             Failure::CorruptPage => {
                 Self::Invalid("a page of the collection is missing or corrupt; delete the key".to_owned())
             }
@@ -143,7 +250,8 @@ impl From<Failure> for ServeError {
     }
 }
 
-/// The information that undoes one write.
+/// The information that undoes one write. For the register's key, the version of `previous` is the earlier
+/// [`RegisterHeader::flush_number`].
 #[derive(Debug)]
 struct Undo {
     key: Bytes,
@@ -202,12 +310,35 @@ impl DraftState {
         debug_assert!(self.register.header.number <= self.batch.header.number, "the batch builds on this register");
         let is_changed = self.is_changed();
         let mut batch = std::mem::take(&mut self.batch);
+        self.track_flush(&mut batch);
         if is_changed {
             self.register.header = std::mem::take(&mut batch.header);
         }
+        // An eviction frees a small collection at once.
+        batch.orphans.retain(|root_key| batch.changes.get(root_key).is_none_or(|root| root.value.is_some()));
         self.register.unapplied.append(std::mem::take(&mut batch.changes));
         self.trim_cache();
         batch
+    }
+
+    /// Schedules the deletions that follow a `FLUSHDB` of the batch, and remembers the keys that were written since.
+    fn track_flush(&mut self, batch: &mut BatchState) {
+        let number = batch.header.flush_number();
+        if number != self.register.header.flush_number() {
+            self.since_flush = number.map(|_| Entries::default());
+            batch.orphans.extend(number.map(|_| InternalKey::Register.key(&[])));
+        }
+        let Some(keys) = &mut self.since_flush else { return };
+        for (key, entry) in batch.changes.iter().filter(|(key, _)| !internal_key::is_internal(key)) {
+            if is_live(key, entry, &batch.header, 0) {
+                keys.insert(Bytes::copy_from_slice(key), Entry { value: Some(Blob::default()), ..*entry });
+            } else {
+                keys.remove(key);
+            }
+        }
+        if keys.bytes() > Knob::TransactionSize.size(FLUSHED_BYTES_MAX) {
+            self.since_flush = None;
+        }
     }
 
     fn trim_cache(&mut self) {
@@ -218,6 +349,15 @@ impl DraftState {
             } else {
                 recent
             };
+        }
+    }
+
+    /// Frees the cache if the node could not spare its memory. Call this only between batches.
+    pub(super) fn drop_cache_if_short(&mut self, headroom: &Headroom) {
+        let bytes = self.recent.bytes() + self.older.bytes();
+        if bytes > CACHE_GENERATION_BYTES / 8 && !headroom.fits(bytes, usize::MAX) {
+            self.recent = Entries::default();
+            self.older = Entries::default();
         }
     }
 
@@ -243,21 +383,44 @@ impl DraftState {
     pub(super) fn load(&mut self, key: Bytes, entry: Entry, is_inherited: bool) -> bool {
         debug_assert!(!is_inherited || entry.version == 0, "an inherited record has no change number");
         let size = register::size(&key, &entry);
+        // A count needs the earlier state of a key that the batch has overwritten.
+        let is_inherited = is_inherited && self.batch.changes.get(&key).is_none();
         if is_inherited && !self.batch.changes.is_empty() && self.batch.changes.bytes() + size > limits::VALUE_MAX {
             return false;
         }
         self.batch.loaded_bytes += size;
         self.cache(&key, &entry);
         if is_inherited {
+            // The new number must not bring back a key that a `FLUSHDB` has deleted.
+            let entry = if self.batch.header.has_flushed(&key, 0) { Entry::default() } else { entry };
             self.write(key, entry, Growth::default());
             self.batch.undo.clear();
         }
         true
     }
 
+    /// Adds the header of a record that was read from a majority. It is kept only for this batch.
+    pub(super) fn load_header(&mut self, key: Bytes, header: PartialEntry) {
+        debug_assert!(header.entry.version > 0, "an inherited record must be loaded as a whole");
+        self.batch.loaded_bytes += register::size(&key, &header.entry);
+        self.batch.headers.insert(key, header);
+    }
+
     /// Adds the result of a scan.
-    pub(super) fn load_listing(&mut self, prefix: Bytes, keys: Option<Vec<Bytes>>) {
-        self.batch.listings.insert(prefix, keys);
+    pub(super) fn load_listing(&mut self, locator: KeyLocator, keyspace: &Keyspace, prefix: Bytes, buckets: Buckets) {
+        let batch = &mut self.batch;
+        let bytes: usize = buckets.values().flatten().map(|key| register::size(key, &Entry::default())).sum();
+        batch.loaded_bytes += bytes;
+        // If the node lacks this memory, the transaction fails at the end of its next run.
+        batch.memory.count_load(bytes, true);
+        let listings = batch.listings.get_or_insert_with(|| {
+            let mut listings = Listings::new(locator, keyspace.clone());
+            for (key, _) in batch.changes.iter().filter(|(key, _)| !internal_key::is_internal(key)) {
+                listings.note_write(key);
+            }
+            listings
+        });
+        listings.load(prefix, buckets);
     }
 
     /// Returns the state of a key without regard to its expiry, if it is in memory.
@@ -273,25 +436,77 @@ impl DraftState {
 
     /// Returns the state of a key. A key that is not in memory appears to be absent, and counts as a miss.
     pub(super) fn entry(&mut self, key: &[u8]) -> Entry {
-        let now_ms = self.batch.now_ms;
-        match self.peek(key).cloned() {
-            // As in an ordinary namespace, expiry is a write, so that a sequencer whose clock is behind cannot see the
-            // value again. It is not undone, because even a failed transaction may reveal it.
-            Some(entry) if entry.expires_at.is_some_and(|at| at <= now_ms || entry.value.is_none()) => {
-                self.note_orphan(&entry, None);
-                let tombstone = self.stamped(Entry::default());
-                self.batch.changes.insert(Bytes::copy_from_slice(key), tombstone.clone());
-                tombstone
+        self.find(key).unwrap_or_default()
+    }
+
+    /// Like [`Self::entry`], but the value may be cut short.
+    pub(super) fn header(&mut self, key: &[u8]) -> Entry {
+        self.find_header(key, false).unwrap_or_default().entry
+    }
+
+    /// Returns the probable state of a key that was missed.
+    fn guess(&mut self, key: &[u8]) -> Entry {
+        let BatchState { needs, guesser, transaction, header, now_ms, .. } = &mut self.batch;
+        if let Some(earlier) = needs.guesses.get(key) {
+            return earlier.clone();
+        }
+        let wants_disk = transaction.earlier_runs >= RUNS_BEFORE_DISK_GUESSES;
+        let guess = guesser.as_ref().and_then(|guesser| guesser.guess(key, needs.guesses.bytes(), wants_disk));
+        let Some(guess) = guess.filter(|guess| is_live(key, guess, header, *now_ms)) else { return Entry::default() };
+        needs.guesses.insert(Bytes::copy_from_slice(key), guess.clone());
+        guess
+    }
+
+    /// Returns the state of a key, or counts a miss.
+    fn find(&mut self, key: &[u8]) -> Option<Entry> {
+        let Some(entry) = self.peek(key).cloned() else {
+            self.batch.needs.request(key, false);
+            return None;
+        };
+        Some(self.unless_ended(key, entry))
+    }
+
+    /// Like [`Self::find`], but a large value may be cut short. With `needs_type`, such a value is always a string.
+    fn find_header(&mut self, key: &[u8], needs_type: bool) -> Option<PartialEntry> {
+        if let Some(entry) = self.peek(key).cloned() {
+            return Some(self.unless_ended(key, entry).into());
+        }
+        let Some(PartialEntry { entry, omitted_bytes }) = self.batch.headers.get(key).cloned() else {
+            self.batch.needs.request(key, true);
+            return None;
+        };
+        let entry = self.unless_ended(key, entry);
+        match &entry.value {
+            None => Some(entry.into()),
+            Some(prefix) if needs_type && !collection::is_plain_string(prefix) => {
+                self.find(key).map(PartialEntry::from)
             }
-            Some(entry) => entry,
-            None => {
-                let key = Bytes::copy_from_slice(key);
-                if self.batch.needs.requested.insert(key.clone()) {
-                    self.batch.needs.keys.push(key);
-                }
-                self.batch.misses += 1;
-                Entry::default()
-            }
+            Some(_) => Some(PartialEntry { entry, omitted_bytes }),
+        }
+    }
+
+    /// Returns the state of a key, or a tombstone if the key has expired or was flushed.
+    fn unless_ended(&mut self, key: &[u8], entry: Entry) -> Entry {
+        // As in an ordinary namespace, expiry is a write, so that a sequencer whose clock is behind cannot see the value
+        // again. It is not undone, because even a failed transaction may reveal it. A key that an earlier batch has
+        // flushed is deleted in the same way, so that its version does not change later.
+        let is_expired = entry.expires_at.is_some_and(|at| at <= self.batch.now_ms || entry.value.is_none());
+        if is_expired || entry.value.is_some() && self.register.header.has_flushed(key, entry.version) {
+            self.note_orphan(&entry, None);
+            let tombstone = self.stamped(Entry::default());
+            self.batch.changes.insert(Bytes::copy_from_slice(key), tombstone.clone());
+            return tombstone;
+        }
+        // A `FLUSHDB` of this batch can still be undone.
+        if entry.value.is_some() && self.batch.header.has_flushed(key, entry.version) {
+            return Entry { version: self.batch.header.flush_number().unwrap_or_default(), ..Entry::default() };
+        }
+        entry
+    }
+
+    fn note_read(&mut self, key: &[u8]) {
+        if let Some(reads) = &mut self.batch.reads {
+            reads.push(Bytes::copy_from_slice(key));
         }
     }
 
@@ -300,23 +515,126 @@ impl DraftState {
         self.register.unapplied.get(key).or_else(|| self.recent.get(key)).or_else(|| self.older.get(key))
     }
 
-    /// Checks whether a key with this prefix existed before this batch, or exists now. This may count as a miss.
-    pub(super) fn has_keys(&mut self, prefix: &Bytes) -> bool {
-        let Some(had_keys) = self.batch.probes.get(prefix) else {
-            self.batch.needs.probes.insert(prefix.clone());
-            self.batch.misses += 1;
-            return true;
-        };
-        let mut written = self.batch.changes.iter().filter(|(_, entry)| entry.value.is_some());
-        *had_keys || written.any(|(key, _)| key.starts_with(prefix) && !internal_key::is_internal(key))
+    /// Returns one step of a scan, or counts a miss.
+    fn scan(&mut self, prefix: &[u8], cursor: u64, count: usize) -> Option<KeyPage> {
+        if let Some(keys) = self.keys_since_flush(prefix) {
+            return Some(KeyPage { keys, next: 0 });
+        }
+        let BatchState { listings, changes, needs, header, now_ms, .. } = &mut self.batch;
+        let is_live = |key: &[u8]| changes.get(key).is_some_and(|entry| is_live(key, entry, header, *now_ms));
+        if let Some(page) = listings.as_ref().and_then(|it| it.scan(prefix, cursor, count, changes, &is_live)) {
+            return Some(page);
+        }
+        // Each load doubles the listing, so a script that completes a scan in small steps runs only a few times.
+        let count = count.max(listings.as_ref().map_or(0, |listings| listings.loaded(prefix)));
+        let wanted = needs.listings.entry((Bytes::copy_from_slice(prefix), cursor)).or_default();
+        *wanted = count.max(*wanted);
+        None
+    }
+
+    /// Returns the live keys with a prefix, if a `FLUSHDB` has deleted all keys that are not in memory.
+    fn keys_since_flush(&self, prefix: &[u8]) -> Option<Vec<Bytes>> {
+        let BatchState { changes, header, now_ms, .. } = &self.batch;
+        let is_in_this_batch = header.flush_number()? > self.register.header.number;
+        let earlier = if is_in_this_batch { None } else { Some(self.since_flush.as_ref()?) };
+        let unchanged = earlier.into_iter().flat_map(Entries::iter).filter(|(key, _)| changes.get(key).is_none());
+        let written = unchanged.chain(changes.iter().filter(|(key, _)| !internal_key::is_internal(key)));
+        let live = written.filter(|(key, entry)| key.starts_with(prefix) && is_live(key, entry, header, *now_ms));
+        Some(live.map(|(key, _)| key.clone()).collect())
+    }
+
+    /// Returns the number of live keys, which is the owners' count with the changes of this batch on top. This may count
+    /// as a miss. Returns `None` if the keys must be listed instead.
+    fn count_keys(&mut self, may_give_up: bool) -> Option<usize> {
+        if self.batch.header.flush_number().is_some() {
+            // The owners still count the deleted keys.
+            return self.keys_since_flush(b"").map(|keys| keys.len());
+        }
+        let mut count = 0;
+        match self.batch.key_count {
+            KeyCount::Exact(stored) => count = stored,
+            KeyCount::Slow if may_give_up => return None,
+            KeyCount::Unknown | KeyCount::Slow => self.batch.needs.key_count = true,
+        }
+
+        let now_ms = self.batch.now_ms;
+        let is_counted = |entry: &Entry| entry.value.is_some() && entry.expires_at.is_none_or(|at| now_ms < at);
+        let mut replaced = 0;
+        let mut missing = Vec::new();
+        for (key, entry) in self.batch.changes.iter().filter(|(key, _)| !internal_key::is_internal(key)) {
+            count += usize::from(is_counted(entry));
+            match self.committed(key).or_else(|| self.batch.headers.get(key).map(|header| &header.entry)) {
+                Some(old) => replaced += usize::from(is_counted(old)),
+                None => missing.push(key.clone()),
+            }
+        }
+        for key in missing {
+            self.batch.needs.request(&key, true);
+        }
+        Some(count.saturating_sub(replaced))
+    }
+
+    /// Checks whether a key with this prefix exists. This may count as a miss.
+    pub(super) fn has_keys(&mut self, prefix: &[u8]) -> bool {
+        let mut cursor = 0;
+        loop {
+            let page = self.scan(prefix, cursor, 1).unwrap_or_default();
+            cursor = page.next;
+            if !page.keys.is_empty() || cursor == 0 {
+                return !page.keys.is_empty();
+            }
+        }
+    }
+
+    /// Deletes all keys by adding a lease, or counts a miss. Returns false if the caller must delete each key instead,
+    /// because there are only a few, or because some member would not know the lease.
+    fn delete_all(&mut self) -> bool {
+        let previous = self.batch.header.flush_number();
+        if previous.is_none() {
+            let keys_max = Knob::ListingSize.size(FLUSHED_KEYS_MAX);
+            let Some(page) = self.scan(b"", 0, keys_max + 1) else { return true };
+            let bytes: usize = page.keys.iter().map(|key| register::size(key, &Entry::default())).sum();
+            if page.next == 0 && page.keys.len() <= keys_max && bytes <= Knob::TransactionSize.size(FLUSHED_BYTES_MAX) {
+                return false;
+            }
+            if !self.batch.may_defer_removals {
+                return false;
+            }
+        }
+
+        let number = self.next_number();
+        self.set_flush_number(Some(number));
+        let previous = previous.map(|version| Entry { version, ..Entry::default() });
+        self.push_undo(InternalKey::Register.key(&[]), previous, Growth::default());
+        true
+    }
+
+    /// Deletes the record of a key, unless the key has been written since a `FLUSHDB` of an earlier batch. This may count
+    /// as a miss.
+    pub(super) fn delete_flushed(&mut self, key: &Bytes) {
+        let header = self.batch.headers.get(key).map(|header| &header.entry);
+        let Some(old) = self.committed(key).or(header).cloned() else { return self.batch.needs.request(key, true) };
+        // A read in this batch may have deleted the key already, but that change is discarded if the owners are full.
+        let is_rewritten = self.batch.changes.get(key).is_some_and(|entry| entry.value.is_some());
+        if old.value.is_some() && self.register.header.has_flushed(key, old.version) && !is_rewritten {
+            self.note_orphan(&old, None);
+            self.write(key.clone(), Entry::default(), Growth::default());
+        }
+    }
+
+    fn set_flush_number(&mut self, number: Option<u64>) {
+        let leases = &mut self.batch.header.leases;
+        leases.retain(|lease| lease.state != LeaseState::Flushing);
+        if let Some(number) = number {
+            // Undoing a `FLUSHDB` must restore an equal header.
+            let index = leases.partition_point(|lease| lease.number < number);
+            leases.insert(index, Lease { number, active_ms: 0, state: LeaseState::Flushing });
+        }
     }
 
     /// Counts a miss unless all earlier changes are stored as records.
     pub(super) fn require_flush(&mut self) {
-        if !self.register.unapplied.is_empty() {
-            self.batch.needs.flush = true;
-            self.batch.misses += 1;
-        }
+        self.batch.needs.flush |= !self.register.unapplied.is_empty();
     }
 
     /// Writes a key and returns its new version.
@@ -326,23 +644,28 @@ impl DraftState {
         let mut growth = Growth::default();
         if kind.is_none_or(InternalKey::is_user_data) {
             // A page is new unless the command has read it.
-            let old = if kind.is_none() && self.quota().is_some() {
-                Some(self.entry(&key))
+            let old = if kind.is_none() && (self.quota().is_some() || self.batch.headers.contains_key(&key)) {
+                self.find_header(&key, false)
             } else {
-                self.peek(&key).cloned()
+                self.peek(&key).cloned().map(PartialEntry::from)
             };
-            let old = old.unwrap_or_default();
+            let PartialEntry { entry: old, omitted_bytes } = old.unwrap_or_default();
             let size =
                 |value: &Option<Blob>| value.as_ref().map_or(0, |value| (key.len() + value.len()).cast_signed() as i64);
-            growth.bytes = size(&value) - size(&old.value);
+            growth.bytes = size(&value) - size(&old.value) - omitted_bytes.cast_signed() as i64;
             if kind.is_none() {
                 growth.keys = i64::from(value.is_some()) - i64::from(old.value.is_some());
                 self.note_orphan(&old, value.as_ref());
+                // The stored pages of a collection count for as long as a key refers to them.
+                if let Some(quota) = self.quota() {
+                    let pages = |value: &Option<Blob>| value.as_ref().map_or(0, |value| quota.referenced_bytes(value));
+                    growth.bytes += pages(&value).cast_signed() - pages(&old.value).cast_signed();
+                }
             }
         }
 
         let version = self.write(key, Entry { value, expires_at, request, ..Entry::default() }, growth);
-        if self.batch.changes.bytes() > Knob::TransactionSize.size(limits::ATOMIC_CHANGED_BYTES_MAX) {
+        if self.batch.changes.bytes() > self.batch.transaction.changed_bytes_max() {
             self.batch.failure.get_or_insert(Failure::TooLarge);
         }
         if self.batch.transaction.written_bytes > limits::ATOMIC_WRITTEN_BYTES_MAX {
@@ -355,6 +678,9 @@ impl DraftState {
         let entry = self.stamped(entry);
         let version = entry.version;
         self.batch.transaction.written_bytes += register::size(&key, &entry) as u64;
+        if let Some(listings) = self.batch.listings.as_mut().filter(|_| !internal_key::is_internal(&key)) {
+            listings.note_write(&key);
+        }
         let previous = self.batch.changes.insert(key.clone(), entry);
         self.push_undo(key, previous, growth);
         version
@@ -391,8 +717,9 @@ impl DraftState {
         self.batch.orphans.extend(old);
     }
 
+    /// Returns the number of distinct misses since the last load.
     pub(super) fn misses(&self) -> usize {
-        self.batch.misses
+        self.batch.needs.count()
     }
 
     pub(super) fn savepoint(&self) -> usize {
@@ -402,6 +729,9 @@ impl DraftState {
     pub(super) fn roll_back(&mut self, savepoint: usize) {
         for Undo { key, previous, .. } in self.batch.undo.split_off(savepoint).into_iter().rev() {
             match previous {
+                _ if InternalKey::of(&key) == Some(InternalKey::Register) => {
+                    self.set_flush_number(previous.map(|previous| previous.version));
+                }
                 Some(previous) => drop(self.batch.changes.insert(key, previous)),
                 None => drop(self.batch.changes.remove(&key)),
             }
@@ -429,6 +759,11 @@ impl DraftState {
         self.batch.undo[savepoint..].iter().map(|undo| &undo.key)
     }
 
+    /// Iterates over the writes since a savepoint, each with its key and the number of bytes that it adds.
+    pub(super) fn added_since(&self, savepoint: usize) -> impl Iterator<Item = (&Bytes, i64)> {
+        self.batch.undo[savepoint..].iter().map(|undo| (&undo.key, undo.growth.bytes))
+    }
+
     /// Checks whether the writes since a savepoint may add keys or bytes.
     pub(super) fn grows_since(&self, savepoint: usize) -> bool {
         let growth = Growth::of(&self.batch.undo[savepoint..]);
@@ -444,9 +779,11 @@ impl DraftState {
         }
     }
 
-    /// Returns the quota that applies to writes. A restore is exempt, and no client can write while it lasts.
+    /// Returns the quota that applies to writes. A restore is exempt, and no client can write while it lasts. After a
+    /// `FLUSHDB`, the usage includes the deleted keys until their records are gone.
     fn quota(&self) -> Option<&QuotaCheck> {
-        self.batch.quota.as_ref().filter(|_| self.batch.header.restore().is_none())
+        let header = &self.batch.header;
+        self.batch.quota.as_ref().filter(|_| header.restore().is_none() && header.flush_number().is_none())
     }
 
     /// Checks that the namespace has room for the writes since a savepoint.
@@ -460,9 +797,14 @@ impl DraftState {
     }
 }
 
+fn is_live(key: &[u8], entry: &Entry, header: &RegisterHeader, now_ms: u64) -> bool {
+    entry.value.is_some() && entry.expires_at.is_none_or(|at| now_ms < at) && !header.has_flushed(key, entry.version)
+}
+
 impl PageSource for Draft {
     fn page(&self, key: &[u8]) -> Option<Bytes> {
-        self.lock().entry(key).value.map(|page| page.0)
+        let mut state = self.lock();
+        state.find(key).unwrap_or_else(|| state.guess(key)).value.map(|page| page.0)
     }
 
     fn report_unusable_page(&self) {
@@ -473,52 +815,92 @@ impl PageSource for Draft {
         }
     }
 
+    fn reserve(&self, bytes: usize) -> bool {
+        let batch = &mut self.lock().batch;
+        let held = batch.held();
+        let fits = batch.memory.reserve_for_command(held, bytes);
+        if !fits {
+            batch.failure.get_or_insert(Failure::OutOfMemory);
+        }
+        fits
+    }
+
+    fn reserve_copy(&self, bytes: usize) -> bool {
+        let mut state = self.lock();
+        if !state.batch.memory.count_copy(bytes) {
+            state.batch.failure.get_or_insert(Failure::TooManyCopies);
+            return false;
+        }
+        drop(state);
+        self.reserve(bytes)
+    }
+
     fn is_reading_ahead(&self) -> bool {
         self.lock().batch.transaction.earlier_runs >= RUNS_BEFORE_READ_AHEAD
     }
 
     fn read_ahead(&self, key: &[u8]) {
         let mut state = self.lock();
-        if state.peek(key).is_none() {
+        if state.peek(key).is_none() && !state.batch.headers.contains_key(key) {
             state.batch.needs.ahead.insert(Bytes::copy_from_slice(key));
         }
+    }
+
+    fn may_defer_removals(&self) -> bool {
+        self.lock().batch.may_defer_removals
+    }
+
+    fn schedule_cleanup(&self, root_key: &Bytes) {
+        self.lock().batch.orphans.insert(root_key.clone());
+    }
+
+    fn expect_sorted_members(&self, bytes: usize) {
+        self.lock().batch.transaction.sorted_bytes += bytes;
     }
 }
 
 impl Store for Draft {
     fn get(&self, key: &[u8]) -> Option<LiveValue> {
         let mut state = self.lock();
-        if let Some(reads) = &mut state.batch.reads {
-            reads.push(Bytes::copy_from_slice(key));
-        }
-        let Entry { value, expires_at, .. } = state.entry(key);
+        state.note_read(key);
+        let Entry { value, expires_at, .. } = state.find(key).unwrap_or_else(|| state.guess(key));
         Some(LiveValue { value: value?.0, expires_at })
     }
 
+    fn get_header(&self, key: &[u8], needs_type: bool) -> Option<PartialValue> {
+        let mut state = self.lock();
+        state.note_read(key);
+        let PartialEntry { entry, omitted_bytes } =
+            state.find_header(key, needs_type).unwrap_or_else(|| state.guess(key).into());
+        Some(PartialValue { live: LiveValue { value: entry.value?.0, expires_at: entry.expires_at }, omitted_bytes })
+    }
+
     fn version(&self, key: &[u8]) -> u64 {
-        self.lock().entry(key).version
+        self.lock().header(key).version
     }
 
     fn put(&self, key: Bytes, value: Option<LiveValue>) {
         self.lock().put(key, value, None);
     }
 
-    fn keys(&self, prefix: &[u8]) -> Option<Vec<Bytes>> {
-        let batch = &mut self.lock().batch;
-        let Some(listing) = batch.listings.get(prefix) else {
-            batch.needs.prefixes.insert(Bytes::copy_from_slice(prefix));
-            batch.misses += 1;
-            return Some(Vec::new());
-        };
-        let is_live = |entry: &Entry| entry.value.is_some() && entry.expires_at.is_none_or(|at| batch.now_ms < at);
-        let unchanged = listing.as_ref()?.iter().filter(|key| batch.changes.get(key).is_none());
-        let written = batch.changes.iter().filter(|(key, entry)| key.starts_with(prefix) && is_live(entry));
-        let written = written.map(|(key, _)| key).filter(|key| !internal_key::is_internal(key));
-        Some(unchanged.chain(written).cloned().collect())
+    fn scan(&self, prefix: &[u8], cursor: u64, count: usize) -> KeyPage {
+        self.lock().scan(prefix, cursor, count).unwrap_or_default()
+    }
+
+    fn count(&self, may_give_up: bool) -> Option<usize> {
+        self.lock().count_keys(may_give_up)
+    }
+
+    fn delete_all(&self) -> bool {
+        self.lock().delete_all()
     }
 
     fn misses(&self) -> usize {
         self.lock().misses()
+    }
+
+    fn time_in_earlier_runs(&self) -> Duration {
+        self.lock().batch.transaction.earlier_time
     }
 
     fn has_failed(&self) -> bool {
@@ -531,6 +913,10 @@ impl Store for Draft {
 
     fn roll_back(&self, savepoint: usize) {
         self.lock().roll_back(savepoint);
+    }
+
+    fn begin_command(&self, is_removal: bool) {
+        self.lock().batch.memory.begin_command(is_removal);
     }
 
     fn exempt_from_limits(&self, savepoint: usize) {
@@ -601,6 +987,35 @@ mod tests {
         state.begin(999, None, false);
         assert_eq!(state.entry(b"k").value, None);
         assert_eq!(state.misses(), 0);
+    }
+
+    #[test]
+    fn flush_of_many_keys_can_be_undone() {
+        let mut state = DraftState::default();
+        let put = |state: &mut DraftState, key: &'static str| {
+            state.put(key.into(), Some(LiveValue { value: "v".into(), expires_at: None }), None)
+        };
+        state.begin(1_000, None, false);
+        let number = state.next_number();
+        state.set_flush_number(Some(number));
+        put(&mut state, "old");
+        state.commit();
+
+        state.begin(2_000, None, false);
+        assert!(state.delete_all());
+        put(&mut state, "new");
+        assert_eq!(state.entry(b"old").value, None);
+        assert_eq!(state.scan(b"", 0, 10).unwrap().keys, ["new"]);
+        state.roll_back(0);
+        assert!(state.entry(b"old").value.is_some() && !state.is_changed());
+    }
+
+    #[test]
+    fn flush_deletes_keys_from_before_the_conversion() {
+        let mut state = DraftState::default();
+        state.set_flush_number(Some(1));
+        state.load("k".into(), Entry { value: Some(Blob::copy(b"v")), ..Entry::default() }, true);
+        assert_eq!(state.batch.changes.get(b"k").unwrap().value, None);
     }
 
     #[test]

@@ -3,14 +3,15 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::millis;
 use crate::common::knobs::Knob;
-use crate::model::collection::{self, EncodedValue, Root};
-use crate::model::internal_key::{self, InternalKey};
+use crate::model::collection::{self, Cleanup, EncodedValue, Root};
+use crate::model::internal_key::{self, InternalKey, PageSource};
 use crate::model::types::Condition;
 use crate::model::version::Actor;
 use crate::replication::coordinate::atomic::draft::Draft;
-use crate::replication::coordinate::atomic::{before_images, leases};
+use crate::replication::coordinate::atomic::{before_images, flushing, leases};
 use crate::replication::limits;
 use crate::wire::atomic::{Entry, Outcome, Output, Snapshot, Transaction, check_key};
 use crate::wire::blob::Blob;
@@ -42,6 +43,7 @@ impl Environment {
     /// Runs a transaction. Returns `None` if it is a blocking command that must wait. The result is meaningless if the
     /// draft has had a miss.
     pub(super) fn execute(&self, transaction: &Transaction, seed: u64, has_blocked: bool) -> Option<Outcome> {
+        self.draft.lock().batch.memory.begin_transaction();
         let outcome = match transaction {
             Transaction::Commands { .. }
             | Transaction::KeyCommand(..)
@@ -64,8 +66,9 @@ impl Environment {
             Transaction::Get(key) => self.get(key),
             Transaction::Put(key, write) => self.put(key, write),
             Transaction::Flush => {
-                self.draft.lock().require_flush();
-                Ok(Output::Done)
+                let draft = &mut *self.draft.lock();
+                draft.require_flush();
+                Ok(draft.register.header.flush_number().map_or(Output::Done, Output::Number))
             }
             Transaction::Wait(_) => Err(ServeError::Invalid("a step of a wait needs its own bundle".to_owned())),
             Transaction::FreePages(key) => self.free_pages(key),
@@ -77,7 +80,10 @@ impl Environment {
                 {
                     return Some(Ok(Output::Done));
                 }
-                let entry = draft.entry(key);
+                if draft.register.reference.is_some_and(|reference| InternalKey::Staged.key(&[reference.id]) == key.0) {
+                    return Some(Ok(Output::Done));
+                }
+                let entry = draft.header(key);
                 if entry.version == *version && entry.value.is_some() {
                     draft.put(key.0.clone(), None, None);
                 }
@@ -100,7 +106,12 @@ impl Environment {
             Transaction::Load(lease, step) => leases::step(&mut self.draft.lock(), *lease, step).map(|()| Output::Done),
             Transaction::StartClearing(lease) => leases::start_clearing(&mut self.draft.lock(), *lease),
             Transaction::Clear { lease, keys, is_last } => {
-                leases::clear(&mut self.draft.lock(), *lease, keys, *is_last)
+                let draft = &mut *self.draft.lock();
+                if draft.register.header.flush_number() == Some(*lease) {
+                    flushing::clear(draft, *lease, keys, *is_last)
+                } else {
+                    leases::clear(draft, *lease, keys, *is_last)
+                }
             }
             Transaction::Restore(key, value, expires_at) => {
                 let draft = &mut *self.draft.lock();
@@ -161,6 +172,7 @@ impl Environment {
         if header.count > limits::COLLECTION_MEMBERS_MAX {
             return Err(too_large(collection::CollectionError::Members(header.count)));
         }
+        self.draft.begin_command(false);
         let value = EncodedValue::open(header, key.0.clone(), self.draft.clone()).read().encode().map_err(too_large)?;
         Ok(Output::Entry(Entry { value: Some(Blob(value)), ..entry }))
     }
@@ -185,12 +197,12 @@ impl Environment {
         let failure = match write.condition {
             _ if decisions[byte] >> shift & Decision::Applied as u8 != 0 => {
                 // The version is reported only if no later write has replaced it.
-                let current = draft.entry(key);
+                let current = draft.header(key);
                 return Ok(Output::Number(if current.request == Some(write.request) { current.version } else { 0 }));
             }
             _ if decisions[byte] >> shift & Decision::Rejected as u8 != 0 => Some("the condition has failed"),
-            Some(Condition::IfAbsent) => draft.entry(key).value.map(|_| "the key already exists"),
-            Some(Condition::IfCurrent) => (draft.entry(key).version != write.context.context.count(Actor::ATOMIC))
+            Some(Condition::IfAbsent) => draft.header(key).value.map(|_| "the key already exists"),
+            Some(Condition::IfCurrent) => (draft.header(key).version != write.context.context.count(Actor::ATOMIC))
                 .then_some("the key has changed since it was read; read it again"),
             None => None,
         };
@@ -208,7 +220,7 @@ impl Environment {
     }
 
     /// Frees some pages of the deleted collection with this root key, or one page that no root covers. The output is the
-    /// number of changed pages, which is zero at the end.
+    /// number of changed pages, which is zero at the end. A collection that still exists is [cleaned up](Self::clean_up).
     fn free_pages(&self, key: &Blob) -> Outcome {
         let id =
             internal_key::first_number(key).filter(|_| InternalKey::of(key).is_some_and(InternalKey::is_user_data));
@@ -229,7 +241,7 @@ impl Environment {
         let owner = Some(&root.owner).filter(|owner| !owner.is_empty());
         let header = owner.and_then(|owner| collection::Header::decode(&self.draft.lock().entry(owner).value?));
         if header.is_some_and(|header| header.id == id) {
-            return Ok(Output::Number(0));
+            return Ok(self.clean_up(id, root));
         }
         let misses = self.draft.lock().misses();
         let pages = root.clone().free_some(id, &*self.draft).unwrap_or_else(|| {
@@ -248,9 +260,32 @@ impl Environment {
         Ok(Output::Number(count))
     }
 
+    /// Works off a part of the backlog of a collection. The output is [`Output::Done`] if a further step is urgent, and
+    /// zero otherwise.
+    fn clean_up(&self, id: u64, root: Root) -> Output {
+        if !root.has_backlog() {
+            return Output::Number(0);
+        }
+        let Some(Cleanup { pages, is_urgent }) = root.clean_some(id, &*self.draft) else {
+            self.draft.report_unusable_page();
+            return Output::Number(0);
+        };
+        coverage::reached(Branch::BacklogCleaned);
+        let savepoint = self.draft.savepoint();
+        for (key, page) in pages {
+            self.draft.put(key, page.map(|value| LiveValue { value, expires_at: None }));
+        }
+        // A step can enlarge the root page without freeing anything.
+        self.draft.exempt_from_limits(savepoint);
+        if is_urgent { Output::Done } else { Output::Number(0) }
+    }
+
     fn start_snapshot(&self) -> Outcome {
         let draft = &mut *self.draft.lock();
         leases::check_unlocked(&draft.batch.header)?;
+        if draft.batch.header.flush_number().is_some() {
+            return Err(flushing::in_progress());
+        }
         if draft.batch.header.snapshots.len() >= limits::ATOMIC_SNAPSHOTS_MAX {
             return Err(ServeError::Limit(format!(
                 "the namespace is at its limit of {} concurrent backups and exports",

@@ -19,7 +19,7 @@ use crate::wire::load::{Lease, LeaseState, LoadRecord, LoadStep, Restore, Restor
 pub(super) fn expire(header: &mut RegisterHeader, now_ms: u64) {
     header.snapshots.retain(|snapshot| now_ms < snapshot.until_ms);
     header.leases.retain(|lease| {
-        matches!(lease.state, LeaseState::Restoring(_))
+        matches!(lease.state, LeaseState::Restoring(_) | LeaseState::Flushing)
             || now_ms.saturating_sub(lease.active_ms) < millis(Knob::LeaseTime.time(limits::ATOMIC_LOAD_LEASE))
     });
 }
@@ -29,7 +29,7 @@ pub(super) fn protects(header: &RegisterHeader, id: u64, now_ms: u64) -> bool {
     let is_writer = |lease: &Lease| match lease.state {
         LeaseState::Restoring(_) => true,
         LeaseState::Importing { collection, .. } => collection == id,
-        LeaseState::Acquired | LeaseState::Committed => false,
+        LeaseState::Acquired | LeaseState::Committed | LeaseState::Flushing => false,
     };
     header.leases.iter().any(is_writer) || now_ms < header.restoring_until_ms
 }
@@ -156,7 +156,7 @@ pub(super) fn start_clearing(draft: &mut DraftState, number: u64) -> Outcome {
             restore.stage = RestoreStage::Clearing;
             Ok(Output::Reply(restore.prefix.clone()))
         }
-        LeaseState::Acquired | LeaseState::Importing { .. } => Err(out_of_order()),
+        LeaseState::Acquired | LeaseState::Importing { .. } | LeaseState::Flushing => Err(out_of_order()),
     }
 }
 
@@ -177,7 +177,8 @@ pub(super) fn clear(draft: &mut DraftState, number: u64, keys: &[Blob], is_last:
 
 /// Extends a lease and returns it. Fails if the lease has ended.
 fn renew(draft: &mut DraftState, number: u64) -> Result<&mut Lease, ServeError> {
-    let Some(lease) = draft.batch.header.leases.iter_mut().find(|lease| lease.number == number) else {
+    let is_held = |lease: &&mut Lease| lease.number == number && lease.state != LeaseState::Flushing;
+    let Some(lease) = draft.batch.header.leases.iter_mut().find(is_held) else {
         return Err(invalid(
             "the lease has ended, because a restore of the namespace was started or abandoned, or because this \
              command has paused for too long",
@@ -188,7 +189,9 @@ fn renew(draft: &mut DraftState, number: u64) -> Result<&mut Lease, ServeError> 
 }
 
 fn end_other_loads(draft: &mut DraftState, number: u64) {
-    draft.batch.header.leases.retain(|lease| lease.number == number || lease.state == LeaseState::Committed);
+    let is_kept =
+        |lease: &Lease| lease.number == number || matches!(lease.state, LeaseState::Committed | LeaseState::Flushing);
+    draft.batch.header.leases.retain(is_kept);
     draft.batch.header.restoring_until_ms = 0;
 }
 

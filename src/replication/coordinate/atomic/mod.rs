@@ -4,31 +4,42 @@
 //! A transaction takes this path:
 //!
 //! 1. [`sessions`] queues it on the node of its client, and [`delivery`] sends it to an owner as part of a bundle.
+//!    It stays with that owner for as long as the owner reports [`progress`].
 //! 2. That owner's [`sequencer`] runs the waiting bundles as a [`batch`]. [`execute`] runs one transaction on the
-//!    [`draft`], and blocking commands stay among the [`waiters`], where [`renewal`] and [`parking`] keep them alive.
+//!    [`draft`] and its [`listing`]s. Blocking commands stay among the [`waiters`], where [`renewal`] and [`parking`]
+//!    keep them alive.
 //! 3. The sequencer commits the batch's changes with a conditional write of the namespace's [`register`], and responds.
+//!    Large changes take a detour through [`staging`], and [`deferral`] lets other bundles pass meanwhile.
 //! 4. [`storage`] later stores the changes as ordinary records.
 //!
 //! [`native`], [`backup`] and [`load`] turn other requests into transactions. [`before_images`] keeps the old values that
-//! backups read, and [`leases`] has the steps of restores and imports. [`space`] protects owners that are full, and
-//! [`sweep`] deletes unused internal records.
+//! backups read, and [`leases`] has the steps of restores and imports. [`space`] protects owners that are full,
+//! [`eviction`] shrinks caches, [`memory`] reserves the memory of a batch, and [`sweep`] deletes unused internal records.
+//! [`flushing`] completes a `FLUSHDB` of many keys.
 
 mod backup;
 mod batch;
 mod before_images;
+mod deferral;
 mod delivery;
 mod draft;
+mod eviction;
 mod execute;
+mod flushing;
 mod leases;
+mod listing;
 mod load;
+mod memory;
 mod native;
 mod parking;
+mod progress;
 mod register;
 mod renewal;
 mod request;
 mod sequencer;
 mod sessions;
 mod space;
+mod staging;
 mod storage;
 mod sweep;
 #[cfg(test)]
@@ -37,13 +48,18 @@ mod waiters;
 
 use std::sync::Arc;
 
+pub(crate) use eviction::Eviction;
 pub(crate) use sessions::AtomicNamespaces;
+pub(crate) use staging::serve as serve_staged;
+use tokio::sync::mpsc;
 
 use crate::replication::coordinate::Coordinator;
 
 /// Creates a node's handle to the atomic namespaces, and starts its background jobs.
 pub(crate) fn start(coordinator: &Arc<Coordinator>) -> Arc<AtomicNamespaces> {
-    let (atomic, orphans) = AtomicNamespaces::new(coordinator.clone());
+    let (sender, backlogs) = mpsc::channel(sweep::BACKLOGS_QUEUED_MAX);
+    let (atomic, orphans) = AtomicNamespaces::new(coordinator.clone(), sender);
+    coordinator.env.job("clean_collections", sweep::clean_backlogs(atomic.clone(), backlogs));
     coordinator.env.job("free_pages", sweep::free_orphans(atomic.clone(), orphans));
     coordinator.env.job("sweep", sweep::run(atomic.clone()));
     atomic

@@ -18,7 +18,7 @@ use crate::replication::coordinate::{check_not_recreated, keyspace};
 use crate::replication::limits;
 use crate::wire::atomic::{Output, Transaction};
 use crate::wire::blob::Blob;
-use crate::wire::consensus::{Applied, Operation, Submission, Write};
+use crate::wire::consensus::{Applied, Operation, Submission};
 use crate::wire::error::ServeError;
 use crate::wire::rpc::{GetRequest, KeyContext, KeyRead, PutAck};
 
@@ -35,6 +35,7 @@ impl AtomicNamespaces {
     ) {
         let atomic = self.clone();
         let GetRequest { namespace, keys, .. } = request;
+        let client = scope.trace.0;
         let read_all = async move |deadline: Instant| {
             let coordinator = atomic.coordinator();
             if keys.len() > limits::BATCH_KEYS_MAX {
@@ -45,7 +46,7 @@ impl AtomicNamespaces {
             coordinator.meters.gets.count(keys.len());
             let read = |key: &Blob| {
                 let location = coordinator.locator.locate(&keyspace, key);
-                let outcome = atomic.submit(&namespace, Transaction::Get(key.clone()), deadline);
+                let outcome = atomic.submit_for(client, &namespace, Transaction::Get(key.clone()), deadline);
                 async move {
                     let Output::Entry(entry) = outcome.await? else { return Err(unexpected_output()) };
                     // The sequencer has decided that the value has not expired.
@@ -73,6 +74,7 @@ impl AtomicNamespaces {
         };
         let acks = settings.policy.n / 2 + 1;
         let deadline = scope.deadline;
+        let client = scope.trace.0;
         let (request, items) = PutContext::new(&coordinator.shared, settings, put, scope, Box::new(respond));
 
         let mut writes = Vec::with_capacity(items.len());
@@ -83,7 +85,7 @@ impl AtomicNamespaces {
                 else {
                     return Err(unexpected_output());
                 };
-                Ok((context, self.submit(&namespace, Transaction::Put(key, Box::new(write)), deadline)))
+                Ok((context, self.submit_for(client, &namespace, Transaction::Put(key, Box::new(write)), deadline)))
             });
             writes.push(async move {
                 let (mut context, outcome) = submitted?;
@@ -117,18 +119,6 @@ impl AtomicNamespaces {
             if let Output::Reply(reply) = output { Ok(Applied::Replied(reply)) } else { Err(unexpected_output()) }
         };
         coordinator.env.spawn("command", async move { respond(outcome.await.and_then(reply), &scope) });
-    }
-
-    /// Deletes a key if it is unchanged since the read that returned `context`.
-    pub(crate) async fn delete_unchanged(
-        self: &Arc<Self>,
-        namespace: &Namespace,
-        key: Blob,
-        context: KeyContext,
-        deadline: Instant,
-    ) -> Result<(), ServeError> {
-        let write = Write::if_current(self.coordinator().next_id(), None, context);
-        self.submit(namespace, Transaction::Put(key, Box::new(write)), deadline).await.map(drop)
     }
 
     /// Waits until every acknowledged write of a namespace is stored as a record, so that a scan finds it.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::replication::limits;
-use crate::wire::atomic::{Entry, RegisterHeader};
+use crate::wire::atomic::{Entry, Reference, RegisterHeader};
 use crate::wire::blob::{self, Blob};
 use crate::wire::error::ServeError;
 
@@ -15,27 +15,58 @@ pub(super) struct Register {
     pub(super) header: RegisterHeader,
     /// The chosen changes that a majority of the owners may not have stored as records yet.
     pub(super) unapplied: Entries,
+    /// The staged record that holds some of these changes. It leaves the register no later than any newer change, which
+    /// would otherwise be hidden by an older one.
+    pub(super) reference: Option<Reference>,
 }
 
 impl Register {
+    /// Decodes a register. It is incomplete until [`Self::resolve`] has been called for its reference.
     pub(super) fn decode(value: &Bytes) -> Result<Self, ServeError> {
-        let (header, changes) = RegisterHeader::split(value)?;
+        let (header, reference, changes) = RegisterHeader::split(value)?;
         let changes: Vec<(Blob, Entry)> = blob::decode(&changes).map_err(|_| RegisterHeader::unknown_format())?;
         let mut unapplied = Entries::default();
         for (key, entry) in changes {
             unapplied.insert(key.0, entry);
         }
-        Ok(Self { header, unapplied })
+        Ok(Self { header, unapplied, reference })
+    }
+
+    /// Adds the changes of the staged record, except for those that later batches have replaced.
+    pub(super) fn resolve(&mut self, staged: Vec<(Blob, Entry)>) {
+        for (key, entry) in staged {
+            if self.unapplied.get(&key).is_none_or(|other| other.version < entry.version) {
+                self.unapplied.insert(key.0, entry);
+            }
+        }
+    }
+
+    /// Returns the size of the changes that the encoded register contains.
+    pub(super) fn carried_bytes(&self) -> usize {
+        let Some(reference) = self.reference else { return self.unapplied.bytes() };
+        self.unapplied.iter().filter(|(_, entry)| !reference.covers(entry)).map(|(key, entry)| size(key, entry)).sum()
     }
 
     /// Encodes the register that results from adding `changes` and replacing the header.
     pub(super) fn encode_with(&self, header: &RegisterHeader, changes: &Entries) -> Blob {
+        self.encode(header, changes, self.reference)
+    }
+
+    /// Like [`Self::encode_with`], for changes that are in a staged record.
+    pub(super) fn encode_staged(&self, header: &RegisterHeader, changes: &Entries, reference: Reference) -> Blob {
+        debug_assert_eq!(self.reference, None, "a register has at most one reference");
+        debug_assert!(changes.iter().all(|(_, entry)| reference.covers(entry)), "a batch is staged as a whole");
+        self.encode(header, changes, Some(reference))
+    }
+
+    fn encode(&self, header: &RegisterHeader, changes: &Entries, reference: Option<Reference>) -> Blob {
         debug_assert!(
             changes.iter().all(|(_, entry)| self.header.number < entry.version && entry.version <= header.number),
             "new changes are numbered between the old and the new header"
         );
-        let carried = self.unapplied.iter().filter(|(key, _)| changes.get(key).is_none());
-        header.encode_with(&carried.chain(changes.iter()).collect::<Vec<_>>())
+        let is_inline = |(_, entry): &(&Bytes, &Entry)| reference.is_none_or(|reference| !reference.covers(entry));
+        let carried = self.unapplied.iter().filter(is_inline).filter(|(key, _)| changes.get(key).is_none());
+        header.encode_with(reference, &carried.chain(changes.iter().filter(is_inline)).collect::<Vec<_>>())
     }
 }
 

@@ -13,6 +13,8 @@ pub(super) struct Request {
     pub(super) bundle: Bundle,
     pub(super) deadline: Instant,
     pub(super) respond: Option<oneshot::Sender<Response>>,
+    /// The number of times that the bundle has been deferred.
+    pub(super) deferrals: u8,
 }
 
 pub(super) enum Response {

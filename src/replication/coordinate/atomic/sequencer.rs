@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use rand::RngExt;
@@ -18,12 +19,17 @@ use crate::common::env::millis;
 use crate::common::knobs::Knob;
 use crate::model::types::NodeId;
 use crate::replication::coordinate::atomic::batch::{Batch, Pause};
-use crate::replication::coordinate::atomic::draft::{Draft, DraftState};
+use crate::replication::coordinate::atomic::deferral::{LargeBatch, Stager};
+use crate::replication::coordinate::atomic::draft::{Draft, DraftState, KeyCount};
 use crate::replication::coordinate::atomic::execute::Environment;
-use crate::replication::coordinate::atomic::register::Register;
+use crate::replication::coordinate::atomic::flushing::Flushed;
+use crate::replication::coordinate::atomic::memory::BatchMemory;
+use crate::replication::coordinate::atomic::progress::Progress;
+use crate::replication::coordinate::atomic::register::{self, Register};
 use crate::replication::coordinate::atomic::request::Request;
 use crate::replication::coordinate::atomic::space::{Space, SpaceMonitor};
-use crate::replication::coordinate::atomic::storage::{CONCURRENT_READS, Place, Storage};
+use crate::replication::coordinate::atomic::staging::StagedRecord;
+use crate::replication::coordinate::atomic::storage::{CONCURRENT_READS, LocalRecords, Place, Storage};
 use crate::replication::coordinate::atomic::{before_images, leases};
 use crate::replication::coordinate::{Coordinator, failover, policy};
 use crate::replication::limits;
@@ -40,10 +46,14 @@ const APPLY_BYTES: usize = 12 * 1024;
 const APPLY_DELAY: Duration = Duration::from_millis(50);
 /// A batch waits for earlier changes to be stored as records if it would have to carry more than this.
 const CARRIED_BYTES_MAX: usize = 64 * 1024;
+/// Larger changes are staged, which costs a round trip.
+const INLINE_BYTES_MAX: usize = 64 * 1024;
 /// A register above this size is rewritten once its changes are stored, because every read-only batch reads it.
 const IDLE_REGISTER_BYTES_MAX: usize = 16 * 1024;
 /// The size up to which a batch loads keys that only its later transactions need.
 const READ_AHEAD_BYTES: usize = 8 * 1024 * 1024;
+/// Once a batch has loaded this much, each further step counts as progress.
+const LONG_LOAD_BYTES: usize = 1024 * 1024;
 /// The time that a batch gets at least, in replica timeouts.
 const BATCH_TIMEOUTS_MIN: u32 = 4;
 /// The time between two searches for waiters whose lease has ended.
@@ -53,6 +63,10 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(500);
 /// The time without requests after which a sequencer frees its memory.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The first protocol whose nodes can read a collection with a backlog, and the lease of a `FLUSHDB`.
+const BACKLOG_PROTOCOL: u8 = 5;
+/// The first protocol whose nodes can read a register with a reference, and leave staged records out of backups.
+const STAGING_PROTOCOL: u8 = 5;
 
 type Changes = Vec<(Bytes, Entry)>;
 
@@ -64,19 +78,30 @@ struct Unapplied {
     due: Instant,
 }
 
+/// The end of a batch that has not failed.
+enum Ending {
+    Committed,
+    /// The batch was not proposed, because its changes are still being transferred.
+    Deferred,
+}
+
 pub(super) struct Sequencer {
     coordinator: Arc<Coordinator>,
     place: Arc<Place>,
     /// Receives the root keys of collections that may have been deleted.
     orphans: mpsc::Sender<(Arc<Place>, Bytes)>,
+    progress: Arc<Progress>,
     draft: Arc<Draft>,
     batch: Arc<Mutex<Batch>>,
     /// The context of the register in `draft`, or `None` if the register must be read.
     context: Option<KeyContext>,
     unapplied: Option<Unapplied>,
+    /// The record to which the register in `draft` refers.
+    staged: Option<Arc<StagedRecord>>,
+    stager: Stager,
     /// The result of the task that is storing changes as records.
     applying: Option<oneshot::Receiver<Result<Changes, ServeError>>>,
-    /// Whether the register should be rewritten once it has no changes.
+    /// Whether the register should be rewritten once it has no changes. Release 0.3.0 cannot read one with a reference.
     is_bloated: bool,
     /// The number of batches that have lost to another sequencer since the last success.
     conflicts: u32,
@@ -88,16 +113,20 @@ impl Sequencer {
         coordinator: Arc<Coordinator>,
         place: Arc<Place>,
         orphans: mpsc::Sender<(Arc<Place>, Bytes)>,
+        progress: Arc<Progress>,
     ) -> Self {
         let batch = Arc::new(Mutex::new(Batch::new(coordinator.env.rng("sequencer"))));
         Self {
             coordinator,
             place,
             orphans,
+            progress,
             draft: Arc::default(),
             batch,
             context: None,
             unapplied: None,
+            staged: None,
+            stager: Stager::default(),
             applying: None,
             is_bloated: false,
             conflicts: 0,
@@ -112,6 +141,7 @@ impl Sequencer {
         let mut expiry_due = Instant::now();
         loop {
             let now = Instant::now();
+            let awaited = self.stager.resume_if_ready(&mut self.batch.lock(), now);
             let has_work = {
                 let batch = &mut *self.batch.lock();
                 while let Ok(request) = inbox.try_recv() {
@@ -130,12 +160,13 @@ impl Sequencer {
             }
             self.apply_if_due(now);
             if has_work || self.should_shrink() {
-                self.complete_batch().await;
+                self.complete_batch(&inbox).await;
                 last_batch = Instant::now();
                 continue;
             }
 
-            let idle_at = last_batch + IDLE_TIMEOUT;
+            let idle_at = last_batch + if awaited.is_some() { limits::DEADLINE_MAX } else { IDLE_TIMEOUT };
+            let transfer = OptionFuture::from(awaited.as_deref().map(StagedRecord::stored));
             let apply_at = self.unapplied.as_ref().filter(|_| self.applying.is_none()).map(|unapplied| unapplied.due);
             tokio::select! {
                 biased;
@@ -144,6 +175,7 @@ impl Sequencer {
                     None => return,
                 },
                 () = self.finish_applying_or_log(), if self.applying.is_some() => {}
+                Some(_) = transfer => {}
                 // A request that is already in the inbox is still served. The next one starts a new sequencer.
                 () = env.stopped(), if !inbox.is_closed() => inbox.close(),
                 () = sleep_until(apply_at.unwrap_or(idle_at)) => if apply_at.is_none() { inbox.close() },
@@ -156,11 +188,12 @@ impl Sequencer {
     }
 
     /// Runs one batch, and responds to its requests or queues them again.
-    async fn complete_batch(&mut self) {
+    async fn complete_batch(&mut self, inbox: &mpsc::Receiver<Request>) {
         let started = Instant::now();
         let meters = self.coordinator.meters.clone();
-        let result = self.run_batch().await;
-        if result.is_err() {
+        let result = self.run_batch(inbox).await;
+        self.draft.lock().batch.memory = BatchMemory::default();
+        if !matches!(result, Ok(Ending::Committed)) {
             // Without the register, nothing is known about the other keys.
             self.context = None;
             self.unapplied = None;
@@ -168,7 +201,15 @@ impl Sequencer {
             self.is_bloated = false;
         }
         match result {
-            Ok(()) => {
+            Ok(Ending::Deferred) => {
+                coverage::reached(Branch::AtomicBatchDeferred);
+                let batch = &mut *self.batch.lock();
+                batch.defer(Instant::now());
+                for request in &batch.deferred {
+                    self.progress.exempt(request.bundle.id(), request.deadline);
+                }
+            }
+            Ok(Ending::Committed) => {
                 self.conflicts = 0;
                 meters.atomic_batches.increment();
                 meters.atomic_transactions.count(self.batch.lock().commit());
@@ -198,7 +239,7 @@ impl Sequencer {
     /// Runs the waiting transactions on the latest known state, and then makes sure that this state was current: by
     /// replacing the register on the condition that it is unchanged, or by reading it again if nothing has changed.
     /// Fails with [`ServeError::Condition`] if another sequencer has changed the register.
-    async fn run_batch(&mut self) -> Result<(), ServeError> {
+    async fn run_batch(&mut self, inbox: &mpsc::Receiver<Request>) -> Result<Ending, ServeError> {
         debug_assert!(
             self.context.is_some() || self.unapplied.is_none() && self.applying.is_none(),
             "only the changes of a known register are stored as records"
@@ -208,18 +249,22 @@ impl Sequencer {
         let deadline = self.batch.lock().queue.iter().map(|request| request.deadline).fold(earliest, Instant::max);
         let storage = Storage::open(&coordinator, &self.place, coordinator.in_flight.begin(), deadline)?;
 
+        // This comes first, because reading the register may have to complete a write on full owners.
+        let space = self.space.check(&coordinator, &self.place, &storage.view).await;
         let context = match self.context.take() {
             Some(context) => context,
             None => {
                 let (value, context) = storage.read_register().await?;
-                let register = value.as_ref().map_or_else(|| Ok(Register::default()), Register::decode)?;
+                let mut register = value.as_ref().map_or_else(|| Ok(Register::default()), Register::decode)?;
+                self.resolve(&storage, &mut register).await?;
                 *self.draft.lock() = DraftState::new(register);
                 self.batch.lock().waiters.wake_all();
                 context
             }
         };
 
-        let space = self.space.check(&coordinator, &self.place, &storage.view).await;
+        let unapplied_bytes = self.draft.lock().register.unapplied.bytes();
+        let space = space.for_batch(self.batch.lock().may_remove(), unapplied_bytes);
         self.batch.lock().space = space;
         let environment = self.begin(&storage)?;
         if space != Space::Full {
@@ -231,6 +276,9 @@ impl Sequencer {
                 Pause::Load { required } => self.load(&storage, required).await?,
                 Pause::Probe(node) => self.probe(node).await,
             }
+            if self.draft.lock().batch.loaded_bytes > LONG_LOAD_BYTES {
+                self.progress.record(&self.place.namespace);
+            }
         }
 
         // The register cannot be written while the owners are full. Any changes were caused by reads, such as an expiry,
@@ -240,39 +288,104 @@ impl Sequencer {
             if self.draft.lock().is_changed() {
                 self.unapplied = None;
                 self.applying = None;
-                return self.confirm(&storage).await.map(drop);
+                return self.confirm(&storage).await.map(|_| Ending::Committed);
             }
         }
 
         let is_changed = self.draft.lock().is_changed();
         let context = if is_changed || self.should_shrink() {
             debug_assert_ne!(space, Space::Full, "a failed write of the register would block reads");
-            if self.draft.lock().register.unapplied.bytes() > Knob::RegisterSize.size(CARRIED_BYTES_MAX) {
-                self.flush(&storage, Knob::RegisterSize.size(CARRIED_BYTES_MAX)).await?;
+            let mut staged = None;
+            if self.should_stage(&storage, space) {
+                let run_time = storage.scope.arrived.elapsed();
+                let large = LargeBatch { storage: &storage, draft: &self.draft, batch: &self.batch, inbox, run_time };
+                staged = self.progress.during(&self.place.namespace, Box::pin(self.stager.stage(large))).await?;
+                if staged.is_none() {
+                    return Ok(Ending::Deferred);
+                }
             }
-            if !self.draft.lock().batch.header.snapshots.is_empty() {
-                Box::pin(before_images::store(&storage, &self.draft, coordinator.timeouts.replica)).await?;
-            }
-            let value = {
-                let draft = self.draft.lock();
-                // A header must identify one state, so the numbers of undone changes are not stored on their own.
-                let header = if is_changed { &draft.batch.header } else { &draft.register.header };
-                draft.register.encode_with(header, &draft.batch.changes)
-            };
-            self.is_bloated = value.len() > Knob::RegisterSize.size(IDLE_REGISTER_BYTES_MAX);
-            storage.write_register(value, context).await?
+            self.propose(&storage, context, staged).await?
         } else {
             self.confirm(&storage).await?
         };
 
         self.context = Some(context);
         self.commit_draft(&storage);
+        Ok(Ending::Committed)
+    }
+
+    /// Adds the changes of the staged record to a register that has just been read.
+    async fn resolve(&mut self, storage: &Storage, register: &mut Register) -> Result<(), ServeError> {
+        self.staged = None;
+        let Some(reference) = register.reference else { return Ok(()) };
+        self.is_bloated = true;
+        match Box::pin(StagedRecord::read(storage, reference)).await? {
+            Some((record, changes)) => {
+                register.resolve(changes);
+                self.staged = Some(record);
+            }
+            None => register.reference = None,
+        }
         Ok(())
+    }
+
+    /// Checks whether the batch's changes should go into a staged record.
+    fn should_stage(&self, storage: &Storage, space: Space) -> bool {
+        // An owner without memory may reject the new key of the record, whereas it has the register already.
+        self.draft.lock().batch.changes.bytes() > Knob::RegisterSize.size(INLINE_BYTES_MAX)
+            && space == Space::Available
+            && self.coordinator.all_members_speak(&storage.view, STAGING_PROTOCOL)
+    }
+
+    /// Replaces the register with the result of the batch, if it is unchanged. `staged` holds the batch's changes.
+    async fn propose(
+        &mut self,
+        storage: &Storage,
+        context: KeyContext,
+        staged: Option<Arc<StagedRecord>>,
+    ) -> Result<KeyContext, ServeError> {
+        // A register has room for one reference, and for few changes.
+        let is_crowded = |draft: &DraftState| {
+            staged.is_some() && draft.register.reference.is_some()
+                || draft.register.carried_bytes() > Knob::RegisterSize.size(CARRIED_BYTES_MAX)
+        };
+        if is_crowded(&self.draft.lock()) {
+            self.finish_applying_or_log().await;
+            if is_crowded(&self.draft.lock()) {
+                self.flush(storage).await?;
+            }
+        }
+        if !self.draft.lock().batch.header.snapshots.is_empty() {
+            Box::pin(before_images::store(storage, &self.draft, self.coordinator.timeouts.replica)).await?;
+        }
+
+        let value = {
+            let draft = self.draft.lock();
+            // A header must identify one state, so the numbers of undone changes are not stored on their own.
+            let header = if draft.is_changed() { &draft.batch.header } else { &draft.register.header };
+            match &staged {
+                Some(record) => {
+                    record.keep();
+                    draft.register.encode_staged(header, &draft.batch.changes, record.reference)
+                }
+                None => draft.register.encode_with(header, &draft.batch.changes),
+            }
+        };
+        let has_reference = staged.is_some() || self.staged.is_some();
+        self.is_bloated = has_reference || value.len() > Knob::RegisterSize.size(IDLE_REGISTER_BYTES_MAX);
+        let context = storage.write_register(value, context).await?;
+        if let Some(record) = staged {
+            self.draft.lock().register.reference = Some(record.reference);
+            self.stager.on_chosen(&record);
+            self.staged = Some(record);
+        }
+        Ok(context)
     }
 
     /// Ends a batch whose register was chosen or confirmed, and schedules the work that follows from it.
     fn commit_draft(&mut self, storage: &Storage) {
         let batch = self.draft.lock().commit();
+        self.draft.lock().drop_cache_if_short(&self.coordinator.replica.headroom);
 
         // A quota is enforced with the counts of the records, so they should not lag.
         let mut due = Instant::now() + if batch.quota.is_some() { Duration::ZERO } else { APPLY_DELAY };
@@ -312,7 +425,9 @@ impl Sequencer {
         // To know its growth, a write must load the old value. A cache that can evict is spared that.
         let growth_quota = quota.clone().filter(QuotaCheck::limits_growth);
         self.draft.lock().begin(now_ms, growth_quota, view.catalog().quota(&place.namespace).eviction.is_lru());
+        self.draft.lock().batch.may_defer_removals = coordinator.all_members_speak(view, BACKLOG_PROTOCOL);
 
+        self.draft.lock().batch.memory = BatchMemory::new(coordinator.replica.headroom.clone());
         self.batch.lock().quota = quota;
         self.batch.lock().responsive.insert(coordinator.id, true);
 
@@ -326,12 +441,22 @@ impl Sequencer {
     }
 
     async fn run_transactions(&self, environment: &Environment, deadline: Instant) -> Result<Pause, ServeError> {
-        if !self.batch.lock().is_expensive(environment) {
+        let is_on_worker = self.batch.lock().is_expensive(environment);
+        {
+            // Most batches find all their keys without guesses, and would only read the local records twice.
+            let batch = &mut self.draft.lock().batch;
+            if is_on_worker || batch.loaded_bytes > 0 {
+                let Self { coordinator, place, .. } = self;
+                batch.guesser = Some(Box::new(LocalRecords::new(coordinator.clone(), place.clone(), is_on_worker)));
+            }
+        }
+        if !is_on_worker {
             return Ok(self.batch.lock().run(environment));
         }
         let batch = self.batch.clone();
         let environment = environment.clone();
-        self.coordinator.run_scripts(deadline, move || batch.lock().run(&environment)).await
+        let run = self.coordinator.run_scripts(deadline, move || batch.lock().run(&environment));
+        self.progress.during(&self.place.namespace, run).await
     }
 
     /// Provides what the draft needs. Only the first `required` keys are certain to be used.
@@ -340,35 +465,58 @@ impl Sequencer {
         let keys = needs.take_keys();
         debug_assert!(required <= keys.len(), "looking ahead only adds keys");
         // A scan reads only records, so it would miss the changes in the register.
-        if needs.flush || !needs.prefixes.is_empty() || !needs.probes.is_empty() {
-            self.flush(storage, 0).await?;
+        if needs.flush || needs.key_count || !needs.listings.is_empty() {
+            self.flush(storage).await?;
         }
         // A listing at a later time would omit keys that the batch's transactions can still read.
         let now_ms = self.draft.lock().batch.now_ms;
-        for prefix in needs.probes {
-            let has_keys = storage.list(&prefix, 0, now_ms).await?.is_none();
-            self.draft.lock().batch.probes.insert(prefix, has_keys);
+        if needs.key_count {
+            let is_first_attempt = self.draft.lock().batch.key_count == KeyCount::Unknown;
+            let count = Box::pin(storage.count(now_ms, is_first_attempt)).await?;
+            self.draft.lock().batch.key_count = count.map_or(KeyCount::Slow, KeyCount::Exact);
         }
-        for prefix in needs.prefixes {
-            let keys = storage.list(&prefix, Knob::ListingSize.size(limits::ATOMIC_LISTED_MAX), now_ms).await?;
-            self.draft.lock().load_listing(prefix, keys);
+        let flushed = Flushed { number: self.draft.lock().register.header.flush_number() };
+        for ((prefix, cursor), count) in needs.listings {
+            let buckets = storage.list(&prefix, cursor, count, now_ms, flushed).await?;
+            let mut draft = self.draft.lock();
+            draft.load_listing(self.coordinator.locator, &self.place.keyspace, prefix, buckets);
+            if draft.batch.loaded_bytes > Knob::TransactionSize.size(limits::ATOMIC_LOADED_BYTES_MAX) {
+                break;
+            }
         }
 
-        let read = |key: Bytes| async move { storage.read_record(&key).await.map(|found| (key, found)) };
+        // Even without memory, each load makes progress, because a removal must complete.
+        let unconditional_bytes = self.draft.lock().batch.loaded_bytes + Knob::TransactionSize.size(READ_AHEAD_BYTES);
+        let headers = &needs.headers;
+        let read = |key: Bytes| async move {
+            let found = if headers.contains(&key) {
+                storage.read_header(&key).await
+            } else {
+                storage.read_record(&key).await.map(|(entry, is_inherited)| (entry.into(), is_inherited))
+            };
+            found.map(|found| (key, found))
+        };
         let mut reads = stream::iter(keys).map(read).buffered(CONCURRENT_READS).enumerate();
         while let Some((index, read)) = reads.next().await {
-            let (key, (entry, is_inherited)) = match read {
+            let (key, (found, is_inherited)) = match read {
                 Err(_) if index >= required => break,
                 read => read?,
             };
             let mut draft = self.draft.lock();
-            let has_room = draft.load(key, entry, is_inherited);
+            let has_memory = draft.batch.memory.count_load(register::size(&key, &found.entry), index < required);
+            let has_room = if found.omitted_bytes == 0 {
+                draft.load(key, found.entry, is_inherited)
+            } else {
+                draft.load_header(key, found);
+                true
+            };
             let limit = if index + 1 < required {
                 Knob::TransactionSize.size(limits::ATOMIC_LOADED_BYTES_MAX)
             } else {
                 Knob::TransactionSize.size(READ_AHEAD_BYTES)
             };
-            if !has_room || draft.batch.loaded_bytes > limit {
+            let may_continue = has_memory || index + 1 < required && draft.batch.loaded_bytes <= unconditional_bytes;
+            if !has_room || !may_continue || draft.batch.loaded_bytes > limit {
                 drop(draft);
                 self.batch.lock().is_closed |= !has_room && index < required;
                 break;
@@ -403,8 +551,13 @@ impl Sequencer {
         }
         let (sender, applying) = oneshot::channel();
         let storage = Storage::open(&self.coordinator, &self.place, work, Instant::now());
+        let staged = self.staged.clone();
         self.coordinator.env.spawn("atomic-apply", async move {
-            let applied = async { storage?.apply(&changes).await }.await;
+            let applied = match (storage, staged) {
+                (Ok(storage), Some(record)) => record.apply(&storage, &changes).await,
+                (Ok(storage), None) => storage.apply(&changes).await,
+                (Err(error), _) => Err(error),
+            };
             drop(sender.send(applied.map(|()| changes)));
         });
         self.applying = Some(applying);
@@ -416,7 +569,17 @@ impl Sequencer {
         let applied = applying.await;
         self.applying = None;
         let applied = applied.map_err(|_| ServeError::Unavailable(stopped_midway().to_string()))??;
-        self.draft.lock().mark_applied(&applied);
+        let mut draft = self.draft.lock();
+        draft.mark_applied(&applied);
+        // The task has taken all changes of the register. It has thus unpacked the record, unless it is older.
+        if draft
+            .register
+            .reference
+            .take_if(|reference| applied.iter().any(|(_, entry)| entry.version >= reference.first))
+            .is_some()
+        {
+            self.staged = None;
+        }
         Ok(())
     }
 
@@ -427,10 +590,10 @@ impl Sequencer {
         }
     }
 
-    /// Stores the register's changes as records, until at most `bytes` of them are left.
-    async fn flush(&mut self, storage: &Storage, bytes: usize) -> Result<(), ServeError> {
+    /// Stores the register's changes as records.
+    async fn flush(&mut self, storage: &Storage) -> Result<(), ServeError> {
         self.finish_applying_or_log().await;
-        if self.draft.lock().register.unapplied.bytes() <= bytes {
+        if self.draft.lock().register.unapplied.is_empty() {
             return Ok(());
         }
         let work = match self.unapplied.take() {

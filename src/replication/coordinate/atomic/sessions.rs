@@ -1,10 +1,10 @@
 //! The sending side of atomic namespaces.
 //!
-//! A node keeps one queue of transactions for each namespace, and has one bundle from that queue in flight. Transactions
-//! therefore run in the order of their submission. A blocking command has a session of its own.
+//! A node keeps one queue of transactions for each namespace, and normally has one bundle from that queue in flight.
+//! If a bundle takes long, the clients that have no part in it pass it in another session. The transactions of one client
+//! always run in the order of their submission. A blocking command has a session of its own.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -12,8 +12,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::Rng;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::millis;
 use crate::common::knobs::Knob;
 use crate::model::keyspace::Keyspace;
@@ -24,13 +25,17 @@ use crate::replication::coordinate::atomic::delivery::{Delivery, POLL_TIME};
 use crate::replication::coordinate::atomic::renewal::Renewer;
 use crate::replication::coordinate::atomic::storage::Place;
 use crate::replication::limits;
-use crate::wire::atomic::{Bundle, BundleReply, Outcome, Relay, Transaction, Wait};
+use crate::wire::atomic::{Bundle, BundleId, BundleReply, Outcome, Relay, Transaction, Wait};
 use crate::wire::blob::Blob;
 use crate::wire::error::ServeError;
 
 /// A bundle takes no further transaction once it has this many, or this many bytes.
 const BUNDLE_TRANSACTIONS: usize = 1024;
 const BUNDLE_BYTES: usize = 1024 * 1024;
+/// The number of slow bundles of one queue that other clients may have passed.
+const PASSED_BUNDLES_MAX: usize = 4;
+/// The client of the transactions that the node submits for its own work.
+const INTERNAL_CLIENT: u64 = 0;
 /// The number of deleted collections whose pages can wait to be freed at once.
 const ORPHANS_QUEUED_MAX: usize = 4096;
 
@@ -44,8 +49,8 @@ pub(crate) struct AtomicNamespaces {
     renewer: Arc<Renewer>,
     /// The namespaces that this node's configuration declares atomic.
     configured: OnceLock<BTreeSet<Namespace>>,
-    /// Whether the pages of a deleted collection are being freed.
-    pub(super) is_freeing: AtomicBool,
+    /// Receives the root keys of the collections whose cleanup is urgent.
+    pub(super) backlogs: mpsc::Sender<(Namespace, Bytes)>,
 }
 
 /// A session with the number of its last bundle.
@@ -60,28 +65,57 @@ struct Outbox {
     queue: VecDeque<Queued>,
     /// The queue's session, or `None` while a task is sending its bundles.
     session: Option<Session>,
-    /// The sessions that blocking commands have finished with. Each session has a record, so they are reused.
+    /// The sessions that blocking commands and evictions have finished with. Each session has a record, so they are reused.
     spare_sessions: Vec<Session>,
+    /// The number of slow bundles that have been passed, and their clients, whose further transactions must wait.
+    passed_bundles: usize,
+    held: BTreeSet<u64>,
+}
+
+impl Outbox {
+    /// Fills a bundle from the queue. It takes only the clients in `only`, or else those that are not held.
+    fn take(&mut self, taken: &mut VecDeque<Queued>, only: Option<&BTreeSet<u64>>, now: Instant) {
+        let mut bytes: usize = taken.iter().map(|queued| queued.transaction.size()).sum();
+        let mut skipped = Vec::new();
+        while taken.len() < BUNDLE_TRANSACTIONS && bytes < Knob::TransactionSize.size(BUNDLE_BYTES) {
+            let Some(queued) = self.queue.pop_front() else { break };
+            if queued.deadline <= now {
+                continue;
+            }
+            if only.map_or_else(|| !self.held.contains(&queued.client), |only| only.contains(&queued.client)) {
+                bytes += queued.transaction.size();
+                taken.push_back(queued);
+            } else {
+                skipped.push(queued);
+            }
+        }
+        self.put_back(skipped.into_iter());
+    }
+
+    /// Returns transactions to the front of the queue, in their order.
+    fn put_back(&mut self, transactions: impl DoubleEndedIterator<Item = Queued>) {
+        for queued in transactions.rev() {
+            self.queue.push_front(queued);
+        }
+    }
 }
 
 struct Queued {
+    client: u64,
     transaction: Transaction,
     deadline: Instant,
     respond: oneshot::Sender<Outcome>,
 }
 
 impl AtomicNamespaces {
-    pub(super) fn new(coordinator: Arc<Coordinator>) -> (Arc<Self>, Orphans) {
+    pub(super) fn new(
+        coordinator: Arc<Coordinator>,
+        backlogs: mpsc::Sender<(Namespace, Bytes)>,
+    ) -> (Arc<Self>, Orphans) {
         let (sender, orphans) = mpsc::channel(ORPHANS_QUEUED_MAX);
         let delivery = Arc::new(Delivery::new(coordinator, sender));
         let renewer = Renewer::new(delivery.clone());
-        let atomic = Self {
-            delivery,
-            outboxes: Mutex::default(),
-            renewer,
-            configured: OnceLock::new(),
-            is_freeing: AtomicBool::new(false),
-        };
+        let atomic = Self { delivery, outboxes: Mutex::default(), renewer, configured: OnceLock::new(), backlogs };
         (Arc::new(atomic), orphans)
     }
 
@@ -116,6 +150,11 @@ impl AtomicNamespaces {
         self.delivery.serve(&place, bundle, sender, deadline).await
     }
 
+    /// Checks whether the sender of a bundle should keep waiting for this node.
+    pub(crate) fn is_progressing(&self, bundle: &BundleId) -> bool {
+        self.delivery.progress.includes(bundle)
+    }
+
     fn with_outbox<T>(&self, namespace: &Namespace, f: impl FnOnce(&mut Outbox) -> T) -> Result<T, ServeError> {
         let coordinator = self.coordinator();
         let view = self.coordinator().view();
@@ -125,8 +164,14 @@ impl AtomicNamespaces {
         }
         let place = Arc::new(Place::new(coordinator, &view, namespace)?);
         outboxes.retain(|_, outbox| outbox.session.is_none() || outbox.place.check(&view).is_ok());
-        let outbox =
-            Outbox { place, queue: VecDeque::new(), session: Some(self.new_session()), spare_sessions: Vec::new() };
+        let outbox = Outbox {
+            place,
+            queue: VecDeque::new(),
+            session: Some(self.new_session()),
+            spare_sessions: Vec::new(),
+            passed_bundles: 0,
+            held: BTreeSet::new(),
+        };
         Ok(f(outboxes.entry(outbox.place.keyspace.clone()).or_insert(outbox)))
     }
 
@@ -134,9 +179,20 @@ impl AtomicNamespaces {
         Session { id: self.coordinator().env.rng("session").next_u64(), sequence: 0 }
     }
 
-    /// Queues a transaction at once, and returns a future for its outcome.
+    /// Like [`Self::submit_for`], for the node's own work.
     pub(crate) fn submit(
         self: &Arc<Self>,
+        namespace: &Namespace,
+        transaction: Transaction,
+        deadline: Instant,
+    ) -> impl Future<Output = Outcome> + Send + use<> {
+        self.submit_for(INTERNAL_CLIENT, namespace, transaction, deadline)
+    }
+
+    /// Queues a transaction at once, and returns a future for its outcome. Transactions with the same `client` run in order.
+    pub(crate) fn submit_for(
+        self: &Arc<Self>,
+        client: u64,
         namespace: &Namespace,
         transaction: Transaction,
         deadline: Instant,
@@ -148,10 +204,8 @@ impl AtomicNamespaces {
                 let text = format!("{} transactions are waiting for namespace {namespace}", limits::ATOMIC_QUEUED_MAX);
                 return Err(ServeError::Overloaded(text));
             }
-            outbox.queue.push_back(Queued { transaction, deadline, respond });
-            if let Some(session) = outbox.session.take() {
-                self.coordinator().env.spawn("atomic-send", self.clone().send_bundles(outbox.place.clone(), session));
-            }
+            outbox.queue.push_back(Queued { client, transaction, deadline, respond });
+            self.start_sending(outbox);
             Ok(())
         });
         async move {
@@ -164,10 +218,69 @@ impl AtomicNamespaces {
         }
     }
 
+    /// Runs transactions in a session of their own, so that they do not queue behind those of this node's clients.
+    /// Returns one outcome for each transaction.
+    pub(super) async fn submit_apart(
+        &self,
+        namespace: &Namespace,
+        transactions: &[Transaction],
+        deadline: Instant,
+    ) -> Vec<Outcome> {
+        let (place, spare) =
+            match self.with_outbox(namespace, |outbox| (outbox.place.clone(), outbox.spare_sessions.pop())) {
+                Ok(found) => found,
+                Err(error) => return vec![Err(error); transactions.len()],
+            };
+        let mut session = spare.unwrap_or_else(|| self.new_session());
+        let mut outcomes = Vec::with_capacity(transactions.len());
+        while outcomes.len() < transactions.len() {
+            let remaining = transactions[outcomes.len()..].iter().take(BUNDLE_TRANSACTIONS);
+            let mut bundle = next_bundle(&place, &mut session, remaining.map(|next| (next.clone(), 0)).collect());
+            match self.delivery.deliver(&place, &mut bundle, deadline).await {
+                Ok(BundleReply::Done(done)) => outcomes.extend(done),
+                result => {
+                    let error = result.err().unwrap_or_else(|| ServeError::Internal("a bundle is waiting".to_owned()));
+                    outcomes.resize(transactions.len(), Err(final_error(&error, bundle.is_repeated)));
+                }
+            }
+        }
+        if let Some(outbox) = self.outboxes.lock().get_mut(&place.keyspace) {
+            outbox.spare_sessions.push(session);
+        }
+        outcomes
+    }
+
+    /// Starts the task that sends the bundles of a queue, unless it is running.
+    fn start_sending(self: &Arc<Self>, outbox: &mut Outbox) {
+        if let Some(session) = outbox.session.take() {
+            self.coordinator().env.spawn("atomic-send", self.clone().send_bundles(outbox.place.clone(), session));
+        }
+    }
+
+    /// Hands the queue over to another session, if a client is waiting that has no part in a slow bundle. Returns the
+    /// clients of that bundle, which are held from now on.
+    fn let_others_pass(self: &Arc<Self>, place: &Place, slow: &VecDeque<Queued>) -> Option<BTreeSet<u64>> {
+        let clients: BTreeSet<u64> = slow.iter().map(|queued| queued.client).collect();
+        let mut outboxes = self.outboxes.lock();
+        let outbox = outboxes.get_mut(&place.keyspace).filter(|outbox| outbox.passed_bundles < PASSED_BUNDLES_MAX)?;
+        if outbox.queue.iter().all(|queued| clients.contains(&queued.client) || outbox.held.contains(&queued.client)) {
+            return None;
+        }
+        coverage::reached(Branch::AtomicBundlePassed);
+        outbox.passed_bundles += 1;
+        outbox.held.extend(&clients);
+        outbox.session = Some(outbox.spare_sessions.pop().unwrap_or_else(|| self.new_session()));
+        self.start_sending(outbox);
+        Some(clients)
+    }
+
     /// Sends the queued transactions of a namespace, one bundle at a time, until the queue is empty.
     async fn send_bundles(self: Arc<Self>, place: Arc<Place>, mut session: Session) {
         // The transactions that were taken from the queue and have not run yet.
         let mut taken: VecDeque<Queued> = VecDeque::new();
+        // The clients that this task holds, once the others have passed its bundle.
+        let mut held: Option<BTreeSet<u64>> = None;
+        let mut has_failed = false;
         loop {
             // The replies that have just been sent often lead to more transactions, which can share this bundle.
             tokio::task::yield_now().await;
@@ -175,17 +288,21 @@ impl AtomicNamespaces {
             {
                 let mut outboxes = self.outboxes.lock();
                 let Some(outbox) = outboxes.get_mut(&place.keyspace) else { return };
-                debug_assert!(outbox.session.is_none(), "one task at a time sends the bundles of a queue");
+                debug_assert!(held.is_some() || outbox.session.is_none(), "one task at a time takes any client");
                 taken.retain(|queued| now < queued.deadline);
-                let mut bytes: usize = taken.iter().map(|queued| queued.transaction.size()).sum();
-                while taken.len() < BUNDLE_TRANSACTIONS && bytes < Knob::TransactionSize.size(BUNDLE_BYTES) {
-                    let Some(queued) = outbox.queue.pop_front() else { break };
-                    bytes += queued.transaction.size();
-                    if now < queued.deadline {
-                        taken.push_back(queued);
-                    }
+                // Only a later bundle of the same session stops a failed one that is still in flight.
+                if held.is_none() || has_failed {
+                    outbox.take(&mut taken, held.as_ref(), now);
                 }
-                if taken.is_empty() && outbox.queue.is_empty() {
+                if let Some(held) = held.as_ref().filter(|_| taken.is_empty() || !has_failed) {
+                    outbox.put_back(taken.into_iter());
+                    outbox.held.retain(|client| !held.contains(client));
+                    outbox.passed_bundles = outbox.passed_bundles.saturating_sub(1);
+                    outbox.spare_sessions.push(session);
+                    self.start_sending(outbox);
+                    return;
+                }
+                if taken.is_empty() {
                     outbox.session = Some(session);
                     return;
                 }
@@ -195,7 +312,19 @@ impl AtomicNamespaces {
             let transactions =
                 taken.iter().map(|queued| (queued.transaction.clone(), millis(deadline - queued.deadline)));
             let mut bundle = next_bundle(&place, &mut session, transactions.collect());
-            match self.delivery.deliver(&place, &mut bundle, deadline).await {
+            let result = {
+                let mut delivery = std::pin::pin!(self.delivery.deliver(&place, &mut bundle, deadline));
+                let mut interval = limits::ATOMIC_HOLDUP_MAX;
+                loop {
+                    if let Ok(result) = timeout(interval, &mut delivery).await {
+                        break result;
+                    }
+                    held = held.or_else(|| self.let_others_pass(&place, &taken));
+                    interval = limits::ATOMIC_HOLDUP_MAX / 4;
+                }
+            };
+            has_failed = result.is_err();
+            match result {
                 Ok(BundleReply::Done(outcomes)) => {
                     let done = taken.drain(..outcomes.len().min(taken.len()));
                     for (queued, outcome) in done.zip(outcomes) {

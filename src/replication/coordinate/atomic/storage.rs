@@ -4,23 +4,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use tokio::time::{Instant, timeout_at};
 
-use crate::membership::members::peers::{CallOptions, PeerError};
+use crate::common::knobs::Knob;
+use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
 use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::Keyspace;
 use crate::model::record;
-use crate::model::types::{ConflictPolicy, Consistency, Namespace, NodeId, TraceId};
+use crate::model::types::{Bucket, ConflictPolicy, Consistency, Namespace, NodeId, TraceId};
 use crate::model::version::{RequestId, Siblings};
 use crate::placement::quorum::{Quorum, SiteMajorities};
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
+use crate::replication::coordinate::atomic::draft::{Guesser, PartialEntry};
+use crate::replication::coordinate::atomic::flushing::Flushed;
+use crate::replication::coordinate::atomic::listing::{self, Buckets};
 use crate::replication::coordinate::read_level::{ReadLevel, ReadMode};
 use crate::replication::coordinate::scope::{OwnedScope, StageTimings};
 use crate::replication::coordinate::{
-    Coordinator, consensus, get, has_quorums, keyspace, policy, quorum_error, recreated, ring, scan, write_obstacle,
+    Coordinator, consensus, count, get, has_quorums, keyspace, policy, quorum_error, recreated, ring, scan,
+    write_obstacle,
 };
 use crate::replication::limits;
 use crate::replication::quorum::{Tally, Verdict};
@@ -28,11 +34,11 @@ use crate::replication::replica::Apply;
 use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::replica::locator::{KeyLocation, Owners, key_ref};
 use crate::storage::StorageKey;
-use crate::wire::atomic::Entry;
+use crate::wire::atomic::{Entry, StagedRequest, StagedStep};
 use crate::wire::blob::Blob;
 use crate::wire::consensus::{Applied, Operation, Submission, Write};
 use crate::wire::error::ServeError;
-use crate::wire::rpc::{KeyContext, ReplicaWrite, ScanRequest, Verb};
+use crate::wire::rpc::{KeyContext, ReplicaWrite, Reply, Request, ScanCursor, ScanReply, ScanRequest, Verb};
 
 /// The number of records in one message to an owner.
 const MESSAGE_RECORDS: usize = limits::STORE_BATCH_MAX;
@@ -40,6 +46,13 @@ const MESSAGE_RECORDS: usize = limits::STORE_BATCH_MAX;
 const MESSAGE_TIMEOUTS: u32 = 4;
 /// The number of keys that are read concurrently.
 pub(super) const CONCURRENT_READS: usize = 128;
+/// The number of keys that a listing requests at least, because a smaller page would not be cheaper.
+const LISTED_KEYS_MIN: usize = 100;
+/// A listing ends with the bucket in which its keys reach this size.
+const LISTED_BYTES: usize = 4 * 1024 * 1024;
+/// The size at which the guesses between two loads end, on a network thread and on a worker thread.
+const GUESSED_BYTES: usize = 1024 * 1024;
+const GUESSED_BYTES_ON_WORKER: usize = 16 * 1024 * 1024;
 /// Stands for the request of a change that no native client has sent.
 const NO_REQUEST: RequestId = RequestId { client: 0, sequence: 0 };
 
@@ -63,6 +76,13 @@ impl Place {
         Owners::at(view, &self.namespace, self.register.position)
     }
 
+    /// Returns the record that stores a change.
+    pub(super) fn encode(&self, base: &NodeHandles, key: &[u8], entry: &Entry) -> (StorageKey, Bytes) {
+        let storage_key = base.locator.locate(&self.keyspace, key).storage_key;
+        let record = record::encode(base.locator.hash(), &storage_key.key, &state_of(entry));
+        (storage_key, record)
+    }
+
     /// Checks that the namespace has not been dropped.
     pub(super) fn check(&self, view: &ClusterView) -> Result<(), ServeError> {
         if *keyspace(view, &self.namespace)? == self.keyspace { Ok(()) } else { Err(recreated(&self.namespace)) }
@@ -70,12 +90,13 @@ impl Place {
 }
 
 /// A period of work on a namespace under one layout. Garbage collection and ownership changes wait for its end.
+#[derive(Clone)]
 pub(super) struct Storage {
-    coordinator: Arc<Coordinator>,
+    pub(super) coordinator: Arc<Coordinator>,
     pub(super) place: Arc<Place>,
     pub(super) view: Arc<ClusterView>,
     pub(super) scope: OwnedScope,
-    layout_guard: WorkGuard,
+    _layout_guard: WorkGuard,
 }
 
 impl Storage {
@@ -96,7 +117,7 @@ impl Storage {
         let id = coordinator.next_id();
         let trace = TraceId(id.client.wrapping_add(id.sequence));
         let scope = OwnedScope { trace, arrived, sent: None, deadline, layout: view.version(), stages, work };
-        Ok(Self { coordinator: coordinator.clone(), place: place.clone(), view, scope, layout_guard })
+        Ok(Self { coordinator: coordinator.clone(), place: place.clone(), view, scope, _layout_guard: layout_guard })
     }
 
     fn majority(&self) -> Result<[Quorum; 2], ServeError> {
@@ -152,49 +173,124 @@ impl Storage {
 
     /// Reads a key from a majority. Also returns whether its record is from before the namespace became atomic.
     pub(super) async fn read_record(&self, key: &[u8]) -> Result<(Entry, bool), ServeError> {
-        let storage_key = self.coordinator.locator.locate(&self.place.keyspace, key).storage_key;
-        let state = self.read(&storage_key, ReadLevel { needed: self.majority()?[0], mode: ReadMode::Plain }).await?;
+        let state = self.read_majority(key).await?;
         Ok((entry_of(&state), !state.versions().is_empty() && state.change_number() == 0))
     }
 
-    /// Lists the keys that start with `prefix` and are live at `now_ms`. Returns `None` if there are more than `max`.
-    pub(super) async fn list(&self, prefix: &Bytes, max: usize, now_ms: u64) -> Result<Option<Vec<Bytes>>, ServeError> {
-        let mut keys = Vec::new();
-        let mut cursor = None;
-        while keys.len() <= max {
-            let namespace = self.place.namespace.clone();
-            let prefix = Blob(prefix.clone());
-            let request = ScanRequest {
-                namespace,
-                prefix,
-                cursor,
-                limit: u32::try_from(max + 1).unwrap_or(u32::MAX),
-                r: Some(Consistency::Quorum),
-                keys_only: true,
-            };
-            let page = Box::pin(scan::scan(&self.coordinator, request, now_ms, self.scope.borrow()))
-                .await
-                .map_err(unapplied)?;
-            keys.extend(page.items.into_iter().map(|(key, _)| key.0));
-            cursor = page.next;
-            if cursor.is_none() {
-                return Ok(Some(keys).filter(|keys| keys.len() <= max));
-            }
+    /// Returns the merged records that a majority has for a key.
+    pub(super) async fn read_majority(&self, key: &[u8]) -> Result<Siblings, ServeError> {
+        let storage_key = self.coordinator.locator.locate(&self.place.keyspace, key).storage_key;
+        self.read(&storage_key, ReadLevel { needed: self.majority()?[0], mode: ReadMode::Plain }).await
+    }
+
+    /// Like [`Self::read_record`], but a large value is cut short, unless its record is from before the namespace became
+    /// atomic.
+    pub(super) async fn read_header(&self, key: &[u8]) -> Result<(PartialEntry, bool), ServeError> {
+        let Self { coordinator, place, view, .. } = self;
+        let storage_key = coordinator.locator.locate(&place.keyspace, key).storage_key;
+        let ring = ring(view, &place.namespace)?;
+        let policy = policy(view, &place.namespace)?;
+        let level = ReadLevel { needed: self.majority()?[0], mode: ReadMode::Plain };
+        let found = get::read_header(coordinator, ring, policy, &storage_key, level, self.scope.borrow()).await;
+        let found = found.map_err(unapplied)?;
+        if !found.state.versions().is_empty() && found.state.change_number() == 0 {
+            let (entry, is_inherited) = Box::pin(self.read_record(key)).await?;
+            return Ok((entry.into(), is_inherited));
         }
-        Ok(None)
+        let omitted_bytes = found.state.latest(0).map_or(0, |version| found.omitted_bytes(version.dot));
+        Ok((PartialEntry { entry: entry_of(&found.state), omitted_bytes }, false))
+    }
+
+    /// Counts the keys that are live at `now_ms` in a majority. Returns `None` if that takes too long, which with
+    /// `is_hurried` is a quarter of a replica timeout.
+    pub(super) async fn count(&self, now_ms: u64, is_hurried: bool) -> Result<Option<usize>, ServeError> {
+        let Self { coordinator, place, .. } = self;
+        let mut scope = self.scope.borrow();
+        if is_hurried {
+            scope.deadline = scope.deadline.min(Instant::now() + coordinator.timeouts.replica / 2);
+        }
+        let counted = count(coordinator, &place.namespace, Some(Consistency::Quorum), now_ms, u64::MAX, scope).await;
+        let counted = counted.map_err(unapplied)?;
+        Ok(counted.is_exact().then(|| usize::try_from(counted.keys).unwrap_or(usize::MAX)))
+    }
+
+    /// Reads one page of the keys that start with `prefix` and are live at `now_ms` from a majority.
+    pub(super) async fn scan_keys(
+        &self,
+        prefix: &[u8],
+        cursor: Option<ScanCursor>,
+        limit: usize,
+        now_ms: u64,
+    ) -> Result<ScanReply, ServeError> {
+        let request = ScanRequest {
+            namespace: self.place.namespace.clone(),
+            prefix: Blob::copy(prefix),
+            cursor,
+            limit: u32::try_from(limit).unwrap_or(u32::MAX),
+            r: Some(Consistency::Quorum),
+            keys_only: true,
+        };
+        Box::pin(scan::scan(&self.coordinator, request, now_ms, self.scope.borrow())).await.map_err(unapplied)
+    }
+
+    /// Lists the keys that start with `prefix` and are live at `now_ms`, in whole buckets from `cursor` on. Stops once it
+    /// has `count` keys, or has reached the limits of one listing.
+    pub(super) async fn list(
+        &self,
+        prefix: &Bytes,
+        cursor: u64,
+        count: usize,
+        now_ms: u64,
+        flushed: Flushed,
+    ) -> Result<Buckets, ServeError> {
+        let Self { coordinator, place, .. } = self;
+        let locator = &coordinator.locator;
+        let first = listing::first_bucket(locator, cursor);
+        let until = Instant::now() + coordinator.timeouts.replica;
+        let mut buckets = Buckets::new();
+        let mut found = 0;
+        let mut bytes = 0;
+        let mut cursor = Some(ScanCursor { bucket: Bucket(first), after: None });
+        let end = loop {
+            // Beyond `count`, the pages grow so that the rest of a large bucket needs few requests.
+            let limit = count.saturating_sub(found).max(found).max(Knob::ListingSize.size(LISTED_KEYS_MIN));
+            let mut page = self.scan_keys(prefix, cursor, limit, now_ms).await?;
+            flushed.remove_from(&mut page);
+            for (Blob(key), _) in page.items {
+                found += 1;
+                bytes += key.len();
+                buckets.entry(locator.locate(&place.keyspace, &key).storage_key.bucket.0).or_default().push(key);
+            }
+
+            cursor = page.next;
+            let Some(ScanCursor { bucket: Bucket(unfinished), .. }) = cursor else { break locator.buckets().count() };
+            let complete = found - buckets.get(&unfinished).map_or(0, Vec::len);
+            if unfinished > first && (complete >= count || bytes >= LISTED_BYTES || Instant::now() >= until) {
+                break unfinished;
+            }
+        };
+        Ok((first..end).map(|bucket| (bucket, buckets.remove(&bucket).unwrap_or_default())).collect())
     }
 
     /// Stores chosen changes or before-images as records on a majority of the owners. The other owners get them in the
     /// background.
     pub(super) async fn apply(&self, changes: &[(Bytes, Entry)]) -> Result<(), ServeError> {
+        let records: Arc<[(StorageKey, Bytes)]> =
+            changes.iter().map(|(key, entry)| self.place.encode(&self.coordinator, key, entry)).collect();
+        let send = |owner: Owner| {
+            let records = records.clone();
+            async move { owner.store(&records).await }.boxed()
+        };
+        self.on_majority(&send).await
+    }
+
+    /// Makes every owner store something, and waits until a majority has done so.
+    pub(super) async fn on_majority(
+        &self,
+        send: &(dyn Fn(Owner) -> BoxFuture<'static, Result<(), PeerError>> + Sync),
+    ) -> Result<(), ServeError> {
         let coordinator = &self.coordinator;
         let majority = self.majority()?;
-        let encode = |(key, entry): &(Bytes, Entry)| {
-            let storage_key = coordinator.locator.locate(&self.place.keyspace, key).storage_key;
-            let record = record::encode(coordinator.locator.hash(), &storage_key.key, &state_of(entry));
-            (storage_key, record)
-        };
-        let records: Arc<[(StorageKey, Bytes)]> = changes.iter().map(encode).collect();
         let owners = self.place.owners(&self.view);
         let mut tally = Tally::default();
         let mut down = Vec::new();
@@ -209,14 +305,10 @@ impl Storage {
         }
 
         let fence_count = coordinator.replica.fence_count();
-        let layout = self.view.version();
-        let trace = self.scope.trace;
         let mut sends = FuturesUnordered::new();
         for node in tally.waiting() {
-            let coordinator = coordinator.clone();
-            let records = records.clone();
-            let down = down.clone();
-            sends.push(async move { (node, store_on(&coordinator, node, &records, &down, layout, trace).await) });
+            let owner = Owner { storage: self.clone(), node, down: down.clone() };
+            sends.push(send(owner).map(move |result| (node, result)));
         }
 
         // Even if the majority is out of reach, wait for all responses. The guards must outlast the records in flight.
@@ -246,54 +338,106 @@ impl Storage {
 
         // Anti-entropy repairs an owner whose messages fail or are dropped here.
         if let Some(permit) = coordinator.background_permit().filter(|_| !sends.is_empty()) {
-            let guards = (permit, self.scope.work.clone(), self.layout_guard.clone());
             coordinator.env.spawn("atomic-apply", async move {
                 sends.count().await;
-                drop(guards);
+                drop(permit);
             });
         }
         Ok(())
     }
 }
 
-/// Merges records into one owner. The local replica also stores hints for the owners that are `down`.
-async fn store_on(
-    coordinator: &Coordinator,
-    node: NodeId,
-    records: &[(StorageKey, Bytes)],
-    down: &[NodeId],
-    layout: u64,
-    trace: TraceId,
-) -> Result<(), PeerError> {
-    for chunk in records.chunks(MESSAGE_RECORDS) {
-        let bytes: usize = chunk.iter().map(|(_, record)| record.len()).sum();
-        let deadline =
-            Instant::now() + MESSAGE_TIMEOUTS * coordinator.timeouts.replica + Duration::from_micros(bytes as u64);
-        if node == coordinator.id {
-            let apply = |(key, record): &(StorageKey, Bytes)| Apply {
-                hints: coordinator.replica.hint_keys(key, down),
-                ..Apply::new(key.clone(), record.clone())
-            };
-            let merged = timeout_at(deadline, coordinator.replica.merge(chunk.iter().map(apply).collect())).await;
-            let merged = merged.map_err(|_| ServeError::Unavailable("the storage is slow".to_owned()))?;
-            merged.into_iter().try_for_each(|merged| merged.map(drop))?;
-            continue;
-        }
+/// Guesses the states of keys from this node's replica, which is rarely behind the majority.
+pub(super) struct LocalRecords {
+    coordinator: Arc<Coordinator>,
+    place: Arc<Place>,
+    /// Whether the transactions run on a worker thread, which may wait for the disk.
+    is_on_worker: bool,
+}
 
-        let write = |(key, record): &(StorageKey, Bytes)| ReplicaWrite {
-            storage_key: key_ref(key),
-            record: Blob(record.clone()),
-            hints: Vec::new(),
-            reservation: None,
-        };
-        let options = CallOptions { trace, deadline, layout: Some(layout) };
-        let outcomes = coordinator.peers.apply(node, chunk.iter().map(write).collect(), options).await?;
-        if outcomes.len() != chunk.len() {
-            return Err(ServeError::Unavailable("returned the wrong number of results".to_owned()).into());
-        }
-        outcomes.into_iter().collect::<Result<(), _>>()?;
+impl LocalRecords {
+    pub(super) fn new(coordinator: Arc<Coordinator>, place: Arc<Place>, is_on_worker: bool) -> Self {
+        Self { coordinator, place, is_on_worker }
     }
-    Ok(())
+}
+
+impl std::fmt::Debug for LocalRecords {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LocalRecords").field("keyspace", &self.place.keyspace).finish_non_exhaustive()
+    }
+}
+
+impl Guesser for LocalRecords {
+    fn guess(&self, key: &[u8], guessed_bytes: usize, wants_disk: bool) -> Option<Entry> {
+        let limit = if self.is_on_worker { GUESSED_BYTES_ON_WORKER } else { GUESSED_BYTES };
+        if guessed_bytes >= Knob::TransactionSize.size(limit) {
+            return None;
+        }
+        let storage_key = self.coordinator.locator.locate(&self.place.keyspace, key).storage_key;
+        Some(entry_of(&self.coordinator.replica.peek(&storage_key, wants_disk && self.is_on_worker)?))
+    }
+}
+
+/// One of the owners to which [`Storage::on_majority`] sends. It holds the guards of that work.
+pub(super) struct Owner {
+    storage: Storage,
+    pub(super) node: NodeId,
+    /// The owners that get nothing, because they are down.
+    pub(super) down: Vec<NodeId>,
+}
+
+impl Owner {
+    pub(super) fn is_local(&self) -> bool {
+        self.node == self.storage.coordinator.id
+    }
+
+    /// Returns the options of a call that makes the owner store this many bytes.
+    fn options(&self, bytes: usize) -> CallOptions {
+        let timeout =
+            MESSAGE_TIMEOUTS * self.storage.coordinator.timeouts.replica + Duration::from_micros(bytes as u64);
+        self.storage.scope.borrow().call_options(Instant::now() + timeout)
+    }
+
+    /// Merges records into the owner. The local replica also stores hints for the owners that are down.
+    pub(super) async fn store(&self, records: &[(StorageKey, Bytes)]) -> Result<(), PeerError> {
+        let coordinator = &self.storage.coordinator;
+        for chunk in records.chunks(MESSAGE_RECORDS) {
+            let options = self.options(chunk.iter().map(|(_, record)| record.len()).sum());
+            if self.is_local() {
+                let apply = |(key, record): &(StorageKey, Bytes)| Apply {
+                    hints: coordinator.replica.hint_keys(key, &self.down),
+                    ..Apply::new(key.clone(), record.clone())
+                };
+                let merged =
+                    timeout_at(options.deadline, coordinator.replica.merge(chunk.iter().map(apply).collect())).await;
+                let merged = merged.map_err(|_| ServeError::Unavailable("the storage is slow".to_owned()))?;
+                merged.into_iter().try_for_each(|merged| merged.map(drop))?;
+                continue;
+            }
+
+            let write = |(key, record): &(StorageKey, Bytes)| ReplicaWrite {
+                storage_key: key_ref(key),
+                record: Blob(record.clone()),
+                hints: Vec::new(),
+                reservation: None,
+            };
+            let outcomes = coordinator.peers.apply(self.node, chunk.iter().map(write).collect(), options).await?;
+            if outcomes.len() != chunk.len() {
+                return Err(ServeError::Unavailable("returned the wrong number of results".to_owned()).into());
+            }
+            outcomes.into_iter().collect::<Result<(), _>>()?;
+        }
+        Ok(())
+    }
+
+    /// Makes another owner take a step with a staged record, in which it stores about this many bytes.
+    pub(super) async fn request(&self, id: u64, step: StagedStep, bytes: usize) -> Result<(), PeerError> {
+        let request = Request::Staged(StagedRequest { namespace: self.storage.place.namespace.clone(), id, step });
+        match self.storage.coordinator.peers.request(self.node, request, self.options(bytes)).await? {
+            Reply::Done => Ok(()),
+            other => Err(unexpected(other)),
+        }
+    }
 }
 
 /// Returns the state of a key in a record. Of several siblings, the one that a Redis client would see counts.
@@ -322,7 +466,7 @@ pub(super) fn state_of(entry: &Entry) -> Siblings {
 }
 
 /// Converts the error of a read, which must not suggest that a transaction may have been applied.
-fn unapplied(error: ServeError) -> ServeError {
+pub(super) fn unapplied(error: ServeError) -> ServeError {
     match error {
         ServeError::Quorum(mut quorum) => {
             quorum.may_appear = false;

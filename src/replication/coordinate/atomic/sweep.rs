@@ -6,16 +6,16 @@
 //! A sweep has three parts. A part that has found nothing to delete is skipped until the replica stores a record that
 //! concerns it, or until something expires. That knowledge exists only in memory, so a restart repeats all parts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::common::env::{millis, pause, wait_idle};
+use crate::common::env::{pause, wait_idle};
 use crate::model::collection::{Header, Root};
 use crate::model::internal_key::{self, InternalKey};
 use crate::model::keyspace::Keyspace;
@@ -29,12 +29,14 @@ use crate::replication::coordinate::consensus::preferred_owner;
 use crate::replication::limits;
 use crate::replication::replica::storage_error;
 use crate::replication::replica::trees::WriteCounts;
-use crate::wire::atomic::{Entry, Output, RegisterHeader, Transaction};
+use crate::wire::atomic::{Entry, Outcome, Output, RegisterHeader, Transaction};
 use crate::wire::blob::Blob;
 use crate::wire::error::ServeError;
 
 /// The time between two sweeps.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+/// The time after which a staged record counts as left over. An earlier deletion would only make its batch run again.
+const STAGED_RETENTION: Duration = Duration::from_secs(90);
 /// The timeout of one transaction.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of records that are read at a time.
@@ -42,9 +44,13 @@ const PAGE: (usize, usize) = (256, limits::SCAN_PAGE_BYTES);
 /// A sweep leaves the remaining pages to the next sweep once it has found this many in use, or has read this many bytes.
 const KEPT_PAGES_MAX: usize = 2048;
 const READ_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// The number of steps that a sweep takes for the backlog of one collection. Each reads up to 192 KiB of leaves.
+const CLEANUP_STEPS_MAX: usize = 64;
+/// The number of collections whose urgent cleanup can wait at once. The sweep finds any others.
+pub(super) const BACKLOGS_QUEUED_MAX: usize = 1024;
 
-/// The versions of the records of sessions and clients, with the times at which this node first saw them. A record that
-/// has not changed for longer than any request can be retried is not needed, whatever the wall clocks say.
+/// The versions of the records of sessions and clients, and of staged records, with the times at which they become
+/// obsolete. Those count from the first sighting by this node, so they do not depend on the wall clocks.
 type Sightings = BTreeMap<Bytes, (u64, Instant)>;
 
 /// The position at which the search for stray pages continues.
@@ -105,7 +111,20 @@ impl Progress {
 /// Frees the pages of the collections that this node's sequencers have deleted.
 pub(super) async fn free_orphans(atomic: Arc<AtomicNamespaces>, mut orphans: Orphans) {
     while let Some((place, root_key)) = wait_idle(orphans.recv()).await {
-        atomic.is_freeing.store(true, Ordering::Relaxed);
+        if InternalKey::of(&root_key) == Some(InternalKey::Register) {
+            // This can take minutes, and leaves orphans itself.
+            let env = &atomic.coordinator().env;
+            let atomic = atomic.clone();
+            env.spawn("clear_flushed", async move {
+                let clear = async {
+                    if let Err(error) = atomic.clear_flushed(&place).await {
+                        tracing::debug!(namespace = %place.namespace, %error, "failed to complete a FLUSHDB; will retry");
+                    }
+                };
+                atomic.coordinator().env.until_stopped(clear).await;
+            });
+            continue;
+        }
         let mut result = free_pages(&atomic, &place.namespace, root_key).await;
         if result.is_ok() && orphans.is_empty() {
             result = atomic.flush(&place.namespace, Instant::now() + STEP_TIMEOUT).await;
@@ -113,32 +132,53 @@ pub(super) async fn free_orphans(atomic: Arc<AtomicNamespaces>, mut orphans: Orp
         if let Err(error) = result {
             tracing::debug!(namespace = %place.namespace, %error, "failed to free the pages of a collection; will retry");
         }
-        atomic.is_freeing.store(!orphans.is_empty(), Ordering::Relaxed);
     }
 }
 
-impl AtomicNamespaces {
-    /// Checks whether the usage of a namespace may still include collections that were deleted.
-    pub(crate) async fn has_unfreed_pages(&self, keyspace: &Keyspace) -> Result<bool, ServeError> {
-        let (base, queue) = (self.coordinator(), &self.delivery.orphans);
-        let header = base.register_header(keyspace).await?;
-        // The pages that a writer without a lease has kept from being freed wait for the next sweep.
-        let swept_ms = header.restoring_until_ms + millis(2 * SWEEP_INTERVAL);
-        Ok(header.restore().is_some()
-            || base.env.wall_ms() < swept_ms
-            || queue.capacity() < queue.max_capacity()
-            || self.is_freeing.load(Ordering::Relaxed))
-    }
-}
-
+/// Frees all pages of a deleted collection. For any other collection, takes one step of its cleanup, and leaves the
+/// urgent ones that follow to [`clean_backlogs`].
 async fn free_pages(atomic: &Arc<AtomicNamespaces>, namespace: &Namespace, root_key: Bytes) -> Result<(), ServeError> {
     loop {
-        let (started, step) = (Instant::now(), Transaction::FreePages(Blob(root_key.clone())));
-        if atomic.submit(namespace, step, started + STEP_TIMEOUT).await? == Output::Number(0) {
-            return Ok(());
+        match take_step(atomic, namespace, &root_key).await? {
+            Output::Number(0) => return Ok(()),
+            Output::Done => {
+                drop(atomic.backlogs.try_send((namespace.clone(), root_key)));
+                return Ok(());
+            }
+            _ => {}
         }
+    }
+}
+
+async fn take_step(atomic: &Arc<AtomicNamespaces>, namespace: &Namespace, root_key: &Bytes) -> Outcome {
+    let started = Instant::now();
+    let output =
+        atomic.submit(namespace, Transaction::FreePages(Blob(root_key.clone())), started + STEP_TIMEOUT).await?;
+    if output != Output::Number(0) {
         // Leave at least half of the sequencer's time to the clients.
         pause(started.elapsed()).await;
+    }
+    Ok(output)
+}
+
+/// Cleans up collections in turn, for as long as that is urgent. This is a job of its own, because it may never end for
+/// a collection that is trimmed all the time.
+pub(super) async fn clean_backlogs(atomic: Arc<AtomicNamespaces>, mut backlogs: mpsc::Receiver<(Namespace, Bytes)>) {
+    let mut queue = VecDeque::new();
+    while let Some(first) = wait_idle(backlogs.recv()).await {
+        queue.push_back(first);
+        while let Some((namespace, root_key)) = queue.pop_front() {
+            match take_step(&atomic, &namespace, &root_key).await {
+                Ok(Output::Done) => queue.push_back((namespace, root_key)),
+                Ok(_) => {}
+                Err(error) => tracing::debug!(%namespace, %error, "failed to clean up a collection; will retry"),
+            }
+            while let Ok(backlog) = backlogs.try_recv() {
+                if queue.len() < BACKLOGS_QUEUED_MAX && !queue.contains(&backlog) {
+                    queue.push_back(backlog);
+                }
+            }
+        }
     }
 }
 
@@ -181,6 +221,9 @@ async fn sweep(atomic: &Arc<AtomicNamespaces>, place: &Place, progress: &mut Pro
 
     // This also stores the changes that a failed sequencer has left in the register. It fails during a restore.
     atomic.flush(&place.namespace, Instant::now() + STEP_TIMEOUT).await?;
+    if flushed.flush_number().is_some() {
+        atomic.clear_flushed(place).await?;
+    }
     // The flush may store old changes again, which must not cause another sweep. After the barrier, the replica has all
     // counted writes. Any write that the parts could miss therefore changes the counts.
     let Some(writes) = write_counts() else { return Ok(()) };
@@ -212,7 +255,8 @@ fn live_entry(base: &NodeHandles, stored_key: &Bytes, record: &Bytes) -> Option<
     entry.value.is_some().then_some((key, entry))
 }
 
-/// Deletes the before-images of snapshots that have ended, and the records of sessions and clients that no retry needs.
+/// Deletes the before-images of snapshots that have ended, the records of sessions and clients that no retry needs, and
+/// the staged records that sequencers have left behind.
 async fn forget_obsolete(
     atomic: &Arc<AtomicNamespaces>,
     place: &Place,
@@ -222,7 +266,7 @@ async fn forget_obsolete(
 ) -> Result<Option<Clean<Instant>>, ServeError> {
     let base = atomic.coordinator();
     let earlier = std::mem::take(sightings);
-    let kinds = [InternalKey::BeforeImage, InternalKey::ClientWrites, InternalKey::Session];
+    let kinds = [InternalKey::BeforeImage, InternalKey::ClientWrites, InternalKey::Session, InternalKey::Staged];
     let mut obsolete = Vec::new();
     let mut has_images = false;
     for (bucket, kind) in
@@ -240,9 +284,11 @@ async fn forget_obsolete(
                     number <= header.number && !header.has_snapshot(number)
                 } else {
                     let seen = earlier.get(&stored_key).filter(|(seen, _)| *seen == version);
-                    let seen = seen.map_or(started, |(_, since)| *since);
-                    sightings.insert(Bytes::copy_from_slice(&stored_key), (version, seen));
-                    seen.elapsed() >= limits::REPLACED_RETENTION
+                    let retention =
+                        if kind == InternalKey::Staged { STAGED_RETENTION } else { limits::REPLACED_RETENTION };
+                    let until = seen.map_or(started + retention, |(_, until)| *until);
+                    sightings.insert(Bytes::copy_from_slice(&stored_key), (version, until));
+                    until <= Instant::now()
                 };
                 obsolete.extend(is_obsolete.then(|| Transaction::Forget(Blob(key), version)));
             }
@@ -255,11 +301,11 @@ async fn forget_obsolete(
     }
     submit_all(atomic, &place.namespace, obsolete).await?;
 
-    let until = sightings.values().map(|(_, seen)| *seen + limits::REPLACED_RETENTION).min();
+    let until = sightings.values().map(|(_, until)| *until).min();
     Ok((!has_images).then_some(Clean { writes, until }))
 }
 
-/// Frees the collections to which their keys no longer refer.
+/// Frees the collections to which their keys no longer refer, and reduces the backlogs of the others.
 async fn free_unreferenced(
     atomic: &Arc<AtomicNamespaces>,
     place: &Place,
@@ -269,7 +315,7 @@ async fn free_unreferenced(
     let namespace = &place.namespace;
     let prefix = place.keyspace.key(&InternalKey::Root.key(&[]));
     let mut until = None;
-    let mut has_unreferenced = false;
+    let mut has_garbage = false;
     for bucket in (0..base.locator.buckets().count()).map(Bucket) {
         let mut walk = base.replica.walk_bucket(bucket, &prefix, PAGE);
         while let Some(page) = walk.next().await.map_err(|error| storage_error(&error))? {
@@ -280,10 +326,16 @@ async fn free_unreferenced(
                 };
                 if let Some(owner) = referring_entry(base, place, &key, &root).await? {
                     until = until.into_iter().chain(owner.expires_at).min();
+                    if has_backlog(&root) {
+                        has_garbage = true;
+                        if let Err(error) = reduce_backlog(atomic, place, key).await {
+                            tracing::debug!(%namespace, %error, "failed to clean up a collection; will retry");
+                        }
+                    }
                     continue;
                 }
                 // A lease may keep the pages from being freed, so the next sweep must look again.
-                has_unreferenced = true;
+                has_garbage = true;
                 if let Err(error) = free_pages(atomic, namespace, key).await {
                     tracing::debug!(%namespace, %error, "failed to free the pages of a collection; will retry");
                 }
@@ -291,7 +343,22 @@ async fn free_unreferenced(
             base.pace.throttle(&base.meters, started.elapsed()).await;
         }
     }
-    Ok((!has_unreferenced).then_some(Clean { writes, until }))
+    Ok((!has_garbage).then_some(Clean { writes, until }))
+}
+
+fn has_backlog(root: &[u8]) -> bool {
+    Root::decode(root).is_some_and(|root| root.has_backlog())
+}
+
+/// Takes a limited number of steps for a backlog, whether or not they are urgent.
+async fn reduce_backlog(atomic: &Arc<AtomicNamespaces>, place: &Place, root_key: Bytes) -> Result<(), ServeError> {
+    for _ in 0..CLEANUP_STEPS_MAX {
+        free_pages(atomic, &place.namespace, root_key.clone()).await?;
+        if !atomic.coordinator().local_value(&place.keyspace, &root_key).await?.is_some_and(|root| has_backlog(&root)) {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Frees the pages that cannot be found through a root, such as those that a restore of release 0.3.0 has left behind.

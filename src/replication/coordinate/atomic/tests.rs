@@ -78,7 +78,8 @@ impl Fixture {
     fn push(&mut self, bundle: Bundle) -> oneshot::Receiver<Response> {
         let (sender, response) = oneshot::channel();
         let now = Instant::now();
-        self.batch.push(Request { bundle, deadline: now + Duration::from_secs(1), respond: Some(sender) }, now);
+        self.batch
+            .push(Request { bundle, deadline: now + Duration::from_secs(1), respond: Some(sender), deferrals: 0 }, now);
         response
     }
 
@@ -195,6 +196,15 @@ async fn one_load_serves_the_whole_batch() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn large_command_is_expensive() {
+    let mut fixture = Fixture::new();
+    drop(fixture.push(bundle(1, &["+a"])));
+    assert!(!fixture.batch.is_expensive(&fixture.environment));
+    drop(fixture.push(bundle(2, &[&"+".repeat(2 << 20)])));
+    assert!(fixture.batch.is_expensive(&fixture.environment));
+}
+
+#[tokio::test(start_paused = true)]
 async fn repeated_bundle_gets_recorded_outcomes() {
     let mut fixture = Fixture::new();
     assert_eq!(fixture.send(bundle(1, &["+k", "?k"])), counts(&[1, 1]));
@@ -256,6 +266,10 @@ async fn owners_without_space_still_serve_reads() {
     fixture.batch.space = Space::OutOfMemory;
     assert_eq!(fixture.send(bundle(2, &["+new"])), rejected);
     assert_eq!(fixture.send(bundle(3, &["+k"])), counts(&[2]));
+
+    fixture.batch.space = Space::Reserve(10);
+    assert_eq!(fixture.send(bundle(6, &["+other"])), rejected);
+    assert_eq!(fixture.send(bundle(7, &["-k"])), Ok(BundleReply::Done(vec![Err(Space::reserve_error(10))])));
 
     fixture.batch.space = Space::Full;
     assert_eq!(fixture.send(bundle(4, &["+k"])), rejected);

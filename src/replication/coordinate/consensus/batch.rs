@@ -6,6 +6,7 @@ use tokio::time::Instant;
 
 use crate::common::coverage::Branch;
 use crate::common::{coverage, limits};
+use crate::model::types::Condition;
 use crate::model::version::{Ballot, RequestId};
 use crate::replication::coordinate::consensus::evaluate::{History, Outcome};
 use crate::replication::coordinate::consensus::forward;
@@ -13,6 +14,7 @@ use crate::replication::coordinate::consensus::promises::{Inquiry, Promises};
 use crate::replication::coordinate::consensus::round::Round;
 use crate::replication::coordinate::key_queue::{Key, Pending};
 use crate::replication::coordinate::machine::Step;
+use crate::replication::coordinate::shared::Shared;
 use crate::replication::replica::voting::LocalRecord;
 use crate::wire::blob;
 use crate::wire::blob::Blob;
@@ -81,6 +83,18 @@ impl Batch {
     /// Checks whether the batch starts by replacing the value, so that it does not depend on the old one.
     pub(super) fn is_overwrite(&self) -> bool {
         matches!(self.operations[0].operation(), Operation::Write(Write { condition: None, .. }))
+    }
+
+    /// Checks whether an outcome may depend on the contents or the size of the key's current value.
+    pub(super) fn needs_value(&self, shared: &Shared) -> bool {
+        self.operations.iter().any(|pending| match pending.operation() {
+            Operation::Read => true,
+            // A write that replaces a value is checked against the quota with the size of that value.
+            Operation::Write(write) => write.value.is_some() && write.condition != Some(Condition::IfAbsent),
+            Operation::Command(_) => shared.interpreter.get().is_none_or(|interpreter| {
+                pending.submission.commands().any(|command| interpreter.needs_value(&command.encoded))
+            }),
+        })
     }
 
     /// Returns the age of the oldest operation that may also have been sent to another node.

@@ -74,10 +74,6 @@ const HIDDEN_ROUND_TRIPS: u32 = 2;
 /// The number of consecutive conflicts with unseen rounds that indicates such a proposer. Lost packets cause single ones.
 const HIDDEN_CONFLICTS: u8 = 4;
 
-/// The longest time for which a write waits for its cache to evict keys, and the time between two checks.
-const EVICTION_WAIT_MAX: Duration = Duration::from_secs(1);
-const EVICTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
-
 /// The state of one batch.
 pub(super) struct Proposer {
     batch: Batch,
@@ -108,7 +104,7 @@ enum Phase {
     /// The end of another proposer's round. The timer starts a new round, which checks again.
     Deferring,
     ReadingBase,
-    /// The local record, which saves the owners in other sites from sending theirs.
+    /// The local record, which saves the other owners from sending an equal one.
     ReadingKnownRecord(Ballot, Deferred<Option<Bytes>>),
     Preparing(Box<Promises>),
     /// Whether the only replica's record is corrupt, after phase 1 has failed with the error.
@@ -304,15 +300,17 @@ impl Proposer {
             operation => *operation != Operation::Read,
         };
         let first = &self.batch.operations[0];
-        let may_wait =
-            || step.since(first.sent) < EVICTION_WAIT_MAX.min(first.deadline.saturating_duration_since(step.now) / 2);
+        let may_wait = || {
+            step.since(first.sent)
+                < limits::EVICTION_WAIT_MAX.min(first.deadline.saturating_duration_since(step.now) / 2)
+        };
         if !is_register
             && shared.replica.usage().is_behind(&round.key.key)
             && self.batch.operations.iter().all(may_add)
             && may_wait()
         {
             let paused = step.defer(async |_| {
-                pause(EVICTION_POLL_INTERVAL).await;
+                pause(limits::EVICTION_POLL_INTERVAL).await;
                 Ok(())
             });
             return Ok(Some(Progress::Waiting(Phase::AwaitingStore(paused))));
@@ -455,7 +453,8 @@ impl Proposer {
         {
             return NEEDS_FULL_ROUND;
         }
-        step.call_local(LocalCall::ReadBase { key: round.key.clone(), header_only: is_overwrite });
+        let header_only = is_overwrite || !batch.needs_value(step.shared);
+        step.call_local(LocalCall::ReadBase { key: round.key.clone(), header_only });
         step.set_timer(round.deadline());
         Ok(Progress::Waiting(Phase::ReadingBase))
     }
@@ -487,7 +486,7 @@ impl Proposer {
             return NEEDS_FULL_ROUND;
         }
         let Some(new) = new else {
-            let tally = round.confirm(&local, step);
+            let tally = round.confirm(&local, !self.batch.needs_value(step.shared), step);
             let expected = local.bytes.as_deref().and_then(record::digest).map_or(Fetched::Missing, Fetched::Digest);
             let decision = Decision::unchanged(outcomes, local.bytes, &local.state);
             return self.on_confirmations(round, (tally, expected, decision), false, step);
@@ -558,7 +557,9 @@ impl Proposer {
 
         shared.meters.consensus_full_rounds.increment();
         self.ballot = ballot;
-        if !round.voters().any(|node| round.view.is_remote(node)) {
+        // The register of an atomic namespace can be large, and every batch is a full round during an ownership change.
+        let is_register = record::internal_kind(&round.key.key) == Some(InternalKey::Register);
+        if !is_register && !round.voters().any(|node| round.view.is_remote(node)) {
             return self.prepare(round, ballot, None, step);
         }
         let key = round.key.clone();

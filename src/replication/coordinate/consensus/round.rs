@@ -249,10 +249,11 @@ impl Round {
 
     /// Starts checking that this node's record is the chosen value, without writing anything. The check succeeds if
     /// enough owners report that they hold the same record and know of no competing proposal.
-    pub(super) fn confirm(&self, local: &LocalRecord, step: &mut Step<'_>) -> Tally {
+    pub(super) fn confirm(&self, local: &LocalRecord, header_only: bool, step: &mut Step<'_>) -> Tally {
         let (shared, mut tally) = (step.shared, self.begin_phase(step));
         for node in self.voters().filter(|node| *node != shared.id) {
-            let call = PeerCall::Fetch(key_ref(&self.key), FetchOptions { digest_only: true, confirmed: true });
+            let call =
+                PeerCall::Fetch(key_ref(&self.key), FetchOptions { digest_only: true, confirmed: true, header_only });
             self.ask(&mut tally, node, call, step);
         }
         shared.replica.record_read(&self.key.key);

@@ -57,24 +57,37 @@ pub(super) async fn deliver_page(
 ) -> DeliveryCounts {
     let mut counts = DeliveryCounts::default();
     let work = repairer.in_flight.begin();
-    let hints = load_deliveries(repairer, target, items, may_delete).await;
-    track("read hinted records", target, &hints);
-    let Ok(hints) = hints else { return DeliveryCounts { failed: 1, ..counts } };
+    let mut entries: Vec<(StorageKey, Option<HintRecord>)> = items
+        .into_iter()
+        .filter_map(|(key, value)| Some((hint_record::record_key(&key)?, HintRecord::decode(&value))))
+        .collect();
 
-    let size = |hint: &Delivery| hint.record.as_ref().map_or(0, Bytes::len);
-    for message in pack(hints, limits::HINTS_IN_MESSAGE_MAX, size) {
-        for outcome in deliver_message(repairer, target, message).await {
-            track("deliver a hint", target, &outcome);
-            match outcome {
-                Ok(()) => counts.delivered += 1,
-                Err(error) if error.is_unavailable() => counts.failed += 1,
-                // The error concerns only this record, so the remaining records can still be delivered.
-                Err(error) => tracing::warn!(%target, %error, "the target rejected a hinted record; will retry"),
-            }
-        }
-
-        if counts.failed > 0 && counts.delivered == 0 {
+    // The records of a page can have gigabytes in total, so they are read in steps.
+    'page: while !entries.is_empty() {
+        let len = repairer.replica.read_step_len(entries.iter().map(|(storage_key, _)| storage_key));
+        let step = entries.drain(..len).collect();
+        let hints = load_deliveries(repairer, target, step, may_delete).await;
+        track("read hinted records", target, &hints);
+        let Ok(hints) = hints else {
+            counts.failed += 1;
             break;
+        };
+
+        let size = |hint: &Delivery| hint.record.as_ref().map_or(0, Bytes::len);
+        for message in pack(hints, limits::HINTS_IN_MESSAGE_MAX, size) {
+            for outcome in deliver_message(repairer, target, message).await {
+                track("deliver a hint", target, &outcome);
+                match outcome {
+                    Ok(()) => counts.delivered += 1,
+                    Err(error) if error.is_unavailable() => counts.failed += 1,
+                    // The error concerns only this record, so the remaining records can still be delivered.
+                    Err(error) => tracing::warn!(%target, %error, "the target rejected a hinted record; will retry"),
+                }
+            }
+
+            if counts.failed > 0 && counts.delivered == 0 {
+                break 'page;
+            }
         }
     }
 
@@ -86,19 +99,15 @@ pub(super) async fn deliver_page(
     counts
 }
 
-/// Loads the records for a page of hints, in order. A corrupt hint is rewritten. If a record is corrupt and this node
+/// Loads the records for some hints, in order. A corrupt hint is rewritten. If a record is corrupt and this node
 /// owns it, the record is left for anti-entropy to repair. If this node is only a fallback node, the corrupt record is
 /// discarded.
 async fn load_deliveries(
     base: &NodeHandles,
     target: NodeId,
-    items: Vec<(Bytes, Bytes)>,
+    entries: Vec<(StorageKey, Option<HintRecord>)>,
     may_delete: bool,
 ) -> Result<Vec<Delivery>, ServeError> {
-    let entries: Vec<(StorageKey, Option<HintRecord>)> = items
-        .into_iter()
-        .filter_map(|(key, value)| Some((hint_record::record_key(&key)?, HintRecord::decode(&value))))
-        .collect();
     let records =
         base.replica.fetch_for_peer(entries.iter().map(|(storage_key, _)| storage_key.clone()).collect()).await?;
 

@@ -167,7 +167,7 @@ impl Migration<'_> {
                 clean: false,
                 synced: false,
             };
-            let options = WriteOptions { synced: false, is_checked: false };
+            let options = WriteOptions { synced: false, ..WriteOptions::SYNCED };
             log.append(&shared, &trailer, entries.into_iter(), (options, Purpose::Maintenance), None)?;
         }
 

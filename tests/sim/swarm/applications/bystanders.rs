@@ -9,7 +9,7 @@ use crate::cluster::Cluster;
 use crate::listeners::Listeners;
 use crate::swarm::applications::{Application, Round, Verdict, pipeline};
 use crate::swarm::journal::Journal;
-use crate::swarm::plan::{ARCHIVE, CARTS, COLLECTIONS, COPY, Feature, Plan, RESTORED};
+use crate::swarm::plan::{ARCHIVE, CARTS, COLLECTIONS, COPY, DATABASE, Feature, Plan, RESTORED};
 
 /// The requests, with `K` for the key. Only the first is read-only.
 const REQUESTS: [&[&str]; 5] = [
@@ -33,7 +33,7 @@ impl Bystanders {
 
     async fn use_namespace(&self, round: &Round, name: String) {
         // The applications of these namespaces account for every key, and a quota may reject a write.
-        let is_read_only = [ARCHIVE, COPY, CARTS, RESTORED].contains(&name.as_str())
+        let is_read_only = [ARCHIVE, COPY, CARTS, DATABASE, RESTORED].contains(&name.as_str())
             || name == COLLECTIONS && self.plan.has(Feature::CollectionQuota);
         let requests = if is_read_only { &REQUESTS[..1] } else { &REQUESTS[..] };
         let key = format!("{name}:bystander");

@@ -1,5 +1,5 @@
 //! A client keeps overwriting a few values of up to a megabyte, so that log files fill up and the cleaner runs. A read
-//! must return the last acknowledged value or an uncertain one, intact.
+//! must return the last acknowledged value or an uncertain one, intact, and `STRLEN` must return the length of one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,8 +8,13 @@ use bytes::Bytes;
 use dynamomini::client::{Client, Found, GetOptions, SetOptions};
 use rand::RngExt;
 
-use crate::swarm::applications::{Application, CLIENT_TIMEOUT, Round, RoundResult, Verdict, ensure, heavy_tailed};
-use crate::swarm::plan::{VALUES, namespace};
+use crate::cluster::Cluster;
+use crate::listeners::Listeners;
+use crate::resp_client::Reply;
+use crate::swarm::applications::{
+    Application, CLIENT_TIMEOUT, Round, RoundResult, Verdict, call, ensure, heavy_tailed,
+};
+use crate::swarm::plan::{Plan, VALUES, namespace};
 use crate::swarm::violation::Violation;
 
 const KEYS: usize = 4;
@@ -25,12 +30,19 @@ struct Candidates {
 
 pub(super) struct LargeValues {
     client: Client,
+    listeners: Listeners,
+    nodes: usize,
     keys: BTreeMap<String, Candidates>,
 }
 
 impl LargeValues {
-    pub(super) fn new(client: &Client) -> Self {
-        Self { client: client.in_namespace(namespace(VALUES)), keys: BTreeMap::new() }
+    pub(super) fn new(plan: &Plan, cluster: &Cluster, client: &Client) -> Self {
+        Self {
+            client: client.in_namespace(namespace(VALUES)),
+            listeners: cluster.listeners.clone(),
+            nodes: plan.nodes(),
+            keys: BTreeMap::new(),
+        }
     }
 }
 
@@ -49,15 +61,31 @@ fn check(key: &str, found: &Found, candidates: &Candidates) -> Result<(), Violat
     })
 }
 
+fn check_length(key: &str, length: i64, candidates: &Candidates) -> Result<(), Violation> {
+    let acknowledged = candidates.acknowledged.as_ref().map_or(0, Bytes::len);
+    let mut lengths = candidates.uncertain.iter().map(Bytes::len).chain([acknowledged]);
+    ensure(lengths.any(|candidate| usize::try_from(length) == Ok(candidate)), || {
+        format!("STRLEN {key} returns {length} instead of {acknowledged}")
+    })
+}
+
 impl Application for LargeValues {
     fn run<'a>(&'a mut self, round: &'a Round) -> Verdict<'a> {
         Box::pin(async move {
             let mut rng = round.rng("large values");
             while round.next_burst(&mut rng).await {
-                let key = format!("large{}", rng.random_range(0..KEYS));
+                let key = format!("{VALUES}:large{}", rng.random_range(0..KEYS));
                 let candidates = self.keys.entry(key.clone()).or_default();
-                if let Ok(found) = self.client.get_with(key.clone(), strict()).await {
+                let strlen = format!("STRLEN {key}");
+                let (found, length) = tokio::join!(
+                    self.client.get_with(key.clone(), strict()),
+                    call(&self.listeners, rng.random_range(1..=self.nodes), &strlen)
+                );
+                if let Ok(found) = found {
                     check(&key, &found, candidates)?;
+                }
+                if let Some(Reply::Integer(length)) = length {
+                    check_length(&key, length, candidates)?;
                 }
 
                 let mut value = vec![0; heavy_tailed(&mut rng, 300, 1_000_000)];

@@ -6,6 +6,7 @@ mod backups;
 mod bystanders;
 mod carts;
 mod collections;
+mod databases;
 mod large_values;
 mod ledger;
 mod locks;
@@ -66,7 +67,7 @@ pub(super) struct RoundResult {
 
 /// Returns the selected applications that only check their own results.
 pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client, journal: &Journal) -> Vec<Box<dyn Application>> {
-    let applications: [(Feature, Box<dyn Application>); 13] = [
+    let applications: [(Feature, Box<dyn Application>); 14] = [
         (Feature::Bystanders, Box::new(bystanders::Bystanders::new(plan, cluster, journal))),
         (Feature::Collections, Box::new(collections::Collections::new(plan, cluster, client))),
         (Feature::Carts, Box::new(carts::Carts::new(plan, cluster, client))),
@@ -75,10 +76,11 @@ pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client, journal: &
         (Feature::Backups, Box::new(backups::Backups::new(client))),
         (Feature::Namespaces, Box::new(namespaces::Namespaces::new(plan, client))),
         (Feature::Renames, Box::new(renames::Renames::new(plan, cluster))),
-        (Feature::LargeValues, Box::new(large_values::LargeValues::new(client))),
+        (Feature::LargeValues, Box::new(large_values::LargeValues::new(plan, cluster, client))),
         (Feature::Quotas, Box::new(quotas::Quotas::new(plan, client, journal))),
         (Feature::Ledger, Box::new(ledger::Ledger::new(plan, cluster, client, journal))),
         (Feature::Queue, Box::new(queue::Queue::new(plan, cluster, journal))),
+        (Feature::Databases, Box::new(databases::Databases::new(plan, cluster))),
         (Feature::Restores, Box::new(restores::Restores::new(plan, cluster, client))),
     ];
     applications.into_iter().filter(|(feature, _)| plan.has(*feature)).map(|(_, application)| application).collect()

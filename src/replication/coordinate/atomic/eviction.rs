@@ -1,0 +1,51 @@
+//! Evicts keys from an atomic cache.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::model::internal_key::InternalKey;
+use crate::model::types::Namespace;
+use crate::replication::coordinate::atomic::sessions::AtomicNamespaces;
+use crate::wire::atomic::Transaction;
+use crate::wire::blob::Blob;
+use crate::wire::consensus::Write;
+use crate::wire::error::ServeError;
+use crate::wire::rpc::KeyContext;
+
+/// A key to evict, unless it has changed since `context` was read.
+pub(crate) struct Eviction {
+    pub(crate) key: Blob,
+    pub(crate) context: KeyContext,
+    /// The ID of the key's paged collection.
+    pub(crate) collection: Option<u64>,
+}
+
+impl AtomicNamespaces {
+    /// Evicts keys, and returns the result for each of them once the deletes are stored as records.
+    ///
+    /// The same batch frees the first pages of each collection, which are all pages of a small one. Otherwise a cache
+    /// could evict collections faster than the background job frees them.
+    pub(crate) async fn evict(
+        &self,
+        namespace: &Namespace,
+        evictions: Vec<Eviction>,
+        timeout: Duration,
+    ) -> Result<Vec<Result<(), ServeError>>, ServeError> {
+        let mut transactions = Vec::new();
+        let mut deletes = Vec::new();
+        for Eviction { key, context, collection } in evictions {
+            deletes.push(transactions.len());
+            let write = Write::if_current(self.coordinator().next_id(), None, context);
+            transactions.push(Transaction::Put(key, Box::new(write)));
+            if let Some(id) = collection {
+                transactions.push(Transaction::FreePages(Blob(InternalKey::Root.key(&[id]))));
+            }
+        }
+        let outcomes = self.submit_apart(namespace, &transactions, Instant::now() + timeout).await;
+        for flushed in self.submit_apart(namespace, &[Transaction::Flush], Instant::now() + timeout).await {
+            flushed?;
+        }
+        Ok(deletes.into_iter().map(|index| outcomes[index].clone().map(drop)).collect())
+    }
+}

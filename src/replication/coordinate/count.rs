@@ -1,0 +1,207 @@
+//! Counts the keys of a namespace.
+//!
+//! Replicas keep a [count](crate::replication::replica::counts) for each partition. If a quorum has counted the same keys,
+//! a scan of that quorum would find exactly those keys, so the count is used. The other partitions are listed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::future::{join_all, try_join_all};
+use smallvec::SmallVec;
+use tokio::time::{Instant, timeout_at};
+
+use crate::common::coverage::{self, Branch};
+use crate::membership::members::peers::{PeerError, empty_response, unexpected};
+use crate::model::types::{Consistency, Namespace, NodeId, PartitionId};
+use crate::replication::base::NodeHandles;
+use crate::replication::coordinate::scan::{self, Scan, Selection};
+use crate::replication::coordinate::scope::RequestScope;
+use crate::replication::coordinate::{Coordinator, keyspace, policy, quorum, ring, unknown_namespace};
+use crate::replication::limits;
+use crate::replication::replica::counts::{CountedKeyspace, KeyTotals};
+use crate::replication::replica::{check_keyspace, storage_error};
+use crate::wire::error::ServeError;
+use crate::wire::rpc::{CountReply, PartitionCount, PartitionCountsRequest, Reply, Request, Verb};
+
+/// Counts the keys that are live at `wall_ms`. The count is partial if it takes more than half of the time until the
+/// deadline, or if it has found `exact_up_to` keys and would have to scan further partitions.
+pub(crate) async fn count(
+    coordinator: &Arc<Coordinator>,
+    namespace: &Namespace,
+    r: Option<Consistency>,
+    wall_ms: u64,
+    exact_up_to: u64,
+    scope: RequestScope<'_>,
+) -> Result<CountReply, ServeError> {
+    let view = coordinator.view();
+    let conflict = policy(&view, namespace)?.conflict;
+    let ring = ring(&view, namespace)?;
+    let needed = quorum(&view, namespace, Verb::Read, r)?;
+    let keyspace = keyspace(&view, namespace)?;
+    let prefix = keyspace.key(&[]);
+    let limit = limits::SCAN_PAGE_MAX;
+    let scan = Scan { coordinator, ring, needed, keyspace, prefix, limit, wall_ms, selection: Selection::Keys, scope };
+    coordinator.meters.scans.increment();
+
+    let started = Instant::now();
+    let soft_deadline = started + scope.deadline.saturating_duration_since(started) / 2;
+    let wants_more =
+        |count: &CountReply| !count.is_exact() && count.keys < exact_up_to && Instant::now() < soft_deadline;
+    let mut progress = Progress {
+        count: CountReply { keys: 0, counted: 0, partitions: ring.partitions().count() },
+        remaining: ring.partitions().iter().collect(),
+        failed: Vec::new(),
+    };
+
+    // Another round helps if a replica has failed or has not counted all its partitions yet, and if replicas differed only
+    // because a write was in flight.
+    while progress.compare_replicas(&scan, namespace).await && wants_more(&progress.count) {}
+
+    let Progress { mut count, remaining, .. } = progress;
+    let mut rest = &remaining[..];
+    while wants_more(&count) {
+        coverage::reached(Branch::PartitionListed);
+        let size = |keys: u64| usize::try_from(keys).unwrap_or(usize::MAX);
+        let concurrency = scan::read_ahead(size(exact_up_to - count.keys), size(count.keys), count.counted);
+        let (step, later) = rest.split_at(concurrency.min(rest.len()));
+        let mut listings = Vec::with_capacity(step.len());
+        for partition in step {
+            listings.push(scan.count_partition(*partition, conflict));
+        }
+        let Ok(listed) = timeout_at(soft_deadline, try_join_all(listings)).await else { break };
+        for keys in listed? {
+            count.keys += keys;
+            count.counted += 1;
+        }
+        rest = later;
+    }
+    Ok(count)
+}
+
+/// The state of a count.
+struct Progress {
+    count: CountReply,
+    /// The partitions that have not been counted.
+    remaining: Vec<PartitionId>,
+    /// The replicas that have failed to respond.
+    failed: Vec<NodeId>,
+}
+
+impl Progress {
+    /// Requests the counts of the remaining partitions, with one message for each replica, and accepts those on which a
+    /// quorum agrees. Returns whether it has accepted a count or found that a replica fails.
+    async fn compare_replicas(&mut self, scan: &Scan<'_>, namespace: &Namespace) -> bool {
+        let mut quorums = Vec::with_capacity(self.remaining.len());
+        let mut wanted: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
+        for partition in &self.remaining {
+            let quorum = self.choose_quorum(scan, *partition);
+            for node in &quorum {
+                wanted.entry(*node).or_default().push(*partition);
+            }
+            quorums.push(quorum);
+        }
+
+        let mut requests = Vec::with_capacity(wanted.len());
+        for (node, partitions) in &mut wanted {
+            let partitions = std::mem::take(partitions);
+            let request = PartitionCountsRequest { namespace: namespace.clone(), partitions, wall_ms: scan.wall_ms };
+            requests.push(request_counts(scan, *node, request));
+        }
+        let results = join_all(requests).await;
+
+        let mut has_advanced = false;
+        let mut responses = BTreeMap::new();
+        for (node, result) in wanted.into_keys().zip(results) {
+            match result {
+                Ok(counts) => drop(responses.insert(node, counts.into_iter())),
+                Err(error) => {
+                    tracing::debug!(request = %scan.scope.trace, %node, %error, "failed to get a replica's counts of keys");
+                    self.failed.push(node);
+                    has_advanced = true;
+                }
+            }
+        }
+
+        for (partition, quorum) in std::mem::take(&mut self.remaining).into_iter().zip(quorums) {
+            // Each response has its counts in the order of the partitions.
+            let counts: SmallVec<[Option<PartitionCount>; 3]> =
+                quorum.iter().map(|node| responses.get_mut(node)?.next()?).collect();
+            match counts.first() {
+                Some(Some(first)) if counts.iter().all(|count| *count == Some(*first)) => {
+                    self.count.keys += first.keys;
+                    self.count.counted += 1;
+                    has_advanced = true;
+                }
+                _ => self.remaining.push(partition),
+            }
+        }
+        has_advanced
+    }
+
+    /// Returns the preferred quorum among the owners of a partition that keep counts, or no owners if there is none.
+    fn choose_quorum(&self, scan: &Scan<'_>, partition: PartitionId) -> SmallVec<[NodeId; 3]> {
+        let Scan { coordinator, ring, needed, .. } = *scan;
+        let owners = ring.preference_list(partition);
+        let mut chosen: SmallVec<[NodeId; 3]> = SmallVec::new();
+        for (_, node) in coordinator.rank_replicas(needed.eligible(owners)).0 {
+            if needed.is_advanced_by(node, owners, &chosen) && !self.failed.contains(&node) && scan.knows_headers(node)
+            {
+                chosen.push(node);
+            }
+        }
+        if !scan.is_quorum(owners, &chosen) {
+            chosen.clear();
+        }
+        chosen
+    }
+}
+
+async fn request_counts(
+    scan: &Scan<'_>,
+    node: NodeId,
+    request: PartitionCountsRequest,
+) -> Result<Vec<Option<PartitionCount>>, PeerError> {
+    let coordinator = scan.coordinator;
+    let options = scan.options();
+    if node == coordinator.id {
+        let counts = timeout_at(options.deadline, partition_counts(coordinator, &request, options.deadline)).await;
+        return Ok(counts.map_err(|_| ServeError::Unavailable("the storage is slow".to_owned()))??);
+    }
+    let expected = request.partitions.len();
+    match coordinator.peers.request(node, Request::PartitionCounts(request), options).await? {
+        Reply::PartitionCounts(counts) if counts.len() == expected => Ok(counts),
+        Reply::PartitionCounts(_) => Err(empty_response()),
+        other => Err(unexpected(other)),
+    }
+}
+
+/// Returns the counts of this node's replica, as far as it has them or can take them quickly.
+pub(crate) async fn partition_counts(
+    base: &NodeHandles,
+    request: &PartitionCountsRequest,
+    deadline: Instant,
+) -> Result<Vec<Option<PartitionCount>>, ServeError> {
+    let PartitionCountsRequest { namespace, partitions, wall_ms } = request;
+    if partitions.len() > limits::PARTITIONS_MAX as usize {
+        let text = format!("{} partitions in one request, the limit is {}", partitions.len(), limits::PARTITIONS_MAX);
+        return Err(ServeError::Limit(text));
+    }
+    let epoch = base.replica.wait_until_readable(deadline).await?;
+    let view = base.view();
+    let settings = CountedKeyspace::new(&view, namespace, epoch).ok_or_else(|| unknown_namespace(&view, namespace))?;
+    let prefix = settings.keyspace.key(&[]);
+    let is_current = |partition: &PartitionId| base.replica.check_range(*partition, &prefix).is_ok();
+
+    let was_current: Vec<bool> = partitions.iter().map(is_current).collect();
+    let soft_deadline = Some(scan::replica_soft_deadline(deadline));
+    let totals = base.replica.count_keys(&settings, partitions, *wall_ms, soft_deadline).await;
+    let totals = totals.map_err(|error| storage_error(&error))?;
+
+    let mut counts = Vec::with_capacity(totals.len());
+    for ((partition, was_current), totals) in partitions.iter().zip(was_current).zip(totals) {
+        let totals = totals.filter(|_| was_current && is_current(partition));
+        counts.push(totals.map(|KeyTotals { keys, digest, .. }| PartitionCount { keys, digest }));
+    }
+    check_keyspace(&base.views.catalog(), &prefix)?;
+    base.replica.check_still_readable(epoch).map(|()| counts)
+}

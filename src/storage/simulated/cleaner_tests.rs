@@ -1,0 +1,206 @@
+//! The log cleaner beside cold data: its cost, and the safety of releasing files out of order.
+
+use std::collections::BTreeMap;
+
+use super::recovery_tests::{churn, flip, log_files};
+use super::tests::open;
+use super::*;
+use crate::storage::contract::{contents, delete, get, put};
+use crate::storage::{Engine, Mutation};
+
+const SYNCED: Durability = Durability::EveryBatch;
+
+/// The writes that go on beside the cold data.
+#[derive(Debug, Clone, Copy)]
+enum Workload {
+    /// Only the hot keys are overwritten.
+    Overwrites,
+    /// One overwrite in ten goes to a cold key, as in the evaluation of LFS.
+    HotAndCold,
+    /// Each write adds a hot key and deletes the oldest.
+    Queue,
+}
+
+/// Returns the bytes written to the disk per byte of values, and the peak size of all files per byte of live values.
+async fn measure_cleaning(workload: Workload) -> (f64, f64) {
+    const KEYS: u32 = 5_000;
+    const HOT_KEYS: u32 = KEYS / 10;
+    const VALUE_BYTES: u32 = 2_000;
+    const MEASURED_WRITES: u32 = 2 * KEYS;
+    const WRITES_PER_BATCH: u32 = 4;
+
+    let disk = Disk::new([1; 32]);
+    disk.set_file_length(256 * 1024);
+    let engine = open(&disk, SYNCED);
+    let Engine::Embedded(embedded) = &engine else { panic!("expected the embedded engine") };
+    // In a store of this size, the slack of a few long files would exceed the overhead of a large store.
+    embedded.keep_files_short();
+
+    let mut rng = StdRng::seed_from_u64(1);
+    let record = |bucket, key: u32| put(bucket, key.to_be_bytes(), vec![1; VALUE_BYTES as usize]);
+    let cold_keys = KEYS - HOT_KEYS;
+    let mut batch = Vec::new();
+    let mut written_before = 0;
+    let mut peak_bytes = 0;
+    for write in 0..cold_keys + MEASURED_WRITES {
+        // The cold keys arrive between hot writes, so it is up to the cleaner to separate them.
+        if write < cold_keys {
+            batch.push(record(1, write));
+        } else if write == cold_keys {
+            written_before = disk.bytes_written();
+        }
+        match workload {
+            Workload::HotAndCold if write >= cold_keys && rng.random_bool(0.1) => {
+                batch.push(record(1, rng.random_range(0..cold_keys)));
+            }
+            Workload::Overwrites | Workload::HotAndCold => batch.push(record(2, rng.random_range(0..HOT_KEYS))),
+            Workload::Queue => batch.extend([record(2, write + HOT_KEYS), delete(2, write.to_be_bytes())]),
+        }
+
+        if (write + 1).is_multiple_of(WRITES_PER_BATCH) {
+            let headers = batch.iter().map(|mutation| if matches!(mutation, Mutation::Put { .. }) { 48 } else { 0 });
+            let headers = headers.collect();
+            engine.write_checked(engine.epoch(), std::mem::take(&mut batch), headers, true, None).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            peak_bytes = peak_bytes.max(disk.lock().files.total_bytes());
+        }
+    }
+
+    let written = disk.bytes_written() - written_before;
+    (written as f64 / f64::from(MEASURED_WRITES * VALUE_BYTES), peak_bytes as f64 / f64::from(KEYS * VALUE_BYTES))
+}
+
+/// The counts include frames, file heads, key files and spare files. The deployment guide allows twice the data.
+#[tokio::test(start_paused = true)]
+async fn cold_data_keeps_write_amplification_below_two() {
+    let mut results = Vec::new();
+    for workload in [Workload::Overwrites, Workload::HotAndCold, Workload::Queue] {
+        let (amplification, overhead) = measure_cleaning(workload).await;
+        results.push((workload, amplification, overhead));
+    }
+    let report = format!("write amplification and disk overhead: {results:.2?}");
+    eprintln!("{report}");
+    assert!(results.iter().all(|(_, amplification, overhead)| *amplification < 2.0 && *overhead < 2.0), "{report}");
+}
+
+/// Writes 200 cold keys to bucket 1, in the first files of the log.
+async fn write_cold_keys(engine: &Engine) {
+    for key in 0..200u8 {
+        engine.write(engine.epoch(), vec![put(1, [key], vec![key; 1_000])]).await.unwrap();
+    }
+}
+
+/// Checks whether the first file is still in the log, although later files have left it.
+fn has_bypassed_files(disk: &Disk) -> bool {
+    let files = log_files(disk);
+    files.last().is_some_and(|(_, newest)| newest.oldest == 1 && newest.number as usize > 2 * files.len())
+}
+
+/// The process dies after a random write or sync, again and again. The old values of the deleted keys stay in cold files.
+#[tokio::test(start_paused = true)]
+async fn deleted_keys_stay_deleted_after_any_crash() {
+    for seed in 0..2 {
+        let mut rng = StdRng::from_seed([seed; 32]);
+        let disk = Disk::new([seed; 32]);
+        let mut engine = open(&disk, SYNCED);
+        write_cold_keys(&engine).await;
+        let mut expected = contents(&engine).await;
+        let mut was_bypassed = false;
+
+        for crash in 0..120 {
+            disk.lock().calls_until_kill = Some(rng.random_range(0..60));
+            let with_failed_batch = loop {
+                let mut batch = vec![put(2, [rng.random_range(0..4u8)], vec![rng.random::<u8>(); 4_000])];
+                let cold_key = [rng.random_range(0..20u8) * 10];
+                match rng.random_range(0..10) {
+                    0 | 1 => batch.push(delete(1, cold_key)),
+                    2 => batch.push(put(1, cold_key, vec![rng.random::<u8>(); 100])),
+                    _ => {}
+                }
+
+                let next = applied(expected.clone(), &batch);
+                if engine.write(engine.epoch(), batch).await.is_err() {
+                    break next;
+                }
+                expected = next;
+                tokio::time::sleep(Duration::from_millis(rng.random_range(0..200))).await;
+            };
+
+            if rng.random_bool(0.5) {
+                disk.power_cut();
+            }
+            engine = open(&disk, SYNCED);
+            let found = contents(&engine).await;
+            assert!(found == expected || found == with_failed_batch, "seed {seed}, crash {crash}: wrong contents");
+            assert!(!engine.has_lost_records(), "seed {seed}, crash {crash}: recovery reported a loss");
+            expected = found;
+            was_bypassed |= has_bypassed_files(&disk);
+        }
+        assert!(was_bypassed, "seed {seed}: the files were released in order");
+    }
+}
+
+fn applied(mut records: BTreeMap<(u32, Bytes), Bytes>, batch: &[Mutation]) -> BTreeMap<(u32, Bytes), Bytes> {
+    for mutation in batch {
+        let key = (mutation.storage_key().bucket.0, mutation.storage_key().key.clone());
+        match mutation {
+            Mutation::Put { value, .. } => records.insert(key, value.clone()),
+            Mutation::Delete { .. } => records.remove(&key),
+        };
+    }
+    records
+}
+
+/// The cleaner cannot copy a deletion entry that it cannot read, so it must first clean the files with the old value.
+#[tokio::test(start_paused = true)]
+async fn corrupt_deletion_entry_does_not_resurrect_its_key() {
+    let disk = Disk::new([2; 32]);
+    let engine = open(&disk, SYNCED);
+    engine.write(engine.epoch(), vec![put(3, "deleted key", "value")]).await.unwrap();
+    write_cold_keys(&engine).await;
+    churn(&engine, Duration::ZERO).await;
+    assert!(has_bypassed_files(&disk));
+
+    engine.write(engine.epoch(), vec![delete(3, "deleted key")]).await.unwrap();
+    flip(&disk, b"deleted key");
+    churn(&engine, Duration::ZERO).await;
+    disk.kill();
+    let engine = open(&disk, SYNCED);
+    assert_eq!((get(&engine, 3, "deleted key").await, engine.has_lost_records()), (None, false));
+    assert_eq!(contents(&engine).await.len(), 201);
+}
+
+/// The cold files keep the cleaner from dropping deletion entries, until those are worth a pass over the whole log.
+#[tokio::test(start_paused = true)]
+async fn deletion_entries_do_not_pile_up() {
+    let disk = Disk::new([3; 32]);
+    let engine = open(&disk, SYNCED);
+    write_cold_keys(&engine).await;
+    for number in 0..2_000u32 {
+        let key = format!("{number:0500}");
+        engine.write(engine.epoch(), vec![put(2, key.clone(), vec![1; 1_000]), delete(2, key)]).await.unwrap();
+        tokio::task::yield_now().await;
+        let bytes = engine.size().await.unwrap().bytes;
+        assert!(bytes < 900_000, "the log has {bytes} bytes after {number} deletes");
+    }
+    disk.kill();
+    assert_eq!(contents(&open(&disk, SYNCED)).await.len(), 200);
+}
+
+/// A bridge must not hide the loss of the file that holds it, or of the file after it.
+#[tokio::test(start_paused = true)]
+async fn missing_file_next_to_a_bridge_is_detected() {
+    let disk = Disk::new([4; 32]);
+    let engine = open(&disk, SYNCED);
+    write_cold_keys(&engine).await;
+    churn(&engine, Duration::ZERO).await;
+    engine.close().await.unwrap();
+    assert!(has_bypassed_files(&disk));
+
+    let intact = disk.snapshot();
+    for (name, _) in log_files(&disk) {
+        disk.restore(intact.clone());
+        disk.lock().files.remove(&name);
+        assert!(open(&disk, SYNCED).has_lost_records(), "{name}");
+    }
+}

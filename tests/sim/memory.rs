@@ -1,0 +1,97 @@
+//! Nodes that have no memory to spare.
+
+use std::time::Duration;
+
+use dynamomini::common::coverage::{self, Branch};
+use dynamomini::storage::{Durability, MemoryProbe, MemoryUsage};
+use dynamomini::types::Namespace;
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+use crate::atomic::run;
+use crate::cluster::{Cluster, Setup};
+use crate::network::Conditions;
+use crate::world::{Simulation, simulate};
+
+const NO_MEMORY: &str = "more memory than the node can spare";
+
+async fn start(simulation: Simulation, setup: Setup) -> Cluster {
+    Cluster::start_with(simulation, Conditions::default(), Setup { nodes: 1, copies: Some(1), ..setup }).await
+}
+
+/// Leaves the node only the allowances of its headroom, and waits until an idle sequencer has forgotten its cache.
+async fn use_up_memory(cluster: &Cluster) {
+    cluster.node(1).limit_memory(MemoryProbe::new(|| Some(MemoryUsage { used: 1 << 30, limit: 1 << 30 })));
+    sleep(Duration::from_secs(30)).await;
+}
+
+fn atomic() -> Setup {
+    Setup { atomic: [Namespace::default()].into(), ..Setup::default() }
+}
+
+#[test]
+fn large_atomic_reads_are_refused() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, atomic()).await;
+        let client = &mut cluster.listeners.connection(1);
+        assert_eq!(run(client, &format!("SADD s {}", "x".repeat(5_000))).await, "1");
+        for _ in 0..7 {
+            assert!(!client.call(&format!("RPUSH l{}", " x".repeat(20_000))).await.is_error());
+        }
+        use_up_memory(&cluster).await;
+
+        for command in ["LRANGE l 0 -1", "SRANDMEMBER s -4000", &format!("MGET{}", " k".repeat(70_000))] {
+            let reply = run(client, command).await;
+            assert!(reply.contains(NO_MEMORY), "{command:.20}: {reply:.100}");
+        }
+        // A refusal undoes the whole transaction, and frees its memory.
+        assert!(run(client, "MULTI; SET k 1; LRANGE l 0 -1; EXEC").await.contains(NO_MEMORY));
+        assert_eq!(run(client, "EXISTS k").await, "0");
+        assert!(!client.call("SRANDMEMBER s -1000").await.is_error());
+    });
+}
+
+#[test]
+fn atomic_removals_run_without_memory() {
+    simulate(2, 0.0, |simulation| async move {
+        let cluster = start(simulation, atomic()).await;
+        let client = &mut cluster.listeners.connection(1);
+        for _ in 0..6 {
+            assert!(!client.call(&format!("RPUSH l {}", "x".repeat(2 << 20))).await.is_error());
+        }
+        use_up_memory(&cluster).await;
+
+        assert!(run(client, "LRANGE l 0 -1").await.contains(NO_MEMORY));
+        assert!(!client.call("LPOP l 5").await.is_error());
+        assert_eq!(run(client, "LLEN l").await, "1");
+    });
+}
+
+#[test]
+fn large_reads_from_disk_take_turns() {
+    simulate(3, 0.0, |simulation| async move {
+        let setup = Setup { durability: Some(Durability::EveryBatch), cache_bytes: 0, ..Setup::default() };
+        let cluster = &start(simulation, setup).await;
+        let client = &mut cluster.listeners.connection(1);
+        for key in 0..4 {
+            assert_eq!(run(client, &format!("SET k{key} {}", "x".repeat(100_000))).await, "OK");
+        }
+        use_up_memory(cluster).await;
+
+        coverage::take();
+        let read = async |key| cluster.listeners.connection(1).call(&format!("GET k{key}")).await;
+        assert!(join_all((0..4).map(read)).await.iter().all(|reply| !reply.is_error()));
+        assert!(coverage::take().iter().any(|(branch, count)| *branch == Branch::ReadWithoutMemory && *count >= 4));
+    });
+}
+
+#[test]
+fn reply_that_repeats_a_member_is_refused() {
+    simulate(4, 0.0, |simulation| async move {
+        let cluster = start(simulation, Setup::default()).await;
+        let client = &mut cluster.listeners.connection(1);
+        assert_eq!(run(client, &format!("SADD s {}", "x".repeat(5_000))).await, "1");
+        use_up_memory(&cluster).await;
+        assert!(run(client, "SRANDMEMBER s -4000").await.contains("memory limit"));
+    });
+}

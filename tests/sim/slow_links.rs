@@ -1,0 +1,285 @@
+//! Large values on links that need more than a replica timeout to carry them.
+
+use std::time::Duration;
+
+use dynamomini::model::internal_key::InternalKey;
+use dynamomini::model::record;
+use dynamomini::storage::{DiskFaults, Durability};
+use dynamomini::types::Namespace;
+use tokio::time::sleep;
+
+use crate::atomic::{run, stored};
+use crate::cluster::{Cluster, Setup, address};
+use crate::network::Conditions;
+use crate::replicas::{difference, records};
+use crate::resp_client::Connection;
+use crate::world::{Simulation, simulate};
+
+/// The bytes per second of every link.
+const BANDWIDTH: u32 = 250_000;
+/// The time in which the links carry everything that a test sends.
+const DRAIN_TIME: Duration = Duration::from_secs(4);
+
+async fn start(simulation: Simulation, setup: Setup) -> Cluster {
+    let conditions = Conditions { bandwidth: Some(f64::from(BANDWIDTH)), ..Conditions::default() };
+    Cluster::start_with(simulation, conditions, setup).await
+}
+
+fn atomic(nodes: usize) -> Setup {
+    Setup { nodes, atomic: [Namespace::default()].into(), survives_crash: true, ..Setup::default() }
+}
+
+/// Returns the node that runs the batches of the default namespace.
+async fn sequencer(cluster: &Cluster) -> usize {
+    assert_eq!(run(&mut cluster.listeners.connection(1), "SET small 0").await, "OK");
+    let mut batches = Vec::new();
+    for node in cluster.running() {
+        batches.push((cluster.counter(node, "atomic_batches").await, node));
+    }
+    batches.into_iter().max().unwrap().1
+}
+
+/// Returns the first byte of the register on node 1.
+async fn register_format(cluster: &Cluster) -> u8 {
+    let all = records(&cluster.engines()[&1], cluster.info.partitions.buckets()).await;
+    let is_register = |key: &[u8]| record::internal_kind(key) == Some(InternalKey::Register);
+    let ((_, key), saved) = all.iter().find(|((_, key), _)| is_register(key)).unwrap();
+    let state = record::decode(cluster.node(1).local().view().hash(), key, saved).unwrap();
+    state.latest(0).unwrap().value.as_ref().unwrap()[0]
+}
+
+/// Returns the number of live staged records on all nodes.
+async fn staged_records(cluster: &Cluster) -> usize {
+    let mut count = 0;
+    for node in cluster.running() {
+        count += stored(cluster, node, |key| InternalKey::of(key) == Some(InternalKey::Staged)).await;
+    }
+    count
+}
+
+/// Runs commands while a bystander keeps incrementing a counter. Returns the last reply, and the number of increments that
+/// have completed before it.
+async fn run_beside(client: &mut Connection, commands: &str, mut bystander: Connection) -> (String, usize) {
+    let mut increments = 0;
+    let count = async {
+        loop {
+            sleep(Duration::from_millis(20)).await;
+            let reply = bystander.call("INCR small").await;
+            assert!(!reply.is_error(), "{reply}");
+            increments += 1;
+        }
+    };
+    let reply = tokio::select! {
+        biased;
+        reply = run(client, commands) => reply,
+        () = count => unreachable!("the bystander never stops"),
+    };
+    (reply, increments)
+}
+
+/// Returns the size of the messages that all nodes have received, which leaves out the packets that a link has dropped.
+async fn received(cluster: &Cluster) -> f64 {
+    let mut bytes = 0.0;
+    for node in cluster.running() {
+        bytes += cluster.metric(node, "dynamomini_net_received_bytes_total").await;
+    }
+    bytes
+}
+
+/// Checks that a value of `size` bytes was sent `copies` times. Other messages add some bytes.
+#[track_caller]
+fn assert_copies(bytes: f64, size: u32, copies: u32) {
+    assert_eq!((bytes / f64::from(size)).floor(), f64::from(copies), "{bytes} bytes for a value of {size}");
+}
+
+#[test]
+fn record_is_sent_to_each_owner_once() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, Setup { nodes: 3, strict: true, ..Setup::default() }).await;
+        let client = &mut cluster.listeners.connection(1);
+        let before = received(&cluster).await;
+        assert_eq!(run(client, "SETRANGE large 249999 x").await, "250000");
+        sleep(DRAIN_TIME).await;
+        assert_copies(received(&cluster).await - before, 250_000, 2);
+        assert_eq!(difference(&cluster).await, None);
+    });
+}
+
+#[test]
+fn large_reply_of_an_owner_is_awaited() {
+    simulate(2, 0.0, |simulation| async move {
+        let setup = Setup { nodes: 4, strict: true, ..Setup::default() };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        assert_eq!(run(&mut cluster.listeners.connection(1), "SETRANGE large 249999 x").await, "250000");
+        for (from, to) in (1..=4).flat_map(|from| (1..=4).map(move |to| (address(from).ip(), address(to).ip()))) {
+            cluster.network.set(from, to, |link| link.bandwidth = Some(f64::from(BANDWIDTH)));
+        }
+
+        // One of the nodes does not own the key.
+        for node in 1..=4 {
+            sleep(DRAIN_TIME).await;
+            assert_eq!(run(&mut cluster.listeners.connection(node), "GETRANGE large -1 -1").await, r#""x""#, "n{node}");
+        }
+    });
+}
+
+#[test]
+fn atomic_change_is_sent_to_each_owner_once() {
+    simulate(3, 0.0, |simulation| async move {
+        let cluster = start(simulation, atomic(3)).await;
+        let client = &mut cluster.listeners.connection(sequencer(&cluster).await);
+        let before = received(&cluster).await;
+        assert_eq!(run(client, "SETRANGE large 149999 x").await, "150000");
+        sleep(DRAIN_TIME).await;
+        assert_copies(received(&cluster).await - before, 150_000, 2);
+        assert_eq!(stored(&cluster, 1, |key| key == b"large").await, 1);
+        assert_eq!(register_format(&cluster).await, 1, "release 0.3.0 can read an idle register");
+        assert_eq!(staged_records(&cluster).await, 0);
+        assert_eq!(difference(&cluster).await, None);
+    });
+}
+
+#[test]
+fn atomic_change_crosses_the_link_between_sites_once() {
+    simulate(4, 0.0, |simulation| async move {
+        let setup = Setup { site_size: Some(3), ..atomic(6) };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let node = sequencer(&cluster).await;
+        let remote = (1..=6).filter(|other| (*other <= 3) != (node <= 3));
+        let crossed = || -> u64 {
+            remote.clone().map(|other| cluster.network.sent_between(address(node).ip(), address(other).ip())).sum()
+        };
+        let before = crossed();
+        assert_eq!(run(&mut cluster.listeners.connection(node), "SETRANGE large 499999 x").await, "500000");
+        sleep(Duration::from_secs(1)).await;
+        assert_copies((crossed() - before) as f64, 500_000, 1);
+        assert_eq!(difference(&cluster).await, None);
+    });
+}
+
+// The owners have the staged record, but have not been told to unpack it.
+#[test]
+fn staged_change_survives_its_sequencer() {
+    simulate(5, 0.0, |simulation| async move {
+        let mut cluster = start(simulation, atomic(3)).await;
+        let node = sequencer(&cluster).await;
+        assert_eq!(run(&mut cluster.listeners.connection(node), "SETRANGE large 99999 x").await, "100000");
+        cluster.crash(node);
+        let other = node % 3 + 1;
+        assert_eq!(stored(&cluster, other, |key| key == b"large").await, 0);
+
+        assert_eq!(run(&mut cluster.listeners.connection(other), "STRLEN large").await, "100000");
+        sleep(2 * DRAIN_TIME).await;
+        assert_eq!(stored(&cluster, other, |key| key == b"large").await, 1);
+        assert_eq!(staged_records(&cluster).await, 0);
+    });
+}
+
+#[test]
+fn staged_record_of_a_crashed_sequencer_is_swept() {
+    simulate(6, 0.0, |simulation| async move {
+        let mut cluster = start(simulation, atomic(3)).await;
+        let node = sequencer(&cluster).await;
+        let mut client = cluster.listeners.connection(node);
+        client.send(&["SETRANGE large 99999 x"]).await.unwrap();
+        while staged_records(&cluster).await == 0 {
+            sleep(Duration::from_millis(10)).await;
+        }
+        cluster.crash(node);
+        cluster.restart_node(node).await;
+        assert_ne!(staged_records(&cluster).await, 0);
+
+        for _ in 0..30 {
+            if staged_records(&cluster).await > 0 {
+                sleep(Duration::from_secs(10)).await;
+            }
+        }
+        assert_eq!(staged_records(&cluster).await, 0);
+        assert_eq!(run(&mut cluster.listeners.connection(node), "EXISTS large").await, "0");
+    });
+}
+
+// The transfer takes more than half of the command's time.
+#[test]
+fn batch_that_makes_progress_is_not_repeated_at_another_owner() {
+    simulate(7, 0.0, |simulation| async move {
+        let cluster = start(simulation, atomic(3)).await;
+        let client = &mut cluster.listeners.connection(sequencer(&cluster).await % 3 + 1);
+        let before = received(&cluster).await;
+        assert_eq!(run(client, "SETRANGE large 329999 x").await, "330000");
+        sleep(DRAIN_TIME).await;
+        assert_copies(received(&cluster).await - before, 330_000, 2);
+    });
+}
+
+#[test]
+fn script_leaves_a_sequencer_that_waits_for_its_disk() {
+    simulate(8, 0.0, |simulation| async move {
+        let setup = Setup { durability: Some(Durability::EveryBatch), ..atomic(3) };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let node = sequencer(&cluster).await;
+        let delay = Duration::from_secs(3);
+        cluster.host(node).disk.set_faults(DiskFaults { slow: Some((delay, delay)), ..DiskFaults::default() });
+        let client = &mut cluster.listeners.connection(node % 3 + 1);
+        // The first batch may not need the sequencer's disk.
+        for count in 1..=2 {
+            assert_eq!(run(client, "EVAL return(redis.call('incr','small')) 0").await, count.to_string());
+        }
+    });
+}
+
+// The copy is a new collection with a random ID, which its second run must get again.
+#[test]
+fn other_nodes_are_served_during_a_large_change() {
+    simulate(9, 0.0, |simulation| async move {
+        let cluster = start(simulation, atomic(3)).await;
+        let node = sequencer(&cluster).await;
+        let client = &mut cluster.listeners.connection(node);
+        for index in 0..25 {
+            let members: String = (0..10).map(|member| format!(" {index:02}{member}{}", "x".repeat(997))).collect();
+            assert!(!client.call(&format!("RPUSH list{members}")).await.is_error());
+        }
+        sleep(DRAIN_TIME).await;
+
+        let before = received(&cluster).await;
+        let (reply, increments) =
+            run_beside(client, "COPY list copy", cluster.listeners.connection(node % 3 + 1)).await;
+        assert_eq!(reply, "1");
+        assert!(increments >= 3, "{increments}");
+        sleep(DRAIN_TIME).await;
+        assert_copies(received(&cluster).await - before, 250_000, 2);
+        assert_eq!(run(client, "LINDEX copy 249").await, run(client, "LINDEX list 249").await);
+        assert_eq!(staged_records(&cluster).await, 0);
+    });
+}
+
+#[test]
+fn repeated_write_continues_the_transfer_of_its_first_attempt() {
+    simulate(10, 0.0, |simulation| async move {
+        let cluster = start(simulation, atomic(3)).await;
+        let client = &mut cluster.listeners.connection(sequencer(&cluster).await);
+        let before = received(&cluster).await;
+        assert!(client.call("SETRANGE large 699999 x").await.is_error());
+        assert_eq!(run(client, "SETRANGE large 699999 x").await, "700000");
+        sleep(DRAIN_TIME).await;
+        assert_copies(received(&cluster).await - before, 700_000, 2);
+    });
+}
+
+#[test]
+fn other_clients_of_a_node_pass_a_large_change_and_its_pipeline_does_not() {
+    simulate(11, 0.0, |simulation| async move {
+        let cluster = start(simulation, atomic(3)).await;
+        let node = sequencer(&cluster).await % 3 + 1;
+        let client = &mut cluster.listeners.connection(node);
+        client.send(&["SETRANGE large 299999 x"]).await.unwrap();
+        sleep(Duration::from_millis(10)).await;
+        client.send(&["STRLEN large"]).await.unwrap();
+
+        // This receives the reply to the first command.
+        let (reply, increments) = run_beside(client, "PING", cluster.listeners.connection(node)).await;
+        assert_eq!(reply, "300000");
+        assert!(increments >= 3, "{increments}");
+        assert_eq!(client.receive().await.unwrap().to_string(), "300000");
+    });
+}
