@@ -303,6 +303,25 @@ fn collection_counts_for_as_long_as_a_key_refers_to_it() {
 }
 
 #[test]
+fn memory_usage_agrees_with_the_quota() {
+    simulate(1, 0.0, |simulation| async move {
+        let (cluster, mut redis) = start_atomic(simulation, 1_000_000, "noeviction").await;
+        let members: Vec<String> = (0..400).map(|number| format!("{number} {number:0100}")).collect();
+        for command in [push("limited:a", 80_000), format!("ZADD limited:a {}", members.join(" "))] {
+            assert!(!redis.call(&command).await.is_error());
+            sleep(SETTLE_TIME).await;
+            let used = used_bytes(&cluster, 1).await;
+            for options in ["", " SAMPLES 0", " SAMPLES 50"] {
+                let reply = redis.call(&format!("MEMORY USAGE limited:a{options}")).await.to_string();
+                let share = reply.parse::<f64>().unwrap() / used;
+                assert!((0.85..=1.0).contains(&share), "{command:.5}{options}: {reply} of {used} bytes");
+            }
+            assert_eq!(redis.call("DEL limited:a").await, Reply::Integer(1));
+        }
+    });
+}
+
+#[test]
 fn collection_cannot_outgrow_its_cache_in_small_steps() {
     simulate(1, 0.0, |simulation| async move {
         let (cluster, mut redis) = start_atomic(simulation, 50_000, "allkeys-lru").await;

@@ -113,10 +113,21 @@ pub(crate) fn object(args: &[Bytes], states: Vec<KeyState>) -> CommandResult {
 pub(crate) fn memory(args: &[Bytes], states: Vec<KeyState>) -> CommandResult {
     /// The approximate size of a record apart from its key and value, in bytes.
     const RECORD_OVERHEAD: usize = 64;
+    /// The number of members from which the size of a paged collection is extrapolated, as in Redis.
+    const DEFAULT_SAMPLES: usize = 5;
     match (&args[1..], &states[..]) {
-        ([subcommand, key, ..], [state]) if is(subcommand, "usage") => {
-            let size = RECORD_OVERHEAD + key.len() + state.size() + state.omitted_bytes;
-            Ok(state.value.as_ref().map_or(Reply::Null, |_| Reply::count(size)))
+        ([subcommand, key, options @ ..], [state]) if is(subcommand, "usage") => {
+            let mut samples = DEFAULT_SAMPLES;
+            for option in options.chunks(2) {
+                let [name, count] = option else { return Err(CommandError::SYNTAX) };
+                if !is(name, "samples") {
+                    return Err(CommandError::SYNTAX);
+                }
+                samples = usize::try_from(integer(count)?).map_err(|_| CommandError::SYNTAX)?;
+            }
+            let Some(value) = &state.value else { return Ok(Reply::Null) };
+            let record_bytes = RECORD_OVERHEAD + key.len() + state.size() + state.omitted_bytes;
+            Ok(Reply::count(record_bytes.saturating_add(value.estimate_page_bytes(samples))))
         }
         _ => Err(CommandError::from_static(
             "ERR only MEMORY USAGE is supported; see the node's metrics for its memory usage",

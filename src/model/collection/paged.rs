@@ -48,6 +48,9 @@ const SORTED_COPY_RATIO: usize = 4;
 const COPY_BYTES_MAX: usize = 256 * 1024;
 const UNDEFERRED_COPY_BYTES_MAX: usize = 4 * 1024 * 1024;
 
+/// The number of samples above which [`Paged::estimate_bytes`] reads all members in one pass.
+const SIZE_SAMPLES_MAX: usize = 1024;
+
 /// The records that a change of a collection writes: internal keys with their values. `None` deletes a record.
 pub type Pages = Vec<(Bytes, Option<Bytes>)>;
 
@@ -310,6 +313,26 @@ impl Paged {
     pub(super) fn members_at(&self, indices: Range<usize>) -> Option<Members<'_>> {
         let (tree, shape) = self.primary()?;
         tree.members_at(shape, indices)
+    }
+
+    /// Estimates the size of the leaves from evenly spaced members. The header cannot hold that size: a removal frees
+    /// leaves without reading them, and the command line of release 0.3.0 rejects a longer header.
+    pub(super) fn estimate_bytes(&self, samples: usize) -> Option<usize> {
+        let Header { kind, count, .. } = self.header;
+        let size = |indices| Some(self.members_at(indices)?.map(|member| member.encoded_len(kind)).sum::<usize>());
+        let bytes = if samples >= count || !(1..=SIZE_SAMPLES_MAX).contains(&samples) {
+            size(0..count)?
+        } else {
+            let mut sampled = Some(0);
+            // Read every sample before failing, so that all unavailable pages are requested together.
+            for sample in 0..samples {
+                let index = count.saturating_mul(2 * sample + 1) / (2 * samples);
+                sampled = sampled.zip(size(index..index + 1)).map(|(sum, bytes)| sum + bytes);
+            }
+            sampled?.saturating_mul(count) / samples
+        };
+        // A sorted set stores each member in both of its trees.
+        Some(if kind == ValueKind::SortedSet { bytes.saturating_mul(2) } else { bytes })
     }
 
     /// Returns the number of leading members of a sorted set that satisfy `is_before`.
