@@ -19,6 +19,9 @@ use crate::common::meter::{Counter, Gauge, GaugeGuard};
 use crate::node::limits;
 use crate::wire::error::ServeError;
 
+/// The size up to which a request from another node needs no headroom. It covers a read or a delete of a typical key.
+const UNRESERVED_NODE_REQUEST_MAX: usize = 1024;
+
 /// The admission limits for one class of requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AdmissionLimits {
@@ -73,6 +76,7 @@ pub(crate) struct Admission {
     waiting: Gauge,
     bytes: Gauge,
     headroom: Arc<Headroom>,
+    is_for_nodes: bool,
     /// The moving average of a request's duration while the node is saturated, in microseconds. Zero if unknown.
     mean_duration_us: AtomicU64,
     rejected: [Counter; Overload::ALL.len()],
@@ -99,9 +103,19 @@ impl Drop for Admitted {
 
 impl Admission {
     pub(crate) fn new(limits: AdmissionLimits, headroom: Arc<Headroom>) -> Arc<Self> {
+        Self::create(limits, headroom, false)
+    }
+
+    /// Creates the admission control for requests from other nodes.
+    pub(crate) fn for_nodes(headroom: Arc<Headroom>) -> Arc<Self> {
+        Self::create(AdmissionLimits::NODES, headroom, true)
+    }
+
+    fn create(limits: AdmissionLimits, headroom: Arc<Headroom>, is_for_nodes: bool) -> Arc<Self> {
         Arc::new(Self {
             limits,
             headroom,
+            is_for_nodes,
             work: Semaphore::new(limits.work),
             waiting: Gauge::default(),
             bytes: Gauge::default(),
@@ -161,7 +175,16 @@ impl Admission {
     fn hold_bytes(&self, bytes: usize) -> Option<GaugeGuard<'_>> {
         let guard = self.bytes.hold_within(self.limits.bytes, bytes)?;
         let total = self.bytes.get();
-        self.headroom.fits(bytes, total).then(|| {
+        let counted = if !self.is_for_nodes {
+            total
+        } else if bytes <= UNRESERVED_NODE_REQUEST_MAX {
+            0
+        } else {
+            // A record or a proposal cannot be split, and a key may be unusable until it is stored. A request of any size
+            // is therefore admitted while the other requests are within the allowance.
+            total.saturating_sub(bytes)
+        };
+        self.headroom.fits(bytes, counted).then(|| {
             self.headroom.take(bytes, total);
             guard
         })
@@ -284,6 +307,18 @@ mod tests {
         drop(held);
         assert!(admission.enter(1, 600, soon()).await.is_ok());
         assert_eq!(admission.bytes(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn node_without_memory_takes_large_records_one_at_a_time() {
+        let headroom: Arc<Headroom> = Arc::default();
+        headroom.measure_with(|| Some(0));
+        let admission = Admission::for_nodes(headroom);
+        let largest = admission.enter(1, limits::RECORD_MAX, soon()).await.unwrap();
+        assert!(admission.enter(1, 100_000, soon()).await.is_err());
+        assert!(admission.enter(1, 100, soon()).await.is_ok());
+        drop(largest);
+        assert!(admission.enter(1, 100_000, soon()).await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]

@@ -313,8 +313,7 @@ impl Node {
             audit: AuditLog::default(),
             rate_limiter: RateLimiter::new(parts.rate_limits),
             client_admission: Admission::new(admission_limits, headroom.clone()),
-            // The coordinator of a request has already admitted it.
-            node_admission: Admission::new(AdmissionLimits::NODES, Arc::default()),
+            node_admission: Admission::for_nodes(headroom.clone()),
             headroom,
             process,
             slow_log: LogLimiter::new(limits::SLOW_LOGGED_PER_SECOND, Duration::from_secs(1)),

@@ -443,7 +443,7 @@ impl Serve {
                 Box::pin(core.pubsub.serve(from, request, scope.deadline)).await.map(Reply::Pubsub)
             }
             Request::Script(request) => Ok(Reply::Script(self.script(request))),
-            Request::Bundle(bundle) => Box::pin(self.bundle(from, bundle, scope.deadline)).await,
+            Request::Bundle(bundle) => Box::pin(self.bundle(caller, bundle, scope.deadline)).await,
             Request::Staged(request) => {
                 Box::pin(atomic::serve_staged(&core.coordinator, request, scope)).await.map(|()| Reply::Done)
             }
@@ -492,8 +492,13 @@ impl Serve {
         self.0.coordinator.interpreter.get()?.serve_script(request).map(Blob)
     }
 
-    async fn bundle(&self, from: &Identity, bundle: Bundle, deadline: Instant) -> Result<Reply, ServeError> {
+    async fn bundle(&self, caller: Caller<'_>, bundle: Bundle, deadline: Instant) -> Result<Reply, ServeError> {
+        let from = caller.identity;
         let Identity::Node(name) = from else { return Err(ServeError::Forbidden(format!("{from} is not a node"))) };
+        // A bundle holds the commands of clients. Among the requests of nodes, it could crowd out the proposals and
+        // records on which the bundles of other sequencers depend.
+        let is_large = caller.bytes > limits::LANE_FRAME_MAX;
+        let _admitted = if is_large { Some(self.0.client_admission.enter_unqueued(caller.bytes)?) } else { None };
         self.0.atomic.serve(bundle, ClusterHash::node_id(name), deadline).await.map(Reply::Bundle)
     }
 
