@@ -486,7 +486,28 @@ impl Engine {
 
     /// Returns the memory that reading a record takes, or zero if the engine cannot know that in advance.
     pub(crate) fn bytes_to_read(&self, storage_key: &StorageKey) -> usize {
-        if let Self::Embedded(engine) = self { engine.record_bytes(storage_key) } else { 0 }
+        match self {
+            Self::Memory(_) => 0,
+            Self::Embedded(engine) => engine.record_bytes(storage_key),
+            #[cfg(feature = "redis")]
+            Self::Redis(engine) => engine.record_bytes(storage_key),
+        }
+    }
+
+    /// Estimates the memory that a page of whole records takes. The arguments are those of [`Self::scan_filtered`].
+    pub(crate) fn bytes_to_scan(
+        &self,
+        bucket: Bucket,
+        keys: ScanKeys<'_>,
+        size: (usize, usize),
+    ) -> Result<usize, StoreError> {
+        Ok(match self {
+            Self::Memory(_) => 0,
+            Self::Embedded(engine) => engine.page_bytes(&ScanRange::new(bucket, keys, size, ScanFilter::All)?),
+            // A page ends after the record that fills it.
+            #[cfg(feature = "redis")]
+            Self::Redis(engine) => size.1.saturating_add(engine.largest_record_bytes()),
+        })
     }
 
     /// Returns the header of a record without blocking, if the engine keeps it in memory.

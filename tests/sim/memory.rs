@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use dynamomini::client::ScanOptions;
 use dynamomini::common::coverage::{self, Branch};
 use dynamomini::storage::{Durability, MemoryProbe, MemoryUsage};
 use dynamomini::types::Namespace;
@@ -23,6 +24,15 @@ async fn start(simulation: Simulation, setup: Setup) -> Cluster {
 async fn use_up_memory(cluster: &Cluster) {
     cluster.node(1).limit_memory(MemoryProbe::new(|| Some(MemoryUsage { used: 1 << 30, limit: 1 << 30 })));
     sleep(Duration::from_secs(30)).await;
+}
+
+/// Returns the number of reads that have taken turns since the last call.
+fn reads_without_memory() -> u64 {
+    coverage::take()
+        .into_iter()
+        .filter(|(branch, _)| *branch == Branch::ReadWithoutMemory)
+        .map(|(_, count)| count)
+        .sum()
 }
 
 fn atomic() -> Setup {
@@ -81,7 +91,14 @@ fn large_reads_from_disk_take_turns() {
         coverage::take();
         let read = async |key| cluster.listeners.connection(1).call(&format!("GET k{key}")).await;
         assert!(join_all((0..4).map(read)).await.iter().all(|reply| !reply.is_error()));
-        assert!(coverage::take().iter().any(|(branch, count)| *branch == Branch::ReadWithoutMemory && *count >= 4));
+        assert!(reads_without_memory() >= 4);
+
+        let native = cluster.client(1).await;
+        let mut scan = native.scan("k", ScanOptions::default());
+        for _ in 0..4 {
+            assert!(scan.next().await.unwrap().is_some());
+        }
+        assert!(reads_without_memory() > 0);
     });
 }
 

@@ -463,12 +463,10 @@ pub(crate) async fn page(
     let epoch = base.replica.wait_until_readable(deadline).await?;
     base.replica.check_range(request.partition, &request.prefix.0)?;
     let after = request.after.as_ref().map(|after| &after[..]);
-    let read = base.replica.scan(
-        request.partition,
-        &request.prefix,
-        after,
-        (page_limit(request), Knob::ListingSize.size(limits::SCAN_PAGE_BYTES)),
-    );
+    let size = (page_limit(request), Knob::ListingSize.size(limits::SCAN_PAGE_BYTES));
+    let keys = ScanKeys::new(&request.prefix, after);
+    let _memory = base.replica.reserve_for_scan(request.partition, keys, size, deadline).await?;
+    let read = base.replica.scan(request.partition, &request.prefix, after, size);
     let page = read_page(base, request.partition, read).await?;
 
     for (key, record) in &page.items {
@@ -512,8 +510,14 @@ pub(crate) async fn live_page(
         let wanted = (limit - live.items.len()).max(live.skipped as usize).min(limits::SCAN_PAGE_MAX);
         let cursor = after.as_ref().map(|key| &key[..]);
         let keys = ScanKeys { prefix: &range.prefix, after: cursor, excluded: excluded.as_ref() };
-        let read = base.replica.scan_filtered(range.partition, keys, (wanted, bytes_max), filter);
+        let size = (wanted, bytes_max);
+        let memory = match filter {
+            ScanFilter::LiveHeaders(_) => None,
+            _ => base.replica.reserve_for_scan(range.partition, keys, size, deadline).await?,
+        };
+        let read = base.replica.scan_filtered(range.partition, keys, size, filter);
         let page = read_page(base, range.partition, read).await?;
+        drop(memory);
         let skipped = u32::try_from(page.skipped.div_ceil(INDEX_SKIPS_PER_RECORD)).unwrap_or(u32::MAX);
         live.skipped = live.skipped.saturating_add(skipped);
 

@@ -10,12 +10,13 @@ use crate::common::env::Env;
 use crate::common::headroom::ReadPermit;
 use crate::common::knobs::Knob;
 use crate::common::limits;
+use crate::model::types::PartitionId;
 use crate::replication::replica::Replica;
 use crate::replication::replica::errors::storage_error;
 use crate::replication::replica::op::ReplyTo;
 use crate::replication::replica::writes::{EPOCH_ATTEMPTS, next};
 use crate::replication::stats::{Meters, Stage, StorageCall};
-use crate::storage::{Engine, StorageKey, StoreError, StoredValue};
+use crate::storage::{Engine, ScanKeys, StorageKey, StoreError, StoredValue};
 use crate::wire::error::ServeError;
 
 /// A read up to this size reserves no memory. The limits on concurrent requests bound the total of such reads.
@@ -30,7 +31,23 @@ impl Replica {
         keys: &[StorageKey],
         deadline: Option<Instant>,
     ) -> Result<Option<ReadPermit>, ServeError> {
-        let bytes: usize = keys.iter().map(|key| self.engine.bytes_to_read(key)).sum();
+        self.reserve_memory(keys.iter().map(|key| self.engine.bytes_to_read(key)).sum(), deadline).await
+    }
+
+    /// Waits until the node has memory for a page of records with their values, if that page is large.
+    pub(crate) async fn reserve_for_scan(
+        &self,
+        partition: PartitionId,
+        keys: ScanKeys<'_>,
+        size: (usize, usize),
+        deadline: Instant,
+    ) -> Result<Option<ReadPermit>, ServeError> {
+        let bucket = self.locator.bucket_containing(partition);
+        let bytes = bucket.and_then(|bucket| self.engine.bytes_to_scan(bucket, keys, size));
+        self.reserve_memory(bytes.map_err(|error| storage_error(&error))?, Some(deadline)).await
+    }
+
+    async fn reserve_memory(&self, bytes: usize, deadline: Option<Instant>) -> Result<Option<ReadPermit>, ServeError> {
         if bytes <= Knob::BulkThreshold.size(UNRESERVED_BYTES_MAX) {
             return Ok(None);
         }

@@ -435,16 +435,10 @@ impl Index {
     /// Returns the keys of one scan page, whether more keys follow, and the number of dead records that were skipped. If
     /// the scan accepts a record's header in place of its value, the header is returned with the key.
     pub(crate) fn page(&self, range: &ScanRange) -> (Vec<(Bytes, Option<Bytes>)>, bool, usize) {
-        let Some(bucket) = table_index(&self.buckets, range.bucket) else { return (Vec::new(), false, 0) };
-        let table = &self.buckets[bucket];
-        let rows = range.intervals.iter().flat_map(|interval| {
-            table.rows_from(Bound::Included(&interval.start[..])).take_while(|row| interval.ends_after(row.key))
-        });
-
         let mut found = Vec::new();
         let mut bytes = 0;
         let mut skipped = 0;
-        for Row { key, location, header } in rows {
+        for Row { key, location, header } in self.rows_in(range) {
             let is_unwanted = match range.filter {
                 ScanFilter::LiveHeaders(wall_ms) if header == DEAD => wall_ms >= self.compacted_until,
                 ScanFilter::LiveHeaders(wall_ms) => is_dead(header, wall_ms),
@@ -467,6 +461,29 @@ impl Index {
             }
         }
         (found, false, skipped)
+    }
+
+    /// Returns the size of a scan page that consists of whole records.
+    pub(super) fn page_bytes(&self, range: &ScanRange) -> usize {
+        let mut bytes = 0;
+        for row in self.rows_in(range).take(range.limit) {
+            bytes += row.key.len() + Location::decode(row.location).bytes();
+            if bytes >= range.bytes {
+                break;
+            }
+        }
+        bytes
+    }
+
+    fn rows_in<'a>(&'a self, range: &'a ScanRange) -> impl Iterator<Item = Row<'a>> {
+        let table = table_index(&self.buckets, range.bucket).map(|position| &self.buckets[position]);
+        table.into_iter().flat_map(move |table| {
+            range.intervals.iter().flat_map(move |interval| {
+                table
+                    .rows_from(Bound::Included(&interval.start[..]))
+                    .take_while(move |row| interval.ends_after(row.key))
+            })
+        })
     }
 
     /// Visits at most `max_rows` rows, starting at `cursor`, and returns the keys of the records that are stored in

@@ -203,6 +203,10 @@ impl Embedded {
         self.core.shared.read().location(storage_key.bucket, &storage_key.key).map_or(0, |location| location.bytes())
     }
 
+    pub(super) fn page_bytes(&self, range: &ScanRange) -> usize {
+        self.core.shared.read().page_bytes(range)
+    }
+
     pub(super) fn get_cached_or_header(&self, storage_key: &StorageKey, is_header_enough: bool) -> Option<StoredValue> {
         self.core.get_cached_or_header(std::slice::from_ref(storage_key), |_| is_header_enough).ok()?.pop()?
     }

@@ -129,6 +129,16 @@ impl Redis {
         self.link.get_cached(storage_keys)
     }
 
+    /// Returns the size of a large record whose header is cached, and zero for any other record.
+    pub(super) fn record_bytes(&self, storage_key: &StorageKey) -> usize {
+        self.link.current_session().map_or(0, |session| session.cache().value_bytes(storage_key))
+    }
+
+    /// Returns the size of the largest record whose header this session has cached.
+    pub(super) fn largest_record_bytes(&self) -> usize {
+        self.link.current_session().map_or(0, |session| session.cache().largest_value_bytes())
+    }
+
     /// Writes a batch. Like the embedded engine, a full server still accepts a batch that only deletes records.
     pub(super) async fn write(
         &self,

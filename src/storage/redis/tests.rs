@@ -403,6 +403,8 @@ async fn headers_of_large_records_are_cached() {
     assert_eq!(scan_digests(&server, &engine).await, (vec![record::digest(&old); 3], false));
     let header = engine.get_headers(&[storage_key(1, "a")]).await.unwrap().remove(0).unwrap();
     assert_eq!(header.value.as_deref(), record::without_large_values(&old));
+    assert_eq!(engine.bytes_to_read(&storage_key(1, "a")), 50_000);
+    assert_eq!(engine.bytes_to_scan(Bucket(1), ScanKeys::new(b"", None), (10, 1_000)), Ok(51_000));
 
     // After a restart, only the first scan reads the values.
     engine.close().await.unwrap();

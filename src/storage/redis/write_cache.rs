@@ -17,13 +17,15 @@ const HEADERS_DIVISOR: usize = 8;
 pub(super) struct WriteCache {
     values: Cache,
     headers: Cache,
+    /// The largest size of the values of any record whose header has been cached.
+    largest_value_bytes: usize,
 }
 
 impl WriteCache {
     /// Creates a cache with a capacity of `bytes_max`.
     pub(super) fn new(bytes_max: usize) -> Self {
         let header_bytes = bytes_max / HEADERS_DIVISOR;
-        Self { values: Cache::new(bytes_max - header_bytes), headers: Cache::new(header_bytes) }
+        Self { values: Cache::new(bytes_max - header_bytes), headers: Cache::new(header_bytes), largest_value_bytes: 0 }
     }
 
     /// Returns the cached value of a key.
@@ -41,10 +43,22 @@ impl WriteCache {
         Some(StoredValue { is_header: true, ..stored })
     }
 
+    /// Returns the size of a record's values, or zero unless its header is cached.
+    pub(super) fn value_bytes(&self, storage_key: &StorageKey) -> usize {
+        let header = if self.has_headers() { self.find_header(storage_key) } else { None };
+        header.and_then(|header| record::lifetime(&header.value?)).map_or(0, |lifetime| lifetime.value_bytes)
+    }
+
+    pub(super) fn largest_value_bytes(&self) -> usize {
+        self.largest_value_bytes
+    }
+
     /// Caches the header of a record, if the record is large. `prefix` is the record or its first part.
     pub(super) fn insert_header(&mut self, storage_key: &StorageKey, prefix: &[u8], is_checked: bool) {
         if let Some(header) = record::without_large_values(prefix) {
             self.headers.put(storage_key.bucket, &storage_key.key, header, is_checked);
+            let value_bytes = record::lifetime(header).map_or(0, |lifetime| lifetime.value_bytes);
+            self.largest_value_bytes = self.largest_value_bytes.max(value_bytes);
         }
     }
 
