@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::commands::args::{integer, matches_arity};
+use crate::commands::args::{integer, is, matches_arity};
 use crate::commands::reply::{CommandResult, Reply};
 use crate::commands::script::EvalKind;
 use crate::commands::subcommands::Subcommands;
@@ -150,6 +150,8 @@ pub(crate) enum SessionCommand {
 /// The listener's procedures for commands that need the node, or that take several requests in an ordinary namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Handler {
+    /// Runs only the subcommand `LIST`. See [`Command::lists_clients`].
+    ClientList,
     Cluster,
     Copy,
     Dbsize,
@@ -280,6 +282,11 @@ impl Command {
     /// Returns whether the command may wait for an element.
     pub(crate) fn is_blocking(&self) -> bool {
         matches!(self.run, Run::Blocking(..))
+    }
+
+    /// Checks whether a call is `CLIENT LIST`. It waits for other nodes, so it is not immediate like the rest of its row.
+    pub(crate) fn lists_clients(&self, args: &[Bytes]) -> bool {
+        self.handler == Some(Handler::ClientList) && args.get(1).is_some_and(|arg| is(arg, "list"))
     }
 
     pub(crate) fn is_script(&self) -> bool {

@@ -167,7 +167,7 @@ pub(crate) static COMMANDS: &[Command] = &[
     blocks("bzmpop", -5, (0, 2, 0), BlockingForm::MultiPop, joins::zmpop),
     blocks("bzpopmax", -3, (1, -2, 1), BlockingForm::Pop, blocking::bzpopmax).with(NoScript),
     blocks("bzpopmin", -3, (1, -2, 1), BlockingForm::Pop, blocking::bzpopmin).with(NoScript),
-    immediate("client", -2, SessionCommand::Client).subcommands(subcommands::CLIENT),
+    immediate("client", -2, SessionCommand::Client).via(Handler::ClientList).subcommands(subcommands::CLIENT),
     listener("cluster", -2, Handler::Cluster).subcommands(subcommands::CLUSTER),
     immediate("command", -1, SessionCommand::Describe).subcommands(subcommands::COMMAND),
     immediate("config", -2, SessionCommand::Config).subcommands(subcommands::CONFIG),

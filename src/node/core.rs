@@ -12,6 +12,7 @@ use crate::node::activity::ActivityHistory;
 use crate::node::admission::Admission;
 use crate::node::audit::AuditLog;
 use crate::node::client_gate::ClientGate;
+use crate::node::client_list::ClientLister;
 use crate::node::exclusion::ExclusionState;
 use crate::node::process_host::ProcessHost;
 use crate::node::pubsub::Relay;
@@ -53,6 +54,7 @@ pub(crate) struct Core {
     pub(crate) slow_log: LogLimiter,
     pub(crate) redis_meters: Arc<RedisMeters>,
     pub(crate) redis_limitations: Arc<RedisLimitations>,
+    pub(crate) client_lister: ClientLister,
     pub(crate) pubsub: Arc<Relay>,
     /// The `host:port` of the node's Redis listener. It is set when that listener starts serving.
     pub(crate) redis_address: OnceLock<String>,

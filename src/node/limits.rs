@@ -60,6 +60,12 @@ pub const REDIS_LIMITATION_RETENTION: Duration = Duration::from_secs(3600);
 pub const REDIS_LIMITATION_SUBJECTS_MAX: usize = 16;
 /// Maximum number of clients that a node lists for each of those commands or scripts.
 pub const REDIS_LIMITATION_CLIENTS_MAX: usize = 3;
+/// Maximum size of the reply to `CLIENT LIST`.
+pub const CLIENT_LIST_BYTES_MAX: usize = REDIS_CONNECTION_BYTES;
+/// Number of `CLIENT LIST` commands that a node runs at once. Further ones wait.
+pub const CLIENT_LISTS_MAX: usize = 4;
+/// Time for which `CLIENT LIST` waits for another node.
+pub const CLIENT_LIST_PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 // Pub/sub.
 

@@ -24,6 +24,7 @@ use crate::model::version::RequestId;
 use crate::net::trust::Verdict;
 use crate::net::{Endpoint, Identity};
 use crate::node::audit::{Action, AuditOutcome};
+use crate::node::client_list::ClientDirectory;
 use crate::node::core::Core;
 use crate::node::exclusion::Exclusion;
 use crate::node::key_count::KeyCount;
@@ -41,6 +42,7 @@ use crate::replication::coordinate::{self, consensus};
 use crate::replication::replica::{stopped_midway, storage_error};
 use crate::wire::atomic::{Output, Transaction};
 use crate::wire::blob::Blob;
+use crate::wire::client_list::ClientQuery;
 use crate::wire::command::{CommandRequest, Inputs, Interpreter};
 use crate::wire::consensus::Applied;
 use crate::wire::error::ServeError;
@@ -137,6 +139,11 @@ impl LocalClient {
 
     fn core(&self) -> &Arc<Core> {
         &self.0.serve.0
+    }
+
+    /// Returns the ID of this node.
+    pub fn node_id(&self) -> NodeId {
+        self.core().id
     }
 
     /// Returns a new request ID.
@@ -432,6 +439,19 @@ impl LocalClient {
     /// Returns the record of the limitations that Redis clients have hit.
     pub fn redis_limitations(&self) -> &Arc<RedisLimitations> {
         &self.core().redis_limitations
+    }
+
+    /// Registers the connections of this node's Redis listener.
+    pub fn set_client_directory(&self, directory: Arc<dyn ClientDirectory>) {
+        self.core().client_lister.set_directory(directory);
+    }
+
+    /// Returns the lines of `CLIENT LIST` from this node and from all other nodes that respond in time.
+    ///
+    /// # Errors
+    /// Fails if the list is too large, or if the node is too busy to start before `deadline`.
+    pub async fn list_clients(&self, query: ClientQuery, deadline: Instant) -> Result<String, ServeError> {
+        self.core().client_lister.list_cluster(self.core(), query, deadline).await
     }
 
     /// Returns the service that carries pub/sub messages between the nodes.

@@ -13,6 +13,7 @@ mod audit;
 mod backup;
 mod catalog;
 mod client_gate;
+mod client_list;
 mod core;
 mod examine;
 mod exclusion;
@@ -46,6 +47,7 @@ use std::time::Duration;
 
 pub use admission::AdmissionLimits;
 pub use audit::{AUDIT_TARGET, AuditOutcome};
+pub use client_list::{ClientDirectory, ClientList};
 #[cfg(feature = "cli")]
 pub(crate) use examine::query_report;
 pub use exclusion::Exclusion;
@@ -77,6 +79,7 @@ use crate::node::activity::ActivityHistory;
 use crate::node::admission::Admission;
 use crate::node::audit::AuditLog;
 use crate::node::client_gate::ClientGate;
+use crate::node::client_list::ClientLister;
 use crate::node::core::Core;
 use crate::node::rate_limit::RateLimiter;
 use crate::node::report_cache::ReportCache;
@@ -319,6 +322,7 @@ impl Node {
             slow_log: LogLimiter::new(limits::SLOW_LOGGED_PER_SECOND, Duration::from_secs(1)),
             redis_meters: Arc::default(),
             redis_limitations: Arc::default(),
+            client_lister: ClientLister::new(),
             redis_address: OnceLock::new(),
             sentinel_vote: parking_lot::Mutex::new(None),
             reports: ReportCache::default(),

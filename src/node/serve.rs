@@ -443,6 +443,7 @@ impl Serve {
                 Box::pin(core.pubsub.serve(from, request, scope.deadline)).await.map(Reply::Pubsub)
             }
             Request::Script(request) => Ok(Reply::Script(self.script(request))),
+            Request::ClientList(query) => core.client_lister.serve(core, &query).map(Reply::ClientList),
             Request::Bundle(bundle) => Box::pin(self.bundle(caller, bundle, scope.deadline)).await,
             Request::Staged(request) => {
                 Box::pin(atomic::serve_staged(&core.coordinator, request, scope)).await.map(|()| Reply::Done)

@@ -1,17 +1,12 @@
 //! Determines the identity of each connection's client. The identity is checked again whenever one of its inputs
 //! changes: the trust in the client's certificate, the users file, or the node's membership in the cluster.
 
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::Poll;
 
 use futures_util::future::select;
-use futures_util::task::AtomicWaker;
-use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 
 use crate::commands::reply::CommandError;
@@ -22,6 +17,7 @@ use crate::net::tls::KeyUsage;
 use crate::net::trust::{Monitor, Verdict};
 use crate::net::{Grants, Identity};
 use crate::node::{LocalClient, Principal};
+use crate::resp::clients::{Client, ClientTable};
 use crate::resp::users::{Login, Users};
 
 /// The identity name of clients on a listener without authentication.
@@ -32,29 +28,12 @@ const ANONYMOUS_NAME: &str = "redis";
 pub(super) struct AccessControl {
     local: LocalClient,
     users: Option<Users>,
-    /// For each open connection, by connection ID, the signal that makes the connection check its access again.
-    connections: Mutex<BTreeMap<u64, Arc<Signal>>>,
-}
-
-/// Tells one connection to check its access again. Polling it takes no lock.
-#[derive(Debug, Default)]
-struct Signal {
-    is_raised: AtomicBool,
-    /// Whether the client should move to another node.
-    is_released: AtomicBool,
-    waker: AtomicWaker,
-}
-
-impl Signal {
-    fn raise(&self) {
-        self.is_raised.store(true, Ordering::Release);
-        self.waker.wake();
-    }
+    clients: Arc<ClientTable>,
 }
 
 impl AccessControl {
-    pub(super) fn new(local: LocalClient, users: Option<Users>) -> Arc<Self> {
-        Arc::new(Self { local, users, connections: Mutex::default() })
+    pub(super) fn new(local: LocalClient, users: Option<Users>, clients: Arc<ClientTable>) -> Arc<Self> {
+        Arc::new(Self { local, users, clients })
     }
 
     /// Runs the loop that signals all connections when the users change, or when this node is excluded from the cluster
@@ -63,31 +42,31 @@ impl AccessControl {
         let users = self.users.clone().unwrap_or_default();
         loop {
             let (exclusion, version) = (self.local.exclusion(), users.version());
-            self.connections.lock().values().for_each(|signal| signal.raise());
+            for client in self.clients.all() {
+                client.signal.raise();
+            }
             wait_idle(select(pin!(self.local.exclusion_changed(exclusion)), pin!(users.changed_from(version)))).await;
         }
     }
 
     /// Asks all open connections to close, so that their clients move to another node.
     pub(super) fn release_clients(&self) {
-        for signal in self.connections.lock().values() {
-            signal.is_released.store(true, Ordering::Relaxed);
-            signal.raise();
+        for client in self.clients.all() {
+            client.signal.release();
         }
     }
 
     /// Registers an unencrypted connection.
     pub(super) fn open(self: &Arc<Self>, id: u64, address: SocketAddr) -> Access {
-        let signal = Arc::new(Signal::default());
+        let client = self.clients.insert(id);
         // Raise the signal to force an initial check. That check rejects the connection if this node is excluded from
         // the cluster or the certificate is not trusted.
-        signal.raise();
-        self.connections.lock().insert(id, signal.clone());
+        client.signal.raise();
         Access {
             control: self.clone(),
             id,
             address,
-            signal,
+            client,
             transport: Transport::Loopback,
             verdict: Verdict::default(),
             login: None,
@@ -109,13 +88,15 @@ impl AccessControl {
 
         let identity = Certificate::parse(leaf)?.identity;
         let endpoint = self.local.endpoint();
-        let (verdict, signal, counters) = (access.verdict.clone(), access.signal.clone(), endpoint.counters().clone());
+        let verdict = access.verdict.clone();
+        let client = access.client.clone();
+        let counters = endpoint.counters().clone();
         let label = format!("{identity} at {address}");
         // A resumed TLS session supplies the certificate chain of its original handshake, so it is checked in the same
         // way as a new session.
         let monitor = endpoint.trust().monitor(chain, KeyUsage::Client, move |reason| {
             verdict.set(reason);
-            signal.raise();
+            client.signal.raise();
             counters.record_distrusted(&label, reason);
         });
         if let Err(reason) = monitor {
@@ -145,7 +126,8 @@ pub(super) struct Access {
     control: Arc<AccessControl>,
     id: u64,
     address: SocketAddr,
-    signal: Arc<Signal>,
+    /// The connection's entry in the table of open connections.
+    pub(super) client: Arc<Client>,
     transport: Transport,
     verdict: Verdict,
     /// The user that the client has authenticated as with `AUTH` or `HELLO`.
@@ -156,21 +138,17 @@ impl Access {
     /// Returns whether [`Access::check`] may have a new result since the last call of this method, and resets the
     /// signal.
     pub(super) fn take_change(&self) -> bool {
-        self.signal.is_raised.load(Ordering::Relaxed) && self.signal.is_raised.swap(false, Ordering::Acquire)
+        self.client.signal.take()
     }
 
     /// Returns whether [`AccessControl::release_clients`] has run since the last call of this method.
     pub(super) fn take_release(&self) -> bool {
-        self.signal.is_released.swap(false, Ordering::Relaxed)
+        self.client.signal.take_release()
     }
 
     /// Waits until [`Access::take_change`] would return `true`. Cancel-safe.
     pub(super) async fn changed(&self) {
-        poll_fn(|context| {
-            self.signal.waker.register(context.waker());
-            if self.signal.is_raised.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }
-        })
-        .await;
+        poll_fn(|context| self.client.signal.poll(context)).await;
     }
 
     /// Sets or clears the user that the client has authenticated as.
@@ -220,6 +198,6 @@ impl Access {
 
 impl Drop for Access {
     fn drop(&mut self) {
-        self.control.connections.lock().remove(&self.id);
+        self.control.clients.remove(self.id);
     }
 }

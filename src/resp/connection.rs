@@ -36,7 +36,7 @@ use crate::resp::output::Output;
 use crate::resp::parse::ParseError;
 use crate::resp::scope::CommandScope;
 use crate::resp::session::Session;
-use crate::resp::state::ReplyMode;
+use crate::resp::state::{ConnectionState, ReplyMode};
 use crate::resp::transaction::{Action, Transaction};
 use crate::resp::window::{Admission, CompletedReply, Window};
 use crate::resp::{atomic, dispatch, eval, late, limitation, limits, pubsub, rate_limit};
@@ -100,6 +100,7 @@ impl Timeout {
 /// Serves a client until it disconnects, or until the listener stops and all in-flight commands have been answered.
 pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session: Session) -> io::Result<()> {
     let budget = MemoryBudget::new(&session.server);
+    session.access.client.set_state(session.state.clone());
     let mut connection = Connection {
         stream: Metered { stream, server: session.server.clone() },
         window: Window::new(session.server.clone(), budget.clone()),
@@ -107,6 +108,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
         // The login timeout counts from when the client connected, so it includes the TLS handshake.
         timer: Some((Timeout::Login, session.state.connected_at + Timeout::Login.duration())),
         input: Input::new(Arrival::new(&session.server, session.state.connected_at)),
+        listed_state: session.state.clone(),
         session,
         transaction: Transaction::default(),
         output: Output::default(),
@@ -138,6 +140,8 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: S, session:
 struct Connection<S> {
     stream: S,
     session: Session,
+    /// The state that `CLIENT LIST` shows. Because of this reference, any change moves the state of `session`.
+    listed_state: Arc<ConnectionState>,
     transaction: Transaction,
     input: Input,
     output: Output,
@@ -219,6 +223,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             if self.session.access.take_change() {
                 self.check_access();
             }
+            self.update_listing();
             if self.window.is_full() || self.session.closing {
                 return Stall::Busy;
             }
@@ -248,6 +253,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
         }
         Stall::TurnUsedUp
+    }
+
+    /// Shows the effects of earlier commands to `CLIENT LIST`. This happens before their replies are sent.
+    fn update_listing(&mut self) {
+        let client = &self.session.access.client;
+        client.set_activity(self.transaction.queued_commands(), self.is_blocking());
+        if !Arc::ptr_eq(&self.listed_state, &self.session.state) {
+            self.listed_state = self.session.state.clone();
+            client.set_state(self.session.state.clone());
+        }
     }
 
     /// Closes the connection if the client is no longer allowed to be connected, or has lost a grant that one of its
@@ -503,6 +518,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     fn start(&mut self, NextCommand { command, args, claim, atomic }: NextCommand) {
         let call = Call::begin(&self.session.server, command, &args);
+        self.session.access.client.record_command(command, &args, call.started - self.session.state.connected_at);
         if self.input.arrival.is_late(&self.session.server, call.started) && command.has_effects() {
             return self.reject_late(command);
         }
@@ -530,7 +546,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
 
         match command.run {
-            Run::Immediate(action) => {
+            Run::Immediate(action) if !command.lists_clients(&args) => {
                 let result = dispatch::run_on_session(action, &mut self.session, &args);
                 self.end_call(call, result.into());
                 if self.session.subscriber.is_some() {

@@ -70,6 +70,7 @@ pub(super) fn run(command: &'static Command, scope: CommandScope, args: Args) ->
 
 fn function_of(handler: Handler) -> fn(CommandScope, Args) -> Started {
     match handler {
+        Handler::ClientList => |scope, args| Box::pin(session::list_clients(scope, args)),
         Handler::Cluster => |scope, args| Box::pin(cluster::cluster(scope, args)),
         Handler::Copy => |scope, args| Box::pin(keys::copy(scope, args)),
         Handler::Dbsize => |scope, args| Box::pin(keys::dbsize(scope, args)),

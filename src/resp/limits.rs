@@ -43,6 +43,10 @@ pub const REDIS_TRANSACTION_BYTES_MAX: usize = 32 * 1024 * 1024;
 pub const REDIS_DATABASES: usize = 16;
 /// Maximum number of entries in a node's `SLOWLOG`.
 pub const REDIS_SLOWLOG_MAX: usize = 1024;
+/// Maximum number of IDs in one `CLIENT LIST` command.
+pub const CLIENT_LIST_IDS_MAX: usize = REDIS_CONNECTIONS_MAX;
+/// Number of bytes that `CLIENT LIST` shows of a client's name, and of its library's name and version.
+pub const CLIENT_LIST_NAME_MAX: usize = 512;
 /// Maximum number of times that `RENAME` starts over because one of its keys has changed.
 pub const REDIS_RENAME_ATTEMPTS_MAX: usize = 16;
 /// Maximum number of bytes that are kept of the name of such a command or client.

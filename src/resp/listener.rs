@@ -3,7 +3,6 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -108,7 +107,7 @@ impl StreamListener {
     /// Serves `stream` in the background as an unencrypted connection from `address`.
     pub fn accept(&self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, address: SocketAddr) {
         let server = &self.0;
-        let id = server.accepted.fetch_add(1, Ordering::Relaxed) + 1;
+        let id = server.next_connection_id();
         let session = new_session(server, address, id, server.access.open(id, address));
         server.env.spawn("redis/connection", async move {
             if let Err(error) = connection::serve(stream, session).await {
@@ -144,7 +143,7 @@ async fn accept(redis: RespListener, server: Arc<Server>) {
 
         let server = server.clone();
         let tls = redis.tls.clone();
-        let id = server.accepted.fetch_add(1, Ordering::Relaxed) + 1;
+        let id = server.next_connection_id();
         env.spawn("redis/connection", async move {
             if let Err(error) = handle_connection(stream, address, id, tls, &server).await {
                 tracing::debug!(%address, %error, "Redis connection closed with an error");

@@ -15,6 +15,8 @@ mod atomic;
 mod atomic_request;
 mod budget;
 mod call;
+mod client_list;
+mod clients;
 mod cluster;
 mod config;
 mod connection;

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
@@ -16,6 +16,8 @@ use crate::common::meter::Gauge;
 use crate::model::types::Namespace;
 use crate::node::{DisconnectReason, LocalClient};
 use crate::resp::access::AccessControl;
+use crate::resp::client_list::Directory;
+use crate::resp::clients::ClientTable;
 use crate::resp::failover::Failover;
 use crate::resp::measurements::Measurements;
 use crate::resp::script_state::ScriptState;
@@ -100,6 +102,7 @@ pub(super) struct Server {
     pub(super) settings: Settings,
     pub(super) scripts: Arc<ScriptState>,
     pub(super) access: Arc<AccessControl>,
+    pub(super) directory: Arc<Directory>,
     /// The TCP port of the listener.
     pub(super) port: u16,
     pub(super) topology: Topology,
@@ -117,6 +120,8 @@ pub(super) struct Server {
     pub(super) blocked_clients: Gauge,
     /// The total number of accepted connections.
     pub(super) accepted: AtomicU64,
+    /// The number from which connection IDs are counted.
+    id_base: u64,
     /// The total number of completed commands.
     pub(super) commands: AtomicU64,
     /// The bytes of commands and replies that all connections currently buffer.
@@ -140,13 +145,22 @@ impl Server {
         let subscriptions =
             Registry::new(local.redis_meters().clone(), local.headroom().clone(), settings.disconnects_at_gap);
         local.pubsub().set_subscribers(subscriptions.clone());
-        let access = AccessControl::new(local.clone(), settings.users.clone());
+        let topology = Topology::new(&local, settings.address.as_deref(), port);
+        let clients = Arc::new(ClientTable::default());
+        let access = AccessControl::new(local.clone(), settings.users.clone(), clients.clone());
+        let address = topology.own_address();
+        let directory = Arc::new(Directory { clients, subscriptions: subscriptions.clone(), address });
+        local.set_client_directory(directory.clone());
         env.job("redis_access", access.clone().run());
         let settings = Settings { databases: databases::complete(settings.databases), ..settings };
         let new_failover = |name| Arc::new(Failover::new(name, local.clone(), subscriptions.clone()));
         let server = Arc::new(Self {
             failover: settings.sentinel_name.clone().map(new_failover),
-            topology: Topology::new(&local, settings.address.as_deref(), port),
+            topology,
+            directory,
+            // A node ID is a hash, so the connection IDs of different nodes are far apart. They stay below 2^53, which
+            // JavaScript can still represent.
+            id_base: local.node_id().0 >> 12,
             stats: Stats::default(),
             slowlog: Slowlog::new(settings.slowlog_threshold),
             measurements: Measurements::default(),
@@ -179,6 +193,11 @@ impl Server {
             env.job("redis_sentinel", async move { failover.run(&server.topology, &server.access).await });
         }
         server
+    }
+
+    /// Counts a new connection, and returns its ID.
+    pub(super) fn next_connection_id(&self) -> u64 {
+        self.id_base + self.accepted.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     /// Logs that a client sent an HTTP request. The warning is rate-limited, because anyone can trigger it.

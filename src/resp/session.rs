@@ -10,11 +10,12 @@ use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::unsupported;
 use crate::model::types::Consistency;
 use crate::resp::access::Access;
+use crate::resp::scope::CommandScope;
 use crate::resp::server::Server;
 use crate::resp::state::{ConnectionState, ReplyMode};
 use crate::resp::subscriptions::Subscriber;
 use crate::resp::topology::Mode;
-use crate::resp::{databases, limitation, users};
+use crate::resp::{client_list, databases, limitation, users};
 
 /// The Redis version that is emulated and reported to clients.
 pub(super) const REDIS_VERSION: &str = "7.0.15";
@@ -221,6 +222,7 @@ fn checked_name(name: &Bytes) -> Result<Bytes, CommandError> {
     if is_valid { Ok(name.clone()) } else { Err(error) }
 }
 
+/// Runs the subcommands of `CLIENT` other than `LIST`.
 pub(super) fn client(session: &mut Session, args: &Args) -> CommandResult {
     let rest = &args[2..];
     let is_subcommand = |subcommand: &str| is(&args[1], subcommand);
@@ -248,10 +250,9 @@ pub(super) fn client(session: &mut Session, args: &Args) -> CommandResult {
             session.state_mut().library[index] = checked_name(text)?;
             Ok(Reply::OK)
         }
-        [] if is_subcommand("info") => Ok(Reply::Text(client_info(session))),
-        // `CLIENT LIST` shows only this connection. Other clients are private, and their activity is visible in the
-        // metrics.
-        _ if is_subcommand("list") => Ok(Reply::Text(client_info(session))),
+        [] if is_subcommand("info") => {
+            Ok(Reply::Text(session.server.directory.describe(&session.access.client, &session.state)))
+        }
         [_] if is_subcommand("no-evict") || is_subcommand("no-touch") => Ok(Reply::OK),
         [mode] if is_subcommand("reply") => {
             session.state_mut().reply_mode = match () {
@@ -279,18 +280,13 @@ pub(super) fn client(session: &mut Session, args: &Args) -> CommandResult {
     }
 }
 
-fn client_info(session: &Session) -> String {
-    let ConnectionState { id, address, name, connected_at: since, database, resp3, library, .. } = &*session.state;
-    let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
-    let user = session.state.user();
-    format!(
-        "id={id} addr={address} name={} age={} db={database} user={user} resp={} lib-name={} lib-ver={}\n",
-        text(name),
-        since.elapsed().as_secs(),
-        if *resp3 { 3 } else { 2 },
-        text(&library[0]),
-        text(&library[1])
-    )
+/// Runs `CLIENT LIST`.
+pub(super) async fn list_clients(scope: CommandScope, args: Args) -> CommandResult {
+    let query = client_list::parse(&scope.principal()?.identity, &args)?;
+    let list = scope.server.local.list_clients(query, scope.deadline).await;
+    let text = list.map_err(|error| CommandError::from_read(&error))?;
+    scope.budget.check_server_limit(text.len())?;
+    Ok(Reply::Text(text))
 }
 
 /// Runs `FUNCTION`. Functions are unsupported, but `FLUSH` and `LIST` succeed because some clients send them at

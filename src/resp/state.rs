@@ -28,7 +28,7 @@ pub(super) struct ConnectionState {
     pub(super) is_watching: bool,
     /// The client's address.
     pub(super) address: SocketAddr,
-    /// The connection ID, counted from 1 since the listener started.
+    /// The connection ID, which differs from those on other nodes.
     pub(super) id: u64,
     /// The name set by `CLIENT SETNAME`.
     pub(super) name: Bytes,

@@ -118,6 +118,12 @@ impl Topology {
         Self { own, reported: Mutex::default(), latest: RwLock::default() }
     }
 
+    /// Returns the `host:port` that this listener announces.
+    pub(super) fn own_address(&self) -> String {
+        let Address { host, port } = &self.own;
+        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    }
+
     /// Returns the slot map. It is never empty.
     pub(super) async fn shards(&self, local: &LocalClient) -> Vec<Shard> {
         self.compute_shards(local, ADDRESS_TTL).await

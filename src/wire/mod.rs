@@ -8,6 +8,7 @@ pub mod backup;
 pub mod blob;
 pub mod catalog;
 pub mod changes;
+pub mod client_list;
 pub mod command;
 pub mod consensus;
 mod data;

@@ -207,6 +207,7 @@ impl Request {
             }
             Self::Pubsub(_) => (3, RequestKind::Watch, Nothing, Members, 0),
             Self::Script(_) => (3, RequestKind::Script, Nothing, Members, 1),
+            Self::ClientList(_) => (5, RequestKind::Status, Nothing, Members, PAGE_COST),
             Self::Drain => (1, RequestKind::Drain, Nothing, Members, 0),
             Self::Checkpoint(_) => (1, RequestKind::Checkpoint, GarbageCollection, Members, 0),
             Self::Dropped(_) => (1, RequestKind::Dropped, GarbageCollection, Members, 0),
@@ -317,6 +318,7 @@ impl Reply {
             | Self::Applied(_)
             | Self::Fenced(_)
             | Self::Script(_)
+            | Self::ClientList(_)
             | Self::FetchPage { .. }
             | Self::DirectRead(_)
             | Self::Duplicates(_)

@@ -15,6 +15,7 @@ use crate::wire::backup::{BackupReply, BackupRequest};
 use crate::wire::blob::Blob;
 use crate::wire::catalog::{CatalogReply, CatalogRequest};
 use crate::wire::changes::{ChangesReply, ChangesRequest};
+use crate::wire::client_list::ClientQuery;
 use crate::wire::consensus::{Accept, Applied, Fenced, Prepare, Prepared, Submission, Vote};
 pub use crate::wire::data::{
     CountReply, CountRequest, ExpiringPutRequest, GetRequest, KeyContext, KeyRead, PutAck, PutItem, PutRequest,
@@ -238,6 +239,8 @@ pub enum Request {
     Count(CountRequest),
     /// Protocol 5, peers only: return this replica's counts of keys.
     PartitionCounts(PartitionCountsRequest),
+    /// Protocol 5, peers only: describe the Redis connections of one user.
+    ClientList(ClientQuery),
 }
 
 impl Request {
@@ -354,6 +357,8 @@ pub enum Reply {
     Count(CountReply),
     /// One count for each requested partition, in order. It is `None` if the replica has not counted the partition yet.
     PartitionCounts(Vec<Option<PartitionCount>>),
+    /// The response to [`Request::ClientList`]: one line for each connection, in the format of Redis.
+    ClientList(String),
 }
 
 impl From<ExplainableRequest> for Request {
@@ -479,6 +484,14 @@ mod tests {
             hex(&Reply::PartitionCounts(vec![None, Some(PartitionCount { keys: 1, digest: 2 })])),
             "310200010102"
         );
+    }
+
+    #[test]
+    fn encoding_of_client_lists_is_stable() {
+        let filter = crate::wire::client_list::ClientFilter::All;
+        let query = ClientQuery { role: "r".to_owned(), user: "u".to_owned(), filter };
+        assert_eq!(hex(&Request::ClientList(query)), "3a0172017500");
+        assert_eq!(hex(&Reply::ClientList("l".to_owned())), "32016c");
     }
 
     proptest! {

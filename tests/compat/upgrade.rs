@@ -158,6 +158,7 @@ async fn features_work_in_a_mixed_cluster() {
         let call = async |commands: &str| redis(&cluster, node, commands).await;
         assert_eq!(call("SUBSCRIBE news").await, "subscribe news 1");
         assert_eq!(call("PUBLISH other hello").await, "0");
+        assert!(call("CLIENT LIST").await.starts_with("id="));
         // With several keys, nodes of both releases are likely to run commands that the other release has forwarded.
         for key in (0..8).map(|number| format!("{name}/{number}")) {
             assert_eq!(call(&format!("MULTI; SET {key} 1; INCR {key}; EXEC")).await, "OK QUEUED QUEUED OK 2");

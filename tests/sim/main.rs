@@ -33,6 +33,7 @@ mod atomic_restore;
 mod availability;
 mod batching;
 mod checker_tests;
+mod client_list;
 mod cold_start;
 mod consistency;
 mod cost;

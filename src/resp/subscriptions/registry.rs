@@ -214,8 +214,13 @@ impl Registry {
     }
 
     /// Returns whether a connection has a subscription.
-    pub(super) fn contains(&self, id: u64) -> bool {
+    pub(in crate::resp) fn contains(&self, id: u64) -> bool {
         self.tables.lock().members.contains_key(&id)
+    }
+
+    /// Returns the number of a connection's subscriptions for each of [`Topic::ALL`].
+    pub(in crate::resp) fn counts_of(&self, id: u64) -> [usize; 3] {
+        self.tables.lock().members.get(&id).map_or([0; 3], |member| member.names.each_ref().map(BTreeSet::len))
     }
 
     /// Returns the names to which a connection is subscribed.

@@ -134,6 +134,11 @@ impl Transaction {
         Action::Reply(result.into())
     }
 
+    /// Returns the number of queued commands, if a transaction is open.
+    pub(super) fn queued_commands(&self) -> Option<usize> {
+        self.queue.as_ref().map(|queue| queue.commands.as_ref().map_or(0, Vec::len))
+    }
+
     /// Returns the atomic namespace of the open transaction, if its `EXEC` can join the namespace's queue like a single
     /// command instead of being a barrier. That requires a short transaction which does nothing at the listener.
     pub(super) fn pipelined_namespace(&self, server: &Server) -> Option<&Namespace> {

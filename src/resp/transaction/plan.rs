@@ -148,7 +148,9 @@ impl Plan {
         let mut reply_size = 0;
         for (command, args) in commands {
             let step = match command.run {
-                Run::Immediate(action) => Step::from_early_result(dispatch::run_on_session(action, session, &args))?,
+                Run::Immediate(action) if !command.lists_clients(&args) => {
+                    Step::from_early_result(dispatch::run_on_session(action, session, &args))?
+                }
                 // `EXEC` checks the watched key before it runs any command, so `UNWATCH` has no effect.
                 Run::Transaction(Control::Unwatch) => Step::Done(Reply::OK),
                 _ => plan.assign(session, command, args, single_key),

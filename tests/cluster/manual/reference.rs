@@ -229,6 +229,7 @@ fn limit_tables() {
             ("Unread replies per Redis connection; further commands wait", size(limits::REDIS_CONNECTION_BYTES)),
             ("Commands that wait for a Redis client to read its replies", size(limits::REDIS_BACKLOG_MAX)),
             ("Buffers of all Redis connections of a node", size(limits::REDIS_BUFFERS_MAX)),
+            ("`CLIENT LIST` commands in flight per node; further ones wait", count(limits::CLIENT_LISTS_MAX)),
             ("Watches per node", count(limits::KEY_WATCHERS_MAX)),
         ],
     );

@@ -7,12 +7,15 @@ use rand::seq::IndexedRandom;
 
 use crate::cluster::Cluster;
 use crate::listeners::Listeners;
-use crate::swarm::applications::{Application, Round, Verdict, pipeline};
+use crate::resp_client::Reply;
+use crate::swarm::applications::{Application, Round, Verdict, ensure, pipeline};
 use crate::swarm::journal::Journal;
 use crate::swarm::plan::{ARCHIVE, CARTS, COLLECTIONS, COPY, DATABASE, Feature, Plan, RESTORED};
+use crate::swarm::violation::Violation;
 
-/// The requests, with `K` for the key. Only the first is read-only.
-const REQUESTS: [&[&str]; 5] = [
+/// The requests, with `K` for the key. Only the first two are read-only.
+const REQUESTS: [&[&str]; 6] = [
+    &["CLIENT SETNAME K", "CLIENT LIST"],
     &["LLEN K"],
     &["RPUSH K x"],
     &["LPOP K"],
@@ -31,11 +34,11 @@ impl Bystanders {
         Self { plan: plan.clone(), listeners: cluster.listeners.clone(), journal: journal.clone() }
     }
 
-    async fn use_namespace(&self, round: &Round, name: String) {
+    async fn use_namespace(&self, round: &Round, name: String) -> Result<(), Violation> {
         // The applications of these namespaces account for every key, and a quota may reject a write.
         let is_read_only = [ARCHIVE, COPY, CARTS, DATABASE, RESTORED].contains(&name.as_str())
             || name == COLLECTIONS && self.plan.has(Feature::CollectionQuota);
-        let requests = if is_read_only { &REQUESTS[..1] } else { &REQUESTS[..] };
+        let requests = if is_read_only { &REQUESTS[..2] } else { &REQUESTS[..] };
         let key = format!("{name}:bystander");
 
         let mut rng = round.rng(&key);
@@ -49,7 +52,14 @@ impl Bystanders {
             if !is_restoring {
                 self.journal.complete(entry, reply.as_ref());
             }
+            if let Some(Reply::Bulk(list)) = reply.filter(|_| request.ends_with(&["CLIENT LIST"])) {
+                let list = String::from_utf8_lossy(&list);
+                ensure(list.contains(&format!(" name={key} ")), || {
+                    format!("CLIENT LIST lacks its caller {key}: {list}")
+                })?;
+            }
         }
+        Ok(())
     }
 }
 
@@ -57,8 +67,8 @@ impl Application for Bystanders {
     fn run<'a>(&'a mut self, round: &'a Round) -> Verdict<'a> {
         Box::pin(async move {
             let namespaces = self.plan.namespaces();
-            join_all(namespaces.iter().map(|(name, _)| self.use_namespace(round, name.to_string()))).await;
-            Ok(())
+            let clients = namespaces.iter().map(|(name, _)| self.use_namespace(round, name.to_string()));
+            join_all(clients).await.into_iter().collect()
         })
     }
 }
