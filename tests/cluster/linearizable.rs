@@ -17,6 +17,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, sleep};
 
 use crate::linearizability::checker::Outcome;
+use crate::linearizability::stream_workload::StreamWorkload;
 use crate::linearizability::workload::{DISCARDED, NativeClient, Options, RedisClient, Servers, Workload};
 use crate::processes::{Cluster, eventually, has_redis, report_skip, send_signal, unshared};
 use crate::redis::Server;
@@ -119,6 +120,41 @@ async fn model_matches_real_redis() {
             workload.history().keys().flatten().filter(|operation| is_discarded(&operation.outcome)).count();
         assert!(tally.definite > 8_000 && tally.not_applied == discarded && tally.indeterminate == 0, "{tally}");
     }
+}
+
+/// Some replies are ignored, so the checker must also account for entries whose IDs no client has seen.
+#[tokio::test]
+async fn stream_model_matches_real_redis() {
+    if !has_redis() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::start(dir.path().to_owned());
+    let socket = RedisSocket(server.socket());
+    eventually("redis-server accepts connections", async || socket.connect(1).await.is_ok()).await;
+    let connection = &mut socket.connect(1).await.unwrap();
+    if connection.call("SET probe 1 NX GET").await.is_error() {
+        return report_skip("the model describes Redis 7.0 or later");
+    }
+
+    let workload = StreamWorkload::new("stream".to_owned());
+    let mut rng = StdRng::seed_from_u64(0);
+    for step in 0..5_000 {
+        let request = workload.invoke_random("client", &mut rng);
+        // No other client would end the wait.
+        let without_wait = |line: &String| match request.blocking_time {
+            Some(time) => line.replace(&format!(" BLOCK {}", time.as_millis()), ""),
+            None => line.clone(),
+        };
+        let reply = connection.pipeline(&request.lines.iter().map(without_wait).collect::<Vec<_>>()).await.pop();
+        let outcome = workload.complete(&request, reply.as_ref().filter(|_| step % 50 != 0));
+        assert!(!matches!(outcome, Outcome::NotApplied(_)), "{:?}: {outcome}", request.lines);
+    }
+    for stream in 0..workload.streams() {
+        let request = workload.invoke_inspection("client", stream);
+        assert!(workload.complete(&request, connection.pipeline(&request.lines).await.last()).is_definite());
+    }
+    workload.check().unwrap_or_else(|report| panic!("{report}"));
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

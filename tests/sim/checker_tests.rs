@@ -8,6 +8,7 @@ use rand::seq::IndexedRandom;
 
 use crate::linearizability::checker::{Moment, Operation, Outcome, check};
 use crate::linearizability::model::{Command, State};
+use crate::linearizability::stream_workload;
 use crate::resp_client::Reply;
 use crate::world::rng;
 
@@ -154,6 +155,29 @@ fn rejects_falsified_histories() {
             panic!("{name}: the valid history was rejected: {report}");
         }
         assert!(check(&history(&text.replace('?', falsified))).is_err(), "{name}: the falsified history was accepted");
+    }
+}
+
+#[test]
+fn rejects_falsified_stream_histories() {
+    let start = "XGROUP CREATE K g 0-0 MKSTREAM = OK; XADD K * n 1 = $5-0";
+    for [name, text, valid, falsified] in [
+        ["ID goes backwards", "XADD K * n 2 = ?", "$5-1", "$4-0"],
+        ["deleted ID is reused", "XDEL K 5-0 = :1; XADD K * n 2 = ?", "$6-0", "$5-0"],
+        ["ID precedes an unseen one", "XADD K * n 2 = UNCERTAIN; XLEN K = :2; XADD K * n 3 = ?", "$5-2", "$4-9"],
+        ["entry is added twice", "XADD K * n 2 = UNCERTAIN; XLEN K = ?", ":2", ":3"],
+        ["entry is withheld", "XREAD COUNT 1 BLOCK 20 STREAMS K 0-0 = ?", "TRYAGAIN", "nil"],
+        ["silent delivery", "XREADGROUP GROUP g c COUNT 1 STREAMS K > = ?; XACK K g 5-0 = :1", "UNCERTAIN", "TRYAGAIN"],
+        [
+            "two acknowledgements",
+            "XREADGROUP GROUP g c COUNT 1 STREAMS K > = UNCERTAIN; XACK K g 5-0 = :1 | XACK K g 5-0 = ?",
+            ":0",
+            ":1",
+        ],
+    ] {
+        let check = |outcome| stream_workload::check(&history(&format!("{start}; {}", text.replace('?', outcome))));
+        check(valid).unwrap_or_else(|report| panic!("{name}: the valid history was rejected: {report}"));
+        assert!(check(falsified).is_err(), "{name}: the falsified history was accepted");
     }
 }
 

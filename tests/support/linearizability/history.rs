@@ -123,6 +123,11 @@ impl History {
         (operation.outcome, operation.completed) = (outcome, completed);
     }
 
+    /// Replaces the outcome of a completed operation, and keeps its times.
+    pub(crate) fn amend(&mut self, id: OperationId, outcome: Outcome) {
+        self.keys[id.key][id.index].outcome = outcome;
+    }
+
     fn now(&mut self) -> Moment {
         self.events += 1;
         Moment { sequence: self.events, elapsed: self.start.elapsed() }

@@ -6,23 +6,34 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use crate::linearizability::stream_model::{self, GROUP_EXISTS, KEY_REQUIRED, NO_GROUP, Stream};
 use crate::resp_client::Reply;
 
 pub(crate) const WRONG_TYPE: &str = "WRONGTYPE";
 const NOT_AN_INTEGER: &str = "ERR value is not an integer";
 const FIELD_NOT_AN_INTEGER: &str = "ERR hash value is not an integer";
 const OVERFLOW: &str = "ERR increment or decrement would overflow";
-const NO_SUCH_KEY: &str = "ERR no such key";
+pub(crate) const NO_SUCH_KEY: &str = "ERR no such key";
 const OUT_OF_RANGE: &str = "ERR index out of range";
 /// The reply that stands for a native write whose condition does not hold.
 pub(crate) const CONDITION_FAILED: &str = "CONDITION";
 
 /// Prefixes of the errors that depend on the key's state. The checker treats them like any other reply.
-const STATE_ERRORS: [&str; 7] =
-    [WRONG_TYPE, NOT_AN_INTEGER, FIELD_NOT_AN_INTEGER, OVERFLOW, NO_SUCH_KEY, OUT_OF_RANGE, CONDITION_FAILED];
+const STATE_ERRORS: [&str; 10] = [
+    WRONG_TYPE,
+    NOT_AN_INTEGER,
+    FIELD_NOT_AN_INTEGER,
+    OVERFLOW,
+    NO_SUCH_KEY,
+    OUT_OF_RANGE,
+    CONDITION_FAILED,
+    NO_GROUP,
+    GROUP_EXISTS,
+    KEY_REQUIRED,
+];
 
 /// The Redis commands of the model that never write.
-const READS: [&str; 21] = [
+const READS: [&str; 27] = [
     "GET",
     "MGET",
     "STRLEN",
@@ -44,6 +55,12 @@ const READS: [&str; 21] = [
     "ZSCORE",
     "ZCARD",
     "ZRANK",
+    "XLEN",
+    "XRANGE",
+    "XREVRANGE",
+    "XREAD",
+    "XPENDING",
+    "XINFO",
 ];
 
 /// Checks whether a Redis command never writes.
@@ -124,12 +141,17 @@ impl Command {
                 |(command, reply): (&Self, &Reply)| command.normalize(reply).unwrap_or_else(|| reply.clone());
             return Some(Reply::Array(commands.iter().zip(replies).map(normalize).collect()));
         }
-        let name = if let Self::Redis(arguments) = self { arguments[0].as_str() } else { "" };
+        let arguments: Vec<&str> = match self {
+            Self::Redis(arguments) => arguments.iter().map(String::as_str).collect(),
+            _ => Vec::new(),
+        };
+        let name = arguments.first().copied().unwrap_or_default();
         Some(match (name, reply) {
             (_, Reply::Error(_)) => error(STATE_ERRORS.into_iter().find(|prefix| reply.is_error_with(prefix))?),
             ("TTL", Reply::Integer(1..)) => Reply::Integer(1),
             ("SMEMBERS", Reply::Array(members)) => sorted(members, 1),
             ("HGETALL", Reply::Array(fields)) => sorted(fields, 2),
+            _ if name.starts_with('X') => stream_model::normalize(&arguments, reply),
             _ => reply.clone(),
         })
     }
@@ -211,6 +233,8 @@ enum Validity {
 pub(crate) struct State {
     pub(crate) entry: Entry,
     contexts: BTreeMap<u64, Validity>,
+    /// The state of a key that gets only stream commands.
+    stream: Stream,
 }
 
 impl State {
@@ -278,6 +302,11 @@ impl State {
     }
 
     fn step_redis(&self, arguments: &[&str]) -> Vec<(Reply, Self)> {
+        if arguments[0].starts_with('X') {
+            let mut next = self.clone();
+            return next.stream.execute(arguments).map(|reply| (reply, next)).into_iter().collect();
+        }
+
         if let (["SPOP"], Value::Set(members)) = (arguments, &self.entry.value) {
             let pop = |member: &String| (Reply::bulk(member), self.step_redis(&["SREM", member]).remove(0).1);
             return members.iter().map(pop).collect();
@@ -303,7 +332,7 @@ impl State {
     fn written(&self, entry: Entry) -> Self {
         let surviving = self.contexts.keys().filter(|_| entry == self.entry);
         let contexts = surviving.map(|context| (*context, Validity::Rewritten)).collect();
-        Self { entry, contexts }
+        Self { entry, contexts, stream: Stream::default() }
     }
 }
 
@@ -570,7 +599,7 @@ fn integer(bytes: &[u8]) -> Option<i64> {
     std::str::from_utf8(bytes).ok()?.parse().ok().filter(|number: &i64| number.to_string().as_bytes() == bytes)
 }
 
-fn parse<T: std::str::FromStr>(argument: &str) -> T {
+pub(crate) fn parse<T: std::str::FromStr>(argument: &str) -> T {
     argument.parse().unwrap_or_else(|_| panic!("{argument:?} is not a number"))
 }
 
@@ -581,22 +610,22 @@ fn sorted(items: &[Reply], width: usize) -> Reply {
     Reply::Array(groups.concat())
 }
 
-fn array(items: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Reply {
+pub(crate) fn array(items: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Reply {
     Reply::Array(items.into_iter().map(Reply::bulk).collect())
 }
 
-fn count(count: usize) -> Reply {
+pub(crate) fn count(count: usize) -> Reply {
     Reply::Integer(count.try_into().unwrap())
 }
 
-fn flag(flag: bool) -> Reply {
+pub(crate) fn flag(flag: bool) -> Reply {
     Reply::Integer(flag.into())
 }
 
-fn error(prefix: &str) -> Reply {
+pub(crate) fn error(prefix: &str) -> Reply {
     Reply::Error(prefix.to_owned())
 }
 
-fn unknown(arguments: &[&str]) -> ! {
+pub(crate) fn unknown(arguments: &[&str]) -> ! {
     panic!("the model does not implement {arguments:?}")
 }
