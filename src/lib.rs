@@ -103,7 +103,7 @@ pub use model::types;
 // The paths under which earlier releases exported these modules.
 #[cfg(feature = "cli")]
 #[doc(hidden)]
-pub use {backup::rdb, net::certs, node::admin};
+pub use {model::rdb, net::certs, node::admin};
 #[doc(hidden)]
 pub use {
     common::{env, meter},

@@ -10,9 +10,9 @@ use bytes::Bytes;
 use crate::backup::batch::{BatchEntry, EntrySource, KeyWrites, TimedValue, too_large};
 use crate::backup::limits;
 use crate::backup::paged::LargeCollection;
-use crate::backup::rdb::{DumpKey, DumpValue, ExpiringField, Item, Parser, RdbError};
 use crate::client::CausalContext;
 use crate::model::collection::Value;
+use crate::model::rdb::{DumpKey, DumpValue, ExpiringField, Item, Parser, RdbError, hash_expiry};
 
 /// The parts of a dump that were not converted to writes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -89,13 +89,6 @@ impl DumpEntries {
     }
 }
 
-/// Returns the time at which Redis would delete a hash. That happens when the key expires or when all fields have
-/// expired, whichever comes first.
-fn hash_expiry(fields: &[ExpiringField], key_expiry: Option<u64>) -> Option<u64> {
-    let last_field = fields.iter().try_fold(0, |latest, field| Some(field.expires_at?.max(latest)));
-    [last_field, key_expiry].into_iter().flatten().min()
-}
-
 /// Returns a warning if Redis would have expired some fields before the hash itself. DynamoMini expires only whole
 /// keys, so these fields will live longer than they would in Redis.
 fn outliving_fields_warning(fields: &[ExpiringField], key_expiry: Option<u64>) -> Option<String> {
@@ -127,9 +120,9 @@ impl EntrySource for DumpEntries {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::rdb::tests::{REDIS_8, VALKEY_9};
+    use crate::model::rdb::tests::{REDIS_8, VALKEY_9};
 
-    /// The script `rdb/fixtures/create` uses an early and a late expiry time. This time lies between the two.
+    /// The script `model/rdb/fixtures/create` uses an early and a late expiry time. This time lies between the two.
     const NOW_MS: u64 = 4_500_000_000_000;
     const REMAINING: Option<Duration> = Some(Duration::from_millis(500_000_000_000));
 

@@ -16,10 +16,10 @@ use crate::backup::batch::{BatchEntry, EntrySource, KeyWrites, TimedValue, parse
 use crate::backup::json_objects::{JsonObjects, Location, RawObject};
 use crate::backup::limits;
 use crate::backup::paged::LargeCollection;
-use crate::backup::rdb::MEMBER_COST;
 use crate::backup::source::{Content, Source};
 use crate::client::{Found, Sibling};
 use crate::model::collection::Value;
+use crate::model::rdb::MEMBER_COST;
 
 /// Base64 with the standard alphabet and optional padding.
 const BASE64_LENIENT: GeneralPurpose = GeneralPurpose::new(

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 pub use crate::common::limits::*;
+pub use crate::model::limits::RDB_ENTRY_MAX;
 
 /// Maximum length of a line in an import file. A line must be able to hold a key whose siblings have the maximum total
 /// size. Each value may appear twice: as a JSON string with a six-byte escape for every byte, and in base64.
@@ -26,9 +27,6 @@ pub const BACKUP_MANIFEST_MAX: u64 = 64 * 1024 * 1024;
 /// Maximum length of a chain of incremental backups. When a chain has this length, the next backup must be a full
 /// backup.
 pub const BACKUP_CHAIN_MAX: usize = 1_000;
-/// Maximum memory for decoding one key of a Redis dump. This is enough for a value of the maximum size with the maximum
-/// number of members. A key that needs more memory could not be stored anyway, and is skipped.
-pub const RDB_ENTRY_MAX: usize = 4 * VALUE_MAX;
 /// Like [`RDB_ENTRY_MAX`], for an import into an atomic namespace. It also limits the parts of a key in JSON.
 pub const LARGE_ENTRY_MAX: u64 = 2 << 30;
 /// Maximum number of databases in a Redis dump.

@@ -12,7 +12,7 @@
 //! | `create`, `plan`, `incremental`, `restore`, `recreate`, `verify`, `lineage` | The backup jobs. |
 //! | `snapshot`, `load` | Reading one state of an atomic namespace, and writing to it under a lease. |
 //! | `source`, `format`, `json_objects` | Opening an input file and detecting its format. |
-//! | `jsonl`, `dump`, [`rdb`] | The export formats: JSON and Redis dumps. |
+//! | `jsonl`, `dump` | The export formats: JSON, and the Redis dumps that [`rdb`] encodes. |
 //! | `export`, `import`, `batch`, `paged`, `chunk_timeout` | The export and import jobs. |
 //! | `progress`, `waiting`, `namespaces` | Progress reports, explanations of long waits, and checks of namespaces. |
 
@@ -39,7 +39,6 @@ mod order;
 mod paged;
 mod plan;
 pub(crate) mod progress;
-pub mod rdb;
 pub(crate) mod reader;
 pub(crate) mod recreate;
 pub(crate) mod restore;
@@ -57,3 +56,5 @@ pub use block::{
 };
 pub use manifest::{BackupMetadata, DataFile, MANIFEST_FILE, Manifest, ManifestError, ResumePoint, Scope};
 pub use order::{KeyPosition, merge_step};
+
+pub use crate::model::rdb;

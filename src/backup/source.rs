@@ -9,8 +9,8 @@ use flate2::read::MultiGzDecoder;
 
 use crate::backup::format::{self, GZIP_MAGIC};
 use crate::backup::json_objects::JsonObjects;
-use crate::backup::rdb::DumpVersion;
 use crate::common::text::Utf8Reader;
+use crate::model::rdb::DumpVersion;
 
 /// The number of bytes from which the format is detected.
 const SAMPLE_LEN: u64 = 4096;

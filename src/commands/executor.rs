@@ -7,7 +7,7 @@ use crate::commands::command::{Command, Flag, KeyAccess, Run};
 use crate::commands::limits;
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::storage::Storage;
-use crate::commands::update::{KeyState, Keys, Update, UpdateContext, UpdateResult, Write};
+use crate::commands::update::{KeyState, Keys, ParsePut, Put, Update, UpdateContext, UpdateResult, Write};
 use crate::common::knobs::Knob;
 use crate::model::collection::{EncodedValue, Value, ValueKind};
 use crate::model::permission::Permission;
@@ -31,6 +31,8 @@ pub(super) struct Executor<S> {
     /// Whether the command is a blocking one that has waited before.
     pub(super) has_blocked: bool,
     reads: Reads,
+    /// The memory that the commands have needed to decode payloads, as a measure of that work.
+    decoded_bytes: u64,
 }
 
 /// The part of its keys that the current command needs.
@@ -42,7 +44,7 @@ enum Reads {
 
 impl<S: Storage> Executor<S> {
     pub(super) fn new(storage: S, context: UpdateContext) -> Self {
-        Self { storage, context, is_scripted: false, has_blocked: false, reads: Reads::Values }
+        Self { storage, context, is_scripted: false, has_blocked: false, reads: Reads::Values, decoded_bytes: 0 }
     }
 
     /// Returns the seed of the current command, and advances to that of the next command.
@@ -92,7 +94,7 @@ impl<S: Storage> Executor<S> {
                 Ok(reply)
             }
             Run::Put(parse) => {
-                let put = parse(args, self.context.now_ms)?;
+                let put = self.parse_put(parse, args)?;
                 if let Some(rejection) = put.if_exists
                     && self.read(&args[1])?.value.is_some()
                 {
@@ -116,6 +118,26 @@ impl<S: Storage> Executor<S> {
                 Err(cannot_run(command))
             }
         }
+    }
+
+    /// Parses a plain write. A compressed payload can be much larger than its command, and a command that fails writes
+    /// nothing, so no other limit of a transaction covers the decoding.
+    fn parse_put(&mut self, parse: ParsePut, args: &[Bytes]) -> Result<Put, CommandError> {
+        let now_ms = self.context.now_ms;
+        let mut reserved = 0;
+        parse(args, now_ms, &mut |bytes: usize| {
+            let Some(growth @ 1..) = bytes.checked_sub(reserved) else { return Ok(()) };
+            reserved = bytes;
+            self.decoded_bytes += growth as u64;
+            let max = limits::REDIS_TRANSACTION_WORK_MAX;
+            if self.decoded_bytes > max {
+                return Err(CommandError::err(format!(
+                    "the payloads of a transaction or script need more than {max} bytes to decode; split it"
+                )));
+            }
+            // The sequencer replaces this error with the reason.
+            if self.storage.reserve(growth) { Ok(()) } else { Err(CommandError::values_too_large()) }
+        })
     }
 
     /// Requests a key, and checks whether it has yet to be loaded.

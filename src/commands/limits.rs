@@ -8,6 +8,8 @@ pub const REDIS_ARGS_MAX: usize = 1024 * 1024;
 pub const REDIS_COMMAND_MAX: usize = BATCH_BYTES_MAX + 1024 * 1024;
 /// Maximum size of a reply.
 pub const REDIS_REPLY_MAX: usize = 64 * 1024 * 1024;
+/// Maximum memory for decoding a payload of Redis in `RESTORE`. It suffices for every value of an ordinary namespace.
+pub const REDIS_PAYLOAD_MEMORY_MAX: usize = 8 * VALUE_MAX;
 /// Maximum number of keys in a reply.
 pub const REDIS_LISTED_MAX: usize = 1_000_000;
 /// A transaction with at most this many commands on one key runs directly on a network thread. A longer transaction

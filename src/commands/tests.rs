@@ -1,6 +1,7 @@
 //! Runs commands, transactions and scripts against a map, through the same entry point as a sequencer.
 
 mod collections;
+mod payloads;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

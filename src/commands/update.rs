@@ -23,7 +23,10 @@ pub(crate) type ReadAll = fn(&[Bytes], Vec<KeyState>) -> CommandResult;
 pub(crate) type Store = fn(&[Bytes], Vec<KeyState>) -> Result<Value, CommandError>;
 
 /// Parses the arguments of a plain write, given the current time in milliseconds since the Unix epoch.
-pub(crate) type ParsePut = fn(&[Bytes], u64) -> Result<Put, CommandError>;
+pub(crate) type ParsePut = fn(&[Bytes], u64, Reserve<'_>) -> Result<Put, CommandError>;
+
+/// Sets the memory that a [`ParsePut`] function holds in addition to its arguments. Fails if that much is not available.
+pub(crate) type Reserve<'a> = &'a mut dyn FnMut(usize) -> Result<(), CommandError>;
 
 /// Runs a command that may read and change several keys. If it fails, the caller undoes its writes.
 pub(crate) type OnKeys = fn(&mut dyn Keys, &[Bytes]) -> CommandResult;

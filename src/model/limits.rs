@@ -10,6 +10,9 @@ pub const TOMBSTONE_SIBLINGS_MAX: usize = 4;
 pub const SITE_NAME_MAX: usize = 32;
 /// Maximum length of a cluster name.
 pub const CLUSTER_NAME_MAX: usize = 64;
+/// Maximum memory for decoding one key of a Redis dump. This is enough for a value of the maximum size with the maximum
+/// number of members. A key that needs more memory could not be stored anyway, and is skipped.
+pub const RDB_ENTRY_MAX: usize = 4 * VALUE_MAX;
 
 // Placement and ownership changes.
 

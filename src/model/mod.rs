@@ -14,6 +14,8 @@ pub mod limits;
 pub mod permission;
 #[cfg(feature = "server")]
 pub mod rate_limits;
+#[cfg(feature = "cli")]
+pub mod rdb;
 #[cfg(feature = "server")]
 pub mod record;
 pub mod types;

@@ -106,6 +106,11 @@ impl MemoryBudget {
         }
     }
 
+    /// Returns an empty reservation.
+    pub(super) fn reservation(&self) -> Reservation<'_> {
+        Reservation { budget: self, bytes: 0 }
+    }
+
     /// Records that the command with this sequence number is the next to be answered.
     pub(super) fn advance_to(&self, sequence: u64) {
         if self.next_sequence.swap(sequence, Ordering::Relaxed) != sequence {
@@ -153,6 +158,30 @@ impl MemoryBudget {
             return Ok(());
         }
         Err(CommandError::unavailable(format!("a reply of {bytes} bytes would exceed this node's memory limit")))
+    }
+}
+
+/// Memory that a running command holds in addition to its arguments. Dropping the reservation releases it.
+pub(super) struct Reservation<'a> {
+    budget: &'a MemoryBudget,
+    bytes: usize,
+}
+
+impl Reservation<'_> {
+    /// Changes the size of the reservation. Fails if its growth does not fit within the server's limit.
+    pub(super) fn set(&mut self, bytes: usize) -> Result<(), CommandError> {
+        let growth = bytes.saturating_sub(self.bytes);
+        self.budget.check_server_limit(growth)?;
+        self.budget.remove(self.bytes);
+        self.budget.charge(bytes, growth);
+        self.bytes = bytes;
+        Ok(())
+    }
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.budget.remove(self.bytes);
     }
 }
 

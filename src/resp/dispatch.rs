@@ -9,7 +9,7 @@ use crate::commands::args::Args;
 use crate::commands::command::{Command, Flag, Handler, Run, SessionCommand};
 use crate::commands::remedy::MAKE_ATOMIC;
 use crate::commands::reply::{CommandError, CommandResult};
-use crate::commands::update::{KeyState, Put, Write};
+use crate::commands::update::{KeyState, ParsePut, Put, Write};
 use crate::commands::{executor, table, unsupported};
 use crate::resp::handlers::{keys, pops, rename, strings};
 use crate::resp::scope::{CommandScope, KeyPart};
@@ -53,7 +53,7 @@ pub(super) fn run(command: &'static Command, scope: CommandScope, args: Args) ->
             }
             Ok(reply)
         }),
-        Run::Put(parse) => Box::pin(async move { put(&scope, &args[1], parse(&args, scope.now_ms())?).await }),
+        Run::Put(parse) => Box::pin(async move { put(&scope, parse, &args).await }),
         Run::Update(parse) => Box::pin(async move {
             // Argument errors are reported without contacting an owner.
             parse(&args).map(drop)?;
@@ -173,8 +173,10 @@ async fn read_sources(scope: &CommandScope, command: &Command, args: &[Bytes]) -
     }
 }
 
-async fn put(scope: &CommandScope, key: &Bytes, put: Put) -> CommandResult {
-    let Put { value, expiry, reply, if_exists } = put;
+async fn put(scope: &CommandScope, parse: ParsePut, args: &[Bytes]) -> CommandResult {
+    let mut reservation = scope.budget.reservation();
+    let Put { value, expiry, reply, if_exists } = parse(args, scope.now_ms(), &mut |bytes| reservation.set(bytes))?;
+    let key = &args[1];
     match if_exists {
         None => scope.set(key, value, expiry).await.map(|()| reply),
         Some(_) if scope.create(key, value, expiry).await? => Ok(reply),

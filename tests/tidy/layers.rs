@@ -66,7 +66,6 @@ const PURE: &[&str] = &[
     "replication::quorum",
     "replication::merkle",
     "backup::limits",
-    "backup::rdb",
 ];
 
 /// Crates and functions that pure modules must not use.

@@ -10,8 +10,8 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::backup::rdb::tests::{AOF_BASE, REDIS_8};
 use crate::common::text::tests::encodings;
+use crate::model::rdb::tests::{AOF_BASE, REDIS_8};
 
 /// The key and first value of an entry, or its error.
 type Outcome = Result<(Bytes, Bytes), String>;

@@ -1,17 +1,22 @@
-//! `DUMP` and `RESTORE`. The payload is DynamoMini's stored encoding plus a checksum. Redis cannot read this format.
+//! `DUMP` and `RESTORE`. The payload of `DUMP` is DynamoMini's stored encoding plus a checksum, which Redis cannot read.
+//! `RESTORE` also accepts the payloads of Redis.
 
 use bytes::Bytes;
 use ring::digest;
 
 use crate::commands::args::{integer, is};
+use crate::commands::limits;
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::types::expiry::ExpiryUnit;
-use crate::commands::update::{KeyState, Put, UpdateContext};
+use crate::commands::update::{KeyState, Put, Reserve, UpdateContext};
 use crate::model::collection::{EncodedValue, Value};
+use crate::model::rdb::{DumpValue, Payload, RdbError, hash_expiry};
 use crate::wire::command::Expiry;
 
 /// The length of the checksum that follows the encoded value, in bytes.
 const CHECKSUM_LEN: usize = 8;
+/// The memory for the first attempt to decode a payload of Redis, in addition to the size of the payload.
+const FIRST_ATTEMPT_BYTES: usize = 2048;
 
 fn checksum(stored: &[u8]) -> Vec<u8> {
     digest::digest(&digest::SHA256, stored).as_ref()[..CHECKSUM_LEN].to_vec()
@@ -31,7 +36,7 @@ pub(crate) fn payload(value: &EncodedValue) -> Bytes {
     [&value.stored()[..], &checksum(value.stored())].concat().into()
 }
 
-pub(crate) fn restore(args: &[Bytes], now_ms: u64) -> Result<Put, CommandError> {
+pub(crate) fn restore(args: &[Bytes], now_ms: u64, reserve: Reserve<'_>) -> Result<Put, CommandError> {
     let mut replaces = false;
     let mut unit = ExpiryUnit::Millis;
     let mut rest = &args[4..];
@@ -54,18 +59,60 @@ pub(crate) fn restore(args: &[Bytes], now_ms: u64) -> Result<Put, CommandError> 
         };
     }
 
-    let expiry = match integer(&args[2])? {
+    let mut expiry = match integer(&args[2])? {
         0 => Expiry::Never,
         1.. => unit.expiry(now_ms, &args[2], "restore")?,
         _ => return Err(CommandError::from_static("ERR Invalid TTL value, must be >= 0")),
     };
 
     let stored = args[3].slice(..args[3].len().saturating_sub(CHECKSUM_LEN));
-    if checksum(&stored) != args[3][stored.len()..] {
-        return Err(CommandError::from_static("ERR DUMP payload version or checksum are wrong"));
-    }
-    let value = Value::decode(&stored)?;
+    let value = if checksum(&stored) == args[3][stored.len()..] {
+        Value::decode(&stored)?
+    } else {
+        redis_value(&args[3], now_ms, &mut expiry, reserve)?
+    };
 
     let if_exists = (!replaces).then_some(Err(CommandError::from_static("BUSYKEY Target key name already exists.")));
     Ok(Put { value, expiry, reply: Reply::OK, if_exists })
+}
+
+/// Decodes a payload of Redis. A hash whose fields all expire can bring `expiry` forward.
+fn redis_value(payload: &Bytes, now_ms: u64, expiry: &mut Expiry, reserve: Reserve<'_>) -> Result<Value, CommandError> {
+    let max = limits::REDIS_PAYLOAD_MEMORY_MAX;
+    let mut limit = max.min(payload.len() + FIRST_ATTEMPT_BYTES);
+    let payload =
+        Payload::new(payload).ok_or(CommandError::from_static("ERR DUMP payload version or checksum are wrong"))?;
+
+    // Only decoding reveals how far a payload expands, so the reservation doubles until it suffices.
+    let value = loop {
+        reserve(limit)?;
+        let (value, memory) = payload.decode(limit).map_err(|error| match error {
+            RdbError::UnknownType(..) => CommandError::err(format!("Bad data format: {error}")),
+            _ => CommandError::from_static("ERR Bad data format"),
+        })?;
+        if !matches!(value, DumpValue::TooLarge) || limit == max {
+            reserve(memory)?;
+            break value;
+        }
+        limit = max.min(2 * limit);
+    };
+
+    match value {
+        DumpValue::Value(value) => Ok(value),
+        DumpValue::ExpiringHash(mut fields) => {
+            if let Some(expires_ms) = hash_expiry(&fields, expiry.resolve(None)) {
+                *expiry = Expiry::At(expires_ms);
+                if expires_ms <= now_ms {
+                    // The key expires at once, so any value will do. The hash could be empty.
+                    return Ok(Value::String(Bytes::new()));
+                }
+            }
+            fields.retain(|field| field.expires_at.is_none_or(|time| time > now_ms));
+            Ok(Value::Hash(fields.into_iter().map(|field| (field.name, field.value)).collect()))
+        }
+        DumpValue::Unsupported(kind) => Err(CommandError::err(format!("the value is {kind}, which is not supported"))),
+        DumpValue::TooLarge => Err(CommandError::err(format!(
+            "the payload needs more than {max} bytes to decode; use `dynamomini import` with an atomic namespace"
+        ))),
+    }
 }

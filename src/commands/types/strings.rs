@@ -8,7 +8,7 @@ use crate::commands::args::{float, index_range, integer, is};
 use crate::commands::decimal;
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::types::expiry::ExpiryUnit;
-use crate::commands::update::{KeyState, Keys, Parsed, Put, UpdateContext, Write, update};
+use crate::commands::update::{KeyState, Keys, Parsed, Put, Reserve, UpdateContext, Write, update};
 use crate::common::limits;
 use crate::model::collection::{EncodedValue, Value};
 use crate::wire::command::Expiry;
@@ -131,7 +131,7 @@ fn replace(value: &Bytes, options: SetOptions) -> Parsed<'_> {
     })
 }
 
-pub(crate) fn setnx(args: &[Bytes], _: u64) -> Result<Put, CommandError> {
+pub(crate) fn setnx(args: &[Bytes], _: u64, _: Reserve<'_>) -> Result<Put, CommandError> {
     Ok(Put {
         value: Value::String(args[2].clone()),
         expiry: Expiry::NamespaceDefault,
@@ -140,12 +140,12 @@ pub(crate) fn setnx(args: &[Bytes], _: u64) -> Result<Put, CommandError> {
     })
 }
 
-pub(crate) fn setex(args: &[Bytes], now_ms: u64) -> Result<Put, CommandError> {
+pub(crate) fn setex(args: &[Bytes], now_ms: u64, _: Reserve<'_>) -> Result<Put, CommandError> {
     let expiry = ExpiryUnit::Seconds.expiry(now_ms, &args[2], "setex")?;
     Ok(Put { value: Value::String(args[3].clone()), expiry, reply: Reply::OK, if_exists: None })
 }
 
-pub(crate) fn psetex(args: &[Bytes], now_ms: u64) -> Result<Put, CommandError> {
+pub(crate) fn psetex(args: &[Bytes], now_ms: u64, _: Reserve<'_>) -> Result<Put, CommandError> {
     let expiry = ExpiryUnit::Millis.expiry(now_ms, &args[2], "psetex")?;
     Ok(Put { value: Value::String(args[3].clone()), expiry, reply: Reply::OK, if_exists: None })
 }

@@ -4,10 +4,10 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use crate::backup::rdb::input::{Chunks, Input};
-use crate::backup::rdb::packed::{intset, listpack, ziplist, zipmap};
-use crate::backup::rdb::{HEADER_LEN, MAGIC, RdbError, VALKEY_MAGIC, opcode, skip, value_type};
 use crate::model::collection::{Value, by_score};
+use crate::model::rdb::input::{Chunks, Input};
+use crate::model::rdb::packed::{intset, listpack, ziplist, zipmap};
+use crate::model::rdb::{HEADER_LEN, MAGIC, RdbError, VALKEY_MAGIC, opcode, skip, value_type};
 
 /// The first format version that ends with a checksum.
 const CHECKSUM_VERSION: u32 = 5;
@@ -22,6 +22,13 @@ pub struct ExpiringField {
     pub value: Bytes,
     /// The expiry time, in milliseconds since the Unix epoch.
     pub expires_at: Option<u64>,
+}
+
+/// Returns the time at which Redis would delete a hash. That happens when the key expires or when all fields have
+/// expired, whichever comes first.
+pub fn hash_expiry(fields: &[ExpiringField], key_expiry: Option<u64>) -> Option<u64> {
+    let last_field = fields.iter().try_fold(0, |latest, field| Some(field.expires_at?.max(latest)));
+    [last_field, key_expiry].into_iter().flatten().min()
 }
 
 /// The value of a key in a dump.
@@ -67,13 +74,17 @@ pub struct DumpVersion {
 }
 
 impl DumpVersion {
+    pub(super) fn new(is_valkey: bool, format: u32) -> Self {
+        Self { is_valkey, format, server: None }
+    }
+
     /// Parses the header at the start of a file. Returns `None` if the file is not a dump.
     pub fn from_header(start: &[u8]) -> Option<Self> {
         let header = start.get(..HEADER_LEN)?;
         let is_valkey = header.starts_with(VALKEY_MAGIC);
         let digits = header.strip_prefix(if is_valkey { &VALKEY_MAGIC[..] } else { MAGIC })?;
         let format = digits.iter().try_fold(0, |format, digit| Some(format * 10 + char::from(*digit).to_digit(10)?))?;
-        Some(Self { is_valkey, format, server: None })
+        Some(Self::new(is_valkey, format))
     }
 }
 
@@ -157,7 +168,7 @@ impl Parser {
     /// Validates the checksum, and checks that nothing follows it.
     fn finish(&mut self) -> Result<(), RdbError> {
         self.is_finished = true;
-        let computed = self.input.crc.value();
+        let computed = self.input.crc.unwrap_or_default().value();
         // The checksum is 0 if Redis was configured not to compute one.
         if self.version.format >= CHECKSUM_VERSION && ![0, computed].contains(&self.input.number(8)?) {
             return Err(RdbError::ChecksumMismatch);
@@ -177,37 +188,44 @@ impl Parser {
     }
 
     fn read_key(&mut self, type_byte: u8) -> Result<DumpKey, RdbError> {
-        let input = &mut self.input;
-        let unknown = || RdbError::UnknownType(type_byte, self.version.to_string());
-        // Type bytes up to `STREAM_3` mean the same in Redis and Valkey. Accept a higher type byte only if it is
-        // defined by the server that wrote the dump. Check the type before reading the key, because the bytes after an
-        // unknown type byte may not be a key.
-        let own_types = match self.version.is_valkey {
-            true => value_type::VALKEY_HASH_EXPIRING..=value_type::VALKEY_HASH_EXPIRING,
-            false => value_type::HASH_EXPIRING..=value_type::ARRAY,
-        };
-        if type_byte > value_type::STREAM_3 && !own_types.contains(&type_byte) {
-            return Err(unknown());
-        }
-        let key = input.string()?;
-        let value = match type_byte {
-            value_type::VALKEY_HASH_EXPIRING | value_type::HASH_EXPIRING | value_type::HASH_LISTPACK_EXPIRING => {
-                DumpValue::ExpiringHash(expiring_hash(input, type_byte)?)
-            }
-            value_type::STREAM
-            | value_type::STREAM_2
-            | value_type::STREAM_3
-            | value_type::STREAM_4
-            | value_type::STREAM_5 => {
-                skip::stream(input, type_byte).map(|()| DumpValue::Unsupported("a stream".into()))?
-            }
-            value_type::ARRAY => skip::array(input).map(|()| DumpValue::Unsupported("an array".into()))?,
-            value_type::MODULE => DumpValue::Unsupported(format!("of the module type {}", skip::module(input)?)),
-            _ => DumpValue::Value(value(input, type_byte)?.ok_or_else(unknown)?),
-        };
-        let value = if input.is_over_budget() { DumpValue::TooLarge } else { value };
+        // Check the type before reading the key, because the bytes after an unknown type byte may not be a key.
+        check_type(type_byte, &self.version)?;
+        let key = self.input.string()?;
+        let value = read_value(&mut self.input, type_byte, &self.version)?;
         Ok(DumpKey { database: self.database, key, value, expires_at: self.expires_at.take() })
     }
+}
+
+/// Rejects the newer type bytes that the server which wrote the dump does not define. Type bytes up to `STREAM_3` mean the
+/// same in Redis and Valkey.
+pub(super) fn check_type(type_byte: u8, version: &DumpVersion) -> Result<(), RdbError> {
+    let own_types = match version.is_valkey {
+        true => value_type::VALKEY_HASH_EXPIRING..=value_type::VALKEY_HASH_EXPIRING,
+        false => value_type::HASH_EXPIRING..=value_type::ARRAY,
+    };
+    if type_byte > value_type::STREAM_3 && !own_types.contains(&type_byte) {
+        return Err(RdbError::UnknownType(type_byte, version.to_string()));
+    }
+    Ok(())
+}
+
+/// Reads a value whose type byte has passed [`check_type`].
+pub(super) fn read_value(input: &mut Input, type_byte: u8, version: &DumpVersion) -> Result<DumpValue, RdbError> {
+    let unknown = || RdbError::UnknownType(type_byte, version.to_string());
+    let value = match type_byte {
+        value_type::VALKEY_HASH_EXPIRING | value_type::HASH_EXPIRING | value_type::HASH_LISTPACK_EXPIRING => {
+            DumpValue::ExpiringHash(expiring_hash(input, type_byte)?)
+        }
+        value_type::STREAM
+        | value_type::STREAM_2
+        | value_type::STREAM_3
+        | value_type::STREAM_4
+        | value_type::STREAM_5 => skip::stream(input, type_byte).map(|()| DumpValue::Unsupported("a stream".into()))?,
+        value_type::ARRAY => skip::array(input).map(|()| DumpValue::Unsupported("an array".into()))?,
+        value_type::MODULE => DumpValue::Unsupported(format!("of the module type {}", skip::module(input)?)),
+        _ => DumpValue::Value(value(input, type_byte)?.ok_or_else(unknown)?),
+    };
+    Ok(if input.is_over_budget() { DumpValue::TooLarge } else { value })
 }
 
 /// Reads a string or a collection. Returns `None` if the type is neither.
@@ -226,8 +244,8 @@ fn value(input: &mut Input, type_byte: u8) -> Result<Option<Value>, RdbError> {
             Ok((text_score(input)?, member))
         })?)?,
         value_type::LIST_ZIPLIST => Value::List(input.packed(ziplist)?),
-        value_type::LIST_QUICKLIST => Value::List(input.list(|input| input.packed(ziplist))?.concat()),
-        value_type::LIST_QUICKLIST_2 => Value::List(input.list(quicklist_node)?.concat()),
+        value_type::LIST_QUICKLIST => list_of_nodes(input.list(|input| input.packed(ziplist))?),
+        value_type::LIST_QUICKLIST_2 => list_of_nodes(input.list(quicklist_node)?),
         value_type::SET_INTSET => Value::Set(input.packed(intset)?),
         value_type::SET_LISTPACK => Value::Set(input.packed(listpack)?),
         value_type::HASH_ZIPMAP => Value::Hash(pairs(&input.packed(zipmap)?)?),
@@ -272,6 +290,10 @@ fn quicklist_node(input: &mut Input) -> Result<Vec<Bytes>, RdbError> {
         2 => input.packed(listpack),
         _ => Err(RdbError::Corrupt),
     }
+}
+
+fn list_of_nodes(nodes: Vec<Vec<Bytes>>) -> Value {
+    Value::List(nodes.into_iter().flatten().collect())
 }
 
 /// Reads a score in the old encoding: length-prefixed text, with special lengths for NaN and the infinities.

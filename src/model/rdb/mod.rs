@@ -1,18 +1,21 @@
-//! Redis dump files (RDB). Strings, hashes, sets, lists and sorted sets are read in the encodings used up to Redis 8.8
-//! and Valkey 9.1, and written in the simplest encoding. Streams, arrays and module values are reported and skipped.
+//! Redis dump files (RDB) and `DUMP` payloads. Strings, hashes, sets, lists and sorted sets are read in the encodings
+//! used up to Redis 8.8 and Valkey 9.1, and written in the simplest encoding. Streams, arrays and module values are
+//! reported and skipped.
 //!
 //! This module does no I/O. The caller supplies the dump as an iterator of chunks. Start reading at [`Parser`].
 
 mod input;
 mod packed;
+mod payload;
 mod read;
 mod skip;
 #[cfg(test)]
-pub(super) mod tests;
+pub(crate) mod tests;
 mod write;
 
 pub use input::Chunks;
-pub use read::{DumpKey, DumpValue, DumpVersion, ExpiringField, Item, Parser};
+pub use payload::Payload;
+pub use read::{DumpKey, DumpValue, DumpVersion, ExpiringField, Item, Parser, hash_expiry};
 pub use write::Writer;
 
 /// An error from parsing a dump.
@@ -46,7 +49,7 @@ pub enum RdbError {
 }
 
 /// The assumed memory overhead, in bytes, of each string and of each member of a collection.
-pub(super) const MEMBER_COST: u64 = 32;
+pub(crate) const MEMBER_COST: u64 = 32;
 /// The magic bytes that precede the version digits.
 const MAGIC: &[u8; 5] = b"REDIS";
 /// The magic bytes used since Valkey 9.

@@ -2,9 +2,9 @@
 
 use bytes::{Buf, Bytes};
 
-use crate::backup::limits;
-use crate::backup::rdb::packed::{MEMBERS_MAX, decompress_lzf};
-use crate::backup::rdb::{Crc, MEMBER_COST, RdbError};
+use crate::model::limits;
+use crate::model::rdb::packed::{Decoder, decompress_lzf};
+use crate::model::rdb::{Crc, MEMBER_COST, RdbError};
 
 /// An iterator over the chunks of a dump. It yields an error if the input cannot be read.
 pub type Chunks = Box<dyn Iterator<Item = Result<Bytes, RdbError>>>;
@@ -23,12 +23,14 @@ enum StringHeader {
 pub(super) struct Input {
     chunks: Chunks,
     current: Bytes,
-    /// The checksum of the consumed bytes.
-    pub(super) crc: Crc,
+    /// The checksum of the consumed bytes, unless the caller needs none.
+    pub(super) crc: Option<Crc>,
     /// The remaining budget in bytes, or `None` once it was exceeded.
     budget: Option<u64>,
     /// The budget with which each key starts.
     pub(super) entry_limit: u64,
+    /// The charge for each string and each member of a collection, in addition to its bytes.
+    pub(super) member_cost: u64,
 }
 
 impl Input {
@@ -36,9 +38,10 @@ impl Input {
         Self {
             chunks,
             current: Bytes::new(),
-            crc: Crc::default(),
+            crc: Some(Crc::default()),
             budget: None,
             entry_limit: limits::RDB_ENTRY_MAX as u64,
+            member_cost: MEMBER_COST,
         }
     }
 
@@ -50,8 +53,18 @@ impl Input {
         self.budget.is_none()
     }
 
+    /// Returns the part of the budget that the current key has used.
+    pub(super) fn charged(&self) -> u64 {
+        self.entry_limit - self.budget.unwrap_or(0)
+    }
+
+    /// Charges a string or a member of this length, and returns whether it fits.
+    pub(super) fn charge_member(&mut self, length: u64) -> bool {
+        self.charge(length.saturating_add(self.member_cost))
+    }
+
     /// Deducts `bytes` from the budget, and returns whether they fit.
-    pub(super) fn charge(&mut self, bytes: u64) -> bool {
+    fn charge(&mut self, bytes: u64) -> bool {
         self.budget = self.budget.and_then(|budget| budget.checked_sub(bytes));
         self.budget.is_some()
     }
@@ -71,7 +84,9 @@ impl Input {
                 return Err(RdbError::Truncated);
             }
             let length = self.current.len().min(usize::try_from(count).unwrap_or(usize::MAX));
-            self.crc.add(&self.current[..length]);
+            if let Some(crc) = &mut self.crc {
+                crc.add(&self.current[..length]);
+            }
             sink(&self.current[..length]);
             self.current.advance(length);
             count -= length as u64;
@@ -129,17 +144,17 @@ impl Input {
     /// Reads a string. The result is empty if the string exceeds the budget.
     pub(super) fn string(&mut self) -> Result<Bytes, RdbError> {
         match self.string_header()? {
-            StringHeader::Length(length) if self.charge(length.saturating_add(MEMBER_COST)) => self.bytes(length),
+            StringHeader::Length(length) if self.charge_member(length) => self.bytes(length),
             StringHeader::Length(length) => self.skip(length).map(|()| Bytes::new()),
             StringHeader::Encoding(encoding @ 0..=2) => {
-                self.charge(MEMBER_COST);
+                self.charge_member(0);
                 let width = 1 << encoding;
                 let unused_bits = 64 - 8 * width;
                 Ok(((self.number(width)? << unused_bits).cast_signed() >> unused_bits).to_string().into())
             }
             StringHeader::Encoding(3) => {
                 let (compressed_len, length) = (self.length()?, self.length()?);
-                if !self.charge(compressed_len.max(length).saturating_add(MEMBER_COST)) {
+                if !self.charge_member(compressed_len.max(length)) {
                     return self.skip(compressed_len).map(|()| Bytes::new());
                 }
                 let length = usize::try_from(length).map_err(|_| RdbError::Corrupt)?;
@@ -180,14 +195,12 @@ impl Input {
     }
 
     /// Reads a string in a compact encoding. The result is empty if its members exceed the budget.
-    pub(super) fn packed(&mut self, decode: fn(&Bytes) -> Option<Vec<Bytes>>) -> Result<Vec<Bytes>, RdbError> {
+    pub(super) fn packed(&mut self, decode: Decoder) -> Result<Vec<Bytes>, RdbError> {
         let packed = self.string()?;
-        if self.is_over_budget() {
-            return Ok(Vec::new());
-        }
-        let members = decode(&packed).ok_or(RdbError::Corrupt)?;
-        // The decoder may have stopped before the end.
-        let cost = if members.len() as u64 >= MEMBERS_MAX { u64::MAX } else { members.len() as u64 * MEMBER_COST };
-        Ok(if self.charge(cost) { members } else { Vec::new() })
+        let Some(budget) = self.budget else { return Ok(Vec::new()) };
+        // If the decoder stops early, it has returned one member more than the budget allows.
+        let members_max = usize::try_from(budget / self.member_cost + 1).unwrap_or(usize::MAX);
+        let members = decode(&packed, members_max).ok_or(RdbError::Corrupt)?;
+        Ok(if self.charge(members.len() as u64 * self.member_cost) { members } else { Vec::new() })
     }
 }

@@ -2,8 +2,8 @@
 
 use bytes::BufMut;
 
-use crate::backup::rdb::{Crc, MAGIC, opcode, value_type};
 use crate::model::collection::Value;
+use crate::model::rdb::{Crc, MAGIC, opcode, value_type};
 
 /// The RDB version that is written, introduced by Redis 5.
 const VERSION: &[u8; 4] = b"0009";

@@ -1,7 +1,7 @@
 //! Skips the parts of a dump that cannot be imported. These parts have no length prefix, so they must be parsed.
 
-use crate::backup::rdb::input::Input;
-use crate::backup::rdb::{RdbError, value_type};
+use crate::model::rdb::input::Input;
+use crate::model::rdb::{RdbError, value_type};
 
 /// The size of a stream entry's ID, in bytes.
 const STREAM_ID_LEN: u64 = 16;

@@ -5,8 +5,8 @@ use proptest::prelude::*;
 
 use super::packed::{decompress_lzf, intset, listpack, ziplist, zipmap};
 use super::*;
-use crate::backup::limits;
 use crate::model::collection::{Value, by_score};
+use crate::model::limits;
 
 /// Dumps written by real servers. The script `fixtures/create` contains the commands that produced them.
 pub(crate) const REDIS_8: &[u8] = include_bytes!("fixtures/redis-8.8.rdb");
@@ -39,6 +39,32 @@ fn texts(members: Option<Vec<Bytes>>) -> Vec<String> {
     members.unwrap().iter().map(|member| String::from_utf8_lossy(member).into_owned()).collect()
 }
 
+/// Appends the trailer of a `DUMP` payload to a type byte and a value.
+pub(crate) fn payload(body: &[u8], format: u16) -> Bytes {
+    let summed = [body, &format.to_le_bytes()].concat();
+    let mut crc = Crc::default();
+    crc.add(&summed);
+    [&summed[..], &crc.value().to_le_bytes()].concat().into()
+}
+
+/// Cuts the type byte and the value of each key out of a dump. Panics unless they decode as a payload like the key.
+pub(crate) fn bodies_of(dump: &[u8], format: u16) -> Vec<Vec<u8>> {
+    let mut bodies = Vec::new();
+    for item in read(dump, dump.len()).unwrap() {
+        let Item::Key(DumpKey { key, value, .. }) = item else { continue };
+        let name = [&[u8::try_from(key.len()).unwrap()][..], &key].concat();
+        let mut candidates = (1..dump.len()).filter(|start| dump[*start..].starts_with(&name)).flat_map(|start| {
+            let rest = &dump[start + name.len()..];
+            (0..rest.len()).map(move |length| [&[dump[start - 1]][..], &rest[..length]].concat())
+        });
+        let decodes = |body: &Vec<u8>| {
+            Payload::new(&payload(body, format)).unwrap().decode(1 << 20).is_ok_and(|(decoded, _)| decoded == value)
+        };
+        bodies.push(candidates.find(decodes).unwrap_or_else(|| panic!("no payload decodes like {key:?}")));
+    }
+    bodies
+}
+
 #[test]
 fn checksum_matches_redis() {
     let mut crc = Crc::default();
@@ -51,15 +77,15 @@ fn checksum_matches_redis() {
 fn decodes_compact_encodings() {
     // The example from Redis's description of ziplists: 2 and 5, encoded as immediate integers.
     let zip = b"\x0f\0\0\0\x0c\0\0\0\x02\0\0\xf3\x02\xf6\xff";
-    assert_eq!(texts(ziplist(&Bytes::from_static(zip))), ["2", "5"]);
+    assert_eq!(texts(ziplist(&Bytes::from_static(zip), 100)), ["2", "5"]);
     let zip = b"\0\0\0\0\0\0\0\0\0\0\0\xfe\xff\0\xc0\x00\x80\0\xf0\xff\xff\x7f\0\x02hi\xfe\0\0\0\0\x40\x01x\xff";
-    assert_eq!(texts(ziplist(&Bytes::from_static(zip))), ["-1", "-32768", "8388607", "hi", "x"]);
+    assert_eq!(texts(ziplist(&Bytes::from_static(zip), 100)), ["-1", "-32768", "8388607", "hi", "x"]);
     let pack = b"\0\0\0\0\0\0\x7f\x01\xdf\xff\x02\x82hi\x03\xf1\x00\x80\x03\xf2\xa0\x86\x01\x04\xe0\x01x\x03\xff";
-    assert_eq!(texts(listpack(&Bytes::from_static(pack))), ["127", "-1", "hi", "-32768", "100000", "x"]);
+    assert_eq!(texts(listpack(&Bytes::from_static(pack), 100)), ["127", "-1", "hi", "-32768", "100000", "x"]);
     let set = b"\x02\0\0\0\x02\0\0\0\xff\xff\x01\0";
-    assert_eq!(texts(intset(&Bytes::from_static(set))), ["-1", "1"]);
+    assert_eq!(texts(intset(&Bytes::from_static(set), 100)), ["-1", "1"]);
     let map = b"\x02\x01a\x02\x01hi?\x01b\x00\x00\xff";
-    assert_eq!(texts(zipmap(&Bytes::from_static(map))), ["a", "hi", "b", ""]);
+    assert_eq!(texts(zipmap(&Bytes::from_static(map), 100)), ["a", "hi", "b", ""]);
     assert_eq!(decompress_lzf(b"\x00a\xe0\x01\x00", 11).unwrap(), "aaaaaaaaaaa");
     assert_eq!(decompress_lzf(b"\x00a\xe0\x01\x00", 10), None);
     assert_eq!(decompress_lzf(b"\x00a\x20\x05", 4), None, "the back-reference points before the start");
@@ -71,7 +97,7 @@ fn listpack_accepts_both_widths_of_a_boundary_length() {
     let element = "x".repeat(16_378);
     for trailer in [&b"\x7f\xff"[..], b"\x00\xff\xff"] {
         let pack = [b"\0\0\0\0\0\0\xf0\xfa\x3f\0\0", element.as_bytes(), trailer, b"\x07\x01\xff"].concat();
-        assert_eq!(texts(listpack(&pack.into())), [&element, "7"]);
+        assert_eq!(texts(listpack(&pack.into(), 100)), [&element, "7"]);
     }
 }
 
@@ -184,7 +210,7 @@ proptest! {
         let dump = [&b"REDIS0009"[..], &[type_byte, 1, b'k'], &rest].concat();
         drop(read(&dump, 1_000));
         let packed = Bytes::from(rest);
-        drop((ziplist(&packed), listpack(&packed), intset(&packed), zipmap(&packed), decompress_lzf(&packed, 1_000)));
+        drop((ziplist(&packed, 100), listpack(&packed, 100), intset(&packed, 100), zipmap(&packed, 100), decompress_lzf(&packed, 1_000)));
     }
 
     #[test]

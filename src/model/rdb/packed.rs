@@ -1,15 +1,9 @@
 //! Decoders for Redis's compact encodings: ziplists, listpacks, intsets, zipmaps and LZF-compressed strings.
-//!
-//! Every decoder returns `None` on malformed input, and stops after [`MEMBERS_MAX`] members.
 
 use bytes::Bytes;
 
-use crate::backup::limits;
-use crate::backup::rdb::MEMBER_COST;
-
-/// The smallest number of members that is certain to exceed the default memory budget. A value with this many members is
-/// skipped, so the decoders need not read further.
-pub(super) const MEMBERS_MAX: u64 = limits::RDB_ENTRY_MAX as u64 / MEMBER_COST + 1;
+/// A function that decodes at most the given number of members. It returns `None` on malformed input.
+pub(super) type Decoder = fn(&Bytes, usize) -> Option<Vec<Bytes>>;
 
 /// A forward cursor over a byte buffer.
 struct Cursor<'a> {
@@ -55,10 +49,10 @@ fn text(number: i64) -> Bytes {
 }
 
 /// Decodes a ziplist, the encoding used up to Redis 6.
-pub(super) fn ziplist(packed: &Bytes) -> Option<Vec<Bytes>> {
+pub(super) fn ziplist(packed: &Bytes, members_max: usize) -> Option<Vec<Bytes>> {
     let mut cursor = Cursor::new(packed, 10);
     let mut members = Vec::new();
-    for _ in 0..MEMBERS_MAX {
+    for _ in 0..members_max {
         // Skip the length of the previous entry, or stop at the end marker.
         match cursor.byte()? {
             0xff => return (cursor.position == packed.len()).then_some(members),
@@ -91,10 +85,10 @@ pub(super) fn ziplist(packed: &Bytes) -> Option<Vec<Bytes>> {
 }
 
 /// Decodes a listpack, the encoding used since Redis 7.
-pub(super) fn listpack(packed: &Bytes) -> Option<Vec<Bytes>> {
+pub(super) fn listpack(packed: &Bytes, members_max: usize) -> Option<Vec<Bytes>> {
     let mut cursor = Cursor::new(packed, 6);
     let mut members = Vec::new();
-    for _ in 0..MEMBERS_MAX {
+    for _ in 0..members_max {
         let start = cursor.position;
         let head = cursor.byte()?;
         let short =
@@ -132,10 +126,10 @@ pub(super) fn listpack(packed: &Bytes) -> Option<Vec<Bytes>> {
 }
 
 /// Decodes a zipmap, the encoding of small hashes before Redis 2.6.
-pub(super) fn zipmap(packed: &Bytes) -> Option<Vec<Bytes>> {
+pub(super) fn zipmap(packed: &Bytes, members_max: usize) -> Option<Vec<Bytes>> {
     let mut cursor = Cursor::new(packed, 1);
     let mut members = Vec::new();
-    for index in 0..MEMBERS_MAX {
+    for index in 0..members_max {
         let length = match cursor.byte()? {
             0xff => return (cursor.position == packed.len()).then_some(members),
             0xfe => cursor.length(4)?,
@@ -150,11 +144,11 @@ pub(super) fn zipmap(packed: &Bytes) -> Option<Vec<Bytes>> {
 }
 
 /// Decodes an intset.
-pub(super) fn intset(packed: &Bytes) -> Option<Vec<Bytes>> {
+pub(super) fn intset(packed: &Bytes, members_max: usize) -> Option<Vec<Bytes>> {
     let mut cursor = Cursor::new(packed, 0);
     let (width, count) = (cursor.length(4)?, cursor.length(4)?);
     let fits = [2, 4, 8].contains(&width) && packed.len() == 8 + width.checked_mul(count)?;
-    fits.then(|| (0..MEMBERS_MAX).take(count).map(|_| cursor.integer(width).map(text)).collect())?
+    fits.then(|| (0..members_max).take(count).map(|_| cursor.integer(width).map(text)).collect())?
 }
 
 /// Decompresses an LZF string whose uncompressed size is `length`.
@@ -173,8 +167,12 @@ pub(super) fn decompress_lzf(packed: &[u8], length: usize) -> Option<Bytes> {
             let extra = if head >> 5 == 7 { usize::from(rest.next()?) } else { 0 };
             let back = (head & 0x1f) << 8 | usize::from(rest.next()?);
             let start = output.len().checked_sub(back + 1)?;
-            // Copy byte by byte, because a back-reference may overlap the bytes that it produces.
-            (start..start + (head >> 5) + extra + 2).for_each(|position| output.push(output[position]));
+            // A back-reference may overlap the bytes that it produces, and then repeats the bytes from `start` on.
+            let end = output.len() + (head >> 5) + extra + 2;
+            while output.len() < end {
+                let count = (output.len() - start).min(end - output.len());
+                output.extend_from_within(start..start + count);
+            }
         }
         (output.len() <= length).then_some(())?;
     }
