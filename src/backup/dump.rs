@@ -25,6 +25,36 @@ pub(crate) struct DumpOmissions {
     pub(crate) other_state: BTreeSet<&'static str>,
 }
 
+/// The number of [`GeospatialKeys`] whose names are kept.
+const EXAMPLES_MAX: usize = 20;
+
+/// The sorted sets of a dump that may be geospatial indexes, for which there are no commands.
+#[derive(Debug, Default)]
+pub(crate) struct GeospatialKeys {
+    pub(crate) count: u64,
+    /// The first of the keys.
+    pub(crate) examples: Vec<Bytes>,
+}
+
+impl GeospatialKeys {
+    /// Adds a key if all its scores could be geohashes. A dump does not mark an index, and timestamps in microseconds
+    /// look the same.
+    fn note(&mut self, key: &Bytes, value: &Value) {
+        // A geohash is an integer of 52 bits. The lower bound excludes counters and timestamps in milliseconds, and
+        // only a part of the Southern Ocean.
+        let geohashes = (1_u64 << 44) as f64..(1_u64 << 52) as f64;
+        if let Value::SortedSet(members) = value
+            && !members.is_empty()
+            && members.iter().all(|(score, _)| geohashes.contains(score) && score.fract() == 0.0)
+        {
+            self.count += 1;
+            if self.examples.len() < EXAMPLES_MAX {
+                self.examples.push(key.clone());
+            }
+        }
+    }
+}
+
 /// Reads the keys of one database from a Redis dump.
 pub(super) struct DumpEntries {
     parser: Parser,
@@ -33,6 +63,7 @@ pub(super) struct DumpEntries {
     /// The number of keys returned so far.
     count: u64,
     pub(super) omissions: DumpOmissions,
+    pub(super) geospatial: GeospatialKeys,
 }
 
 impl DumpEntries {
@@ -46,7 +77,14 @@ impl DumpEntries {
             Err(error) => Some(Err(RdbError::Input(error.to_string()))),
         });
         let parser = Parser::new(Box::new(chunks)).with_context(|| format!("failed to read {name}"))?;
-        Ok(Self { parser, name, database, count: 0, omissions: DumpOmissions::default() })
+        Ok(Self {
+            parser,
+            name,
+            database,
+            count: 0,
+            omissions: DumpOmissions::default(),
+            geospatial: GeospatialKeys::default(),
+        })
     }
 
     /// Reads collections that exceed the limits of one value too, instead of skipping them.
@@ -58,7 +96,10 @@ impl DumpEntries {
         let mut warning = None;
         let value = match value {
             _ if expires_at.is_some_and(|time| time <= now_ms) => Ok(None),
-            DumpValue::Value(value) => Ok(Some(value)),
+            DumpValue::Value(value) => {
+                self.geospatial.note(&key, &value);
+                Ok(Some(value))
+            }
             DumpValue::ExpiringHash(mut fields) => {
                 let count = fields.len();
                 fields.retain(|field| field.expires_at.is_none_or(|time| time > now_ms));
@@ -158,6 +199,17 @@ mod tests {
         for (key, kind) in [("array", "an array"), ("ring", "an array"), ("vectors", "the module type vectorset")] {
             assert!(entries[key].writes.as_ref().unwrap_err().contains(kind), "{key}");
         }
+    }
+
+    #[test]
+    fn notes_possible_geospatial_indexes() {
+        // The score that `GEOADD` gives to Palermo.
+        const GEOHASH: f64 = 3_479_099_956_230_698.0;
+        let mut keys = GeospatialKeys::default();
+        for (key, score) in [("places", GEOHASH), ("ranks", 7.0), ("millis", 1.8e12), ("fraction", GEOHASH - 0.5)] {
+            keys.note(&key.into(), &Value::SortedSet(vec![(score, "a".into()), (GEOHASH, "b".into())]));
+        }
+        assert_eq!((keys.count, keys.examples), (1, vec![Bytes::from("places")]));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use crate::backup::namespaces;
 use crate::backup::source::Source;
 use crate::cli::connect::Connect;
 use crate::cli::{AlreadyReported, Context, Usage, output};
-use crate::common::escape::escape;
+use crate::common::escape::{escape, join};
 use crate::model::types::Namespace;
 
 /// The number of keys between two updates of the progress line while a file is checked.
@@ -98,12 +98,13 @@ impl Args {
             report.omissions.other_databases.clear();
         }
 
-        let ImportReport { written, expired, failed, changed, given_default_ttl, omissions } = &report;
+        let ImportReport { written, expired, failed, changed, given_default_ttl, omissions, geospatial } = &report;
+        let examples: Vec<_> = geospatial.examples.iter().map(|key| String::from_utf8_lossy(key)).collect();
         let value = json!({
             "done": true, "keys": written, "expired": expired, "failed": failed, "changed": changed,
             "given_default_ttl": given_default_ttl, "expired_fields": omissions.expired_fields,
             "other_databases": omissions.other_databases, "other_state": omissions.other_state,
-            "database_namespaces": databases,
+            "database_namespaces": databases, "possibly_geospatial": {"keys": geospatial.count, "examples": examples},
         });
         context.output.print(&value, |_| text(&report, &databases))?;
         match *failed {
@@ -158,6 +159,13 @@ fn text(report: &ImportReport, databases: &BTreeMap<u64, Namespace>) -> String {
     if report.given_default_ttl > 0 {
         let keys = output::count(report.given_default_ttl, "key");
         lines.push(format!("applied the namespace's default TTL to {keys} without an expiry time"));
+    }
+    if report.geospatial.count > 0 {
+        lines.push(format!(
+            "{} may hold geospatial data, but commands such as GEOSEARCH are not supported; check {}",
+            output::count(report.geospatial.count, "sorted set"),
+            join(report.geospatial.examples.iter().map(|key| escape(key)))
+        ));
     }
     for (count, noun) in [(report.expired, "expired key"), (*expired_fields, "expired hash field")] {
         lines.extend((count > 0).then(|| format!("skipped {}", output::count(count, noun))));

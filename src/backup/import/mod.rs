@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::backup::batch::{self, EntrySource, WriteMode};
 use crate::backup::chunk_timeout::ChunkTimeout;
-use crate::backup::dump::{DumpEntries, DumpOmissions};
+use crate::backup::dump::{DumpEntries, DumpOmissions, GeospatialKeys};
 use crate::backup::jsonl::JsonEntries;
 use crate::backup::source::{Content, Source};
 use crate::backup::{paged, waiting};
@@ -27,6 +27,7 @@ pub(crate) struct ImportReport {
     /// The number of written keys that had no TTL in the input and therefore got the namespace's default TTL.
     pub(crate) given_default_ttl: u64,
     pub(crate) omissions: DumpOmissions,
+    pub(crate) geospatial: GeospatialKeys,
 }
 
 /// An event that an import reports to its caller.
@@ -107,8 +108,12 @@ pub(crate) async fn import(
 ) -> anyhow::Result<()> {
     let has_default_ttl = client.view().policy(&namespace).is_some_and(|policy| policy.ttl.is_some());
     let (client, is_atomic) = (&client.in_namespace(namespace.clone()), client.view().is_atomic(&namespace));
-    if let (Format::Dump(dump), true) = (&mut entries.0, is_atomic) {
-        dump.allow_large_collections();
+    if let Format::Dump(dump) = &mut entries.0 {
+        // The report covers all databases of the dump.
+        dump.geospatial = std::mem::take(&mut report.geospatial);
+        if is_atomic {
+            dump.allow_large_collections();
+        }
     }
     let chunk_timeout = ChunkTimeout::default();
     loop {
@@ -152,6 +157,9 @@ pub(crate) async fn import(
             }
         }
         on_event(ImportEvent::Progress(report))?;
+    }
+    if let Format::Dump(dump) = &mut entries.0 {
+        report.geospatial = std::mem::take(&mut dump.geospatial);
     }
     let omissions = entries.into_omissions();
     let expired_fields = report.omissions.expired_fields + omissions.expired_fields;
