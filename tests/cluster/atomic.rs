@@ -199,12 +199,19 @@ async fn interrupted_restore_is_reported_and_can_be_repeated_or_abandoned() {
     assert_eq!(run(client, "RPUSH jobs later").await, "1501");
     std::fs::write(&file, &backup).unwrap();
 
-    for (remedy, length) in [(&format!("backup restore {file}")[..], "1500"), ("backup abandon default --yes", "0")] {
+    let repeat = format!("backup restore {file}");
+    for (signal, remedy, length) in
+        [(Signal::KILL, &repeat[..], "1500"), (Signal::INT, "backup abandon default --yes", "0")]
+    {
         let mut command = program(&["backup", "restore", "-", "--replace", "--yes", "--config", &config]);
         let mut restore = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         restore.stdin.as_mut().unwrap().write_all(half).unwrap();
-        restore.kill().unwrap();
-        assert!(stderr(&restore.wait_with_output().unwrap()).contains("backup abandon"));
+        // The pipe stays open, so that only the signal can end the restore.
+        let _stdin = restore.stdin.take();
+        send_signal(restore.id(), signal);
+        let printed = stderr(&restore.wait_with_output().unwrap());
+        assert!(printed.contains("backup abandon"), "{printed}");
+        assert_eq!(printed.contains("repeat the command to resume"), signal == Signal::INT, "{printed}");
 
         let is_reported = async || try_cli(&cluster, "doctor").await.1.to_string().contains("restore_unfinished");
         assert!(client.call("RPUSH jobs lost").await.is_error_with("LOADING"));

@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use anyhow::bail;
 use serde_json::json;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::backup::create::{BackupReport, Destination, create};
 use crate::backup::{Scope, limits};
-use crate::cli::backup::format_time;
 use crate::cli::backup::progress::ProgressDisplay;
+use crate::cli::backup::{format_time, interruption};
 use crate::cli::connect::Connect;
 use crate::cli::{Context, output};
 use crate::common::env::{Env, millis};
@@ -97,16 +96,11 @@ impl Args {
 
 /// Returns a token that SIGINT and SIGTERM cancel, so that the backup can save its position and release its snapshot.
 fn watch_signals(env: &Env) -> anyhow::Result<CancellationToken> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
+    let interruption = interruption()?;
     let token = CancellationToken::new();
     let cancelled = token.clone();
     env.spawn("signals", async move {
-        tokio::select! {
-            biased;
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
+        interruption.await;
         cancelled.cancel();
         // The backup may be blocked, for example by a pipe that nothing reads.
         tokio::time::sleep(2 * limits::RELEASE_TIMEOUT).await;

@@ -11,6 +11,7 @@ mod verify;
 use std::path::Path;
 
 use serde_json::{Value, json};
+use tokio::signal::unix::{SignalKind, signal};
 
 use crate::backup::data_file::Corruption;
 use crate::backup::directory::is_single_backup;
@@ -59,6 +60,19 @@ pub(super) fn warn_if_partial(path: &Path) {
     if path.is_file() && path.parent().is_some_and(is_single_backup) {
         output::note(&format!("{} is only one data file of a backup; the other files are not read", path.display()));
     }
+}
+
+/// Installs handlers for SIGINT and SIGTERM, and returns a future that completes at the first of these signals.
+fn interruption() -> std::io::Result<impl Future<Output = ()>> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    Ok(async move {
+        tokio::select! {
+            biased;
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+    })
 }
 
 fn format_time(unix_ms: u64) -> String {

@@ -1,5 +1,6 @@
 //! `dynamomini backup restore`: restores a backup into a cluster.
 
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
@@ -8,11 +9,12 @@ use serde_json::json;
 use crate::backup::reader::{BackupReader, ReadOptions};
 use crate::backup::restore::{RestoreReport, Selection, atomic_targets, restore};
 use crate::cli::backup::progress::ProgressDisplay;
-use crate::cli::backup::{corruptions_json, describe_sources, namespaces, warn_if_partial};
+use crate::cli::backup::{corruptions_json, describe_sources, interruption, namespaces, warn_if_partial};
 use crate::cli::connect::{Connect, KeyEncoding};
 use crate::cli::{AlreadyReported, Context, confirm, output};
-use crate::common::env::millis;
+use crate::common::env::{Env, millis};
 use crate::common::escape::join;
+use crate::model::types::Namespace;
 
 /// Arguments of `backup restore`.
 #[derive(Debug, clap::Args)]
@@ -117,8 +119,9 @@ impl Args {
             if create_namespaces {
                 Box::pin(namespaces::create_missing(client, &reader.metadata)).await?;
             }
-            // This comes first, because an interrupted program may have no chance to say it.
             let locked = atomic_targets(client, &reader.metadata, &selection.prefix)?;
+            explain_interruption(&context.env, &locked)?;
+            // This comes first, because a program that is killed has no chance to say it.
             if !locked.is_empty() && !context.output.is_json() {
                 output::note(&format!(
                     "clients cannot use {} until the restore ends; if it is interrupted, repeat this command, or run \
@@ -170,6 +173,25 @@ impl Args {
         }
         bail!("skipped {}; all other keys were restored", output::count(broken_count, "incomplete collection"))
     }
+}
+
+/// Makes SIGINT and SIGTERM end the program with advice on how to resume. A restore needs no cleanup, because it saves
+/// checkpoints as it goes.
+fn explain_interruption(env: &Env, locked: &[Namespace]) -> anyhow::Result<()> {
+    let mut advice = "interrupted; repeat the command to resume the restore".to_owned();
+    if !locked.is_empty() {
+        advice.push_str(&format!(", or run `dynamomini backup abandon NAMESPACE` to unlock {}", join(locked)));
+    }
+    let interruption = interruption()?;
+    env.spawn("signals", async move {
+        interruption.await;
+        if std::io::stderr().is_terminal() {
+            output::progress("");
+        }
+        output::note(&advice);
+        std::process::exit(1);
+    });
+    Ok(())
 }
 
 /// Reads a whole backup, so that corruption is found before any key is deleted. A pipe can be read only once.

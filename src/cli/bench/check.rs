@@ -84,10 +84,11 @@ impl Args {
             Ok(report)
         })?;
         context.output.print(&report, CheckReport::text)?;
-        if report.passes.iter().all(|pass| pass.right == keys) {
-            return Ok(());
+        match report.failure() {
+            None => Ok(()),
+            Some(_) if context.output.is_json() => Err(AlreadyReported.into()),
+            Some(failure) => bail!(failure),
         }
-        if context.output.is_json() { Err(AlreadyReported.into()) } else { bail!("the data set failed verification") }
     }
 }
 
@@ -171,6 +172,15 @@ fn describe(problem: ValueError) -> &'static str {
 }
 
 impl CheckReport {
+    /// Returns the reason why the data set is not known to be correct.
+    fn failure(&self) -> Option<&'static str> {
+        if self.passes.iter().any(|pass| pass.example.is_some()) {
+            return Some("the data set failed verification");
+        }
+        debug_assert!(self.interrupted || self.passes.iter().all(|pass| pass.right == self.keys));
+        self.interrupted.then_some("the check was interrupted; the keys that it has read are correct")
+    }
+
     fn text(&self) -> String {
         let mut text = String::new();
         for pass in &self.passes {
@@ -209,6 +219,16 @@ mod tests {
             stamp: Stamp::default(),
         };
         Ok(Found { siblings: values.iter().map(sibling).collect(), ..Found::default() })
+    }
+
+    #[test]
+    fn interruption_is_not_a_failed_verification() {
+        let failure = |example: Option<&str>, interrupted| {
+            let pass = Pass { right: 1, example: example.map(str::to_owned), ..Pass::default() };
+            CheckReport { keys: 2, passes: vec![pass], interrupted }.failure().unwrap()
+        };
+        assert!(failure(None, true).contains("interrupted"));
+        assert!(failure(Some("k is missing"), true).contains("failed verification"));
     }
 
     #[test]
