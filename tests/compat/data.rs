@@ -23,7 +23,7 @@ use tokio::sync::Mutex;
 
 use crate::data_set::{self, Expected, NAMESPACE_SETTING};
 use crate::processes::{Cluster, eventually, has_redis, output, program_path, stderr};
-use crate::released::{B06A88B, D87AF99, PREVIOUS, Release, previous_program, run, test_each_release};
+use crate::released::{B06A88B, PREVIOUS, Release, previous_program, run, test_each_release};
 use crate::{atomic_data, lists};
 
 const ARCHIVE: &str = "data.tar.xz";
@@ -34,7 +34,8 @@ const INCREMENT: [&str; 2] = ["backup:second", "yes"];
 /// Most archived clusters used the same ports. They run one at a time, so that their nodes keep their addresses.
 static ARCHIVED_PORTS: Mutex<()> = Mutex::const_new(());
 
-test_each_release!(embedded_store_is_readable, redis_store_is_readable, backup_is_restorable);
+test_each_release!(embedded_store_is_readable, redis_store_is_readable);
+test_each_release!(since b06a88b: backup_is_restorable);
 
 fn now() -> Duration {
     Duration::from_millis(Env::real().wall_ms())
@@ -137,13 +138,11 @@ async fn redis_store_is_readable(release: &Release) {
 }
 
 async fn backup_is_restorable(release: &Release) {
-    if release.name != D87AF99.name {
-        let dir = tempfile::tempdir().unwrap();
-        let mut expected = extract(release, "backup", dir.path()).await;
-        let value = if release.name == B06A88B.name { "only in the incremental backup" } else { INCREMENT[1] };
-        expected.add(INCREMENT[0], value);
-        check_backup(&dir.path().join("backup"), expected).await;
-    }
+    let dir = tempfile::tempdir().unwrap();
+    let mut expected = extract(release, "backup", dir.path()).await;
+    let value = if release.name == B06A88B.name { "only in the incremental backup" } else { INCREMENT[1] };
+    expected.add(INCREMENT[0], value);
+    check_backup(&dir.path().join("backup"), expected).await;
 }
 
 /// Writes the data set with `program`. Returns the running cluster, and the time of the first write.

@@ -65,14 +65,17 @@ pub(crate) const RELEASES: [&Release; 4] = [&D87AF99, &B06A88B, &A67791E1, &V0_3
 /// The newest release. It is the only release whose program the tests build and run.
 pub(crate) const PREVIOUS: &Release = RELEASES[RELEASES.len() - 1];
 
-/// Turns each `async fn(&Release)` into one test per release, such as `embedded_store_is_readable::d87af99`.
+/// Turns each `async fn(&Release)` into one test per release, such as `embedded_store_is_readable::d87af99`. The form
+/// `since b06a88b: test` leaves out the first release.
 macro_rules! test_each_release {
-    ($($test:ident),+) => {$(
+    (since b06a88b: $test:ident $(, $earlier:ident = $release:ident)?) => {
         mod $test {
-            #[tokio::test]
-            async fn d87af99() {
-                super::$test(&crate::released::D87AF99).await;
-            }
+            $(
+                #[tokio::test]
+                async fn $earlier() {
+                    super::$test(&crate::released::$release).await;
+                }
+            )?
 
             #[tokio::test]
             async fn b06a88b() {
@@ -89,6 +92,9 @@ macro_rules! test_each_release {
                 super::$test(&crate::released::V0_3_0).await;
             }
         }
+    };
+    ($($test:ident),+) => {$(
+        $crate::released::test_each_release!(since b06a88b: $test, d87af99 = D87AF99);
     )+};
 }
 pub(crate) use test_each_release;
