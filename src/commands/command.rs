@@ -12,6 +12,7 @@ use crate::commands::subcommands::Subcommands;
 use crate::commands::types::blocking::BlockingForm;
 use crate::commands::types::keys::CopyOptions;
 use crate::commands::types::members::End;
+use crate::commands::types::sort::SortOptions;
 use crate::commands::update::{KeyState, OnKeys, ParsePut, ParseUpdate, Read, ReadAll, Store};
 use crate::model::collection::ValueKind;
 use crate::wire::pubsub::ChannelKind;
@@ -61,8 +62,8 @@ pub(crate) enum Run {
     Read(Read),
     /// Reads all keys of the command.
     ReadAll(ReadAll),
-    /// Computes a collection from the source keys and overwrites the first key with it. The reply is the collection's
-    /// size.
+    /// Computes a value from the source keys and overwrites the first key with it, or deletes that key if the value is
+    /// empty. The reply is the number of members, or the length of a string.
     Store(Store),
     /// Writes the key, which is the first argument, without reading it.
     Put(ParsePut),
@@ -165,6 +166,7 @@ pub(crate) enum Handler {
     Lmpop,
     Mset,
     Msetnx,
+    Pfmerge,
     Pubsub,
     Randomkey,
     Rename,
@@ -173,6 +175,8 @@ pub(crate) enum Handler {
     Script,
     Sentinel,
     Set,
+    Sort,
+    SortRo,
     Wait,
     Zmpop,
 }
@@ -317,6 +321,18 @@ impl Command {
         self.has_function()
     }
 
+    /// Checks whether a call reads keys that its arguments do not name, which needs an atomic namespace.
+    pub(crate) fn has_key_patterns(&self, args: &[Bytes]) -> bool {
+        matches!(self.handler, Some(Handler::Sort | Handler::SortRo))
+            && SortOptions::parse(args, self.access == KeyAccess::Write).is_ok_and(|options| options.has_key_patterns())
+    }
+
+    /// Returns the memory for the string that a [`Run::Store`] command computes from other strings, or zero.
+    pub(crate) fn result_memory(&self, sources: &[KeyState]) -> usize {
+        let builds_string = matches!(self.run, Run::Store(_)) && self.has(Flag::ScansString);
+        if builds_string { sources.iter().map(KeyState::size).max().unwrap_or(0) } else { 0 }
+    }
+
     fn has_function(&self) -> bool {
         !matches!(self.run, Run::Script(_) | Run::Publish(_) | Run::Immediate(_) | Run::Transaction(_) | Run::Listener)
     }
@@ -344,7 +360,7 @@ impl Command {
     /// Returns the arguments that are keys.
     pub(crate) fn keys_of<'a>(&self, args: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> {
         let (first, last, step) = self.keys;
-        let mut destination = 0..0;
+        let mut leading = 0..0;
         let mut begin = first;
         let mut end = args.len().saturating_sub(usize::from(last == -2));
 
@@ -352,14 +368,22 @@ impl Command {
             end = (last + 1).min(end);
             if self.has_key_count() {
                 let count = args.get(last).and_then(|arg| usize::try_from(integer(arg).ok()?).ok()).unwrap_or(0);
-                destination = first..first + usize::from(first > 0);
+                leading = first..first + usize::from(first > 0);
                 (begin, end) = (last + 1, (last + 1).saturating_add(count).min(args.len()));
             }
         }
 
+        if self.handler == Some(Handler::Sort)
+            && let Ok(SortOptions { destination: Some(index), .. }) = SortOptions::parse(args, true)
+        {
+            leading = begin..end;
+            begin = index;
+            end = index + 1;
+        }
+
         let end = if begin == 0 { 0 } else { end };
         let slice = move |range: Range<usize>| args.get(range).unwrap_or_default().iter();
-        slice(destination).chain(slice(begin..end).step_by(step.max(1)))
+        slice(leading).chain(slice(begin..end).step_by(step.max(1)))
     }
 
     /// Returns the command's key, if all of its key arguments name the same key.
@@ -400,6 +424,8 @@ impl Command {
             // This flag tells clients to use `COMMAND GETKEYS`.
             flags.push(Reply::Simple("movablekeys"));
             (last, step) = (i32::from(first > 0), usize::from(first > 0));
+        } else if matches!(self.handler, Some(Handler::Sort | Handler::SortRo)) {
+            flags.push(Reply::Simple("movablekeys"));
         }
 
         Reply::Array(vec![

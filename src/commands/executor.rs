@@ -85,11 +85,14 @@ impl<S: Storage> Executor<S> {
             Run::Keyless(run) => run(args, self.context.now_ms.saturating_mul(1_000)),
             Run::Read(read) => read(args, self.context, self.read(&args[1])?),
             Run::ReadAll(_) | Run::Store(_) => {
-                let sources = command.sources_of(args).map(|key| self.read(key)).collect::<Result<_, _>>()?;
+                let sources: Vec<_> = command.sources_of(args).map(|key| self.read(key)).collect::<Result<_, _>>()?;
+                self.reserve(command.result_memory(&sources))?;
                 let (write, reply) = combine_sources(command, args, sources)?;
-                if !matches!(write, Write::Nothing) {
-                    let old = self.read(&args[1])?;
-                    self.write(&args[1], Some(&old), write)?;
+                if !matches!(write, Write::Nothing)
+                    && let Some(destination) = command.keys_of(args).next()
+                {
+                    let old = self.read(destination)?;
+                    self.write(destination, Some(&old), write)?;
                 }
                 Ok(reply)
             }
@@ -215,6 +218,11 @@ impl<S: Storage> Keys for Executor<S> {
         }
     }
 
+    fn reserve(&self, bytes: usize) -> Result<(), CommandError> {
+        // The sequencer replaces this error with the reason.
+        if bytes == 0 || self.storage.reserve(bytes) { Ok(()) } else { Err(CommandError::values_too_large()) }
+    }
+
     fn has_elements(&self, key: &Bytes, kind: ValueKind) -> Result<bool, CommandError> {
         match self.read(key)?.collection(kind) {
             Err(_) if self.has_blocked => Ok(false),
@@ -301,8 +309,9 @@ pub(crate) fn combine_sources(command: &Command, args: &[Bytes], sources: Vec<Ke
         Run::ReadAll(read) => Ok((Write::Nothing, read(args, sources)?)),
         Run::Store(compute) => {
             let value = compute(args, sources)?;
-            let reply = Reply::count(value.len());
-            Ok((Write::Replace(value, Expiry::NamespaceDefault), reply))
+            let size = if let Value::String(bytes) = &value { bytes.len() } else { value.len() };
+            let write = if size == 0 { Write::Delete } else { Write::Replace(value, Expiry::NamespaceDefault) };
+            Ok((write, Reply::count(size)))
         }
         _ => Err(cannot_run(command)),
     }

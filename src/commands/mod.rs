@@ -24,6 +24,7 @@ pub(crate) mod reply;
 pub(crate) mod script;
 mod script_host;
 mod series;
+pub(crate) mod sketch;
 pub(crate) mod storage;
 pub(crate) mod subcommands;
 pub(crate) mod table;

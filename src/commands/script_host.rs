@@ -17,6 +17,7 @@ use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::script::{Declared, EvalKind, ScriptRuntime};
 use crate::commands::storage::Storage;
 use crate::commands::subcommands::Mistake;
+use crate::commands::types::sort::KEY_PATTERNS;
 use crate::commands::{limits, lua, script, subcommands, table, unsupported};
 use crate::wire::blob::Blob;
 use crate::wire::pubsub::{ChannelKind, Message};
@@ -254,6 +255,9 @@ impl<S: Storage> CommandHost<S> {
             Err(CommandError::err(NOT_ALLOWED))
         } else if self.is_read_only && (command.access == KeyAccess::Write || publishes) {
             Err(CommandError::err("Write commands are not allowed from read-only scripts."))
+        } else if !S::HAS_ALL_KEYS && command.has_key_patterns(args) {
+            self.runtime.report_command(&args[0]);
+            Err(KEY_PATTERNS)
         } else {
             Ok(command)
         }

@@ -16,8 +16,8 @@ use crate::commands::subcommands;
 use crate::commands::types::blocking::BlockingForm;
 use crate::commands::types::members::End;
 use crate::commands::types::{
-    bitfield, bits, blocking, database, dump, expiry, hashes, joins, keyless, keys, lcs, lists, ranges, scores, sets,
-    strings,
+    bitfield, bits, blocking, database, dump, expiry, hashes, hyperloglog, joins, keyless, keys, lcs, lists, ranges,
+    scores, sets, sort, strings,
 };
 use crate::commands::update::{OnKeys, ParsePut, ParseUpdate, Read, ReadAll, Store};
 use crate::model::collection::ValueKind::{Hash, List, Set, SortedSet};
@@ -46,7 +46,8 @@ pub(crate) fn find(name: &[u8]) -> Option<&'static Command> {
 
 /// Looks up a command that a listener has sent, and checks its arity.
 pub(super) fn find_forwarded(args: &[Bytes]) -> Result<&'static Command, CommandError> {
-    let command = args.first().and_then(|name| find(name));
+    let name = args.first().ok_or(UNSUPPORTED)?;
+    let command = find(name).or_else(|| is(name, MERGE_SKETCH.name).then_some(&MERGE_SKETCH));
     command.filter(|command| command.accepts_arity(args.len())).ok_or(UNSUPPORTED)
 }
 
@@ -149,6 +150,9 @@ const fn script(name: &'static str, kind: EvalKind) -> Command {
     Command::new(name, -3, access, (0, 2, 0), Run::Script(kind))
 }
 
+/// The write of a `PFMERGE` whose sources a listener has read. It is not in the table, so clients cannot send it.
+pub(crate) static MERGE_SKETCH: Command = update("merge-sketch", 3, hyperloglog::merge_sketch).with(AddsData);
+
 /// All commands, sorted by name.
 #[rustfmt::skip]
 pub(crate) static COMMANDS: &[Command] = &[
@@ -158,6 +162,7 @@ pub(crate) static COMMANDS: &[Command] = &[
     read("bitcount", -2, bits::bitcount).with(ScansString),
     update("bitfield", -2, bitfield::bitfield).with(AddsData),
     read("bitfield_ro", -2, bitfield::bitfield_ro),
+    store("bitop", -4, (2, -1, 1), bits::bitop).with(AddsData).with(ScansString),
     read("bitpos", -3, bits::bitpos).with(ScansString),
     blocks("blmove", 6, (1, 2, 1), BlockingForm::Move, blocking::blmove).with(AddsData).with(NoScript),
     blocks("blmpop", -5, (0, 2, 0), BlockingForm::MultiPop, joins::lmpop),
@@ -245,6 +250,9 @@ pub(crate) static COMMANDS: &[Command] = &[
     update("pexpire", -3, expiry::pexpire),
     update("pexpireat", -3, expiry::pexpireat),
     read("pexpiretime", 2, expiry::pexpiretime).with(HeaderOnly),
+    update("pfadd", -2, hyperloglog::pfadd).with(AddsData),
+    read_all("pfcount", -2, (1, -1, 1), hyperloglog::pfcount).with(ScansString),
+    on_keys("pfmerge", -2, (1, -1, 1), hyperloglog::pfmerge).via(Handler::Pfmerge).with(AddsData),
     keyless("ping", -1, keyless::ping).with(WhileSubscribed),
     put("psetex", 4, strings::psetex).with(AddsData).overwrites(),
     immediate("psubscribe", -2, SessionCommand::Psubscribe).with(Subscribes),
@@ -286,6 +294,8 @@ pub(crate) static COMMANDS: &[Command] = &[
     read("smembers", 2, sets::smembers),
     read("smismember", -3, sets::smismember).indexed(Members(Set)),
     on_keys("smove", 4, (1, 2, 1), sets::smove),
+    on_keys("sort", -2, ONE_KEY, sort::sort).via(Handler::Sort).with(AddsData),
+    Command::new("sort_ro", -2, KeyAccess::Read, ONE_KEY, Run::OnKeys(sort::sort_ro)).via(Handler::SortRo),
     update("spop", -2, sets::spop),
     publish("spublish", ChannelKind::Shard),
     read("srandmember", -2, sets::srandmember),
@@ -370,8 +380,11 @@ mod tests {
                 keys("zinter 1 a"),
                 keys("zinter 9 a"),
                 keys("zinter x a"),
+                keys("bitop and to a b"),
+                keys("sort a by store get store"),
+                keys("sort a store x limit 0 1 store to desc"),
             ],
-            ["a b", "a", "a b", "", "a b", "to a b", "a", "a", ""]
+            ["a b", "a", "a b", "", "a b", "to a b", "a", "a", "", "to a b", "a", "a to"]
         );
     }
 }

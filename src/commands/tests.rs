@@ -2,6 +2,7 @@
 
 mod collections;
 mod payloads;
+mod sort;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -76,6 +77,8 @@ struct Map {
     transactions: Mutex<u64>,
     /// The number of writes of the latest run that a quota would ignore.
     exempt_writes: Mutex<usize>,
+    /// The total of all reservations of memory.
+    reserved_bytes: Mutex<usize>,
     time_in_earlier_runs: Duration,
 }
 
@@ -101,6 +104,11 @@ impl PageSource for Map {
 
     fn report_unusable_page(&self) {
         assert!(self.misses() > 0, "a page is missing");
+    }
+
+    fn reserve(&self, bytes: usize) -> bool {
+        *self.reserved_bytes.lock() += bytes;
+        true
     }
 
     fn may_defer_removals(&self) -> bool {

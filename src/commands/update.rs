@@ -19,7 +19,7 @@ pub(crate) type Read = fn(&[Bytes], UpdateContext, KeyState) -> CommandResult;
 /// Computes the reply of a command from the states of all its keys, in the order of the arguments.
 pub(crate) type ReadAll = fn(&[Bytes], Vec<KeyState>) -> CommandResult;
 
-/// Computes a collection for the first key of a command from the states of its other keys.
+/// Computes a value for the first key of a command from the states of its other keys.
 pub(crate) type Store = fn(&[Bytes], Vec<KeyState>) -> Result<Value, CommandError>;
 
 /// Parses the arguments of a plain write, given the current time in milliseconds since the Unix epoch.
@@ -36,6 +36,9 @@ pub(crate) trait Keys {
     fn context(&self) -> UpdateContext;
 
     fn read(&self, key: &Bytes) -> Result<KeyState, CommandError>;
+
+    /// Reserves memory until the command ends.
+    fn reserve(&self, bytes: usize) -> Result<(), CommandError>;
 
     /// Checks whether a key holds a collection to pop from. Fails if the key has another type, unless the command has
     /// waited. Like Redis, a waiting command ignores a key that was created with another type.

@@ -11,8 +11,8 @@ use crate::commands::remedy::MAKE_ATOMIC;
 use crate::commands::reply::{CommandError, CommandResult};
 use crate::commands::update::{KeyState, ParsePut, Put, Write};
 use crate::commands::{executor, table, unsupported};
-use crate::resp::handlers::{keys, pops, rename, strings};
-use crate::resp::scope::{CommandScope, KeyPart};
+use crate::resp::handlers::{keys, pops, rename, sort, strings};
+use crate::resp::scope::{CommandScope, KeyPart, KeyWrite};
 use crate::resp::server::Server;
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
@@ -47,9 +47,12 @@ pub(super) fn run(command: &'static Command, scope: CommandScope, args: Args) ->
                 return scope.update(key, &args).await;
             }
             let sources = read_sources(&scope, command, &args).await?;
+            scope.budget.check_memory_limit(command.result_memory(&sources))?;
             let (write, reply) = executor::combine_sources(command, &args, sources)?;
-            if let Write::Replace(value, expiry) = write {
-                scope.set(&args[1], value, expiry).await?;
+            let key = command.keys_of(&args).next().ok_or(CommandError::SYNTAX)?;
+            match write {
+                Write::Replace(value, expiry) => scope.set(key, value, expiry).await?,
+                _ => scope.write_all(vec![KeyWrite { key: key.clone(), value: None }]).await?,
             }
             Ok(reply)
         }),
@@ -84,6 +87,7 @@ fn function_of(handler: Handler) -> fn(CommandScope, Args) -> Started {
         Handler::Lmpop => |scope, args| Box::pin(pops::lmpop(scope, args)),
         Handler::Mset => |scope, args| Box::pin(strings::mset(scope, args)),
         Handler::Msetnx => |scope, args| Box::pin(strings::msetnx(scope, args)),
+        Handler::Pfmerge => |scope, args| Box::pin(strings::pfmerge(scope, args)),
         Handler::Pubsub => |scope, args| Box::pin(pubsub::pubsub(scope, args)),
         Handler::Randomkey => |scope, args| Box::pin(keys::randomkey(scope, args)),
         Handler::Rename => |scope, args| Box::pin(rename::rename(scope, args)),
@@ -92,6 +96,8 @@ fn function_of(handler: Handler) -> fn(CommandScope, Args) -> Started {
         Handler::Script => |scope, args| Box::pin(eval::script(scope, args)),
         Handler::Sentinel => |scope, args| Box::pin(sentinel::sentinel(scope, args)),
         Handler::Set => |scope, args| Box::pin(strings::set(scope, args)),
+        Handler::Sort => |scope, args| Box::pin(sort::sort(scope, args, true)),
+        Handler::SortRo => |scope, args| Box::pin(sort::sort(scope, args, false)),
         Handler::Wait => |scope, args| Box::pin(keys::wait(scope, args)),
         Handler::Zmpop => |scope, args| Box::pin(pops::zmpop(scope, args)),
     }

@@ -22,6 +22,9 @@ pub(super) const TRANSACTION_KEYS: &str = with_atomic_remedy!(
 );
 pub(super) const TRANSACTION_COMMAND: &str =
     with_atomic_remedy!("send the command outside MULTI, or make the namespace atomic");
+pub(super) const SORT_SUBJECT: &str = "SORT with patterns that name other keys";
+pub(super) const SORT_PATTERNS: &str =
+    with_atomic_remedy!("fetch the keys with MGET or HGET, or make the namespace atomic");
 pub(super) const WATCH_KEYS: &str =
     with_atomic_remedy!("watch one key and use only that key, or make the namespace atomic");
 pub(super) const SCRIPT_KEYS: &str = with_atomic_remedy!(

@@ -337,6 +337,7 @@ impl Window {
             // Commands such as `SELECT`, `HELLO` and `CONSISTENCY` replace the state.
             let joins = Arc::ptr_eq(&queued.admission.state, &admission.state)
                 && eligibility.includes(queued.command)
+                && !queued.command.has_key_patterns(&queued.args)
                 && !queued.runs_alone
                 && bytes <= limits::REDIS_SERIES_BYTES_MAX
                 && self.check_after_wait(sequence, queued).is_ok();

@@ -17,6 +17,7 @@ use crate::world::simulate;
 const FORMS: &[(&str, &[&str])] = &[
     ("bitfield", &["K incrby u8 V V", "K get i5 V set u4 V V"]),
     ("bitfield_ro", &["K get u8 V"]),
+    ("bitop", &["and K K K", "or K K", "xor K K K", "not K K"]),
     ("blmove", &["K K left right 0.01"]),
     ("blmpop", &["0.01 2 K K right"]),
     ("blpop brpop brpoplpush bzpopmax bzpopmin", &["K K 0.01"]),
@@ -35,12 +36,15 @@ const FORMS: &[(&str, &[&str])] = &[
     ("memory", &["usage K"]),
     ("mset msetnx", &["K V", "K V K V"]),
     ("object", &["encoding K"]),
+    ("pfcount pfmerge", &["K", "K K", "K K K"]),
     ("psetex setex", &["K 9000000 V"]),
     ("scan", &["x", "0 count 1000", "0 count 1000 type list"]),
     ("sdiffstore sinterstore sunionstore", &["K K", "K K K"]),
     ("set", &["K V", "K V nx", "K V xx get", "K V keepttl", "K V ex 9000", "K V pxat V"]),
     ("sintercard zdiff zinter zintercard zunion", &["1 K", "2 K K"]),
     ("smove", &["K K V"]),
+    ("sort", &["K", "K alpha store K", "K by x desc limit V V store K", "K alpha by t* get h*->1"]),
+    ("sort_ro", &["K alpha desc limit V V", "K by x get # get x", "K alpha get t*"]),
     ("zdiffstore zinterstore zunionstore", &["K 1 K", "K 2 K K"]),
     ("zlexcount zrangebylex zremrangebylex zrevrangebylex", &["K - +", "K + -"]),
     ("zmpop", &["2 K K max count V"]),
@@ -49,12 +53,13 @@ const FORMS: &[(&str, &[&str])] = &[
 const VALUES: [&str; 8] = ["-1", "0", "1", "1", "2", "2", "3", "x"];
 
 /// For each type, its keys and a command that adds to one of them.
-const TYPES: [([&str; 2], &str); 5] = [
+const TYPES: [([&str; 2], &str); 6] = [
     (["t1", "t2"], "set K V"),
     (["h1", "h2"], "hset K V V V V"),
     (["l1", "l2"], "rpush K V V V"),
     (["s1", "s2"], "sadd K V V V"),
     (["z1", "z2"], "zadd K 1 V 2 V 3 V"),
+    (["p1", "p2"], "pfadd K V V"),
 ];
 
 fn is_among(name: &str, names: &str) -> bool {
@@ -64,7 +69,7 @@ fn is_among(name: &str, names: &str) -> bool {
 /// Guesses the index in [`TYPES`] that suits a command. A wrong guess only tests the command's `WRONGTYPE` error.
 fn type_of(name: &str) -> usize {
     let starts_with = |prefixes: &str| prefixes.split(' ').any(|prefix| name.starts_with(prefix));
-    ["set str substr lcs", "h", "l rp bl br", "s", "z bz"].into_iter().position(starts_with).unwrap_or(0)
+    ["set str substr lcs", "h", "l rp bl br", "s", "z bz", "pf"].into_iter().position(starts_with).unwrap_or(0)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,6 +112,7 @@ impl Call {
         match (kind, mode) {
             (Kind::Atomic, _) => mode == Mode::Script && is_classic_pop,
             (Kind::Ordinary, _) if is_classic_pop || is("blmpop bzmpop smove") => true,
+            (Kind::Ordinary, _) if is("sort sort_ro") && self.line.contains('*') => true,
             (Kind::Ordinary, Mode::Alone) => has_several_keys && is("lmove msetnx rpoplpush"),
             (Kind::Ordinary, _) => has_several_keys || is("copy dbsize flushdb keys scan"),
         }

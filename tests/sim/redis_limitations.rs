@@ -41,7 +41,8 @@ fn each_kind_is_recorded_with_its_remedy() {
         let users = "default nopass *:*+script\nplain nopass *:*".parse().unwrap();
         cluster.configure_listener(1, Settings { users: Some(users), ..settings() });
         let cases = [
-            ("pfadd k a", "PFADD", "not implemented"),
+            ("geopos k a", "GEOPOS", "not implemented"),
+            ("SORT k BY w*", "SORT with patterns that name other keys", "MGET or HGET"),
             ("MULTI; BLPOP k 0; EXEC", "BLPOP", "atomic namespace"),
             ("LMOVE a b left left", "LMOVE on several keys", "remove from one key"),
             ("MSETNX a 1 b 1", "MSETNX on several keys", "SET with NX"),
@@ -89,6 +90,9 @@ fn errors_give_the_true_reason() {
             ("SMOVE k k m", "SMOVE is not supported: changing two keys atomically needs an atomic namespace"),
             ("DBSIZE", "because it covers a whole database"),
             ("COPY a b", "because atomic changes of several keys"),
+            ("SORT a GET w*", "--atomic true"),
+            ("SORT a STORE b", "because atomic changes of several keys"),
+            ("PFMERGE a b", "because atomic changes of several keys"),
             ("COPY a a", "because it runs in several steps"),
         ] {
             let reply = cluster.listeners.connection(1).pipeline(&["MULTI", command]).await.pop().unwrap();
@@ -117,7 +121,7 @@ fn mistakes_probes_and_strangers_are_not_recorded() {
             send(&cluster, "CLIENT SETINFO lib-name SE.Redis; SENTINEL MASTERS; CLUSTER NODES").await;
         }
         cluster.configure_listener(1, Settings { users: Some("app nopass *:*".parse().unwrap()), ..settings() });
-        send(&cluster, "PFADD k a").await;
+        send(&cluster, "GEOPOS k a").await;
         assert_eq!(limitations(&client).await, []);
     });
 }
@@ -145,9 +149,9 @@ fn record_is_bounded_and_expires() {
         sleep(limits::REDIS_LIMITATION_RETENTION - Duration::from_secs(60)).await;
         send(&cluster, "BLPOP k 0").await;
         sleep(Duration::from_secs(60)).await;
-        send(&cluster, "PFADD k a").await;
+        send(&cluster, "GEOPOS k a").await;
         let recorded = limitations(&client).await;
         let counts: Vec<_> = recorded.iter().map(|hit| (hit.subject.as_str(), hit.count)).collect();
-        assert_eq!(counts, [("BLPOP", 101), ("PFADD", 1)]);
+        assert_eq!(counts, [("BLPOP", 101), ("GEOPOS", 1)]);
     });
 }

@@ -277,6 +277,22 @@ fn store_onto_its_source_keeps_concurrent_writes() {
 }
 
 #[test]
+fn pfmerge_keeps_concurrent_additions() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, 4, &settings()).await;
+        let mut merger = cluster.listeners.connection(1);
+        let mut adder = cluster.listeners.connection(2);
+        expect(&mut merger, &[("PFADD source a b", "1"), ("PFADD k", "1"), ("EXPIRE k 9000", "1")]).await;
+        for member in 0..20 {
+            let add = format!("PFADD k m{member}");
+            let replies = tokio::join!(merger.call("PFMERGE k source"), adder.call(&add));
+            assert_eq!(replies, (Reply::ok(), Reply::Integer(1)));
+        }
+        expect(&mut adder, &[("PFCOUNT k", "22"), ("PERSIST k", "1"), ("MERGE-SKETCH k x", "-ERR unknown")]).await;
+    });
+}
+
+#[test]
 fn repeated_key_is_read_once() {
     simulate(1, 0.1, |simulation| async move {
         let cluster = start(simulation, 4, &settings()).await;

@@ -113,6 +113,47 @@ fn find_bit(bytes: &[u8], bits: Range<usize>, wanted: bool) -> Option<usize> {
     candidates.flat_map(|index| index * 8..index * 8 + 8).find(is_wanted)
 }
 
+/// Runs `BITOP`. A string that is shorter than the longest one counts as padded with zeros.
+pub(crate) fn bitop(args: &[Bytes], states: Vec<KeyState>) -> Result<Value, CommandError> {
+    let operation = match &args[1] {
+        name if is(name, "and") => BitOperation::And,
+        name if is(name, "or") => BitOperation::Or,
+        name if is(name, "xor") => BitOperation::Xor,
+        name if !is(name, "not") => return Err(CommandError::SYNTAX),
+        _ if states.len() == 1 => BitOperation::Not,
+        _ => return Err(CommandError::from_static("ERR BITOP NOT must be called with a single source key.")),
+    };
+    let mut operands = Vec::with_capacity(states.len());
+    for state in states {
+        operands.push(string(state.value)?.unwrap_or_default());
+    }
+
+    let length = operands.iter().map(Bytes::len).max().unwrap_or(0);
+    let mut result = vec![0_u8; length];
+    if operation == BitOperation::And {
+        let shortest = operands.iter().map(Bytes::len).min().unwrap_or(0);
+        result[..shortest].fill(0xff);
+    }
+    for operand in &operands {
+        let pairs = result.iter_mut().zip(&operand[..]);
+        match operation {
+            BitOperation::And => pairs.for_each(|(byte, other)| *byte &= *other),
+            BitOperation::Or => pairs.for_each(|(byte, other)| *byte |= *other),
+            BitOperation::Xor => pairs.for_each(|(byte, other)| *byte ^= *other),
+            BitOperation::Not => pairs.for_each(|(byte, other)| *byte = !*other),
+        }
+    }
+    Ok(Value::String(result.into()))
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum BitOperation {
+    And,
+    Or,
+    Xor,
+    Not,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

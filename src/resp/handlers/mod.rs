@@ -7,6 +7,7 @@ pub(super) mod keys;
 mod pages;
 pub(super) mod pops;
 pub(super) mod rename;
+pub(super) mod sort;
 pub(super) mod strings;
 
 use crate::commands::reply::CommandError;

@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 
 use crate::commands::args::Args;
 use crate::commands::reply::{CommandResult, Reply};
+use crate::commands::sketch::Sketch;
+use crate::commands::table::MERGE_SKETCH;
+use crate::commands::types::hyperloglog;
 use crate::commands::types::strings::{self, OnlyIf, SetOptions};
 use crate::model::collection::Value;
 use crate::resp::handlers::reject_several_keys;
@@ -57,4 +60,20 @@ pub(in crate::resp) async fn msetnx(scope: CommandScope, args: Args) -> CommandR
     // If the key is listed twice, its last value wins.
     let value = Value::String(args[args.len() - 1].clone());
     Ok(Reply::boolean(scope.create(&args[1], value, Expiry::NamespaceDefault).await?))
+}
+
+/// Runs `PFMERGE`. An owner adds the union of the sources to the destination, so that a concurrent `PFADD` is not lost.
+pub(in crate::resp) async fn pfmerge(scope: CommandScope, args: Args) -> CommandResult {
+    let destination = &args[1];
+    let mut keys = vec![destination.clone()];
+    keys.extend(args[2..].iter().filter(|key| *key != destination).cloned());
+    if keys.len() == 1 {
+        return scope.update(destination, &args[..2]).await;
+    }
+
+    let mut states = scope.read_all(&keys).await?;
+    // As in Redis, an invalid destination is reported before an invalid source.
+    hyperloglog::decode(states.remove(0))?;
+    let union = hyperloglog::merge_all(Sketch::default(), states)?.encode();
+    scope.update(destination, &[MERGE_SKETCH.name.into(), destination.clone(), union]).await
 }

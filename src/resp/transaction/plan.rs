@@ -9,6 +9,7 @@ use crate::commands::args::{Args, is};
 use crate::commands::command::{Combine, Command, Control, Flag, KeyAccess, Run, SessionCommand};
 use crate::commands::envelope;
 use crate::commands::reply::{CommandError, CommandResult, ErrorKind, Reply};
+use crate::commands::types::sort::KEY_PATTERNS;
 use crate::model::types::Namespace;
 use crate::node::Receipt;
 use crate::resp::session::Session;
@@ -109,6 +110,10 @@ pub(super) fn check_allowed(session: &Session, command: &Command, args: &[Bytes]
     }
     if command.is_atomic_only() {
         return Err(dispatch::reject_in_ordinary_namespace(&session.server, &session.state, command));
+    }
+    if command.has_key_patterns(args) {
+        session.report_limitation(limitation::SORT_SUBJECT, limitation::SORT_PATTERNS);
+        return Err(KEY_PATTERNS);
     }
 
     let mut keys = command.keys_of(args);

@@ -33,7 +33,7 @@ const STATE_ERRORS: [&str; 10] = [
 ];
 
 /// The Redis commands of the model that never write.
-const READS: [&str; 27] = [
+const READS: [&str; 29] = [
     "GET",
     "MGET",
     "STRLEN",
@@ -61,7 +61,12 @@ const READS: [&str; 27] = [
     "XREAD",
     "XPENDING",
     "XINFO",
+    "PFCOUNT",
+    "SORT_RO",
 ];
+
+/// The elements that workloads add to a HyperLogLog, each with its register and its sparse encoding, in register order.
+const SKETCH_ELEMENTS: [(&str, u16, u8); 3] = [("c", 8_436, 0x80), ("a", 12_711, 0x84), ("b", 15_780, 0x80)];
 
 /// Checks whether a Redis command never writes.
 pub(crate) fn is_read(name: &str) -> bool {
@@ -407,6 +412,19 @@ impl Entry {
             ["GETSET", value] => self.set(value, &["GET"]),
             ["SETNX", value] => self.set(value, &["NX"]).map(|_| flag(!exists)),
             [name @ ("SUNIONSTORE" | "ZUNIONSTORE"), ..] => self.store_onto_itself(name),
+            ["SORT_RO", "ALPHA"] => self.sorted_elements().map(array),
+            ["SORT", "ALPHA", "STORE", _] => {
+                let elements = self.sorted_elements()?;
+                let reply = count(elements.len());
+                *self = Self { value: if exists { Value::List(elements) } else { Value::Absent }, ttl: None };
+                Ok(reply)
+            }
+            ["BITOP", "NOT", _] => {
+                let Some(bytes) = self.string()? else { return Ok(count(0)) };
+                *self = Self { value: Value::String(bytes.iter().map(|byte| !byte).collect()), ttl: None };
+                Ok(count(bytes.len()))
+            }
+            ["PFADD" | "PFCOUNT" | "PFMERGE", ..] => self.execute_on_sketch(arguments),
             ["SADD" | "SREM" | "SPOP" | "SMEMBERS" | "SISMEMBER" | "SCARD", ..] => {
                 on_collection!(self, Set, execute_on_set, arguments)
             }
@@ -430,6 +448,36 @@ impl Entry {
         };
         self.ttl = None;
         Ok(count(members))
+    }
+
+    fn sorted_elements(&self) -> Result<Vec<String>, &'static str> {
+        let mut elements = match &self.value {
+            Value::Absent => Vec::new(),
+            Value::Set(members) => members.iter().cloned().collect(),
+            Value::List(elements) => elements.clone(),
+            Value::SortedSet(scores) => scores.keys().cloned().collect(),
+            _ => return Err(WRONG_TYPE),
+        };
+        elements.sort();
+        Ok(elements)
+    }
+
+    fn execute_on_sketch(&mut self, arguments: &[&str]) -> Executed {
+        let old = match self.string()? {
+            Some(bytes) => (0..8_u8).find(|subset| sketch(*subset) == bytes).ok_or(WRONG_TYPE)?,
+            None => 0,
+        };
+        let mut new = old;
+        let reply = match arguments {
+            ["PFCOUNT"] => return Ok(Reply::Integer(old.count_ones().into())),
+            ["PFADD", element] => {
+                new |= 1 << SKETCH_ELEMENTS.iter().position(|(name, ..)| name == element).unwrap();
+                flag(new != old)
+            }
+            _ => Reply::ok(),
+        };
+        self.value = Value::String(sketch(new));
+        Ok(reply)
     }
 
     fn string(&self) -> Result<Option<Vec<u8>>, &'static str> {
@@ -499,6 +547,22 @@ impl Entry {
         self.value = Value::String(bytes);
         Ok(reply)
     }
+}
+
+/// Returns the value of a HyperLogLog. `subset` has one bit for each of [`SKETCH_ELEMENTS`].
+fn sketch(subset: u8) -> Vec<u8> {
+    let zeros = |length: u16| (0x4000 | (length - 1)).to_be_bytes();
+    let mut bytes = b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\x80".to_vec();
+    let mut next = 0;
+    for (bit, (_, register, encoded)) in SKETCH_ELEMENTS.into_iter().enumerate() {
+        if subset & (1 << bit) != 0 {
+            bytes.extend(zeros(register - next));
+            bytes.push(encoded);
+            next = register + 1;
+        }
+    }
+    bytes.extend(zeros(16_384 - next));
+    bytes
 }
 
 fn execute_on_hash(fields: &mut BTreeMap<String, String>, arguments: &[&str]) -> Executed {

@@ -106,7 +106,10 @@ const BYTES: Templates = &[
     "SETBIT $k $n 1",
     "SETBIT $k $n 0",
     "GETBIT $k $n",
+    "BITOP NOT $k $K",
 ];
+/// The model cannot predict what these commands make of an edited sketch, so they never share a key with other families.
+const HYPERLOGLOG: Templates = &["GET $k", "PFCOUNT $k", "PFADD $k $m", "PFADD $k $m", "PFMERGE $k $K", "DEL $k"];
 const HASH: Templates = &[
     "HGETALL $k",
     "HGET $k $m",
@@ -128,6 +131,7 @@ const SET: Templates = &[
     "SREM $k $m",
     "SPOP $k",
     "SUNIONSTORE $k $K",
+    "SORT_RO $k ALPHA",
 ];
 const LIST: Templates = &[
     "LRANGE $k 0 -1",
@@ -142,6 +146,7 @@ const LIST: Templates = &[
     "RPOP $k",
     "LSET $k 1 $v",
     "LTRIM $k 0 $n",
+    "SORT $k ALPHA STORE $K",
 ];
 const SORTED_SET: Templates = &[
     "ZRANGE $k 0 -1 WITHSCORES",
@@ -322,11 +327,15 @@ impl Workload {
             return "DEL $k";
         }
         loop {
+            let family = self.keys.borrow().families[key];
             let templates = match rng.random_range(0..100) {
-                0..72 => self.keys.borrow().families[key],
+                0..72 => family,
                 72..96 => ANY_TYPE,
                 _ => random_family(rng),
             };
+            if templates != ANY_TYPE && (templates == HYPERLOGLOG) != (family == HYPERLOGLOG) {
+                continue;
+            }
             let template = templates.choose(rng).unwrap();
             if self.allows(template) {
                 return template;
@@ -450,6 +459,9 @@ fn operations_of(pipeline: &[Request]) -> Vec<OperationId> {
 }
 
 fn random_family(rng: &mut StdRng) -> Templates {
+    if rng.random_bool(0.05) {
+        return HYPERLOGLOG;
+    }
     let families: &[Templates] = if rng.random_bool(0.65) { &STRING_FAMILIES } else { &COLLECTION_FAMILIES };
     families.choose(rng).unwrap()
 }

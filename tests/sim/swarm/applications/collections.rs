@@ -158,6 +158,9 @@ impl Writer {
     fn rewrite(&self) -> Write {
         let key = self.key();
         let (command, reply) = match self.kind {
+            Type::List if self.last_id.is_multiple_of(2) => {
+                (format!("SORT {key} ALPHA STORE {key}"), count(self.members.len()))
+            }
             Type::Hash | Type::List => (format!("COPY {key} {key}-copy REPLACE"), count(1)),
             Type::Set => (format!("SUNIONSTORE {key} {key}"), count(self.members.len())),
             Type::SortedSet => (format!("ZUNIONSTORE {key} 1 {key}"), count(self.members.len())),
