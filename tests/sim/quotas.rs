@@ -12,7 +12,7 @@ use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
 use tokio::time::{sleep, timeout};
 
 use crate::atomic::{is_page, stored};
-use crate::cluster::{Cluster, Setup};
+use crate::cluster::{Cluster, Setup, address};
 use crate::listeners;
 use crate::network::Conditions;
 use crate::ownership::node;
@@ -182,6 +182,26 @@ fn cache_keeps_the_keys_that_are_read() {
             assert_eq!(count_live(&mut redis, "durable", 10).await, 10);
         });
     }
+}
+
+/// The writes need only the local replica, whereas each eviction takes round trips.
+#[test]
+fn writes_without_consensus_wait_for_eviction() {
+    simulate(1, 0.0, |simulation| async move {
+        let (cluster, _, mut redis) = start(simulation, 3, settings(Some(500), None, "allkeys-lru")).await;
+        for other in [2, 3] {
+            let latency = Duration::from_millis(50);
+            cluster.network.set_both(address(1).ip(), address(other).ip(), |link| link.latency = latency);
+        }
+        assert!(!redis.call("CONSISTENCY WRITE one").await.is_error());
+        for first in (0..1_500).step_by(50) {
+            let commands: Vec<String> = (first..first + 50).map(|key| format!("SET limited:{key} v")).collect();
+            assert_eq!(redis.pipeline(&commands).await, vec![Reply::ok(); 50]);
+            sleep(Duration::from_millis(5)).await;
+        }
+        let keys = cluster.metric_sum(1, "dynamomini_namespace_keys").await;
+        assert!(keys < 1_100.0, "the cache holds {keys} keys");
+    });
 }
 
 #[test]

@@ -38,7 +38,7 @@ pub(super) struct KeyWrite {
     tree: TreeId,
     /// Whether the write replaces all versions that a quorum holds.
     pub(super) replaces: bool,
-    is_delete: bool,
+    pub(super) is_delete: bool,
 }
 
 impl KeyWrite {

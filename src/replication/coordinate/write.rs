@@ -5,6 +5,7 @@
 //! 3. The local replica assigns a dot, and writes the version to its log.
 //! 4. The version is [replicated](super::fanout) while the local log is being synced.
 //! 5. If the owners report versions that an [overwrite](super::overwrite) failed to replace, it is written again.
+//! 6. While the key's cache is behind with evicting, the response is delayed.
 
 use tokio::time::Instant;
 use tracing::Span;
@@ -19,6 +20,7 @@ use crate::replication::coordinate::forward::{Failover, Forward, Forwarding};
 use crate::replication::coordinate::key_write::KeyWrite;
 use crate::replication::coordinate::machine::{Deferred, Event, StateMachine, Status, Step};
 use crate::replication::coordinate::{overwrite, peer_read};
+use crate::replication::limits;
 use crate::replication::replica::{Mint, MintProgress, MintReply, MintResult, Minted, stopped_midway};
 use crate::replication::stats::Stage;
 use crate::wire::error::ServeError;
@@ -44,6 +46,7 @@ enum Phase {
     Minting,
     Replicating(Replicating),
     Rewriting(Deferred<Minted>),
+    Throttled(PutAck),
 }
 
 /// A version that waits for the local sync and for the other owners.
@@ -60,6 +63,13 @@ impl StateMachine for QuorumWrite {
     fn handle(&mut self, event: Event, step: &mut Step<'_>) -> Status {
         match self.advance(event, step) {
             Ok(None) => return Status::Running,
+            // Delaying the write itself would let a later write of the same key overtake it.
+            Ok(Some(ack)) if self.outpaces_eviction(step) => {
+                step.next_phase();
+                step.set_timer(step.now + limits::EVICTION_POLL_INTERVAL);
+                self.phase = Phase::Throttled(ack);
+                return Status::Running;
+            }
             Ok(Some(ack)) => self.write.request.finish(self.write.index, Ok(ack)),
             Err(error) => self.write.request.finish(self.write.index, Err(error)),
         }
@@ -100,7 +110,19 @@ impl QuorumWrite {
                 self.replicate(rewritten.take()?, Some(Ok(())), true, step);
                 Ok(None)
             }
+            (Phase::Throttled(ack), _) => Ok(Some(ack)),
         }
+    }
+
+    /// Checks whether the client must wait for this node's evictions, and still has time for that.
+    fn outpaces_eviction(&self, step: &Step<'_>) -> bool {
+        let write = &self.write;
+        if write.is_delete || !step.shared.replica.usage().is_behind(&write.location.storage_key.key) {
+            return false;
+        }
+        let scope = &write.request.scope;
+        let timeout = scope.deadline.saturating_duration_since(scope.arrived);
+        step.since(scope.arrived) < limits::EVICTION_WAIT_MAX.min(timeout / 4)
     }
 
     /// Decides which node coordinates the write.
