@@ -17,7 +17,7 @@ use crate::ownership;
 use crate::swarm::change::OwnershipChange;
 use crate::swarm::faults::{CLIENT_HOSTS, Fault, Layer};
 use crate::swarm::journal::Entry;
-use crate::swarm::plan::{Feature, LEDGER, Plan, namespace};
+use crate::swarm::plan::{Feature, Plan, namespace};
 use crate::swarm::timeline::{Impairment, Scope, Timeline, Window, component, has_healthy_group, is_quorum, numbers};
 use crate::swarm::violation::{Symptom, Violation};
 
@@ -145,7 +145,8 @@ impl<'a> Request<'a> {
 
         let is_layout_changing = views.len() > 1 || views[0].layout().next.is_some();
         // Commands wait during the last step of a conversion, in which every member takes part.
-        let is_converting = plan.converts_ledger() && entry.namespace == namespace(LEDGER) && is_layout_changing;
+        let is_converting =
+            plan.converted_namespace().is_some_and(|name| entry.namespace == namespace(name)) && is_layout_changing;
         if is_converting {
             owner_sets.push(members.clone());
         }

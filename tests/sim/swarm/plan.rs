@@ -79,12 +79,14 @@ pub(super) enum Feature {
     Ledger,
     /// The lists of the ledger are large enough to be stored in pages.
     Pages,
-    /// The namespace of the ledger becomes atomic during the first round.
+    /// The namespace of the ledger, or else that of the streams, becomes atomic during the first round.
     Conversion,
     /// Clients use blocking pops.
     Queue,
     /// The consumers use only `BLMOVE`, so no job may be lost.
     ReliableQueue,
+    /// Clients share streams with consumer groups, which are also backed up and restored.
+    Streams,
     /// Restores, imports and backups of an atomic namespace are interrupted and stalled.
     Restores,
     /// Scripts scan, count and flush an atomic database.
@@ -99,7 +101,7 @@ pub(super) enum Feature {
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 46] = [
+const FEATURES: [(Feature, u32); 47] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
@@ -140,6 +142,7 @@ const FEATURES: [(Feature, u32); 46] = [
     (Feature::Conversion, 25),
     (Feature::Queue, 20),
     (Feature::ReliableQueue, 35),
+    (Feature::Streams, 0),
     (Feature::Restores, 12),
     (Feature::Databases, 12),
     (Feature::OwnershipChange, 25),
@@ -174,6 +177,7 @@ pub(super) const VALUES: &str = "values";
 pub(super) const COLLECTIONS: &str = "collections";
 pub(super) const LEDGER: &str = "ledger";
 pub(super) const QUEUE: &str = "queue";
+pub(super) const STREAMS: &str = "streams";
 pub(super) const RESTORED: &str = "restored";
 /// The namespace of database 1.
 pub(super) const DATABASE: &str = "database";
@@ -287,10 +291,16 @@ impl Plan {
         }
     }
 
-    /// Checks whether the ledger starts in an ordinary namespace. The conversion is an ownership change, of which the
+    /// Returns the namespace that becomes atomic during the run. The conversion is an ownership change, of which the
     /// timeline can follow only one.
-    pub(super) fn converts_ledger(&self) -> bool {
-        self.has(Feature::Conversion) && !self.has(Feature::OwnershipChange)
+    pub(super) fn converted_namespace(&self) -> Option<&'static str> {
+        if !self.has(Feature::Conversion) || self.has(Feature::OwnershipChange) {
+            None
+        } else if self.has(Feature::Ledger) {
+            Some(LEDGER)
+        } else {
+            self.has(Feature::Streams).then_some(STREAMS)
+        }
     }
 
     /// Returns the conditions of a healthy link within a site.
@@ -319,7 +329,8 @@ impl Plan {
         let cache_bytes = *[2_000, 1 << 20].choose(&mut self.rng("cache")).unwrap();
         let atomic = [
             self.has(Feature::Atomic).then(Namespace::default),
-            (self.has(Feature::Ledger) && !self.converts_ledger()).then(|| namespace(LEDGER)),
+            (self.has(Feature::Ledger) && self.converted_namespace() != Some(LEDGER)).then(|| namespace(LEDGER)),
+            (self.has(Feature::Streams) && self.converted_namespace() != Some(STREAMS)).then(|| namespace(STREAMS)),
             (self.has(Feature::LargeValues) && self.has(Feature::AtomicValues)).then(|| namespace(VALUES)),
             (self.has(Feature::Collections) && self.has(Feature::AtomicCollections)).then(|| namespace(COLLECTIONS)),
             self.has(Feature::Queue).then(|| namespace(QUEUE)),
@@ -377,6 +388,7 @@ impl Plan {
             (Some(Feature::Backups), COPY, strict(Consistency::Quorum)),
             (Some(Feature::Ledger), LEDGER, strict(Consistency::Quorum)),
             (Some(Feature::Queue), QUEUE, strict(Consistency::Quorum)),
+            (Some(Feature::Streams), STREAMS, strict(Consistency::Quorum)),
             (Some(Feature::Restores), RESTORED, strict(Consistency::Quorum)),
             (Some(Feature::Databases), DATABASE, strict(Consistency::Quorum)),
             (Some(Feature::LargeValues), VALUES, strict(Consistency::Quorum)),

@@ -32,6 +32,8 @@ pub(super) enum Situation {
     LargeRemoval,
     ScanOfSeveralPages,
     FlushedDatabase,
+    BlockingStreamRead,
+    RestoredStream,
 }
 
 thread_local! {

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dynamomini::client::{Client, GetOptions};
-use dynamomini::cluster::NamespaceSettings;
 use dynamomini::model::collection::{EncodedValue, Header};
 use dynamomini::model::internal_key::PageSource;
 use dynamomini::model::record;
@@ -24,11 +23,11 @@ use crate::linearizability::workload::Servers;
 use crate::listeners::Listeners;
 use crate::resp_client::{Connection, Reply};
 use crate::serializability::{self, Status, Step, Transaction};
-use crate::swarm::applications::{Application, CLIENT_TIMEOUT, Round, RoundResult, Verdict};
+use crate::swarm::applications::{Application, CLIENT_TIMEOUT, Round, RoundResult, Verdict, convert};
 use crate::swarm::journal::Journal;
 use crate::swarm::plan::{Feature, LEDGER, Plan, namespace};
 use crate::swarm::summary::{Situation, encountered};
-use crate::swarm::violation::{Symptom, Violation};
+use crate::swarm::violation::Symptom;
 use crate::world::Simulation;
 
 const KEYS: usize = 4;
@@ -89,7 +88,7 @@ impl Ledger {
             simulation: cluster.simulation.clone(),
             client: client.in_namespace(namespace(LEDGER)),
             journal: journal.clone(),
-            converts: plan.converts_ledger(),
+            converts: plan.converted_namespace() == Some(LEDGER),
             width: if plan.has(Feature::Pages) { 160 } else { 1 },
             elements: Cell::default(),
             history: RefCell::default(),
@@ -245,17 +244,6 @@ impl Ledger {
         encountered(Situation::Snapshot);
         self.client.backup(0, &BackupRequest::EndSnapshot(namespace, snapshot)).await.ok().map(drop)
     }
-
-    async fn convert(&self, round: &Round) -> Result<(), Violation> {
-        let mut rng = round.rng("conversion");
-        for _ in 0..rng.random_range(2..12) {
-            round.next_burst(&mut rng).await;
-        }
-        let mut settings = NamespaceSettings::default();
-        settings.atomic = Some(true);
-        let alter = async || self.client.alter_namespace(namespace(LEDGER), settings.clone()).await;
-        round.retry("make a namespace atomic", alter).await.map(drop)
-    }
 }
 
 /// The values of keys and pages.
@@ -303,8 +291,9 @@ impl Application for Ledger {
                 }
             }
         };
-        let administrator =
-            async move { if this.converts && round.index == 0 { this.convert(round).await } else { Ok(()) } };
+        let administrator = async move {
+            if this.converts && round.index == 0 { convert(&this.client, round, LEDGER).await } else { Ok(()) }
+        };
         Box::pin(async move { tokio::join!(administrator, join_all(writers), reader).0 })
     }
 

@@ -18,12 +18,14 @@ mod quotas;
 pub(super) mod registers;
 mod renames;
 mod restores;
+mod streams;
 
 use std::cell::{Cell, RefCell};
 use std::fmt::Debug;
 use std::time::Duration;
 
 use dynamomini::client::{Client, ClientError};
+use dynamomini::cluster::NamespaceSettings;
 use futures_util::future::LocalBoxFuture;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -34,7 +36,7 @@ use crate::cluster::Cluster;
 use crate::listeners::{COMMAND_TIMEOUT, Listeners};
 use crate::resp_client::Reply;
 use crate::swarm::journal::Journal;
-use crate::swarm::plan::{Feature, Plan};
+use crate::swarm::plan::{Feature, Plan, namespace};
 use crate::swarm::violation::{Symptom, Violation};
 use crate::world::Simulation;
 
@@ -67,7 +69,7 @@ pub(super) struct RoundResult {
 
 /// Returns the selected applications that only check their own results.
 pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client, journal: &Journal) -> Vec<Box<dyn Application>> {
-    let applications: [(Feature, Box<dyn Application>); 14] = [
+    let applications: [(Feature, Box<dyn Application>); 15] = [
         (Feature::Bystanders, Box::new(bystanders::Bystanders::new(plan, cluster, journal))),
         (Feature::Collections, Box::new(collections::Collections::new(plan, cluster, client))),
         (Feature::Carts, Box::new(carts::Carts::new(plan, cluster, client))),
@@ -82,6 +84,7 @@ pub(super) fn select(plan: &Plan, cluster: &Cluster, client: &Client, journal: &
         (Feature::Queue, Box::new(queue::Queue::new(plan, cluster, journal))),
         (Feature::Databases, Box::new(databases::Databases::new(plan, cluster))),
         (Feature::Restores, Box::new(restores::Restores::new(plan, cluster, client))),
+        (Feature::Streams, Box::new(streams::Streams::new(plan, cluster, client, journal))),
     ];
     applications.into_iter().filter(|(feature, _)| plan.has(*feature)).map(|(_, application)| application).collect()
 }
@@ -191,6 +194,18 @@ async fn pipeline(listeners: &Listeners, node: usize, commands: &[impl AsRef<str
         last = Some(timeout(CLIENT_TIMEOUT, connection.receive()).await.ok()?.ok()?);
     }
     last
+}
+
+/// Makes a namespace atomic after a few bursts.
+async fn convert(admin: &Client, round: &Round, name: &str) -> Result<(), Violation> {
+    let mut rng = round.rng("conversion");
+    for _ in 0..rng.random_range(2..12) {
+        round.next_burst(&mut rng).await;
+    }
+    let mut settings = NamespaceSettings::default();
+    settings.atomic = Some(true);
+    let alter = async || admin.alter_namespace(namespace(name), settings.clone()).await;
+    round.retry("make a namespace atomic", alter).await.map(drop)
 }
 
 /// Draws a size from a truncated Pareto distribution. Half of the sizes are below four times `min`, and a tenth are
