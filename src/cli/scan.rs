@@ -7,7 +7,7 @@ use crate::cli::Context;
 use crate::cli::connect::{Connect, KeyEncoding};
 use crate::client::{Found, ScanOptions};
 use crate::common::escape::escape;
-use crate::model::collection::{Header, Value};
+use crate::model::collection::{Header, Value, ValueKind};
 
 /// The number of buffered output bytes that triggers a flush.
 pub(crate) const FLUSH_BYTES: usize = 64 * 1024;
@@ -81,7 +81,11 @@ impl Args {
 pub(crate) fn collection_text(value: &Bytes) -> Option<String> {
     match Value::decode(value) {
         Ok(Value::String(_)) | Err(_) => {
-            Header::decode(value).map(|header| format!("{} of {} (stored in pages)", header.kind.name(), header.count))
+            Header::decode(value).map(|header| match header.kind {
+                // The members of a stream are not only its entries.
+                ValueKind::Stream => "stream (stored in pages)".to_owned(),
+                kind => format!("{} of {} (stored in pages)", kind.name(), header.count),
+            })
         }
         Ok(collection) => Some(collection.to_string()),
     }

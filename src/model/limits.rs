@@ -6,6 +6,10 @@ pub use crate::common::limits::*;
 
 /// Number of tombstones that a write leaves among the siblings of a key. The write supersedes any older tombstones.
 pub const TOMBSTONE_SIBLINGS_MAX: usize = 4;
+/// Maximum size of the fields of a stream's entry. It leaves space for the other members of the entry's page.
+pub const STREAM_ENTRY_MAX: usize = VALUE_MAX - 1024 * 1024;
+/// Maximum length of the name of a consumer group or a consumer.
+pub const STREAM_NAME_MAX: usize = 1024;
 /// Maximum length of a site name.
 pub const SITE_NAME_MAX: usize = 32;
 /// Maximum length of a cluster name.

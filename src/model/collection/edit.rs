@@ -44,7 +44,7 @@ impl EncodedValue {
     }
 
     /// Encodes members in the given order, without pages.
-    fn of_members(kind: ValueKind, members: &[Member<'_>]) -> Self {
+    pub(super) fn of_members(kind: ValueKind, members: &[Member<'_>]) -> Self {
         let mut buffer = start_encoding(kind, members.len(), members.iter().map(|one| one.encoded_len(kind)).sum());
         let header_len = buffer.len();
         for member in members {

@@ -11,7 +11,8 @@ use crate::model::collection::{Header, Reader, Root, ValueKind};
 use crate::model::hash::ClusterHash;
 use crate::model::internal_key::{self, InternalKey};
 
-const KINDS: [ValueKind; 4] = [ValueKind::Hash, ValueKind::Set, ValueKind::List, ValueKind::SortedSet];
+const KINDS: [ValueKind; 5] =
+    [ValueKind::Hash, ValueKind::Set, ValueKind::List, ValueKind::SortedSet, ValueKind::Stream];
 
 /// The headers and pages of a namespace.
 #[derive(Debug, Clone, Default)]

@@ -1,4 +1,4 @@
-//! The storage encoding of Redis collections: hashes, sets, lists and sorted sets, each stored as a single value.
+//! The storage encoding of Redis collections: hashes, sets, lists, sorted sets and streams, each stored as one value.
 //!
 //! A string is stored verbatim, so that every client reads the same bytes. A collection starts with [`MAGIC`], the
 //! format version and its kind, followed by the member count and the length-prefixed members. If a string's own bytes
@@ -15,6 +15,7 @@ mod paged;
 #[cfg(test)]
 mod paged_tests;
 mod range_tombstones;
+pub mod stream;
 mod tree;
 
 use std::cmp::Ordering;
@@ -30,6 +31,7 @@ pub use paged::{Cleanup, Header, Pages, Root};
 
 use crate::common::knobs::Knob;
 use crate::model::collection::paged::Paged;
+use crate::model::collection::stream::Stream;
 use crate::model::collection::tree::Changes;
 use crate::model::internal_key::PageSource;
 use crate::model::limits;
@@ -45,6 +47,14 @@ const SMALL_PART_BYTES: usize = 64;
 pub const MAGIC: [u8; 4] = [0x89, b'D', b'M', b'c'];
 /// The format version that this release writes.
 const VERSION: u8 = 1;
+/// The format version of a stream. Older releases ask for an upgrade when they meet it, whereas they would take an unknown
+/// kind for a string.
+const STREAM_VERSION: u8 = 3;
+
+/// Checks whether a stored value starts like a stream without pages.
+pub fn is_stream(stored: &[u8]) -> bool {
+    stored.strip_prefix(&MAGIC).is_some_and(|rest| rest.starts_with(&[STREAM_VERSION, ValueKind::Stream as u8]))
+}
 
 /// Checks whether the first bytes of a stored value prove that it is a string that is stored verbatim.
 pub fn is_plain_string(prefix: &[u8]) -> bool {
@@ -63,6 +73,8 @@ pub enum Value {
     List(Vec<Bytes>),
     /// Distinct members with their scores, sorted by score and then by member.
     SortedSet(Vec<(f64, Bytes)>),
+    /// The names and values of a stream's members, sorted by name. [`Stream`] gives them a meaning.
+    Stream(Vec<(Bytes, Bytes)>),
 }
 
 /// An error from encoding or decoding a value.
@@ -146,6 +158,11 @@ impl Value {
             {
                 members.extend(more);
             }
+            (Self::Stream(members), Self::Stream(more))
+                if members.last().zip(more.first()).is_none_or(|(last, next)| last.0 < next.0) =>
+            {
+                members.extend(more);
+            }
             _ => return None,
         }
         Some(())
@@ -160,7 +177,7 @@ impl Value {
     pub fn len(&self) -> usize {
         match self {
             Self::String(_) => 1,
-            Self::Hash(fields) => fields.len(),
+            Self::Hash(fields) | Self::Stream(fields) => fields.len(),
             Self::Set(members) | Self::List(members) => members.len(),
             Self::SortedSet(members) => members.len(),
         }
@@ -178,6 +195,7 @@ impl Value {
             Self::Set(_) => ValueKind::Set,
             Self::List(_) => ValueKind::List,
             Self::SortedSet(_) => ValueKind::SortedSet,
+            Self::Stream(_) => ValueKind::Stream,
         }
     }
 
@@ -185,7 +203,9 @@ impl Value {
     fn for_each_member<'a>(&'a self, mut visit: impl FnMut(Member<'a>)) {
         match self {
             Self::String(bytes) => visit(Member::named(bytes)),
-            Self::Hash(fields) => fields.iter().for_each(|(name, value)| visit(Member::field(name, value))),
+            Self::Hash(fields) | Self::Stream(fields) => {
+                fields.iter().for_each(|(name, value)| visit(Member::field(name, value)));
+            }
             Self::Set(members) | Self::List(members) => members.iter().for_each(|name| visit(Member::named(name))),
             Self::SortedSet(members) => members.iter().for_each(|(score, name)| visit(Member::scored(name, *score))),
         }
@@ -208,6 +228,12 @@ impl fmt::Display for Value {
         let escaped = |bytes: &Bytes| bytes.escape_ascii().to_string();
         let members: Vec<String> = match self {
             Self::String(bytes) => return write!(f, "{}", bytes.escape_ascii()),
+            Self::Stream(members) => {
+                return match Stream::from_members(members) {
+                    Ok(stream) => write!(f, "{stream}"),
+                    Err(error) => write!(f, "{error}"),
+                };
+            }
             Self::Hash(fields) => {
                 fields.iter().map(|(field, value)| format!("{}: {}", escaped(field), escaped(value))).collect()
             }
@@ -241,7 +267,7 @@ fn encoded_size(count: usize, members_len: usize) -> usize {
 fn start_encoding(kind: ValueKind, count: usize, members_len: usize) -> BytesMut {
     let mut buffer = BytesMut::with_capacity(encoded_size(count, members_len));
     buffer.put_slice(&MAGIC);
-    buffer.put_slice(&[VERSION, kind as u8]);
+    buffer.put_slice(&[if kind == ValueKind::Stream { STREAM_VERSION } else { VERSION }, kind as u8]);
     put_length(&mut buffer, count);
     buffer
 }
@@ -278,13 +304,20 @@ pub enum ValueKind {
     List = 3,
     /// Distinct members with their scores.
     SortedSet = 4,
+    /// Entries in the order of their IDs, and consumer groups.
+    Stream = 5,
 }
 
 impl ValueKind {
     fn from_discriminant(number: u8) -> Option<Self> {
-        [Self::String, Self::Hash, Self::Set, Self::List, Self::SortedSet]
+        [Self::String, Self::Hash, Self::Set, Self::List, Self::SortedSet, Self::Stream]
             .into_iter()
             .find(|kind| *kind as u8 == number)
+    }
+
+    /// Checks whether a member has a value besides its name.
+    fn has_values(self) -> bool {
+        matches!(self, Self::Hash | Self::Stream)
     }
 
     /// Returns the Redis type name.
@@ -295,6 +328,7 @@ impl ValueKind {
             Self::Set => "set",
             Self::List => "list",
             Self::SortedSet => "zset",
+            Self::Stream => "stream",
         }
     }
 }
@@ -317,7 +351,7 @@ pub struct EncodedValue {
 pub struct Member<'a> {
     /// The member itself, or the field name in a hash.
     pub name: &'a [u8],
-    /// The field's value in a hash. Empty for other types.
+    /// The value in a hash or a stream. Empty for other types.
     pub value: &'a [u8],
     /// The score in a sorted set.
     pub score: f64,
@@ -347,7 +381,7 @@ impl<'a> Member<'a> {
     fn encoded_len(&self, kind: ValueKind) -> usize {
         let prefixed = |bytes: &[u8]| varint_len(bytes.len()) + bytes.len();
         match kind {
-            ValueKind::Hash => prefixed(self.name) + prefixed(self.value),
+            ValueKind::Hash | ValueKind::Stream => prefixed(self.name) + prefixed(self.value),
             ValueKind::SortedSet => size_of::<f64>() + prefixed(self.name),
             ValueKind::String | ValueKind::Set | ValueKind::List => prefixed(self.name),
         }
@@ -358,7 +392,7 @@ impl<'a> Member<'a> {
             buffer.put_f64(self.score);
         }
         put_bytes(buffer, self.name);
-        if kind == ValueKind::Hash {
+        if kind.has_values() {
             put_bytes(buffer, self.value);
         }
     }
@@ -372,8 +406,13 @@ impl EncodedValue {
     pub fn new(stored: &Bytes) -> Result<Self, CollectionError> {
         match stored.strip_prefix(&MAGIC) {
             Some([VERSION, kind, body @ ..]) => {
-                let found = ValueKind::from_discriminant(*kind).and_then(|kind| Self::validate(stored, kind, body));
+                let kind = ValueKind::from_discriminant(*kind).filter(|kind| *kind != ValueKind::Stream);
+                let found = kind.and_then(|kind| Self::validate(stored, kind, body));
                 Ok(found.unwrap_or_else(|| Self::string(stored, stored)))
+            }
+            Some([_, _, body @ ..]) if is_stream(stored) => {
+                let found = Self::validate(stored, ValueKind::Stream, body).filter(|stream| !stream.is_empty());
+                found.ok_or(CollectionError::Newer(STREAM_VERSION))
             }
             Some([version, _, ..]) if *version > VERSION => Err(CollectionError::Newer(*version)),
             _ => Ok(Self::string(stored, stored)),
@@ -455,7 +494,9 @@ impl EncodedValue {
         let mut last: Option<Member<'_>> = None;
         for _ in 0..count {
             let member = reader.member()?;
-            if kind == ValueKind::SortedSet && last.is_some_and(|last| last.order(&member).is_ge()) {
+            if matches!(kind, ValueKind::SortedSet | ValueKind::Stream)
+                && last.is_some_and(|last| last.order(&member).is_ge())
+            {
                 return None;
             }
             last = Some(member);
@@ -611,6 +652,9 @@ impl EncodedValue {
                 self.count,
                 members.map(|member| (member.score, self.part(member.name))),
             )),
+            ValueKind::Stream => {
+                Value::Stream(members.map(|member| (self.part(member.name), self.part(member.value))).collect())
+            }
         }
     }
 }
@@ -676,7 +720,7 @@ impl<'a> Reader<'a> {
     fn member(&mut self) -> Option<Member<'a>> {
         let score = if self.kind == ValueKind::SortedSet { self.score()? } else { 0.0 };
         let name = self.bytes()?;
-        let value = if self.kind == ValueKind::Hash { self.bytes()? } else { &[] };
+        let value = if self.kind.has_values() { self.bytes()? } else { &[] };
         Some(Member { name, value, score })
     }
 

@@ -2,7 +2,7 @@
 //!
 //! The key of such a collection holds only a [`Header`]. The header names a root page, which holds the top level of
 //! the collection's [trees](super::tree). A hash or a set is sorted by the hashes of its names, and a list by position.
-//! A sorted set has one tree by score and one by name.
+//! A sorted set has one tree by score and one by name. A stream is sorted by the bytes of its names.
 //!
 //! The root page also names the key that owns it. A collection is therefore deleted by removing its header, and a
 //! background job frees the pages of every root that its key no longer refers to.
@@ -296,6 +296,7 @@ impl Paged {
         let sort = match self.header.kind {
             ValueKind::Hash | ValueKind::Set => Sort::Name,
             ValueKind::SortedSet => Sort::Score,
+            ValueKind::Stream => Sort::Lexical,
             ValueKind::String | ValueKind::List => Sort::Index,
         };
         Some((&self.root()?.primary, self.shape(sort)))
@@ -335,7 +336,7 @@ impl Paged {
         Some(if kind == ValueKind::SortedSet { bytes.saturating_mul(2) } else { bytes })
     }
 
-    /// Returns the number of leading members of a sorted set that satisfy `is_before`.
+    /// Returns the number of leading members of a sorted set or a stream that satisfy `is_before`.
     pub(super) fn partition_point(&self, is_before: impl Fn(&Member<'_>) -> bool) -> Option<usize> {
         let (tree, shape) = self.primary()?;
         tree.partition_point(shape, |order, name| is_before(&Member::scored(name, f64::from_bits(order))))
@@ -449,14 +450,15 @@ impl Paged {
         }
 
         let ((primary, shape), root) = (self.primary()?, self.root()?);
-        let is_deferred =
-            self.trimmed_len(&changes) >= Knob::PageSize.size(DEFERRED_MEMBERS_MIN) && self.source.may_defer_removals();
+        // A stream changes other members together with a range, such as its metadata.
+        let trimmed = if shape.sort == Sort::Lexical { removed } else { self.trimmed_len(&changes) };
+        let is_deferred = trimmed >= Knob::PageSize.size(DEFERRED_MEMBERS_MIN) && self.source.may_defer_removals();
         let mut writes = PageWrites { next_page: root.next_page, ..PageWrites::default() };
         let mut backlog = root.backlog.clone();
         // Every step is taken even if another has failed, so that all unavailable pages are requested together.
         let mut by_name = Some(Tree::default());
         match shape.sort {
-            Sort::Index => {}
+            Sort::Index | Sort::Lexical => {}
             Sort::Name => changes.inserted = self.place_by_name(&changes.inserted)?,
             // A tree without inner pages is as cheap to rewrite as one step of its cleanup.
             Sort::Score if is_deferred && root.by_name.height > 0 && !backlog.tombstones.is_full() => {

@@ -99,7 +99,7 @@ fn value_of(kind: ValueKind, count: u32) -> Value {
         ValueKind::Hash => Value::Hash((0..count).map(|number| (name(number), name(1))).collect()),
         ValueKind::Set => Value::Set((0..count).map(name).collect()),
         ValueKind::SortedSet => Value::SortedSet((0..count).map(|number| (f64::from(number), name(number))).collect()),
-        ValueKind::String | ValueKind::List => Value::List((0..count).map(name).collect()),
+        ValueKind::String | ValueKind::List | ValueKind::Stream => Value::List((0..count).map(name).collect()),
     }
 }
 

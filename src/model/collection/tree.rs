@@ -43,6 +43,8 @@ pub(super) enum Sort {
     Name,
     /// By score, and then by name.
     Score,
+    /// By the bytes of the name.
+    Lexical,
 }
 
 /// The properties of a tree that its pages do not store.
@@ -61,7 +63,7 @@ impl Shape<'_> {
     /// Returns the number by which a member is sorted: the hash of its name, or the bits of its score.
     pub(super) fn order(&self, member: &Member<'_>) -> u64 {
         match self.sort {
-            Sort::Index => 0,
+            Sort::Index | Sort::Lexical => 0,
             Sort::Name => ClusterHash::member_order(self.id, member.name),
             Sort::Score => member.score.to_bits(),
         }
@@ -90,7 +92,7 @@ pub(super) struct Tree {
 struct Child {
     page: u64,
     count: usize,
-    /// The sort key of the first member. The name is stored only in a tree that is sorted by score.
+    /// The sort key of the first member. The name is stored only if the tree's order depends on its bytes.
     order: u64,
     name: Bytes,
     #[serde(skip)]
@@ -291,7 +293,13 @@ impl Tree {
 
     /// Returns the tree with the changes applied, and adds its changed pages to `writes`.
     pub(super) fn apply(&self, shape: Shape<'_>, changes: &Changes<'_>, writes: &mut PageWrites) -> Option<Self> {
-        let mut editor = Editor { shape, removed: &changes.removed, inserted: &changes.inserted, writes };
+        let mut editor = Editor {
+            shape,
+            len: total(&self.children)?,
+            removed: &changes.removed,
+            inserted: &changes.inserted,
+            writes,
+        };
         let (mut children, mut height) = match self.children.is_empty() {
             true => {
                 (editor.write_leaves(None, &changes.inserted.iter().map(|(_, member)| *member).collect::<Vec<_>>()), 0)
@@ -396,12 +404,22 @@ fn with_hashes<'a, 'n>(names: &'a [HashedName<'n>], first: u64, last: u64) -> &'
 /// Applies changes from left to right, consuming them on the way.
 struct Editor<'a> {
     shape: Shape<'a>,
+    /// The number of members in the unchanged tree.
+    len: usize,
     removed: &'a [Range<usize>],
     inserted: &'a [(usize, Member<'a>)],
     writes: &'a mut PageWrites,
 }
 
 impl<'a> Editor<'a> {
+    /// Returns the highest index at which an inserted member joins the child that ends at `end`.
+    ///
+    /// Between two children, a member usually joins the left one. In a stream it joins the right one, so that neither a new
+    /// entry nor new metadata rewrites a full leaf of older entries.
+    fn last_insertion(&self, end: usize) -> usize {
+        if self.shape.sort == Sort::Lexical && end < self.len { end - 1 } else { end }
+    }
+
     /// Returns the replacements for `children`, whose first member has the index `start`.
     fn edit_level(&mut self, children: &'a [Child], height: u8, mut start: usize) -> Option<Vec<Child>> {
         let (mut edited, mut is_complete) = (Vec::with_capacity(children.len() + 1), true);
@@ -410,15 +428,17 @@ impl<'a> Editor<'a> {
             start = span.end;
             // Continue after an unavailable page, so that all such pages of this level are requested together.
             is_complete &= self.edit_child(child, height, span.clone(), &mut edited).is_some();
-            self.inserted = &self.inserted[self.inserted.partition_point(|(index, _)| *index <= span.end)..];
+            let last = self.last_insertion(span.end);
+            self.inserted = &self.inserted[self.inserted.partition_point(|(index, _)| *index <= last)..];
             self.removed = &self.removed[self.removed.partition_point(|removed| removed.end <= span.end)..];
         }
         is_complete.then_some(edited)
     }
 
-    /// Appends the replacements for one child. A member that is inserted between two children joins the left one.
+    /// Appends the replacements for one child.
     fn edit_child(&mut self, child: &'a Child, height: u8, span: Range<usize>, edited: &mut Vec<Child>) -> Option<()> {
-        let has_insertion = self.inserted.first().is_some_and(|(index, _)| *index <= span.end);
+        let last = self.last_insertion(span.end);
+        let has_insertion = self.inserted.first().is_some_and(|(index, _)| *index <= last);
         let removal = self.removed.first().filter(|removed| removed.start < span.end);
         if !has_insertion && removal.is_none() {
             edited.push(child.clone());
@@ -444,7 +464,7 @@ impl<'a> Editor<'a> {
                 let (mut inserted, mut removed) = (self.inserted.iter().peekable(), self.removed.iter().peekable());
                 let mut old = Reader { kind: self.shape.kind, rest: bytes };
                 let mut members = Vec::with_capacity(child.count + 1);
-                for index in span.start..=span.end {
+                for index in span.start..=last {
                     members
                         .extend(std::iter::from_fn(|| inserted.next_if(|(at, _)| *at <= index).map(|(_, new)| *new)));
                     while removed.next_if(|removed| removed.end <= index).is_some() {}
@@ -470,7 +490,8 @@ impl<'a> Editor<'a> {
         let pages = split_leaf(members, size).into_iter().map(|members| {
             let mut bytes = BytesMut::with_capacity(members.iter().map(size).sum());
             members.iter().for_each(|member| member.encode(shape.kind, &mut bytes));
-            let name = if shape.sort == Sort::Score { Bytes::copy_from_slice(members[0].name) } else { Bytes::new() };
+            let has_name = matches!(shape.sort, Sort::Score | Sort::Lexical);
+            let name = if has_name { Bytes::copy_from_slice(members[0].name) } else { Bytes::new() };
             let (count, order) = (members.len(), shape.order(&members[0]));
             (Child { page: 0, count, order, name, node: OnceLock::new() }, bytes.freeze())
         });

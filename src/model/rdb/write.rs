@@ -33,7 +33,7 @@ impl Writer {
         }
         out.put_u8(match value {
             Value::String(_) => value_type::STRING,
-            Value::Hash(_) => value_type::HASH,
+            Value::Hash(_) | Value::Stream(_) => value_type::HASH,
             Value::Set(_) => value_type::SET,
             Value::List(_) => value_type::LIST,
             Value::SortedSet(_) => value_type::SORTED_SET,
@@ -41,7 +41,7 @@ impl Writer {
         string(out, key);
         match value {
             Value::String(text) => string(out, text),
-            Value::Hash(fields) => {
+            Value::Hash(fields) | Value::Stream(fields) => {
                 length(out, fields.len());
                 for (field, value) in fields {
                     string(out, field);

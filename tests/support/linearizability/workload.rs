@@ -869,5 +869,6 @@ fn decode(stored: &Bytes) -> Value {
         collection::Value::SortedSet(members) => {
             Value::SortedSet(members.iter().map(|(score, member)| (text(member), *score as i64)).collect())
         }
+        collection::Value::Stream(_) => panic!("the workload creates no streams"),
     }
 }
