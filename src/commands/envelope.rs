@@ -114,7 +114,7 @@ pub(crate) struct ScriptedReply {
 /// Information from a transaction's scripts. The listener handles this information and does not send it to the client.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ScriptReport {
-    /// The messages to publish.
+    /// The messages that no sequencer has published.
     pub(crate) messages: Vec<Message>,
     pub(crate) abort: Option<Abort>,
     /// The first key that the aborted script accessed. It is set only if it differs from the transaction's key.

@@ -11,7 +11,9 @@ use crate::commands::update::{KeyState, Keys, ParsePut, Put, Update, UpdateConte
 use crate::common::knobs::Knob;
 use crate::model::collection::{EncodedValue, Value, ValueKind};
 use crate::model::permission::Permission;
+use crate::wire::blob::Blob;
 use crate::wire::command::{Expiry, KeyPage};
+use crate::wire::pubsub::Message;
 use crate::wire::rpc::check_value;
 
 /// The size above which a collection is stored in pages, if the storage has them.
@@ -117,9 +119,13 @@ impl<S: Storage> Executor<S> {
             Run::Update(parse) => self.update(&args[1], parse(args)?),
             Run::OnKeys(run) => run(self, args),
             Run::Blocking(form, attempt) => attempt(self, &form.without_timeout(args)?),
-            Run::Script(_) | Run::Publish(_) | Run::Immediate(_) | Run::Transaction(_) | Run::Listener => {
-                Err(cannot_run(command))
+            Run::Publish(kind) => {
+                // The listener has checked the grant. It replaces the reply with the number of receivers, or publishes
+                // the message itself after this error, which is also what release 0.3.0 returns.
+                let message = Message { kind, channel: Blob(args[1].clone()), payload: Blob(args[2].clone()) };
+                if self.storage.publish(&message, true) { Ok(Reply::Integer(0)) } else { Err(cannot_run(command)) }
             }
+            Run::Script(_) | Run::Immediate(_) | Run::Transaction(_) | Run::Listener => Err(cannot_run(command)),
         }
     }
 

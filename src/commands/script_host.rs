@@ -43,6 +43,8 @@ pub(super) struct ScriptRunner {
     report: ScriptReport,
     /// For each message in the report, the index of the command that published it.
     publishers: Vec<usize>,
+    /// The size of the messages of the scripts that have completed.
+    published_bytes: usize,
 }
 
 impl ScriptRunner {
@@ -54,6 +56,7 @@ impl ScriptRunner {
             channels: channels.into(),
             report: ScriptReport::default(),
             publishers: Vec::new(),
+            published_bytes: 0,
         }
     }
 
@@ -120,7 +123,7 @@ impl ScriptRunner {
             has_used_key: false,
             time_us: None,
             channels: self.channels.clone(),
-            published_bytes: self.report.messages.iter().map(message_size).sum(),
+            published_bytes: self.published_bytes,
             messages: Vec::new(),
             other_key: None,
         }));
@@ -154,6 +157,7 @@ impl ScriptRunner {
                 std::mem::swap(executor, &mut host.executor);
                 host.indexing.flush(executor)?;
                 executor.is_scripted = false;
+                self.published_bytes = host.published_bytes;
                 self.report.messages.append(&mut host.messages);
                 self.publishers.resize(self.report.messages.len(), index);
                 Ok(reply)
@@ -201,7 +205,7 @@ fn runs_if_atomic(command: &Command, args: &[Bytes]) -> bool {
 }
 
 fn message_size(message: &Message) -> usize {
-    MESSAGE_OVERHEAD + message.channel.len() + message.payload.len()
+    MESSAGE_OVERHEAD + message.size()
 }
 
 /// Runs the commands that one script issues with `redis.call`.
@@ -267,8 +271,8 @@ impl<S: Storage> CommandHost<S> {
         if S::HAS_ALL_KEYS { runs_if_atomic(command, args) } else { command.runs_on_one_key() }
     }
 
-    /// Records a message, which the listener publishes after the commit. The number of receivers is not known yet, so
-    /// the reply is 0.
+    /// Records a message, which the sequencer or else the listener publishes after the commit. The number of receivers
+    /// is not known yet, so the reply is 0.
     fn publish(&mut self, kind: ChannelKind, channel: &Bytes, payload: &Bytes) -> Result<CommandResult, Abort> {
         if let Err(error) = check_key(channel).and_then(|()| check_value(payload.len())) {
             return Ok(Err(CommandError::err(format!("failed to publish: {error}"))));
@@ -280,7 +284,9 @@ impl<S: Storage> CommandHost<S> {
 
         let message = Message { kind, channel: Blob(channel.clone()), payload: Blob(payload.clone()) };
         self.published_bytes += message_size(&message);
-        self.messages.push(message);
+        if !self.executor.storage.publish(&message, false) {
+            self.messages.push(message);
+        }
         if self.published_bytes > limits::SCRIPT_OUTPUT_MAX { Err(Abort::Output) } else { Ok(Ok(Reply::Integer(0))) }
     }
 }

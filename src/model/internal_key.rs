@@ -22,7 +22,7 @@ pub enum InternalKey {
     Page = b'p',
     /// The root page of a large collection.
     Root = b'r',
-    /// The outcomes of the latest bundle of a session.
+    /// The outcomes of the latest bundle of a session. The key without a session holds the latest published notices.
     Session = b's',
     /// The changes of a large batch, to which the register refers.
     Staged = b't',

@@ -303,12 +303,13 @@ impl Node {
         let replica_timeouts = ReplicaTimeouts { replica: timeouts.replica, hedge: timeouts.hedge };
         let coordinator = Coordinator::new(base.clone(), replica_timeouts);
         let headroom = base.replica.headroom.clone();
+        let redis_meters: Arc<RedisMeters> = Arc::default();
         let core = Arc::new(Core {
+            pubsub: Relay::start(&coordinator, redis_meters.clone()),
             atomic: atomic::start(&coordinator),
             coordinator,
             rebalancer: Arc::new(Rebalancer { repairer: repairer.clone(), ownership }),
             repairer,
-            pubsub: Relay::new(&base),
             client_gate: ClientGate::new(base.gossip.pauses.clone()),
             activity: ActivityHistory::new(&base.meters),
             base,
@@ -320,7 +321,7 @@ impl Node {
             headroom,
             process,
             slow_log: LogLimiter::new(limits::SLOW_LOGGED_PER_SECOND, Duration::from_secs(1)),
-            redis_meters: Arc::default(),
+            redis_meters,
             redis_limitations: Arc::default(),
             client_lister: ClientLister::new(),
             redis_address: OnceLock::new(),

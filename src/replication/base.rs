@@ -66,6 +66,13 @@ impl NodeHandles {
         })
     }
 
+    /// Checks whether some member is known not to speak a protocol, from its current or its last connection.
+    pub(crate) fn has_member_before(&self, view: &ClusterView, protocol: u8) -> bool {
+        view.members().iter().any(|(node, member)| {
+            self.peer(*node).last_protocol().is_some_and(|last| last < protocol) && !view.layout().is_dead(&member.name)
+        })
+    }
+
     pub(crate) fn own_name(&self) -> NodeName {
         self.view().info().node.clone()
     }

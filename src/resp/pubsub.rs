@@ -180,14 +180,12 @@ pub(super) fn publish(
         // Copy the arguments, because they are slices of the connection's input buffer. Without the copy, the relay's
         // message log would keep that whole buffer alive.
         let message = Message { kind, channel: Blob::copy(channel), payload: Blob::copy(payload) };
-        let receivers = local.pubsub().publish(message).map_err(|error| CommandError::from_read(&error))?;
-        local.redis_meters().messages_published.increment();
-        Ok(receivers)
+        local.pubsub().publish(message).map_err(|error| CommandError::from_read(&error))
     });
     async move { Ok(count(published?.await)) }
 }
 
-fn count(number: u64) -> Reply {
+pub(super) fn count(number: u64) -> Reply {
     Reply::Integer(i64::try_from(number).unwrap_or(i64::MAX))
 }
 

@@ -267,7 +267,8 @@ pub struct Entry {
 /// The result of a transaction that has succeeded.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Output {
-    /// The reply of the interpreter.
+    /// The reply of the interpreter. If the transaction has published [counted](crate::wire::command::Store::publish)
+    /// messages, the encoded list of their numbers of receivers follows, except in the reply to a repeated bundle.
     Reply(Blob),
     /// The state of the key that was read.
     Entry(Entry),

@@ -12,6 +12,7 @@ use crate::model::internal_key::PageSource;
 use crate::model::types::{Consistency, Namespace};
 use crate::wire::blob::Blob;
 use crate::wire::data::KeyContext;
+use crate::wire::pubsub::Message;
 use crate::wire::script::ScriptRequest;
 
 /// The live value of a key.
@@ -137,6 +138,14 @@ pub trait Store: PageSource {
 
     /// Deletes all keys without listing them. Returns false, and does nothing, if the caller must delete each key.
     fn delete_all(&self) -> bool {
+        false
+    }
+
+    /// Publishes a message once the transaction has committed. A rollback undoes this like a write. With `is_counted`,
+    /// the caller of the transaction learns the number of receivers.
+    ///
+    /// Returns false, and does nothing, if the caller of the transaction must publish the message instead.
+    fn publish(&self, _message: &Message, _is_counted: bool) -> bool {
         false
     }
 

@@ -21,6 +21,7 @@ use crate::wire::consensus::{Applied, Prepared};
 use crate::wire::error::ServeError;
 use crate::wire::examine::{ExamineReply, ExplainedOutcome};
 use crate::wire::layout::{LayoutReply, LayoutRequest, Update};
+use crate::wire::pubsub::PubsubRequest;
 use crate::wire::relay::Payload;
 use crate::wire::rpc::{Reply, Request, Traced};
 use crate::wire::{blob, error_code};
@@ -47,6 +48,7 @@ const ERROR_CODES: u16 = 15;
 const CONNECT_FAILURE_CAUSE: u16 = 16;
 const DETAILS_TIGHT_QUOTAS: u16 = 17;
 const PAGE_KEYS_ONLY: u16 = 18;
+const POLL_WANTS_ITEMS: u16 = 30;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -127,6 +129,7 @@ impl Message for Traced {
             Request::Submit(submission) => fields.field(SUBMISSION_FORWARDED, 0, &mut submission.forwarded),
             Request::Prepare(prepare) => fields.field(PREPARE_ATTEMPTS, 0, &mut prepare.attempts),
             Request::FetchLivePage(page) => fields.field(PAGE_KEYS_ONLY, 0, &mut page.keys_only),
+            Request::Pubsub(PubsubRequest::Poll { wants_items, .. }) => fields.field(POLL_WANTS_ITEMS, 0, wants_items),
             Request::Accept(items) => items
                 .iter_mut()
                 .enumerate()

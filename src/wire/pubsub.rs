@@ -2,7 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::model::keyspace::Keyspace;
 use crate::wire::blob::Blob;
+
+/// The first protocol version whose nodes publish and receive [`Committed`] items.
+pub const COMMITTED_PROTOCOL: u8 = 5;
 
 /// The two independent sets of channel names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,6 +26,85 @@ pub struct Message {
     pub channel: Blob,
     /// The content.
     pub payload: Blob,
+}
+
+impl Message {
+    /// Returns the size of the channel and the content.
+    pub fn size(&self) -> usize {
+        self.channel.len() + self.payload.len()
+    }
+}
+
+/// Something that a transaction in an atomic namespace reports to subscribers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Notice {
+    /// A message of a script or of `MULTI`.
+    Message(Message),
+}
+
+impl Notice {
+    /// Returns the size of the contents.
+    pub fn size(&self) -> usize {
+        match self {
+            Self::Message(message) => message.size(),
+        }
+    }
+}
+
+/// A notice with its position among all notices of its namespace, whichever sequencers have published them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Committed {
+    /// The atomic namespace.
+    pub keyspace: Keyspace,
+    /// A change number of the namespace.
+    pub number: u64,
+    /// The number of the notice that must be delivered first, or 0 if there has been none for a long time.
+    pub previous: u64,
+    /// The reason why the sequencer has published the notice.
+    pub origin: Origin,
+    /// The notice. Without one, the item only reveals that the notices up to `previous` exist.
+    pub notice: Option<Notice>,
+}
+
+/// The reason why a sequencer publishes a notice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Origin {
+    /// The sequencer has committed the transaction.
+    Commit,
+    /// The sequencer has found the notice in the register, and cannot know whether it has been published.
+    Repeat,
+    /// Like [`Self::Repeat`], for a notice that is too old for a node that has started to follow in the meantime.
+    StaleRepeat,
+}
+
+/// An entry of a node's pub/sub log.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Item {
+    /// A message that a client has published through the node.
+    Message(Message),
+    /// A notice from a sequencer on the node.
+    Committed(Committed),
+}
+
+impl Item {
+    /// Returns the size of the contents.
+    pub fn size(&self) -> usize {
+        match self {
+            Self::Message(message) => message.size(),
+            Self::Committed(committed) => committed.notice.as_ref().map_or(0, Notice::size),
+        }
+    }
+
+    /// Returns the message for a follower of release 0.3.0, which cannot recognize a repetition.
+    pub fn into_message(self) -> Option<Message> {
+        match self {
+            Self::Message(message)
+            | Self::Committed(Committed { origin: Origin::Commit, notice: Some(Notice::Message(message)), .. }) => {
+                Some(message)
+            }
+            Self::Committed(_) => None,
+        }
+    }
 }
 
 /// A position in a node's pub/sub log, which holds the messages that were published through that node. Each follower
@@ -62,6 +145,9 @@ pub enum PubsubRequest {
         cursor: Cursor,
         /// The number of receivers of each message in the previous batch.
         receivers: Vec<u64>,
+        /// Whether the caller can decode [`PubsubReply::Items`].
+        #[serde(skip)]
+        wants_items: bool,
     },
     /// Stop following the log. The node then no longer waits for the caller to acknowledge messages.
     Unfollow,
@@ -71,11 +157,11 @@ pub enum PubsubRequest {
 
 /// The reply to a poll. An empty batch is a heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Batch {
+pub struct Batch<T = Message> {
     /// Whether messages between the poll's cursor and this batch may be missing.
     pub follows_gap: bool,
     /// Consecutive messages.
-    pub messages: Vec<Message>,
+    pub messages: Vec<T>,
     /// The cursor for the next poll.
     pub cursor: Cursor,
 }
@@ -83,27 +169,36 @@ pub struct Batch {
 /// The reply to a [`PubsubRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PubsubReply {
-    /// The reply to a poll.
+    /// The reply to a poll of release 0.3.0.
     Batch(Batch),
     /// The caller is no longer a follower.
     Unfollowed,
     /// Channels or patterns, each with its number of subscribers.
     Subscriptions(Vec<(Blob, u64)>),
+    /// Protocol 5: the reply to a poll.
+    Items(Batch<Item>),
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::types::Namespace;
     use crate::wire::golden::hex;
 
     #[test]
     fn encoding_is_stable() {
         let cursor = Cursor::At { log: 7, sequence: 300 };
-        assert_eq!(hex(&PubsubRequest::Poll { cursor, receivers: vec![2] }), "000207ac020102");
+        assert_eq!(hex(&PubsubRequest::Poll { cursor, receivers: vec![2], wants_items: true }), "000207ac020102");
         let query = SubscriptionQuery::Named(ChannelKind::Shard, vec![Blob::copy(b"c")]);
         assert_eq!(hex(&PubsubRequest::Query(query)), "020101010163");
         let message = Message { kind: ChannelKind::Plain, channel: Blob::copy(b"c"), payload: Blob::copy(b"p") };
-        let batch = Batch { follows_gap: true, messages: vec![message], cursor: Cursor::Start(4) };
+        let batch = Batch { follows_gap: true, messages: vec![message.clone()], cursor: Cursor::Start(4) };
         assert_eq!(hex(&PubsubReply::Batch(batch)), "00010100016301700104");
+
+        let keyspace = Keyspace::configured(&Namespace::new("n").unwrap());
+        let notice = Some(Notice::Message(message));
+        let item = Item::Committed(Committed { keyspace, number: 9, previous: 8, origin: Origin::Repeat, notice });
+        let batch = Batch { follows_gap: false, messages: vec![item], cursor: Cursor::Start(4) };
+        assert_eq!(hex(&PubsubReply::Items(batch)), "03000101016e090801010000016301700104");
     }
 }

@@ -40,6 +40,7 @@ mod cost;
 mod dedup;
 mod duplex;
 mod duplicate_names;
+mod events;
 mod expiry;
 mod forwarding;
 mod gc;

@@ -16,6 +16,7 @@ use crate::model::internal_key::PageSource;
 use crate::model::permission::Permission;
 use crate::wire::atomic::check_key;
 use crate::wire::command::{KeyPage, LiveValue, PartialValue, Store};
+use crate::wire::pubsub::Message;
 
 /// The error of a single command that would have to list too many keys. Its listener then works in pages instead, and
 /// recognizes the error by its text, so that text must not change.
@@ -135,6 +136,10 @@ impl Storage for AllKeys {
 
     fn delete_all(&mut self) -> bool {
         self.store.delete_all()
+    }
+
+    fn publish(&self, message: &Message, is_counted: bool) -> bool {
+        self.store.publish(message, is_counted)
     }
 
     fn misses(&self) -> usize {

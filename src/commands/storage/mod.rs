@@ -17,6 +17,7 @@ use crate::model::collection::EncodedValue;
 use crate::model::internal_key::PageSource;
 use crate::model::permission::Permission;
 use crate::wire::command::KeyPage;
+use crate::wire::pubsub::Message;
 
 /// The keys of a transaction, with the changes that it has made so far.
 ///
@@ -71,6 +72,10 @@ pub(super) trait Storage: Clone + 'static {
     // The other methods matter only if keys are loaded on demand. `wire::command::Store` describes them.
 
     fn delete_all(&mut self) -> bool {
+        false
+    }
+
+    fn publish(&self, _message: &Message, _is_counted: bool) -> bool {
         false
     }
 

@@ -16,15 +16,17 @@ use tokio::time::{Instant, sleep};
 use crate::common::coverage::{self, Branch};
 use crate::common::env::Env;
 use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
+use crate::model::keyspace::Keyspace;
 use crate::model::types::NodeId;
 use crate::node::limits;
+use crate::node::pubsub::order::{CommitOrder, Sink};
 use crate::replication::base::NodeHandles;
 use crate::wire::blob::Blob;
 use crate::wire::error::ServeError;
-use crate::wire::pubsub::{Batch, Cursor, Message, PubsubReply, PubsubRequest, SubscriptionQuery};
+use crate::wire::pubsub::{Batch, Cursor, Item, Message, Notice, PubsubReply, PubsubRequest, SubscriptionQuery};
 use crate::wire::rpc::{Reply, Request};
 
-/// The interval at which new members are discovered.
+/// The interval at which new members are discovered, and overdue notices are released.
 const DISCOVERY_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay after a failed poll.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -110,6 +112,8 @@ pub(super) struct Following {
     env: Env,
     subscribers: RwLock<Option<Arc<dyn Subscribers>>>,
     state: Mutex<State>,
+    /// The order of the notices, or `None` while this node is not following its peers.
+    order: Mutex<Option<CommitOrder>>,
     /// Notified when the sources or their states change.
     changed: Notify,
 }
@@ -157,6 +161,7 @@ impl Following {
             env: base.env.child(),
             subscribers: RwLock::default(),
             state: Mutex::default(),
+            order: Mutex::default(),
             changed: Notify::new(),
         })
     }
@@ -168,6 +173,16 @@ impl Following {
     /// Returns the subscribers, or `None` if the node has no Redis listener.
     pub(super) fn subscribers(&self) -> Option<Arc<dyn Subscribers>> {
         self.subscribers.read().clone()
+    }
+
+    /// Passes an item from any log to the subscribers, and returns the number of those that have received it.
+    pub(super) fn deliver(&self, item: Item) -> u64 {
+        match item {
+            Item::Message(message) => self.subscribers().map_or(0, |subscribers| subscribers.deliver(&message)),
+            Item::Committed(committed) => {
+                self.order.lock().as_mut().map_or(0, |order| order.accept(committed, Instant::now(), self))
+            }
+        }
     }
 
     pub(super) fn register_interest(self: &Arc<Self>) -> Interest {
@@ -190,8 +205,10 @@ impl Following {
 
     async fn run(self: Arc<Self>) {
         while !self.env.is_stopping() {
+            *self.order.lock() = Some(CommitOrder::default());
             self.env.until_stopped(self.follow_all()).await;
             self.state.lock().sources = None;
+            *self.order.lock() = None;
             // Disconnect any remaining subscribers. There are normally none, unless the node is shutting down.
             if let Some(subscribers) = self.subscribers() {
                 subscribers.disconnect_all();
@@ -236,6 +253,9 @@ impl Following {
             }
             self.changed.notify_waiters();
             initial = (SourceState::Current, Cursor::Start(1));
+            if let Some(order) = &mut *self.order.lock() {
+                order.release_overdue(Instant::now(), self);
+            }
 
             tokio::select! {
                 biased;
@@ -263,9 +283,7 @@ impl Following {
                         let reason = "the peer could not resume from the last message received";
                         self.report_gap(node, skipped(cursor, &batch), reason);
                     }
-                    let subscribers = self.subscribers();
-                    let deliver = |message| subscribers.as_ref().map_or(0, |subscribers| subscribers.deliver(message));
-                    receivers = batch.messages.iter().map(deliver).collect();
+                    receivers = batch.messages.into_iter().map(|item| self.deliver(item)).collect();
                     cursor = batch.cursor;
                     due = Instant::now() + limits::PUBSUB_SILENCE_MAX;
                     self.set_state(node, &mut state, SourceState::Current);
@@ -300,11 +318,14 @@ impl Following {
         cursor: Cursor,
         receivers: Vec<u64>,
         deadline: Instant,
-    ) -> Result<Batch, PeerError> {
-        let request = Request::Pubsub(PubsubRequest::Poll { cursor, receivers });
+    ) -> Result<Batch<Item>, PeerError> {
+        let request = Request::Pubsub(PubsubRequest::Poll { cursor, receivers, wants_items: true });
         let options = CallOptions::internal(deadline.saturating_duration_since(Instant::now()));
         match self.base.peers.request(node, request, options).await? {
-            Reply::Pubsub(PubsubReply::Batch(batch)) => Ok(batch),
+            Reply::Pubsub(PubsubReply::Items(batch)) => Ok(batch),
+            Reply::Pubsub(PubsubReply::Batch(Batch { follows_gap, messages, cursor })) => {
+                Ok(Batch { follows_gap, messages: messages.into_iter().map(Item::Message).collect(), cursor })
+            }
             other => Err(unexpected(other)),
         }
     }
@@ -329,6 +350,9 @@ impl Following {
             let peer = self.base.views.name_of(node);
             tracing::warn!(%peer, reason, missed, "subscribers may have missed messages from a peer");
         }
+        if let Some(order) = &mut *self.order.lock() {
+            order.on_gap(self);
+        }
     }
 
     /// Tells the peers that this node no longer reads their logs, so that their publishers stop waiting for this node's
@@ -346,9 +370,25 @@ impl Following {
     }
 }
 
+impl Sink for Following {
+    fn deliver_notice(&self, _: &Keyspace, notice: &Notice) -> u64 {
+        let Some(subscribers) = self.subscribers() else { return 0 };
+        match notice {
+            Notice::Message(message) => subscribers.deliver(message),
+        }
+    }
+
+    fn on_gap(&self, keyspace: &Keyspace) {
+        if self.subscribers().is_some_and(|subscribers| subscribers.on_gap(0) > 0) {
+            let namespace = keyspace.namespace();
+            tracing::warn!(namespace, "subscribers may have missed messages from the transactions of a namespace");
+        }
+    }
+}
+
 /// Returns the number of messages that are known to lie between the cursor of a poll and the batch that it returned. The
 /// last messages of a process that has crashed cannot be counted.
-fn skipped(polled: Cursor, batch: &Batch) -> u64 {
+fn skipped(polled: Cursor, batch: &Batch<Item>) -> u64 {
     let Cursor::At { log, sequence: end } = batch.cursor else { return 0 };
     let next = match polled {
         Cursor::Unknown => return 0,

@@ -14,14 +14,14 @@ use tokio::time::Instant;
 use crate::model::types::NodeId;
 use crate::node::limits;
 use crate::wire::error::ServeError;
-use crate::wire::pubsub::{Batch, Cursor, Message};
+use crate::wire::pubsub::{Batch, Cursor, Item};
 
 /// The approximate memory of an entry without its channel and payload.
-const ENTRY_OVERHEAD: usize = 256;
+pub(super) const ENTRY_OVERHEAD: usize = 256;
 
 #[derive(Debug)]
 struct Entry {
-    message: Message,
+    message: Item,
     published_at: Instant,
     /// The number of subscribers on other nodes that have received the message, as reported by the followers so far.
     receivers: u64,
@@ -31,8 +31,13 @@ struct Entry {
 
 impl Entry {
     fn size(&self) -> usize {
-        self.message.channel.len() + self.message.payload.len() + ENTRY_OVERHEAD
+        entry_size(&self.message)
     }
+}
+
+/// Returns the memory that an item takes while it is queued.
+pub(super) fn entry_size(item: &Item) -> usize {
+    item.size() + ENTRY_OVERHEAD
 }
 
 /// A node that reads this log. Publishers wait until every follower has acknowledged their message.
@@ -87,11 +92,7 @@ impl MessageLog {
 
     /// Appends a message. Returns its sequence number, and a channel that yields the number of subscribers that
     /// received the message on other nodes.
-    pub(super) fn append(
-        &mut self,
-        message: Message,
-        now: Instant,
-    ) -> Result<(u64, oneshot::Receiver<u64>), ServeError> {
+    pub(super) fn append(&mut self, message: Item, now: Instant) -> Result<(u64, oneshot::Receiver<u64>), ServeError> {
         if self.successor.is_some() {
             return Err(ServeError::Unavailable("the node is shutting down".to_owned()));
         }
@@ -114,6 +115,14 @@ impl MessageLog {
         self.entries.push_back(entry);
         self.answer_publishers();
         Ok((sequence, receivers))
+    }
+
+    /// Removes entries until an item fits, even if followers have yet to read them.
+    pub(super) fn make_room(&mut self, item: &Item) {
+        while !self.entries.is_empty() && self.bytes + entry_size(item) > limits::PUBSUB_LOG_BYTES {
+            self.give_up_on(self.first);
+            self.evict_first();
+        }
     }
 
     /// Removes the first entry unless its publisher is still waiting. Returns whether an entry was removed.
@@ -220,7 +229,7 @@ impl MessageLog {
 
     /// Returns the next messages, starting at `cursor`. If there is nothing new, the returned batch is empty and its
     /// cursor equals `cursor`.
-    pub(super) fn read(&self, cursor: Cursor, start: u64) -> Batch {
+    pub(super) fn read(&self, cursor: Cursor, start: u64) -> Batch<Item> {
         if self.successor == Some(cursor) {
             return Batch { follows_gap: false, messages: Vec::new(), cursor };
         }
@@ -249,7 +258,7 @@ mod tests {
 
     use super::*;
     use crate::wire::blob::Blob;
-    use crate::wire::pubsub::ChannelKind;
+    use crate::wire::pubsub::{ChannelKind, Message};
 
     const ID: u64 = 7;
     const START: u64 = 3;
@@ -258,8 +267,9 @@ mod tests {
         Cursor::At { log: ID, sequence }
     }
 
-    fn message(size: usize) -> Message {
-        Message { kind: ChannelKind::Plain, channel: Blob::copy(b"c"), payload: Blob(Bytes::from(vec![0; size])) }
+    fn message(size: usize) -> Item {
+        let payload = Blob(Bytes::from(vec![0; size]));
+        Item::Message(Message { kind: ChannelKind::Plain, channel: Blob::copy(b"c"), payload })
     }
 
     #[test]

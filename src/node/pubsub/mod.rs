@@ -3,9 +3,13 @@
 //! When a client publishes a message, its node appends the message to an in-memory log (module `log`). A node that has
 //! subscribers reads the logs of all other nodes (module `follow`), and is called a *follower* of those nodes. The
 //! subscribers themselves are managed by the Redis listener, which implements [`Subscribers`].
+//!
+//! A sequencer appends the notices of its transactions to the log of its own node. Each follower puts the notices of a
+//! namespace back into the order of their commits (module `order`), because they may come from several logs.
 
 mod follow;
 mod log;
+mod order;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +18,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 pub use follow::{Coverage, Interest, Subscribers};
+use futures_util::FutureExt;
 use futures_util::future::join_all;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use rand::Rng;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::common::meter::Family;
@@ -28,10 +33,15 @@ use crate::net::Identity;
 use crate::node::limits;
 use crate::node::pubsub::follow::Following;
 use crate::node::pubsub::log::MessageLog;
+use crate::node::redis_meters::RedisMeters;
 use crate::replication::base::NodeHandles;
+use crate::replication::coordinate::Coordinator;
+use crate::replication::coordinate::publisher::{Publisher, Receivers};
 use crate::wire::blob::Blob;
 use crate::wire::error::ServeError;
-use crate::wire::pubsub::{Batch, Cursor, Message, PubsubReply, PubsubRequest, SubscriptionQuery};
+use crate::wire::pubsub::{
+    Batch, Committed, Cursor, Item, Message, Notice, Origin, PubsubReply, PubsubRequest, SubscriptionQuery,
+};
 use crate::wire::rpc::{Reply, Request};
 
 /// The pub/sub service of a node.
@@ -45,6 +55,7 @@ pub struct Relay {
     /// Whether a task is trimming the log. It changes only while the log is locked.
     is_trimming: AtomicBool,
     following: Arc<Following>,
+    meters: Arc<RedisMeters>,
 }
 
 impl std::fmt::Debug for Relay {
@@ -54,15 +65,21 @@ impl std::fmt::Debug for Relay {
 }
 
 impl Relay {
-    pub(super) fn new(base: &NodeHandles) -> Arc<Self> {
-        Arc::new(Self {
+    /// Creates the service, and makes it available to the node's sequencers.
+    pub(super) fn start(coordinator: &Coordinator, meters: Arc<RedisMeters>) -> Arc<Self> {
+        let base: &NodeHandles = coordinator;
+        let relay = Arc::new(Self {
             base: base.clone(),
             log: Mutex::new(MessageLog::new(base.env.rng("pubsub").next_u64())),
             log_changed: Notify::new(),
             polled: Notify::new(),
             is_trimming: AtomicBool::new(false),
             following: Following::new(base),
-        })
+            meters,
+        });
+        let publisher: Arc<dyn Publisher> = relay.clone();
+        coordinator.publisher.get_or_init(|| publisher);
+        relay
     }
 
     /// Registers the subscribers of this node's listener.
@@ -93,7 +110,17 @@ impl Relay {
             }
         }
         headroom.take(size, log.bytes() + size);
-        let (sequence, mut remote) = log.append(message.clone(), now)?;
+        let (sequence, remote) = log.append(Item::Message(message.clone()), now)?;
+        self.on_appended(log);
+        self.meters.messages_published.increment();
+
+        let local = self.following.deliver(Item::Message(message));
+        let remote = self.clone().remote_receivers(sequence, remote, now + limits::PUBSUB_ACK_TIMEOUT);
+        Ok(async move { local.saturating_add(remote.await) })
+    }
+
+    /// Unlocks the log after an append, and starts the work that follows from it.
+    fn on_appended(self: &Arc<Self>, log: MutexGuard<'_, MessageLog>) {
         let starts_trimming = !self.is_trimming.swap(true, Ordering::Relaxed);
         drop(log);
 
@@ -102,21 +129,24 @@ impl Relay {
             let relay = self.clone();
             self.base.env.spawn("pubsub/trim", async move { relay.base.env.until_stopped(relay.trim()).await });
         }
-        let local = self.following.subscribers().map_or(0, |subscribers| subscribers.deliver(&message));
+    }
 
-        let relay = self.clone();
-        Ok(async move {
-            let remote = match timeout_at(now + limits::PUBSUB_ACK_TIMEOUT, &mut remote).await {
-                Ok(receivers) => receivers,
-                Err(_) => {
-                    // Stop waiting for the slow followers. This makes `remote` yield the number of receivers reported
-                    // so far.
-                    relay.log.lock().give_up_on(sequence);
-                    remote.await
-                }
-            };
-            local.saturating_add(remote.unwrap_or(0))
-        })
+    /// Returns the number of subscribers on other nodes that have received a message by the deadline.
+    async fn remote_receivers(
+        self: Arc<Self>,
+        sequence: u64,
+        mut remote: oneshot::Receiver<u64>,
+        deadline: Instant,
+    ) -> u64 {
+        let receivers = match timeout_at(deadline, &mut remote).await {
+            Ok(receivers) => receivers,
+            Err(_) => {
+                // Stop waiting for the slow followers. This makes `remote` yield the number of receivers reported so far.
+                self.log.lock().give_up_on(sequence);
+                remote.await
+            }
+        };
+        receivers.unwrap_or(0)
     }
 
     /// Fails if more than half of the members are down. A message published here would then miss most subscribers. The
@@ -186,8 +216,14 @@ impl Relay {
         let Identity::Node(name) = from else { return Err(ServeError::Forbidden(format!("{from} is not a node"))) };
         let node = ClusterHash::node_id(name);
         match request {
-            PubsubRequest::Poll { cursor, receivers } => {
-                self.poll(node, cursor, &receivers, deadline).await.map(PubsubReply::Batch)
+            PubsubRequest::Poll { cursor, receivers, wants_items } => {
+                let batch = self.poll(node, cursor, &receivers, deadline).await?;
+                if wants_items {
+                    return Ok(PubsubReply::Items(batch));
+                }
+                let Batch { follows_gap, messages, cursor } = batch;
+                let messages = messages.into_iter().filter_map(Item::into_message).collect();
+                Ok(PubsubReply::Batch(Batch { follows_gap, messages, cursor }))
             }
             PubsubRequest::Unfollow => {
                 self.log.lock().unfollow(node);
@@ -206,7 +242,7 @@ impl Relay {
         cursor: Cursor,
         receivers: &[u64],
         deadline: Instant,
-    ) -> Result<Batch, ServeError> {
+    ) -> Result<Batch<Item>, ServeError> {
         if matches!(cursor, Cursor::Start(_)) && self.base.replica.gate().is_startup_check_pending() {
             return Err(ServeError::Unavailable("the node is still checking its store after startup".to_owned()));
         }
@@ -274,5 +310,45 @@ impl Relay {
         if timeout(grace, async { tokio::join!(biased; read_to_end, self.following.close()) }).await.is_err() {
             tracing::debug!("timed out waiting for other nodes to read the last pub/sub messages");
         }
+    }
+}
+
+impl Publisher for Relay {
+    fn publish_committed(
+        self: Arc<Self>,
+        items: Vec<Committed>,
+        timeout: Duration,
+    ) -> Result<Vec<Receivers>, ServeError> {
+        let now = Instant::now();
+        let deadline = now + timeout.min(limits::PUBSUB_ACK_TIMEOUT);
+        let items: Vec<Item> = items.into_iter().map(Item::Committed).collect();
+        let size: usize = items.iter().map(log::entry_size).sum();
+
+        // A committed notice cannot be rejected. If there is no room, a slow follower gets a gap instead.
+        let mut log = self.log.lock();
+        let headroom = &self.base.replica.headroom;
+        while !headroom.fits(size, log.bytes() + size) && log.evict_first() {}
+        headroom.take(size, log.bytes() + size);
+        let mut appended = Vec::with_capacity(items.len());
+        for item in &items {
+            log.make_room(item);
+            appended.push(log.append(item.clone(), now)?);
+        }
+        self.on_appended(log);
+
+        let mut receivers = Vec::new();
+        for (item, (sequence, remote)) in items.into_iter().zip(appended) {
+            let is_new_message = matches!(
+                item,
+                Item::Committed(Committed { origin: Origin::Commit, notice: Some(Notice::Message(_)), .. })
+            );
+            let local = self.following.deliver(item);
+            if is_new_message {
+                self.meters.messages_published.increment();
+                let remote = self.clone().remote_receivers(sequence, remote, deadline);
+                receivers.push(async move { local.saturating_add(remote.await) }.boxed());
+            }
+        }
+        Ok(receivers)
     }
 }

@@ -39,6 +39,7 @@ mod outbox;
 mod overwrite;
 mod pass_on;
 mod peer_read;
+pub(crate) mod publisher;
 mod put;
 mod put_context;
 mod read;

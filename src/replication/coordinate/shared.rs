@@ -17,6 +17,7 @@ use crate::model::types::NodeId;
 use crate::model::version::RequestId;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::hedge::ReadHedge;
+use crate::replication::coordinate::publisher::Publisher;
 use crate::replication::coordinate::scope::StageTimings;
 use crate::replication::coordinate::transit::Transit;
 use crate::replication::limits;
@@ -62,6 +63,8 @@ pub(crate) struct Shared {
     pub(crate) background: Arc<Semaphore>,
     /// Runs commands. The Redis listener provides it.
     pub(crate) interpreter: OnceLock<Arc<dyn Interpreter>>,
+    /// Publishes the messages of transactions. The node provides it.
+    pub(crate) publisher: OnceLock<Arc<dyn Publisher>>,
     script_workers: Workers,
     contention: Vec<Contention>,
     /// The client ID and the next sequence number of the request IDs that the coordinator assigns.
@@ -85,6 +88,7 @@ impl Shared {
             transit: Arc::default(),
             background: Arc::new(Semaphore::new(limits::BACKGROUND_MAX)),
             interpreter: OnceLock::new(),
+            publisher: OnceLock::new(),
             script_workers: Workers::new(&base.env, limits::SCRIPT_THREADS_MAX),
             contention: std::iter::repeat_with(|| Contention { flag: ExpiringFlag::unset(), unseen: AtomicU8::new(0) })
                 .take(CONTENTION_FLAGS)

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use crate::commands::args::Args;
-use crate::commands::command::{Command, Flag, KeyAccess};
+use crate::commands::command::{Command, Flag, KeyAccess, Run};
 use crate::commands::envelope::{CommandOutput, ScriptedReply};
 use crate::commands::message::{Body, to_blobs};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
@@ -15,7 +15,7 @@ use crate::model::types::Namespace;
 use crate::resp::atomic_request::send;
 use crate::resp::scope::CommandScope;
 use crate::resp::server::Server;
-use crate::resp::{eval, limits};
+use crate::resp::{eval, limits, pubsub};
 use crate::wire::blob::{self, Blob};
 
 /// The number of arguments above which a write is not queued together with other commands of its connection. Each
@@ -94,8 +94,20 @@ async fn submit(
 
     let is_expensive = has_script || commands.len() > limits::REDIS_TRANSACTION_INLINE_MAX;
     let encoded = send(scope, namespace, body, may_write, is_expensive).await?;
-    let reply: Option<ScriptedReply> = blob::decode(&encoded).map_err(|_| CommandError::MALFORMED_REPLY)?;
-    reply.map(|reply| eval::complete(scope, None, commands, reply)).transpose()
+    let (reply, rest): (Option<ScriptedReply>, _) =
+        blob::decode_prefix(&encoded).map_err(|_| CommandError::MALFORMED_REPLY)?;
+    let Some(reply) = reply else { return Ok(None) };
+    let mut outputs = eval::complete(scope, None, commands, reply)?;
+
+    if !rest.is_empty() {
+        let receivers: Vec<u64> = blob::decode(&rest).map_err(|_| CommandError::MALFORMED_REPLY)?;
+        let is_publish = |args: &Args| table::find(&args[0]).is_some_and(|found| matches!(found.run, Run::Publish(_)));
+        let published = outputs.iter_mut().zip(commands).filter(|(_, args)| is_publish(args));
+        for ((output, _), receivers) in published.zip(receivers) {
+            output.reply = pubsub::count(receivers);
+        }
+    }
+    Ok(Some(outputs))
 }
 
 /// Returns the versions of keys for `WATCH`.

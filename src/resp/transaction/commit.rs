@@ -76,6 +76,10 @@ pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<R
                 eval::publish(scope, &messages).await?;
                 reply
             }
+            Step::Publish(command, args, state) => match next_output(0)?.reply {
+                Reply::Error(_) => dispatch::run(command, scope_for(scope, &state), args).await.into(),
+                receivers => receivers,
+            },
             Step::Split(combine, units) => {
                 let parts = units.into_iter().map(|unit| next_output(unit).map(|output| output.reply));
                 combined(combine, parts.collect::<Result<_, _>>()?)?
@@ -120,7 +124,7 @@ fn scope_for(scope: &CommandScope, state: &Arc<ConnectionState>) -> CommandScope
 fn authorize(scope: &CommandScope, plan: &Plan) -> Result<(), CommandError> {
     plan.units.iter().try_for_each(|unit| authorize_unit(scope, unit))?;
     for step in &plan.steps {
-        let Step::Deferred(command, args, state) = step else { continue };
+        let (Step::Deferred(command, args, state) | Step::Publish(command, args, state)) = step else { continue };
         if matches!(command.run, Run::Publish(_)) {
             pubsub::check_publish(&scope_for(scope, state), &args[1])?;
         } else if command.is_script() {
@@ -194,7 +198,7 @@ async fn commit_together(
     let mut remaining: Vec<_> = units.iter().map(|unit| unit.commands.iter()).collect();
     let commands = steps.iter().filter_map(|step| match step {
         Step::Unit(index) => remaining[*index].next().cloned(),
-        Step::Done(_) | Step::Deferred(..) | Step::Split(..) => None,
+        Step::Done(_) | Step::Deferred(..) | Step::Publish(..) | Step::Split(..) => None,
     });
     let unit = Unit {
         state: first.state.clone(),

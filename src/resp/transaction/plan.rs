@@ -40,7 +40,7 @@ impl Unit {
     }
 }
 
-/// All commands with keys of a transaction in an atomic namespace. It takes the place of the first [`Unit`].
+/// All commands with keys or messages of a transaction in an atomic namespace. It takes the place of the first [`Unit`].
 #[derive(Debug)]
 pub(super) struct AtomicUnit {
     pub(super) namespace: Namespace,
@@ -65,6 +65,9 @@ pub(super) enum Step {
     Deferred(&'static Command, Args, Arc<ConnectionState>),
     /// The reply is the next unused reply of the unit with this index.
     Unit(usize),
+    /// The command publishes a message as part of the [`AtomicUnit`]. If its reply there is an error, the sequencer has
+    /// left the message to the listener, and the command runs like a deferred one.
+    Publish(&'static Command, Args, Arc<ConnectionState>),
     /// The command has several keys and was split into one command per key. The indices identify the units of those
     /// keys.
     Split(Combine, Vec<usize>),
@@ -182,7 +185,7 @@ impl Plan {
         });
         let keyless = self.steps.iter().filter_map(|step| match step {
             Step::Deferred(_, _, state) => Some(server.namespace(state.database, b"")),
-            Step::Done(_) | Step::Unit(_) | Step::Split(..) => None,
+            Step::Done(_) | Step::Unit(_) | Step::Publish(..) | Step::Split(..) => None,
         });
         let atomic = self.atomic.iter().flat_map(|unit| std::iter::repeat_n(&unit.namespace, unit.commands.len()));
         rate_limit::admit_requests(server, &session.state, keyed.chain(atomic).chain(keyless), bytes)
@@ -194,6 +197,10 @@ impl Plan {
             unit.state = session.state.clone();
             unit.commands.push(args);
             return Step::Unit(0);
+        }
+        if let Some(unit) = self.atomic.as_mut().filter(|_| matches!(command.run, Run::Publish(_))) {
+            unit.commands.push(args.clone());
+            return Step::Publish(command, args, session.state.clone());
         }
         let key = match command.run {
             Run::Script(_) => single_key.key_for_script(session, command, &args),

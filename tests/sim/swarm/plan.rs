@@ -54,6 +54,8 @@ pub(super) enum Feature {
     PubSub,
     /// Subscribers are disconnected when they may have missed a message.
     StrictSubscribers,
+    /// Scripts in an atomic namespace publish the values of a counter.
+    Announcements,
     Sentinel,
     Backups,
     Namespaces,
@@ -101,7 +103,7 @@ pub(super) enum Feature {
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 47] = [
+const FEATURES: [(Feature, u32); 48] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
@@ -124,6 +126,7 @@ const FEATURES: [(Feature, u32); 47] = [
     (Feature::Logins, 25),
     (Feature::PubSub, 20),
     (Feature::StrictSubscribers, 50),
+    (Feature::Announcements, 15),
     (Feature::Sentinel, 15),
     (Feature::Backups, 25),
     (Feature::Namespaces, 15),
@@ -178,6 +181,7 @@ pub(super) const COLLECTIONS: &str = "collections";
 pub(super) const LEDGER: &str = "ledger";
 pub(super) const QUEUE: &str = "queue";
 pub(super) const STREAMS: &str = "streams";
+pub(super) const ANNOUNCED: &str = "announced";
 pub(super) const RESTORED: &str = "restored";
 /// The namespace of database 1.
 pub(super) const DATABASE: &str = "database";
@@ -334,6 +338,7 @@ impl Plan {
             (self.has(Feature::LargeValues) && self.has(Feature::AtomicValues)).then(|| namespace(VALUES)),
             (self.has(Feature::Collections) && self.has(Feature::AtomicCollections)).then(|| namespace(COLLECTIONS)),
             self.has(Feature::Queue).then(|| namespace(QUEUE)),
+            self.has(Feature::Announcements).then(|| namespace(ANNOUNCED)),
             self.has(Feature::Restores).then(|| namespace(RESTORED)),
             self.has(Feature::Databases).then(|| namespace(DATABASE)),
         ];
@@ -389,6 +394,7 @@ impl Plan {
             (Some(Feature::Ledger), LEDGER, strict(Consistency::Quorum)),
             (Some(Feature::Queue), QUEUE, strict(Consistency::Quorum)),
             (Some(Feature::Streams), STREAMS, strict(Consistency::Quorum)),
+            (Some(Feature::Announcements), ANNOUNCED, strict(Consistency::Quorum)),
             (Some(Feature::Restores), RESTORED, strict(Consistency::Quorum)),
             (Some(Feature::Databases), DATABASE, strict(Consistency::Quorum)),
             (Some(Feature::LargeValues), VALUES, strict(Consistency::Quorum)),

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use rand::Rng;
 use rand::rngs::StdRng;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::common::knobs::Knob;
@@ -17,7 +18,8 @@ use crate::model::internal_key::{self, InternalKey};
 use crate::model::types::NodeId;
 use crate::replication::coordinate::atomic::draft::{Draft, DraftState, Failure};
 use crate::replication::coordinate::atomic::execute::Environment;
-use crate::replication::coordinate::atomic::request::{Request, SessionRecord};
+use crate::replication::coordinate::atomic::notices::Source;
+use crate::replication::coordinate::atomic::request::{Request, Response, SessionRecord};
 use crate::replication::coordinate::atomic::space::Space;
 use crate::replication::coordinate::atomic::waiters::{Ticket, Waiters};
 use crate::replication::limits;
@@ -27,7 +29,7 @@ use crate::wire::blob;
 use crate::wire::command::LiveValue;
 use crate::wire::error::ServeError;
 
-/// A batch takes no further transaction once its changes have this size.
+/// A batch takes no further transaction once its changes and notices have this size.
 const BATCH_BYTES: usize = 1024 * 1024;
 /// A bundle ends once its outputs have this size. Its sender sends the remaining transactions again.
 const OUTPUT_BYTES: usize = 256 * 1024;
@@ -84,7 +86,7 @@ impl Baseline {
             savepoint: draft.savepoint(),
             misses: draft.misses(),
             header: draft.batch.header.clone(),
-            has_changes: !draft.batch.changes.is_empty(),
+            has_changes: draft.batch.bytes() > 0,
         }
     }
 
@@ -217,7 +219,7 @@ impl Batch {
             let now = Instant::now();
             let is_full = now >= slice_end
                 || self.work.loads > LOADS_MAX
-                || draft.lock().batch.changes.bytes() >= Knob::TransactionSize.size(BATCH_BYTES);
+                || draft.lock().batch.bytes() >= Knob::TransactionSize.size(BATCH_BYTES);
             let may_exist = |key: &[u8]| draft.lock().peek(key).is_none_or(|entry| entry.value.is_some());
             let pause = if self.is_closed || is_full && self.work.completed > 0 {
                 Some(Pause::Done)
@@ -269,6 +271,8 @@ impl Batch {
             let text = "timed out waiting for earlier transactions in the atomic namespace".to_owned();
             Attempt::failed(ServeError::Overloaded(text))
         } else {
+            let Bundle { session, sequence, .. } = running.request.bundle;
+            environment.draft.lock().batch.notices.source = Source { session, sequence, index };
             let seed = self.seed(&running.request.bundle, index);
             self.attempt(environment, &transactions[index].0, seed, false, None)
         };
@@ -457,7 +461,8 @@ impl Batch {
 
         // A transaction that reaches a limit gets the next batch to itself, and fails only if it reaches the limit there.
         let shares_read_limit = has_miss && self.work.completed > 0;
-        let shares_write_limit = failure == Some(Failure::TooLarge) && baseline.has_changes;
+        let shares_write_limit =
+            matches!(failure, Some(Failure::TooLarge | Failure::TooManyNotices)) && baseline.has_changes;
         let lacks_memory = !has_memory || failure == Some(Failure::OutOfMemory);
         if shares_read_limit || shares_write_limit || lacks_memory && self.work.completed > 0 {
             return Err(Attempt::Paused(Pause::Done));
@@ -530,9 +535,7 @@ impl Batch {
         'bundles: for (bundle, skipped) in current.chain(later) {
             drop(earlier_response(draft, bundle));
             for (transaction, _) in bundle.transactions.iter().skip(skipped) {
-                if Instant::now() >= until
-                    || draft.lock().batch.changes.bytes() >= Knob::TransactionSize.size(BATCH_BYTES)
-                {
+                if Instant::now() >= until || draft.lock().batch.bytes() >= Knob::TransactionSize.size(BATCH_BYTES) {
                     break 'bundles;
                 }
                 environment.execute(transaction, 0, false);
@@ -556,6 +559,15 @@ impl Batch {
                 Transaction::KeyCommand(_, command) => is_expensive(&command.encoded),
                 _ => false,
             })
+    }
+
+    /// Takes the response to a transaction's bundle, which [`Self::commit`] would otherwise send.
+    pub(super) fn take_response(&mut self, source: Source) -> Option<(oneshot::Sender<Response>, Vec<Outcome>)> {
+        // Any further attempt of the bundle has got the recorded outcomes.
+        let is_source = |bundle: &Bundle| bundle.session == source.session && bundle.sequence == source.sequence;
+        let (request, response) = self.finished.iter_mut().find(|(request, _)| is_source(&request.bundle))?;
+        let Ok(BundleReply::Done(outcomes)) = response else { return None };
+        Some((request.respond.take()?, std::mem::take(outcomes)))
     }
 
     /// Sends the responses of a batch whose register was chosen or confirmed. Returns the number of its transactions.

@@ -20,6 +20,7 @@ use crate::model::keyspace::Keyspace;
 use crate::model::version::{RequestId, Stamp};
 use crate::replication::coordinate::atomic::listing::{Buckets, Listings};
 use crate::replication::coordinate::atomic::memory::{BatchMemory, Held};
+use crate::replication::coordinate::atomic::notices::PendingNotices;
 use crate::replication::coordinate::atomic::register::{self, Entries, Register};
 use crate::replication::limits;
 use crate::replication::replica::locator::KeyLocator;
@@ -29,6 +30,7 @@ use crate::wire::blob::Blob;
 use crate::wire::command::{KeyPage, LiveValue, PartialValue, Store};
 use crate::wire::error::ServeError;
 use crate::wire::load::{Lease, LeaseState};
+use crate::wire::pubsub::{Message, Notice};
 
 /// The size of each of the cache's two generations between batches.
 const CACHE_GENERATION_BYTES: usize = 4 * 1024 * 1024;
@@ -44,6 +46,8 @@ const RUNS_BEFORE_DISK_GUESSES: usize = 2;
 /// The number and the size of the keys up to which `FLUSHDB` deletes their records itself.
 const FLUSHED_KEYS_MAX: usize = 2_000;
 const FLUSHED_BYTES_MAX: usize = 1024 * 1024;
+/// The key in the undo log that stands for the notices. No record has it.
+const NOTICES_KEY: &[u8] = internal_key::PREFIX;
 
 /// A source of the states that keys probably have. A run that has used a guess is always undone, so a wrong guess costs
 /// only another run.
@@ -76,6 +80,7 @@ pub(super) struct BatchState {
     pub(super) quota: Option<QuotaCheck>,
     pub(super) header: RegisterHeader,
     pub(super) changes: Entries,
+    pub(super) notices: PendingNotices,
     undo: Vec<Undo>,
     /// The keys of which only the headers were loaded.
     headers: BTreeMap<Bytes, PartialEntry>,
@@ -101,7 +106,12 @@ pub(super) struct BatchState {
 
 impl BatchState {
     pub(super) fn held(&self) -> Held {
-        Held { requested_records: self.needs.keys.len(), changed_bytes: self.changes.bytes() }
+        Held { requested_records: self.needs.keys.len(), changed_bytes: self.bytes() }
+    }
+
+    /// Returns the size of the changes and the notices.
+    pub(super) fn bytes(&self) -> usize {
+        self.changes.bytes() + self.notices.bytes()
     }
 }
 
@@ -220,6 +230,7 @@ pub(super) enum Failure {
     TooLarge,
     TooManyRewrites,
     TooManyCopies,
+    TooManyNotices,
     OutOfMemory,
     CorruptPage,
 }
@@ -240,6 +251,10 @@ impl From<Failure> for ServeError {
                 "return more than {} of members; request fewer",
                 quantity::bytes(limits::ATOMIC_LOADED_BYTES_MAX as u64)
             )),
+            Failure::TooManyNotices => Self::transaction_too_large(&format!(
+                "publish more than {} of messages; split it",
+                quantity::bytes(limits::ATOMIC_PUBLISHED_BYTES_MAX as u64)
+            )),
             Failure::OutOfMemory => Self::transaction_too_large(
                 "need more memory than the node can spare; split it, or raise the memory limit",
             ),
@@ -251,7 +266,7 @@ impl From<Failure> for ServeError {
 }
 
 /// The information that undoes one write. For the register's key, the version of `previous` is the earlier
-/// [`RegisterHeader::flush_number`].
+/// [`RegisterHeader::flush_number`]. For [`NOTICES_KEY`], it is the earlier number of notices.
 #[derive(Debug)]
 struct Undo {
     key: Bytes,
@@ -686,6 +701,17 @@ impl DraftState {
         version
     }
 
+    /// Adds a notice to the batch. Like a write, it can be undone, and makes the batch record the outcome of its bundle.
+    fn announce(&mut self, notice: Notice, is_counted: bool) {
+        if self.batch.notices.bytes() + notice.size() > limits::ATOMIC_PUBLISHED_BYTES_MAX {
+            self.batch.failure.get_or_insert(Failure::TooManyNotices);
+            return;
+        }
+        let previous = Entry { version: self.batch.notices.len() as u64, ..Entry::default() };
+        self.push_undo(Bytes::from_static(NOTICES_KEY), Some(previous), Growth::default());
+        self.batch.notices.push(notice, is_counted);
+    }
+
     fn push_undo(&mut self, key: Bytes, previous: Option<Entry>, growth: Growth) {
         let size = previous.as_ref().map_or(0, |previous| register::size(&key, previous));
         let kept_bytes = self.kept_before(self.savepoint()) + size;
@@ -727,8 +753,12 @@ impl DraftState {
     }
 
     pub(super) fn roll_back(&mut self, savepoint: usize) {
+        let mut kept_notices = self.batch.notices.len();
         for Undo { key, previous, .. } in self.batch.undo.split_off(savepoint).into_iter().rev() {
             match previous {
+                Some(previous) if key == NOTICES_KEY => {
+                    kept_notices = usize::try_from(previous.version).unwrap_or(kept_notices);
+                }
                 _ if InternalKey::of(&key) == Some(InternalKey::Register) => {
                     self.set_flush_number(previous.map(|previous| previous.version));
                 }
@@ -736,6 +766,7 @@ impl DraftState {
                 None => drop(self.batch.changes.remove(&key)),
             }
         }
+        self.batch.notices.roll_back(kept_notices);
     }
 
     /// Invalidates all later savepoints. If the undo log has grown large, keeps only the first entry of each key after
@@ -893,6 +924,17 @@ impl Store for Draft {
 
     fn delete_all(&self) -> bool {
         self.lock().delete_all()
+    }
+
+    fn publish(&self, message: &Message, is_counted: bool) -> bool {
+        let mut state = self.lock();
+        if state.batch.notices.accepts_messages {
+            // The parts may be slices of a much larger bundle, which the log of messages must not keep in memory.
+            let copy =
+                Message { channel: Blob::copy(&message.channel), payload: Blob::copy(&message.payload), ..*message };
+            state.announce(Notice::Message(copy), is_counted);
+        }
+        state.batch.notices.accepts_messages
     }
 
     fn misses(&self) -> usize {

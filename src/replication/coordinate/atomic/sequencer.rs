@@ -24,20 +24,24 @@ use crate::replication::coordinate::atomic::draft::{Draft, DraftState, KeyCount}
 use crate::replication::coordinate::atomic::execute::Environment;
 use crate::replication::coordinate::atomic::flushing::Flushed;
 use crate::replication::coordinate::atomic::memory::BatchMemory;
+use crate::replication::coordinate::atomic::notices::{self, Awaited, Publication};
 use crate::replication::coordinate::atomic::progress::Progress;
 use crate::replication::coordinate::atomic::register::{self, Register};
-use crate::replication::coordinate::atomic::request::Request;
+use crate::replication::coordinate::atomic::request::{Request, Response};
 use crate::replication::coordinate::atomic::space::{Space, SpaceMonitor};
 use crate::replication::coordinate::atomic::staging::StagedRecord;
 use crate::replication::coordinate::atomic::storage::{CONCURRENT_READS, LocalRecords, Place, Storage};
 use crate::replication::coordinate::atomic::{before_images, leases};
+use crate::replication::coordinate::publisher::Receivers;
 use crate::replication::coordinate::{Coordinator, failover, policy};
 use crate::replication::limits;
 use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::replica::quota::QuotaCheck;
 use crate::replication::replica::stopped_midway;
-use crate::wire::atomic::{Entry, RegisterHeader};
+use crate::wire::atomic::{BundleReply, Entry, RegisterHeader};
+use crate::wire::command::LiveValue;
 use crate::wire::error::ServeError;
+use crate::wire::pubsub::{COMMITTED_PROTOCOL, Origin};
 use crate::wire::rpc::KeyContext;
 
 /// The register's changes are stored as records once they have this size, or after [`APPLY_DELAY`]. Until then, every
@@ -67,6 +71,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 const BACKLOG_PROTOCOL: u8 = 5;
 /// The first protocol whose nodes can read a register with a reference, and leave staged records out of backups.
 const STAGING_PROTOCOL: u8 = 5;
+/// The size up to which the notices of a batch are recorded, so that another sequencer can repeat them.
+const RECORDED_NOTICES_BYTES_MAX: usize = 16 * 1024;
+/// The age from which a repeated notice is [stale](Origin::StaleRepeat). The start of a sequencer after an idle period
+/// must not bring old messages to new subscribers.
+const STALE_AGE: Duration = Duration::from_secs(IDLE_TIMEOUT.as_secs() / 2);
 
 type Changes = Vec<(Bytes, Entry)>;
 
@@ -105,6 +114,8 @@ pub(super) struct Sequencer {
     is_bloated: bool,
     /// The number of batches that have lost to another sequencer since the last success.
     conflicts: u32,
+    /// The number of the last notice that this sequencer has published.
+    published: u64,
     space: SpaceMonitor,
 }
 
@@ -130,6 +141,7 @@ impl Sequencer {
             applying: None,
             is_bloated: false,
             conflicts: 0,
+            published: 0,
             space: SpaceMonitor::default(),
         }
     }
@@ -257,6 +269,7 @@ impl Sequencer {
                 let (value, context) = storage.read_register().await?;
                 let mut register = value.as_ref().map_or_else(|| Ok(Register::default()), Register::decode)?;
                 self.resolve(&storage, &mut register).await?;
+                self.repeat_notices(&register)?;
                 *self.draft.lock() = DraftState::new(register);
                 self.batch.lock().waiters.wake_all();
                 context
@@ -266,7 +279,7 @@ impl Sequencer {
         let unapplied_bytes = self.draft.lock().register.unapplied.bytes();
         let space = space.for_batch(self.batch.lock().may_remove(), unapplied_bytes);
         self.batch.lock().space = space;
-        let environment = self.begin(&storage)?;
+        let environment = self.begin(&storage, space)?;
         if space != Space::Full {
             leases::expire(&mut self.draft.lock().batch.header, environment.now_ms);
         }
@@ -292,6 +305,7 @@ impl Sequencer {
             }
         }
 
+        let notices = self.record_notices(&storage, space).await?;
         let is_changed = self.draft.lock().is_changed();
         let context = if is_changed || self.should_shrink() {
             debug_assert_ne!(space, Space::Full, "a failed write of the register would block reads");
@@ -309,9 +323,86 @@ impl Sequencer {
             self.confirm(&storage).await?
         };
 
+        if let Some((publication, awaited)) = notices {
+            // After this error, the bundles are repeated at another sequencer, which finds the notices in the register.
+            let receivers = self
+                .publish(publication, Origin::Commit)
+                .map_err(|error| ServeError::uncertain(error.bare_reason()))?;
+            self.respond_after_delivery(&awaited, receivers);
+        }
         self.context = Some(context);
         self.commit_draft(&storage);
         Ok(Ending::Committed)
+    }
+
+    /// Numbers the notices of a complete batch, and adds their record to its changes.
+    async fn record_notices(
+        &self,
+        storage: &Storage,
+        space: Space,
+    ) -> Result<Option<(Publication, Vec<Awaited>)>, ServeError> {
+        let (notices, awaited) = std::mem::take(&mut self.draft.lock().batch.notices).into_parts();
+        if notices.is_empty() {
+            return Ok(None);
+        }
+        debug_assert_ne!(space, Space::Full, "a batch that cannot be written has no notices");
+        let key = Publication::key();
+        let cached = self.draft.lock().peek(&key).cloned();
+        let earlier = match cached {
+            Some(entry) => entry,
+            None => Box::pin(storage.read_record(&key)).await?.0,
+        };
+        let previous = earlier.value.as_ref().map(Publication::decode).transpose()?.map_or(0, |earlier| earlier.last);
+
+        let draft = &mut *self.draft.lock();
+        let last = draft.next_number() + notices.len() as u64 - 1;
+        draft.batch.header.number = last;
+        let publication = Publication { previous, last, notices };
+        let bytes_max = if space == Space::Available { RECORDED_NOTICES_BYTES_MAX } else { 0 };
+        draft.put(key, Some(LiveValue { value: publication.encode(bytes_max), expires_at: None }), None);
+        Ok(Some((publication, awaited)))
+    }
+
+    /// Publishes the notices in a register that has just been read. Their sequencer may not know that they are committed.
+    /// Those that have left the register need no repetition, because the batch that has removed them has come this way.
+    fn repeat_notices(&mut self, register: &Register) -> Result<(), ServeError> {
+        let Some(Entry { value: Some(record), stamp, .. }) = register.unapplied.get(&Publication::key()) else {
+            return Ok(());
+        };
+        let publication = Publication::decode(record)?;
+        if publication.last > self.published {
+            let is_stale = stamp.wall_ms().saturating_add(millis(STALE_AGE)) < self.coordinator.env.wall_ms();
+            coverage::reached_if(!is_stale, Branch::AtomicNoticesRepeated);
+            self.publish(publication, if is_stale { Origin::StaleRepeat } else { Origin::Repeat })?;
+        }
+        Ok(())
+    }
+
+    fn publish(&mut self, publication: Publication, origin: Origin) -> Result<Vec<Receivers>, ServeError> {
+        let publisher = self.coordinator.publisher.get().cloned();
+        let publisher = publisher.ok_or_else(|| ServeError::Unavailable("the node is starting".to_owned()))?;
+        let last = publication.last;
+        let items = publication.into_items(&self.place.keyspace, origin);
+        let receivers = publisher.publish_committed(items, self.coordinator.timeouts.replica / 2)?;
+        self.published = last;
+        Ok(receivers)
+    }
+
+    /// Delays the responses to the bundles with messages until the other nodes have received those messages. A client's
+    /// next message, which may come from another node's log, then cannot overtake them.
+    fn respond_after_delivery(&self, awaited: &[Awaited], receivers: Vec<Receivers>) {
+        debug_assert_eq!(awaited.len(), receivers.len(), "each message has a future");
+        let mut receivers = receivers.into_iter();
+        let bundle = |awaited: &Awaited| (awaited.source.session, awaited.source.sequence);
+        for messages in awaited.chunk_by(|one, next| bundle(one) == bundle(next)) {
+            let receivers = receivers.by_ref().take(messages.len()).collect();
+            let Some((respond, mut outcomes)) = self.batch.lock().take_response(messages[0].source) else { continue };
+            let messages = messages.to_vec();
+            self.coordinator.env.spawn("atomic-publish", async move {
+                notices::add_receivers(&mut outcomes, &messages, receivers).await;
+                drop(respond.send(Response::Reply(Ok(BundleReply::Done(outcomes)))));
+            });
+        }
     }
 
     /// Adds the changes of the staged record to a register that has just been read.
@@ -416,7 +507,7 @@ impl Sequencer {
     }
 
     /// Starts a batch in the draft.
-    fn begin(&self, storage: &Storage) -> Result<Environment, ServeError> {
+    fn begin(&self, storage: &Storage, space: Space) -> Result<Environment, ServeError> {
         let Self { coordinator, place, .. } = self;
         let view = &storage.view;
         let now_ms = coordinator.env.wall_ms();
@@ -426,6 +517,8 @@ impl Sequencer {
         let growth_quota = quota.clone().filter(QuotaCheck::limits_growth);
         self.draft.lock().begin(now_ms, growth_quota, view.catalog().quota(&place.namespace).eviction.is_lru());
         self.draft.lock().batch.may_defer_removals = coordinator.all_members_speak(view, BACKLOG_PROTOCOL);
+        self.draft.lock().batch.notices.accepts_messages =
+            space != Space::Full && !coordinator.has_member_before(view, COMMITTED_PROTOCOL);
 
         self.draft.lock().batch.memory = BatchMemory::new(coordinator.replica.headroom.clone());
         self.batch.lock().quota = quota;

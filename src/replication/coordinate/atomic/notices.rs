@@ -1,0 +1,144 @@
+//! The notices that a batch publishes once it has committed. `docs/design/pubsub.md` explains their order.
+//!
+//! This is a transactional outbox. The batch writes its notices into one internal record, so the next sequencer can
+//! publish them again if this one fails before it knows the outcome.
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+
+use crate::model::internal_key::InternalKey;
+use crate::model::keyspace::Keyspace;
+use crate::replication::coordinate::publisher::Receivers;
+use crate::wire::atomic::{Outcome, Output};
+use crate::wire::blob::{self, Blob};
+use crate::wire::error::ServeError;
+use crate::wire::pubsub::{Committed, Notice, Origin};
+
+/// The approximate memory of a notice apart from its contents.
+const NOTICE_OVERHEAD: usize = 128;
+
+/// A transaction of a bundle.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Source {
+    pub(super) session: u64,
+    pub(super) sequence: u64,
+    pub(super) index: usize,
+}
+
+/// A message whose transaction gets no response until the other nodes have received the message.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Awaited {
+    pub(super) source: Source,
+    is_counted: bool,
+}
+
+#[derive(Debug)]
+struct Pending {
+    notice: Notice,
+    /// Present for every [`Notice::Message`].
+    awaited: Option<Awaited>,
+}
+
+/// The notices of the current batch, in order.
+#[derive(Debug, Default)]
+pub(super) struct PendingNotices {
+    /// Whether transactions may add messages. Otherwise their listeners publish them.
+    pub(super) accepts_messages: bool,
+    /// The transaction that is running.
+    pub(super) source: Source,
+    pending: Vec<Pending>,
+    bytes: usize,
+}
+
+impl PendingNotices {
+    pub(super) fn len(&self) -> usize {
+        self.pending.len()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn push(&mut self, notice: Notice, is_counted: bool) {
+        let awaited = matches!(notice, Notice::Message(_)).then_some(Awaited { source: self.source, is_counted });
+        self.bytes += NOTICE_OVERHEAD + notice.size();
+        self.pending.push(Pending { notice, awaited });
+    }
+
+    /// Undoes all but the first `len` notices.
+    pub(super) fn roll_back(&mut self, len: usize) {
+        for undone in self.pending.drain(len..) {
+            self.bytes -= NOTICE_OVERHEAD + undone.notice.size();
+        }
+    }
+
+    /// Returns the notices, and an element for each message among them.
+    pub(super) fn into_parts(self) -> (Vec<Notice>, Vec<Awaited>) {
+        let awaited = self.pending.iter().filter_map(|pending| pending.awaited).collect();
+        (self.pending.into_iter().map(|pending| pending.notice).collect(), awaited)
+    }
+}
+
+/// The notices of one batch.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Publication {
+    /// The number of the last notice of an earlier batch, or 0 if its record has been deleted.
+    pub(super) previous: u64,
+    /// The number of the last notice. The numbers of a batch are consecutive.
+    pub(super) last: u64,
+    /// The notices. The record omits them if they are large.
+    pub(super) notices: Vec<Notice>,
+}
+
+impl Publication {
+    /// Returns the key of the record. Like the record of a session, it is deleted some minutes after its last change.
+    pub(super) fn key() -> Bytes {
+        InternalKey::Session.key(&[])
+    }
+
+    pub(super) fn decode(record: &Blob) -> Result<Self, ServeError> {
+        blob::decode(&record.0)
+            .map_err(|error| ServeError::Internal(format!("the record of published messages is unreadable: {error}")))
+    }
+
+    /// Encodes the record, with the notices only if they have at most `bytes_max`.
+    pub(super) fn encode(&self, bytes_max: usize) -> Bytes {
+        let record = blob::encode(self).0;
+        if record.len() <= bytes_max { record } else { blob::encode(&Self { notices: Vec::new(), ..*self }).0 }
+    }
+
+    pub(super) fn into_items(self, keyspace: &Keyspace, origin: Origin) -> Vec<Committed> {
+        let item =
+            |number, previous, notice| Committed { keyspace: keyspace.clone(), number, previous, origin, notice };
+        if self.notices.is_empty() {
+            return vec![item(self.last, self.last, None)];
+        }
+        let mut items = Vec::with_capacity(self.notices.len());
+        let mut previous = self.previous;
+        let mut number = self.last.saturating_sub(self.notices.len() as u64);
+        for notice in self.notices {
+            number += 1;
+            items.push(item(number, previous, Some(notice)));
+            previous = number;
+        }
+        items
+    }
+}
+
+/// Waits until the messages of a bundle have been received, and appends their counts to the bundle's outcomes.
+pub(super) async fn add_receivers(outcomes: &mut [Outcome], awaited: &[Awaited], receivers: Vec<Receivers>) {
+    let mut counts = vec![Vec::new(); outcomes.len()];
+    for (Awaited { source, is_counted }, count) in awaited.iter().zip(join_all(receivers).await) {
+        if let Some(counts) = counts.get_mut(source.index).filter(|_| *is_counted) {
+            counts.push(count);
+        }
+    }
+    for (outcome, counts) in outcomes.iter_mut().zip(counts) {
+        if let Ok(Output::Reply(reply)) = outcome
+            && !counts.is_empty()
+        {
+            reply.0 = [&reply[..], &blob::encode(&counts)[..]].concat().into();
+        }
+    }
+}
