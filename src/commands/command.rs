@@ -6,6 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use crate::commands::args::{integer, is, matches_arity};
+use crate::commands::events::{Change, Events, Notifier};
 use crate::commands::reply::{CommandResult, Reply};
 use crate::commands::script::EvalKind;
 use crate::commands::subcommands::Subcommands;
@@ -16,6 +17,9 @@ use crate::commands::types::sort::SortOptions;
 use crate::commands::update::{KeyState, OnKeys, ParsePut, ParseUpdate, Read, ReadAll, Store};
 use crate::model::collection::ValueKind;
 use crate::wire::pubsub::ChannelKind;
+
+/// The name of the setting that selects the keyspace events.
+pub(crate) const KEYSPACE_EVENTS: &str = "notify-keyspace-events";
 
 /// The key positions as `(first, last, step)`, where a negative `last` counts from the end.
 ///
@@ -41,6 +45,7 @@ pub(crate) struct Command {
     pub(super) indexed: Option<Indexed>,
     /// Checks whether a call replaces or deletes its key regardless of the old value.
     is_overwrite: fn(&[Bytes]) -> bool,
+    pub(super) events: Events,
     /// One bit for each [`Flag`].
     flags: u32,
 }
@@ -151,9 +156,11 @@ pub(crate) enum SessionCommand {
 /// The listener's procedures for commands that need the node, or that take several requests in an ordinary namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Handler {
-    /// Runs only the subcommand `LIST`. See [`Command::lists_clients`].
+    /// Runs only the subcommand `LIST`. See [`Command::waits_for_nodes`].
     ClientList,
     Cluster,
+    /// Runs only a `CONFIG SET` of the keyspace events.
+    ConfigSet,
     Copy,
     Dbsize,
     Del,
@@ -237,6 +244,7 @@ impl Command {
             combine: None,
             indexed: None,
             is_overwrite: |_| false,
+            events: Events::Named(name),
             flags: 0,
         }
     }
@@ -259,6 +267,15 @@ impl Command {
 
     pub(super) const fn indexed(self, operation: Indexed) -> Self {
         Self { indexed: Some(operation), ..self }
+    }
+
+    /// Sets the name of the keyspace event, if it is not that of the command.
+    pub(super) const fn event(self, name: &'static str) -> Self {
+        Self { events: Events::Named(name), ..self }
+    }
+
+    pub(super) const fn events(self, notify: fn(&Notifier<'_>, &[Bytes], &[Change])) -> Self {
+        Self { events: Events::Custom(notify), ..self }
     }
 
     pub(super) const fn overwrites(self) -> Self {
@@ -288,9 +305,15 @@ impl Command {
         matches!(self.run, Run::Blocking(..))
     }
 
-    /// Checks whether a call is `CLIENT LIST`. It waits for other nodes, so it is not immediate like the rest of its row.
-    pub(crate) fn lists_clients(&self, args: &[Bytes]) -> bool {
-        self.handler == Some(Handler::ClientList) && args.get(1).is_some_and(|arg| is(arg, "list"))
+    /// Checks whether a call waits for other nodes in its [`Handler`], although the rest of its row is immediate.
+    pub(crate) fn waits_for_nodes(&self, args: &[Bytes]) -> bool {
+        match (self.handler, args) {
+            (Some(Handler::ClientList), [_, subcommand, ..]) => is(subcommand, "list"),
+            (Some(Handler::ConfigSet), [_, subcommand, pairs @ ..]) => {
+                is(subcommand, "set") && pairs.iter().step_by(2).any(|name| is(name, KEYSPACE_EVENTS))
+            }
+            _ => false,
+        }
     }
 
     pub(crate) fn is_script(&self) -> bool {

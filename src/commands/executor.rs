@@ -4,12 +4,14 @@
 use bytes::Bytes;
 
 use crate::commands::command::{Command, Flag, KeyAccess, Run};
+use crate::commands::events::{Change, Notifier};
 use crate::commands::limits;
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::storage::Storage;
 use crate::commands::update::{KeyState, Keys, ParsePut, Put, Update, UpdateContext, UpdateResult, Write};
 use crate::common::knobs::Knob;
 use crate::model::collection::{EncodedValue, Value, ValueKind};
+use crate::model::event_flags::{EventFlag, EventFlags};
 use crate::model::permission::Permission;
 use crate::wire::blob::Blob;
 use crate::wire::command::{Expiry, KeyPage};
@@ -33,6 +35,9 @@ pub(super) struct Executor<S> {
     /// Whether the command is a blocking one that has waited before.
     pub(super) has_blocked: bool,
     reads: Reads,
+    event_flags: EventFlags,
+    /// The writes of the current command, if keyspace events are on.
+    changes: Vec<Change>,
     /// The memory that the commands have needed to decode payloads, as a measure of that work.
     decoded_bytes: u64,
 }
@@ -46,7 +51,16 @@ enum Reads {
 
 impl<S: Storage> Executor<S> {
     pub(super) fn new(storage: S, context: UpdateContext) -> Self {
-        Self { storage, context, is_scripted: false, has_blocked: false, reads: Reads::Values, decoded_bytes: 0 }
+        Self {
+            event_flags: storage.event_flags(),
+            storage,
+            context,
+            is_scripted: false,
+            has_blocked: false,
+            reads: Reads::Values,
+            changes: Vec::new(),
+            decoded_bytes: 0,
+        }
     }
 
     /// Returns the seed of the current command, and advances to that of the next command.
@@ -70,6 +84,10 @@ impl<S: Storage> Executor<S> {
             self.reads = Reads::Headers { needs_type: command.has(Flag::ReadsType) };
         }
         let result = self.evaluate(command, args);
+        if self.event_flags.is_on() {
+            // After an error, the rollback undoes these events.
+            self.notify(command, args);
+        }
         self.reads = Reads::Values;
         if result.is_err() {
             self.storage.roll_back(&savepoint);
@@ -80,6 +98,21 @@ impl<S: Storage> Executor<S> {
         }
         self.next_seed();
         result
+    }
+
+    /// Publishes the keyspace events of a command that has just run.
+    fn notify(&mut self, command: &Command, args: &[Bytes]) {
+        if command.access == KeyAccess::Read && self.event_flags.contains(EventFlag::KeyMiss) {
+            for key in command.keys_of(args) {
+                if self.read(key).is_ok_and(|state| state.value.is_none()) {
+                    self.storage.notify(EventFlag::KeyMiss, "keymiss", key);
+                }
+            }
+        }
+        let changes = std::mem::take(&mut self.changes);
+        if !changes.is_empty() {
+            Notifier(&|class, name, key| self.storage.notify(class, name, key)).command(command.events, args, &changes);
+        }
     }
 
     fn evaluate(&mut self, command: &Command, args: &[Bytes]) -> CommandResult {
@@ -237,6 +270,17 @@ impl<S: Storage> Keys for Executor<S> {
     }
 
     fn write(&mut self, key: &Bytes, old: Option<&KeyState>, write: Write) -> Result<(), CommandError> {
+        if self.event_flags.is_on() {
+            let exists = || match old {
+                Some(old) => old.value.is_some(),
+                None => {
+                    let old = self.check(key, Permission::Delete).and_then(|()| self.storage.get_header(key, false));
+                    old.is_ok_and(|old| old.value.is_some())
+                }
+            };
+            let change = Change::of(key, &write, self.context.now_ms, &exists);
+            self.changes.extend(change);
+        }
         let kept = old.map_or(Expiry::NamespaceDefault, KeyState::expiry);
         let (value, expiry) = match write {
             Write::Nothing => return Ok(()),

@@ -3,7 +3,8 @@
 //! Start with [`table`], which has one row for each command. A row names the command's function in [`types`], which has
 //! one of the signatures in [`update`]. The [`executor`] runs that function against a [`storage`], which is either one
 //! key of an ordinary namespace or the draft of an atomic one. [`transaction`] and [`series`] run sequences of
-//! commands, and [`script_host`] connects a [`lua`] script to the executor.
+//! commands, and [`script_host`] connects a [`lua`] script to the executor. [`events`] derives keyspace events
+//! from the writes of a command.
 //!
 //! A listener encodes its commands as an [`envelope`], and the [`interpreter`] of the node that has the keys decodes and
 //! runs them.
@@ -13,6 +14,7 @@ pub(crate) mod args;
 pub(crate) mod command;
 mod decimal;
 pub(crate) mod envelope;
+mod events;
 pub(crate) mod executor;
 pub(crate) mod interpreter;
 pub(crate) mod limits;

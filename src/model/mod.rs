@@ -5,6 +5,7 @@
 #[cfg(feature = "server")]
 pub mod collection;
 pub mod connect_failure;
+pub mod event_flags;
 #[cfg(feature = "server")]
 pub mod finding_kind;
 pub mod hash;

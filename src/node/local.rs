@@ -18,6 +18,7 @@ use crate::common::headroom::Headroom;
 use crate::membership::members::outages::OutageLog;
 use crate::membership::members::peer::PeerState;
 use crate::membership::members::peers::CallOptions;
+use crate::model::event_flags::EventFlags;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{Bucket, Consistency, Namespace, NamespaceUsage, NodeId, NodeName, TraceId};
 use crate::model::version::RequestId;
@@ -42,6 +43,7 @@ use crate::replication::coordinate::{self, consensus};
 use crate::replication::replica::{stopped_midway, storage_error};
 use crate::wire::atomic::{Output, Transaction};
 use crate::wire::blob::Blob;
+use crate::wire::catalog::upgrade_incomplete;
 use crate::wire::client_list::ClientQuery;
 use crate::wire::command::{CommandRequest, Inputs, Interpreter};
 use crate::wire::consensus::Applied;
@@ -536,6 +538,20 @@ impl LocalClient {
             Err(CatalogError::Limit(text)) => Err(ServeError::Limit(text)),
             Err(error) => Err(ServeError::Invalid(error.to_string())),
         }
+    }
+
+    /// Selects the keyspace events of the whole cluster. The caller is responsible for authorization.
+    ///
+    /// # Errors
+    /// Fails if there is no majority, or if a member runs release 0.3.0.
+    pub async fn set_keyspace_events(&self, flags: EventFlags, deadline: Instant) -> Result<(), ServeError> {
+        let outdated = self.core().atomic.outdated_members().await?;
+        if !outdated.is_empty() {
+            return Err(ServeError::Invalid(upgrade_incomplete(&outdated)));
+        }
+        let change = CatalogChange::KeyspaceEvents(flags);
+        let outcome = Box::pin(self.core().rebalancer.change_catalog(&change, deadline)).await?;
+        outcome.map(drop).map_err(|error| ServeError::Invalid(error.to_string()))
     }
 
     /// Returns the node's current cluster view.

@@ -181,7 +181,7 @@ const _: () = assert!(SURVEY_INTERVAL.as_secs() < EXPIRY_HORIZON.as_secs(), "a v
 /// Maximum size of the keys and values that one transaction in an atomic namespace changes. Each key counts with
 /// [`ATOMIC_KEY_OVERHEAD`] extra bytes.
 pub const ATOMIC_CHANGED_BYTES_MAX: usize = 20 * 1024 * 1024;
-/// Maximum size of the messages that one batch of an atomic namespace publishes, with 128 bytes added for each. They must
+/// Maximum size of the messages and events that one batch of an atomic namespace publishes, with 128 bytes added for each. They must
 /// fit into the log for the other nodes.
 pub const ATOMIC_PUBLISHED_BYTES_MAX: usize = crate::common::limits::PUBSUB_LOG_BYTES / 2;
 /// Maximum size of the keys and values that one transaction in an atomic namespace loads, counted in the same way.

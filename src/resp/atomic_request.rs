@@ -21,6 +21,12 @@ pub(super) fn is_atomic(server: &Server, namespace: &Namespace) -> bool {
     server.local.is_atomic(&view, if is_unused { server.database(0) } else { namespace })
 }
 
+/// Checks whether any key of a database is in an atomic namespace.
+pub(super) fn reaches_atomic(server: &Server, database: usize) -> bool {
+    is_atomic(server, server.database(database))
+        || server.settings.prefixes.iter().any(|(_, namespace)| is_atomic(server, namespace))
+}
+
 /// Runs `KEYS`, `DBSIZE` or `FLUSHDB`. Returns `None` if the namespace is not atomic, or is too large for one transaction.
 pub(super) async fn run_on_all_keys(
     scope: &CommandScope,

@@ -1,17 +1,26 @@
 //! The `CONFIG` command. `CONFIG GET` reports the node's equivalents of Redis's settings. `CONFIG SET` can change only
-//! the settings of the slow log.
+//! the settings of the slow log, and the keyspace events of the cluster.
 
 use bytes::Bytes;
 
 use crate::commands::args::{Args, glob_matches, integer, is};
+use crate::commands::command::KEYSPACE_EVENTS;
 use crate::commands::reply::{CommandError, CommandResult, Reply};
+use crate::model::event_flags::EventFlags;
 use crate::model::types::EvictionPolicy;
+use crate::resp::atomic_request::reaches_atomic;
+use crate::resp::scope::CommandScope;
 use crate::resp::server::Server;
 use crate::resp::session::Session;
+use crate::resp::state::ConnectionState;
 use crate::resp::{limitation, limits};
 
 const SLOWLOG_THRESHOLD: &str = "slowlog-log-slower-than";
 const SLOWLOG_CAPACITY: &str = "slowlog-max-len";
+
+const ONLY_GET_AND_SET: CommandError = CommandError::from_static("ERR only CONFIG GET and SET are supported");
+const UNKNOWN_EVENT_CLASS: CommandError =
+    CommandError::from_static("ERR CONFIG SET failed: notify-keyspace-events takes only the letters Ag$lshzxetdnKEm");
 
 /// Settings that select Redis's in-memory encodings. `CONFIG SET` accepts them, but they have no effect.
 const ENCODING_SETTINGS: [(&str, &str); 14] = [
@@ -39,9 +48,9 @@ enum Change {
 
 pub(super) fn config(session: &mut Session, args: &Args) -> CommandResult {
     let server = &session.server;
-    let settings = settings(server, session.state.database);
     match &args[1..] {
         [subcommand, patterns @ ..] if is(subcommand, "get") && !patterns.is_empty() => {
+            let settings = settings(server, session.state.database);
             let is_requested = |name: &str| {
                 patterns.iter().any(|pattern| glob_matches(&pattern.to_ascii_lowercase(), name.as_bytes()))
             };
@@ -49,25 +58,75 @@ pub(super) fn config(session: &mut Session, args: &Args) -> CommandResult {
             Ok(Reply::Map(found.map(|(name, value)| (Reply::bulk_str(name), Reply::bulk_str(value))).collect()))
         }
         [subcommand, pairs @ ..] if is(subcommand, "set") && !pairs.is_empty() && pairs.len().is_multiple_of(2) => {
-            let changes =
-                pairs.chunks(2).filter_map(|pair| parse_change(session, &settings, &pair[0], &pair[1]).transpose());
-            for change in changes.collect::<Result<Vec<_>, _>>()? {
-                session.state.require_full_access("CONFIG SET")?;
-                match change {
-                    Change::SlowlogThreshold(threshold_us) => server.slowlog.set_threshold_us(threshold_us),
-                    Change::SlowlogCapacity(capacity) => server.slowlog.set_capacity(capacity),
-                }
-            }
+            apply(server, parse_changes(server, &session.state, pairs)?);
             Ok(Reply::OK)
         }
-        _ => Err(CommandError::from_static("ERR only CONFIG GET and SET are supported")),
+        _ => Err(ONLY_GET_AND_SET),
+    }
+}
+
+/// Runs a `CONFIG SET` that names the keyspace events. They are part of the catalog, so a change needs a majority.
+pub(super) async fn set_with_events(scope: CommandScope, args: Args) -> CommandResult {
+    let CommandScope { server, state, .. } = &scope;
+    let (pairs, []) = args[2..].as_chunks::<2>() else { return Err(ONLY_GET_AND_SET) };
+    let mut flags = EventFlags::default();
+    let mut others = Vec::new();
+    for pair @ [name, value] in pairs {
+        if is(name, KEYSPACE_EVENTS) {
+            flags = EventFlags::parse(value).ok_or(UNKNOWN_EVENT_CLASS)?;
+        } else {
+            others.extend_from_slice(pair);
+        }
+    }
+    let changes = parse_changes(server, state, &others)?;
+
+    if flags.is_on() && !reaches_atomic(server, state.database) {
+        server.report_limitation(state, "CONFIG SET notify-keyspace-events", limitation::KEYSPACE_EVENTS);
+        return Err(CommandError::err(format!("CONFIG SET failed: {}", limitation::KEYSPACE_EVENTS)));
+    }
+    // An application without the grant can still repeat the value that an administrator has set.
+    server.local.wait_until_current().await;
+    if flags != server.local.view().catalog().keyspace_events {
+        let change = async {
+            state.require_full_access("CONFIG SET")?;
+            let changed = server.local.set_keyspace_events(flags, scope.deadline).await;
+            changed.map(|()| Reply::OK).map_err(|error| CommandError::from_read(&error))
+        };
+        let result: CommandResult = change.await;
+        scope.audit(&format!("CONFIG SET {KEYSPACE_EVENTS} '{flags}'"), &result);
+        result?;
+    }
+    apply(server, changes);
+    Ok(Reply::OK)
+}
+
+/// Validates the names and values of settings of this node, and checks that the client may change them.
+fn parse_changes(server: &Server, client: &ConnectionState, pairs: &[Bytes]) -> Result<Vec<Change>, CommandError> {
+    let settings = settings(server, client.database);
+    let mut changes = Vec::new();
+    for pair in pairs.chunks(2) {
+        changes.extend(parse_change(server, client, &settings, &pair[0], &pair[1])?);
+    }
+    if !changes.is_empty() {
+        client.require_full_access("CONFIG SET")?;
+    }
+    Ok(changes)
+}
+
+fn apply(server: &Server, changes: Vec<Change>) {
+    for change in changes {
+        match change {
+            Change::SlowlogThreshold(threshold_us) => server.slowlog.set_threshold_us(threshold_us),
+            Change::SlowlogCapacity(capacity) => server.slowlog.set_capacity(capacity),
+        }
     }
 }
 
 /// Validates one name and value of `CONFIG SET`. Returns the change to apply, or `None` if the value is accepted but
 /// has no effect.
 fn parse_change(
-    session: &Session,
+    server: &Server,
+    client: &ConnectionState,
     settings: &[(&str, String)],
     name: &Bytes,
     value: &Bytes,
@@ -86,9 +145,11 @@ fn parse_change(
         let error = || CommandError::err(format!("{SLOWLOG_CAPACITY} must be between 0 and the limit of {limit}"));
         Ok(Some(Change::SlowlogCapacity(capacity.ok_or_else(error)?)))
     } else {
-        let remedy =
-            if is(name, "notify-keyspace-events") { limitation::KEYSPACE_EVENTS } else { limitation::CONFIG_SET };
-        session.report_limitation(&format!("CONFIG SET {}", limitation::printable(name)), remedy);
+        server.report_limitation(
+            client,
+            &format!("CONFIG SET {}", limitation::printable(name)),
+            limitation::CONFIG_SET,
+        );
         Err(CommandError::from_static(if is(name, "maxmemory") || is(name, "maxmemory-policy") {
             "ERR CONFIG SET failed: use the flags --max-bytes and --eviction of dynamomini namespace set"
         } else {
@@ -99,12 +160,15 @@ fn parse_change(
 
 fn settings(server: &Server, database: usize) -> Vec<(&'static str, String)> {
     let memory_limit = server.measurements.resources(&server.local).memory_limit;
+    // A client that finds the events on would not try to set them, and would never learn that it gets none.
+    let events = Some(server.local.view().catalog().keyspace_events).filter(|_| reaches_atomic(server, database));
     let mut settings = vec![
         ("appendonly", "yes".to_owned()),
         ("databases", server.settings.databases.len().to_string()),
         ("maxclients", limits::REDIS_CONNECTIONS_MAX.to_string()),
         ("maxmemory", memory_limit.unwrap_or(0).to_string()),
         ("maxmemory-policy", server.local.view().catalog().quota(server.database(database)).eviction.to_string()),
+        (KEYSPACE_EVENTS, events.unwrap_or_default().to_string()),
         ("port", server.port.to_string()),
         ("proto-max-bulk-len", limits::VALUE_MAX.to_string()),
         ("save", String::new()),

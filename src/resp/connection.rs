@@ -546,7 +546,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
 
         match command.run {
-            Run::Immediate(action) if !command.lists_clients(&args) => {
+            Run::Immediate(action) if !command.waits_for_nodes(&args) => {
                 let result = dispatch::run_on_session(action, &mut self.session, &args);
                 self.end_call(call, result.into());
                 if self.session.subscriber.is_some() {

@@ -17,6 +17,7 @@ use crate::node::ScriptAbortReason;
 use crate::resp::scope::CommandScope;
 use crate::resp::script_state::Origin;
 use crate::resp::server::Server;
+use crate::resp::subscriptions::EVENT_PREFIXES;
 use crate::resp::{limitation, pubsub};
 use crate::wire::blob;
 use crate::wire::blob::Blob;
@@ -230,10 +231,23 @@ async fn submit(
 pub(super) fn channel_rules(scope: &CommandScope) -> Result<Vec<ChannelRule>, CommandError> {
     let rule = |prefix: &[u8], is_allowed| ChannelRule { prefix: Blob::copy(prefix), is_allowed };
     let Identity::Client { grants, .. } = &scope.principal()?.identity else { return Ok(vec![rule(b"", true)]) };
+    if scope.state.has_full_access() {
+        return Ok(vec![rule(b"", true)]);
+    }
 
     let routes = scope.server.settings.prefixes.iter().map(|(prefix, namespace)| (prefix.as_bytes(), namespace));
     let default_route: (&[u8], &Namespace) = (b"", scope.server.database(0));
+    // A rule cannot examine the key of a keyspace event, so a script needs the grant for all keys of the database.
     let mut rules = Vec::new();
+    let database = scope.state.database;
+    let mut reachable = routes.clone().chain([(&b""[..], scope.server.database(database))]);
+    let may_write_all = reachable.all(|(prefix, namespace)| grants.allows(Permission::Put, namespace, prefix));
+    for prefix in EVENT_PREFIXES {
+        if may_write_all {
+            rules.push(rule(format!("{prefix}{database}__:").as_bytes(), true));
+        }
+        rules.push(rule(prefix.as_bytes(), false));
+    }
     for (route, namespace) in routes.chain([default_route]) {
         let narrower = grants
             .iter()

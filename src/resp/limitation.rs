@@ -10,8 +10,9 @@ pub(super) const UNKNOWN_COMMAND: &str =
 pub(super) const CLIENT_TRACKING: &str = "turn off client-side caching, for example with DisableCache in rueidis";
 pub(super) const CONFIG_SET: &str =
     "a node is configured by its file, flags and environment; stop the application from sending CONFIG SET";
-pub(super) const KEYSPACE_EVENTS: &str = "no keyspace notification is ever sent; make the writer PUBLISH its changes, \
-     poll the keys, or keep this application on Redis";
+pub(super) const KEYSPACE_EVENTS: &str = with_atomic_remedy!(
+    "an ordinary namespace sends no keyspace notifications; make the writer PUBLISH its changes, or make the namespace atomic"
+);
 pub(super) const CLUSTER_DETECTED: &str = "set redis.mode = \"standalone\", because this library otherwise rejects \
      commands on several keys and other databases; if the application is written for Redis Cluster, set redis.mode = \
      \"cluster\" instead, in which SCAN and KEYS cover only one node's share of the keys, for every client";

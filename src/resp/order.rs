@@ -45,7 +45,7 @@ impl Claim {
 
     pub(super) fn for_command(command: &Command, args: &Args) -> Self {
         let bytes = args.iter().map(|arg| size_of::<Bytes>() + arg.len()).sum();
-        if command.has(Flag::Barrier) || command.changes_subscriptions() || command.lists_clients(args) {
+        if command.has(Flag::Barrier) || command.changes_subscriptions() || command.waits_for_nodes(args) {
             return Self::barrier(bytes);
         }
         let mut keys = command.keys_of(args);

@@ -2,7 +2,7 @@
 //! messages between the nodes.
 //!
 //! As in Redis, all databases share the channels. When grants are checked, a channel name is treated as a key in
-//! database 0.
+//! database 0. The channels of keyspace events need the grants for the key of each message instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,11 +13,12 @@ use crate::commands::command::{Command, Flag, Run};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::common::limits;
 use crate::net::{Identity, Permission};
+use crate::resp::atomic_request::reaches_atomic;
 use crate::resp::scope::CommandScope;
 use crate::resp::server::Server;
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
-use crate::resp::subscriptions::{Subscriber, Topic};
+use crate::resp::subscriptions::{Subscriber, Topic, is_event_channel};
 use crate::resp::topology::Mode;
 use crate::resp::{limitation, sentinel_events};
 use crate::wire::blob::Blob;
@@ -26,6 +27,14 @@ use crate::wire::rpc::check_value;
 
 /// An empty reply, for commands that respond by queueing confirmations in the subscriber's mailbox.
 const NO_REPLY: Reply = Reply::Encoded(Bytes::new());
+
+fn check_length(name: &[u8]) -> Result<(), CommandError> {
+    if name.len() > limits::KEY_MAX {
+        let (length, limit) = (name.len(), limits::KEY_MAX);
+        return Err(CommandError::err(format!("the channel or pattern has {length} bytes, the limit is {limit}")));
+    }
+    Ok(())
+}
 
 /// Checks the length of a channel name or pattern, and that the client has a permission for it. If `permission` is
 /// [`Permission::Scan`], `name` is a pattern, and the client needs the permission for every channel that the pattern
@@ -36,10 +45,7 @@ fn authorize(
     permission: Permission,
     name: &[u8],
 ) -> Result<(), CommandError> {
-    if name.len() > limits::KEY_MAX {
-        let (length, limit) = (name.len(), limits::KEY_MAX);
-        return Err(CommandError::err(format!("the channel or pattern has {length} bytes, the limit is {limit}")));
-    }
+    check_length(name)?;
     let principal = state.principal.as_ref().ok_or(CommandError::from_static("NOAUTH Authentication required."))?;
     if server.failover.is_some() {
         match permission {
@@ -73,13 +79,26 @@ fn authorize(
 
 fn authorize_subscription(session: &Session, topic: Topic, names: &[Bytes]) -> Result<(), CommandError> {
     let permission = if topic == Topic::Pattern { Permission::Scan } else { Permission::Get };
-    names.iter().try_for_each(|name| authorize(&session.server, &session.state, permission, name))
+    for name in names {
+        if topic != Topic::ShardChannel && is_event_channel(name) {
+            check_length(name)?;
+        } else {
+            authorize(&session.server, &session.state, permission, name)?;
+        }
+    }
+    Ok(())
 }
 
-/// Checks that the connection's current principal has the grants for all of the connection's subscriptions.
+/// Checks that the connection's current principal has the grants for all of the connection's subscriptions, and makes
+/// its grants select the keyspace events.
 pub(super) fn check_subscriptions(session: &Session) -> Result<(), CommandError> {
     let Some(subscriber) = &session.subscriber else { return Ok(()) };
+    update_reader(session, subscriber);
     Topic::ALL.into_iter().try_for_each(|topic| authorize_subscription(session, topic, &subscriber.names(topic)))
+}
+
+fn update_reader(session: &Session, subscriber: &Subscriber) {
+    subscriber.mailbox.set_reader(session.state.principal.as_ref().map(|principal| principal.identity.clone()));
 }
 
 /// Handles the commands that behave differently while a RESP2 connection is subscribed. Returns the reply, or `None` if
@@ -120,11 +139,15 @@ pub(super) fn prepare_subscription(session: &mut Session) -> bool {
 
 fn add(session: &Session, topic: Topic, args: &Args) -> CommandResult {
     authorize_subscription(session, topic, &args[1..])?;
-    let subscriber = session.subscriber.as_ref();
-    subscriber.ok_or(CommandError::from_static("ERR subscribing is not allowed here"))?.subscribe(topic, &args[1..])?;
+    let subscriber =
+        session.subscriber.as_ref().ok_or(CommandError::from_static("ERR subscribing is not allowed here"))?;
+    update_reader(session, subscriber);
+    subscriber.subscribe(topic, &args[1..])?;
     // The subscription is accepted, because some applications subscribe although they can do without the events.
     let prefixes = [&b"__keyspace@"[..], b"__keyevent@", b"__keyspace*", b"__keyevent*", b"__key*"];
-    if args[1..].iter().any(|name| prefixes.iter().any(|prefix| name.starts_with(prefix))) {
+    if args[1..].iter().any(|name| prefixes.iter().any(|prefix| name.starts_with(prefix)))
+        && !reaches_atomic(&session.server, session.state.database)
+    {
         session.report_limitation("a subscription to keyspace notifications", limitation::KEYSPACE_EVENTS);
     }
     Ok(NO_REPLY)
@@ -160,9 +183,18 @@ pub(super) fn sunsubscribe(session: &mut Session, args: &Args) -> CommandResult 
     remove(session, Topic::ShardChannel, args)
 }
 
-/// Checks that the client may publish to a channel.
-pub(super) fn check_publish(scope: &CommandScope, channel: &[u8]) -> Result<(), CommandError> {
-    authorize(&scope.server, &scope.state, Permission::Put, channel)
+/// Checks that the client may publish a message.
+pub(super) fn check_publish(
+    scope: &CommandScope,
+    kind: ChannelKind,
+    channel: &[u8],
+    payload: &[u8],
+) -> Result<(), CommandError> {
+    let subject = scope.server.subscriptions.event_channels.subject(channel, payload);
+    match subject.filter(|_| kind == ChannelKind::Plain) {
+        Some((namespace, key)) => check_length(channel).and_then(|()| scope.authorize(Permission::Put, namespace, key)),
+        None => authorize(&scope.server, &scope.state, Permission::Put, channel),
+    }
 }
 
 /// Publishes a message. The message is sent during this call and not when the future is polled, so messages are
@@ -174,7 +206,7 @@ pub(super) fn publish(
     payload: &[u8],
 ) -> impl Future<Output = CommandResult> + Send + use<> {
     let local = &scope.server.local;
-    let published = check_publish(scope, channel).and_then(|()| {
+    let published = check_publish(scope, kind, channel, payload).and_then(|()| {
         check_value(payload.len()).map_err(CommandError::err)?;
         scope.check_not_paused().map_err(|error| CommandError::from_read(&error))?;
         // Copy the arguments, because they are slices of the connection's input buffer. Without the copy, the relay's

@@ -24,7 +24,7 @@ use crate::resp::script_state::ScriptState;
 use crate::resp::slowlog::Slowlog;
 use crate::resp::state::ConnectionState;
 use crate::resp::stats::Stats;
-use crate::resp::subscriptions::Registry;
+use crate::resp::subscriptions::{EventChannels, Registry};
 use crate::resp::topology::{Mode, Topology};
 use crate::resp::users::Users;
 use crate::resp::{databases, limitation};
@@ -142,8 +142,14 @@ impl Server {
         port: u16,
         env: &Env,
     ) -> Arc<Self> {
-        let subscriptions =
-            Registry::new(local.redis_meters().clone(), local.headroom().clone(), settings.disconnects_at_gap);
+        let settings = Settings { databases: databases::complete(settings.databases), ..settings };
+        let channels = EventChannels { databases: settings.databases.clone(), prefixes: settings.prefixes.clone() };
+        let subscriptions = Registry::new(
+            local.redis_meters().clone(),
+            local.headroom().clone(),
+            settings.disconnects_at_gap,
+            channels,
+        );
         local.pubsub().set_subscribers(subscriptions.clone());
         let topology = Topology::new(&local, settings.address.as_deref(), port);
         let clients = Arc::new(ClientTable::default());
@@ -152,7 +158,6 @@ impl Server {
         let directory = Arc::new(Directory { clients, subscriptions: subscriptions.clone(), address });
         local.set_client_directory(directory.clone());
         env.job("redis_access", access.clone().run());
-        let settings = Settings { databases: databases::complete(settings.databases), ..settings };
         let new_failover = |name| Arc::new(Failover::new(name, local.clone(), subscriptions.clone()));
         let server = Arc::new(Self {
             failover: settings.sentinel_name.clone().map(new_failover),

@@ -12,6 +12,7 @@ use crate::wire::blob::{self, Blob};
 use crate::wire::consensus::{KeyCommand, Write};
 use crate::wire::error::{self, ServeError};
 use crate::wire::load::{self, Lease, LeaseState, LoadRecord, LoadStep, Restore};
+use crate::wire::pubsub::COMMITTED_PROTOCOL;
 
 /// Transactions that a node sends to the sequencer of their namespace, which runs them in order.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -63,12 +64,15 @@ impl Bundle {
 
     /// Returns the earliest protocol version that has all of the transactions.
     pub fn protocol(&self) -> u8 {
-        use Transaction::{AcquireLease, Clear, Load, StartClearing, StartSnapshot};
+        use Transaction::{AcquireLease, Clear, Evict, Expire, Load, StartClearing, StartSnapshot};
         let needs_leases = |(transaction, _): &(Transaction, u64)| {
             matches!(transaction, StartSnapshot | AcquireLease | Load(..) | StartClearing(_) | Clear { .. })
         };
         if self.wait_step().is_some() {
             return WaitStep::PROTOCOL;
+        }
+        if self.transactions.iter().any(|(transaction, _)| matches!(transaction, Expire(_) | Evict(..))) {
+            return COMMITTED_PROTOCOL;
         }
         if self.transactions.iter().any(needs_leases) { load::PROTOCOL } else { 4 }
     }
@@ -198,6 +202,10 @@ pub enum Transaction {
     },
     /// Manages waiting commands. It must be alone in its bundle, and uses no key.
     Wait(WaitStep),
+    /// Deletes a key if it has expired, as any read of it would.
+    Expire(Blob),
+    /// Like `Put`, for a delete whose keyspace event is `evicted`.
+    Evict(Blob, Box<Write>),
 }
 
 impl Transaction {
@@ -207,11 +215,13 @@ impl Transaction {
             Self::Commands { may_write, .. } => *may_write,
             Self::KeyCommand(..)
             | Self::Put(..)
+            | Self::Evict(..)
             | Self::KeepSnapshot(None)
             | Self::Restore(..)
             | Self::StartSnapshot
             | Self::AcquireLease => true,
             Self::Get(_)
+            | Self::Expire(_)
             | Self::Flush
             | Self::FreePages(_)
             | Self::Forget(..)
@@ -230,6 +240,8 @@ impl Transaction {
         match self {
             Self::Commands { encoded: bytes, .. }
             | Self::Get(bytes)
+            | Self::Expire(bytes)
+            | Self::Evict(bytes, _)
             | Self::FreePages(bytes)
             | Self::Forget(bytes, _)
             | Self::GetBefore(bytes, _) => bytes.len(),

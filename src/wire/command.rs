@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::model::event_flags::{EventFlag, EventFlags};
 use crate::model::internal_key::PageSource;
 use crate::model::types::{Consistency, Namespace};
 use crate::wire::blob::Blob;
@@ -148,6 +149,15 @@ pub trait Store: PageSource {
     fn publish(&self, _message: &Message, _is_counted: bool) -> bool {
         false
     }
+
+    /// Returns the keyspace events that are turned on.
+    fn event_flags(&self) -> EventFlags {
+        EventFlags::default()
+    }
+
+    /// Like [`Self::publish`], for a keyspace event. Does nothing if its class is turned off. The store adds the events
+    /// `new` and `expired` itself.
+    fn notify(&self, _class: EventFlag, _name: &'static str, _key: &[u8]) {}
 
     /// Returns the number of misses in this run. Missing the same key again need not count.
     fn misses(&self) -> usize;

@@ -49,6 +49,7 @@ const CONNECT_FAILURE_CAUSE: u16 = 16;
 const DETAILS_TIGHT_QUOTAS: u16 = 17;
 const PAGE_KEYS_ONLY: u16 = 18;
 const POLL_WANTS_ITEMS: u16 = 30;
+const CATALOG_KEYSPACE_EVENTS: u16 = 31;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -109,6 +110,11 @@ impl Fields {
         self.field(CATALOG_QUOTAS, 0, &mut quotas)?;
         if quotas != catalog.quotas {
             Arc::make_mut(catalog).quotas = quotas;
+        }
+        let mut events = catalog.keyspace_events;
+        self.field(CATALOG_KEYSPACE_EVENTS, 0, &mut events)?;
+        if events != catalog.keyspace_events {
+            Arc::make_mut(catalog).keyspace_events = events;
         }
         Ok(())
     }

@@ -144,6 +144,10 @@ impl Request {
             Self::Layout(
                 LayoutRequest::Sync(Update { catalog: Some(catalog), .. })
                 | LayoutRequest::AcceptWithCatalog { catalog, .. },
+            ) if catalog.keyspace_events.is_on() => (5, RequestKind::Layout, Nothing, Members, 0),
+            Self::Layout(
+                LayoutRequest::Sync(Update { catalog: Some(catalog), .. })
+                | LayoutRequest::AcceptWithCatalog { catalog, .. },
             ) if !catalog.quotas.is_empty() => (4, RequestKind::Layout, Nothing, Members, 0),
             Self::Layout(LayoutRequest::Sync(_) | LayoutRequest::AcceptWithCatalog { .. }) => {
                 (3, RequestKind::Layout, Nothing, Members, 0)

@@ -1,7 +1,10 @@
 //! Requests and replies for reading another node's pub/sub log and for counting that node's subscriptions.
 
+use std::borrow::Cow;
+
 use serde::{Deserialize, Serialize};
 
+use crate::model::event_flags::EventFlags;
 use crate::model::keyspace::Keyspace;
 use crate::wire::blob::Blob;
 
@@ -35,11 +38,24 @@ impl Message {
     }
 }
 
+/// A keyspace event. Each node derives the channels, because only its listener knows the number of the database.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyEvent {
+    /// The name of the event, such as `del`.
+    pub name: Cow<'static, str>,
+    /// The key.
+    pub key: Blob,
+    /// The setting at the time of the event, which selects the channels.
+    pub flags: EventFlags,
+}
+
 /// Something that a transaction in an atomic namespace reports to subscribers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Notice {
     /// A message of a script or of `MULTI`.
     Message(Message),
+    /// A keyspace event.
+    Event(KeyEvent),
 }
 
 impl Notice {
@@ -47,6 +63,7 @@ impl Notice {
     pub fn size(&self) -> usize {
         match self {
             Self::Message(message) => message.size(),
+            Self::Event(event) => event.name.len() + event.key.len(),
         }
     }
 }

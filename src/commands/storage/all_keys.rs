@@ -12,6 +12,7 @@ use crate::commands::storage::Storage;
 use crate::commands::update::KeyState;
 use crate::common::knobs::Knob;
 use crate::model::collection::{EncodedValue, Header};
+use crate::model::event_flags::{EventFlag, EventFlags};
 use crate::model::internal_key::PageSource;
 use crate::model::permission::Permission;
 use crate::wire::atomic::check_key;
@@ -140,6 +141,14 @@ impl Storage for AllKeys {
 
     fn publish(&self, message: &Message, is_counted: bool) -> bool {
         self.store.publish(message, is_counted)
+    }
+
+    fn event_flags(&self) -> EventFlags {
+        self.store.event_flags()
+    }
+
+    fn notify(&self, class: EventFlag, name: &'static str, key: &[u8]) {
+        self.store.notify(class, name, key);
     }
 
     fn misses(&self) -> usize {

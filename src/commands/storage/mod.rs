@@ -14,6 +14,7 @@ pub(super) use one_key::OneKey;
 use crate::commands::reply::CommandError;
 use crate::commands::update::KeyState;
 use crate::model::collection::EncodedValue;
+use crate::model::event_flags::{EventFlag, EventFlags};
 use crate::model::internal_key::PageSource;
 use crate::model::permission::Permission;
 use crate::wire::command::KeyPage;
@@ -78,6 +79,12 @@ pub(super) trait Storage: Clone + 'static {
     fn publish(&self, _message: &Message, _is_counted: bool) -> bool {
         false
     }
+
+    fn event_flags(&self) -> EventFlags {
+        EventFlags::default()
+    }
+
+    fn notify(&self, _class: EventFlag, _name: &'static str, _key: &[u8]) {}
 
     fn misses(&self) -> usize {
         0

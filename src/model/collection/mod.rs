@@ -188,7 +188,7 @@ impl Value {
         self.len() == 0
     }
 
-    fn kind(&self) -> ValueKind {
+    pub(crate) fn kind(&self) -> ValueKind {
         match self {
             Self::String(_) => ValueKind::String,
             Self::Hash(_) => ValueKind::Hash,

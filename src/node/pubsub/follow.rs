@@ -23,7 +23,9 @@ use crate::node::pubsub::order::{CommitOrder, Sink};
 use crate::replication::base::NodeHandles;
 use crate::wire::blob::Blob;
 use crate::wire::error::ServeError;
-use crate::wire::pubsub::{Batch, Cursor, Item, Message, Notice, PubsubReply, PubsubRequest, SubscriptionQuery};
+use crate::wire::pubsub::{
+    Batch, Cursor, Item, KeyEvent, Message, Notice, PubsubReply, PubsubRequest, SubscriptionQuery,
+};
 use crate::wire::rpc::{Reply, Request};
 
 /// The interval at which new members are discovered, and overdue notices are released.
@@ -39,6 +41,9 @@ const LINGER: Duration = Duration::from_secs(30);
 pub trait Subscribers: Send + Sync {
     /// Queues a message for its subscribers, and returns their number.
     fn deliver(&self, message: &Message) -> u64;
+
+    /// Queues a keyspace event of the namespace with this name for its subscribers.
+    fn deliver_event(&self, namespace: &str, event: &KeyEvent);
 
     /// Disconnects all subscribers, because this node no longer receives the messages of most nodes. Returns their
     /// number.
@@ -371,10 +376,14 @@ impl Following {
 }
 
 impl Sink for Following {
-    fn deliver_notice(&self, _: &Keyspace, notice: &Notice) -> u64 {
+    fn deliver_notice(&self, keyspace: &Keyspace, notice: &Notice) -> u64 {
         let Some(subscribers) = self.subscribers() else { return 0 };
         match notice {
             Notice::Message(message) => subscribers.deliver(message),
+            Notice::Event(event) => {
+                subscribers.deliver_event(keyspace.namespace(), event);
+                0
+            }
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::model::event_flags::EventFlags;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{Namespace, NamespacePolicy, Quota, Site};
 use crate::placement::catalog::error::CatalogError;
@@ -46,6 +47,8 @@ pub enum CatalogChange {
     },
     /// Changes the revoked certificates.
     Revocation(RevocationChange),
+    /// Selects the keyspace events. Only the Redis listener makes this change, once no member runs release 0.3.0.
+    KeyspaceEvents(EventFlags),
 }
 
 impl CatalogChange {
@@ -71,6 +74,10 @@ impl CatalogChange {
             Self::AlterNamespace { namespace, settings } => draft.alter(namespace, settings)?,
             Self::DropNamespace { namespace, keyspace } => draft.drop_namespace(namespace, keyspace.as_ref())?,
             Self::Revocation(change) => change.apply(&mut draft.catalog.revocations)?,
+            Self::KeyspaceEvents(flags) if *flags == catalog.keyspace_events => {
+                return Err(CatalogError::NoChange(format!("the keyspace events are already '{flags}'")));
+            }
+            Self::KeyspaceEvents(flags) => draft.catalog.keyspace_events = *flags,
         }
 
         let Draft { layout, catalog, .. } = draft;
@@ -102,6 +109,7 @@ impl CatalogChange {
             Self::AlterNamespace { namespace, settings } => format!("set namespace {namespace}{settings}"),
             Self::DropNamespace { namespace, .. } => format!("drop namespace {namespace}"),
             Self::Revocation(change) => change.describe(),
+            Self::KeyspaceEvents(flags) => format!("set the keyspace events to '{flags}'"),
         }
     }
 }

@@ -18,6 +18,7 @@ use revocations::Revocations;
 use serde::{Deserialize, Serialize};
 pub use settings::NamespaceSettings;
 
+use crate::model::event_flags::EventFlags;
 use crate::model::keyspace::{self, Keyspace};
 use crate::model::types::{Namespace, NamespacePolicy, Quota, RateLimit};
 use crate::placement::layout::Layout;
@@ -38,6 +39,9 @@ pub struct Catalog {
     /// files carry it after the rest of the catalog.
     #[serde(skip)]
     pub quotas: BTreeMap<Namespace, Quota>,
+    /// The keyspace events that atomic namespaces publish. Release 0.3.0 does not know this field, so it follows the quotas.
+    #[serde(skip)]
+    pub keyspace_events: EventFlags,
 }
 
 /// A namespace in the catalog.

@@ -28,6 +28,7 @@ use crate::placement::view::{Atomicity, ClusterView};
 use crate::replication::merkle::{Forest, PendingBatch, ScannedRecord, Shape, TreeChange};
 use crate::replication::replica::batch::PlannedChange;
 use crate::replication::replica::errors::{UNKNOWN_OUTCOME_TIMEOUT, is_uncertain};
+use crate::replication::replica::expiry_queue::ExpiryQueues;
 use crate::replication::replica::garbage::{Garbage, NEVER};
 use crate::replication::replica::stored::PreviousRecord;
 use crate::storage::{StorageKey, StoreError};
@@ -82,6 +83,7 @@ struct TreesState {
     /// The time at which each partition's trees were last discarded because of corruption.
     invalidated_at: BTreeMap<PartitionId, Instant>,
     garbage: Garbage,
+    expiries: ExpiryQueues,
     /// The last time that a batch ended with an unknown outcome.
     unknown_outcome: Option<Instant>,
 }
@@ -98,6 +100,7 @@ impl Trees {
             suspected: BTreeSet::new(),
             invalidated_at: BTreeMap::new(),
             garbage: Garbage::default(),
+            expiries: ExpiryQueues::default(),
             unknown_outcome: None,
         };
         Self { hash: *view.hash(), state: Mutex::new(state), expiry_queued: Notify::new() }
@@ -197,6 +200,11 @@ impl Trees {
     /// Gives access to the bookkeeping for garbage collection.
     pub(crate) fn garbage<T>(&self, access: impl FnOnce(&mut Garbage) -> T) -> T {
         access(&mut self.state.lock().garbage)
+    }
+
+    /// Gives access to the queues from which expired keys are deleted.
+    pub(crate) fn expiries<T>(&self, access: impl FnOnce(&mut ExpiryQueues) -> T) -> T {
+        access(&mut self.state.lock().expiries)
     }
 
     /// Starts tracking writes for a round of garbage collection. Returns `false` if a recent batch had an unknown
@@ -371,7 +379,10 @@ impl TreeUpdate<'_> {
             Err(_) => return state.forest.rejected(&batch),
         }
 
-        self.expiring.iter().for_each(|(tree, _, lifetime)| state.garbage.stored(*tree, lifetime.dead_at));
+        for (tree, key, lifetime) in &self.expiring {
+            state.garbage.stored(*tree, lifetime.dead_at);
+            state.expiries.note(key, *lifetime);
+        }
         drop(state);
         if !self.expiring.is_empty() {
             self.trees.queue_expiries(self.expiring.iter().map(|(_, key, lifetime)| (key, *lifetime)), self.wall_ms);

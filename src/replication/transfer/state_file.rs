@@ -2,7 +2,8 @@
 //!
 //! There are two files, one for the layout and one for the vote. The catalog is the last field of both, so it is
 //! written atomically with the layout that it belongs to. Older releases that do not support the catalog ignore this
-//! trailing field when they read a file, and omit it when they write a file. The catalog's quotas follow in the same way.
+//! trailing field when they read a file, and omit it when they write a file. The catalog's quotas and keyspace
+//! events follow in the same way.
 
 use std::io;
 use std::path::Path;
@@ -36,8 +37,9 @@ pub(super) struct SavedLayout {
 
 impl SavedLayout {
     fn decode(body: &[u8]) -> Option<Self> {
-        let ((layout, was_member, copied, copied_in), catalog, quotas) = decode_with_trailers(body)?;
-        Some(Self { layout, was_member, copied, copied_in, catalog: Arc::new(Catalog { quotas, ..catalog }) })
+        let ((layout, was_member, copied, copied_in), rest) = postcard::take_from_bytes(body).ok()?;
+        let (catalog, rest) = take_optional(rest)?;
+        Some(Self { layout, was_member, copied, copied_in, catalog: with_trailers(catalog, rest)? })
     }
 }
 
@@ -52,33 +54,33 @@ pub(super) struct SavedVote {
 
 impl SavedVote {
     fn decode(body: &[u8]) -> Option<Self> {
-        let (vote, catalog, quotas): (_, Option<Catalog>, _) = decode_with_trailers(body)?;
-        Some(Self { vote, catalog: catalog.map(|catalog| Arc::new(Catalog { quotas, ..catalog })) })
+        let (vote, rest) = postcard::take_from_bytes(body).ok()?;
+        let catalog = match take_optional::<Option<Catalog>>(rest)? {
+            (Some(catalog), rest) => Some(with_trailers(catalog, rest)?),
+            (None, _) => None,
+        };
+        Some(Self { vote, catalog })
     }
 }
 
 fn serialize_catalog<S: Serializer>(catalog: &Arc<Catalog>, serializer: S) -> Result<S::Ok, S::Error> {
-    (catalog, &catalog.quotas).serialize(serializer)
+    (catalog, &catalog.quotas, catalog.keyspace_events).serialize(serializer)
 }
 
 fn serialize_optional_catalog<S: Serializer>(catalog: &Option<Arc<Catalog>>, serializer: S) -> Result<S::Ok, S::Error> {
-    catalog.as_ref().map(|catalog| (catalog, &catalog.quotas)).serialize(serializer)
+    catalog.as_ref().map(|catalog| (catalog, &catalog.quotas, catalog.keyspace_events)).serialize(serializer)
 }
 
-/// Decodes a value that is followed by up to two optional values.
-fn decode_with_trailers<T, U, V>(body: &[u8]) -> Option<(T, U, V)>
-where
-    T: DeserializeOwned,
-    U: DeserializeOwned + Default,
-    V: DeserializeOwned + Default,
-{
-    fn take_optional<T: DeserializeOwned + Default>(bytes: &[u8]) -> Option<(T, &[u8])> {
-        if bytes.is_empty() { Some((T::default(), bytes)) } else { postcard::take_from_bytes(bytes).ok() }
-    }
+/// Decodes a value that the file of an older release lacks, and returns it with the bytes that follow.
+fn take_optional<T: DeserializeOwned + Default>(bytes: &[u8]) -> Option<(T, &[u8])> {
+    if bytes.is_empty() { Some((T::default(), bytes)) } else { postcard::take_from_bytes(bytes).ok() }
+}
 
-    let (first, rest) = postcard::take_from_bytes(body).ok()?;
-    let (second, rest) = take_optional(rest)?;
-    Some((first, second, take_optional(rest)?.0))
+/// Completes a catalog with the fields that follow it.
+fn with_trailers(catalog: Catalog, rest: &[u8]) -> Option<Arc<Catalog>> {
+    let (quotas, rest) = take_optional(rest)?;
+    let (keyspace_events, _) = take_optional(rest)?;
+    Some(Arc::new(Catalog { quotas, keyspace_events, ..catalog }))
 }
 
 /// The guard of the write lock. `save` takes ownership of the guard, and the lock stays held until the file is written,
@@ -123,6 +125,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
+    use crate::model::event_flags::EventFlags;
 
     #[test]
     fn layout_in_another_format_is_rejected_and_kept() {
@@ -138,7 +141,8 @@ mod tests {
 
     #[test]
     fn files_are_compatible_with_releases_without_a_catalog() {
-        let catalog = Arc::new(Catalog { version: 4, ..Catalog::default() });
+        let keyspace_events = EventFlags::parse(b"Ex").unwrap();
+        let catalog = Arc::new(Catalog { version: 4, keyspace_events, ..Catalog::default() });
         let released = (Layout { version: 5, ..Layout::default() }, true, 3_u64, Some(Epoch(2)));
         let saved = SavedLayout::decode(&postcard::to_stdvec(&released).unwrap()).unwrap();
         assert_eq!((saved.layout.version, saved.copied_in, saved.catalog.version), (5, Some(Epoch(2)), 0));

@@ -10,6 +10,8 @@ use tokio::sync::Notify;
 
 use crate::commands::reply::Reply;
 use crate::common::limits;
+use crate::model::types::Namespace;
+use crate::net::{Identity, Permission};
 use crate::node::DisconnectReason;
 
 /// The approximate number of bytes that a frame takes in memory, excluding its strings.
@@ -85,6 +87,8 @@ impl Frame {
 pub(in crate::resp) struct Mailbox {
     queue: Mutex<Queue>,
     changed: Notify,
+    /// The subscriber, whose grants select the keyspace events that it receives.
+    reader: Mutex<Option<Identity>>,
     total: QueuedBytes,
 }
 
@@ -97,7 +101,25 @@ struct Queue {
 
 impl Mailbox {
     pub(super) fn new(total: &QueuedBytes) -> Arc<Self> {
-        Arc::new(Self { queue: Mutex::default(), changed: Notify::new(), total: total.clone() })
+        Arc::new(Self {
+            queue: Mutex::default(),
+            changed: Notify::new(),
+            reader: Mutex::default(),
+            total: total.clone(),
+        })
+    }
+
+    pub(in crate::resp) fn set_reader(&self, reader: Option<Identity>) {
+        *self.reader.lock() = reader;
+    }
+
+    /// Checks whether the subscriber may learn of a key.
+    pub(super) fn may_read(&self, namespace: &Namespace, key: &[u8]) -> bool {
+        match &*self.reader.lock() {
+            Some(Identity::Client { grants, .. }) => grants.allows(Permission::Get, namespace, key),
+            Some(Identity::Node(_) | Identity::Admin(_)) => true,
+            None => false,
+        }
     }
 
     /// Queues a frame, and returns whether it was accepted. A frame that does not fit closes the mailbox.

@@ -12,10 +12,11 @@ use crate::commands::reply::{CommandError, Reply};
 use crate::common::headroom::Headroom;
 use crate::node::{RedisMeters, Subscribers};
 use crate::resp::limits;
+use crate::resp::subscriptions::event_channels::EventChannels;
 use crate::resp::subscriptions::mailbox::{Frame, Mailbox, QueuedBytes};
 use crate::wire::blob::Blob;
 use crate::wire::error::ServeError;
-use crate::wire::pubsub::{ChannelKind, Message, SubscriptionQuery};
+use crate::wire::pubsub::{ChannelKind, KeyEvent, Message, SubscriptionQuery};
 
 /// The approximate number of bytes that a subscription takes in memory, excluding its channel name or pattern.
 const SUBSCRIPTION_OVERHEAD: usize = 256;
@@ -186,6 +187,7 @@ pub(in crate::resp) struct Registry {
     headroom: Arc<Headroom>,
     /// Whether the subscribers are disconnected when they may have missed a message.
     disconnects_at_gap: bool,
+    pub(in crate::resp) event_channels: EventChannels,
 }
 
 impl Registry {
@@ -193,6 +195,7 @@ impl Registry {
         meters: Arc<RedisMeters>,
         headroom: Arc<Headroom>,
         disconnects_at_gap: bool,
+        event_channels: EventChannels,
     ) -> Arc<Self> {
         Arc::new(Self {
             tables: Mutex::default(),
@@ -200,6 +203,7 @@ impl Registry {
             meters,
             headroom,
             disconnects_at_gap,
+            event_channels,
         })
     }
 
@@ -303,6 +307,8 @@ fn label(text: &'static str) -> Reply {
 
 impl Subscribers for Registry {
     fn deliver(&self, Message { kind, channel, payload }: &Message) -> u64 {
+        let subject = self.event_channels.subject(channel, payload).filter(|_| *kind == ChannelKind::Plain);
+        let may_receive = |mailbox: &Mailbox| subject.is_none_or(|(namespace, key)| mailbox.may_read(namespace, key));
         let tables = self.tables.lock();
         let mut content = None;
         let mut receivers = 0;
@@ -310,7 +316,8 @@ impl Subscribers for Registry {
             let content = content.get_or_insert_with(|| [channel, payload].map(|part| self.queued.copy(part)));
             items.extend(content.clone().map(Reply::Bulk));
             let frame = Frame::new(items, &self.queued);
-            receivers += mailboxes.values().filter(|mailbox| mailbox.push(&frame)).count() as u64;
+            receivers +=
+                mailboxes.values().filter(|mailbox| may_receive(mailbox) && mailbox.push(&frame)).count() as u64;
         };
 
         if let Some(mailboxes) = tables.mailboxes[Topic::of(*kind) as usize].get(&channel[..]) {
@@ -327,6 +334,12 @@ impl Subscribers for Registry {
         self.enforce_total(&tables);
         self.meters.messages_delivered.add(receivers);
         receivers
+    }
+
+    fn deliver_event(&self, namespace: &str, event: &KeyEvent) {
+        for message in self.event_channels.messages(namespace, event).into_iter().flatten() {
+            self.deliver(&message);
+        }
     }
 
     fn disconnect_all(&self) -> usize {
@@ -397,7 +410,7 @@ mod tests {
 
     #[test]
     fn shared_message_is_charged_once_and_released() {
-        let registry = Registry::new(Arc::default(), Arc::default(), true);
+        let registry = Registry::new(Arc::default(), Arc::default(), true, EventChannels::default());
         let mailboxes: Vec<_> = (0..100).map(|id| subscribed(&registry, id, Topic::Pattern, "c*")).collect();
         assert_eq!(deliver(&registry, "c", limits::VALUE_MAX), 100);
         assert!(registry.queued.get() < 2 * limits::VALUE_MAX);
@@ -410,7 +423,7 @@ mod tests {
 
     #[test]
     fn node_limit_evicts_largest_backlog() {
-        let registry = Registry::new(Arc::default(), Arc::default(), true);
+        let registry = Registry::new(Arc::default(), Arc::default(), true, EventChannels::default());
         let size = limits::PUBSUB_SUBSCRIBER_BYTES / 2;
         let count = (limits::PUBSUB_QUEUED_BYTES / size) as u64;
         let mailboxes: Vec<_> =
@@ -436,7 +449,7 @@ mod tests {
 
     #[test]
     fn pattern_limit_counts_distinct_wildcard_bytes() {
-        let registry = Registry::new(Arc::default(), Arc::default(), true);
+        let registry = Registry::new(Arc::default(), Arc::default(), true, EventChannels::default());
         let costly = |prefix: &str| format!("{prefix}{}", "?".repeat(limits::PUBSUB_PATTERN_BYTES / 2));
         let mailbox = subscribed(&registry, 1, Topic::Pattern, &costly("a"));
         subscribed(&registry, 2, Topic::Pattern, &costly("a"));

@@ -34,8 +34,9 @@ pub(super) async fn run(scope: &CommandScope, mut plan: Plan) -> Result<Option<R
     authorize(scope, &plan).map_err(|error| aborted(&error))?;
     for step in &mut plan.steps {
         // `SCRIPT` runs first, because it may load a script that is needed by an `EVALSHA` in the same transaction.
+        // `CONFIG SET` does too, because it selects the events of the transaction.
         if let Step::Deferred(command, args, state) = step
-            && command.handler == Some(Handler::Script)
+            && matches!(command.handler, Some(Handler::Script | Handler::ConfigSet))
         {
             let result = dispatch::run(command, scope_for(scope, state), std::mem::take(args)).await;
             *step = Step::from_early_result(result).map_err(|error| aborted(&error))?;
@@ -125,8 +126,8 @@ fn authorize(scope: &CommandScope, plan: &Plan) -> Result<(), CommandError> {
     plan.units.iter().try_for_each(|unit| authorize_unit(scope, unit))?;
     for step in &plan.steps {
         let (Step::Deferred(command, args, state) | Step::Publish(command, args, state)) = step else { continue };
-        if matches!(command.run, Run::Publish(_)) {
-            pubsub::check_publish(&scope_for(scope, state), &args[1])?;
+        if let Run::Publish(kind) = command.run {
+            pubsub::check_publish(&scope_for(scope, state), kind, &args[1], &args[2])?;
         } else if command.is_script() {
             eval::authorize(scope, None)?;
         }

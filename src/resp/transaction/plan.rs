@@ -156,7 +156,7 @@ impl Plan {
         let mut reply_size = 0;
         for (command, args) in commands {
             let step = match command.run {
-                Run::Immediate(action) if !command.lists_clients(&args) => {
+                Run::Immediate(action) if !command.waits_for_nodes(&args) => {
                     Step::from_early_result(dispatch::run_on_session(action, session, &args))?
                 }
                 // `EXEC` checks the watched key before it runs any command, so `UNWATCH` has no effect.

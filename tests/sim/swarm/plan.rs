@@ -56,6 +56,8 @@ pub(super) enum Feature {
     StrictSubscribers,
     /// Scripts in an atomic namespace publish the values of a counter.
     Announcements,
+    /// The announcers turn on the keyspace events of all atomic namespaces, and check those of their own keys.
+    KeyspaceEvents,
     Sentinel,
     Backups,
     Namespaces,
@@ -103,7 +105,7 @@ pub(super) enum Feature {
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 48] = [
+const FEATURES: [(Feature, u32); 49] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
@@ -127,6 +129,7 @@ const FEATURES: [(Feature, u32); 48] = [
     (Feature::PubSub, 20),
     (Feature::StrictSubscribers, 50),
     (Feature::Announcements, 15),
+    (Feature::KeyspaceEvents, 60),
     (Feature::Sentinel, 15),
     (Feature::Backups, 25),
     (Feature::Namespaces, 15),

@@ -62,7 +62,7 @@ impl AtomicNamespaces {
     }
 
     /// Returns the members that are known to run a release without leases and concurrent snapshots.
-    pub(super) async fn outdated_members(&self) -> Result<Vec<NodeName>, ServeError> {
+    pub(crate) async fn outdated_members(&self) -> Result<Vec<NodeName>, ServeError> {
         let report = self.coordinator().gossip.report().await?;
         Ok(load::outdated_members(&report, self.coordinator().view().layout()))
     }

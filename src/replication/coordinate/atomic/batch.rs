@@ -184,7 +184,10 @@ impl Batch {
                 transaction.may_write()
                     || matches!(
                         transaction,
-                        Transaction::FreePages(_) | Transaction::Forget(..) | Transaction::Clear { .. }
+                        Transaction::FreePages(_)
+                            | Transaction::Expire(_)
+                            | Transaction::Forget(..)
+                            | Transaction::Clear { .. }
                     )
             })
     }

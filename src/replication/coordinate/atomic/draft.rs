@@ -15,6 +15,7 @@ use crate::common::headroom::Headroom;
 use crate::common::knobs::Knob;
 use crate::common::meter::quantity;
 use crate::model::collection;
+use crate::model::event_flags::{EventFlag, EventFlags};
 use crate::model::internal_key::{self, InternalKey, PageSource};
 use crate::model::keyspace::Keyspace;
 use crate::model::version::{RequestId, Stamp};
@@ -252,7 +253,7 @@ impl From<Failure> for ServeError {
                 quantity::bytes(limits::ATOMIC_LOADED_BYTES_MAX as u64)
             )),
             Failure::TooManyNotices => Self::transaction_too_large(&format!(
-                "publish more than {} of messages; split it",
+                "publish more than {} of messages and keyspace events; split it",
                 quantity::bytes(limits::ATOMIC_PUBLISHED_BYTES_MAX as u64)
             )),
             Failure::OutOfMemory => Self::transaction_too_large(
@@ -508,6 +509,14 @@ impl DraftState {
         let is_expired = entry.expires_at.is_some_and(|at| at <= self.batch.now_ms || entry.value.is_none());
         if is_expired || entry.value.is_some() && self.register.header.has_flushed(key, entry.version) {
             self.note_orphan(&entry, None);
+            let header = &self.batch.header;
+            if is_expired
+                && !internal_key::is_internal(key)
+                && !header.has_flushed(key, entry.version)
+                && header.restore().is_none()
+            {
+                self.batch.notices.push_expiry(key);
+            }
             let tombstone = self.stamped(Entry::default());
             self.batch.changes.insert(Bytes::copy_from_slice(key), tombstone.clone());
             return tombstone;
@@ -659,7 +668,9 @@ impl DraftState {
         let mut growth = Growth::default();
         if kind.is_none_or(InternalKey::is_user_data) {
             // A page is new unless the command has read it.
-            let old = if kind.is_none() && (self.quota().is_some() || self.batch.headers.contains_key(&key)) {
+            let is_needed =
+                self.quota().is_some() || self.batch.notices.needs_old_state() && self.batch.header.restore().is_none();
+            let old = if kind.is_none() && (is_needed || self.batch.headers.contains_key(&key)) {
                 self.find_header(&key, false)
             } else {
                 self.peek(&key).cloned().map(PartialEntry::from)
@@ -671,6 +682,9 @@ impl DraftState {
             if kind.is_none() {
                 growth.keys = i64::from(value.is_some()) - i64::from(old.value.is_some());
                 self.note_orphan(&old, value.as_ref());
+                if growth.keys > 0 {
+                    self.notify(EventFlag::New, "new", &key);
+                }
                 // The stored pages of a collection count for as long as a key refers to them.
                 if let Some(quota) = self.quota() {
                     let pages = |value: &Option<Blob>| value.as_ref().map_or(0, |value| quota.referenced_bytes(value));
@@ -699,6 +713,15 @@ impl DraftState {
         let previous = self.batch.changes.insert(key.clone(), entry);
         self.push_undo(key, previous, growth);
         version
+    }
+
+    /// Adds a keyspace event, unless its class is turned off. A restore causes no events.
+    pub(super) fn notify(&mut self, class: EventFlag, name: &'static str, key: &[u8]) {
+        if let Some(notice) = self.batch.notices.event(class, name, key)
+            && self.batch.header.restore().is_none()
+        {
+            self.announce(notice, false);
+        }
     }
 
     /// Adds a notice to the batch. Like a write, it can be undone, and makes the batch record the outcome of its bundle.
@@ -937,6 +960,14 @@ impl Store for Draft {
         state.batch.notices.accepts_messages
     }
 
+    fn event_flags(&self) -> EventFlags {
+        self.lock().batch.notices.event_flags
+    }
+
+    fn notify(&self, class: EventFlag, name: &'static str, key: &[u8]) {
+        self.lock().notify(class, name, key);
+    }
+
     fn misses(&self) -> usize {
         self.lock().misses()
     }
@@ -1020,10 +1051,14 @@ mod tests {
     fn expiry_survives_rollback() {
         let mut state = DraftState::default();
         state.begin(1_000, None, false);
+        state.batch.notices.event_flags = EventFlags::parse(b"EA").unwrap();
         let entry = Entry { version: 1, value: Some(Blob::copy(b"v")), expires_at: Some(1_000), ..Entry::default() };
         state.load("k".into(), entry, false);
+        state.notify(EventFlag::Generic, "del", b"other");
         assert_eq!(state.entry(b"k").value, None);
         state.roll_back(0);
+        let (notices, _) = std::mem::take(&mut state.batch.notices).into_parts();
+        assert!(matches!(&notices[..], [Notice::Event(event)] if event.name == "expired"));
         state.commit();
 
         state.begin(999, None, false);

@@ -7,10 +7,11 @@ use crate::common::coverage::{self, Branch};
 use crate::common::env::millis;
 use crate::common::knobs::Knob;
 use crate::model::collection::{self, Cleanup, EncodedValue, Root};
+use crate::model::event_flags::EventFlag;
 use crate::model::internal_key::{self, InternalKey, PageSource};
 use crate::model::types::Condition;
-use crate::model::version::Actor;
-use crate::replication::coordinate::atomic::draft::Draft;
+use crate::model::version::{Actor, RequestId};
+use crate::replication::coordinate::atomic::draft::{Draft, DraftState};
 use crate::replication::coordinate::atomic::{before_images, flushing, leases};
 use crate::replication::limits;
 use crate::wire::atomic::{Entry, Outcome, Output, Snapshot, Transaction, check_key};
@@ -49,6 +50,8 @@ impl Environment {
             | Transaction::KeyCommand(..)
             | Transaction::Get(_)
             | Transaction::Put(..)
+            | Transaction::Evict(..)
+            | Transaction::Expire(_)
             | Transaction::Flush
             | Transaction::Restore(..)
                 if self.draft.lock().batch.header.restore().is_some() =>
@@ -64,7 +67,12 @@ impl Environment {
             }
             Transaction::KeyCommand(key, command) => self.key_command(key, command, seed),
             Transaction::Get(key) => self.get(key),
-            Transaction::Put(key, write) => self.put(key, write),
+            Transaction::Put(key, write) => self.put(key, write, false),
+            Transaction::Evict(key, write) => self.put(key, write, true),
+            Transaction::Expire(key) => {
+                self.draft.lock().header(key);
+                Ok(Output::Done)
+            }
             Transaction::Flush => {
                 let draft = &mut *self.draft.lock();
                 draft.require_flush();
@@ -149,14 +157,12 @@ impl Environment {
         let current = entry.value.map(|value| LiveValue { value: value.0, expires_at: entry.expires_at });
         let inputs = Inputs { command: &command.encoded.0, current: current.as_ref(), now_ms, seed, default_expiry };
         let effect = self.interpret(|interpreter| interpreter.interpret(inputs))?;
-        match effect.change {
-            KeyChange::Keep => {}
-            KeyChange::Delete => self.draft.put(key.0.clone(), None),
-            KeyChange::Put { value, expiry } => {
-                let expires_at = expiry.resolve(default_expiry);
-                self.draft.put(key.0.clone(), Some(LiveValue { value, expires_at }));
-            }
-        }
+        let value = match effect.change {
+            KeyChange::Keep => return Ok(Output::Reply(Blob(effect.reply))),
+            KeyChange::Delete => None,
+            KeyChange::Put { value, expiry } => Some(LiveValue { value, expires_at: expiry.resolve(default_expiry) }),
+        };
+        replace(&mut self.draft.lock(), key, value, None);
         Ok(Output::Reply(Blob(effect.reply)))
     }
 
@@ -178,7 +184,7 @@ impl Environment {
     }
 
     /// Applies a native client's write, unless another attempt of it has been decided.
-    fn put(&self, key: &Blob, write: &Write) -> Outcome {
+    fn put(&self, key: &Blob, write: &Write, is_eviction: bool) -> Outcome {
         check_key(key)?;
         if write.value.as_ref().is_some_and(|value| collection::Header::decode(value).is_some()) {
             return Err(ServeError::Invalid("the value is the header of a paged collection".to_owned()));
@@ -216,7 +222,11 @@ impl Environment {
         }
         let value =
             write.value.as_ref().map(|value| LiveValue { value: value.0.clone(), expires_at: write.expires_at });
-        Ok(Output::Number(draft.put(key.0.clone(), value, Some(write.request))))
+        if is_eviction {
+            draft.notify(EventFlag::Evicted, "evicted", key);
+            return Ok(Output::Number(draft.put(key.0.clone(), value, Some(write.request))));
+        }
+        Ok(Output::Number(replace(draft, key, value, Some(write.request))))
     }
 
     /// Frees some pages of the deleted collection with this root key, or one page that no root covers. The output is the
@@ -312,4 +322,20 @@ impl Environment {
         }
         Ok(Output::Number(number))
     }
+}
+
+/// Writes a whole value with the keyspace events of `SET` or `DEL`, and returns the key's new version.
+fn replace(draft: &mut DraftState, key: &Blob, value: Option<LiveValue>, request: Option<RequestId>) -> u64 {
+    let Some(LiveValue { expires_at, .. }) = value else {
+        if draft.batch.notices.event_flags.publishes(EventFlag::Generic) && draft.header(key).value.is_some() {
+            draft.notify(EventFlag::Generic, "del", key);
+        }
+        return draft.put(key.0.clone(), None, request);
+    };
+    let version = draft.put(key.0.clone(), value, request);
+    draft.notify(EventFlag::String, "set", key);
+    if expires_at.is_some() {
+        draft.notify(EventFlag::Generic, "expire", key);
+    }
+    version
 }

@@ -16,7 +16,7 @@
 //! [`native`], [`backup`] and [`load`] turn other requests into transactions. [`before_images`] keeps the old values that
 //! backups read, and [`leases`] has the steps of restores and imports. [`space`] protects owners that are full,
 //! [`eviction`] shrinks caches, [`memory`] reserves the memory of a batch, and [`sweep`] deletes unused internal records.
-//! [`flushing`] completes a `FLUSHDB` of many keys.
+//! [`flushing`] completes a `FLUSHDB` of many keys, and [`expire`] deletes expired keys for their keyspace events.
 
 mod backup;
 mod batch;
@@ -26,6 +26,7 @@ mod delivery;
 mod draft;
 mod eviction;
 mod execute;
+mod expire;
 mod flushing;
 mod leases;
 mod listing;
@@ -64,5 +65,6 @@ pub(crate) fn start(coordinator: &Arc<Coordinator>) -> Arc<AtomicNamespaces> {
     coordinator.env.job("clean_collections", sweep::clean_backlogs(atomic.clone(), backlogs));
     coordinator.env.job("free_pages", sweep::free_orphans(atomic.clone(), orphans));
     coordinator.env.job("sweep", sweep::run(atomic.clone()));
+    coordinator.env.job("expire_keys", expire::run(atomic.clone()));
     atomic
 }

@@ -7,13 +7,14 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
+use crate::model::event_flags::{EventFlag, EventFlags};
 use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::Keyspace;
 use crate::replication::coordinate::publisher::Receivers;
 use crate::wire::atomic::{Outcome, Output};
 use crate::wire::blob::{self, Blob};
 use crate::wire::error::ServeError;
-use crate::wire::pubsub::{Committed, Notice, Origin};
+use crate::wire::pubsub::{Committed, KeyEvent, Notice, Origin};
 
 /// The approximate memory of a notice apart from its contents.
 const NOTICE_OVERHEAD: usize = 128;
@@ -38,6 +39,8 @@ struct Pending {
     notice: Notice,
     /// Present for every [`Notice::Message`].
     awaited: Option<Awaited>,
+    /// Whether the notice survives a rollback.
+    is_permanent: bool,
 }
 
 /// The notices of the current batch, in order.
@@ -45,6 +48,8 @@ struct Pending {
 pub(super) struct PendingNotices {
     /// Whether transactions may add messages. Otherwise their listeners publish them.
     pub(super) accepts_messages: bool,
+    /// The keyspace events that the batch publishes.
+    pub(super) event_flags: EventFlags,
     /// The transaction that is running.
     pub(super) source: Source,
     pending: Vec<Pending>,
@@ -62,13 +67,35 @@ impl PendingNotices {
 
     pub(super) fn push(&mut self, notice: Notice, is_counted: bool) {
         let awaited = matches!(notice, Notice::Message(_)).then_some(Awaited { source: self.source, is_counted });
-        self.bytes += NOTICE_OVERHEAD + notice.size();
-        self.pending.push(Pending { notice, awaited });
+        self.add(Pending { notice, awaited, is_permanent: false });
     }
 
-    /// Undoes all but the first `len` notices.
+    /// Adds the event of an expiry, which is never undone.
+    pub(super) fn push_expiry(&mut self, key: &[u8]) {
+        if let Some(notice) = self.event(EventFlag::Expired, "expired", key) {
+            self.add(Pending { notice, awaited: None, is_permanent: true });
+        }
+    }
+
+    fn add(&mut self, pending: Pending) {
+        self.bytes += NOTICE_OVERHEAD + pending.notice.size();
+        self.pending.push(pending);
+    }
+
+    /// Returns the notice of a keyspace event, unless its class is turned off.
+    pub(super) fn event(&self, class: EventFlag, name: &'static str, key: &[u8]) -> Option<Notice> {
+        let flags = self.event_flags;
+        flags.publishes(class).then(|| Notice::Event(KeyEvent { name: name.into(), key: Blob::copy(key), flags }))
+    }
+
+    /// Checks whether the events of a write depend on the previous state of its key.
+    pub(super) fn needs_old_state(&self) -> bool {
+        self.event_flags.publishes(EventFlag::New) || self.event_flags.publishes(EventFlag::Expired)
+    }
+
+    /// Undoes the notices after the first `len`, except for the permanent ones.
     pub(super) fn roll_back(&mut self, len: usize) {
-        for undone in self.pending.drain(len..) {
+        for undone in self.pending.extract_if(len.., |pending| !pending.is_permanent) {
             self.bytes -= NOTICE_OVERHEAD + undone.notice.size();
         }
     }

@@ -517,8 +517,12 @@ impl Sequencer {
         let growth_quota = quota.clone().filter(QuotaCheck::limits_growth);
         self.draft.lock().begin(now_ms, growth_quota, view.catalog().quota(&place.namespace).eviction.is_lru());
         self.draft.lock().batch.may_defer_removals = coordinator.all_members_speak(view, BACKLOG_PROTOCOL);
-        self.draft.lock().batch.notices.accepts_messages =
-            space != Space::Full && !coordinator.has_member_before(view, COMMITTED_PROTOCOL);
+        // Publishing needs a write of the register.
+        if space != Space::Full {
+            let notices = &mut self.draft.lock().batch.notices;
+            notices.accepts_messages = !coordinator.has_member_before(view, COMMITTED_PROTOCOL);
+            notices.event_flags = view.catalog().keyspace_events;
+        }
 
         self.draft.lock().batch.memory = BatchMemory::new(coordinator.replica.headroom.clone());
         self.batch.lock().quota = quota;

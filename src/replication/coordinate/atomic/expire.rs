@@ -1,0 +1,161 @@
+//! Deletes the expired keys that nobody reads, for as long as keyspace events report expiries.
+//!
+//! The preferred owner of a namespace finds them in its own replica, with the help of an
+//! [expiry queue](crate::replication::replica::expiry_queue). That replica may be outdated, so the sequencer decides.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::common::env::{pause, track, wait_idle};
+use crate::model::event_flags::EventFlag;
+use crate::model::keyspace::Keyspace;
+use crate::model::record;
+use crate::model::types::Bucket;
+use crate::placement::view::ClusterView;
+use crate::replication::coordinate::Coordinator;
+use crate::replication::coordinate::atomic::sessions::AtomicNamespaces;
+use crate::replication::coordinate::atomic::storage::Place;
+use crate::replication::coordinate::consensus::preferred_owner;
+use crate::replication::limits;
+use crate::replication::replica::expiry_queue::{ExpiryQueue, expiry_of};
+use crate::replication::replica::storage_error;
+use crate::storage::StorageKey;
+use crate::wire::atomic::Transaction;
+use crate::wire::blob::Blob;
+use crate::wire::error::ServeError;
+
+/// The time between two looks at the queues.
+const INTERVAL: Duration = Duration::from_millis(200);
+/// The number of keys that are deleted together.
+const STEP_KEYS: usize = 128;
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time after which the replica should have the delete of a key. Otherwise the key is deleted again, which covers
+/// errors, full owners and a sequencer whose clock is behind.
+const RECHECK_MS: u64 = 2_000;
+/// The number of records that a scan reads at a time.
+const PAGE: (usize, usize) = (256, limits::SCAN_PAGE_BYTES);
+
+/// A namespace of which this node is the preferred owner.
+struct Watched {
+    place: Place,
+    /// The next bucket of the scan that fills the queue, if that scan is in progress.
+    next_bucket: Option<u32>,
+}
+
+pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
+    let coordinator = atomic.coordinator();
+    let is_on = |view: &ClusterView| view.catalog().keyspace_events.publishes(EventFlag::Expired);
+    let mut namespaces = Vec::new();
+    loop {
+        if !is_on(&coordinator.view()) {
+            namespaces.clear();
+            coordinator.replica.trees().expiries(|queues| queues.watch(&[]));
+            wait_idle(coordinator.views.wait_until(is_on)).await;
+        }
+        namespaces = select(coordinator, namespaces);
+
+        let mut has_more = false;
+        for watched in &mut namespaces {
+            let scanned = scan_some(coordinator, watched).await;
+            track("find the keys that expire", &watched.place.namespace, &scanned);
+            let deleted = delete_some(&atomic, &watched.place).await;
+            track("delete expired keys", &watched.place.namespace, &deleted);
+            has_more |= scanned == Ok(true) || deleted == Ok(true);
+        }
+        if has_more {
+            tokio::task::yield_now().await;
+        } else {
+            pause(INTERVAL).await;
+        }
+    }
+}
+
+/// Returns the namespaces that this node must watch now, and gives each of them a queue.
+fn select(coordinator: &Coordinator, earlier: Vec<Watched>) -> Vec<Watched> {
+    let view = coordinator.view();
+    let is_own = |place: &Place| {
+        preferred_owner(coordinator, place.owners(&view).read).is_some_and(|(_, node)| node == coordinator.id)
+    };
+    let mut namespaces = earlier;
+    namespaces.retain(|watched| watched.place.check(&view).is_ok() && is_own(&watched.place));
+    for (namespace, _) in view.namespaces().filter(|(namespace, _)| view.is_atomic(namespace)) {
+        if namespaces.iter().all(|watched| watched.place.namespace != *namespace)
+            && let Ok(place) = Place::new(coordinator, &view, namespace)
+            && is_own(&place)
+        {
+            namespaces.push(Watched { place, next_bucket: None });
+        }
+    }
+    let keyspaces: Vec<Keyspace> = namespaces.iter().map(|watched| watched.place.keyspace.clone()).collect();
+    coordinator.replica.trees().expiries(|queues| queues.watch(&keyspaces));
+    namespaces
+}
+
+fn with_queue<T>(coordinator: &Coordinator, place: &Place, access: impl FnOnce(&mut ExpiryQueue) -> T) -> Option<T> {
+    coordinator.replica.trees().expiries(|queues| queues.get(place.keyspace.as_str()).map(access))
+}
+
+/// Adds the keys of one bucket to the queue, if the queue needs a scan. Returns whether it has done so.
+async fn scan_some(coordinator: &Coordinator, watched: &mut Watched) -> Result<bool, ServeError> {
+    let Watched { place, next_bucket } = watched;
+    let now_ms = coordinator.env.wall_ms();
+    if next_bucket.is_none() && with_queue(coordinator, place, |queue| queue.begin_scan(now_ms)) == Some(true) {
+        *next_bucket = Some(0);
+    }
+    let Some(bucket) = next_bucket.map(Bucket) else { return Ok(false) };
+
+    let walk = coordinator.replica.walk_bucket(bucket, &place.keyspace.key(b""), PAGE);
+    let mut walk = walk.paced(&coordinator.pace, &coordinator.meters);
+    while let Some(page) = walk.next().await.map_err(|error| storage_error(&error))? {
+        // Most data is in the pages of collections, which never expire.
+        if let Some((last, _)) = page.last()
+            && let Some(internal) = record::internal_range(last).filter(|internal| internal.contains(last))
+        {
+            walk.skip_to(internal.end);
+        }
+        coordinator.replica.trees().expiries(|queues| {
+            for (key, record) in page {
+                if let Some(lifetime) = record::lifetime(&record) {
+                    queues.note(&StorageKey { bucket, key }, lifetime);
+                }
+            }
+        });
+    }
+    *next_bucket = Some(bucket.0 + 1).filter(|next| *next < coordinator.locator.buckets().count());
+    Ok(true)
+}
+
+/// Deletes some of the keys that are due. Returns whether further keys may be due.
+async fn delete_some(atomic: &AtomicNamespaces, place: &Place) -> Result<bool, ServeError> {
+    let coordinator = atomic.coordinator();
+    let now_ms = coordinator.env.wall_ms();
+    let mut keys = with_queue(coordinator, place, |queue| queue.take_due(now_ms, STEP_KEYS)).unwrap_or_default();
+    if keys.is_empty() {
+        return Ok(false);
+    }
+    let has_more = keys.len() == STEP_KEYS;
+
+    // Most entries belong to keys that have been renewed or deleted since. If the read fails, the sequencer checks all.
+    let fetched = coordinator.replica.fetch(keys.clone()).await;
+    track("read the keys that expire", &place.namespace, &fetched);
+    let mut records = fetched.unwrap_or_default().into_iter();
+    keys.retain(|_| {
+        records.next().is_none_or(|stored| {
+            stored.and_then(|stored| record::lifetime(&stored)).and_then(expiry_of).is_some_and(|at| at <= now_ms)
+        })
+    });
+
+    let user_keys = keys.iter().filter_map(|key| record::split_namespaced_key(&key.key));
+    let transactions: Vec<Transaction> = user_keys.map(|(_, key)| Transaction::Expire(Blob(key))).collect();
+    let outcomes = atomic.submit_apart(&place.namespace, &transactions, Instant::now() + STEP_TIMEOUT).await;
+    let recheck_ms = coordinator.env.wall_ms().saturating_add(RECHECK_MS);
+    with_queue(coordinator, place, |queue| {
+        for key in &keys {
+            queue.insert(key, recheck_ms);
+        }
+    });
+    outcomes.into_iter().try_for_each(|outcome| outcome.map(drop))?;
+    Ok(has_more)
+}
