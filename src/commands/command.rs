@@ -14,6 +14,7 @@ use crate::commands::types::blocking::BlockingForm;
 use crate::commands::types::keys::CopyOptions;
 use crate::commands::types::members::End;
 use crate::commands::types::sort::SortOptions;
+use crate::commands::types::streams;
 use crate::commands::update::{KeyState, OnKeys, ParsePut, ParseUpdate, Read, ReadAll, Store};
 use crate::model::collection::ValueKind;
 use crate::wire::pubsub::ChannelKind;
@@ -45,6 +46,8 @@ pub(crate) struct Command {
     pub(super) indexed: Option<Indexed>,
     /// Checks whether a call replaces or deletes its key regardless of the old value.
     is_overwrite: fn(&[Bytes]) -> bool,
+    /// Checks whether a call is an exception to [`Flag::AddsData`].
+    adds_nothing: fn(&[Bytes]) -> bool,
     pub(super) events: Events,
     /// One bit for each [`Flag`].
     flags: u32,
@@ -244,6 +247,7 @@ impl Command {
             combine: None,
             indexed: None,
             is_overwrite: |_| false,
+            adds_nothing: |_| false,
             events: Events::Named(name),
             flags: 0,
         }
@@ -286,6 +290,15 @@ impl Command {
         Self { is_overwrite, ..self }
     }
 
+    pub(super) const fn adds_data_unless(self, adds_nothing: fn(&[Bytes]) -> bool) -> Self {
+        Self { adds_nothing, ..self.with(Flag::AddsData) }
+    }
+
+    /// Checks whether a call is a write that must run even if its namespace is full.
+    pub(super) fn is_removal(&self, args: &[Bytes]) -> bool {
+        self.access == KeyAccess::Write && (!self.has(Flag::AddsData) || (self.adds_nothing)(args))
+    }
+
     pub(crate) fn has(&self, flag: Flag) -> bool {
         self.flags & (1 << flag as u32) != 0
     }
@@ -314,6 +327,18 @@ impl Command {
             }
             _ => false,
         }
+    }
+
+    /// Returns the syntax of a call that may wait. `XREAD` and `XREADGROUP` wait only if they have a timeout.
+    pub(crate) fn blocking_form(&self, args: &[Bytes]) -> Option<BlockingForm> {
+        match self.run {
+            Run::Blocking(form, _) if form.may_wait(args) => Some(form),
+            _ => None,
+        }
+    }
+
+    fn reads_streams(&self) -> bool {
+        matches!(self.run, Run::Blocking(BlockingForm::Streams, _))
     }
 
     pub(crate) fn is_script(&self) -> bool {
@@ -404,6 +429,10 @@ impl Command {
             end = index + 1;
         }
 
+        if self.reads_streams() {
+            Range { start: begin, end } = streams::read::key_positions(args);
+        }
+
         let end = if begin == 0 { 0 } else { end };
         let slice = move |range: Range<usize>| args.get(range).unwrap_or_default().iter();
         slice(leading).chain(slice(begin..end).step_by(step.max(1)))
@@ -447,7 +476,7 @@ impl Command {
             // This flag tells clients to use `COMMAND GETKEYS`.
             flags.push(Reply::Simple("movablekeys"));
             (last, step) = (i32::from(first > 0), usize::from(first > 0));
-        } else if matches!(self.handler, Some(Handler::Sort | Handler::SortRo)) {
+        } else if self.reads_streams() || matches!(self.handler, Some(Handler::Sort | Handler::SortRo)) {
             flags.push(Reply::Simple("movablekeys"));
         }
 

@@ -8,6 +8,7 @@ use crate::commands::events::{Change, Notifier};
 use crate::commands::limits;
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::storage::Storage;
+use crate::commands::types::blocking::BlockingForm;
 use crate::commands::update::{KeyState, Keys, ParsePut, Put, Update, UpdateContext, UpdateResult, Write};
 use crate::common::knobs::Knob;
 use crate::model::collection::{EncodedValue, Value, ValueKind};
@@ -71,7 +72,7 @@ impl<S: Storage> Executor<S> {
     /// Runs a command. An error leaves all keys unchanged.
     pub(super) fn run(&mut self, command: &Command, args: &[Bytes]) -> CommandResult {
         debug_assert!(command.accepts_arity(args.len()), "the caller checks the arity");
-        let is_removal = command.access == KeyAccess::Write && !command.has(Flag::AddsData);
+        let is_removal = command.is_removal(args);
         self.storage.begin_command(is_removal);
         // All keys of a blocking command stay in memory while it waits, although it removes from only one.
         if (!is_removal || command.is_blocking()) && !self.storage.reserve(args.len() * ARGUMENT_MEMORY) {
@@ -151,6 +152,11 @@ impl<S: Storage> Executor<S> {
             Run::Update(_) if args.len() > SPECULATIVE_ARGS_MAX && self.is_missing(&args[1])? => Ok(Reply::Null),
             Run::Update(parse) => self.update(&args[1], parse(args)?),
             Run::OnKeys(run) => run(self, args),
+            Run::Blocking(BlockingForm::Streams, _) if self.is_scripted && command.blocking_form(args).is_some() => {
+                let name = String::from_utf8_lossy(&args[0]);
+                Err(CommandError::err(format!("{name} command is not allowed with BLOCK option from scripts")))
+            }
+            Run::Blocking(BlockingForm::Streams, attempt) => attempt(self, args),
             Run::Blocking(form, attempt) => attempt(self, &form.without_timeout(args)?),
             Run::Publish(kind) => {
                 // The listener has checked the grant. It replaces the reply with the number of receivers, or publishes
@@ -262,6 +268,10 @@ impl<S: Storage> Keys for Executor<S> {
         if bytes == 0 || self.storage.reserve(bytes) { Ok(()) } else { Err(CommandError::values_too_large()) }
     }
 
+    fn has_blocked(&self) -> bool {
+        self.has_blocked
+    }
+
     fn has_elements(&self, key: &Bytes, kind: ValueKind) -> Result<bool, CommandError> {
         match self.read(key)?.collection(kind) {
             Err(_) if self.has_blocked => Ok(false),
@@ -300,6 +310,10 @@ impl<S: Storage> Keys for Executor<S> {
             return Ok(());
         };
         self.check(key, Permission::Put)?;
+        let old_kind = old.and_then(|old| old.value.as_ref()).map(EncodedValue::kind);
+        if value.kind() == ValueKind::Stream && old_kind != Some(ValueKind::Stream) {
+            self.storage.check_new_stream()?;
+        }
 
         let expires_at = expiry.resolve(self.context.default_expiry);
         if expires_at.is_some_and(|at| at <= self.context.now_ms) {

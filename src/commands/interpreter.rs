@@ -9,12 +9,13 @@ use crate::commands::args::Args;
 use crate::commands::command::{Flag, KeyAccess};
 use crate::commands::envelope::{Caller, Payload, ScriptedTransaction, TransactionReply};
 use crate::commands::executor::Executor;
-use crate::commands::message::{Body, Message, to_args};
+use crate::commands::message::{Body, Message, to_args, to_blobs};
 use crate::commands::reply::{CommandError, Reply};
 use crate::commands::script::ScriptRuntime;
 use crate::commands::script_host::ScriptRunner;
 use crate::commands::storage::{AllKeys, OneKey, Storage};
 use crate::commands::table::UNSUPPORTED;
+use crate::commands::types::streams;
 use crate::commands::update::UpdateContext;
 use crate::commands::{envelope, limits, series, table, transaction};
 use crate::model::permission::Permission;
@@ -87,6 +88,11 @@ impl Interpreter for CommandInterpreter {
                     reply = Some(runner.finish(outcome));
                 }
                 Some(blob::encode(&reply).0)
+            }
+            Body::ResolveIds(args) => {
+                let args = to_args(args);
+                let resolved = table::find_forwarded(&args).and_then(|_| streams::read::resolve_ids(&executor, &args));
+                Some(blob::encode(&resolved.map(|args| to_blobs(&args)).map_err(|error| error.text)).0)
             }
             Body::Watch(keys) => Some(blob::encode(&versions(&executor, &keys).map_err(|error| error.text)).0),
         }

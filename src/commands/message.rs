@@ -31,6 +31,8 @@ pub(crate) enum Body {
     },
     /// Reads the versions of keys. The reply is a `Result<Vec<u64>, String>`.
     Watch(Vec<Blob>),
+    /// Replaces each `$` in an `XREAD` that is about to wait. The reply is a `Result<Vec<Blob>, String>`.
+    ResolveIds(Vec<Blob>),
 }
 
 pub(crate) fn to_blobs(args: &[Bytes]) -> Vec<Blob> {

@@ -6,7 +6,7 @@ use std::fmt::{self, Write};
 use bytes::Bytes;
 
 use crate::commands::limits;
-use crate::commands::remedy::MAKE_ATOMIC;
+use crate::commands::remedy::{MAKE_ATOMIC, with_atomic_remedy};
 use crate::model::collection::CollectionError;
 use crate::wire::error::{ErrorCode, ServeError};
 
@@ -30,6 +30,8 @@ pub(crate) enum Reply {
     Map(Vec<(Reply, Reply)>),
     /// A list of pairs: two-element arrays in RESP3, and a flat array in RESP2.
     Pairs(Vec<(Reply, Reply)>),
+    /// A map that RESP2 encodes as an array of two-element arrays.
+    NestedMap(Vec<(Reply, Reply)>),
     /// An unordered set. RESP2 encodes it as an array.
     Set(Vec<Reply>),
     Error(CommandError),
@@ -82,6 +84,8 @@ impl CommandError {
         text: Cow::Borrowed("UNCERTAIN the node that ran the command sent a malformed reply"),
         kind: ErrorKind::Uncertain,
     };
+    pub(crate) const STREAM_NEEDS_ATOMIC: Self =
+        Self::from_static(with_atomic_remedy!("ERR the value is a stream, which needs an atomic namespace"));
     pub(crate) const OUT_OF_RANGE: Self = Self::from_static("ERR index out of range");
 
     pub(crate) const fn from_static(text: &'static str) -> Self {
@@ -248,7 +252,9 @@ impl Reply {
             Self::Bulk(bytes) | Self::Encoded(bytes) => bytes.len(),
             Self::Text(text) => text.len(),
             Self::Array(items) | Self::Set(items) => total(items),
-            Self::Map(pairs) | Self::Pairs(pairs) => pairs.iter().map(|(one, other)| one.size() + other.size()).sum(),
+            Self::Map(pairs) | Self::Pairs(pairs) | Self::NestedMap(pairs) => {
+                pairs.iter().map(|(one, other)| one.size() + other.size()).sum()
+            }
             _ => 0,
         };
         HEADER_SIZE + payload
@@ -307,6 +313,16 @@ impl Reply {
                 write_header(out, b'*', i64::try_from(count).unwrap_or(i64::MAX));
                 for (key, value) in pairs {
                     if resp3 {
+                        write_header(out, b'*', 2);
+                    }
+                    key.write(out, resp3);
+                    value.write(out, resp3);
+                }
+            }
+            Self::NestedMap(pairs) => {
+                write_header(out, if resp3 { b'%' } else { b'*' }, i64::try_from(pairs.len()).unwrap_or(i64::MAX));
+                for (key, value) in pairs {
+                    if !resp3 {
                         write_header(out, b'*', 2);
                     }
                     key.write(out, resp3);

@@ -103,3 +103,13 @@ pub(super) const SCRIPT: Subcommands = &[
 pub(super) const SLOWLOG: Subcommands = &[
     ("get", -2), ("help", 2), ("len", 2), ("reset", 2),
 ];
+
+#[rustfmt::skip]
+pub(super) const XGROUP: Subcommands = &[
+    ("create", -5), ("createconsumer", 5), ("delconsumer", 5), ("destroy", 4), ("help", 2), ("setid", -5),
+];
+
+#[rustfmt::skip]
+pub(super) const XINFO: Subcommands = &[
+    ("consumers", 4), ("groups", 3), ("help", 2), ("stream", -3),
+];

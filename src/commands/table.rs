@@ -14,6 +14,7 @@ use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::script::EvalKind;
 use crate::commands::types::blocking::BlockingForm;
 use crate::commands::types::members::End;
+use crate::commands::types::streams::{self, claims, entries, groups};
 use crate::commands::types::{
     bitfield, bits, blocking, database, dump, expiry, hashes, hyperloglog, joins, keyless, keys, lcs, lists, ranges,
     scores, sets, sort, strings,
@@ -131,6 +132,14 @@ const fn update(name: &'static str, arity: i32, parse: ParseUpdate) -> Command {
 
 const fn on_keys(name: &'static str, arity: i32, keys: KeyPositions, run: OnKeys) -> Command {
     Command::new(name, arity, KeyAccess::Write, keys, Run::OnKeys(run))
+}
+
+const fn reads_keys(name: &'static str, arity: i32, keys: KeyPositions, run: OnKeys) -> Command {
+    Command::new(name, arity, KeyAccess::Read, keys, Run::OnKeys(run))
+}
+
+const fn reads_streams(name: &'static str, arity: i32, access: KeyAccess) -> Command {
+    Command::new(name, arity, access, NO_KEYS, Run::Blocking(BlockingForm::Streams, streams::read::xread))
 }
 
 const fn blocks(name: &'static str, arity: i32, keys: KeyPositions, form: BlockingForm, run: OnKeys) -> Command {
@@ -301,7 +310,7 @@ pub(crate) static COMMANDS: &[Command] = &[
     read("smismember", -3, sets::smismember).indexed(Members(Set)),
     on_keys("smove", 4, (1, 2, 1), sets::smove).events(events::smove),
     on_keys("sort", -2, ONE_KEY, sort::sort).via(Handler::Sort).with(AddsData).event("sortstore"),
-    Command::new("sort_ro", -2, KeyAccess::Read, ONE_KEY, Run::OnKeys(sort::sort_ro)).via(Handler::SortRo),
+    reads_keys("sort_ro", -2, ONE_KEY, sort::sort_ro).via(Handler::SortRo),
     update("spop", -2, sets::spop),
     publish("spublish", ChannelKind::Shard),
     read("srandmember", -2, sets::srandmember),
@@ -323,6 +332,21 @@ pub(crate) static COMMANDS: &[Command] = &[
     control("unwatch", 1, Control::Unwatch),
     listener("wait", 3, Handler::Wait).with(Barrier),
     Command::new("watch", -2, KeyAccess::Nothing, (1, -1, 1), Run::Transaction(Control::Watch)).with(Barrier),
+    on_keys("xack", -4, ONE_KEY, groups::xack),
+    on_keys("xadd", -5, ONE_KEY, entries::xadd).with(AddsData),
+    on_keys("xautoclaim", -6, ONE_KEY, claims::xautoclaim),
+    on_keys("xclaim", -6, ONE_KEY, claims::xclaim),
+    on_keys("xdel", -3, ONE_KEY, entries::xdel),
+    on_keys("xgroup", -2, (2, 2, 1), groups::xgroup).subcommands(subcommands::XGROUP).adds_data_unless(groups::creates_nothing),
+    reads_keys("xinfo", -2, (2, 2, 1), streams::info::xinfo).subcommands(subcommands::XINFO),
+    reads_keys("xlen", 2, ONE_KEY, entries::xlen),
+    reads_keys("xpending", -3, ONE_KEY, groups::xpending),
+    reads_keys("xrange", -4, ONE_KEY, entries::xrange),
+    reads_streams("xread", -4, KeyAccess::Read),
+    reads_streams("xreadgroup", -7, KeyAccess::Write),
+    reads_keys("xrevrange", -4, ONE_KEY, entries::xrevrange),
+    on_keys("xsetid", -3, ONE_KEY, entries::xsetid).with(AddsData),
+    on_keys("xtrim", -4, ONE_KEY, entries::xtrim),
     update("zadd", -4, scores::zadd).with(AddsData).indexed(Members(SortedSet)).events(events::zadd),
     read("zcard", 2, scores::zcard).indexed(Length(SortedSet)),
     read("zcount", 4, ranges::zcount),

@@ -3,6 +3,7 @@
 mod collections;
 mod payloads;
 mod sort;
+mod streams;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -5,6 +5,7 @@ use crate::commands::remedy::MAKE_ATOMIC;
 use crate::commands::reply::CommandError;
 
 const BLOCKING: &str = "blocking commands need an atomic namespace; elsewhere, poll with LPOP or ZPOPMIN";
+const STREAMS: &str = "streams need an atomic namespace";
 
 /// Groups of command names, each with its reason and alternative.
 pub(crate) const UNSUPPORTED: &[(&[&str], &str)] = &[
@@ -29,7 +30,7 @@ pub(crate) const UNSUPPORTED: &[(&[&str], &str)] = &[
             "xautoclaim",
             "xsetid",
         ],
-        "streams are out of scope; use a list in an atomic namespace, or a message broker",
+        STREAMS,
     ),
     (&["move"], "the old and new key have different owners, so the change cannot be atomic; use COPY and then DEL"),
     (
@@ -60,6 +61,7 @@ pub(crate) fn error(name: &[u8]) -> CommandError {
             CommandError::cross_slot(format!("{name} is not supported on several keys: {reason}; or {MAKE_ATOMIC}"))
         }
         "SMOVE" => CommandError::cross_slot(format!("{name} is not supported: {reason}; or {MAKE_ATOMIC}")),
+        _ if reason == STREAMS => CommandError::err(format!("{name} is not supported: {reason}; {MAKE_ATOMIC}")),
         _ if reason == BLOCKING => CommandError::err(format!("{name} is not supported: {reason}; or {MAKE_ATOMIC}")),
         _ => CommandError::err(format!("{name} is not supported: {reason}")),
     }

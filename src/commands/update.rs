@@ -40,6 +40,9 @@ pub(crate) trait Keys {
     /// Reserves memory until the command ends.
     fn reserve(&self, bytes: usize) -> Result<(), CommandError>;
 
+    /// Checks whether the command is a blocking one that has waited before.
+    fn has_blocked(&self) -> bool;
+
     /// Checks whether a key holds a collection to pop from. Fails if the key has another type, unless the command has
     /// waited. Like Redis, a waiting command ignores a key that was created with another type.
     fn has_elements(&self, key: &Bytes, kind: ValueKind) -> Result<bool, CommandError>;

@@ -66,11 +66,17 @@ impl NodeHandles {
         })
     }
 
-    /// Checks whether some member is known not to speak a protocol, from its current or its last connection.
-    pub(crate) fn has_member_before(&self, view: &ClusterView, protocol: u8) -> bool {
-        view.members().iter().any(|(node, member)| {
-            self.peer(*node).last_protocol().is_some_and(|last| last < protocol) && !view.layout().is_dead(&member.name)
-        })
+    /// Returns the members that are known not to speak a protocol. A member that is down counts with its last release.
+    pub(crate) fn members_older_than(&self, view: &ClusterView, protocol: u8) -> Vec<NodeName> {
+        let mut names = Vec::new();
+        for (node, member) in view.members() {
+            if self.peer(*node).known_protocol().is_some_and(|known| known < u16::from(protocol))
+                && !view.layout().is_dead(&member.name)
+            {
+                names.push(member.name.clone());
+            }
+        }
+        names
     }
 
     pub(crate) fn own_name(&self) -> NodeName {

@@ -8,6 +8,7 @@ use crate::commands::message::{Body, Message, to_blobs};
 use crate::commands::reply::{CommandError, CommandResult, ErrorKind, Reply};
 use crate::commands::storage::TOO_MANY_KEYS;
 use crate::commands::{envelope, table};
+use crate::model::collection::Value;
 use crate::model::types::Namespace;
 use crate::net::{Identity, Permission};
 use crate::resp::databases;
@@ -25,6 +26,14 @@ pub(super) fn is_atomic(server: &Server, namespace: &Namespace) -> bool {
 pub(super) fn reaches_atomic(server: &Server, database: usize) -> bool {
     is_atomic(server, server.database(database))
         || server.settings.prefixes.iter().any(|(_, namespace)| is_atomic(server, namespace))
+}
+
+/// Checks that the namespace of a key can hold a value of this type.
+pub(super) fn check_type(scope: &CommandScope, key: &Bytes, value: &Value) -> Result<(), CommandError> {
+    if matches!(value, Value::Stream(_)) && !is_atomic(&scope.server, scope.namespace(key)) {
+        return Err(CommandError::STREAM_NEEDS_ATOMIC);
+    }
+    Ok(())
 }
 
 /// Runs `KEYS`, `DBSIZE` or `FLUSHDB`. Returns `None` if the namespace is not atomic, or is too large for one transaction.

@@ -23,7 +23,7 @@ const UNKNOWN_EVENT_CLASS: CommandError =
     CommandError::from_static("ERR CONFIG SET failed: notify-keyspace-events takes only the letters Ag$lshzxetdnKEm");
 
 /// Settings that select Redis's in-memory encodings. `CONFIG SET` accepts them, but they have no effect.
-const ENCODING_SETTINGS: [(&str, &str); 14] = [
+const ENCODING_SETTINGS: [(&str, &str); 16] = [
     ("hash-max-listpack-entries", "512"),
     ("hash-max-listpack-value", "64"),
     ("hash-max-ziplist-entries", "512"),
@@ -34,6 +34,8 @@ const ENCODING_SETTINGS: [(&str, &str); 14] = [
     ("set-max-intset-entries", "512"),
     ("set-max-listpack-entries", "128"),
     ("set-max-listpack-value", "64"),
+    ("stream-node-max-bytes", "4096"),
+    ("stream-node-max-entries", "100"),
     ("zset-max-listpack-entries", "128"),
     ("zset-max-listpack-value", "64"),
     ("zset-max-ziplist-entries", "128"),

@@ -570,11 +570,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                         self.submit(claim, receipt, call, |scope| dispatch::run(command, scope, args))
                     }
                     (Ok(receipt), Some(namespace)) => {
-                        if let Run::Blocking(form, _) = command.run {
+                        if let Some(form) = command.blocking_form(&args) {
                             debug_assert!(!self.is_blocking(), "a blocking command runs alone");
                             let blocking = BlockingCommand::new(namespace, command.keys_of(&args).cloned().collect());
                             self.blocking = Arc::downgrade(&blocking);
-                            self.submit(claim, receipt, call, |scope| Box::pin(blocking.run(scope, form, args)));
+                            self.submit(claim, receipt, call, |scope| {
+                                Box::pin(blocking.run(scope, command, form, args))
+                            });
                         } else {
                             self.submit(claim, receipt, call, |scope| {
                                 atomic::listener::run(scope, namespace, command, args)

@@ -16,7 +16,7 @@ use crate::resp::scope::{CommandScope, KeyPart, KeyWrite};
 use crate::resp::server::Server;
 use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
-use crate::resp::{cluster, config, eval, info, pubsub, sentinel, session};
+use crate::resp::{atomic_request, cluster, config, eval, info, pubsub, sentinel, session};
 
 type Started = BoxFuture<'static, CommandResult>;
 
@@ -184,6 +184,7 @@ async fn put(scope: &CommandScope, parse: ParsePut, args: &[Bytes]) -> CommandRe
     let mut reservation = scope.budget.reservation();
     let Put { value, expiry, reply, if_exists } = parse(args, scope.now_ms(), &mut |bytes| reservation.set(bytes))?;
     let key = &args[1];
+    atomic_request::check_type(scope, key, &value)?;
     match if_exists {
         None => scope.set(key, value, expiry).await.map(|()| reply),
         Some(_) if scope.create(key, value, expiry).await? => Ok(reply),

@@ -13,6 +13,7 @@ use crate::model::internal_key::PageSource;
 use crate::model::types::{Consistency, Namespace};
 use crate::wire::blob::Blob;
 use crate::wire::data::KeyContext;
+use crate::wire::error::ServeError;
 use crate::wire::pubsub::Message;
 use crate::wire::script::ScriptRequest;
 
@@ -158,6 +159,11 @@ pub trait Store: PageSource {
     /// Like [`Self::publish`], for a keyspace event. Does nothing if its class is turned off. The store adds the events
     /// `new` and `expired` itself.
     fn notify(&self, _class: EventFlag, _name: &'static str, _key: &[u8]) {}
+
+    /// Checks that every member of the cluster can work with a stream.
+    fn check_new_stream(&self) -> Result<(), ServeError> {
+        Ok(())
+    }
 
     /// Returns the number of misses in this run. Missing the same key again need not count.
     fn misses(&self) -> usize;

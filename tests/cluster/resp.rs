@@ -25,6 +25,8 @@ const ATOMIC: &str = include_str!("../resp/atomic.txt");
 const SCRIPTS: &str = include_str!("../resp/scripts.txt");
 /// Templates for random commands.
 const TEMPLATES: &str = include_str!("../resp/forms.txt");
+/// Like [`TEMPLATES`], for streams.
+const STREAM_TEMPLATES: &str = include_str!("../resp/stream-forms.txt");
 /// Known differences, one per row: setup, command, our reply, the reply of Redis, and the reason.
 const DIFFERENT: &str = include_str!("../resp/differences.tsv");
 /// The page that documents the differences.
@@ -187,7 +189,7 @@ async fn replies_match_redis_except_documented_differences() {
         comparison.assert_no_mismatches(hello);
 
         let (mut comparison, mut rng) = (Comparison::new(&cluster, &server, hello), Lcg(11));
-        let templates = Templates::read();
+        let templates = Templates::read(TEMPLATES);
         for _ in 0..1_000 {
             comparison.compare(&templates.command(&mut rng));
             comparison.compare_in_transaction(&templates.command(&mut rng));
@@ -236,12 +238,13 @@ async fn replies_in_an_atomic_namespace_match_redis() {
         let (mut comparison, mut rng) = (Comparison::new(&cluster, &server, hello), Lcg(12));
         lines(ATOMIC).for_each(|line| comparison.compare(line));
         comparison.call("flushall");
-        let templates = Templates::read();
-        for _ in 0..1_000 {
-            comparison.compare(&templates.command(&mut rng));
-            comparison.compare_in_transaction(&templates.command(&mut rng));
+        for templates in [TEMPLATES, STREAM_TEMPLATES].map(Templates::read) {
+            for _ in 0..1_000 {
+                comparison.compare(&templates.command(&mut rng));
+                comparison.compare_in_transaction(&templates.command(&mut rng));
+            }
+            comparison.call("flushall");
         }
-        comparison.call("flushall");
         lines(SAME).for_each(|line| comparison.compare(line));
         comparison.assert_no_mismatches(hello);
     }
@@ -268,8 +271,8 @@ struct Templates {
 }
 
 impl Templates {
-    fn read() -> Self {
-        let (placeholders, templates) = lines(TEMPLATES).partition::<Vec<_>, _>(|line| line.contains(" = "));
+    fn read(text: &'static str) -> Self {
+        let (placeholders, templates) = lines(text).partition::<Vec<_>, _>(|line| line.contains(" = "));
         let placeholders = placeholders.into_iter().filter_map(|line| line.split_once(" = "));
         Self {
             arguments: placeholders.map(|(letter, values)| (letter, values.split(' ').collect())).collect(),

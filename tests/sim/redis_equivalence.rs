@@ -45,6 +45,16 @@ const FORMS: &[(&str, &[&str])] = &[
     ("smove", &["K K V"]),
     ("sort", &["K", "K alpha store K", "K by x desc limit V V store K", "K alpha by t* get h*->1"]),
     ("sort_ro", &["K alpha desc limit V V", "K by x get # get x", "K alpha get t*"]),
+    ("xack", &["K g 1-0 1-1"]),
+    ("xadd", &["K 1-* V V", "K maxlen V 1-* V V"]),
+    ("xautoclaim xclaim", &["K g c 0 1-0"]),
+    ("xgroup", &["create K g 0 mkstream", "create K g $", "delconsumer K g c"]),
+    ("xinfo", &["groups K", "stream K"]),
+    ("xpending", &["K g"]),
+    ("xrange xrevrange", &["K V V"]),
+    ("xread", &["count V streams K K 0 V"]),
+    ("xreadgroup", &["group g c streams K >", "group g c streams K 0"]),
+    ("xtrim", &["K maxlen V"]),
     ("zdiffstore zinterstore zunionstore", &["K 1 K", "K 2 K K"]),
     ("zlexcount zrangebylex zremrangebylex zrevrangebylex", &["K - +", "K + -"]),
     ("zmpop", &["2 K K max count V"]),
@@ -53,13 +63,14 @@ const FORMS: &[(&str, &[&str])] = &[
 const VALUES: [&str; 8] = ["-1", "0", "1", "1", "2", "2", "3", "x"];
 
 /// For each type, its keys and a command that adds to one of them.
-const TYPES: [([&str; 2], &str); 6] = [
+const TYPES: [([&str; 2], &str); 7] = [
     (["t1", "t2"], "set K V"),
     (["h1", "h2"], "hset K V V V V"),
     (["l1", "l2"], "rpush K V V V"),
     (["s1", "s2"], "sadd K V V V"),
     (["z1", "z2"], "zadd K 1 V 2 V 3 V"),
     (["p1", "p2"], "pfadd K V V"),
+    (["x1", "x2"], "xadd K 1-* V V"),
 ];
 
 fn is_among(name: &str, names: &str) -> bool {
@@ -69,7 +80,7 @@ fn is_among(name: &str, names: &str) -> bool {
 /// Guesses the index in [`TYPES`] that suits a command. A wrong guess only tests the command's `WRONGTYPE` error.
 fn type_of(name: &str) -> usize {
     let starts_with = |prefixes: &str| prefixes.split(' ').any(|prefix| name.starts_with(prefix));
-    ["set str substr lcs", "h", "l rp bl br", "s", "z bz", "pf"].into_iter().position(starts_with).unwrap_or(0)
+    ["set str substr lcs", "h", "l rp bl br", "s", "z bz", "pf", "x"].into_iter().position(starts_with).unwrap_or(0)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,6 +122,7 @@ impl Call {
         let has_several_keys = self.keys.len() > 1;
         match (kind, mode) {
             (Kind::Atomic, _) => mode == Mode::Script && is_classic_pop,
+            (Kind::Ordinary, _) if self.name.starts_with('x') => true,
             (Kind::Ordinary, _) if is_classic_pop || is("blmpop bzmpop smove") => true,
             (Kind::Ordinary, _) if is("sort sort_ro") && self.line.contains('*') => true,
             (Kind::Ordinary, Mode::Alone) => has_several_keys && is("lmove msetnx rpoplpush"),
@@ -191,7 +203,10 @@ async fn replies(client: &mut Connection, calls: &[Call], kind: Kind, mode: Mode
         replies.push(format!("{}: {reply}", call.line));
     }
     for key in TYPES.iter().flat_map(|(keys, _)| keys) {
-        replies.push(format!("the value of {key}: {}", client.call(&format!("dump {key}")).await));
+        // The payload of a stream contains the times of its deliveries.
+        let is_stream = client.call(&format!("type {key}")).await.to_string() == "stream";
+        let command = if is_stream { format!("xinfo stream {key}") } else { format!("dump {key}") };
+        replies.push(format!("the value of {key}: {}", client.call(&command).await));
     }
     replies
 }

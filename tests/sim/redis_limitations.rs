@@ -57,7 +57,7 @@ fn each_kind_is_recorded_with_its_remedy() {
             ("MULTI; KEYS *; EXEC", "KEYS inside MULTI", "outside MULTI"),
             ("WATCH a b; MULTI; EXEC", "WATCH with several keys", "watch one key"),
             ("EVAL redis.call('mget','a','b') 0", "used a second key", "only one key"),
-            ("EVAL redis.pcall('xadd','a') 0", "XADD inside a script", "change the script"),
+            ("EVAL redis.pcall('xlen','a') 0", "XLEN inside a script", "change the script"),
             ("EVAL redis.pcall('keys','*') 0", "KEYS inside a script", "change the script"),
             ("EVAL repeat\tuntil\tfalse 0", "ran for too long", "redis.script_timeout_ms"),
             ("EVAL string.rep('x',1e9) 0", "ran out of memory", "redis.script_memory_mib"),

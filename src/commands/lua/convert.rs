@@ -31,7 +31,7 @@ pub(super) fn to_lua(call: &Call<'_>, reply: Reply, resp3: bool) -> mlua::Result
         Reply::Null | Reply::NullArray => Ok(if resp3 { Value::Nil } else { Value::Boolean(false) }),
         Reply::Double(number) if resp3 => tagged(lua, "double", number),
         Reply::Double(number) => format_score(number).into_lua(lua),
-        Reply::Map(pairs) if resp3 => {
+        Reply::Map(pairs) | Reply::NestedMap(pairs) if resp3 => {
             let map = lua.create_table()?;
             for (key, value) in pairs {
                 map.raw_set(to_lua(call, key, resp3)?, to_lua(call, value, resp3)?)?;
@@ -43,15 +43,18 @@ pub(super) fn to_lua(call: &Call<'_>, reply: Reply, resp3: bool) -> mlua::Result
             members.into_iter().try_for_each(|member| set.raw_set(to_lua(call, member, resp3)?, true))?;
             tagged(lua, "set", set)
         }
-        Reply::Pairs(pairs) if resp3 => {
-            sequence(call, pairs.into_iter().map(|pair| Reply::Array(<[Reply; 2]>::from(pair).into())), resp3)
-        }
+        Reply::Pairs(pairs) if resp3 => nested_pairs(call, pairs, resp3),
+        Reply::NestedMap(pairs) => nested_pairs(call, pairs, resp3),
         Reply::Map(pairs) | Reply::Pairs(pairs) => {
             sequence(call, pairs.into_iter().flat_map(<[Reply; 2]>::from), resp3)
         }
         Reply::Array(items) | Reply::Set(items) => sequence(call, items.into_iter(), resp3),
         _ => Err(mlua::Error::runtime("the reply of the command has no representation in Lua")),
     }
+}
+
+fn nested_pairs(call: &Call<'_>, pairs: Vec<(Reply, Reply)>, resp3: bool) -> mlua::Result<Value> {
+    sequence(call, pairs.into_iter().map(|pair| Reply::Array(<[Reply; 2]>::from(pair).into())), resp3)
 }
 
 fn sequence(call: &Call<'_>, items: impl Iterator<Item = Reply>, resp3: bool) -> mlua::Result<Value> {

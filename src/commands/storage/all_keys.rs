@@ -131,6 +131,10 @@ impl Storage for AllKeys {
         Some(self.store.clone())
     }
 
+    fn check_new_stream(&self) -> Result<(), CommandError> {
+        self.store.check_new_stream().map_err(CommandError::err)
+    }
+
     fn only_value(&self) -> Option<&EncodedValue> {
         None
     }

@@ -67,6 +67,11 @@ pub(super) trait Storage: Clone + 'static {
     /// Returns the source of pages, or `None` if every collection must be stored as one value.
     fn pages(&self) -> Option<Arc<dyn PageSource>>;
 
+    /// Checks that a stream may be created.
+    fn check_new_stream(&self) -> Result<(), CommandError> {
+        Err(CommandError::STREAM_NEEDS_ATOMIC)
+    }
+
     /// Returns the value of the only key, if the storage has just one. Commands process such a value as a whole.
     fn only_value(&self) -> Option<&EncodedValue>;
 

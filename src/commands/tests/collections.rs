@@ -14,14 +14,14 @@ use crate::model::internal_key::first_number;
 
 /// The work of one transaction.
 #[derive(Debug)]
-struct Cost {
+pub(super) struct Cost {
     runs: usize,
-    loaded: usize,
-    written: usize,
+    pub(super) loaded: usize,
+    pub(super) written: usize,
 }
 
 /// Runs a transaction until it has no miss, as a sequencer does. Returns its replies and its cost.
-fn run_cold(map: &Arc<Map>, lines: &str) -> (String, Cost) {
+pub(super) fn run_cold(map: &Arc<Map>, lines: &str) -> (String, Cost) {
     *map.cache.lock() = Some(Cache::default());
     finish_cold(map, lines)
 }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use crate::commands::args::{Args, float};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
+use crate::commands::types::streams::read::ReadOptions;
 use crate::commands::types::{lists, scores};
 use crate::commands::update::{Keys, ParseUpdate};
 use crate::model::collection::ValueKind;
@@ -20,11 +21,23 @@ pub(crate) enum BlockingForm {
     Move,
     /// `timeout numkeys key...`
     MultiPop,
+    /// `[BLOCK milliseconds] ... STREAMS key... id...`
+    Streams,
 }
 
 impl BlockingForm {
     fn timeout_index(self, args: &[Bytes]) -> usize {
         if self == Self::MultiPop { 1 } else { args.len() - 1 }
+    }
+
+    /// Checks whether a call asks to wait.
+    pub(crate) fn may_wait(self, args: &[Bytes]) -> bool {
+        self != Self::Streams || ReadOptions::parse(args).is_ok_and(|options| options.timeout_ms.is_some())
+    }
+
+    /// Checks whether a call must have its [IDs resolved](super::streams::read::resolve_ids) before it waits.
+    pub(crate) fn has_unresolved_ids(self, args: &[Bytes]) -> bool {
+        self == Self::Streams && ReadOptions::parse(args).is_ok_and(|options| options.has_unresolved_ids())
     }
 
     /// Returns the time for which a command waits, or `None` if it waits indefinitely.
@@ -33,6 +46,10 @@ impl BlockingForm {
         const SECONDS_MAX: f64 = 9e15;
         /// A longer timeout is treated as none, because timers have a limited range.
         const TIMER_SECONDS_MAX: f64 = 1e9;
+        if self == Self::Streams {
+            let timeout = ReadOptions::parse(args)?.timeout_ms.map(Duration::from_millis);
+            return Ok(timeout.filter(|timeout| !timeout.is_zero() && timeout.as_secs_f64() < TIMER_SECONDS_MAX));
+        }
         match float(&args[self.timeout_index(args)]) {
             None => Err(CommandError::from_static("ERR timeout is not a float or out of range")),
             Some(..0.0) => Err(CommandError::from_static("ERR timeout is negative")),
@@ -45,6 +62,7 @@ impl BlockingForm {
 
     /// Validates the timeout, and returns the other arguments.
     pub(crate) fn without_timeout(self, args: &[Bytes]) -> Result<Args, CommandError> {
+        debug_assert_ne!(self, Self::Streams, "the timeout is an option there");
         self.timeout(args)?;
         let mut rest = args.to_vec();
         rest.remove(self.timeout_index(args));

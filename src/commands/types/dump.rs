@@ -9,6 +9,7 @@ use crate::commands::limits;
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::types::expiry::ExpiryUnit;
 use crate::commands::update::{KeyState, Put, Reserve, UpdateContext};
+use crate::model::collection::stream::Stream;
 use crate::model::collection::{EncodedValue, Value};
 use crate::model::rdb::{DumpValue, Payload, RdbError, hash_expiry};
 use crate::wire::command::Expiry;
@@ -67,13 +68,24 @@ pub(crate) fn restore(args: &[Bytes], now_ms: u64, reserve: Reserve<'_>) -> Resu
 
     let stored = args[3].slice(..args[3].len().saturating_sub(CHECKSUM_LEN));
     let value = if checksum(&stored) == args[3][stored.len()..] {
-        Value::decode(&stored)?
+        own_value(&stored, reserve)?
     } else {
         redis_value(&args[3], now_ms, &mut expiry, reserve)?
     };
 
     let if_exists = (!replaces).then_some(Err(CommandError::from_static("BUSYKEY Target key name already exists.")));
     Ok(Put { value, expiry, reply: Reply::OK, if_exists })
+}
+
+/// Decodes a payload of `DUMP`. Anyone can compute its checksum, so a stream is checked and encoded again.
+fn own_value(stored: &Bytes, reserve: Reserve<'_>) -> Result<Value, CommandError> {
+    /// The memory that a decoded stream takes for each stored byte, if all of its fields are empty.
+    const STREAM_EXPANSION: usize = 32;
+    let value = Value::decode(stored)?;
+    let Value::Stream(members) = &value else { return Ok(value) };
+    reserve(STREAM_EXPANSION * stored.len())?;
+    let value = Stream::from_members(members).and_then(|stream| stream.to_value());
+    value.map_err(|error| CommandError::err(format!("Bad data format: {error}")))
 }
 
 /// Decodes a payload of Redis. A hash whose fields all expire can bring `expiry` forward.

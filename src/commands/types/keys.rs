@@ -137,6 +137,9 @@ pub(crate) fn memory(args: &[Bytes], states: Vec<KeyState>) -> CommandResult {
 
 /// Returns the name of the closest encoding of Redis. A collection without pages counts as small.
 fn encoding(value: EncodedValue) -> &'static str {
+    if value.kind() == ValueKind::Stream {
+        return "stream";
+    }
     if value.is_paged() {
         return match value.kind() {
             ValueKind::List => "quicklist",

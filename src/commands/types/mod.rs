@@ -18,4 +18,5 @@ pub(crate) mod ranges;
 pub(crate) mod scores;
 pub(crate) mod sets;
 pub(crate) mod sort;
+pub(crate) mod streams;
 pub(crate) mod strings;

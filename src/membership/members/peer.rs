@@ -63,6 +63,8 @@ pub(crate) struct MemberHealth {
     pub(crate) storage: StorageHealth,
     /// The ID of the process that this information describes. A member gets a new process ID on every restart.
     pub(crate) process_id: u64,
+    /// The newest protocol that this process speaks.
+    pub(crate) protocol: u16,
     /// The time since which the member's reachability and storage health have been the same.
     pub(crate) since: Instant,
 }
@@ -227,6 +229,12 @@ impl PeerSnapshot {
         self.peer.as_ref()?.link.last_protocol()
     }
 
+    /// Like [`Self::last_protocol`], but falls back on gossip, which also covers a member that has been down since this node
+    /// started.
+    pub(crate) fn known_protocol(&self) -> Option<u16> {
+        self.last_protocol().map(u16::from).or(self.health.map(|health| health.protocol))
+    }
+
     /// Returns the round-trip time, if the member is connected.
     pub(crate) fn rtt(&self) -> Option<Duration> {
         self.peer.as_ref()?.link.rtt()
@@ -249,8 +257,9 @@ mod tests {
 
         let earlier = Instant::now();
         tokio::time::advance(REFUTATION_GRACE).await;
-        let report =
-            |liveness, since| Some(MemberHealth { liveness, storage: StorageHealth::Ok, process_id: 1, since });
+        let report = |liveness, since| {
+            Some(MemberHealth { liveness, storage: StorageHealth::Ok, process_id: 1, protocol: 1, since })
+        };
         for (health, expected) in [
             (report(Liveness::Alive, earlier), [Reconnecting, Reconnecting, Unreachable]),
             (report(Liveness::Suspect, earlier), [Reconnecting, Reconnecting, Unreachable]),

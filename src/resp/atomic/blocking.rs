@@ -8,13 +8,15 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::commands::args::Args;
-use crate::commands::message::{Body, to_blobs};
+use crate::commands::command::Command;
+use crate::commands::message::{Body, to_args, to_blobs};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::types::blocking::BlockingForm;
 use crate::model::types::Namespace;
 use crate::net::{Identity, Permission};
-use crate::resp::atomic_request::prepare;
+use crate::resp::atomic_request::{prepare, send};
 use crate::resp::scope::CommandScope;
+use crate::wire::blob::{self, Blob};
 
 /// A blocking command in flight. Its connection can end the wait.
 #[derive(Debug)]
@@ -59,10 +61,14 @@ impl BlockingCommand {
     pub(in crate::resp) async fn run(
         self: Arc<Self>,
         scope: CommandScope,
+        command: &'static Command,
         form: BlockingForm,
-        args: Args,
+        mut args: Args,
     ) -> CommandResult {
         let timeout = form.timeout(&args)?;
+        if form.has_unresolved_ids(&args) {
+            args = self.resolve_ids(&scope, &args).await?;
+        }
         let encoded = prepare(&scope, &self.namespace, Body::Blocking(to_blobs(&args)), false).await?;
         let keys = to_blobs(form.awaited_keys(&self.keys));
         let timer = async {
@@ -86,12 +92,26 @@ impl BlockingCommand {
             on_blocked,
             until,
         );
-        if let Some(encoded) = reply.await.map_err(|error| CommandError::from_write(&error))? {
+        let served = reply.await.map_err(|error| match CommandError::from_write(&error) {
+            error if error.is_uncertain() && !command.has_effects() => CommandError::READ_UNAVAILABLE,
+            error => error,
+        });
+        if let Some(encoded) = served? {
             return Reply::from_encoded(encoded);
         }
         match self.denial.get() {
             Some(denial) => Err(denial.clone()),
             None => Ok(Reply::NullArray),
+        }
+    }
+
+    /// Returns the arguments of an `XREAD` with the current last ID of a stream in place of each `$`.
+    async fn resolve_ids(&self, scope: &CommandScope, args: &[Bytes]) -> Result<Args, CommandError> {
+        let encoded = send(scope, &self.namespace, Body::ResolveIds(to_blobs(args)), false, false).await?;
+        match blob::decode::<Result<Vec<Blob>, String>>(&encoded) {
+            Ok(resolved) => resolved.map(to_args).map_err(CommandError::verbatim),
+            // A sequencer that does not know the request replies with an error in RESP.
+            Err(_) => Err(Reply::from_encoded(encoded).err().unwrap_or(CommandError::MALFORMED_REPLY)),
         }
     }
 }

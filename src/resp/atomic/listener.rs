@@ -28,7 +28,7 @@ pub(in crate::resp) fn can_pipeline(server: &Server, namespace: &Namespace, comm
     let has_to_wait = server.is_unused(namespace)
         || !server.local.is_current()
         || command.is_script() && !eval::is_cached(server, args);
-    !(command.is_blocking() || is_large || has_to_wait)
+    !(command.blocking_form(args).is_some() || is_large || has_to_wait)
 }
 
 /// Runs a command that is not part of a transaction and does not block.

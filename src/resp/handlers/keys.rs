@@ -89,6 +89,7 @@ pub(in crate::resp) async fn copy(scope: CommandScope, args: Args) -> CommandRes
     let state = scope.read(from).await?;
     let expiry = state.expiry();
     let Some(value) = state.value.map(|value| value.read()) else { return Ok(Reply::boolean(false)) };
+    atomic_request::check_type(&target, to, &value)?;
 
     if replaces {
         target.set(to, value, expiry).await?;

@@ -29,7 +29,7 @@ const CONSUMER: u8 = 0;
 const PENDING: u8 = 1;
 const OWNED: u8 = 2;
 
-pub(super) const MALFORMED: InvalidStream = InvalidStream("a stored member is malformed");
+pub(super) const MALFORMED: InvalidStream = InvalidStream("a stored part of the stream is malformed");
 
 const _: () = assert!(limits::STREAM_ENTRY_MAX == 7 * 1024 * 1024, "the error names the limit");
 const _: () = assert!(limits::STREAM_NAME_MAX == 1024, "the error names the limit");

@@ -367,7 +367,8 @@ impl Batch {
         match self.attempt(environment, &transaction, seed, has_blocked, unverified) {
             Attempt::Paused(pause) => return Some(pause),
             Attempt::Blocks => {
-                self.waiters.mark_tried(ticket);
+                let exists = |key: &[u8]| draft.lock().peek(key).is_some_and(|entry| entry.value.is_some());
+                self.waiters.mark_tried(ticket, &exists);
                 if !has_blocked {
                     self.blocked.push(session);
                 }
@@ -417,8 +418,10 @@ impl Batch {
                         self.waiters.wake(key);
                     }
                 }
-                // A restore ends every wait with an error.
-                if baseline.header.restore().is_none() && draft.batch.header.restore().is_some() {
+                // A restore ends every wait with an error, and a large `FLUSHDB` deletes keys without writing them.
+                if baseline.header.restore().is_none() && draft.batch.header.restore().is_some()
+                    || baseline.header.flush_number() < draft.batch.header.flush_number()
+                {
                     self.waiters.wake_all();
                 }
                 // Before-images can be stored only for a snapshot that has been chosen.

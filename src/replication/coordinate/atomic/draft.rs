@@ -18,6 +18,7 @@ use crate::model::collection;
 use crate::model::event_flags::{EventFlag, EventFlags};
 use crate::model::internal_key::{self, InternalKey, PageSource};
 use crate::model::keyspace::Keyspace;
+use crate::model::types::NodeName;
 use crate::model::version::{RequestId, Stamp};
 use crate::replication::coordinate::atomic::listing::{Buckets, Listings};
 use crate::replication::coordinate::atomic::memory::{BatchMemory, Held};
@@ -28,6 +29,7 @@ use crate::replication::replica::locator::KeyLocator;
 use crate::replication::replica::quota::QuotaCheck;
 use crate::wire::atomic::{Entry, RegisterHeader};
 use crate::wire::blob::Blob;
+use crate::wire::catalog::upgrade_incomplete;
 use crate::wire::command::{KeyPage, LiveValue, PartialValue, Store};
 use crate::wire::error::ServeError;
 use crate::wire::load::{Lease, LeaseState};
@@ -101,6 +103,8 @@ pub(super) struct BatchState {
     pub(super) orphans: BTreeSet<Bytes>,
     /// Whether every member can read a collection with a backlog, and the lease of a `FLUSHDB`.
     pub(super) may_defer_removals: bool,
+    /// The members that are known to run a release without streams.
+    pub(super) members_without_streams: Vec<NodeName>,
     /// The user's keys that this batch has read, if their access times matter.
     pub(super) reads: Option<Vec<Bytes>>,
 }
@@ -966,6 +970,13 @@ impl Store for Draft {
 
     fn notify(&self, class: EventFlag, name: &'static str, key: &[u8]) {
         self.lock().notify(class, name, key);
+    }
+
+    fn check_new_stream(&self) -> Result<(), ServeError> {
+        match &self.lock().batch.members_without_streams[..] {
+            [] => Ok(()),
+            outdated => Err(ServeError::Invalid(format!("cannot create a stream: {}", upgrade_incomplete(outdated)))),
+        }
     }
 
     fn misses(&self) -> usize {

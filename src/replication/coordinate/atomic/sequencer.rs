@@ -69,6 +69,8 @@ const CONFIRM_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The first protocol whose nodes can read a collection with a backlog, and the lease of a `FLUSHDB`.
 const BACKLOG_PROTOCOL: u8 = 5;
+/// The first protocol whose nodes know streams. An older sequencer would free the pages of a stream.
+const STREAMS_PROTOCOL: u8 = 5;
 /// The first protocol whose nodes can read a register with a reference, and leave staged records out of backups.
 const STAGING_PROTOCOL: u8 = 5;
 /// The size up to which the notices of a batch are recorded, so that another sequencer can repeat them.
@@ -517,10 +519,11 @@ impl Sequencer {
         let growth_quota = quota.clone().filter(QuotaCheck::limits_growth);
         self.draft.lock().begin(now_ms, growth_quota, view.catalog().quota(&place.namespace).eviction.is_lru());
         self.draft.lock().batch.may_defer_removals = coordinator.all_members_speak(view, BACKLOG_PROTOCOL);
+        self.draft.lock().batch.members_without_streams = coordinator.members_older_than(view, STREAMS_PROTOCOL);
         // Publishing needs a write of the register.
         if space != Space::Full {
             let notices = &mut self.draft.lock().batch.notices;
-            notices.accepts_messages = !coordinator.has_member_before(view, COMMITTED_PROTOCOL);
+            notices.accepts_messages = coordinator.members_older_than(view, COMMITTED_PROTOCOL).is_empty();
             notices.event_flags = view.catalog().keyspace_events;
         }
 

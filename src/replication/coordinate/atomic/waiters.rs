@@ -29,6 +29,8 @@ pub(super) struct Ticket {
 pub(super) struct Waiters {
     waiters: BTreeMap<u64, (Ticket, Request)>,
     by_key: BTreeMap<Bytes, BTreeSet<Ticket>>,
+    /// The waiters that have blocked although a key existed. Its deletion may end their wait, as it does for `XREADGROUP`.
+    by_existing_key: BTreeMap<Bytes, BTreeSet<Ticket>>,
     /// The written keys whose waiters have yet to be tried, each with the last waiter that has been tried.
     ready: VecDeque<(Bytes, Option<Ticket>)>,
     /// The waiters whose senders have just sent or repeated them.
@@ -131,14 +133,16 @@ impl Waiters {
         self.due.remove(&ticket);
         self.parking.on_removed(session);
         for key in request.bundle.wait.iter().flat_map(|wait| &wait.keys) {
-            let Some(tickets) = self.by_key.get_mut(&key.0) else { continue };
-            tickets.remove(&ticket);
-            if tickets.is_empty() {
-                self.by_key.remove(&key.0);
+            for index in [&mut self.by_key, &mut self.by_existing_key] {
+                let Some(tickets) = index.get_mut(&key.0) else { continue };
+                tickets.remove(&ticket);
+                if tickets.is_empty() {
+                    index.remove(&key.0);
+                }
             }
         }
         debug_assert!(
-            !self.is_empty() || self.by_key.is_empty() && self.due.is_empty(),
+            !self.is_empty() || self.by_key.is_empty() && self.by_existing_key.is_empty() && self.due.is_empty(),
             "no ticket outlives its waiter"
         );
         Some(request)
@@ -189,18 +193,29 @@ impl Waiters {
     }
 
     /// Returns the waiter to try next. It stays the next one until [`Self::mark_tried`] is called. The waiters of a key
-    /// are skipped once `may_exist` is false for that key.
+    /// are skipped once `may_exist` is false for that key, except for those that have blocked while it existed.
     pub(super) fn next(&mut self, mut may_exist: impl FnMut(&[u8]) -> bool) -> Option<Ticket> {
         while let Some((key, tried)) = self.ready.front() {
             match self.untried(key, *tried).and_then(|mut tickets| tickets.next().copied()) {
                 Some(ticket) if may_exist(key) => return Some(ticket),
-                _ => drop(self.ready.pop_front()),
+                Some(_) => {
+                    if let Some(tickets) = self.by_existing_key.remove(key) {
+                        self.due.extend(tickets);
+                    }
+                    self.ready.pop_front();
+                }
+                None => drop(self.ready.pop_front()),
             }
         }
         self.due.first().copied()
     }
 
-    pub(super) fn mark_tried(&mut self, ticket: Ticket) {
+    /// Records that a waiter has been tried, and must go on waiting.
+    pub(super) fn mark_tried(&mut self, ticket: Ticket, exists: &dyn Fn(&[u8]) -> bool) {
+        let wait = self.waiters.get(&ticket.session).and_then(|(_, request)| request.bundle.wait.as_ref());
+        for key in wait.iter().flat_map(|wait| &wait.keys).filter(|key| exists(&key.0)) {
+            self.by_existing_key.entry(key.0.clone()).or_default().insert(ticket);
+        }
         self.due.remove(&ticket);
         if let Some((_, tried)) = self.ready.front_mut() {
             debug_assert!(*tried < Some(ticket), "the waiters of a key are tried in order");
