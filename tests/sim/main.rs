@@ -80,6 +80,7 @@ mod round_trips;
 mod scripts;
 mod sites;
 mod slow_links;
+mod stream_operations;
 mod streams;
 mod swarm;
 mod tombstones;

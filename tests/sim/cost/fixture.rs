@@ -29,7 +29,8 @@ pub(super) enum Dimension {
     OtherValues,
     /// The size of the string `large`.
     OwnValue,
-    /// The number of members of `hash`, `list`, `set`, `zset`, and `names`, whose members all have the same score.
+    /// The number of members of `hash`, `list`, `set`, `zset`, and `names`, whose members all have the same score. In an
+    /// atomic namespace, also the number of entries of `stream`, which are all pending for `alice` in the group `workers`.
     Members,
     /// The number of clients that are connected, subscribed to other channels, or blocked on other keys.
     IdleClients,
@@ -137,6 +138,14 @@ impl Fixture {
             format!("zadd zset{}", members(|index| format!("{index} "), "")),
             format!("zadd names{}", members(|_| "0 ".to_owned(), "")),
         ];
+        if self.kind == Kind::Atomic {
+            let entries = self.size(Dimension::Members);
+            // One script is much cheaper than a command for each entry.
+            let script = "for\tn=1,ARGV[1]\tdo\tredis.call('xadd',KEYS[1],n,'field','value')\tend";
+            commands.push(format!("eval {script} 1 stream {entries}"));
+            commands.push("xgroup create stream workers 0".to_owned());
+            commands.push("xreadgroup group workers alice streams stream >".to_owned());
+        }
         let value =
             Alphanumeric.sample_string(&mut self.cluster.simulation.rng("value"), self.size(Dimension::OtherValues));
         commands.extend((0..self.size(Dimension::OtherKeys)).map(|index| format!("set other{index} {value}")));

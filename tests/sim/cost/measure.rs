@@ -113,11 +113,13 @@ impl Session<'_> {
 
     async fn exchange(&mut self, commands: &[String], is_error: bool) {
         let size = self.fixture.size(Dimension::OwnValue).to_string();
+        let members = self.fixture.size(Dimension::Members).to_string();
         let mut pipeline = Vec::new();
         for command in commands {
             let arguments = command.split(' ').map(|word| match word {
                 "$REPLY" => &self.last_reply[..],
                 "$SIZE" => size.as_bytes(),
+                "$MEMBERS" => members.as_bytes(),
                 _ => word.as_bytes(),
             });
             pipeline.push(arguments.collect());

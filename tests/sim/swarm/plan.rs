@@ -148,7 +148,7 @@ const FEATURES: [(Feature, u32); 49] = [
     (Feature::Conversion, 25),
     (Feature::Queue, 20),
     (Feature::ReliableQueue, 35),
-    (Feature::Streams, 0),
+    (Feature::Streams, 20),
     (Feature::Restores, 12),
     (Feature::Databases, 12),
     (Feature::OwnershipChange, 25),

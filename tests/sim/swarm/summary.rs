@@ -113,6 +113,8 @@ impl Summary {
                 Situation::LargeRemoval,
                 Situation::ScanOfSeveralPages,
                 Situation::FlushedDatabase,
+                Situation::BlockingStreamRead,
+                Situation::RestoredStream,
             ] {
                 assert!(self.situations.contains_key(&situation), "no seed encountered {situation:?}");
             }
