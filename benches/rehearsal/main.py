@@ -1,8 +1,8 @@
 """Rehearses production use on a local cluster of real processes, in about 20 minutes.
 
-Three nodes with a memory limit serve a million sessions, counters, two full caches and a job queue with a backlog of
-500,000. Meanwhile, the backlog is trimmed, a backup runs, a node is killed and returns, and a fourth node joins.
-Progress goes to standard error, and the report to standard output. Needs Linux.
+Three nodes with a memory limit serve a million sessions, counters, two full caches, a stream and a job queue with a
+backlog of 500,000. Meanwhile, the backlog is trimmed, a backup runs, a node is killed and returns, and a fourth node
+joins. Progress goes to standard error, and the report to standard output, also after an interruption. Needs Linux.
 
 The exit status is 0 if all checks pass, 1 if a check fails, 2 if the run cannot start, and 130 if it is interrupted.
 """
@@ -52,7 +52,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--inject-loss",
         action="store_true",
-        help="test the rehearsal itself: alter 2 sessions, 2 counters and 3 jobs, which must give 7 violations",
+        help="test the rehearsal itself: alter 2 sessions, 2 counters, 3 jobs and 2 events, which gives 9 violations",
     )
     arguments = parser.parse_args()
     if not 0.001 <= arguments.scale <= 1:
@@ -84,12 +84,15 @@ def rehearse(arguments: argparse.Namespace, directory: Path) -> Report:
     recorder.progress(f"three nodes in {directory}, each with {sizes}")
     try:
         cluster.start(plan, arguments.engine, arguments.base_port)
+        interrupted = False
         try:
             scenario.run(arguments.inject_loss)
         except ClusterError as error:
             recorder.error("rehearsal", "stopped early", str(error))
-            scenario.finish_bystander()
-        return scenario.report(arguments.engine)
+        except KeyboardInterrupt:
+            interrupted = True
+        scenario.finish_bystander()
+        return scenario.report(arguments.engine, interrupted)
     finally:
         ignore_stop_signals()
         for workload in scenario.workloads:
@@ -123,6 +126,8 @@ def main() -> int:
         report.print_json()
     else:
         report.print_text()
+    if report.interrupted:
+        return 130
     return 0 if report.passed() else 1
 
 

@@ -14,6 +14,9 @@ COUNTERS = 10_000
 BACKLOG = 500_000
 # The queue starts with these jobs in addition to its backlog. Each amount is removed with one command.
 LARGE_TRIMS = [25_000, 100_000]
+# The length at which the stream is trimmed. The minimum keeps a trim from overtaking the consumers.
+EVENTS = 100_000
+MIN_EVENTS = 1000
 CACHE_QUOTAS = {"cache": 32 * MIB, "atomic-cache": 8 * MIB}
 # Nodes estimate the usage of a namespace, and the estimate is too coarse for a smaller cache.
 MIN_CACHE_QUOTA = 2 * MIB
@@ -26,6 +29,7 @@ COUNTER_RATE = 300
 CACHE_RATES = {"cache": 150, "atomic-cache": 50}
 ENQUEUE_RATE = 100
 DISPATCH_RATE = 30
+EVENT_RATE = 60
 
 
 @dataclass(frozen=True)
@@ -51,9 +55,9 @@ class Plan:
 
     def memory_limit_mib(self) -> int:
         """Returns the memory that docs/operations/deployment.md prescribes for a node that stores every key."""
-        # A cache entry or a page of a collection holds about 1 kB. A job takes about 100 bytes of pages.
+        # A cache entry or a page of a collection holds about 1 kB. A job or an event takes about 100 bytes of pages.
         cache_keys = sum(self.quota(namespace) for namespace in CACHE_QUOTAS) / 1000
-        queue_pages = self.count(BACKLOG + sum(LARGE_TRIMS)) / 10
+        queue_pages = self.count(BACKLOG + sum(LARGE_TRIMS) + EVENTS) / 10
         # Tombstones count for 16 minutes plus the outage. At worst, every read of a cache leads to an eviction.
         tombstones = self.rate(SHORT_SESSION_RATE + sum(CACHE_RATES.values())) * self.seconds(17 * 60)
         keys = self.count(SESSIONS + COUNTERS) + cache_keys + queue_pages + tombstones

@@ -29,6 +29,7 @@ class Report:
     engine: str
     scale: float
     memory_limit_mib: int
+    interrupted: bool
     phase_seconds: dict[str, float]
     commands: dict[str, int]
     errors: list[Group]
@@ -58,7 +59,7 @@ class Report:
         ]
 
     def passed(self) -> bool:
-        return all(check.passed for check in self.checks())
+        return not self.interrupted and all(check.passed for check in self.checks())
 
     def print_json(self) -> None:
         checks = [asdict(check) for check in self.checks()]
@@ -88,6 +89,8 @@ class Report:
         rows = [[check.name, "ok" if check.passed else "FAILED", check.detail] for check in self.checks()]
         print_table("Checks", ["check", "result", "detail"], rows)
         verdict = "passed" if self.passed() else "FAILED"
+        if self.interrupted:
+            verdict = f"was interrupted in the {list(self.phase_seconds)[-1]} phase"
         print(f"\nThe rehearsal {verdict} with the {self.engine} engine at scale {self.scale:g}.")
 
 

@@ -9,6 +9,7 @@ from bystander import Bystander, Waits
 from cache import Cache
 from cluster import Cluster, ClusterError
 from counters import Counters
+from events import Events
 from jobs import Jobs
 from monitor import monitor
 from plan import CACHE_QUOTAS, Plan
@@ -29,8 +30,9 @@ class Scenario:
         self.sessions = Sessions(cluster, plan)
         self.counters = Counters(cluster, plan)
         self.jobs = Jobs(cluster, plan)
+        self.events = Events(cluster, plan)
         self.caches = [Cache(name, cluster, plan) for name in CACHE_QUOTAS]
-        self.workloads: list[Workload] = [self.sessions, self.counters, self.jobs, *self.caches]
+        self.workloads: list[Workload] = [self.sessions, self.counters, self.jobs, self.events, *self.caches]
         self.bystander: Bystander | None = None
         self.waits = Waits()
         self.phase_starts = {self.recorder.phase: 0.0}
@@ -91,6 +93,7 @@ class Scenario:
             self.sessions.inject_loss()
             self.counters.inject_loss()
             self.jobs.inject_loss()
+            self.events.inject_loss()
         readers = [start_thread(workload.verify) for workload in self.workloads]
         self.wait(readers, self.timeout)
         self.stop_tasks(readers)
@@ -152,7 +155,7 @@ class Scenario:
                 errors = total(self.recorder.errors)
             self.recorder.progress(f"{commands:,} commands, {errors:,} errors, peak memory {memory:.0f} MiB")
 
-    def report(self, engine: str) -> Report:
+    def report(self, engine: str, interrupted: bool) -> Report:
         """Returns a snapshot of the results, which threads that are still running cannot change."""
         ends = [*list(self.phase_starts.values())[1:], self.recorder.elapsed()]
         seconds = {phase: round(end - start, 1) for (phase, start), end in zip(self.phase_starts.items(), ends)}
@@ -161,6 +164,7 @@ class Scenario:
                 engine=engine,
                 scale=self.plan.scale,
                 memory_limit_mib=self.plan.memory_limit_mib(),
+                interrupted=interrupted,
                 phase_seconds=seconds,
                 commands=dict(self.recorder.commands),
                 errors=self.recorder.errors,
