@@ -210,6 +210,11 @@ impl BatchEntry {
         self.before == PreviousRecord::Unreadable && self.state.is_none()
     }
 
+    /// Returns an entry that keeps only what was stored before the batch.
+    fn cleared(&self) -> Self {
+        Self { before: self.before, presence_before: self.presence_before, ..Self::default() }
+    }
+
     fn new(stored: StoredRecord) -> Self {
         let (state, format_error) = match stored.state {
             Some(Ok(state)) => (Some(state), None),
@@ -482,7 +487,7 @@ impl Planner<'_, '_> {
             let entry = self.entries.get_or_default(&mint.storage_key);
             let removed = RemovedRequests::since(entry.state.as_ref(), &state);
             let siblings = state.versions().len();
-            *entry = BatchEntry { state: Some(state), dirty: true, before: entry.before, ..BatchEntry::default() };
+            *entry = BatchEntry { state: Some(state), dirty: true, ..entry.cleared() };
             self.record_replaced(&mint.storage_key, removed);
             if siblings >= siblings::MANY_SIBLINGS {
                 self.many_siblings = Some((mint.storage_key.clone(), siblings));
@@ -851,7 +856,7 @@ impl Planner<'_, '_> {
     /// Removes an entry of a dropped keyspace, whatever its contents. Returns whether the entry existed.
     fn discard(&mut self, storage_key: &StorageKey) -> bool {
         let Some(entry) = self.entries.get_mut(storage_key).filter(|entry| entry.exists()) else { return false };
-        *entry = BatchEntry { drop: true, before: entry.before, ..BatchEntry::default() };
+        *entry = BatchEntry { drop: true, ..entry.cleared() };
         true
     }
 
@@ -879,7 +884,7 @@ impl Planner<'_, '_> {
             (entry.drop, entry.dirty, entry.state, entry.record) = (true, false, None, None);
             self.raise_floor(state.context().count(local_actor));
         } else {
-            *entry = BatchEntry { state: Some(state), dirty: true, before: entry.before, ..BatchEntry::default() };
+            *entry = BatchEntry { state: Some(state), dirty: true, ..entry.cleared() };
         }
         true
     }
