@@ -310,9 +310,8 @@ impl CommandScope {
             let error = outcomes.as_ref().map_or_else(Some, |all| all.iter().find_map(|one| one.as_ref().err()));
             // While the owners change, they reject a read that was started under an earlier layout.
             let may_be_outdated = |error| {
-                let view = local.view();
                 let is_hopeless = |key: &Blob| local.is_hopeless((namespace, key), (Verb::Read, r), strict, error);
-                (view.version() != version || view.layout().next.is_some()) && !keys.iter().any(is_hopeless)
+                self.is_layout_changing(version) && !keys.iter().any(is_hopeless)
             };
             match error {
                 Some(error)
@@ -320,6 +319,32 @@ impl CommandScope {
                 _ => return outcomes.map_err(|error| CommandError::from_read(&error)),
             }
         }
+    }
+
+    /// Sends a request that lists or counts keys. Like a read, it is repeated if the owners may have rejected its layout.
+    /// It has its own deadline, because a full scan may take much longer than one request.
+    pub(super) async fn list<T, F>(&self, send: impl Fn(Instant) -> F) -> Result<T, CommandError>
+    where
+        F: Future<Output = Result<T, ServeError>>,
+    {
+        let deadline = Instant::now() + self.server.settings.timeout;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        loop {
+            let version = self.server.local.view().version();
+            let error = match send(deadline).await {
+                Ok(listed) => return Ok(listed),
+                Err(error) => error,
+            };
+            if !self.is_layout_changing(version) || !self.wait_to_retry(&error, &mut backoff, deadline).await {
+                return Err(CommandError::from_read(&error));
+            }
+        }
+    }
+
+    /// Checks whether the layout has changed since `version`, or is about to.
+    fn is_layout_changing(&self, version: u64) -> bool {
+        let view = self.server.local.view();
+        view.version() != version || view.layout().next.is_some()
     }
 
     /// Runs a read-modify-write command atomically at an owner of `key`. The command table must have an update

@@ -160,6 +160,38 @@ fn counts_of_differing_replicas_are_not_used() {
     });
 }
 
+/// Each stage of a join makes the owners reject the listings that are in flight.
+#[test]
+fn listings_continue_during_a_join() {
+    for kind in [Kind::Ordinary, Kind::Atomic] {
+        simulate(6, 0.0, move |simulation| async move {
+            let mut setup = Setup { nodes: 3, ..Setup::default() };
+            if kind == Kind::Atomic {
+                setup.atomic.insert(Namespace::default());
+            }
+            let conditions = Conditions { latency: Duration::from_millis(10), ..Conditions::default() };
+            let mut cluster = Cluster::start_with(simulation, conditions, setup).await;
+            run_all(&mut cluster.listeners.connection(1), (0..3).map(|key| format!("SET {key} v"))).await;
+            cluster.start_joining(4).await;
+
+            let has_joined = || {
+                let layout = cluster.layout_of(2).layout;
+                layout.members().len() == 4 && layout.next.is_none()
+            };
+            let repeat = async |command: &str| {
+                let mut redis = cluster.listeners.connection(2);
+                while !has_joined() {
+                    let reply = redis.call(command).await;
+                    assert!(!reply.is_error(), "{kind:?} {command}: {reply}");
+                    sleep(Duration::from_millis(1)).await;
+                }
+            };
+            assert!(!has_joined());
+            tokio::join!(repeat("DBSIZE"), repeat("SCAN 0"));
+        });
+    }
+}
+
 /// Counts the heap allocations of all nodes for a command.
 async fn allocations(cluster: &Cluster, redis: &mut Connection, command: &str) -> u64 {
     (1..=3).for_each(|node| cluster.world(node).start_counting());

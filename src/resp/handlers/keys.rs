@@ -6,7 +6,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use rand::RngExt;
-use tokio::time::Instant;
 
 use crate::commands::args::{Args, ScanOptions, glob_matches, integer, is, literal_prefix, parse_cursor};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
@@ -172,9 +171,8 @@ pub(in crate::resp) async fn dbsize(scope: CommandScope, args: Args) -> CommandR
     if scope.server.settings.mode != topology::Mode::Cluster && !scope.server.is_unused(namespace) {
         let request =
             CountRequest { namespace: namespace.clone(), r: scope.state.r, exact_up_to: DBSIZE_SAMPLE as u64 };
-        let deadline = Instant::now() + scope.server.settings.timeout;
-        let count = scope.server.local.count(scope.principal()?, request, deadline).await;
-        let count = count.map_err(|error| CommandError::from_read(&error))?;
+        let principal = scope.principal()?;
+        let count = scope.list(|deadline| scope.server.local.count(principal, request.clone(), deadline)).await?;
         let found = usize::try_from(count.keys).unwrap_or(usize::MAX);
         // If the time ran out with too small a sample, continue with a scan, whose pages have their own deadlines.
         if count.is_exact() || found >= SAMPLE_MIN {

@@ -72,10 +72,9 @@ impl<'a> Pages<'a> {
             keys_only: true,
         };
 
-        // Each page has its own deadline, because a full scan may take much longer than one request.
-        let deadline = Instant::now() + self.scope.server.settings.timeout;
-        let page = self.scope.server.local.scan(self.scope.principal()?, request, deadline).await;
-        let page = page.map_err(|error| CommandError::from_read(&error))?;
+        let scope = self.scope;
+        let principal = scope.principal()?;
+        let page = scope.list(|deadline| scope.server.local.scan(principal, request.clone(), deadline)).await?;
         self.next = page.next;
         Ok(Some(page.items.into_iter().map(|(key, _)| key.0).collect()))
     }
