@@ -6,11 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use dynamomini::client::{Client, Found, PutOptions, ScanOptions};
 use dynamomini::common::coverage::{self, Branch};
+use dynamomini::resp::{Mode, Settings};
 use dynamomini::storage::{Durability, Mutation, StorageKey};
 use dynamomini::types::Namespace;
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Setup, address};
+use crate::listeners::settings;
 use crate::network::Conditions;
 use crate::redis_namespaces::Kind;
 use crate::replicas::records;
@@ -157,6 +159,27 @@ fn counts_of_differing_replicas_are_not_used() {
         let (size, _, listed) = dbsize(&mut redis).await;
         assert_eq!(size, Reply::Integer(10));
         assert!(listed > 0);
+    });
+}
+
+#[test]
+fn nodes_in_cluster_mode_share_the_count() {
+    simulate(7, 0.0, |simulation| async move {
+        let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
+        for node in 1..=3 {
+            cluster.configure_listener(node, Settings { mode: Mode::Cluster, ..settings() });
+        }
+        sleep(Duration::from_secs(10)).await;
+        let pairs: String = (0..1_001).map(|key| format!(" {{tag}}{key} v")).collect();
+        run_all(&mut cluster.listeners.connection(1), std::iter::once(format!("MSET{pairs}"))).await;
+
+        let mut total = 0;
+        for node in 1..=3 {
+            let size = cluster.listeners.connection(node).call("DBSIZE").await;
+            let Reply::Integer(size @ 333..=334) = size else { panic!("n{node} reports {size}") };
+            total += size;
+        }
+        assert_eq!(total, 1_001);
     });
 }
 

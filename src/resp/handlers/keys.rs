@@ -1,6 +1,7 @@
 //! Generic commands on keys of any type, and commands on a whole namespace.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -162,21 +163,25 @@ pub(in crate::resp) async fn scan(scope: CommandScope, args: Args) -> CommandRes
 
 /// Counts the keys. If that would mean listing more than [`DBSIZE_SAMPLE`] keys, the total is extrapolated from the share
 /// of the hash space that was counted.
+///
+/// Replicas do not count keys by hash slot. In cluster mode, a node therefore reports its share of the total. It lists a
+/// small namespace instead, because tools skip the scan of a node that reports no keys.
 pub(in crate::resp) async fn dbsize(scope: CommandScope, args: Args) -> CommandResult {
     if let Some(result) = list_atomically(&scope, &[], &args).await {
         return result;
     }
-    // Replicas do not count keys by hash slot.
     let namespace = scope.namespace(&[]);
-    if scope.server.settings.mode != topology::Mode::Cluster && !scope.server.is_unused(namespace) {
+    if !scope.server.is_unused(namespace) {
         let request =
             CountRequest { namespace: namespace.clone(), r: scope.state.r, exact_up_to: DBSIZE_SAMPLE as u64 };
         let principal = scope.principal()?;
         let count = scope.list(|deadline| scope.server.local.count(principal, request.clone(), deadline)).await?;
         let found = usize::try_from(count.keys).unwrap_or(usize::MAX);
+        let slots = scope.server.scanned_slots().await;
         // If the time ran out with too small a sample, continue with a scan, whose pages have their own deadlines.
-        if count.is_exact() || found >= SAMPLE_MIN {
-            return Ok(Reply::count(extrapolate(found, count.counted, count.partitions)));
+        if found >= SAMPLE_MIN || count.is_exact() && (slots.is_none() || found == 0) {
+            let total = extrapolate(found, count.counted, count.partitions);
+            return Ok(Reply::count(slots.map_or(total, |slots| share(total, &slots))));
         }
     }
 
@@ -192,6 +197,12 @@ pub(in crate::resp) async fn dbsize(scope: CommandScope, args: Args) -> CommandR
 fn extrapolate(found: usize, counted_parts: u32, parts: u32) -> usize {
     let total = found as u128 * u128::from(parts) / u128::from(counted_parts.max(1));
     usize::try_from(total).unwrap_or(usize::MAX)
+}
+
+/// Returns the part of `total` that falls to a range of slots. The parts of all ranges add up to the total exactly.
+fn share(total: usize, slots: &Range<u16>) -> usize {
+    let below = |slot: u16| extrapolate(total, topology::SLOTS.into(), slot.into());
+    below(slots.end) - below(slots.start)
 }
 
 /// Picks a random key from a random bucket, or from the following buckets if that bucket has few keys.
