@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use crate::model::hash::ClusterHash;
 use crate::model::types::{Copies, Epoch, PartitionId, Partitions};
@@ -198,7 +199,8 @@ impl Forest {
     pub fn stored(&mut self, handle: &PendingBatch) {
         // Each leaf is likely to miss the CPU cache. With the hashing out of the way, those misses overlap.
         let changes = self.pending.remove(&handle.0).unwrap_or_default();
-        let updates: Vec<LeafUpdate> = changes.iter().map(|change| LeafUpdate::new(&self.hash, change)).collect();
+        let updates: SmallVec<[LeafUpdate; 1]> =
+            changes.iter().map(|change| LeafUpdate::new(&self.hash, change)).collect();
         for (change, update) in changes.iter().zip(&updates) {
             if change.readable {
                 self.apply(change, update);

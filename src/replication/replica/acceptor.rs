@@ -393,7 +393,8 @@ impl Acceptor {
     /// promised ballot.
     pub(super) fn end_batch(&self, shard: usize, result: BatchResult) {
         let mut state = self.state();
-        for (key, ballot) in std::mem::take(&mut state.storing[shard]) {
+        // Unlike taking the map, this keeps its allocation for the next batch.
+        while let Some((key, ballot)) = state.storing[shard].pop_first() {
             let changes = &mut state.changes[counter_of(&key)];
             *changes = changes.wrapping_add(1);
             match result {

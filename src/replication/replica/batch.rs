@@ -28,7 +28,8 @@ use crate::replication::replica::hint_record::{self, HintRecord};
 #[cfg(doc)]
 use crate::replication::replica::op::MintResult;
 use crate::replication::replica::op::{
-    Apply, Cleanup, Forget, Merged, Mint, Minted, Op, OverwriteCutoff, PrepareVote, Proposal, Purge, RemoveHint,
+    Apply, BatchVec, Cleanup, Forget, Merged, Mint, Minted, Op, OverwriteCutoff, PrepareVote, Proposal, Purge,
+    RemoveHint,
 };
 use crate::replication::replica::quota::QuotaCheck;
 use crate::replication::replica::send_times::SendTimes;
@@ -130,9 +131,9 @@ pub(crate) struct BatchPlan {
     /// empty, the rest of the plan is invalid. The caller must then read the full records and plan the batch again.
     pub(crate) needs_full_records: Vec<StorageKey>,
     /// One outcome for each operation, in order.
-    pub(crate) outcomes: Vec<OpOutcome>,
+    pub(crate) outcomes: BatchVec<OpOutcome>,
     /// The records that the mutations change.
-    pub(crate) changed: Vec<PlannedChange>,
+    pub(crate) changed: BatchVec<PlannedChange>,
     /// The changes to the state that all shards share, which must be stored together with the mutations.
     pub(crate) system: SystemChanges,
     /// A key that now has many siblings, with its sibling count.
@@ -240,8 +241,8 @@ fn presence(record: Option<&Bytes>, state: Option<&Siblings>) -> Presence {
 /// Plans a batch. `stored` holds the current value of each of `storage_keys`, which are sorted and distinct.
 pub(crate) fn plan(
     ops: &[Op],
-    storage_keys: Vec<StorageKey>,
-    stored: Vec<StoredRecord>,
+    storage_keys: BatchVec<StorageKey>,
+    stored: BatchVec<StoredRecord>,
     context: &mut PlanContext<'_>,
 ) -> BatchPlan {
     let header_only = HeaderOnlyRecords::new(&storage_keys, &stored);
@@ -251,7 +252,7 @@ pub(crate) fn plan(
     let system = SystemChanges { stores_records, ..SystemChanges::default() };
     let mut batch =
         Planner { entries: SortedMap::from_sorted(entries.collect()), context, system, many_siblings: None };
-    let outcomes: Vec<_> = ops.iter().map(|op| batch.apply(op)).collect();
+    let outcomes: BatchVec<_> = ops.iter().map(|op| batch.apply(op)).collect();
 
     let Planner { mut entries, context, mut system, many_siblings } = batch;
     let needs_full_records = header_only.needed(|storage_key| {
@@ -273,8 +274,9 @@ pub(crate) fn plan(
     renew_hints(ops, &mut entries, context.wall_ms);
 
     let count = entries.iter().len();
-    let (mut mutations, mut headers, mut changed) =
-        (Vec::with_capacity(count), Vec::with_capacity(count), Vec::with_capacity(count));
+    let mut mutations = Vec::with_capacity(count);
+    let mut headers = Vec::with_capacity(count);
+    let mut changed = BatchVec::with_capacity(count);
     for (storage_key, entry) in entries.iter() {
         let after = match &entry.record {
             _ if entry.drop => None,

@@ -106,6 +106,12 @@ pub(super) struct CommitState {
 impl Committer {
     /// Stores a batch atomically. The future must not be cancelled, because it may be storing other loops' batches.
     pub(super) async fn commit(&self, commit: Commit) -> Result<(), StoreError> {
+        // A batch that has nothing to wait for and nothing to share a sync with skips the queue.
+        let is_alone = self.queue.lock().is_empty();
+        if is_alone && let Ok(mut state) = self.state.try_lock() {
+            return self.store(&mut state, commit).await;
+        }
+
         let (reply, mut result) = oneshot::channel();
         self.queue.lock().push_back((commit, reply));
         let interrupted = || StoreError::Unavailable("the commit was interrupted".to_owned());
@@ -159,12 +165,12 @@ impl Committer {
         if !mutations.is_empty() {
             // The disk thread wakes only this task, which then wakes all coordinators at once. If the disk thread woke
             // them, they would run one by one, and each would send its own message to the other owners.
-            let (logged, is_logged) = oneshot::channel();
-            let before_sync = (!new_versions.is_empty())
-                .then_some(logged)
-                .map(|logged| -> BeforeSync { Box::new(|| logged.send(()).unwrap_or_default()) });
+            let (logged, is_logged) = (!new_versions.is_empty()).then(oneshot::channel::<()>).unzip();
+            let before_sync = logged.map(|logged| -> BeforeSync { Box::new(|| logged.send(()).unwrap_or_default()) });
             let send_new_versions = async {
-                if is_logged.await.is_ok() {
+                if let Some(is_logged) = is_logged
+                    && is_logged.await.is_ok()
+                {
                     new_versions
                         .into_iter()
                         .for_each(|(coordinator, minted)| coordinator.send(MintProgress::Logged(minted)));

@@ -55,6 +55,7 @@ use crate::replication::limits;
 use crate::replication::replica::dedup_store::{
     self, DedupStore, DedupStoreUpdate, Fingerprint, FingerprintSet, retry_marker,
 };
+use crate::replication::replica::op::BatchVec;
 use crate::storage::StorageKey;
 use crate::wire::error::ServeError;
 
@@ -102,7 +103,7 @@ pub(crate) struct DedupTable {
 /// The changes to apply to the table once a batch is stored.
 #[derive(Debug, Default)]
 pub(crate) struct DedupUpdate {
-    replaced: Vec<Fingerprint>,
+    replaced: BatchVec<Fingerprint>,
     /// The number of pending retry markers that the batch stores.
     pending_markers: usize,
     pub(crate) update: DedupStoreUpdate,
@@ -190,7 +191,11 @@ impl DedupTable {
 
     /// Returns the table update for a batch. `replaced` lists the requests whose versions the batch replaces. `retried`
     /// lists the fingerprints to persist, such as those of retried requests whose IDs were evicted from their records.
-    pub(crate) fn plan_update(&self, mut replaced: Vec<Fingerprint>, mut retried: Vec<Fingerprint>) -> DedupUpdate {
+    pub(crate) fn plan_update(
+        &self,
+        mut replaced: BatchVec<Fingerprint>,
+        mut retried: Vec<Fingerprint>,
+    ) -> DedupUpdate {
         retried.extend(replaced.iter().filter(|fingerprint| self.persisted.contains(retry_marker(**fingerprint))));
 
         if !self.pending_markers.is_empty() {
@@ -210,7 +215,7 @@ impl DedupTable {
     pub(crate) fn commit(&mut self, stored: DedupUpdate) {
         self.pending_markers.drain(..stored.pending_markers);
         self.persisted.commit(stored.update);
-        self.remember(stored.replaced);
+        self.remember(&stored.replaced);
     }
 
     /// Returns the current epoch and an exclusive upper bound on the numbers of the persisted entries (see
@@ -227,7 +232,7 @@ impl DedupTable {
         }
     }
 
-    fn remember(&mut self, fingerprints: Vec<Fingerprint>) {
+    fn remember(&mut self, fingerprints: &[Fingerprint]) {
         if fingerprints.is_empty() {
             return;
         }
@@ -241,7 +246,7 @@ impl DedupTable {
         }
 
         if let Some(latest) = self.generations.front_mut() {
-            latest.extend(fingerprints);
+            latest.extend(fingerprints.iter().copied());
         }
     }
 }
@@ -264,7 +269,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn retention_is_bounded_by_count_and_age() {
         let mut table = DedupTable { generation_max: 10, ..DedupTable::new(Epoch(1)) };
-        (0..1_000).for_each(|fingerprint| table.remember(vec![fingerprint]));
+        (0..1_000).for_each(|fingerprint| table.remember(&[fingerprint]));
         let min_kept = 10 * u128::from(GENERATIONS - 1);
         assert!(
             (1_000 - min_kept..1_000).all(|fingerprint| table.contains(fingerprint))
@@ -274,10 +279,10 @@ mod tests {
         for _ in 1..GENERATIONS {
             tokio::time::advance(limits::REPLACED_RETENTION / (GENERATIONS - 1)).await;
             assert!(table.contains(999));
-            table.remember(vec![1]);
+            table.remember(&[1]);
         }
         tokio::time::advance(limits::REPLACED_RETENTION).await;
-        table.remember(vec![1]);
+        table.remember(&[1]);
         assert!(table.contains(1) && !table.contains(999));
         assert!(table.is_for_epoch(Epoch(1)) && !table.is_for_epoch(Epoch(2)));
         table.reload(Epoch(2), DedupStore::default());

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tracing::Span;
@@ -15,6 +16,10 @@ use crate::replication::replica::hint_record;
 use crate::storage::StorageKey;
 use crate::wire::consensus::{AttemptInfo, Unprepared, Vote};
 use crate::wire::error::ServeError;
+
+/// A list with about one item for each write of a batch. On a lightly loaded node, most batches have one write, which
+/// needs no allocation.
+pub(crate) type BatchVec<T> = SmallVec<[T; 1]>;
 
 /// The maximum number of storage keys that one operation touches.
 pub(crate) const KEYS_MAX: usize = 128;

@@ -1,11 +1,13 @@
 //! A map in one sorted vector, for entries that are known in advance and too large to move around in a B-tree.
 
+use crate::replication::replica::op::BatchVec;
+
 /// A map whose insertions take linear time.
-pub(super) struct SortedMap<K, V>(Vec<(K, V)>);
+pub(super) struct SortedMap<K, V>(BatchVec<(K, V)>);
 
 impl<K: Ord + Clone, V: Default> SortedMap<K, V> {
     /// Creates a map from entries whose keys are sorted and distinct.
-    pub(super) fn from_sorted(entries: Vec<(K, V)>) -> Self {
+    pub(super) fn from_sorted(entries: BatchVec<(K, V)>) -> Self {
         debug_assert!(entries.is_sorted_by(|one, next| one.0 < next.0), "the keys are sorted and distinct");
         Self(entries)
     }
@@ -46,9 +48,9 @@ mod tests {
 
     #[test]
     fn inserted_keys_stay_sorted() {
-        let mut map = SortedMap::from_sorted(vec![(2, 20), (4, 40)]);
+        let mut map = SortedMap::from_sorted(BatchVec::from_slice(&[(2, 20), (4, 40)]));
         [3, 1, 4, 5].iter().for_each(|key| *map.get_or_default(key) += 1);
-        assert_eq!(map.0, [(1, 1), (2, 20), (3, 1), (4, 41), (5, 1)]);
+        assert_eq!(map.0[..], [(1, 1), (2, 20), (3, 1), (4, 41), (5, 1)]);
         assert_eq!((map.get(&3), map.get(&6)), (Some(&1), None));
     }
 }

@@ -7,7 +7,7 @@ use crate::model::record::{self, RecordError};
 use crate::model::types::Bucket;
 use crate::model::version::{Dot, Siblings, Version};
 use crate::replication::replica::hint_record;
-use crate::replication::replica::op::{Cleanup, Op};
+use crate::replication::replica::op::{BatchVec, Cleanup, Op};
 use crate::storage::{StorageKey, StoredValue};
 
 /// The state of a storage key before a batch.
@@ -68,13 +68,13 @@ impl HeaderOnlyRecords {
 }
 
 /// Returns the storage keys that a batch has to read.
-pub(crate) fn storage_keys(ops: &[Op]) -> Vec<StorageKey> {
-    let mut storage_keys = Vec::with_capacity(ops.iter().map(Op::storage_key_count).sum());
+pub(crate) fn storage_keys(ops: &[Op]) -> BatchVec<StorageKey> {
+    let mut storage_keys = BatchVec::with_capacity(ops.iter().map(Op::storage_key_count).sum());
     for op in ops {
         let storage_key = match op {
             Op::Mint(..) | Op::Apply(..) | Op::Accept(..) | Op::Hint(..) => {
                 for (storage_key, hints) in op.records_with_hints() {
-                    storage_keys.extend_from_slice(hints);
+                    storage_keys.extend(hints.iter().cloned());
                     storage_keys.extend((!hint_record::is_whole_bucket(storage_key)).then(|| storage_key.clone()));
                 }
                 continue;
@@ -91,7 +91,7 @@ pub(crate) fn storage_keys(ops: &[Op]) -> Vec<StorageKey> {
                 &purge.frontier
             }
             Op::Strip(keys, ..) | Op::Discard(keys, _) => {
-                storage_keys.extend_from_slice(keys);
+                storage_keys.extend(keys.iter().cloned());
                 continue;
             }
             Op::RemoveHint(removal, _) => {
@@ -119,7 +119,7 @@ pub(crate) fn decode(
     hash: &ClusterHash,
     storage_keys: &[StorageKey],
     stored: Vec<impl Into<StoredValue>>,
-) -> Vec<StoredRecord> {
+) -> BatchVec<StoredRecord> {
     let decode = |(storage_key, stored_value): (&StorageKey, StoredValue)| {
         let record = stored_value.value.as_ref().filter(|_| storage_key.bucket != Bucket::SYSTEM);
         let state = record.map(|record| match stored_value.is_header {

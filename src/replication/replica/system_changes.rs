@@ -10,6 +10,7 @@ use crate::model::version::Ballot;
 use crate::replication::replica::acceptor::Acceptor;
 use crate::replication::replica::dedup::{DedupTable, DedupUpdate};
 use crate::replication::replica::dedup_store::Fingerprint;
+use crate::replication::replica::op::BatchVec;
 use crate::replication::replica::system;
 use crate::storage::Mutation;
 
@@ -24,7 +25,7 @@ pub(crate) struct SystemChanges {
     /// stay delete-only, because the store accepts only such batches when the disk is full.
     pub(crate) stores_records: bool,
     /// The fingerprints of the requests whose versions are overwritten.
-    pub(crate) replaced: Vec<Fingerprint>,
+    pub(crate) replaced: BatchVec<Fingerprint>,
     /// The fingerprints to persist, such as those of retried requests whose IDs are evicted from their records.
     pub(crate) retried: Vec<Fingerprint>,
 }

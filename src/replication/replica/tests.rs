@@ -187,7 +187,7 @@ impl TestReplica {
             }
         }
         assert_eq!(
-            replay(before, std::mem::take(&mut plan.changed)),
+            replay(before, std::mem::take(&mut plan.changed).into_vec()),
             self.digests(),
             "the hash trees would diverge from the store"
         );
@@ -586,13 +586,18 @@ async fn gather_batches_ready_operations_up_to_the_limit() {
             yield_now().await;
         }
     };
-    let (ops, ()) = tokio::join!(gather(op(), &mut inbox, 3), ready);
-    assert_eq!(ops.len(), 3);
+    let mut writes = Vec::new();
+    tokio::join!(gather(op(), &mut inbox, 3, &mut writes), ready);
+    assert_eq!(writes.len(), 3);
     for _ in 0..limits::STORE_BATCH_MAX + 10 {
         sender.try_send(op()).unwrap();
     }
-    assert_eq!(gather(op(), &mut inbox, 0).await.len(), limits::STORE_BATCH_MAX);
-    assert_eq!(gather(op(), &mut inbox, 0).await.len(), 12, "the remaining operations form the next batch");
+    // The remaining operations form the second batch.
+    for expected in [limits::STORE_BATCH_MAX, 12] {
+        writes.clear();
+        gather(op(), &mut inbox, 0, &mut writes).await;
+        assert_eq!(writes.len(), expected);
+    }
 }
 
 #[test]

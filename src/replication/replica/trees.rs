@@ -30,6 +30,7 @@ use crate::replication::replica::batch::PlannedChange;
 use crate::replication::replica::errors::{UNKNOWN_OUTCOME_TIMEOUT, is_uncertain};
 use crate::replication::replica::expiry_queue::ExpiryQueues;
 use crate::replication::replica::garbage::{Garbage, NEVER};
+use crate::replication::replica::op::BatchVec;
 use crate::replication::replica::stored::PreviousRecord;
 use crate::storage::{StorageKey, StoreError};
 use crate::wire::sync::TreeId;
@@ -174,7 +175,7 @@ impl Trees {
     }
 
     /// Announces a batch to the trees before it is stored.
-    pub(crate) fn begin(&self, epoch: Epoch, changed: Vec<PlannedChange>, wall_ms: u64) -> TreeUpdate<'_> {
+    pub(crate) fn begin(&self, epoch: Epoch, changed: BatchVec<PlannedChange>, wall_ms: u64) -> TreeUpdate<'_> {
         let mut state = self.state.lock();
         let mut changes = Vec::with_capacity(changed.len());
         let mut expiring = Vec::new();

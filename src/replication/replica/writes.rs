@@ -26,7 +26,7 @@ use crate::replication::replica::errors::{storage_error, write_error};
 use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::hints::HintBudget;
 use crate::replication::replica::journal::Journal;
-use crate::replication::replica::op::{self, Mint, MintProgress, MintReply, MintResult, Minted, Op};
+use crate::replication::replica::op::{self, BatchVec, Mint, MintProgress, MintReply, MintResult, Minted, Op};
 use crate::replication::replica::quota::QuotaCheck;
 use crate::replication::replica::reserve::Reserve;
 use crate::replication::replica::send_times::SendTimes;
@@ -94,7 +94,7 @@ impl From<StoreError> for AttemptError {
 /// The records on which a batch is planned.
 struct CurrentRecords {
     epoch: Epoch,
-    stored: Vec<StoredRecord>,
+    stored: BatchVec<StoredRecord>,
     /// Whether the records came from the Redis engine's cache.
     is_cached: bool,
 }
@@ -114,29 +114,33 @@ impl Writer {
         }
 
         let mut previous_count = 0;
+        let mut gathered = Vec::new();
+        let mut ops = Vec::new();
         while let Some(first) = next(&env, &mut inbox).await {
             let mut yields = if previous_count > 1 { GATHER_YIELDS } else { 0 };
             if GROUP_COMMIT_WRITES.contains(&previous_count) && env.is_cpu_bound() {
                 sleep(GROUP_COMMIT_DELAY).await;
                 yields = 1;
             }
-            let gathered = gather(first, &mut inbox, yields).await;
+            gather(first, &mut inbox, yields, &mut gathered).await;
             previous_count = gathered.iter().map(|write| write.op.count()).sum();
             let now = Instant::now();
             for write in &gathered {
                 committer.meters.record_stage(Stage::WriteQueue, now.saturating_duration_since(write.queued_at));
             }
 
-            let ops: Vec<Op> = gathered.into_iter().map(|write| write.op).collect();
+            ops.extend(gathered.drain(..).map(|write| write.op));
             let span = tracing::debug_span!("write_batch", operations = ops.len());
             // A full store accepts only batches that consist of removals. Write each operation separately, so that the
             // removals do not fail together with other writes.
             let is_full = matches!(committer.engine.health(), Health::ReadOnly { .. });
-            let separate =
-                if is_full { ops } else { self.write(&committer, ops, false).instrument(span.clone()).await };
-            for op in separate {
-                let unanswered = self.write(&committer, vec![op], true).instrument(span.clone()).await;
-                debug_assert!(unanswered.is_empty(), "a separate operation is always answered");
+            if !is_full {
+                self.write(&committer, &mut ops, false).instrument(span.clone()).await;
+            }
+            for op in ops.drain(..) {
+                let mut separate = vec![op];
+                self.write(&committer, &mut separate, true).instrument(span.clone()).await;
+                debug_assert!(separate.is_empty(), "a separate operation is always answered");
             }
         }
     }
@@ -150,8 +154,8 @@ impl Writer {
     }
 
     /// Plans and stores one batch, then replies to every operation. If the store turns out to be full, or if an unreadable
-    /// record fails a batch of several operations, they are returned instead, so that the caller can write them separately.
-    async fn write(&mut self, committer: &Committer, mut ops: Vec<Op>, is_separate: bool) -> Vec<Op> {
+    /// record fails a batch of several operations, they stay in `ops`, so that the caller can write them separately.
+    async fn write(&mut self, committer: &Committer, ops: &mut Vec<Op>, is_separate: bool) {
         // A put whose coordinator has given up would create a version that is never replicated.
         ops.retain(|op| !op.is_abandoned());
         committer.meters.store_batches.increment();
@@ -159,7 +163,7 @@ impl Writer {
 
         let mut result = Err(AttemptError::EpochChanged);
         for _ in 0..EPOCH_ATTEMPTS {
-            result = self.write_once(committer, &ops, is_separate).await;
+            result = self.write_once(committer, ops, is_separate).await;
             if !matches!(result, Err(AttemptError::EpochChanged)) {
                 break;
             }
@@ -174,7 +178,7 @@ impl Writer {
         committer.acceptor.end_batch(self.shard, batch_result);
         let is_full = matches!(&result, Err(AttemptError::Failed(error)) if error.is_full());
         if is_full && !is_separate || matches!(result, Err(AttemptError::ReadFailed(_))) && ops.len() > 1 {
-            return ops;
+            return;
         }
 
         // Count the hints even after a failure, because they may have been stored.
@@ -183,15 +187,13 @@ impl Writer {
         self.hint_budget.stored(&targets);
 
         let error = match result {
-            Ok(plan) => {
-                send_outcomes(ops, plan);
-                return Vec::new();
-            }
+            Ok(plan) => return send_outcomes(ops, plan),
             Err(AttemptError::EpochChanged) => storage_error(&StoreError::EpochChanged),
             Err(AttemptError::ReadFailed(error) | AttemptError::Failed(error)) => error,
         };
-        ops.into_iter().for_each(|op| send_error(op, &error));
-        Vec::new()
+        for op in ops.drain(..) {
+            send_error(op, &error);
+        }
     }
 
     /// Plans and stores a batch in one storage epoch.
@@ -382,17 +384,17 @@ async fn read_current(
     Ok(CurrentRecords { epoch, stored: stored::decode(hash, storage_keys, values), is_cached })
 }
 
-/// Collects a batch that starts with `first`, yielding `yields` times so that runnable tasks can add their operations.
+/// Fills `writes` with a batch that starts with `first`, yielding `yields` times so that runnable tasks can add theirs.
 /// Operations arrive in bursts, and writing the first one alone would make the rest wait for a whole disk sync.
 pub(super) async fn gather(
     first: QueuedWrite,
     inbox: &mut mpsc::Receiver<QueuedWrite>,
     yields: usize,
-) -> Vec<QueuedWrite> {
+    writes: &mut Vec<QueuedWrite>,
+) {
     let mut bytes = first.op.size_bytes();
     let mut storage_keys = first.op.storage_key_count();
     let mut count = first.op.count();
-    let mut writes = Vec::with_capacity(1 + inbox.len().min(limits::STORE_BATCH_MAX));
     writes.push(first);
 
     for pass in 0..=yields {
@@ -401,7 +403,7 @@ pub(super) async fn gather(
         }
         loop {
             if count >= limits::STORE_BATCH_MAX || bytes >= BATCH_BYTES || storage_keys >= KEYS_MAX {
-                return writes;
+                return;
             }
 
             let Ok(write) = inbox.try_recv() else { break };
@@ -411,7 +413,6 @@ pub(super) async fn gather(
             writes.push(write);
         }
     }
-    writes
 }
 
 /// Receives the next item. Once `env` is stopped, closes the queue, returns the items that are still queued, and then
@@ -439,9 +440,9 @@ fn new_versions(ops: &[Op], plan: &BatchPlan) -> Vec<(MintReply, Minted)> {
 }
 
 /// Sends each operation its outcome.
-fn send_outcomes(ops: Vec<Op>, mut plan: BatchPlan) {
+fn send_outcomes(ops: &mut Vec<Op>, mut plan: BatchPlan) {
     let outcomes = take(&mut plan.outcomes);
-    for (op, outcome) in ops.into_iter().zip(outcomes) {
+    for (op, outcome) in ops.drain(..).zip(outcomes) {
         match (op, outcome) {
             (Op::Mint(mint, reply), OpOutcome::Minted(planned)) => {
                 reply.send(MintProgress::Finished(planned.and_then(|planned| mint_result(&plan, mint, planned))))
