@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use smallvec::SmallVec;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -64,7 +65,7 @@ impl Pending {
 
     /// Delivers replies to their callers. Returns the number of replies whose caller had stopped waiting.
     pub(crate) fn complete(&self, replies: &mut Vec<(u64, Status, Bytes)>) -> usize {
-        let mut matched = Vec::with_capacity(replies.len());
+        let mut matched: SmallVec<[_; 1]> = SmallVec::with_capacity(replies.len());
         let mut state = self.lock();
         for (id, status, body) in replies.drain(..) {
             matched.push((state.replies.remove(&id), (status, body)));

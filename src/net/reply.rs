@@ -141,9 +141,14 @@ impl Responder {
 
     /// Replies with the output of the future, which runs inline until it first yields.
     pub fn run(self, body: impl Future<Output = Bytes> + Send + 'static) {
-        let replies = self.replies.clone();
         // An async block would store the future twice: once as a capture, and once while awaiting it.
-        replies.run(Box::pin(body.map(|body| self.send(body))));
+        self.run_with(|responder| body.map(|body| responder.send(body)));
+    }
+
+    /// Like [`Self::run`], for a future that sends the reply itself.
+    pub fn run_with<F: Future<Output = ()> + Send + 'static>(self, respond: impl FnOnce(Self) -> F) {
+        let replies = self.replies.clone();
+        replies.run(Box::pin(respond(self)));
     }
 
     pub(super) fn send_with_status(mut self, status: Status, body: Bytes) {

@@ -85,7 +85,7 @@ pub(crate) async fn accept(
     }
 
     let transit = scope.sent.unwrap_or(scope.arrived).elapsed();
-    base.replica.accept_all(proposals.into_iter().map(|(_, accept)| accept).collect(), transit, scope.deadline).await
+    base.replica.accept_all(proposals, transit, scope.deadline).await
 }
 
 /// Opens tracing spans for each client request that contributed to a batched write, so that the write appears in the

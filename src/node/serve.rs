@@ -62,8 +62,8 @@ impl Handler for Serve {
             }
             (_, decoded) => {
                 let serve = self.clone();
-                responder.run(async move {
-                    encode_reply(serve.answer(Caller::of(&incoming), decoded).await, &incoming.peer)
+                responder.run_with(|responder| async move {
+                    send_reply(responder, serve.answer(Caller::of(&incoming), decoded).await, &incoming.peer);
                 });
             }
         }
@@ -612,6 +612,19 @@ impl Serve {
 /// Adapts a callback for a reply to one for the contents of that reply.
 fn reply_with<T: 'static>(wrap: fn(T) -> Reply, respond: impl Respond<Reply>) -> impl Respond<T> {
     move |result: Result<T, ServeError>, scope: &OwnedScope| respond(result.map(wrap), scope)
+}
+
+/// Sends a reply. The frequent replies of replicas are encoded directly into the lane. Others may be far larger than their
+/// estimated size, and would then be encoded twice.
+fn send_reply(responder: Responder, mut reply: Reply, peer: &Peer) {
+    if !matches!(reply, Reply::Votes(_) | Reply::Replaced(_) | Reply::Fetch(_)) {
+        return responder.send(encode_reply(reply, peer));
+    }
+    let trailer = fields::trailer(&mut reply, peer.protocol());
+    responder.send_with(estimated_size(&reply), |frame| {
+        blob::append(&reply, frame);
+        frame.extend_from_slice(&trailer);
+    });
 }
 
 fn encode_reply(mut reply: Reply, peer: &Peer) -> Bytes {

@@ -53,8 +53,8 @@ fn set_and_get_stay_within_their_budgets() {
         // Only a message that waits for a peer's disk has a task, on that peer.
         let mut exceeded = Vec::new();
         for (command, burst, limit) in [
-            ("SET KEY value", 1, Cost { allocations: 15_480, tasks: 200 }),
-            ("SET KEY value", BURST, Cost { allocations: 5_510, tasks: 20 }),
+            ("SET KEY value", 1, Cost { allocations: 10_600, tasks: 200 }),
+            ("SET KEY value", BURST, Cost { allocations: 5_400, tasks: 20 }),
             ("GET KEY", 1, Cost { allocations: 4_140, tasks: 0 }),
             ("GET KEY", BURST, Cost { allocations: 2_065, tasks: 0 }),
         ] {

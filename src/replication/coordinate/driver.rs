@@ -8,7 +8,7 @@ use std::future::{Future, poll_fn};
 use std::sync::Arc;
 use std::task::Poll;
 
-use futures_util::future::{BoxFuture, FusedFuture};
+use futures_util::future::FusedFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::time::{Instant, sleep_until};
@@ -44,7 +44,7 @@ pub(super) fn run(shared: Arc<Shared>, inbox: Arc<Inbox<Input>>, number: u64) ->
 async fn drive(shared: &Arc<Shared>, inbox: &Inbox<Input>, mut machine: Machine) {
     let mut inputs = Vec::new();
     let mut outbox = Outbox::default();
-    let mut messages: FuturesUnordered<BoxFuture<'_, Answered>> = FuturesUnordered::new();
+    let mut messages = FuturesUnordered::new();
     let mut local = LocalCalls::default();
     let mut timer = std::pin::pin!(sleep_until(Instant::now()));
     let mut stopped = std::pin::pin!(shared.env.stopped().fuse());
@@ -60,7 +60,7 @@ async fn drive(shared: &Arc<Shared>, inbox: &Inbox<Input>, mut machine: Machine)
             inbox.take(&mut inputs, context.waker());
             while let Poll::Ready(Some(answered)) = messages.poll_next_unpin(context) {
                 outbox.on_answered(&answered);
-                answered.split(&shared.peers, &mut inputs);
+                Answered::split(answered, &shared.peers, &mut inputs);
             }
             local.poll(context, &mut inputs);
             if !inputs.is_empty() || next_timer.is_some() && timer.as_mut().poll(context).is_ready() {
@@ -94,8 +94,9 @@ async fn drive(shared: &Arc<Shared>, inbox: &Inbox<Input>, mut machine: Machine)
         // 4. Send one message per peer and kind of call.
         let now = Instant::now();
         machine.output().peers.drain(..).for_each(|outgoing| outbox.push(&shared.peers, outgoing, now));
-        let due = outbox.take_due(now, shared.env.is_cpu_bound());
-        messages.extend(due.map(|message| message.send(&shared.peers).boxed()));
+        for message in outbox.take_due(now, shared.env.is_cpu_bound()) {
+            messages.push(message.send(&shared.peers));
+        }
     }
 }
 

@@ -103,7 +103,7 @@ impl LocalCalls {
 /// Proposals that share one operation of the write loop.
 #[derive(Default)]
 struct Votes {
-    tokens: Vec<Token>,
+    tokens: op::BatchVec<Token>,
     proposals: Vec<Proposal>,
     bytes: usize,
 }

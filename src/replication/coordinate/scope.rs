@@ -24,17 +24,22 @@ impl TraceIds {
     pub(crate) const NONE: Self = Self(TraceId::NONE, Vec::new());
 
     pub(crate) fn batched(message: &Traced) -> Self {
-        let batched = match &message.request {
-            Request::ReplaceBatch(writes) => writes.iter().map(|(trace, _)| *trace).collect(),
-            Request::Digests(storage_keys) => storage_keys.iter().map(|(trace, _)| *trace).collect(),
-            Request::Accept(proposals) => proposals.iter().map(|(trace, _)| *trace).collect(),
-            Request::Relay(relay) => relay.items.iter().map(|(trace, _)| *trace).collect(),
-            Request::Confirm { keys, .. } | Request::FetchHeaders { keys, .. } => {
-                keys.iter().map(|(trace, _)| *trace).collect()
+        match &message.request {
+            Request::ReplaceBatch(writes) => Self::of_items(message.trace, writes),
+            Request::Accept(proposals) => Self::of_items(message.trace, proposals),
+            Request::Relay(relay) => Self::of_items(message.trace, &relay.items),
+            Request::Digests(keys) | Request::Confirm { keys, .. } | Request::FetchHeaders { keys, .. } => {
+                Self::of_items(message.trace, keys)
             }
-            _ => Vec::new(),
-        };
-        Self(message.trace, batched)
+            _ => Self(message.trace, Vec::new()),
+        }
+    }
+
+    fn of_items<T>(message: TraceId, items: &[(TraceId, T)]) -> Self {
+        match items {
+            [(only, _)] => Self(*only, Vec::new()),
+            _ => Self(message, items.iter().map(|(trace, _)| *trace).collect()),
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::common::env::millis;
 use crate::model::record;
-use crate::model::types::{Bucket, Epoch, PartitionId};
+use crate::model::types::{Bucket, Epoch, PartitionId, TraceId};
 use crate::model::version::{Ballot, Siblings};
 use crate::replication::limits;
 use crate::replication::replica::acceptor::{Acceptor, Ticket};
@@ -140,7 +140,7 @@ impl Replica {
     /// per proposal, in order.
     pub(crate) async fn accept_all(
         &self,
-        accepts: Vec<Accept>,
+        accepts: Vec<(TraceId, Accept)>,
         transit: Duration,
         deadline: Instant,
     ) -> Result<Vec<Result<Vote, ServeError>>, ServeError> {
@@ -149,7 +149,7 @@ impl Replica {
             return Err(ServeError::Limit(format!("{} proposals in one message, the limit is {max}", accepts.len())));
         }
 
-        let decode = |accept: Accept| {
+        let decode = |(_, accept): (TraceId, Accept)| {
             let storage_key = self.locator.storage_key_of(accept.key)?;
             let state = record::decode(self.locator.hash(), &storage_key.key, &accept.record.0)
                 .map_err(|error| ServeError::Invalid(format!("the proposed record is invalid: {error}")))?;
