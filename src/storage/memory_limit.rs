@@ -14,9 +14,11 @@
 //! Usage is the process's anonymous resident memory, so it includes allocator overhead and everything outside the
 //! store. The page cache is excluded, because the kernel reclaims it before it kills a process.
 
+use std::fmt;
+use std::fs::File;
+use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
-use std::{fmt, fs};
 
 const TIGHT_PERCENT: u64 = 60;
 const EVICTION_PERCENT: u64 = 65;
@@ -164,7 +166,7 @@ impl MemoryProbe {
     /// physical memory. It is read for every measurement, so a changed cgroup limit takes effect without a restart.
     /// Only Linux is supported.
     pub fn system(configured_limit: Option<u64>) -> Self {
-        Self::new(move || measure(configured_limit, |path| fs::read_to_string(path).ok()))
+        Self::new(move || measure(configured_limit, read_kernel_file))
     }
 
     /// Takes a measurement. Returns `None` if the operating system does not provide one.
@@ -209,6 +211,14 @@ fn cgroup_limit(read: &impl Fn(&Path) -> Option<String>) -> Option<u64> {
         paths.filter_map(|path| read(&path)?.trim().parse::<u64>().ok()).min()
     };
     read(Path::new("/proc/self/cgroup"))?.lines().filter_map(limit_of).min()
+}
+
+/// Reads a file in `/proc` or `/sys`. Such a file reports no size, so `fs::read_to_string` would read it in many small
+/// steps. `take` keeps the standard library from asking for that size.
+fn read_kernel_file(path: &Path) -> Option<String> {
+    let mut text = String::with_capacity(4096);
+    File::open(path).ok()?.take(u64::MAX).read_to_string(&mut text).ok()?;
+    Some(text)
 }
 
 #[cfg(test)]
