@@ -109,6 +109,7 @@ impl DumpEntries {
                 Ok(Some(Value::Hash(fields.into_iter().map(|field| (field.name, field.value)).collect())))
             }
             DumpValue::Unsupported(kind) => Err(format!("the value is {kind}, which is not supported")),
+            DumpValue::InvalidStream(error) => Err(error.to_string()),
             DumpValue::TooLarge => Err(format!("the value {}", too_large())),
         };
 
@@ -190,7 +191,7 @@ mod tests {
             assert_eq!(value(&entries["scores"]), lasting(Value::SortedSet(scores)));
             assert_eq!(value(&entries["list"]), lasting(Value::List(vec!["x".repeat(16_378).into(), "last".into()])));
             assert_eq!(value(&entries["expired"]), None);
-            assert_eq!(entries["stream"].writes.as_ref().unwrap_err(), "the value is a stream, which is not supported");
+            assert_eq!(value(&entries["stream"]).unwrap().0.name(), "stream");
             assert_eq!(omissions.other_databases, [(3, 1)].into());
             assert_eq!(omissions.other_state, ["function libraries"].into());
             assert_eq!(read(dump, 3).0.into_keys().collect::<Vec<_>>(), ["other"]);

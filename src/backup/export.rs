@@ -150,7 +150,7 @@ impl<W: Write> Exporter<W> {
             (Some(dump), Some(latest)) => {
                 self.report.keys_with_dropped_siblings += u64::from(found.siblings.len() > 1);
                 let value = Value::decode(&latest.value).with_context(|| format!("key {}", escape(key)))?;
-                dump.key(key, &value, latest.expires_at);
+                dump.key(key, &value, latest.expires_at).with_context(|| format!("key {}", escape(key)))?;
                 self.buffer.extend(dump.take());
             }
             _ => writeln!(self.buffer, "{}", jsonl::scan_object(true, key, found))?,
@@ -167,7 +167,7 @@ impl<W: Write> Exporter<W> {
         }
         self.report.keys += 1;
         if let Some(dump) = &mut self.dump {
-            dump.key(key, value, sibling.expires_at);
+            dump.key(key, value, sibling.expires_at).with_context(|| format!("key {}", escape(key)))?;
             self.buffer.extend(dump.take());
             return self.flush();
         }

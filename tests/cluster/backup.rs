@@ -349,7 +349,9 @@ async fn check_import_of_dump(cluster: &Cluster, file: &str) {
     // The dump has more keys than fit in one request. If the import did not validate the whole file first, it would
     // write some keys before failing.
     let mut writer = rdb::Writer::default();
-    (0..2_000).for_each(|key| writer.key(format!("k{key}").as_bytes(), &collection::Value::String("v".into()), None));
+    for key in 0..2_000 {
+        writer.key(format!("k{key}").as_bytes(), &collection::Value::String("v".into()), None).unwrap();
+    }
     fs::write(file, [&writer.end()[..], b"*2\r\n$3\r\nDEL\r\n$2\r\nk0\r\n"].concat()).unwrap();
     assert!(failure(cluster, &["import", file]).await.contains("append-only file"));
     failure(cluster, &["get", "k0"]).await;

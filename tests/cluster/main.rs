@@ -41,6 +41,7 @@ mod manual;
 mod membership;
 #[cfg(target_os = "linux")]
 mod memory;
+mod migration;
 mod ownership;
 mod package;
 mod pubsub;

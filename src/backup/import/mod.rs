@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::time::Instant;
 
-use crate::backup::batch::{self, EntrySource, WriteMode};
+use crate::backup::batch::{self, BatchEntry, EntrySource, WriteMode};
 use crate::backup::chunk_timeout::ChunkTimeout;
 use crate::backup::dump::{DumpEntries, DumpOmissions, GeospatialKeys};
 use crate::backup::jsonl::JsonEntries;
@@ -13,6 +13,7 @@ use crate::backup::source::{Content, Source};
 use crate::backup::{paged, waiting};
 use crate::client::{Client, SetOptions};
 use crate::common::env::Env;
+use crate::model::collection::{self, Value};
 use crate::model::types::{Consistency, Namespace};
 
 /// The result of an import, or its progress so far.
@@ -117,12 +118,17 @@ pub(crate) async fn import(
     }
     let chunk_timeout = ChunkTimeout::default();
     loop {
-        let chunk = batch::next_chunk(env, entries.source()).with_context(|| match report.written {
+        let mut chunk = batch::next_chunk(env, entries.source()).with_context(|| match report.written {
             0 => "nothing was imported".to_owned(),
             written => format!("the import stopped after writing {written} of the keys"),
         })?;
         if chunk.is_empty() {
             break;
+        }
+        if !is_atomic {
+            for entry in chunk.iter_mut().filter(|entry| is_stream(entry)) {
+                entry.writes = Err("the value is a stream; import it into an atomic namespace".to_owned());
+            }
         }
 
         let timeout = chunk_timeout.next(request_timeout);
@@ -165,6 +171,12 @@ pub(crate) async fn import(
     let expired_fields = report.omissions.expired_fields + omissions.expired_fields;
     report.omissions = DumpOmissions { expired_fields, ..omissions };
     Ok(())
+}
+
+fn is_stream(entry: &BatchEntry) -> bool {
+    let mut values = entry.writes.iter().flat_map(|writes| &writes.values);
+    values.any(|timed| collection::is_stream(&timed.value))
+        || entry.large.as_ref().is_some_and(|large| matches!(large.value, Value::Stream(_)))
 }
 
 #[cfg(test)]

@@ -15,10 +15,10 @@ use crate::commands::storage::AllKeys;
 use crate::commands::types::dump;
 use crate::commands::update::{Keys, UpdateContext};
 use crate::commands::{limits, table};
-use crate::model::rdb::tests::{REDIS_8, VALKEY_9, bodies_of, payload};
+use crate::model::rdb::tests::{OLD_STREAM, REDIS_8, VALKEY_9, bodies_of, payload};
 
 /// Values in the encodings that the dumps of current servers lack, each with a command and its reply.
-const BODIES: [(&[u8], &str, &str); 12] = [
+const BODIES: [(&[u8], &str, &str); 13] = [
     (b"\x00\xc1\x39\x30", "get k", "$5 12345"),
     (b"\x00\xc3\x05\x0b\x00a\xe0\x01\x00", "get k", "$11 aaaaaaaaaaa"),
     (b"\x01\x02\x01a\x01a", "lrange k 0 -1", "*2 $1 a $1 a"),
@@ -31,6 +31,7 @@ const BODIES: [(&[u8], &str, &str); 12] = [
     (b"\x0c\x0f\x0f\0\0\0\x0c\0\0\0\x02\0\0\xf3\x02\xf6\xff", "zscore k 2", "$1 5"),
     (b"\x0d\x0f\x0f\0\0\0\x0c\0\0\0\x02\0\0\xf3\x02\xf6\xff", "hget k 2", "$1 5"),
     (b"\x0e\x01\x0f\x0f\0\0\0\x0c\0\0\0\x02\0\0\xf3\x02\xf6\xff", "lrange k 0 -1", "*2 $1 2 $1 5"),
+    (OLD_STREAM, "xpending k g", "*4 :1 $3 1-2 $3 1-2 *1 *2 $1 c $1 1"),
 ];
 
 fn executor(map: &Arc<Map>) -> Executor<AllKeys> {
@@ -176,6 +177,11 @@ fn mutated_payloads_are_rejected_or_stored_intact() {
             let value = stored.read();
             assert_eq!((value.name(), value.len()), (put.value.name(), put.value.len()), "seed {seed}");
             accepted += 1;
+            if value.name() == "stream" {
+                // The counters, times and IDs of the stream can have any value.
+                run(&map, "xinfo stream k full; xpending k group - + 9; xautoclaim k group c 0 0; xadd k * a b");
+                run(&map, "xreadgroup group group c streams k >; xinfo consumers k group; xinfo groups k");
+            }
         }
     }
     assert!(accepted > cases / 20, "only {accepted} cases were valid");

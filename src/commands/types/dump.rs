@@ -123,6 +123,7 @@ fn redis_value(payload: &Bytes, now_ms: u64, expiry: &mut Expiry, reserve: Reser
             Ok(Value::Hash(fields.into_iter().map(|field| (field.name, field.value)).collect()))
         }
         DumpValue::Unsupported(kind) => Err(CommandError::err(format!("the value is {kind}, which is not supported"))),
+        DumpValue::InvalidStream(error) => Err(CommandError::err(format!("Bad data format: {error}"))),
         DumpValue::TooLarge => Err(CommandError::err(format!(
             "the payload needs more than {max} bytes to decode; use `dynamomini import` with an atomic namespace"
         ))),

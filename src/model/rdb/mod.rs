@@ -1,14 +1,16 @@
-//! Redis dump files (RDB) and `DUMP` payloads. Strings, hashes, sets, lists and sorted sets are read in the encodings
-//! used up to Redis 8.8 and Valkey 9.1, and written in the simplest encoding. Streams, arrays and module values are
+//! Redis dump files (RDB) and `DUMP` payloads. Strings, hashes, sets, lists, sorted sets and streams are read in the
+//! encodings used up to Redis 8.8 and Valkey 9.1, and written in the simplest encoding. Arrays and module values are
 //! reported and skipped.
 //!
 //! This module does no I/O. The caller supplies the dump as an iterator of chunks. Start reading at [`Parser`].
 
 mod input;
+mod output;
 mod packed;
 mod payload;
 mod read;
 mod skip;
+mod stream;
 #[cfg(test)]
 pub(crate) mod tests;
 mod write;

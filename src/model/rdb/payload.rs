@@ -74,7 +74,7 @@ fn has_valid_members(value: &DumpValue) -> bool {
         DumpValue::Value(Value::SortedSet(members)) => members.iter().map(|(_, name)| &name[..]).collect(),
         DumpValue::ExpiringHash(fields) => fields.iter().map(|field| &field.name[..]).collect(),
         DumpValue::Value(other) => return !other.is_empty(),
-        DumpValue::Unsupported(_) | DumpValue::TooLarge => return true,
+        DumpValue::Unsupported(_) | DumpValue::InvalidStream(_) | DumpValue::TooLarge => return true,
     };
     let mut seen = BTreeSet::new();
     !names.is_empty() && names.into_iter().all(|name| seen.insert(name))

@@ -4,10 +4,11 @@ use std::fmt;
 
 use bytes::Bytes;
 
+use crate::model::collection::stream::InvalidStream;
 use crate::model::collection::{Value, by_score};
 use crate::model::rdb::input::{Chunks, Input};
 use crate::model::rdb::packed::{intset, listpack, ziplist, zipmap};
-use crate::model::rdb::{HEADER_LEN, MAGIC, RdbError, VALKEY_MAGIC, opcode, skip, value_type};
+use crate::model::rdb::{HEADER_LEN, MAGIC, RdbError, VALKEY_MAGIC, opcode, skip, stream, value_type};
 
 /// The first format version that ends with a checksum.
 const CHECKSUM_VERSION: u32 = 5;
@@ -37,8 +38,10 @@ pub enum DumpValue {
     Value(Value),
     /// A hash in which some fields have an expiry time.
     ExpiringHash(Vec<ExpiringField>),
-    /// A value of an unsupported type, with a description such as "a stream".
+    /// A value of an unsupported type, with a description such as "an array".
     Unsupported(String),
+    /// A stream that is inconsistent, or that has an entry or a name above the limits.
+    InvalidStream(InvalidStream),
     /// A value that is certainly too large to be stored, and was therefore skipped.
     TooLarge,
 }
@@ -220,7 +223,10 @@ pub(super) fn read_value(input: &mut Input, type_byte: u8, version: &DumpVersion
         | value_type::STREAM_2
         | value_type::STREAM_3
         | value_type::STREAM_4
-        | value_type::STREAM_5 => skip::stream(input, type_byte).map(|()| DumpValue::Unsupported("a stream".into()))?,
+        | value_type::STREAM_5 => match stream::read(input, type_byte)? {
+            _ if input.is_over_budget() => DumpValue::TooLarge,
+            stream => stream.to_value().map_or_else(DumpValue::InvalidStream, DumpValue::Value),
+        },
         value_type::ARRAY => skip::array(input).map(|()| DumpValue::Unsupported("an array".into()))?,
         value_type::MODULE => DumpValue::Unsupported(format!("of the module type {}", skip::module(input)?)),
         _ => DumpValue::Value(value(input, type_byte)?.ok_or_else(unknown)?),

@@ -1,10 +1,7 @@
 //! Skips the parts of a dump that cannot be imported. These parts have no length prefix, so they must be parsed.
 
+use crate::model::rdb::RdbError;
 use crate::model::rdb::input::Input;
-use crate::model::rdb::{RdbError, value_type};
-
-/// The size of a stream entry's ID, in bytes.
-const STREAM_ID_LEN: u64 = 16;
 
 /// Skips a module's value or auxiliary data, and returns the name of the module's type, such as `ReJSON-RL`.
 pub(super) fn module(input: &mut Input) -> Result<String, RdbError> {
@@ -55,40 +52,4 @@ pub(super) fn array(input: &mut Input) -> Result<(), RdbError> {
             _ => Err(RdbError::Corrupt),
         }
     })
-}
-
-/// Skips a stream. Each newer stream type has a higher type byte, and adds fields to the previous type.
-pub(super) fn stream(input: &mut Input, type_byte: u8) -> Result<(), RdbError> {
-    // Skip the entries, and then the stream's length and metadata, such as its last entry ID.
-    input.repeat(|input| input.skip_string().and_then(|()| input.skip_string()))?;
-    input.skip_lengths(if type_byte >= value_type::STREAM_2 { 8 } else { 3 })?;
-    input.repeat(|input| consumer_group(input, type_byte))?;
-
-    if type_byte >= value_type::STREAM_4 {
-        // The deduplication state: two settings, the recent messages of each producer, and two counters.
-        input.skip_lengths(2)?;
-        input.repeat(|input| {
-            input.skip_string()?;
-            input.repeat(|input| input.skip_string().and_then(|()| input.skip_lengths(2)))
-        })?;
-        input.skip_lengths(2)?;
-    }
-    Ok(())
-}
-
-fn consumer_group(input: &mut Input, type_byte: u8) -> Result<(), RdbError> {
-    let skip_ids = |input: &mut Input| input.repeat(|input| input.skip(STREAM_ID_LEN));
-    // The name and the read position.
-    input.skip_string()?;
-    input.skip_lengths(if type_byte >= value_type::STREAM_2 { 3 } else { 2 })?;
-    // The pending entries, each with its delivery time and count.
-    input.repeat(|input| input.skip(STREAM_ID_LEN + 8).and_then(|()| input.skip_lengths(1)))?;
-    // The consumers, each with its name, timestamps and pending entries.
-    input.repeat(|input| {
-        input.skip_string()?;
-        input.skip(if type_byte >= value_type::STREAM_3 { 16 } else { 8 })?;
-        skip_ids(input)
-    })?;
-    // The entries that were released with `XNACK`.
-    if type_byte >= value_type::STREAM_5 { skip_ids(input) } else { Ok(()) }
 }

@@ -5,6 +5,7 @@ use proptest::prelude::*;
 
 use super::packed::{decompress_lzf, intset, listpack, ziplist, zipmap};
 use super::*;
+use crate::model::collection::stream::{Consumer, Group, PendingEntry, Stream, StreamEntry, StreamId};
 use crate::model::collection::{Value, by_score};
 use crate::model::limits;
 
@@ -104,15 +105,81 @@ fn listpack_accepts_both_widths_of_a_boundary_length() {
 #[test]
 fn skips_unsupported_values() {
     let module = b"\x07\x01m\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03\x02\x07\x05\x01x\x00";
-    let stream = b"\x0f\x01s\x01\x01k\x01p\x01\x02\x03\x01\x01g\x04\x05\x00\x01\x01c12345678\x01abcdefghijklmnop";
-    let dump =
-        [b"REDIS0011\xfa\x01a\x01b\xfe\x03", &module[..], stream, b"\x00\x01k\xc0\xfe\xff", NO_CHECKSUM].concat();
+    let array = b"\x1c\x01a\x01\x00\x05\x00\x01x";
+    let dump = [b"REDIS0011\xfa\x01a\x01b\xfe\x03", &module[..], array, b"\x00\x01k\xc0\xfe\xff", NO_CHECKSUM].concat();
     let items = read(&dump, 7).unwrap();
     assert!(items.iter().all(|item| matches!(item, Item::Key(DumpKey { database: 3, .. }))));
     let unsupported = |description: &str| DumpValue::Unsupported(description.to_owned());
-    assert_eq!(values(items), [unsupported("of the module type ReJSON-RL"), unsupported("a stream"), string("-2")]);
+    assert_eq!(values(items), [unsupported("of the module type ReJSON-RL"), unsupported("an array"), string("-2")]);
     assert_eq!(read(b"RADIS0011", 100), Err(RdbError::NotADump));
     assert_eq!(read(&dump[..dump.len() - 1], 100), Err(RdbError::Truncated));
+}
+
+fn stream_in(dump: &[u8]) -> Stream {
+    let decode = |value| match value {
+        DumpValue::Value(Value::Stream(members)) => Stream::from_members(&members).ok(),
+        _ => None,
+    };
+    values(read(dump, 100).unwrap()).into_iter().find_map(decode).unwrap()
+}
+
+#[test]
+fn reads_streams_of_current_servers() {
+    // In the dump of Redis, the first entry was released with `XNACK`.
+    for (dump, length, first_owner) in [(REDIS_8, 3, ""), (VALKEY_9, 2, "consumer")] {
+        let Stream { entries, entries_added, groups, .. } = stream_in(dump);
+        assert_eq!((entries.len() as u64, entries_added), (length, length));
+        assert_eq!(entries[1], StreamEntry { id: StreamId { ms: 2, seq: 1 }, fields: vec![("b".into(), "2".into())] });
+        assert_eq!((groups[0].last_id, groups[0].entries_read), (entries[1].id, Some(2)));
+        let pending: Vec<_> = groups[0].pending.iter().map(|entry| (entry.id.ms, entry.consumer.clone())).collect();
+        assert_eq!(pending, [(1, Bytes::from(first_owner)), (2, Bytes::from("consumer"))]);
+    }
+}
+
+/// A stream in the format of Redis 5. It has the entry 1-2 with the field `a`, which is pending in the group `g`.
+pub(crate) const OLD_STREAM: &[u8] = b"\x0f\x01\x10\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\
+    \x1d\x1d\0\0\0\x0a\0\x01\x01\0\x01\x01\x01\x81a\x02\0\x01\x02\x01\0\x01\0\x01\x81b\x02\x04\x01\xff\
+    \x01\x01\x02\x01\x01g\x01\x02\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02\x07\0\0\0\0\0\0\0\x03\
+    \x01\x01c\x08\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02";
+
+#[test]
+fn reads_streams_of_redis_5() {
+    let id = StreamId { ms: 1, seq: 2 };
+    let group = Group {
+        name: "g".into(),
+        last_id: id,
+        entries_read: None,
+        consumers: vec![Consumer { name: "c".into(), seen_ms: 8 }],
+        pending: vec![PendingEntry { id, consumer: "c".into(), delivered_ms: 7, deliveries: 3 }],
+    };
+    let entries = vec![StreamEntry { id, fields: vec![("a".into(), "b".into())] }];
+    let expected = Stream { entries, last_id: id, entries_added: 1, groups: vec![group], ..Stream::default() };
+    let dump = [&b"REDIS0009\x0f\x01k"[..], &OLD_STREAM[1..], b"\xff", NO_CHECKSUM].concat();
+    assert_eq!(stream_in(&dump), expected);
+}
+
+/// The budget can run out anywhere in a stream, and the parser must still find its end.
+#[test]
+fn streams_round_trip_or_exceed_the_budget() {
+    let mut stream = stream_in(REDIS_8);
+    let long_name = Bytes::from("n".repeat(1_000));
+    for seq in 0..10 {
+        stream.last_id = StreamId { ms: u64::MAX, seq };
+        stream.entries.push(StreamEntry { id: stream.last_id, fields: vec![(long_name.clone(), Bytes::new())] });
+        stream.entries_added += 1;
+    }
+    let value = stream.to_value().unwrap();
+    let mut writer = Writer::default();
+    writer.key(b"k", &value, None).unwrap();
+    let dump = Bytes::from(writer.end());
+    let read_within = |limit: u64| {
+        let mut parser = Parser::new(Box::new(std::iter::once(Ok(dump.clone())))).unwrap();
+        parser.set_entry_limit(limit);
+        values(std::iter::from_fn(|| parser.next_item().unwrap()).collect()).remove(0)
+    };
+    let needed = (0..30_000).step_by(16).find(|limit| read_within(*limit) != DumpValue::TooLarge).unwrap();
+    assert_eq!(read_within(needed), DumpValue::Value(value));
+    assert!(needed > 15_000, "each entry is charged for the name that it shares with others");
 }
 
 #[test]
@@ -196,7 +263,7 @@ proptest! {
         let mut writer = Writer::default();
         let mut dump = Vec::new();
         for (key, value, expires_at) in &keys {
-            writer.key(key, value, *expires_at);
+            writer.key(key, value, *expires_at).unwrap();
             dump.extend(writer.take());
         }
         dump.extend(writer.end());

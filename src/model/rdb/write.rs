@@ -1,11 +1,14 @@
-//! Writes RDB files, using only plain encodings that Redis 5 and later can read.
+//! Writes RDB files, using only plain encodings that Redis 5 and later can read. Only a stream needs Redis 7.0.
 
 use bytes::BufMut;
 
 use crate::model::collection::Value;
-use crate::model::rdb::{Crc, MAGIC, opcode, value_type};
+use crate::model::collection::stream::{InvalidStream, Stream};
+use crate::model::rdb::output::{put_length, put_string};
+use crate::model::rdb::{Crc, MAGIC, opcode, stream, value_type};
 
-/// The RDB version that is written, introduced by Redis 5.
+/// The RDB version that is written, introduced by Redis 5. It is written before the first stream is known, and Redis
+/// loads every type that it knows whatever the version is.
 const VERSION: &[u8; 4] = b"0009";
 
 /// An incremental dump writer. The caller drains the buffered output periodically with `take`.
@@ -25,7 +28,10 @@ impl Default for Writer {
 
 impl Writer {
     /// Appends a key. `expires_at` is in milliseconds since the Unix epoch.
-    pub fn key(&mut self, key: &[u8], value: &Value, expires_at: Option<u64>) {
+    ///
+    /// # Errors
+    /// Fails if the value is a malformed stream. The dump is then unusable.
+    pub fn key(&mut self, key: &[u8], value: &Value, expires_at: Option<u64>) -> Result<(), InvalidStream> {
         let out = &mut self.buffer;
         if let Some(expires_ms) = expires_at {
             out.put_u8(opcode::EXPIRES_MS);
@@ -33,33 +39,36 @@ impl Writer {
         }
         out.put_u8(match value {
             Value::String(_) => value_type::STRING,
-            Value::Hash(_) | Value::Stream(_) => value_type::HASH,
+            Value::Hash(_) => value_type::HASH,
             Value::Set(_) => value_type::SET,
             Value::List(_) => value_type::LIST,
             Value::SortedSet(_) => value_type::SORTED_SET,
+            Value::Stream(_) => value_type::STREAM_2,
         });
-        string(out, key);
+        put_string(out, key);
         match value {
-            Value::String(text) => string(out, text),
-            Value::Hash(fields) | Value::Stream(fields) => {
-                length(out, fields.len());
+            Value::String(text) => put_string(out, text),
+            Value::Hash(fields) => {
+                put_length(out, fields.len() as u64);
                 for (field, value) in fields {
-                    string(out, field);
-                    string(out, value);
+                    put_string(out, field);
+                    put_string(out, value);
                 }
             }
             Value::Set(members) | Value::List(members) => {
-                length(out, members.len());
-                members.iter().for_each(|member| string(out, member));
+                put_length(out, members.len() as u64);
+                members.iter().for_each(|member| put_string(out, member));
             }
             Value::SortedSet(members) => {
-                length(out, members.len());
+                put_length(out, members.len() as u64);
                 for (score, member) in members {
-                    string(out, member);
+                    put_string(out, member);
                     out.put_f64_le(*score);
                 }
             }
+            Value::Stream(members) => stream::write(out, &Stream::from_members(members)?),
         }
+        Ok(())
     }
 
     /// Removes and returns the buffered output.
@@ -75,23 +84,4 @@ impl Writer {
         last.put_u64_le(self.crc.value());
         last
     }
-}
-
-fn length(out: &mut Vec<u8>, length: usize) {
-    match (u8::try_from(length), u32::try_from(length)) {
-        (Ok(short @ 0..=0x3f), _) => out.put_u8(short),
-        (_, Ok(long)) => {
-            out.put_u8(0x80);
-            out.put_u32(long);
-        }
-        (_, Err(_)) => {
-            out.put_u8(0x81);
-            out.put_u64(length as u64);
-        }
-    }
-}
-
-fn string(out: &mut Vec<u8>, text: &[u8]) {
-    length(out, text.len());
-    out.put_slice(text);
 }
