@@ -147,9 +147,10 @@ impl StateMachine for SiteVote {
                     self.voters.ask(node);
                     step.call(node, PeerCall::Accept(self.accept.clone()), self.scope.borrow().call_options(deadline));
                 }
-                let (accept, transit) = (self.accept.clone(), step.since(self.scope.arrived));
+                let accepts = vec![(self.scope.trace, self.accept.clone())];
+                let transit = step.since(self.scope.arrived);
                 self.own_vote = Some(step.defer(async move |shared| {
-                    shared.replica.accept_all(vec![accept], transit, deadline).await?.pop().ok_or_else(no_result)?
+                    shared.replica.accept_all(accepts, transit, deadline).await?.pop().ok_or_else(no_result)?
                 }));
             }
             Event::Response(node, Response::Voted(Ok(vote))) => {
