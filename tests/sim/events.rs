@@ -67,7 +67,7 @@ fn messages_follow_the_commits() {
 #[test]
 fn new_sequencer_causes_no_duplicate() {
     for stopped in [1, 2] {
-        simulate(1, 0.0, |simulation| async move {
+        simulate(1, 0.0, move |simulation| async move {
             let mut cluster = start(simulation, 3).await;
             let mut subscriber = subscribe(&cluster, 3, "SUBSCRIBE c").await;
             let mut client = cluster.listeners.connection(3);
