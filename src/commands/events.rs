@@ -1,7 +1,8 @@
 //! Derives the keyspace events of a command from its writes, with the names, classes and order of Redis 7.0.
 //!
 //! By default, a write has an event with the name of its command and the class of its value. The row of a command may
-//! give another name, or one of the functions here.
+//! give another name, or one of the functions here. Stream commands report their own events, because one write of a stream can
+//! have several or none.
 
 use bytes::Bytes;
 
@@ -93,6 +94,7 @@ impl Notifier<'_> {
     /// Publishes the usual events of a write. Only a change of the value gets the given name.
     fn write(&self, name: &'static str, change: &Change) {
         match change.effect {
+            Effect::Value { class: EventFlag::Stream, .. } => {}
             Effect::Value { class, is_emptied } => {
                 (self.0)(class, name, &change.key);
                 if is_emptied {

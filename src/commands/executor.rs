@@ -87,7 +87,7 @@ impl<S: Storage> Executor<S> {
         let result = self.evaluate(command, args);
         if self.event_flags.is_on() {
             // After an error, the rollback undoes these events.
-            self.notify(command, args);
+            self.notify_command(command, args);
         }
         self.reads = Reads::Values;
         if result.is_err() {
@@ -102,17 +102,17 @@ impl<S: Storage> Executor<S> {
     }
 
     /// Publishes the keyspace events of a command that has just run.
-    fn notify(&mut self, command: &Command, args: &[Bytes]) {
+    fn notify_command(&mut self, command: &Command, args: &[Bytes]) {
         if command.access == KeyAccess::Read && self.event_flags.contains(EventFlag::KeyMiss) {
             for key in command.keys_of(args) {
                 if self.read(key).is_ok_and(|state| state.value.is_none()) {
-                    self.storage.notify(EventFlag::KeyMiss, "keymiss", key);
+                    self.notify(EventFlag::KeyMiss, "keymiss", key);
                 }
             }
         }
         let changes = std::mem::take(&mut self.changes);
         if !changes.is_empty() {
-            Notifier(&|class, name, key| self.storage.notify(class, name, key)).command(command.events, args, &changes);
+            Notifier(&|class, name, key| self.notify(class, name, key)).command(command.events, args, &changes);
         }
     }
 
@@ -324,6 +324,12 @@ impl<S: Storage> Keys for Executor<S> {
         check_value(value.stored().len()).map_err(CommandError::err)?;
         self.storage.put(key, KeyState { value: Some(value), expires_at, omitted_bytes: 0 });
         Ok(())
+    }
+
+    fn notify(&self, class: EventFlag, name: &'static str, key: &[u8]) {
+        if self.event_flags.publishes(class) {
+            self.storage.notify(class, name, key);
+        }
     }
 
     fn update(&mut self, key: &Bytes, update: Update<'_>) -> CommandResult {

@@ -11,6 +11,7 @@ use rand::rngs::StdRng;
 
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::model::collection::{Edit, EncodedValue, Value, ValueKind};
+use crate::model::event_flags::EventFlag;
 use crate::wire::command::{Expiry, Inputs, KeyPage, LiveValue};
 
 /// Computes the reply of a command from the state of its key, which is its first argument.
@@ -49,6 +50,9 @@ pub(crate) trait Keys {
 
     /// Applies a write. `old` is the state that the write was computed from, if the command has read one.
     fn write(&mut self, key: &Bytes, old: Option<&KeyState>, write: Write) -> Result<(), CommandError>;
+
+    /// Publishes a keyspace event that the writes do not reveal, if its class is turned on.
+    fn notify(&self, class: EventFlag, name: &'static str, key: &[u8]);
 
     /// Reads a key, applies an update to it, and returns the update's reply.
     fn update(&mut self, key: &Bytes, update: Update<'_>) -> CommandResult;

@@ -92,6 +92,9 @@ const EVENTS: &[(&str, &str)] = &[
     ("SUNIONSTORE a b; SDIFFSTORE a b b; SDIFFSTORE a b b; SPOP b", "a new, a sunionstore, a del, b spop, b del"),
     ("ZADD a 1 incr; ZADD a XX INCR 1 incr; BZPOPMIN a 0", "a new, a zadd, a zincr, a zpopmin, a del"),
     ("HMSET a f 1; HDEL a g; HDEL a f", "a new, a hset, a hdel, a del"),
+    ("XADD a 1 f v; XADD a MAXLEN 1 2 f v; XTRIM a MAXLEN 1; XDEL a 9", "a new, a xadd, a xadd, a xtrim"),
+    ("XGROUP CREATE a g 0; XREADGROUP GROUP g c STREAMS a >", "a xgroup-create, a xgroup-createconsumer"),
+    ("XACK a g 2; XGROUP DELCONSUMER a g d; XGROUP DESTROY a g; XDEL a 2; DEL a", "a xgroup-destroy, a xdel, a del"),
     ("PFADD a x; PFMERGE a b; BITOP NOT a a; FLUSHDB", "a new, a pfadd, a pfadd, a set"),
     ("EVAL redis.call('incr','a');repeat\tuntil\tfalse 0; EVAL redis.call('incr','b') 0", "b new, b incrby"),
     // Nobody reads this key.

@@ -126,7 +126,7 @@ pub(crate) fn xclaim(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
         };
         replies.push(claim.take(keys, &mut stream, &group, id, deliveries)?);
     }
-    save(keys, &args[1], stream)?;
+    save(keys, &args[1], stream, &[])?;
     Ok(Reply::Array(replies))
 }
 
@@ -168,6 +168,6 @@ pub(crate) fn xautoclaim(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
             claimed.push(claim.take(keys, &mut stream, &group, pending.id, pending.deliveries)?);
         }
     };
-    save(keys, &args[1], stream)?;
+    save(keys, &args[1], stream, &[])?;
     Ok(Reply::Array(vec![id_reply(cursor), Reply::Array(claimed), Reply::Array(deleted)]))
 }

@@ -183,7 +183,7 @@ pub(crate) fn xadd(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
         stream.put_entry(entry);
     }
     stream.trim(trimmed);
-    save(keys, &args[1], stream)?;
+    save(keys, &args[1], stream, if trimmed > 0 { &["xadd", "xtrim"] } else { &["xadd"] })?;
     Ok(id_reply(id))
 }
 
@@ -192,7 +192,7 @@ pub(crate) fn xtrim(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
     let Some(mut stream) = open(keys, &args[1])? else { return Ok(Reply::Integer(0)) };
     let trimmed = options.trimmed_len(&stream, None);
     stream.trim(trimmed);
-    save(keys, &args[1], stream)?;
+    save(keys, &args[1], stream, &["xtrim"])?;
     Ok(Reply::count(trimmed))
 }
 
@@ -207,7 +207,7 @@ pub(crate) fn xdel(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
             deleted += 1;
         }
     }
-    save(keys, &args[1], stream)?;
+    save(keys, &args[1], stream, &["xdel"])?;
     Ok(Reply::count(deleted))
 }
 
@@ -285,6 +285,6 @@ pub(crate) fn xsetid(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
     if max_deleted_id != StreamId::MIN {
         stream.metadata.max_deleted_id = max_deleted_id;
     }
-    save(keys, &args[1], stream)?;
+    save(keys, &args[1], stream, &["xsetid"])?;
     Ok(Reply::OK)
 }

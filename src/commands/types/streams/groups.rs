@@ -20,6 +20,9 @@ const HELP: &[&str] = &[
     "DELCONSUMER <key> <group> <consumer>",
 ];
 
+/// The keyspace events of the subcommands. That of `CREATECONSUMER` is reported for any command that creates a consumer.
+const EVENTS: [&str; 4] = ["xgroup-create", "xgroup-setid", "xgroup-destroy", "xgroup-delconsumer"];
+
 /// Checks whether a call of `XGROUP` creates nothing.
 pub(crate) fn creates_nothing(args: &[Bytes]) -> bool {
     !is(&args[1], "create") && !is(&args[1], "createconsumer")
@@ -93,7 +96,8 @@ pub(crate) fn xgroup(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
         },
         _ => return Err(invalid()),
     };
-    save(keys, key, stream)?;
+    let event = EVENTS.into_iter().find(|event| event.strip_prefix("xgroup-").is_some_and(|name| is(subcommand, name)));
+    save(keys, key, stream, event.as_slice())?;
     Ok(reply)
 }
 
@@ -103,7 +107,7 @@ pub(crate) fn xack(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
     for id in &args[3..] {
         acknowledged += usize::from(stream.remove_pending(&group, parse_id(id)?)?);
     }
-    save(keys, &args[1], stream)?;
+    save(keys, &args[1], stream, &[])?;
     Ok(Reply::count(acknowledged))
 }
 

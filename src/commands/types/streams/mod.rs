@@ -14,6 +14,7 @@ use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::update::{Keys, Write};
 use crate::model::collection::ValueKind;
 use crate::model::collection::stream::{COUNTER_MAX, GroupState, InvalidStream, StoredEntry, StoredStream, StreamId};
+use crate::model::event_flags::EventFlag;
 
 const INVALID_ID: CommandError =
     CommandError::from_static("ERR Invalid stream ID specified as stream command argument");
@@ -45,11 +46,16 @@ fn open_group(keys: &dyn Keys, key: &Bytes, name: &Bytes) -> Result<Option<(Stor
     Ok(stream.group(name)?.map(|group| (stream, group)))
 }
 
-/// Writes the changes to a stream, if there are any.
-fn save(keys: &mut dyn Keys, key: &Bytes, stream: StoredStream) -> Result<(), CommandError> {
+/// Writes the changes to a stream, if there are any, with these keyspace events and that of a new consumer.
+fn save(keys: &mut dyn Keys, key: &Bytes, stream: StoredStream, events: &[&'static str]) -> Result<(), CommandError> {
+    let created = stream.has_new_consumer.then_some("xgroup-createconsumer");
     let Some(changed) = stream.finish() else { return Ok(()) };
     let old = keys.read(key)?;
-    keys.write(key, Some(&old), Write::Collection(changed))
+    keys.write(key, Some(&old), Write::Collection(changed))?;
+    for name in events.iter().copied().chain(created) {
+        keys.notify(EventFlag::Stream, name, key);
+    }
+    Ok(())
 }
 
 fn no_key_or_group(key: &[u8], group: &[u8], suffix: &str) -> CommandError {

@@ -205,7 +205,7 @@ fn read_as_consumer(
         b">" => deliver_new(keys, &mut stream, group, reader.consumer, options)?,
         _ => deliver_again(keys, &mut stream, &group, reader.consumer, parse_id(id)?, options.count)?,
     };
-    save(keys, key, stream)?;
+    save(keys, key, stream, &[])?;
     Ok(entries)
 }
 

@@ -37,6 +37,8 @@ pub struct StoredStream {
     changes: BTreeMap<Bytes, Option<Bytes>>,
     /// The indices of further members to remove. No name in `changes` lies among them.
     removed: Range<usize>,
+    /// Whether the changes create a consumer.
+    pub has_new_consumer: bool,
 }
 
 /// The result of searching for a name.
@@ -271,7 +273,10 @@ impl StoredStream {
         layout::check_name(name)?;
         let number = match self.consumer(group, name)? {
             Some(known) => known.number,
-            None => self.metadata.take_number(),
+            None => {
+                self.has_new_consumer = true;
+                self.metadata.take_number()
+            }
         };
         let consumer = ConsumerState { name: name.clone(), number, seen_ms };
         self.changes.insert(group.consumer_name(name), Some(consumer.encode()));
