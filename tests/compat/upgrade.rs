@@ -4,6 +4,9 @@
 //! Plain reads and writes must never fail. Conditional writes may fail while a node restarts, but they must be safe
 //! throughout, and must succeed through every node while the nodes run different versions.
 
+use std::path::Path;
+
+use dynamomini::client::PutOptions;
 use dynamomini::net::tls::newest_protocol;
 use dynamomini::wire::gossip::{MemberState, MemberStatus};
 use tokio::sync::oneshot;
@@ -125,6 +128,44 @@ async fn rolling_upgrade() {
     let second = output(command(old, &["put", "lock", "second", "--if-absent", "--config", &config])).await;
     assert_eq!(second.status.code(), Some(1), "{}", stderr(&second));
     assert_eq!(run(old, &config, &["get", "lock"]).await, "first");
+}
+
+/// Checks whether a log lacks several files between its oldest and its newest one.
+fn has_bridges(log: &Path) -> bool {
+    let files = std::fs::read_dir(log).unwrap().filter_map(|entry| std::fs::read(entry.ok()?.path()).ok());
+    // The head of a log file has the file's number at offset 16, and that of the oldest file at offset 24.
+    let heads: Vec<(u64, u64)> = files
+        .filter(|file| file.starts_with(b"DMSTORE"))
+        .map(|file| [16, 24].map(|at| u64::from_le_bytes(file[at..at + 8].try_into().unwrap())).into())
+        .collect();
+    heads.iter().max().is_some_and(|(newest, oldest)| newest - oldest > heads.len() as u64 + 2)
+}
+
+/// The cleaner releases files between those with cold data. The only node would serve no reads if it suspected a loss.
+#[tokio::test]
+async fn previous_release_reads_a_log_with_bridges() {
+    let mut cluster = Cluster::start(&[&["--nodes", "1"][..], &SETTINGS].concat()).await;
+    let cold = |number: u8| vec![number; 60_000];
+    let client = cluster.client().await;
+    for number in 0..50 {
+        client.set(format!("cold{number}"), cold(number)).await.unwrap();
+    }
+    client.delete("cold0", PutOptions::default()).await.unwrap();
+    for number in 0..200 {
+        client.set("hot", vec![number; 100_000]).await.unwrap();
+    }
+    client.close().await;
+    cluster.stop(0).await;
+    assert!(has_bridges(&cluster.dir().join("n1/data/store/log")));
+
+    launch(&mut cluster, 0, previous_program()).await;
+    let client = cluster.client().await;
+    for number in 0..50 {
+        let found = client.get(format!("cold{number}")).await.unwrap();
+        assert!(found.single().map(|value| value.to_vec()) == (number > 0).then(|| cold(number)), "cold{number}");
+    }
+    assert!(client.get("hot").await.unwrap().single().is_some_and(|value| value[..] == [199; 100_000]));
+    client.close().await;
 }
 
 #[tokio::test]
