@@ -5,7 +5,7 @@
 //! recovered, so the sequencer also asks the owners.
 //!
 //! A full store rejects the register like any other value. If no majority has space, the sequencer therefore opens the
-//! reserves of the full owners before each batch, and admits only the removals that fit into them.
+//! reserves of the owners before each batch, and admits only the removals that fit into them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -132,8 +132,8 @@ impl SpaceMonitor {
             return space;
         }
 
-        let full: Vec<NodeId> = owners.iter().filter(|node| !is_writable(node)).collect();
-        let reserves = Box::pin(open_reserves(base, &place.namespace, full)).await;
+        // The batch may fill an owner that still has space, so that owner needs its reserve too.
+        let reserves = Box::pin(open_reserves(base, &place.namespace, owners.iter().collect())).await;
         let is_available = |bytes: &u64| {
             has_majority(&|node| is_writable(node) || reserves.get(node).is_some_and(|reserve| reserve >= bytes))
         };
@@ -143,7 +143,7 @@ impl SpaceMonitor {
     }
 }
 
-/// Opens the reserves of full owners, and returns the bytes that each has left. An owner that fails to respond, or that
+/// Opens the reserves of owners, and returns the bytes that each has left. An owner that fails to respond, or that
 /// runs release 0.3.0, has no reserve.
 async fn open_reserves(base: &Coordinator, namespace: &Namespace, nodes: Vec<NodeId>) -> BTreeMap<NodeId, u64> {
     let reserves = join_all(nodes.iter().map(|node| open_reserve(base, namespace, *node))).await;
