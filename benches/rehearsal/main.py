@@ -45,9 +45,9 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument(
         "--timeout",
         type=int,
-        default=240,
+        default=600,
         metavar="SECONDS",
-        help="the time limit of the idle phase and of the final read; loading gets twice as long (default: 240)",
+        help="the time limit of the idle phase and of the final read; loading gets twice as long (default: 600)",
     )
     parser.add_argument(
         "--inject-loss",
