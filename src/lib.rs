@@ -100,10 +100,6 @@ pub mod cli;
 
 #[doc(inline)]
 pub use model::types;
-// The paths under which earlier releases exported these modules.
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub use {model::rdb, net::certs, node::admin};
 #[doc(hidden)]
 pub use {
     common::{env, meter},
@@ -119,6 +115,10 @@ pub use {
     replication::{merkle, quorum, transfer},
     storage as store,
 };
+// The paths under which earlier releases exported these modules.
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+pub use {model::rdb, net::certs, node::admin};
 
 /// The limits of all modules.
 #[doc(hidden)]

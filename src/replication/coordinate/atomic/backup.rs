@@ -14,7 +14,7 @@ use crate::common::knobs::Knob;
 use crate::model::internal_key::InternalKey;
 use crate::model::types::{Namespace, NodeName};
 use crate::model::version::Siblings;
-use crate::replication::coordinate::atomic::flushing;
+use crate::replication::coordinate::atomic::flushed;
 use crate::replication::coordinate::atomic::native::unexpected_output;
 use crate::replication::coordinate::atomic::sessions::AtomicNamespaces;
 use crate::replication::coordinate::atomic::storage::state_of;
@@ -47,7 +47,7 @@ impl AtomicNamespaces {
         let is_upgraded = self.outdated_members().await?.is_empty();
         let start = if is_upgraded { Transaction::StartSnapshot } else { Transaction::KeepSnapshot(None) };
         let mut started = self.submit(namespace, start.clone(), scope.deadline).await;
-        while started == Err(flushing::in_progress()) && Instant::now() + 2 * FLUSH_POLL_INTERVAL < scope.deadline {
+        while started == Err(flushed::in_progress()) && Instant::now() + 2 * FLUSH_POLL_INTERVAL < scope.deadline {
             sleep(FLUSH_POLL_INTERVAL).await;
             started = self.submit(namespace, start.clone(), scope.deadline).await;
         }

@@ -12,7 +12,7 @@ use crate::model::internal_key::{self, InternalKey, PageSource};
 use crate::model::types::Condition;
 use crate::model::version::{Actor, RequestId};
 use crate::replication::coordinate::atomic::draft::{Draft, DraftState};
-use crate::replication::coordinate::atomic::{before_images, flushing, leases};
+use crate::replication::coordinate::atomic::{before_images, flushed, leases};
 use crate::replication::limits;
 use crate::wire::atomic::{Entry, Outcome, Output, Snapshot, Transaction, check_key};
 use crate::wire::blob::Blob;
@@ -116,7 +116,7 @@ impl Environment {
             Transaction::Clear { lease, keys, is_last } => {
                 let draft = &mut *self.draft.lock();
                 if draft.register.header.flush_number() == Some(*lease) {
-                    flushing::clear(draft, *lease, keys, *is_last)
+                    flushed::clear(draft, *lease, keys, *is_last)
                 } else {
                     leases::clear(draft, *lease, keys, *is_last)
                 }
@@ -297,7 +297,7 @@ impl Environment {
         let draft = &mut *self.draft.lock();
         leases::check_unlocked(&draft.batch.header)?;
         if draft.batch.header.flush_number().is_some() {
-            return Err(flushing::in_progress());
+            return Err(flushed::in_progress());
         }
         if draft.batch.header.snapshots.len() >= limits::ATOMIC_SNAPSHOTS_MAX {
             return Err(ServeError::Limit(format!(

@@ -1,7 +1,4 @@
-//! Deletes the records that a `FLUSHDB` of many keys has left.
-//!
-//! Such a command only adds a lease to the register. While the lease exists, every key with a lower change number is
-//! absent, so the namespace is empty at once. A node then deletes those keys in steps, and the last step ends the lease.
+//! Deletes the records of [`Flushed`] keys in steps. The last step ends the lease of their `FLUSHDB`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,58 +8,16 @@ use tokio::time::Instant;
 use crate::common::coverage::{self, Branch};
 use crate::common::env::pause;
 use crate::model::types::Namespace;
-use crate::model::version::Actor;
-use crate::replication::coordinate::atomic::draft::DraftState;
+use crate::replication::coordinate::atomic::flushed::Flushed;
 use crate::replication::coordinate::atomic::sessions::AtomicNamespaces;
 use crate::replication::coordinate::atomic::storage::{Place, Storage};
-use crate::wire::atomic::{Outcome, Output, Transaction};
-use crate::wire::blob::Blob;
+use crate::wire::atomic::{Output, Transaction};
 use crate::wire::error::ServeError;
-use crate::wire::rpc::{KeyRead, ScanReply};
 
 /// The timeout of one step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of keys in one step.
 const STEP_KEYS: usize = 512;
-
-/// The keys that a `FLUSHDB` has deleted, but whose records may still exist.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Flushed {
-    /// The number of the lease, if there is one.
-    pub(super) number: Option<u64>,
-}
-
-impl Flushed {
-    pub(crate) fn is_empty(self) -> bool {
-        self.number.is_none()
-    }
-
-    fn includes(self, found: &KeyRead) -> bool {
-        self.number.is_some_and(|number| found.context.context.count(Actor::ATOMIC) < number)
-    }
-
-    /// Removes these keys from a page of a scan.
-    pub(crate) fn remove_from(self, page: &mut ScanReply) {
-        page.items.retain(|(_, found)| !self.includes(found));
-    }
-}
-
-/// Returns the error for a snapshot that would include the records of deleted keys.
-pub(super) fn in_progress() -> ServeError {
-    ServeError::Unavailable("the records of a FLUSHDB are still being deleted; try again later".to_owned())
-}
-
-/// Runs one step under the lease with this number, which must have been chosen.
-pub(super) fn clear(draft: &mut DraftState, number: u64, keys: &[Blob], is_last: bool) -> Outcome {
-    debug_assert_eq!(draft.register.header.flush_number(), Some(number));
-    for key in keys {
-        draft.delete_flushed(&key.0);
-    }
-    if is_last {
-        draft.batch.header.leases.retain(|lease| lease.number != number);
-    }
-    Ok(Output::Done)
-}
 
 impl AtomicNamespaces {
     /// Like [`Self::flush`], and returns the keys that the scan must omit.

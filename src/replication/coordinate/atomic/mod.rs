@@ -27,6 +27,7 @@ mod draft;
 mod eviction;
 mod execute;
 mod expire;
+mod flushed;
 mod flushing;
 mod leases;
 mod listing;

@@ -22,7 +22,7 @@ use crate::replication::coordinate::atomic::batch::{Batch, Pause};
 use crate::replication::coordinate::atomic::deferral::{LargeBatch, Stager};
 use crate::replication::coordinate::atomic::draft::{Draft, DraftState, KeyCount};
 use crate::replication::coordinate::atomic::execute::Environment;
-use crate::replication::coordinate::atomic::flushing::Flushed;
+use crate::replication::coordinate::atomic::flushed::Flushed;
 use crate::replication::coordinate::atomic::memory::BatchMemory;
 use crate::replication::coordinate::atomic::notices::{self, Awaited, Publication};
 use crate::replication::coordinate::atomic::progress::Progress;

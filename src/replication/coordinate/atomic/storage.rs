@@ -20,7 +20,7 @@ use crate::placement::quorum::{Quorum, SiteMajorities};
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::atomic::draft::{Guesser, PartialEntry};
-use crate::replication::coordinate::atomic::flushing::Flushed;
+use crate::replication::coordinate::atomic::flushed::Flushed;
 use crate::replication::coordinate::atomic::listing::{self, Buckets};
 use crate::replication::coordinate::read_level::{ReadLevel, ReadMode};
 use crate::replication::coordinate::scope::{OwnedScope, StageTimings};
