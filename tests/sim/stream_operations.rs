@@ -113,7 +113,7 @@ fn eviction_removes_whole_streams() {
         }
         assert!(kept.len() <= 5 && kept.contains(&9), "these streams of 20 kB remain: {kept:?}");
 
-        let admin = cluster.client(1).await;
+        let admin = cluster.client(2).await;
         let snapshot = start_snapshot(&admin, &Namespace::default()).await.unwrap();
         assert_eq!(audit(&read_snapshot(&admin, &Namespace::default(), snapshot).await.unwrap()), Audit::default());
     });
