@@ -104,6 +104,8 @@ pub(crate) enum Flag {
     ReadsType,
     /// Reads every byte of a string. Other reads share the string without touching it.
     ScansString,
+    /// May take long although its arguments are short, so it does not run on a network thread if that can be avoided.
+    Expensive,
     /// Replies with null if and only if its key is absent.
     NullIfAbsent,
     /// Uses the time that a [`Run::Keyless`] function receives.

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use crate::commands::args::is;
 use crate::commands::command::Combine::{Acknowledge, Concatenate, Count};
 use crate::commands::command::Flag::{
-    AddsData, Barrier, HeaderOnly, LogsIn, NeedsAllKeys, NoAuth, NoScript, NullIfAbsent, ReadsClock, ReadsType,
-    ScansString, ShardChannels, Subscribes, Unsubscribes, WhileSubscribed, WholeDatabase,
+    AddsData, Barrier, Expensive, HeaderOnly, LogsIn, NeedsAllKeys, NoAuth, NoScript, NullIfAbsent, ReadsClock,
+    ReadsType, ScansString, ShardChannels, Subscribes, Unsubscribes, WhileSubscribed, WholeDatabase,
 };
 use crate::commands::command::Indexed::{Element, Length, Members, Pop, Push};
 use crate::commands::command::{Command, Control, Handler, KeyAccess, KeyPositions, Run, SessionCommand};
@@ -281,7 +281,7 @@ pub(crate) static COMMANDS: &[Command] = &[
     on_keys("rename", 3, (1, 2, 1), keys::rename).via(Handler::Rename).events(events::rename),
     on_keys("renamenx", 3, (1, 2, 1), keys::renamenx).via(Handler::Renamenx).events(events::rename),
     immediate("reset", 1, SessionCommand::Reset).with(NoAuth).with(WhileSubscribed),
-    put("restore", -4, dump::restore).with(AddsData).events(events::restore),
+    put("restore", -4, dump::restore).with(AddsData).with(Expensive).events(events::restore),
     immediate("role", 1, SessionCommand::Role),
     update("rpop", -2, lists::rpop).indexed(Pop(End::Right)),
     on_keys("rpoplpush", 3, (1, 2, 1), lists::lmove).via(Handler::Lmove).with(AddsData).events(events::lmove),

@@ -107,8 +107,8 @@ impl MemoryBudget {
     }
 
     /// Returns an empty reservation.
-    pub(super) fn reservation(&self) -> Reservation<'_> {
-        Reservation { budget: self, bytes: 0 }
+    pub(super) fn reservation(self: &Arc<Self>) -> Reservation {
+        Reservation { budget: self.clone(), bytes: 0 }
     }
 
     /// Records that the command with this sequence number is the next to be answered.
@@ -162,12 +162,12 @@ impl MemoryBudget {
 }
 
 /// Memory that a running command holds in addition to its arguments. Dropping the reservation releases it.
-pub(super) struct Reservation<'a> {
-    budget: &'a MemoryBudget,
+pub(super) struct Reservation {
+    budget: Arc<MemoryBudget>,
     bytes: usize,
 }
 
-impl Reservation<'_> {
+impl Reservation {
     /// Changes the size of the reservation. Fails if its growth does not fit within the server's limit.
     pub(super) fn set(&mut self, bytes: usize) -> Result<(), CommandError> {
         let growth = bytes.saturating_sub(self.bytes);
@@ -179,7 +179,7 @@ impl Reservation<'_> {
     }
 }
 
-impl Drop for Reservation<'_> {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.budget.remove(self.bytes);
     }

@@ -18,6 +18,9 @@ use crate::resp::session::Session;
 use crate::resp::state::ConnectionState;
 use crate::resp::{atomic_request, cluster, config, eval, info, pubsub, sentinel, session};
 
+/// The memory up to which a payload is decoded on a network thread.
+const DECODED_INLINE_MAX: usize = 2 * 1024 * 1024;
+
 type Started = BoxFuture<'static, CommandResult>;
 
 /// Starts a command whose number of arguments has been checked. Commands that need the connection's session cannot run
@@ -182,8 +185,35 @@ async fn read_sources(scope: &CommandScope, command: &Command, args: &[Bytes]) -
 
 async fn put(scope: &CommandScope, parse: ParsePut, args: &[Bytes]) -> CommandResult {
     let mut reservation = scope.budget.reservation();
-    let Put { value, expiry, reply, if_exists } = parse(args, scope.now_ms(), &mut |bytes| reservation.set(bytes))?;
-    let key = &args[1];
+    let mut is_large = false;
+    let parsed = parse(args, scope.now_ms(), &mut |bytes| {
+        is_large = bytes > DECODED_INLINE_MAX || !scope.budget.fits(bytes);
+        if is_large { Err(CommandError::values_too_large()) } else { reservation.set(bytes) }
+    });
+    if is_large {
+        drop(reservation);
+        return Box::pin(put_large(scope, parse, args)).await;
+    }
+    write_put(scope, &args[1], parsed?).await
+}
+
+/// Decodes a payload on a worker thread. A connection does so for one command at a time, which bounds its memory.
+async fn put_large(scope: &CommandScope, parse: ParsePut, args: &[Bytes]) -> CommandResult {
+    let scope = scope.after_earlier_commands().await?;
+    let mut reservation = scope.budget.reservation();
+    let now_ms = scope.now_ms();
+    let owned_args = args.to_vec();
+    let job = move || {
+        let parsed = parse(&owned_args, now_ms, &mut |bytes| reservation.set(bytes));
+        (parsed, reservation)
+    };
+    let decoded = scope.server.env.blocking(job).await;
+    let (parsed, _reservation) = decoded.ok_or_else(|| CommandError::unavailable("the node is shutting down"))?;
+    write_put(&scope, &args[1], parsed?).await
+}
+
+async fn write_put(scope: &CommandScope, key: &Bytes, put: Put) -> CommandResult {
+    let Put { value, expiry, reply, if_exists } = put;
     atomic_request::check_type(scope, key, &value)?;
     match if_exists {
         None => scope.set(key, value, expiry).await.map(|()| reply),

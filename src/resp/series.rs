@@ -7,7 +7,7 @@
 use bytes::Bytes;
 
 use crate::commands::args::Args;
-use crate::commands::command::{Command, KeyAccess, Run};
+use crate::commands::command::{Command, Flag, KeyAccess, Run};
 use crate::commands::envelope;
 use crate::commands::envelope::SeriesOutput;
 use crate::commands::reply::{CommandError, CommandResult, Reply};
@@ -44,7 +44,7 @@ impl Eligibility {
             Self::Nothing => false,
             // A handler may choose a plain read or write.
             Self::Updates => matches!(command.run, Run::Update(_)) && command.handler.is_none(),
-            Self::All => command.runs_on_one_key(),
+            Self::All => command.runs_on_one_key() && !command.has(Flag::Expensive),
         }
     }
 }

@@ -108,6 +108,8 @@ async fn restore_accepts_payloads_of_redis() {
     let pairs: String = (0..600).map(|number| format!(" {number} m{number}")).collect();
     let cases = [
         (format!("SET text {}", "abc".repeat(5_000)), "text", "GET text"),
+        // This one is decoded on a worker thread.
+        ("SETRANGE long 3000000 x".to_owned(), "long", "GETRANGE long -2 -1"),
         (format!("RPUSH list{pairs}"), "list", "LRANGE list 0 -1"),
         (format!("HSET hash{pairs}"), "hash", "HMGET hash 0 599 600"),
         (format!("SADD set{pairs}"), "set", "SCARD set"),

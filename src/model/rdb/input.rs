@@ -6,6 +6,10 @@ use crate::model::limits;
 use crate::model::rdb::packed::{Decoder, decompress_lzf};
 use crate::model::rdb::{Crc, MEMBER_COST, RdbError};
 
+/// The most memory that a member of a payload takes during decoding, apart from its bytes. Unlike an importer, a node must
+/// account for the temporary copies too.
+const PAYLOAD_MEMBER_COST: u64 = 128;
+
 /// An iterator over the chunks of a dump. It yields an error if the input cannot be read.
 pub type Chunks = Box<dyn Iterator<Item = Result<Bytes, RdbError>>>;
 
@@ -23,14 +27,14 @@ enum StringHeader {
 pub(super) struct Input {
     chunks: Chunks,
     current: Bytes,
-    /// The checksum of the consumed bytes, unless the caller needs none.
-    pub(super) crc: Option<Crc>,
+    /// The checksum of the consumed bytes of a file.
+    pub(super) crc: Crc,
+    /// Whether the input is a single value, so that there is no next key to reach.
+    is_payload: bool,
     /// The remaining budget in bytes, or `None` once it was exceeded.
     budget: Option<u64>,
     /// The budget with which each key starts.
     pub(super) entry_limit: u64,
-    /// The charge for each string and each member of a collection, in addition to its bytes.
-    pub(super) member_cost: u64,
 }
 
 impl Input {
@@ -38,11 +42,22 @@ impl Input {
         Self {
             chunks,
             current: Bytes::new(),
-            crc: Some(Crc::default()),
+            crc: Crc::default(),
+            is_payload: false,
             budget: None,
             entry_limit: limits::RDB_ENTRY_MAX as u64,
-            member_cost: MEMBER_COST,
         }
+    }
+
+    /// Creates the input for the value in a payload. Reading may fail once it has exceeded the budget.
+    pub(super) fn of_payload(body: Bytes, budget: u64) -> Self {
+        let empty = Self::new(Box::new(std::iter::empty()));
+        Self { current: body, is_payload: true, budget: Some(budget), entry_limit: budget, ..empty }
+    }
+
+    /// Returns the charge for each string and each member of a collection, in addition to its bytes.
+    fn member_cost(&self) -> u64 {
+        if self.is_payload { PAYLOAD_MEMBER_COST } else { MEMBER_COST }
     }
 
     pub(super) fn reset_budget(&mut self) {
@@ -60,7 +75,7 @@ impl Input {
 
     /// Charges a string or a member of this length, and returns whether it fits.
     pub(super) fn charge_member(&mut self, length: u64) -> bool {
-        self.charge(length.saturating_add(self.member_cost))
+        self.charge(length.saturating_add(self.member_cost()))
     }
 
     /// Deducts `bytes` from the budget, and returns whether they fit.
@@ -84,8 +99,8 @@ impl Input {
                 return Err(RdbError::Truncated);
             }
             let length = self.current.len().min(usize::try_from(count).unwrap_or(usize::MAX));
-            if let Some(crc) = &mut self.crc {
-                crc.add(&self.current[..length]);
+            if !self.is_payload {
+                self.crc.add(&self.current[..length]);
             }
             sink(&self.current[..length]);
             self.current.advance(length);
@@ -176,7 +191,13 @@ impl Input {
         &mut self,
         mut element: impl FnMut(&mut Self) -> Result<(), RdbError>,
     ) -> Result<(), RdbError> {
-        (0..self.length()?).try_for_each(|_| element(self))
+        for _ in 0..self.length()? {
+            if self.is_payload && self.is_over_budget() {
+                return Err(RdbError::OverBudget);
+            }
+            element(self)?;
+        }
+        Ok(())
     }
 
     /// Reads a count followed by that many elements. The result is incomplete if the elements exceed the budget.
@@ -199,8 +220,8 @@ impl Input {
         let packed = self.string()?;
         let Some(budget) = self.budget else { return Ok(Vec::new()) };
         // If the decoder stops early, it has returned one member more than the budget allows.
-        let members_max = usize::try_from(budget / self.member_cost + 1).unwrap_or(usize::MAX);
+        let members_max = usize::try_from(budget / self.member_cost() + 1).unwrap_or(usize::MAX);
         let members = decode(&packed, members_max).ok_or(RdbError::Corrupt)?;
-        Ok(if self.charge(members.len() as u64 * self.member_cost) { members } else { Vec::new() })
+        Ok(if self.charge(members.len() as u64 * self.member_cost()) { members } else { Vec::new() })
     }
 }

@@ -28,6 +28,9 @@ pub enum RdbError {
     Input(String),
     #[error("the dump is truncated")]
     Truncated,
+    /// Reading a payload has stopped early. [`Payload::decode`] reports the value as too large instead.
+    #[error("the value needs too much memory")]
+    OverBudget,
     /// The input does not start with an RDB header.
     #[error("not a Redis dump")]
     NotADump,

@@ -17,10 +17,6 @@ const REDIS_FORMAT_MAX: u16 = 14;
 /// The format version of Valkey 9. Earlier releases of Valkey use the versions of Redis.
 const VALKEY_FORMAT: u16 = 80;
 
-/// The most memory that a member takes during decoding, apart from its bytes. Unlike an importer, a node must account for
-/// the temporary copies too.
-const MEMBER_MEMORY: u64 = 128;
-
 /// A payload whose version and checksum are valid.
 #[derive(Debug)]
 pub struct Payload {
@@ -50,15 +46,13 @@ impl Payload {
     /// # Errors
     /// Fails if the value is malformed or has an unknown type.
     pub fn decode(&self, limit: usize) -> Result<(DumpValue, usize), RdbError> {
-        let mut input = Input::new(Box::new(std::iter::once(Ok(self.body.clone()))));
-        input.crc = None;
-        input.entry_limit = limit as u64;
-        input.member_cost = MEMBER_MEMORY;
-        input.reset_budget();
-
+        let mut input = Input::of_payload(self.body.clone(), limit as u64);
         let type_byte = input.byte()?;
         check_type(type_byte, &self.version)?;
-        let value = read_value(&mut input, type_byte, &self.version)?;
+        let value = match read_value(&mut input, type_byte, &self.version) {
+            Err(RdbError::OverBudget) => return Ok((DumpValue::TooLarge, limit)),
+            value => value?,
+        };
         if !input.is_at_end()? || !has_valid_members(&value) {
             return Err(RdbError::Corrupt);
         }
@@ -76,6 +70,6 @@ fn has_valid_members(value: &DumpValue) -> bool {
         DumpValue::Value(other) => return !other.is_empty(),
         DumpValue::Unsupported(_) | DumpValue::InvalidStream(_) | DumpValue::TooLarge => return true,
     };
-    let mut seen = BTreeSet::new();
-    !names.is_empty() && names.into_iter().all(|name| seen.insert(name))
+    let count = names.len();
+    count > 0 && BTreeSet::from_iter(names).len() == count
 }

@@ -183,6 +183,14 @@ fn streams_round_trip_or_exceed_the_budget() {
 }
 
 #[test]
+fn payload_is_not_read_beyond_the_budget() {
+    // The third element of the list is missing.
+    let truncated = Payload::new(&payload(b"\x01\x03\x01a\x01b", 9)).unwrap();
+    assert_eq!(truncated.decode(200), Ok((DumpValue::TooLarge, 200)));
+    assert_eq!(truncated.decode(1_000), Err(RdbError::Truncated));
+}
+
+#[test]
 fn opcode_243_depends_on_the_server() {
     let key = [b"\x00\x01k\x01v\xff", NO_CHECKSUM].concat();
     for start in [&b"REDIS0013\xf3\x01name\x05\x02xy\x00"[..], b"VALKEY080\xf3\x03job\x01\x05\x09"] {

@@ -43,7 +43,8 @@ pub(in crate::resp) async fn run(
     }
 
     let may_write = command.access == KeyAccess::Write;
-    let encoded = send(&scope, &namespace, Body::Command(to_blobs(&args)), may_write, false).await?;
+    let encoded =
+        send(&scope, &namespace, Body::Command(to_blobs(&args)), may_write, command.has(Flag::Expensive)).await?;
     if !may_write {
         scope.budget.check_server_limit(encoded.len())?;
     }
@@ -92,7 +93,9 @@ async fn submit(
     let channels = if has_script { eval::channel_rules(scope)? } else { Vec::new() };
     let body = Body::Transaction { commands: commands.iter().map(|args| to_blobs(args)).collect(), watched, channels };
 
-    let is_expensive = has_script || commands.len() > limits::REDIS_TRANSACTION_INLINE_MAX;
+    let is_expensive = has_script
+        || commands.len() > limits::REDIS_TRANSACTION_INLINE_MAX
+        || commands.iter().any(|args| table::find(&args[0]).is_some_and(|command| command.has(Flag::Expensive)));
     let encoded = send(scope, namespace, body, may_write, is_expensive).await?;
     let (reply, rest): (Option<ScriptedReply>, _) =
         blob::decode_prefix(&encoded).map_err(|_| CommandError::MALFORMED_REPLY)?;
