@@ -53,10 +53,10 @@ fn set_and_get_stay_within_their_budgets() {
         // Only a message that waits for a peer's disk has a task, on that peer.
         let mut exceeded = Vec::new();
         for (command, burst, limit) in [
-            ("SET KEY value", 1, Cost { allocations: 10_600, tasks: 200 }),
-            ("SET KEY value", BURST, Cost { allocations: 5_400, tasks: 20 }),
-            ("GET KEY", 1, Cost { allocations: 4_140, tasks: 0 }),
-            ("GET KEY", BURST, Cost { allocations: 2_065, tasks: 0 }),
+            ("SET KEY value", 1, Cost { allocations: 9_900, tasks: 200 }),
+            ("SET KEY value", BURST, Cost { allocations: 5_200, tasks: 20 }),
+            ("GET KEY", 1, Cost { allocations: 3_400, tasks: 0 }),
+            ("GET KEY", BURST, Cost { allocations: 1_960, tasks: 0 }),
         ] {
             let cost = cost_of(&cluster, command, burst).await;
             println!("100 times {command} in bursts of {burst}: {cost:?}");
