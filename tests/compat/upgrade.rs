@@ -217,7 +217,8 @@ async fn assert_streams_are_rejected(cluster: &Cluster, node: usize) {
     let call = async |command: &str| resp::call(cluster.field(node, "redis"), &format!("SELECT 4\r\n{command}")).await;
     for command in ["XADD events 1 n 1", "XGROUP CREATE events g 0 MKSTREAM"] {
         let error = call(command).await.unwrap_err().to_string();
-        assert!(error.contains("upgrade"), "node {node}: {command}: {error}");
+        // The text depends on the release of the sequencer.
+        assert!(error.contains("an older"), "node {node}: {command}: {error}");
     }
     // A node of either release may run the script, so the error varies.
     call("EVAL \"return redis.call('xadd', KEYS[1], 1, 'n', 1)\" 1 events").await.unwrap_err();
