@@ -39,6 +39,17 @@ pub(super) fn read(input: &mut Input, type_byte: u8) -> Result<Stream, RdbError>
         stream.entries_added = input.length()?;
     }
     stream.groups = input.list(|input| read_group(input, type_byte))?;
+    if type_byte < value_type::STREAM_2 {
+        // The old format lacks this counter. Like Redis, derive it for a group at either end of the stream.
+        let first_id = stream.entries.first().map_or(last_id, |entry| entry.id);
+        for group in &mut stream.groups {
+            if group.last_id == last_id {
+                group.entries_read = Some(length);
+            } else if group.last_id <= first_id {
+                group.entries_read = Some(u64::from(group.last_id == first_id));
+            }
+        }
+    }
 
     if type_byte >= value_type::STREAM_4 {
         // Skip the state of `XADD ... IDMP`: two settings, the recent messages of each producer, and two counters.

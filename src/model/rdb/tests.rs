@@ -148,7 +148,7 @@ fn reads_streams_of_redis_5() {
     let group = Group {
         name: "g".into(),
         last_id: id,
-        entries_read: None,
+        entries_read: Some(1),
         consumers: vec![Consumer { name: "c".into(), seen_ms: 8 }],
         pending: vec![PendingEntry { id, consumer: "c".into(), delivered_ms: 7, deliveries: 3 }],
     };
