@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use dynamomini::cluster::NamespaceSettings;
 use dynamomini::resp::Settings;
+use dynamomini::storage::Durability;
 use dynamomini::types::Namespace;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use crate::atomic::{run, start};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Setup};
 use crate::listeners::settings;
 use crate::network::Conditions;
 use crate::resp_client::{Connection, Reply};
@@ -79,7 +80,7 @@ fn new_sequencer_causes_no_duplicate() {
     }
 }
 
-/// Each row has commands, and their events as Redis 7.0 reports them.
+/// Each row has commands, and their events as Redis 7.0 reports them, apart from the differences in the manual.
 const EVENTS: &[(&str, &str)] = &[
     ("SET a 1; SET a 2 NX; SET a 3 EX 90; SET a 4 KEEPTTL", "a new, a set, a set, a expire, a set"),
     ("DECR a; APPEND a 1; BITFIELD a SET u8 0 1; GETEX a PERSIST", "a incrby, a append, a setbit, a persist"),
@@ -134,14 +135,22 @@ fn writes_have_the_events_of_redis() {
     });
 }
 
+/// The key is still in the register when the nodes crash, and no client uses the namespace afterwards.
 #[test]
 fn setting_and_expiries_survive_restarts() {
     simulate(1, 0.0, |simulation| async move {
-        let mut cluster = start(simulation, 3).await;
+        let setup = Setup {
+            nodes: 3,
+            atomic: [Namespace::default()].into(),
+            durability: Some(Durability::EveryBatch),
+            survives_crash: true,
+            ..Setup::default()
+        };
+        let mut cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
         let commands = "CONFIG SET notify-keyspace-events Egx; SET session 1 EX 40";
         assert_eq!(run(&mut cluster.listeners.connection(1), commands).await, "OK");
         for node in [1, 2, 3] {
-            cluster.stop(node).await;
+            cluster.crash(node);
         }
         for node in [1, 2, 3] {
             cluster.restart_node(node).await;
@@ -159,7 +168,7 @@ fn setting_and_expiries_survive_restarts() {
 #[test]
 fn events_need_the_grants_for_their_keys() {
     simulate(1, 0.0, |simulation| async move {
-        let cluster = start(simulation, 1).await;
+        let cluster = start(simulation, 3).await;
         let users = "default nopass *:*\napp nopass default:get+put+script:a default:put+script:_".parse().unwrap();
         cluster.configure_listener(1, Settings { users: Some(users), ..settings() });
         let mut admin = cluster.listeners.connection(1);

@@ -42,6 +42,8 @@ struct Watched {
     place: Place,
     /// The next bucket of the scan that fills the queue, if that scan is in progress.
     next_bucket: Option<u32>,
+    /// Whether the changes that an earlier sequencer has left in the register have been stored as records.
+    is_flushed: bool,
 }
 
 pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
@@ -58,6 +60,11 @@ pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
 
         let mut has_more = false;
         for watched in &mut namespaces {
+            if !watched.is_flushed {
+                let flushed = atomic.flush(&watched.place.namespace, Instant::now() + STEP_TIMEOUT).await;
+                track("store the changes of a register", &watched.place.namespace, &flushed);
+                watched.is_flushed = flushed.is_ok();
+            }
             let scanned = scan_some(coordinator, watched).await;
             track("find the keys that expire", &watched.place.namespace, &scanned);
             let deleted = delete_some(&atomic, &watched.place).await;
@@ -85,7 +92,7 @@ fn select(coordinator: &Coordinator, earlier: Vec<Watched>) -> Vec<Watched> {
             && let Ok(place) = Place::new(coordinator, &view, namespace)
             && is_own(&place)
         {
-            namespaces.push(Watched { place, next_bucket: None });
+            namespaces.push(Watched { place, next_bucket: None, is_flushed: false });
         }
     }
     let keyspaces: Vec<Keyspace> = namespaces.iter().map(|watched| watched.place.keyspace.clone()).collect();
@@ -99,7 +106,7 @@ fn with_queue<T>(coordinator: &Coordinator, place: &Place, access: impl FnOnce(&
 
 /// Adds the keys of one bucket to the queue, if the queue needs a scan. Returns whether it has done so.
 async fn scan_some(coordinator: &Coordinator, watched: &mut Watched) -> Result<bool, ServeError> {
-    let Watched { place, next_bucket } = watched;
+    let Watched { place, next_bucket, .. } = watched;
     let now_ms = coordinator.env.wall_ms();
     if next_bucket.is_none() && with_queue(coordinator, place, |queue| queue.begin_scan(now_ms)) == Some(true) {
         *next_bucket = Some(0);
