@@ -7,6 +7,7 @@
 mod layout;
 mod stored;
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use bytes::Bytes;
@@ -170,7 +171,12 @@ impl Stream {
         }
 
         let mut groups = Vec::new();
+        let mut numbers = BTreeSet::new();
         for group in stream.groups()? {
+            // Groups with the same number would each get a copy of the same consumers, which takes quadratic memory.
+            if !numbers.insert(group.number) {
+                return Err(layout::MALFORMED);
+            }
             let mut consumers = Vec::new();
             for ConsumerState { name, seen_ms, .. } in stream.consumers(&group)? {
                 consumers.push(Consumer { name, seen_ms });
@@ -298,6 +304,15 @@ mod tests {
             defect(&mut stream);
             assert!(stream.to_value().is_err(), "{stream:?}");
         }
+    }
+
+    #[test]
+    fn groups_cannot_share_a_number() {
+        let Value::Stream(mut members) = sample().to_value().unwrap() else { panic!("the value is not a stream") };
+        let index = members.iter().position(|(name, _)| *name == layout::group_name(b"g")).unwrap();
+        let copy = (layout::group_name(b"h"), members[index].1.clone());
+        members.insert(index + 1, copy);
+        assert_eq!(Stream::from_members(&members), Err(layout::MALFORMED));
     }
 
     #[test]
