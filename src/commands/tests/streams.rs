@@ -118,6 +118,19 @@ fn large_entry_is_written_once() {
     assert!(history.iter().all(|(_, old)| old.as_ref().is_none_or(|old| old.value.len() < 100_000)));
 }
 
+#[test]
+fn repeated_keys_and_ids_are_limited() {
+    let map = Arc::<Map>::default();
+    run(&map, &format!("xadd s 1 f {}; xgroup create s g 0", "x".repeat(1_000_000)));
+    let count = limits::REDIS_REPLY_MAX / 1_000_000 + 2;
+    for line in [
+        format!("xread streams{}{}", " s".repeat(count), " 0".repeat(count)),
+        format!("xclaim s g c 0{} force", " 1".repeat(count)),
+    ] {
+        assert!(run(&map, &line).starts_with("-ERR the values exceed"), "{line}");
+    }
+}
+
 // Before each command, the second map gets its stream as one value again.
 #[test]
 fn pages_do_not_change_replies() {

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use crate::commands::args::{is, parse_integer};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::types::streams::{
-    PENDING_MEMORY, clamp_count, entry_reply, id_reply, increment, no_key_or_group, open_group, parse_id, parse_start,
-    save,
+    PENDING_MEMORY, check_reply_size, clamp_count, entry_reply, id_reply, increment, no_key_or_group, open_group,
+    parse_id, parse_start, save,
 };
 use crate::commands::update::Keys;
 use crate::model::collection::stream::{GroupState, PendingScan, StoredStream, StreamId};
@@ -114,7 +114,9 @@ pub(crate) fn xclaim(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
         stream.put_group(&group);
     }
     let mut replies = Vec::new();
+    let mut reply_bytes = 0;
     for id in ids {
+        check_reply_size(reply_bytes)?;
         if !stream.has_entry(id) {
             stream.remove_pending(&group, id)?;
             continue;
@@ -124,7 +126,9 @@ pub(crate) fn xclaim(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
             None if is_forced => 1,
             _ => continue,
         };
-        replies.push(claim.take(keys, &mut stream, &group, id, deliveries)?);
+        let reply = claim.take(keys, &mut stream, &group, id, deliveries)?;
+        reply_bytes += reply.size();
+        replies.push(reply);
     }
     save(keys, &args[1], stream, &[])?;
     Ok(Reply::Array(replies))

@@ -10,6 +10,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use crate::commands::limits;
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::update::{Keys, Write};
 use crate::model::collection::ValueKind;
@@ -170,6 +171,12 @@ fn entry_reply(keys: &dyn Keys, entry: &StoredEntry) -> CommandResult {
 /// Returns the replies for the entries with these indices.
 fn entry_replies(keys: &dyn Keys, stream: &StoredStream, indices: Range<usize>) -> Result<Vec<Reply>, CommandError> {
     stream.entries_at(indices)?.iter().map(|entry| entry_reply(keys, entry)).collect()
+}
+
+/// Checks the size of a reply that is about to grow. A command can repeat a key or an ID, so the size of the stream does
+/// not limit its reply.
+fn check_reply_size(bytes: usize) -> Result<(), CommandError> {
+    if bytes > limits::REDIS_REPLY_MAX { Err(CommandError::values_too_large()) } else { Ok(()) }
 }
 
 fn help_reply(lines: &[&'static str]) -> Reply {

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use crate::commands::args::{Args, integer, is, parse_integer};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::types::streams::{
-    PENDING_MEMORY, clamp_count, entries_added_up_to, entry_replies, entry_reply, first_indices, has_gap_from,
-    id_reply, increment, no_key_or_group, open, parse_id, save,
+    PENDING_MEMORY, check_reply_size, clamp_count, entries_added_up_to, entry_replies, entry_reply, first_indices,
+    has_gap_from, id_reply, increment, no_key_or_group, open, parse_id, save,
 };
 use crate::commands::update::Keys;
 use crate::model::collection::ValueKind;
@@ -133,7 +133,9 @@ pub(crate) fn xread(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
     }
 
     let mut streams = Vec::new();
+    let mut reply_bytes = 0;
     for (key, id) in options.keys.iter().zip(options.ids) {
+        check_reply_size(reply_bytes)?;
         // A plain read outlasts its key, but a group is deleted with it.
         if has_blocked && keys.read(key)?.value.is_none_or(|value| value.kind() != ValueKind::Stream) {
             if options.reader.is_some() {
@@ -146,7 +148,9 @@ pub(crate) fn xread(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
             None => read_after(keys, key, id, options.count)?,
         };
         if let Some(entries) = entries {
-            streams.push((Reply::Bulk(key.clone()), Reply::Array(entries)));
+            let entries = Reply::Array(entries);
+            reply_bytes += entries.size();
+            streams.push((Reply::Bulk(key.clone()), entries));
             if has_blocked {
                 break;
             }
