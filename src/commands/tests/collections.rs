@@ -54,6 +54,8 @@ fn new_collection_may_exceed_the_limits_of_a_value() {
     let count = limits::COLLECTION_MEMBERS_MAX + 1;
     assert_eq!(fill(&map, "rpush many", 0..count, |number| number.to_string()), format!(":{count}"));
     assert_eq!(run_cold(&map, "lindex many -1").0, format!("$6 {}", count - 1));
+    let (reply, cost) = run_cold(&map, "dump many");
+    assert!(reply.contains("for DUMP") && cost.loaded == 1, "{reply} {cost:?}");
 
     let large = "x".repeat(limits::VALUE_MAX / 4);
     run_cold(&map, "hset large small 1");

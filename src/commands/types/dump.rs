@@ -10,7 +10,7 @@ use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::types::expiry::ExpiryUnit;
 use crate::commands::update::{KeyState, Put, Reserve, UpdateContext};
 use crate::model::collection::stream::Stream;
-use crate::model::collection::{EncodedValue, Value};
+use crate::model::collection::{CollectionError, EncodedValue, Value};
 use crate::model::rdb::{DumpValue, Payload, RdbError, hash_expiry};
 use crate::wire::command::Expiry;
 
@@ -26,10 +26,19 @@ fn checksum(stored: &[u8]) -> Vec<u8> {
 pub(crate) fn dump(_: &[Bytes], _: UpdateContext, current: KeyState) -> CommandResult {
     let Some(mut value) = current.value else { return Ok(Reply::Null) };
     if value.is_paged() {
+        // The header reveals this, so no page has to be loaded.
+        if value.len() > limits::COLLECTION_MEMBERS_MAX {
+            return Err(too_large_to_dump(&CollectionError::Members(value.len())));
+        }
         // The payload must hold the members, not the header that refers to their pages.
-        value = EncodedValue::new(&value.read().encode()?)?;
+        let encoded = value.read().encode().map_err(|error| too_large_to_dump(&error))?;
+        value = EncodedValue::new(&encoded)?;
     }
     Ok(Reply::Bulk(payload(&value)))
+}
+
+fn too_large_to_dump(error: &CollectionError) -> CommandError {
+    CommandError::err(format!("{error} for DUMP; use `dynamomini export` instead"))
 }
 
 /// Returns the payload from which `RESTORE` recreates a value.
