@@ -228,8 +228,15 @@ fn deliver_new(
     let now_ms = keys.context().now_ms;
     let consumer = stream.touch_consumer(&group, consumer, now_ms)?;
 
+    let entries = stream.entries_at(indices)?;
+    // New entries are pending already only if the group was set back, or if a claim was forced.
+    let may_be_pending = !options.is_acknowledged
+        && entries
+            .first()
+            .zip(entries.last())
+            .is_some_and(|(first, last)| !stream.pending_between(&group, None, first.id, last.id).is_empty());
     let mut replies = Vec::new();
-    for entry in stream.entries_at(indices)? {
+    for entry in entries {
         group.entries_read = match group.entries_read {
             Some(count) if !has_gap_from(stream, entry.id) => Some(increment(count)),
             _ => entries_added_up_to(stream, entry.id),
@@ -237,7 +244,10 @@ fn deliver_new(
         group.last_id = entry.id;
         if !options.is_acknowledged {
             keys.reserve(PENDING_MEMORY + consumer.name.len())?;
-            stream.put_pending(&group, &consumer, entry.id, now_ms, 1)?;
+            if may_be_pending {
+                stream.remove_pending(&group, entry.id)?;
+            }
+            stream.add_pending(&group, &consumer, entry.id, now_ms, 1);
         }
         replies.push(entry_reply(keys, &entry)?);
     }

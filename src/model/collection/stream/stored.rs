@@ -13,6 +13,8 @@ use crate::model::collection::{EncodedValue, Member, Value, ValueKind};
 
 /// The number of pending entries that a [`PendingScan`] reads at a time at most.
 const SCAN_STEP_MAX: usize = 16 * 1024;
+/// The number of names from which it pays to check whether they are close together in the stream.
+const MERGED_NAMES_MIN: usize = 64;
 
 /// A stream, with the changes that one command has made to it. The default is a new stream.
 ///
@@ -95,6 +97,37 @@ impl StoredStream {
         } else {
             Lookup { index: end, value: None }
         })
+    }
+
+    /// Appends the result of [`Self::look_up`] for each name. The names must be sorted. Those that are close together in
+    /// the stream are found in one pass over its members, so that a leaf is not decoded again for each of them.
+    fn look_up_all<'a>(&'a self, paged: &'a EncodedValue, names: &[&[u8]], results: &mut Vec<Option<Lookup<'a>>>) {
+        if names.len() < MERGED_NAMES_MIN {
+            results.extend(names.iter().map(|name| self.look_up(name)));
+            return;
+        }
+        let bounds = self.look_up(names[0]).zip(self.look_up(names[names.len() - 1]));
+        let indices = bounds.map(|(first, last)| first.index..last.index + usize::from(last.value.is_some()));
+        let Some(indices) = indices.filter(|indices| indices.len() <= 2 * names.len()) else {
+            let (left, right) = names.split_at(names.len() / 2);
+            self.look_up_all(paged, left, results);
+            self.look_up_all(paged, right, results);
+            return;
+        };
+
+        let mut index = indices.start;
+        let Some(members) = paged.try_members_at(indices) else {
+            results.extend(names.iter().map(|_| None));
+            return;
+        };
+        let mut members = members.peekable();
+        for name in names {
+            while members.next_if(|member| member.name < *name).is_some() {
+                index += 1;
+            }
+            let value = members.peek().filter(|member| member.name == *name).map(|member| member.value);
+            results.push(Some(Lookup { index, value }));
+        }
     }
 
     fn get(&self, name: &[u8]) -> Option<Bytes> {
@@ -325,10 +358,22 @@ impl StoredStream {
         deliveries: u64,
     ) -> Result<(), InvalidStream> {
         self.remove_pending(group, id)?;
+        self.add_pending(group, consumer, id, delivered_ms, deliveries);
+        Ok(())
+    }
+
+    /// Like [`Self::put_pending`], for an entry that is not pending in this group.
+    pub fn add_pending(
+        &mut self,
+        group: &GroupState,
+        consumer: &ConsumerState,
+        id: StreamId,
+        delivered_ms: u64,
+        deliveries: u64,
+    ) {
         let value = layout::encode_pending(consumer, delivered_ms, deliveries);
         self.changes.insert(group.pending_name(None, id), Some(value));
         self.changes.insert(group.pending_name(Some(consumer.number), id), Some(Bytes::new()));
-        Ok(())
     }
 
     /// Removes a pending entry. Returns whether it existed.
@@ -356,13 +401,12 @@ impl StoredStream {
 
         let mut edit = value.edit();
         edit.remove(value.span(self.removed.clone()));
-        let mut is_complete = true;
-        for (name, new) in &self.changes {
-            // Continue after an unavailable page, so that all such pages are requested together.
-            let Some(Lookup { index, value: old }) = self.look_up(name) else {
-                is_complete = false;
-                continue;
-            };
+        let names: Vec<&[u8]> = self.changes.keys().map(|name| &name[..]).collect();
+        let mut lookups = Vec::with_capacity(names.len());
+        self.look_up_all(value, &names, &mut lookups);
+        for ((name, new), lookup) in self.changes.iter().zip(lookups) {
+            // If any pages are unavailable, all of them have been requested by now.
+            let Lookup { index, value: old } = lookup?;
             let span = value.span(index..index + usize::from(old.is_some()));
             match new {
                 Some(new) if old == Some(&new[..]) => {}
@@ -370,7 +414,7 @@ impl StoredStream {
                 None => edit.remove(span),
             }
         }
-        (is_complete && !edit.is_empty()).then(|| edit.apply())
+        (!edit.is_empty()).then(|| edit.apply())
     }
 
     /// Returns all members of a stream without pages.
