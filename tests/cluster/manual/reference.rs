@@ -148,6 +148,8 @@ fn limit_tables() {
             ("Key", size(limits::KEY_MAX)),
             ("Value, including a whole Redis collection", size(limits::VALUE_MAX)),
             ("Members of a Redis collection", count(limits::COLLECTION_MEMBERS_MAX)),
+            ("An entry of a stream", size(limits::STREAM_ENTRY_MAX)),
+            ("The name of a consumer group or consumer", size(limits::STREAM_NAME_MAX)),
             ("Siblings of a key", count(limits::SIBLINGS_MAX)),
             ("Total size of a key's siblings", size(limits::SIBLINGS_BYTES_MAX)),
             ("Redis command", size(limits::REDIS_COMMAND_MAX)),
@@ -194,6 +196,10 @@ fn limit_tables() {
                 size(limits::PUBSUB_QUEUED_BYTES),
             ),
             ("Messages that wait for other nodes; beyond it, publishing fails", size(limits::PUBSUB_LOG_BYTES)),
+            (
+                "Messages and keyspace events of one transaction in an atomic namespace, with 128 bytes added for each",
+                size(limits::ATOMIC_PUBLISHED_BYTES_MAX),
+            ),
             (
                 "Subscriptions on a node, each counted as its name plus 256 bytes",
                 size(limits::PUBSUB_SUBSCRIPTION_BYTES),
