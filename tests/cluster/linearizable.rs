@@ -47,6 +47,7 @@ fn options(timeout: Duration) -> Options {
         expiry: true,
         transactions: true,
         scripts: true,
+        sketch_counts: true,
         tombstones_removable: false,
         reconnect_probability: 0.005,
         timeout,
@@ -101,7 +102,8 @@ async fn model_matches_real_redis() {
 
     for clients in [1, 4] {
         assert!(!control.call("FLUSHALL").await.is_error());
-        let options = options(Duration::from_secs(60));
+        // Unlike a node, Redis caches the result of PFCOUNT in the value, which GET and WATCH reveal.
+        let options = Options { sketch_counts: false, ..options(Duration::from_secs(60)) };
         let workload = Workload::new(options, &mut StdRng::seed_from_u64(0));
         let client = |number: usize| RedisClient::new(&workload, &socket, number, StdRng::seed_from_u64(number as u64));
         join_all((1..=clients).map(client).map(async |mut client| {

@@ -187,6 +187,8 @@ pub(crate) struct Options {
     pub(crate) transactions: bool,
     /// Whether to send scripts.
     pub(crate) scripts: bool,
+    /// Whether to send `PFCOUNT`, which the model treats as a read.
+    pub(crate) sketch_counts: bool,
     /// Whether the cluster may remove tombstones during the test.
     pub(crate) tombstones_removable: bool,
     /// The probability that a Redis client connects to another node before a step.
@@ -300,7 +302,9 @@ impl Workload {
     }
 
     fn allows(&self, template: &str) -> bool {
-        (self.options.plain || !is_plain(template)) && (self.options.expiry || !template.contains("$s"))
+        (self.options.plain || !is_plain(template))
+            && (self.options.expiry || !template.contains("$s"))
+            && (self.options.sketch_counts || !template.starts_with("PFCOUNT"))
     }
 
     /// Sometimes returns a key whose uncertain write should be settled with an overwrite, as the manual advises.

@@ -38,6 +38,7 @@ pub(crate) fn workload(plan: &Plan) -> Workload {
         expiry: plan.has(Feature::Expiry),
         transactions: plan.has(Feature::Transactions),
         scripts: plan.has(Feature::Scripts),
+        sketch_counts: true,
         tombstones_removable: plan.has(Feature::GarbageCollection),
         reconnect_probability: 0.05,
         timeout: CLIENT_TIMEOUT,
