@@ -282,14 +282,14 @@ mod tests {
 
     #[test]
     fn short_lived_work_neither_rejects_keys_nor_empties_caches() {
-        let calm = MemoryUsage { used: 500, limit: 1_000 };
-        let burst = MemoryUsage { used: calm.used + calm.headroom(), ..calm };
+        let idle = MemoryUsage { used: 500, limit: 1_000 };
+        let burst = MemoryUsage { used: idle.used + idle.headroom(), ..idle };
         assert!(burst.pressure(Normal, 0, 0) < Critical);
 
-        let target = calm.index_target(None, 0, 400);
+        let target = idle.index_target(None, 0, 400);
         let after = |samples| (0..samples).fold(target, |target, _| burst.index_target(Some(target), 0, 400));
         assert_eq!([target, after(10), after(100)], [550, 500, 170]);
-        assert_eq!(calm.index_target(Some(170), 0, 400), target);
+        assert_eq!(idle.index_target(Some(170), 0, 400), target);
     }
 
     #[cfg(target_os = "linux")]

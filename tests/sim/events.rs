@@ -98,7 +98,7 @@ const EVENTS: &[(&str, &str)] = &[
     ("XACK a g 2; XGROUP DELCONSUMER a g d; XGROUP DESTROY a g; XDEL a 2; DEL a", "a xgroup-destroy, a xdel, a del"),
     ("PFADD a x; PFMERGE a b; BITOP NOT a a; FLUSHDB", "a new, a pfadd, a pfadd, a set"),
     ("EVAL redis.call('incr','a');repeat\tuntil\tfalse 0; EVAL redis.call('incr','b') 0", "b new, b incrby"),
-    // Nobody reads this key.
+    // No client reads this key.
     ("PEXPIRE b 100", "b expire, b expired"),
 ];
 

@@ -155,7 +155,7 @@ fn read_group(input: &mut Input, type_byte: u8) -> Result<Group, RdbError> {
     })?;
 
     if type_byte >= value_type::STREAM_5 {
-        // The entries that `XNACK` has released belong to nobody, which Redis shows as a consumer without a name.
+        // The entries that `XNACK` has released have no owner, which Redis shows as a consumer without a name.
         let owned = group.pending.len();
         read_owned(input, &deliveries, &Bytes::new(), &mut group.pending)?;
         if group.pending.len() > owned && !group.consumers.iter().any(|consumer| consumer.name.is_empty()) {

@@ -35,7 +35,7 @@ use crate::storage::{ScanFilter, ScanKeys, StoreError};
 const EXPIRIES_MAX: usize = 256 * 1024;
 /// The time for which a tally remembers expired keys, so that it can serve coordinators whose clocks differ.
 const CLOCK_SKEW_MS: u64 = 1_000;
-/// The time after which the tallies of a keyspace are dropped if nobody requests them.
+/// The time after which the tallies of a keyspace are dropped if they are not requested.
 const IDLE_MAX: Duration = Duration::from_secs(600);
 /// The number of records after which one request scans no further partitions.
 const SCANNED_RECORDS_MAX: usize = 50_000;

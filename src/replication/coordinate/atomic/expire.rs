@@ -1,4 +1,4 @@
-//! Deletes the expired keys that nobody reads, for as long as keyspace events report expiries.
+//! Deletes the expired keys that no client reads, for as long as keyspace events report expiries.
 //!
 //! The preferred owner of a namespace finds them in its own replica, with the help of an
 //! [expiry queue](crate::replication::replica::expiry_queue). That replica may be outdated, so the sequencer decides.

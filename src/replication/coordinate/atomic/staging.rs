@@ -196,7 +196,7 @@ impl StagedRecord {
 
         let senders = Mutex::new(senders);
         let send = move |owner: Owner| {
-            // An owner that is down gets no call, and nobody may wait for its transfer.
+            // An owner that is down gets no call, so its transfer must not be awaited.
             let mut senders = senders.lock();
             senders.retain(|node, _| !owner.down.contains(node));
             let arrived = senders.remove(&owner.node);
