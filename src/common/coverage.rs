@@ -111,8 +111,8 @@ branches! {
     AtomicBatchRepeated,
     /// A bundle that may have had an effect was sent again.
     AtomicBundleRepeated,
-    /// A sequencer found recent notices of another sequencer in the register, and published them again.
-    AtomicNoticesRepeated,
+    /// A sequencer found recent notifications of another sequencer in the register, and published them again.
+    AtomicNotificationsRepeated,
     /// A step of the cleanup that follows the removal of a large range from a collection ran.
     BacklogCleaned,
     /// A bundle waited for the evictions of an atomic cache.
@@ -183,8 +183,8 @@ branches! {
     RelaySlow,
     /// A peer could not resume its pub/sub messages from the last one received.
     PubsubGap,
-    /// A notice of an atomic namespace arrived before an earlier one, and was held back.
-    PubsubNoticeHeld,
+    /// A notification of an atomic namespace arrived before an earlier one, and was held back.
+    PubsubNotificationHeld,
     /// A peer whose pub/sub messages were being read became unreachable.
     PubsubPeerLost,
 

@@ -22,7 +22,8 @@ pub enum InternalKey {
     Page = b'p',
     /// The root page of a large collection.
     Root = b'r',
-    /// The outcomes of the latest bundle of a session. The key without a session holds the latest published notices.
+    /// The outcomes of the latest bundle of a session. The key without a session holds the latest published
+    /// notifications.
     Session = b's',
     /// The changes of a large batch, to which the register refers.
     Staged = b't',

@@ -51,14 +51,14 @@ pub struct KeyEvent {
 
 /// Something that a transaction in an atomic namespace reports to subscribers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Notice {
+pub enum Notification {
     /// A message of a script or of `MULTI`.
     Message(Message),
     /// A keyspace event.
     Event(KeyEvent),
 }
 
-impl Notice {
+impl Notification {
     /// Returns the size of the contents.
     pub fn size(&self) -> usize {
         match self {
@@ -68,29 +68,29 @@ impl Notice {
     }
 }
 
-/// A notice with its position among all notices of its namespace, whichever sequencers have published them.
+/// A notification with its position among all notifications of its namespace, whichever sequencers have published them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Committed {
     /// The atomic namespace.
     pub keyspace: Keyspace,
     /// A change number of the namespace.
     pub number: u64,
-    /// The number of the notice that must be delivered first, or 0 if there has been none for a long time.
+    /// The number of the notification that must be delivered first, or 0 if there has been none for a long time.
     pub previous: u64,
-    /// The reason why the sequencer has published the notice.
+    /// The reason why the sequencer has published the notification.
     pub origin: Origin,
-    /// The notice. Without one, the item only reveals that the notices up to `previous` exist.
-    pub notice: Option<Notice>,
+    /// The notification. Without one, the item only reveals that the notifications up to `previous` exist.
+    pub notification: Option<Notification>,
 }
 
-/// The reason why a sequencer publishes a notice.
+/// The reason why a sequencer publishes a notification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
     /// The sequencer has committed the transaction.
     Commit,
-    /// The sequencer has found the notice in the register, and cannot know whether it has been published.
+    /// The sequencer has found the notification in the register, and cannot know whether it has been published.
     Repeat,
-    /// Like [`Self::Repeat`], for a notice that is too old for a node that has started to follow in the meantime.
+    /// Like [`Self::Repeat`], for a notification that is too old for a node that has started to follow in the meantime.
     StaleRepeat,
 }
 
@@ -99,7 +99,7 @@ pub enum Origin {
 pub enum Item {
     /// A message that a client has published through the node.
     Message(Message),
-    /// A notice from a sequencer on the node.
+    /// A notification from a sequencer on the node.
     Committed(Committed),
 }
 
@@ -108,7 +108,7 @@ impl Item {
     pub fn size(&self) -> usize {
         match self {
             Self::Message(message) => message.size(),
-            Self::Committed(committed) => committed.notice.as_ref().map_or(0, Notice::size),
+            Self::Committed(committed) => committed.notification.as_ref().map_or(0, Notification::size),
         }
     }
 
@@ -116,9 +116,11 @@ impl Item {
     pub fn into_message(self) -> Option<Message> {
         match self {
             Self::Message(message)
-            | Self::Committed(Committed { origin: Origin::Commit, notice: Some(Notice::Message(message)), .. }) => {
-                Some(message)
-            }
+            | Self::Committed(Committed {
+                origin: Origin::Commit,
+                notification: Some(Notification::Message(message)),
+                ..
+            }) => Some(message),
             Self::Committed(_) => None,
         }
     }
@@ -213,8 +215,9 @@ mod tests {
         assert_eq!(hex(&PubsubReply::Batch(batch)), "00010100016301700104");
 
         let keyspace = Keyspace::configured(&Namespace::new("n").unwrap());
-        let notice = Some(Notice::Message(message));
-        let item = Item::Committed(Committed { keyspace, number: 9, previous: 8, origin: Origin::Repeat, notice });
+        let notification = Some(Notification::Message(message));
+        let item =
+            Item::Committed(Committed { keyspace, number: 9, previous: 8, origin: Origin::Repeat, notification });
         let batch = Batch { follows_gap: false, messages: vec![item], cursor: Cursor::Start(4) };
         assert_eq!(hex(&PubsubReply::Items(batch)), "03000101016e090801010000016301700104");
     }

@@ -24,11 +24,11 @@ use crate::replication::base::NodeHandles;
 use crate::wire::blob::Blob;
 use crate::wire::error::ServeError;
 use crate::wire::pubsub::{
-    Batch, Cursor, Item, KeyEvent, Message, Notice, PubsubReply, PubsubRequest, SubscriptionQuery,
+    Batch, Cursor, Item, KeyEvent, Message, Notification, PubsubReply, PubsubRequest, SubscriptionQuery,
 };
 use crate::wire::rpc::{Reply, Request};
 
-/// The interval at which new members are discovered, and overdue notices are released.
+/// The interval at which new members are discovered, and overdue notifications are released.
 const DISCOVERY_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay after a failed poll.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -117,7 +117,7 @@ pub(super) struct Following {
     env: Env,
     subscribers: RwLock<Option<Arc<dyn Subscribers>>>,
     state: Mutex<State>,
-    /// The order of the notices, or `None` while this node is not following its peers.
+    /// The order of the notifications, or `None` while this node is not following its peers.
     order: Mutex<Option<CommitOrder>>,
     /// Notified when the sources or their states change.
     changed: Notify,
@@ -376,11 +376,11 @@ impl Following {
 }
 
 impl Sink for Following {
-    fn deliver_notice(&self, keyspace: &Keyspace, notice: &Notice) -> u64 {
+    fn deliver_notification(&self, keyspace: &Keyspace, notification: &Notification) -> u64 {
         let Some(subscribers) = self.subscribers() else { return 0 };
-        match notice {
-            Notice::Message(message) => subscribers.deliver(message),
-            Notice::Event(event) => {
+        match notification {
+            Notification::Message(message) => subscribers.deliver(message),
+            Notification::Event(event) => {
                 subscribers.deliver_event(keyspace.namespace(), event);
                 0
             }

@@ -4,8 +4,9 @@
 //! subscribers reads the logs of all other nodes (module `follow`), and is called a *follower* of those nodes. The
 //! subscribers themselves are managed by the Redis listener, which implements [`Subscribers`].
 //!
-//! A sequencer appends the notices of its transactions to the log of its own node. Each follower puts the notices of a
-//! namespace back into the order of their commits (module `order`), because they may come from several logs.
+//! A sequencer appends the notifications of its transactions to the log of its own node. Each follower puts the
+//! notifications of a namespace back into the order of their commits (module `order`), because they may come from
+//! several logs.
 
 mod follow;
 mod log;
@@ -40,7 +41,7 @@ use crate::replication::coordinate::publisher::{Publisher, Receivers};
 use crate::wire::blob::Blob;
 use crate::wire::error::ServeError;
 use crate::wire::pubsub::{
-    Batch, Committed, Cursor, Item, Message, Notice, Origin, PubsubReply, PubsubRequest, SubscriptionQuery,
+    Batch, Committed, Cursor, Item, Message, Notification, Origin, PubsubReply, PubsubRequest, SubscriptionQuery,
 };
 use crate::wire::rpc::{Reply, Request};
 
@@ -324,7 +325,7 @@ impl Publisher for Relay {
         let items: Vec<Item> = items.into_iter().map(Item::Committed).collect();
         let size: usize = items.iter().map(log::entry_size).sum();
 
-        // A committed notice cannot be rejected. If there is no room, a slow follower gets a gap instead.
+        // A committed notification cannot be rejected. If there is no room, a slow follower gets a gap instead.
         let mut log = self.log.lock();
         let headroom = &self.base.replica.headroom;
         while !headroom.fits(size, log.bytes() + size) && log.evict_first() {}
@@ -340,7 +341,7 @@ impl Publisher for Relay {
         for (item, (sequence, remote)) in items.into_iter().zip(appended) {
             let is_new_message = matches!(
                 item,
-                Item::Committed(Committed { origin: Origin::Commit, notice: Some(Notice::Message(_)), .. })
+                Item::Committed(Committed { origin: Origin::Commit, notification: Some(Notification::Message(_)), .. })
             );
             let local = self.following.deliver(item);
             if is_new_message {

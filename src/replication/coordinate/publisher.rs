@@ -13,8 +13,8 @@ pub(crate) type Receivers = BoxFuture<'static, u64>;
 
 /// The pub/sub service, as a sequencer uses it.
 pub(crate) trait Publisher: Send + Sync {
-    /// Publishes notices in order. Returns a future for each newly committed message, which waits for the other nodes for at
-    /// most `timeout`. Fails, and publishes nothing, if the node is shutting down.
+    /// Publishes notifications in order. Returns a future for each newly committed message, which waits for the other
+    /// nodes for at most `timeout`. Fails, and publishes nothing, if the node is shutting down.
     fn publish_committed(
         self: Arc<Self>,
         items: Vec<Committed>,

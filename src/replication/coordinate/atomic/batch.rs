@@ -18,7 +18,7 @@ use crate::model::internal_key::{self, InternalKey};
 use crate::model::types::NodeId;
 use crate::replication::coordinate::atomic::draft::{Draft, DraftState, Failure};
 use crate::replication::coordinate::atomic::execute::Environment;
-use crate::replication::coordinate::atomic::notices::Source;
+use crate::replication::coordinate::atomic::notifications::Source;
 use crate::replication::coordinate::atomic::request::{Request, Response, SessionRecord};
 use crate::replication::coordinate::atomic::space::Space;
 use crate::replication::coordinate::atomic::waiters::{Ticket, Waiters};
@@ -29,7 +29,7 @@ use crate::wire::blob;
 use crate::wire::command::LiveValue;
 use crate::wire::error::ServeError;
 
-/// A batch takes no further transaction once its changes and notices have this size.
+/// A batch takes no further transaction once its changes and notifications have this size.
 const BATCH_BYTES: usize = 1024 * 1024;
 /// A bundle ends once its outputs have this size. Its sender sends the remaining transactions again.
 const OUTPUT_BYTES: usize = 256 * 1024;
@@ -275,7 +275,7 @@ impl Batch {
             Attempt::failed(ServeError::Overloaded(text))
         } else {
             let Bundle { session, sequence, .. } = running.request.bundle;
-            environment.draft.lock().batch.notices.source = Source { session, sequence, index };
+            environment.draft.lock().batch.notifications.source = Source { session, sequence, index };
             let seed = self.seed(&running.request.bundle, index);
             self.attempt(environment, &transactions[index].0, seed, false, None)
         };
@@ -468,7 +468,7 @@ impl Batch {
         // A transaction that reaches a limit gets the next batch to itself, and fails only if it reaches the limit there.
         let shares_read_limit = has_miss && self.work.completed > 0;
         let shares_write_limit =
-            matches!(failure, Some(Failure::TooLarge | Failure::TooManyNotices)) && baseline.has_changes;
+            matches!(failure, Some(Failure::TooLarge | Failure::TooManyNotifications)) && baseline.has_changes;
         let lacks_memory = !has_memory || failure == Some(Failure::OutOfMemory);
         if shares_read_limit || shares_write_limit || lacks_memory && self.work.completed > 0 {
             return Err(Attempt::Paused(Pause::Done));

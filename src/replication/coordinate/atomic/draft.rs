@@ -22,7 +22,7 @@ use crate::model::types::NodeName;
 use crate::model::version::{RequestId, Stamp};
 use crate::replication::coordinate::atomic::listing::{Buckets, Listings};
 use crate::replication::coordinate::atomic::memory::{BatchMemory, Held};
-use crate::replication::coordinate::atomic::notices::PendingNotices;
+use crate::replication::coordinate::atomic::notifications::PendingNotifications;
 use crate::replication::coordinate::atomic::register::{self, Entries, Register};
 use crate::replication::limits;
 use crate::replication::replica::locator::KeyLocator;
@@ -33,7 +33,7 @@ use crate::wire::catalog::upgrade_incomplete;
 use crate::wire::command::{KeyPage, LiveValue, PartialValue, Store};
 use crate::wire::error::ServeError;
 use crate::wire::load::{Lease, LeaseState};
-use crate::wire::pubsub::{Message, Notice};
+use crate::wire::pubsub::{Message, Notification};
 
 /// The size of each of the cache's two generations between batches.
 const CACHE_GENERATION_BYTES: usize = 4 * 1024 * 1024;
@@ -49,8 +49,8 @@ const RUNS_BEFORE_DISK_GUESSES: usize = 2;
 /// The number and the size of the keys up to which `FLUSHDB` deletes their records itself.
 const FLUSHED_KEYS_MAX: usize = 2_000;
 const FLUSHED_BYTES_MAX: usize = 1024 * 1024;
-/// The key in the undo log that stands for the notices. No record has it.
-const NOTICES_KEY: &[u8] = internal_key::PREFIX;
+/// The key in the undo log that stands for the notifications. No record has it.
+const NOTIFICATIONS_KEY: &[u8] = internal_key::PREFIX;
 
 /// A source of the states that keys probably have. A run that has used a guess is always undone, so a wrong guess costs
 /// only another run.
@@ -83,7 +83,7 @@ pub(super) struct BatchState {
     pub(super) quota: Option<QuotaCheck>,
     pub(super) header: RegisterHeader,
     pub(super) changes: Entries,
-    pub(super) notices: PendingNotices,
+    pub(super) notifications: PendingNotifications,
     undo: Vec<Undo>,
     /// The keys of which only the headers were loaded.
     headers: BTreeMap<Bytes, PartialEntry>,
@@ -114,9 +114,9 @@ impl BatchState {
         Held { requested_records: self.needs.keys.len(), changed_bytes: self.bytes() }
     }
 
-    /// Returns the size of the changes and the notices.
+    /// Returns the size of the changes and the notifications.
     pub(super) fn bytes(&self) -> usize {
-        self.changes.bytes() + self.notices.bytes()
+        self.changes.bytes() + self.notifications.bytes()
     }
 }
 
@@ -235,7 +235,7 @@ pub(super) enum Failure {
     TooLarge,
     TooManyRewrites,
     TooManyCopies,
-    TooManyNotices,
+    TooManyNotifications,
     OutOfMemory,
     CorruptPage,
 }
@@ -256,7 +256,7 @@ impl From<Failure> for ServeError {
                 "return more than {} of members; request fewer",
                 quantity::bytes(limits::ATOMIC_LOADED_BYTES_MAX as u64)
             )),
-            Failure::TooManyNotices => Self::transaction_too_large(&format!(
+            Failure::TooManyNotifications => Self::transaction_too_large(&format!(
                 "publish more than {} of messages and keyspace events; split it",
                 quantity::bytes(limits::ATOMIC_PUBLISHED_BYTES_MAX as u64)
             )),
@@ -271,7 +271,7 @@ impl From<Failure> for ServeError {
 }
 
 /// The information that undoes one write. For the register's key, the version of `previous` is the earlier
-/// [`RegisterHeader::flush_number`]. For [`NOTICES_KEY`], it is the earlier number of notices.
+/// [`RegisterHeader::flush_number`]. For [`NOTIFICATIONS_KEY`], it is the earlier number of notifications.
 #[derive(Debug)]
 struct Undo {
     key: Bytes,
@@ -519,7 +519,7 @@ impl DraftState {
                 && !header.has_flushed(key, entry.version)
                 && header.restore().is_none()
             {
-                self.batch.notices.push_expiry(key);
+                self.batch.notifications.push_expiry(key);
             }
             let tombstone = self.stamped(Entry::default());
             self.batch.changes.insert(Bytes::copy_from_slice(key), tombstone.clone());
@@ -672,8 +672,8 @@ impl DraftState {
         let mut growth = Growth::default();
         if kind.is_none_or(InternalKey::is_user_data) {
             // A page is new unless the command has read it.
-            let is_needed =
-                self.quota().is_some() || self.batch.notices.needs_old_state() && self.batch.header.restore().is_none();
+            let is_needed = self.quota().is_some()
+                || self.batch.notifications.needs_old_state() && self.batch.header.restore().is_none();
             let old = if kind.is_none() && (is_needed || self.batch.headers.contains_key(&key)) {
                 self.find_header(&key, false)
             } else {
@@ -721,22 +721,23 @@ impl DraftState {
 
     /// Adds a keyspace event, unless its class is turned off. A restore causes no events.
     pub(super) fn notify(&mut self, class: EventFlag, name: &'static str, key: &[u8]) {
-        if let Some(notice) = self.batch.notices.event(class, name, key)
+        if let Some(notification) = self.batch.notifications.event(class, name, key)
             && self.batch.header.restore().is_none()
         {
-            self.announce(notice, false);
+            self.announce(notification, false);
         }
     }
 
-    /// Adds a notice to the batch. Like a write, it can be undone, and makes the batch record the outcome of its bundle.
-    fn announce(&mut self, notice: Notice, is_counted: bool) {
-        if self.batch.notices.bytes() + notice.size() > limits::ATOMIC_PUBLISHED_BYTES_MAX {
-            self.batch.failure.get_or_insert(Failure::TooManyNotices);
+    /// Adds a notification to the batch. Like a write, it can be undone, and makes the batch record the outcome of its
+    /// bundle.
+    fn announce(&mut self, notification: Notification, is_counted: bool) {
+        if self.batch.notifications.bytes() + notification.size() > limits::ATOMIC_PUBLISHED_BYTES_MAX {
+            self.batch.failure.get_or_insert(Failure::TooManyNotifications);
             return;
         }
-        let previous = Entry { version: self.batch.notices.len() as u64, ..Entry::default() };
-        self.push_undo(Bytes::from_static(NOTICES_KEY), Some(previous), Growth::default());
-        self.batch.notices.push(notice, is_counted);
+        let previous = Entry { version: self.batch.notifications.len() as u64, ..Entry::default() };
+        self.push_undo(Bytes::from_static(NOTIFICATIONS_KEY), Some(previous), Growth::default());
+        self.batch.notifications.push(notification, is_counted);
     }
 
     fn push_undo(&mut self, key: Bytes, previous: Option<Entry>, growth: Growth) {
@@ -780,11 +781,11 @@ impl DraftState {
     }
 
     pub(super) fn roll_back(&mut self, savepoint: usize) {
-        let mut kept_notices = self.batch.notices.len();
+        let mut kept_notifications = self.batch.notifications.len();
         for Undo { key, previous, .. } in self.batch.undo.split_off(savepoint).into_iter().rev() {
             match previous {
-                Some(previous) if key == NOTICES_KEY => {
-                    kept_notices = usize::try_from(previous.version).unwrap_or(kept_notices);
+                Some(previous) if key == NOTIFICATIONS_KEY => {
+                    kept_notifications = usize::try_from(previous.version).unwrap_or(kept_notifications);
                 }
                 _ if InternalKey::of(&key) == Some(InternalKey::Register) => {
                     self.set_flush_number(previous.map(|previous| previous.version));
@@ -793,7 +794,7 @@ impl DraftState {
                 None => drop(self.batch.changes.remove(&key)),
             }
         }
-        self.batch.notices.roll_back(kept_notices);
+        self.batch.notifications.roll_back(kept_notifications);
     }
 
     /// Invalidates all later savepoints. If the undo log has grown large, keeps only the first entry of each key after
@@ -955,17 +956,17 @@ impl Store for Draft {
 
     fn publish(&self, message: &Message, is_counted: bool) -> bool {
         let mut state = self.lock();
-        if state.batch.notices.accepts_messages {
+        if state.batch.notifications.accepts_messages {
             // The parts may be slices of a much larger bundle, which the log of messages must not keep in memory.
             let copy =
                 Message { channel: Blob::copy(&message.channel), payload: Blob::copy(&message.payload), ..*message };
-            state.announce(Notice::Message(copy), is_counted);
+            state.announce(Notification::Message(copy), is_counted);
         }
-        state.batch.notices.accepts_messages
+        state.batch.notifications.accepts_messages
     }
 
     fn event_flags(&self) -> EventFlags {
-        self.lock().batch.notices.event_flags
+        self.lock().batch.notifications.event_flags
     }
 
     fn notify(&self, class: EventFlag, name: &'static str, key: &[u8]) {
@@ -1062,14 +1063,14 @@ mod tests {
     fn expiry_survives_rollback() {
         let mut state = DraftState::default();
         state.begin(1_000, None, false);
-        state.batch.notices.event_flags = EventFlags::parse(b"EA").unwrap();
+        state.batch.notifications.event_flags = EventFlags::parse(b"EA").unwrap();
         let entry = Entry { version: 1, value: Some(Blob::copy(b"v")), expires_at: Some(1_000), ..Entry::default() };
         state.load("k".into(), entry, false);
         state.notify(EventFlag::Generic, "del", b"other");
         assert_eq!(state.entry(b"k").value, None);
         state.roll_back(0);
-        let (notices, _) = std::mem::take(&mut state.batch.notices).into_parts();
-        assert!(matches!(&notices[..], [Notice::Event(event)] if event.name == "expired"));
+        let (notifications, _) = std::mem::take(&mut state.batch.notifications).into_parts();
+        assert!(matches!(&notifications[..], [Notification::Event(event)] if event.name == "expired"));
         state.commit();
 
         state.begin(999, None, false);

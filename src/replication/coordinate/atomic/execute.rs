@@ -330,7 +330,7 @@ impl Environment {
 /// Writes a whole value with the keyspace events of `SET` or `DEL`, and returns the key's new version.
 fn replace(draft: &mut DraftState, key: &Blob, value: Option<LiveValue>, request: Option<RequestId>) -> u64 {
     let Some(LiveValue { expires_at, .. }) = value else {
-        if draft.batch.notices.event_flags.publishes(EventFlag::Generic) && draft.header(key).value.is_some() {
+        if draft.batch.notifications.event_flags.publishes(EventFlag::Generic) && draft.header(key).value.is_some() {
             draft.notify(EventFlag::Generic, "del", key);
         }
         return draft.put(key.0.clone(), None, request);

@@ -10,7 +10,7 @@
 //!    keep them alive.
 //! 3. The sequencer commits the batch's changes with a conditional write of the namespace's [`register`], and responds.
 //!    Large changes take a detour through [`staging`], and [`deferral`] lets other bundles pass meanwhile.
-//!    It then publishes the batch's [`notices`].
+//!    It then publishes the batch's [`notifications`].
 //! 4. [`storage`] later stores the changes as ordinary records.
 //!
 //! [`native`], [`backup`] and [`load`] turn other requests into transactions. [`before_images`] keeps the old values that
@@ -34,7 +34,7 @@ mod listing;
 mod load;
 mod memory;
 mod native;
-mod notices;
+mod notifications;
 mod parking;
 mod progress;
 mod register;

@@ -24,7 +24,7 @@ use crate::replication::coordinate::atomic::draft::{Draft, DraftState, KeyCount}
 use crate::replication::coordinate::atomic::execute::Environment;
 use crate::replication::coordinate::atomic::flushed::Flushed;
 use crate::replication::coordinate::atomic::memory::BatchMemory;
-use crate::replication::coordinate::atomic::notices::{self, Awaited, Publication};
+use crate::replication::coordinate::atomic::notifications::{self, Awaited, Publication};
 use crate::replication::coordinate::atomic::progress::Progress;
 use crate::replication::coordinate::atomic::register::{self, Register};
 use crate::replication::coordinate::atomic::request::{Request, Response};
@@ -73,10 +73,10 @@ const BACKLOG_PROTOCOL: u8 = 5;
 const STREAMS_PROTOCOL: u8 = 5;
 /// The first protocol whose nodes can read a register with a reference, and leave staged records out of backups.
 const STAGING_PROTOCOL: u8 = 5;
-/// The size up to which the notices of a batch are recorded, so that another sequencer can repeat them.
-const RECORDED_NOTICES_BYTES_MAX: usize = 16 * 1024;
-/// The age from which a repeated notice is [stale](Origin::StaleRepeat). The start of a sequencer after an idle period
-/// must not bring old messages to new subscribers.
+/// The size up to which the notifications of a batch are recorded, so that another sequencer can repeat them.
+const RECORDED_NOTIFICATIONS_BYTES_MAX: usize = 16 * 1024;
+/// The age from which a repeated notification is [stale](Origin::StaleRepeat). The start of a sequencer after an idle
+/// period must not bring old messages to new subscribers.
 const STALE_AGE: Duration = Duration::from_secs(IDLE_TIMEOUT.as_secs() / 2);
 
 type Changes = Vec<(Bytes, Entry)>;
@@ -116,7 +116,7 @@ pub(super) struct Sequencer {
     is_bloated: bool,
     /// The number of batches that have lost to another sequencer since the last success.
     conflicts: u32,
-    /// The number of the last notice that this sequencer has published.
+    /// The number of the last notification that this sequencer has published.
     published: u64,
     space: SpaceMonitor,
 }
@@ -271,7 +271,7 @@ impl Sequencer {
                 let (value, context) = storage.read_register().await?;
                 let mut register = value.as_ref().map_or_else(|| Ok(Register::default()), Register::decode)?;
                 self.resolve(&storage, &mut register).await?;
-                self.repeat_notices(&register)?;
+                self.repeat_notifications(&register)?;
                 *self.draft.lock() = DraftState::new(register);
                 self.batch.lock().waiters.wake_all();
                 context
@@ -307,7 +307,7 @@ impl Sequencer {
             }
         }
 
-        let notices = self.record_notices(&storage, space).await?;
+        let notifications = self.record_notifications(&storage, space).await?;
         let is_changed = self.draft.lock().is_changed();
         let context = if is_changed || self.should_shrink() {
             debug_assert_ne!(space, Space::Full, "a failed write of the register would block reads");
@@ -325,8 +325,9 @@ impl Sequencer {
             self.confirm(&storage).await?
         };
 
-        if let Some((publication, awaited)) = notices {
-            // After this error, the bundles are repeated at another sequencer, which finds the notices in the register.
+        if let Some((publication, awaited)) = notifications {
+            // After this error, the bundles are repeated at another sequencer, which finds the notifications in the
+            // register.
             let receivers = self
                 .publish(publication, Origin::Commit)
                 .map_err(|error| ServeError::uncertain(error.bare_reason()))?;
@@ -337,17 +338,17 @@ impl Sequencer {
         Ok(Ending::Committed)
     }
 
-    /// Numbers the notices of a complete batch, and adds their record to its changes.
-    async fn record_notices(
+    /// Numbers the notifications of a complete batch, and adds their record to its changes.
+    async fn record_notifications(
         &self,
         storage: &Storage,
         space: Space,
     ) -> Result<Option<(Publication, Vec<Awaited>)>, ServeError> {
-        let (notices, awaited) = std::mem::take(&mut self.draft.lock().batch.notices).into_parts();
-        if notices.is_empty() {
+        let (notifications, awaited) = std::mem::take(&mut self.draft.lock().batch.notifications).into_parts();
+        if notifications.is_empty() {
             return Ok(None);
         }
-        debug_assert_ne!(space, Space::Full, "a batch that cannot be written has no notices");
+        debug_assert_ne!(space, Space::Full, "a batch that cannot be written has no notifications");
         let key = Publication::key();
         let cached = self.draft.lock().peek(&key).cloned();
         let earlier = match cached {
@@ -357,24 +358,25 @@ impl Sequencer {
         let previous = earlier.value.as_ref().map(Publication::decode).transpose()?.map_or(0, |earlier| earlier.last);
 
         let draft = &mut *self.draft.lock();
-        let last = draft.next_number() + notices.len() as u64 - 1;
+        let last = draft.next_number() + notifications.len() as u64 - 1;
         draft.batch.header.number = last;
-        let publication = Publication { previous, last, notices };
-        let bytes_max = if space == Space::Available { RECORDED_NOTICES_BYTES_MAX } else { 0 };
+        let publication = Publication { previous, last, notifications };
+        let bytes_max = if space == Space::Available { RECORDED_NOTIFICATIONS_BYTES_MAX } else { 0 };
         draft.put(key, Some(LiveValue { value: publication.encode(bytes_max), expires_at: None }), None);
         Ok(Some((publication, awaited)))
     }
 
-    /// Publishes the notices in a register that has just been read. Their sequencer may not know that they are committed.
-    /// Those that have left the register need no repetition, because the batch that has removed them has come this way.
-    fn repeat_notices(&mut self, register: &Register) -> Result<(), ServeError> {
+    /// Publishes the notifications in a register that has just been read. Their sequencer may not know that they are
+    /// committed. Those that have left the register need no repetition, because the batch that has removed them has
+    /// come this way.
+    fn repeat_notifications(&mut self, register: &Register) -> Result<(), ServeError> {
         let Some(Entry { value: Some(record), stamp, .. }) = register.unapplied.get(&Publication::key()) else {
             return Ok(());
         };
         let publication = Publication::decode(record)?;
         if publication.last > self.published {
             let is_stale = stamp.wall_ms().saturating_add(millis(STALE_AGE)) < self.coordinator.env.wall_ms();
-            coverage::reached_if(!is_stale, Branch::AtomicNoticesRepeated);
+            coverage::reached_if(!is_stale, Branch::AtomicNotificationsRepeated);
             self.publish(publication, if is_stale { Origin::StaleRepeat } else { Origin::Repeat })?;
         }
         Ok(())
@@ -401,7 +403,7 @@ impl Sequencer {
             let Some((respond, mut outcomes)) = self.batch.lock().take_response(messages[0].source) else { continue };
             let messages = messages.to_vec();
             self.coordinator.env.spawn("atomic-publish", async move {
-                notices::add_receivers(&mut outcomes, &messages, receivers).await;
+                notifications::add_receivers(&mut outcomes, &messages, receivers).await;
                 drop(respond.send(Response::Reply(Ok(BundleReply::Done(outcomes)))));
             });
         }
@@ -522,9 +524,9 @@ impl Sequencer {
         self.draft.lock().batch.members_without_streams = coordinator.members_older_than(view, STREAMS_PROTOCOL);
         // Publishing needs a write of the register.
         if space != Space::Full {
-            let notices = &mut self.draft.lock().batch.notices;
-            notices.accepts_messages = coordinator.members_older_than(view, COMMITTED_PROTOCOL).is_empty();
-            notices.event_flags = view.catalog().keyspace_events;
+            let notifications = &mut self.draft.lock().batch.notifications;
+            notifications.accepts_messages = coordinator.members_older_than(view, COMMITTED_PROTOCOL).is_empty();
+            notifications.event_flags = view.catalog().keyspace_events;
         }
 
         self.draft.lock().batch.memory = BatchMemory::new(coordinator.replica.headroom.clone());

@@ -1,6 +1,6 @@
-//! The notices that a batch publishes once it has committed. `docs/design/pubsub.md` explains their order.
+//! The notifications that a batch publishes once it has committed. `docs/design/pubsub.md` explains their order.
 //!
-//! This is a transactional outbox. The batch writes its notices into one internal record, so the next sequencer can
+//! This is a transactional outbox. The batch writes its notifications into one internal record, so the next sequencer can
 //! publish them again if this one fails before it knows the outcome.
 
 use bytes::Bytes;
@@ -14,10 +14,10 @@ use crate::replication::coordinate::publisher::Receivers;
 use crate::wire::atomic::{Outcome, Output};
 use crate::wire::blob::{self, Blob};
 use crate::wire::error::ServeError;
-use crate::wire::pubsub::{Committed, KeyEvent, Notice, Origin};
+use crate::wire::pubsub::{Committed, KeyEvent, Notification, Origin};
 
-/// The approximate memory of a notice apart from its contents.
-const NOTICE_OVERHEAD: usize = 128;
+/// The approximate memory of a notification apart from its contents.
+const NOTIFICATION_OVERHEAD: usize = 128;
 
 /// A transaction of a bundle.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -36,16 +36,16 @@ pub(super) struct Awaited {
 
 #[derive(Debug)]
 struct Pending {
-    notice: Notice,
-    /// Present for every [`Notice::Message`].
+    notification: Notification,
+    /// Present for every [`Notification::Message`].
     awaited: Option<Awaited>,
-    /// Whether the notice survives a rollback.
+    /// Whether the notification survives a rollback.
     is_permanent: bool,
 }
 
-/// The notices of the current batch, in order.
+/// The notifications of the current batch, in order.
 #[derive(Debug, Default)]
-pub(super) struct PendingNotices {
+pub(super) struct PendingNotifications {
     /// Whether transactions may add messages. Otherwise their listeners publish them.
     pub(super) accepts_messages: bool,
     /// The keyspace events that the batch publishes.
@@ -56,7 +56,7 @@ pub(super) struct PendingNotices {
     bytes: usize,
 }
 
-impl PendingNotices {
+impl PendingNotifications {
     pub(super) fn len(&self) -> usize {
         self.pending.len()
     }
@@ -65,27 +65,28 @@ impl PendingNotices {
         self.bytes
     }
 
-    pub(super) fn push(&mut self, notice: Notice, is_counted: bool) {
-        let awaited = matches!(notice, Notice::Message(_)).then_some(Awaited { source: self.source, is_counted });
-        self.add(Pending { notice, awaited, is_permanent: false });
+    pub(super) fn push(&mut self, notification: Notification, is_counted: bool) {
+        let awaited =
+            matches!(notification, Notification::Message(_)).then_some(Awaited { source: self.source, is_counted });
+        self.add(Pending { notification, awaited, is_permanent: false });
     }
 
     /// Adds the event of an expiry, which is never undone.
     pub(super) fn push_expiry(&mut self, key: &[u8]) {
-        if let Some(notice) = self.event(EventFlag::Expired, "expired", key) {
-            self.add(Pending { notice, awaited: None, is_permanent: true });
+        if let Some(notification) = self.event(EventFlag::Expired, "expired", key) {
+            self.add(Pending { notification, awaited: None, is_permanent: true });
         }
     }
 
     fn add(&mut self, pending: Pending) {
-        self.bytes += NOTICE_OVERHEAD + pending.notice.size();
+        self.bytes += NOTIFICATION_OVERHEAD + pending.notification.size();
         self.pending.push(pending);
     }
 
-    /// Returns the notice of a keyspace event, unless its class is turned off.
-    pub(super) fn event(&self, class: EventFlag, name: &'static str, key: &[u8]) -> Option<Notice> {
+    /// Returns the notification of a keyspace event, unless its class is turned off.
+    pub(super) fn event(&self, class: EventFlag, name: &'static str, key: &[u8]) -> Option<Notification> {
         let flags = self.event_flags;
-        flags.publishes(class).then(|| Notice::Event(KeyEvent { name: name.into(), key: Blob::copy(key), flags }))
+        flags.publishes(class).then(|| Notification::Event(KeyEvent { name: name.into(), key: Blob::copy(key), flags }))
     }
 
     /// Checks whether the events of a write depend on the previous state of its key.
@@ -93,29 +94,29 @@ impl PendingNotices {
         self.event_flags.publishes(EventFlag::New) || self.event_flags.publishes(EventFlag::Expired)
     }
 
-    /// Undoes the notices after the first `len`, except for the permanent ones.
+    /// Undoes the notifications after the first `len`, except for the permanent ones.
     pub(super) fn roll_back(&mut self, len: usize) {
         for undone in self.pending.extract_if(len.., |pending| !pending.is_permanent) {
-            self.bytes -= NOTICE_OVERHEAD + undone.notice.size();
+            self.bytes -= NOTIFICATION_OVERHEAD + undone.notification.size();
         }
     }
 
-    /// Returns the notices, and an element for each message among them.
-    pub(super) fn into_parts(self) -> (Vec<Notice>, Vec<Awaited>) {
+    /// Returns the notifications, and an element for each message among them.
+    pub(super) fn into_parts(self) -> (Vec<Notification>, Vec<Awaited>) {
         let awaited = self.pending.iter().filter_map(|pending| pending.awaited).collect();
-        (self.pending.into_iter().map(|pending| pending.notice).collect(), awaited)
+        (self.pending.into_iter().map(|pending| pending.notification).collect(), awaited)
     }
 }
 
-/// The notices of one batch.
+/// The notifications of one batch.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Publication {
-    /// The number of the last notice of an earlier batch, or 0 if its record has been deleted.
+    /// The number of the last notification of an earlier batch, or 0 if its record has been deleted.
     pub(super) previous: u64,
-    /// The number of the last notice. The numbers of a batch are consecutive.
+    /// The number of the last notification. The numbers of a batch are consecutive.
     pub(super) last: u64,
-    /// The notices. The record omits them if they are large.
-    pub(super) notices: Vec<Notice>,
+    /// The notifications. The record omits them if they are large.
+    pub(super) notifications: Vec<Notification>,
 }
 
 impl Publication {
@@ -129,24 +130,29 @@ impl Publication {
             .map_err(|error| ServeError::Internal(format!("the record of published messages is unreadable: {error}")))
     }
 
-    /// Encodes the record, with the notices only if they have at most `bytes_max`.
+    /// Encodes the record, with the notifications only if they have at most `bytes_max`.
     pub(super) fn encode(&self, bytes_max: usize) -> Bytes {
         let record = blob::encode(self).0;
-        if record.len() <= bytes_max { record } else { blob::encode(&Self { notices: Vec::new(), ..*self }).0 }
+        if record.len() <= bytes_max { record } else { blob::encode(&Self { notifications: Vec::new(), ..*self }).0 }
     }
 
     pub(super) fn into_items(self, keyspace: &Keyspace, origin: Origin) -> Vec<Committed> {
-        let item =
-            |number, previous, notice| Committed { keyspace: keyspace.clone(), number, previous, origin, notice };
-        if self.notices.is_empty() {
+        let item = |number, previous, notification| Committed {
+            keyspace: keyspace.clone(),
+            number,
+            previous,
+            origin,
+            notification,
+        };
+        if self.notifications.is_empty() {
             return vec![item(self.last, self.last, None)];
         }
-        let mut items = Vec::with_capacity(self.notices.len());
+        let mut items = Vec::with_capacity(self.notifications.len());
         let mut previous = self.previous;
-        let mut number = self.last.saturating_sub(self.notices.len() as u64);
-        for notice in self.notices {
+        let mut number = self.last.saturating_sub(self.notifications.len() as u64);
+        for notification in self.notifications {
             number += 1;
-            items.push(item(number, previous, Some(notice)));
+            items.push(item(number, previous, Some(notification)));
             previous = number;
         }
         items
