@@ -273,7 +273,7 @@ async fn header_scans_omit_values(engine: &Engine) {
     let long_header = record_with_siblings(b"long", 30, 10);
     let header = |record: &[u8]| record::without_values(record).map(<[u8]>::to_vec);
     let header_lengths = vec![header(&usual).unwrap().len(), header(&long_header).unwrap().len()];
-    assert!(header_lengths[1] > 800, "the header must be longer than the prefix that the Redis engine reads");
+    assert!(header_lengths[1] > 800, "the header must be long");
     let batch = vec![put(57, "usual", &usual), put(57, "long", &long_header)];
     engine.write_checked(engine.epoch(), batch, header_lengths, true, None).await.unwrap();
 

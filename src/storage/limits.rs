@@ -74,7 +74,7 @@ pub const STORE_CACHED_VALUE_MAX: usize = 1024 * 1024;
 /// Maximum delay between attempts to write to a failed disk, in maintenance intervals. The node rejects writes for
 /// up to this long after an operator has freed space.
 pub const STORE_RECOVERY_PAUSE_MAX: u32 = 7;
-/// Maximum number of records in a page of a header scan with the Redis engine. The server reads whole records in a
+/// Maximum number of records in a page of a header scan with the Redis engine. The server reads the page in a
 /// script, which blocks its other commands for several microseconds per record.
 pub const REDIS_HEADER_PAGE_MAX: usize = TREE_PAGE_MAX;
 /// Maximum amount by which removals that store values may take a Redis server beyond its `maxmemory`.

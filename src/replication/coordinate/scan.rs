@@ -49,7 +49,7 @@ const FETCH_KEYS: usize = 16;
 /// record towards the limits of a page.
 const INDEX_SKIPS_PER_RECORD: usize = 16;
 /// The time after which a replica ends its page early. The size of a page of keys does not bound the time to read it,
-/// because a Redis server has to load each value in order to return its header.
+/// because an engine reads the whole record if it lacks the header.
 const REPLICA_PAGE_TIME: Duration = Duration::from_millis(100);
 
 /// Reads one page of the keys that are live at `wall_ms`.

@@ -45,7 +45,7 @@ use crate::model::types::{Bucket, Epoch, Partitions};
 use crate::storage::health::Fault;
 use crate::storage::redis::failure::Failure;
 use crate::storage::redis::link::{Link, Session};
-use crate::storage::redis::scripts::{Reply, Truncation};
+use crate::storage::redis::scripts::Reply;
 use crate::storage::redis::server::ServerInfo;
 use crate::storage::{
     Health, MemoryState, Mutation, OpenError, RedisConfig, ScanPage, ScanRange, Shortage, StorageKey, StoreError,
@@ -199,13 +199,12 @@ impl Redis {
     }
 
     pub(super) async fn scan(&self, range: ScanRange) -> Result<ScanPage, StoreError> {
-        if range.filter.accepts_all_headers()
-            && let Some(page) = self.link.scan_headers(&range).await?
-        {
-            return Ok(page);
+        let command = |session: &Session| self.link.scripts.scan(session.guard(), &range);
+        let (session, mut page) = self.link.run_guarded(None, false, command, scripts::read_page).await?;
+        if range.filter.accepts_all_headers() {
+            self.link.add_missing_headers(session.epoch, range.bucket, &mut page).await;
         }
-        let command = |session: &Session| self.link.scripts.scan(session.guard(), &range, Truncation::default());
-        Ok(self.link.run_guarded(None, false, command, scripts::read_page).await?.1)
+        Ok(page)
     }
 
     pub(super) async fn delete_bucket(&self, bucket: Bucket) -> Result<u64, StoreError> {

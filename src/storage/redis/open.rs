@@ -34,7 +34,7 @@ pub(super) async fn open(
     }
 
     let dialer = Dialer::new(config)?;
-    let scripts = Scripts::new(&config.key_prefix);
+    let scripts = Scripts::new(&config.key_prefix, identity.buckets);
     let name = dialer.name.clone();
     let mut connection = dialer.connect().await.map_err(|error| unreachable(&name, &error))?;
     let server = ServerInfo::query(&mut connection).await.map_err(|error| unreachable(&name, &error))?;

@@ -3,14 +3,23 @@
 //! Each bucket is a hash of records plus a sorted set of their keys. All scores are equal, so the set is in byte order.
 //! The *meta hash* holds the sentinel, the write count and the record count. Every script checks the sentinel first.
 //! Only commands of Redis 6.0 are used.
+//!
+//! A bucket's *header hash* holds the [headers](super::headers) of its large records. The scripts derive its name from
+//! that of the bucket's hash, so that it costs a small write nothing.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use redis::{Cmd, Pipeline, Script, Value};
 
-use crate::model::types::Bucket;
+use crate::model::record;
+use crate::model::types::{Bucket, Partitions};
 use crate::storage::{Mutation, ScanPage, ScanRange, StorageKey};
+
+/// The size up to which a record is stored without a separate header. This is part of the stored format.
+const SMALL_RECORD_MAX: usize = 1024;
+/// The suffix that turns the name of a bucket's hash into the name of its header hash.
+const HEADERS_SUFFIX: &str = ":headers";
 
 /// The check that is prepended to a script. It makes the script return `{1}` without doing anything if the sentinel is
 /// not `ARGV[1]` or the write count is below `ARGV[2]`.
@@ -20,8 +29,8 @@ if meta[1] ~= ARGV[1] or tonumber(meta[2] or '0') < tonumber(ARGV[2]) then retur
 ";
 
 /// Applies the mutations that start at `ARGV[3]`. A put takes three arguments: the index in `KEYS` of the bucket's
-/// hash, a field and a value. A run of deletes in one bucket takes the negated index, the number of fields and the
-/// fields. In `KEYS`, each hash is followed by its sorted set.
+/// hash, a field and a value. A large value is followed by its header. A run of deletes in one bucket takes the negated
+/// index, the number of fields and the fields. In `KEYS`, each hash is followed by its sorted set.
 const WRITE: &str = r"
 local count, i = 0, 3
 while i <= #ARGV do
@@ -31,11 +40,16 @@ while i <= #ARGV do
       redis.call('ZADD', KEYS[at + 1], 0, ARGV[i + 1])
       count = count + 1
     end
+    if #ARGV[i + 2] > small_max then
+      redis.call('HSET', KEYS[at] .. headers_suffix, ARGV[i + 1], ARGV[i + 3])
+      i = i + 1
+    end
     i = i + 3
   else
     local last = i + 1 + tonumber(ARGV[i + 1])
     count = count - redis.call('HDEL', KEYS[-at], unpack(ARGV, i + 2, last))
     redis.call('ZREM', KEYS[1 - at], unpack(ARGV, i + 2, last))
+    redis.call('HDEL', KEYS[-at] .. headers_suffix, unpack(ARGV, i + 2, last))
     i = last + 1
   end
 end
@@ -43,38 +57,50 @@ if count ~= 0 then redis.call('HINCRBY', KEYS[1], 'keys', count) end
 return {0, redis.call('HINCRBY', KEYS[1], 'seq', 1)}
 ";
 
-/// Scans a bucket. `ARGV[3]` onwards are the record limit, the byte limit, the two fields of a [`Truncation`], and then
-/// the lower and upper bound of each interval. The last element of the result is 1 if more records follow.
-///
-/// Redis cannot read a part of a hash's field. The byte limit therefore counts whole values, which bounds the time for
-/// which the script blocks the server.
+/// Scans a bucket. `ARGV[3]` onwards are the record limit, the byte limit, 1 if headers suffice, and then the lower and
+/// upper bound of each interval. The result has the keys, each followed by its header or by nil, then the records that go
+/// in place of the nils, and then 1 if more records follow.
 const SCAN: &str = r"
-local remaining, size_max, length_max = tonumber(ARGV[3]), tonumber(ARGV[4]), tonumber(ARGV[5])
-local omit_above = tonumber(ARGV[6])
-local seq, items, size = tonumber(meta[2] or '0'), {}, 0
-for at = 7, #ARGV, 2 do
-  local names = redis.call('ZRANGEBYLEX', KEYS[3], ARGV[at], ARGV[at + 1], 'LIMIT', 0, remaining + 1)
-  for _, name in ipairs(names) do
-    if remaining == 0 or size >= size_max then return {0, seq, items, 1} end
+local remaining, size_max, accepts_headers = tonumber(ARGV[3]), tonumber(ARGV[4]), ARGV[5] == '1'
+local items, unread, size, more = {}, {}, 0, 0
+for at = 6, #ARGV, 2 do
+  for _, name in ipairs(redis.call('ZRANGEBYLEX', KEYS[3], ARGV[at], ARGV[at + 1], 'LIMIT', 0, remaining + 1)) do
+    if remaining == 0 or size >= size_max then
+      more = 1
+      break
+    end
     remaining = remaining - 1
-    local value = ''
-    if omit_above == 0 or redis.call('HSTRLEN', KEYS[2], name) <= omit_above then
-      value = redis.call('HGET', KEYS[2], name)
+    local length = redis.call('HSTRLEN', KEYS[2], name)
+    local header = accepts_headers and length > small_max and redis.call('HGET', KEYS[2] .. headers_suffix, name)
+    if header and header ~= '' then
+      length = #header
+    else
+      header = false
+      unread[#unread + 1] = name
     end
-    if value then
-      size = size + #name + #value
-      if length_max > 0 and #value > length_max then value = string.sub(value, 1, length_max) end
-      items[#items + 1] = name
-      items[#items + 1] = value
-    end
+    size = size + #name + length
+    items[#items + 1] = name
+    items[#items + 1] = header
   end
 end
-return {0, seq, items, 0}
+local records = #unread > 0 and redis.call('HMGET', KEYS[2], unpack(unread)) or {}
+return {0, tonumber(meta[2] or '0'), items, records, more}
+";
+
+/// Stores the missing headers of a bucket. `ARGV[3]` onwards are pairs of a field and its header. If a record has been
+/// replaced since it was read, it is either small or already has its own header.
+const ADD_HEADERS: &str = r"
+for i = 3, #ARGV, 2 do
+  if redis.call('HSTRLEN', KEYS[2], ARGV[i]) > small_max then
+    redis.call('HSETNX', KEYS[2] .. headers_suffix, ARGV[i], ARGV[i + 1])
+  end
+end
+return {0, tonumber(meta[2] or '0')}
 ";
 
 const DROP: &str = r"
 local gone = redis.call('HLEN', KEYS[2])
-redis.call('UNLINK', KEYS[2], KEYS[3])
+redis.call('UNLINK', KEYS[2], KEYS[3], KEYS[2] .. headers_suffix)
 if gone > 0 then redis.call('HINCRBY', KEYS[1], 'keys', -gone) end
 return {0, redis.call('HINCRBY', KEYS[1], 'seq', 1), gone}
 ";
@@ -82,11 +108,17 @@ return {0, redis.call('HINCRBY', KEYS[1], 'seq', 1), gone}
 /// Replaces the sentinel with `ARGV[2]` if it currently equals `ARGV[1]`. An empty `ARGV[1]` means that the database
 /// must have no sentinel. Also raises the write count above both its old value and `ARGV[3]`. The `HDEL` lets the script
 /// run on a server that has reached its `maxmemory`, which Redis enforces only until a script's first write.
+///
+/// The field `headers_id` is a copy of the sentinel. If the two differ, a release that does not maintain the header hashes
+/// has used the database, so they are dropped. `ARGV[4]` is the common prefix of their names, and `ARGV[5]` their number.
 const CLAIM: &str = r"
 if (redis.call('HGET', KEYS[1], 'id') or '') ~= ARGV[1] then return {1} end
 local seq = math.max(tonumber(redis.call('HGET', KEYS[1], 'seq') or '0'), tonumber(ARGV[3])) + 1
 redis.call('HDEL', KEYS[1], '')
-redis.call('HSET', KEYS[1], 'id', ARGV[2], 'seq', string.format('%.0f', seq))
+if redis.call('HGET', KEYS[1], 'headers_id') ~= ARGV[1] then
+  for bucket = 0, tonumber(ARGV[5]) - 1 do redis.call('UNLINK', ARGV[4] .. bucket .. headers_suffix) end
+end
+redis.call('HSET', KEYS[1], 'id', ARGV[2], 'headers_id', ARGV[2], 'seq', string.format('%.0f', seq))
 return {0, seq}
 ";
 
@@ -98,8 +130,10 @@ const SCAN_BYTES_MAX: usize = 1 << 40;
 pub(super) struct Scripts {
     prefix: String,
     meta: String,
+    buckets: Partitions,
     pub(super) write: Script,
     pub(super) scan: Script,
+    add_headers: Script,
     pub(super) drop: Script,
     pub(super) claim: Script,
 }
@@ -112,15 +146,6 @@ pub(super) struct Guard<'a> {
     pub(super) min_commits: u64,
 }
 
-/// The parts of the values that a scan leaves out. Zero means no limit.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Truncation {
-    /// The length to which values are truncated.
-    pub(super) length_max: usize,
-    /// The length above which a value is not read, and is returned as empty.
-    pub(super) omit_above: usize,
-}
-
 /// The response of a guarded script.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Reply<T> {
@@ -131,15 +156,16 @@ pub(super) enum Reply<T> {
 }
 
 impl Scripts {
-    pub(super) fn new(prefix: &str) -> Self {
-        let guarded = |body: &str| Script::new(&format!("{GUARD}{body}"));
+    pub(super) fn new(prefix: &str, buckets: Partitions) -> Self {
         Self {
             prefix: prefix.to_owned(),
             meta: format!("{prefix}meta"),
-            write: guarded(WRITE),
-            scan: guarded(SCAN),
-            drop: guarded(DROP),
-            claim: Script::new(CLAIM),
+            buckets,
+            write: Script::new(&source(GUARD, WRITE)),
+            scan: Script::new(&source(GUARD, SCAN)),
+            add_headers: Script::new(&source(GUARD, ADD_HEADERS)),
+            drop: Script::new(&source(GUARD, DROP)),
+            claim: Script::new(&source("", CLAIM)),
         }
     }
 
@@ -171,6 +197,9 @@ impl Scripts {
             let key_index = key_indexes.get(&run[0].storage_key().bucket).copied().unwrap_or_default();
             if let [Mutation::Put { slot: storage_key, value }] = run {
                 cmd.arg(key_index).arg(&storage_key.key[..]).arg(&value[..]);
+                if let Some(header) = stored_header(storage_key.bucket, value) {
+                    cmd.arg(header);
+                }
             } else {
                 cmd.arg(format!("-{key_index}")).arg(run.len());
                 for delete in run {
@@ -181,16 +210,26 @@ impl Scripts {
         cmd
     }
 
-    pub(super) fn scan(&self, guard: Guard<'_>, range: &ScanRange, truncation: Truncation) -> Cmd {
+    pub(super) fn scan(&self, guard: Guard<'_>, range: &ScanRange) -> Cmd {
         let mut cmd = evalsha(&self.scan, 3);
         cmd.arg(&self.meta).arg(self.hash_key(range.bucket)).arg(self.sorted_set_key(range.bucket));
         cmd.arg(guard.sentinel).arg(guard.min_commits);
         cmd.arg(range.limit).arg(range.bytes.clamp(1, SCAN_BYTES_MAX));
-        cmd.arg(truncation.length_max).arg(truncation.omit_above);
+        cmd.arg(u32::from(range.filter.accepts_all_headers()));
         for interval in &range.intervals {
             let lower = [b"[", &interval.start[..]].concat();
             let upper = interval.end.as_ref().map_or(b"+".to_vec(), |end| [b"(", &end[..]].concat());
             cmd.arg(lower).arg(upper);
+        }
+        cmd
+    }
+
+    /// Stores the headers of those records that still lack them. `headers` has pairs of a key and a header.
+    pub(super) fn add_headers(&self, guard: Guard<'_>, bucket: Bucket, headers: &[(Bytes, Bytes)]) -> Cmd {
+        let mut cmd = evalsha(&self.add_headers, 2);
+        cmd.arg(&self.meta).arg(self.hash_key(bucket)).arg(guard.sentinel).arg(guard.min_commits);
+        for (key, header) in headers {
+            cmd.arg(&key[..]).arg(&header[..]);
         }
         cmd
     }
@@ -205,6 +244,7 @@ impl Scripts {
     pub(super) fn claim(&self, found: &[u8], new: &str, min_commits: u64) -> Cmd {
         let mut cmd = evalsha(&self.claim, 1);
         cmd.arg(&self.meta).arg(found).arg(new).arg(min_commits);
+        cmd.arg(format!("{}h:", self.prefix)).arg(self.buckets.count());
         cmd
     }
 
@@ -231,6 +271,14 @@ impl Scripts {
         let mut cmd = Cmd::with_capacity(4, self.prefix.len() + storage_key.key.len() + value.len() + 16);
         cmd.arg("HSET").arg(self.hash_key(storage_key.bucket)).arg(&storage_key.key[..]).arg(value);
         cmd
+    }
+
+    /// Stores the header of a record, if the record is large.
+    pub(super) fn replace_header(&self, storage_key: &StorageKey, value: &[u8]) -> Option<Cmd> {
+        let header = stored_header(storage_key.bucket, value)?;
+        let mut cmd = redis::cmd("HSET");
+        cmd.arg(self.hash_key(storage_key.bucket) + HEADERS_SUFFIX).arg(&storage_key.key[..]).arg(header);
+        Some(cmd)
     }
 
     /// Builds a pipeline that runs `commands` atomically, provided that the meta hash has not changed since this
@@ -261,10 +309,8 @@ impl Scripts {
     /// Loads all scripts.
     pub(super) fn load(&self) -> Pipeline {
         let mut pipeline = redis::pipe();
-        let bodies = [(WRITE, true), (SCAN, true), (DROP, true), (CLAIM, false)];
-        for (body, guarded) in bodies {
-            let text = format!("{}{body}", if guarded { GUARD } else { "" });
-            pipeline.cmd("SCRIPT").arg("LOAD").arg(text).ignore();
+        for (guard, body) in [(GUARD, WRITE), (GUARD, SCAN), (GUARD, ADD_HEADERS), (GUARD, DROP), ("", CLAIM)] {
+            pipeline.cmd("SCRIPT").arg("LOAD").arg(source(guard, body)).ignore();
         }
         pipeline
     }
@@ -276,6 +322,21 @@ impl Scripts {
     fn sorted_set_key(&self, bucket: Bucket) -> String {
         format!("{}z:{bucket}", self.prefix)
     }
+}
+
+/// Returns the header to store beside a record, or `None` if the record is small. The header is empty if the value is not
+/// a valid record, which makes scans read the value.
+pub(super) fn stored_header(bucket: Bucket, value: &[u8]) -> Option<&[u8]> {
+    if value.len() <= SMALL_RECORD_MAX {
+        return None;
+    }
+    let header = record::without_large_values(value).or_else(|| record::without_values(value));
+    Some(header.filter(|_| bucket != Bucket::SYSTEM).unwrap_or_default())
+}
+
+/// Returns the complete text of a script, which starts with the shared constants.
+fn source(guard: &str, body: &str) -> String {
+    format!("local small_max, headers_suffix = {SMALL_RECORD_MAX}, '{HEADERS_SUFFIX}'{guard}{body}")
 }
 
 fn evalsha(script: &Script, keys: usize) -> Cmd {
@@ -332,11 +393,21 @@ pub(super) fn read_reply<T>(value: Value, parse_result: impl FnOnce(Vec<Value>) 
 
 /// Parses the elements of a scan response.
 pub(super) fn read_page(parts: Vec<Value>) -> Option<ScanPage> {
-    let [Value::Array(items), Value::Int(more)] = <[Value; 2]>::try_from(parts).ok()? else { return None };
+    let [Value::Array(items), Value::Array(records), Value::Int(more)] = <[Value; 3]>::try_from(parts).ok()? else {
+        return None;
+    };
     let mut items = items.into_iter();
+    let mut records = records.into_iter();
     let mut page = ScanPage { items: Vec::with_capacity(items.len() / 2), more: more == 1, ..ScanPage::default() };
     while let Some(key) = items.next() {
-        page.items.push((read_bytes(key)??, read_bytes(items.next()?)??));
+        let value = match read_bytes(items.next()?)? {
+            Some(header) => Some(header),
+            None => read_bytes(records.next()?)?,
+        };
+        // Another Redis client may have removed the record, and left its key in the sorted set.
+        if let Some(value) = value {
+            page.items.push((read_bytes(key)??, value));
+        }
     }
     Some(page)
 }

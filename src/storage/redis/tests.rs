@@ -11,10 +11,12 @@ use crate::model::record;
 use crate::model::types::{Bucket, Epoch};
 use crate::storage::contract::{delete, eventually, get, identity, put, record_with_siblings, storage_key};
 use crate::storage::redis::Redis;
-use crate::storage::redis::scripts::{Reply, read_reply, read_transaction};
+use crate::storage::redis::link::Session;
+use crate::storage::redis::scripts::{Reply, read_page, read_reply, read_transaction};
 use crate::storage::redis::test_server::{TestServer, free_port, open};
 use crate::storage::{
-    Engine, Health, Mutation, OpenError, RedisTlsIdentity, ScanFilter, ScanKeys, StoreConfig, StoreError, contract,
+    Engine, Health, Mutation, OpenError, RedisTlsIdentity, ScanFilter, ScanKeys, ScanPage, ScanRange, StoreConfig,
+    StoreError, contract,
 };
 
 const ALWAYS: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
@@ -382,15 +384,79 @@ async fn overwrite_restores_externally_deleted_record() {
     assert_eq!((engine.size().await.unwrap().keys, engine.epoch()), (1, epoch));
 }
 
-/// Returns the digests that a scan of headers finds in bucket 1, and whether the server has read any value for it.
-async fn scan_digests(server: &TestServer, engine: &Engine) -> (Vec<Option<u64>>, bool) {
-    server.command("CONFIG RESETSTAT").await.unwrap();
-    let keys = ScanKeys::new(b"", None);
-    let page = engine.scan_filtered(Bucket(1), keys, (9, usize::MAX), ScanFilter::Headers).await.unwrap();
+/// Returns the digests that a scan of headers finds in bucket 1, and the bytes that the server has sent for it. The script
+/// returns every value that it reads.
+async fn scan_digests(engine: &Engine) -> (Vec<Option<u64>>, usize) {
+    let link = &inner(engine).link;
+    let range = ScanRange::new(Bucket(1), ScanKeys::new(b"", None), (9, usize::MAX), ScanFilter::Headers).unwrap();
+    let command = |session: &Session| link.scripts.scan(session.guard(), &range);
+    let (_, sent) = link.run_guarded(None, false, command, read_page).await.unwrap();
+    let page = inner(engine).scan(range).await.unwrap();
     assert!(!page.more);
-    let redis::Value::BulkString(stats) = server.command("INFO commandstats").await.unwrap() else { panic!("no text") };
     let digests = page.items.iter().map(|(_, header)| record::digest(header)).collect();
-    (digests, String::from_utf8(stats).unwrap().contains("cmdstat_hget:"))
+    (digests, sent.items.iter().map(|(_, value)| value.len()).sum())
+}
+
+#[tokio::test]
+async fn scan_of_headers_reads_no_large_value() {
+    let Some(server) = TestServer::start(&[]).await else { return };
+    let mut engine = server.open().await;
+    for value_bytes in [2_000, 50_000, 500_000] {
+        // After the restart, the first write is a script, and the second one is a transaction.
+        for uses_transaction in [false, true] {
+            let record = record_with_siblings(b"k", 1, value_bytes + usize::from(uses_transaction));
+            engine.write(engine.epoch(), vec![put(1, "a", &record), put(1, "b", &record)]).await.unwrap();
+            assert_eq!(inner(&engine).link.uses_transactions(), uses_transaction);
+            assert_eq!(scan_digests(&engine).await.0, [record::digest(&record); 2]);
+        }
+        engine.close_as(false).await.unwrap();
+        engine = server.open().await;
+        let (_, bytes) = scan_digests(&engine).await;
+        assert!(bytes < 200, "the server read {bytes} bytes for values of {value_bytes} bytes");
+    }
+
+    // The scan does not notice that a large value is gone, so it cannot have read that value.
+    let expected = scan_digests(&engine).await;
+    server.command(&format!("HSET dm:h:1 a {}", "x".repeat(2_000))).await.unwrap();
+    assert_eq!(scan_digests(&engine).await, expected);
+
+    let small = record_with_siblings(b"k", 1, 10);
+    engine.write(engine.epoch(), vec![put(1, "a", &small), delete(1, "b")]).await.unwrap();
+    assert_eq!(scan_digests(&engine).await.0, [record::digest(&small)]);
+    assert_eq!(server.command("HEXISTS dm:h:1:headers b").await.unwrap(), redis::Value::Int(0));
+    engine.delete_bucket(Bucket(1)).await.unwrap();
+    assert_eq!(server.command("DBSIZE").await.unwrap(), redis::Value::Int(1), "only the meta hash remains");
+}
+
+#[tokio::test]
+async fn headers_are_rebuilt_after_an_older_release() {
+    let Some(server) = TestServer::start(&[]).await else { return };
+    let [old, new] = [50_000, 60_000].map(|bytes| record_with_siblings(b"k", 1, bytes));
+    let engine = server.open().await;
+    engine.write(engine.epoch(), vec![put(1, "a", &old), put(1, "b", &old)]).await.unwrap();
+
+    // An older release replaces a record and the sentinel, but neither the header nor the copy of the sentinel.
+    let link = &inner(&engine).link;
+    let mut connection = link.session().await.unwrap().connection;
+    link.scripts.replace(&storage_key(1, "a"), &new).exec_async(&mut connection).await.unwrap();
+    engine.close().await.unwrap();
+    server.command("HSET dm:meta headers_id earlier").await.unwrap();
+
+    // A full server cannot store the headers, but serves the scan.
+    let engine = server.open().await;
+    let digests = vec![record::digest(&new), record::digest(&old)];
+    let whole = (digests.clone(), old.len() + new.len());
+    server.command("CONFIG SET maxmemory 1").await.unwrap();
+    assert_eq!(scan_digests(&engine).await, whole);
+    server.command("CONFIG SET maxmemory 0").await.unwrap();
+    eventually("the store is healthy", async || is_healthy(&engine).await).await;
+    assert_eq!(scan_digests(&engine).await, whole);
+
+    // A scan that has raced with a write must not replace that write's header.
+    let mut late = ScanPage { items: vec![("a".into(), old)], ..ScanPage::default() };
+    inner(&engine).link.add_missing_headers(engine.epoch(), Bucket(1), &mut late).await;
+    let (found, bytes) = scan_digests(&engine).await;
+    assert!(found == digests && bytes < 200, "{found:?}, {bytes} bytes");
 }
 
 #[tokio::test]
@@ -400,21 +466,14 @@ async fn headers_of_large_records_are_cached() {
     let engine = server.open().await;
     let batch = vec![put(1, "a", &old), put(1, "b", &old), put(1, "c", &old)];
     engine.write_checked(engine.epoch(), batch, Vec::new(), true, None).await.unwrap();
-    assert_eq!(scan_digests(&server, &engine).await, (vec![record::digest(&old); 3], false));
     let header = engine.get_headers(&[storage_key(1, "a")]).await.unwrap().remove(0).unwrap();
     assert_eq!(header.value.as_deref(), record::without_large_values(&old));
     assert_eq!(engine.bytes_to_read(&storage_key(1, "a")), 50_000);
     assert_eq!(engine.bytes_to_scan(Bucket(1), ScanKeys::new(b"", None), (10, 1_000)), Ok(51_000));
 
-    // After a restart, only the first scan reads the values.
-    engine.close().await.unwrap();
-    let engine = server.open().await;
-    assert_eq!(scan_digests(&server, &engine).await, (vec![record::digest(&old); 3], true));
-    assert_eq!(scan_digests(&server, &engine).await, (vec![record::digest(&old); 3], false));
-
     let batch = vec![put(1, "a", &new), put(1, "b", &new), put(1, "b", &small), delete(1, "c")];
     engine.write_checked(engine.epoch(), batch, Vec::new(), true, None).await.unwrap();
-    assert_eq!(scan_digests(&server, &engine).await.0, [record::digest(&new), record::digest(&small)]);
+    assert_eq!(scan_digests(&engine).await.0, [record::digest(&new), record::digest(&small)]);
     assert_eq!(engine.get_headers(&[storage_key(1, "b"), storage_key(1, "c")]).await.unwrap(), [None, None]);
 
     server.command("FLUSHALL").await.unwrap();

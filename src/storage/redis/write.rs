@@ -98,7 +98,9 @@ impl Link {
         });
 
         session.begin_write(batch);
-        let replacing = puts.clone().map(|(storage_key, value)| self.scripts.replace(storage_key, value)).collect();
+        let records = puts.clone().map(|(storage_key, value)| self.scripts.replace(storage_key, value));
+        let headers = puts.clone().filter_map(|(storage_key, value)| self.scripts.replace_header(storage_key, value));
+        let replacing = records.chain(headers).collect();
         let added =
             self.transact(&mut session, replacing).await.map_err(|failure| self.handle_failure(&session, failure))?;
         let Some(added) = added else { return Ok(false) };

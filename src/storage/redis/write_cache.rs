@@ -3,7 +3,7 @@
 //! A value is cached once the server has acknowledged the write. The value is invalidated as soon as the next write to
 //! the same key starts. A write that gets no response therefore leaves no stale entry.
 //!
-//! The [headers](super::headers) of large records are cached separately, so that they outlast their values.
+//! The headers of large records are cached separately, so that they outlast their values.
 
 use crate::model::record;
 use crate::storage::cache::Cache;
@@ -33,7 +33,7 @@ impl WriteCache {
         self.values.get(storage_key.bucket, &storage_key.key)
     }
 
-    pub(super) fn has_headers(&self) -> bool {
+    fn has_headers(&self) -> bool {
         self.headers.bytes() > 0
     }
 
@@ -53,9 +53,9 @@ impl WriteCache {
         self.largest_value_bytes
     }
 
-    /// Caches the header of a record, if the record is large. `prefix` is the record or its first part.
-    pub(super) fn insert_header(&mut self, storage_key: &StorageKey, prefix: &[u8], is_checked: bool) {
-        if let Some(header) = record::without_large_values(prefix) {
+    /// Caches the header of a record, if the record is large.
+    fn insert_header(&mut self, storage_key: &StorageKey, value: &[u8], is_checked: bool) {
+        if let Some(header) = record::without_large_values(value) {
             self.headers.put(storage_key.bucket, &storage_key.key, header, is_checked);
             let value_bytes = record::lifetime(header).map_or(0, |lifetime| lifetime.value_bytes);
             self.largest_value_bytes = self.largest_value_bytes.max(value_bytes);
