@@ -432,6 +432,9 @@ impl Serve {
                 core.locator.check_partition(request.page.partition)?;
                 Box::pin(coordinate::live_page(&core.coordinator, &request, scope.deadline)).await.map(Reply::LivePage)
             }
+            Request::FetchKeyPages(request) => {
+                Box::pin(coordinate::key_pages(core, request, scope.deadline)).await.map(Reply::KeyPages)
+            }
             Request::Gossip(request) => match from {
                 Identity::Node(name) => Box::pin(gossip::serve(&core.gossip, name, request)).await.map(Reply::Gossip),
                 other => Err(ServeError::Forbidden(format!("{other} is not a node"))),

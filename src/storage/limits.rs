@@ -23,6 +23,8 @@ pub const STORE_SYNC_INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// Maximum number of threads on which the embedded engine reads records. They keep an SSD busy, and each further thread
 /// would cost memory.
 pub const STORE_READ_THREADS: usize = 16;
+/// Maximum number of index rows that the embedded engine lists without handing the work to another thread.
+pub const STORE_INLINE_ROWS_MAX: usize = 128;
 /// Number of keys of a bucket that the embedded engine deletes before it yields to other writes.
 pub const STORE_DELETE_STEP: usize = 1_000;
 /// Minimum size of a log file of the embedded engine.

@@ -206,7 +206,7 @@ impl Request {
             Self::IsProgressing(_) => (5, RequestKind::Upkeep, Nothing, Members, 0),
             Self::Clock => (3, RequestKind::Reap, Nothing, Members, 0),
             Self::FetchLivePage(_) => (3, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),
-            Self::PartitionCounts(_) => {
+            Self::PartitionCounts(_) | Self::FetchKeyPages(_) => {
                 (Self::HEADERS_PROTOCOL, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST)
             }
             Self::Pubsub(_) => (3, RequestKind::Watch, Nothing, Members, 0),
@@ -309,6 +309,7 @@ impl Reply {
             | Self::Gc(_)
             | Self::Clock(_)
             | Self::LivePage(_)
+            | Self::KeyPages(_)
             | Self::Checkpoint(_)
             | Self::Dropped(_)
             | Self::Layout(_)

@@ -98,6 +98,18 @@ pub struct LivePage {
     pub skipped: u32,
 }
 
+/// A request for the live keys of several partitions, with the headers of their records.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct KeyPagesRequest {
+    pub partitions: Vec<PartitionId>,
+    /// The prefix that the namespaced keys must have.
+    pub prefix: Blob,
+    /// The maximum number of keys in a page. Once all pages together have this many, the replica reads no further partition.
+    pub limit: u32,
+    /// The coordinator's wall clock, in milliseconds since the Unix epoch, which decides whether a value has expired.
+    pub wall_ms: u64,
+}
+
 /// A request for a replica's counts of live keys.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PartitionCountsRequest {

@@ -35,8 +35,8 @@ use crate::wire::reap::{ReapReply, ReapRequest};
 use crate::wire::recovery::{Checkpoint, DroppedReply, DroppedRequest, LastSeen};
 use crate::wire::relay::{Receipts, RelayRequest};
 pub use crate::wire::replica::{
-    Fetched, LivePage, LivePageRequest, PageRequest, PartitionCount, PartitionCountsRequest, ReplicaWrite,
-    ReserveRequest, StorageKeyRef,
+    Fetched, KeyPagesRequest, LivePage, LivePageRequest, PageRequest, PartitionCount, PartitionCountsRequest,
+    ReplicaWrite, ReserveRequest, StorageKeyRef,
 };
 use crate::wire::script::ScriptRequest;
 use crate::wire::status::NodeStatus;
@@ -241,6 +241,8 @@ pub enum Request {
     PartitionCounts(PartitionCountsRequest),
     /// Protocol 5, peers only: describe the Redis connections of one user.
     ClientList(ClientQuery),
+    /// Protocol 5, peers only: return this replica's first page of keys in each of several partitions.
+    FetchKeyPages(KeyPagesRequest),
 }
 
 impl Request {
@@ -359,6 +361,8 @@ pub enum Reply {
     PartitionCounts(Vec<Option<PartitionCount>>),
     /// The response to [`Request::ClientList`]: one line for each connection, in the format of Redis.
     ClientList(String),
+    /// The response to [`Request::FetchKeyPages`]: the pages of the first partitions, in order.
+    KeyPages(Vec<LivePage>),
 }
 
 impl From<ExplainableRequest> for Request {
@@ -484,6 +488,14 @@ mod tests {
             hex(&Reply::PartitionCounts(vec![None, Some(PartitionCount { keys: 1, digest: 2 })])),
             "310200010102"
         );
+    }
+
+    #[test]
+    fn encoding_of_key_pages_is_stable() {
+        let request =
+            KeyPagesRequest { partitions: vec![PartitionId(16)], prefix: Blob::copy(b"p"), limit: 3, wall_ms: 7 };
+        assert_eq!(hex(&Request::FetchKeyPages(request)), "3b011001700307");
+        assert_eq!(hex(&Reply::KeyPages(vec![LivePage::default()])), "3301000000");
     }
 
     #[test]

@@ -223,6 +223,25 @@ async fn allocations(cluster: &Cluster, redis: &mut Connection, command: &str) -
 }
 
 #[test]
+fn listing_costs_little_for_each_key_and_partition() {
+    const KEYS: u64 = 2_000;
+    simulate(8, 0.0, |simulation| async move {
+        let cluster = start(simulation, Kind::Ordinary).await;
+        let mut redis = cluster.listeners.connection(1);
+        run_all(&mut redis, (0..KEYS).map(|key| format!("SET {key} v"))).await;
+        sleep(Duration::from_secs(10)).await;
+
+        // Only a request that a peer serves has a task.
+        (1..=3).for_each(|node| cluster.world(node).start_counting());
+        assert_eq!(redis.call("KEYS none*").await, Reply::Array(Vec::new()));
+        let tasks: u64 = (1..=3).map(|node| cluster.world(node).stop_counting().tasks).sum();
+        let allocations = allocations(&cluster, &mut redis, "SCAN 0 COUNT 1000").await;
+        println!("KEYS took {tasks} tasks, and SCAN {allocations} allocations");
+        assert!(tasks <= 4 && allocations < 20_000, "KEYS took {tasks} tasks, and SCAN {allocations} allocations");
+    });
+}
+
+#[test]
 fn listing_does_not_copy_dead_keys() {
     const DEAD_KEYS: u64 = 1_000;
     simulate(5, 0.0, |simulation| async move {

@@ -63,7 +63,7 @@ pub(crate) async fn count(
         coverage::reached(Branch::PartitionListed);
         let size = |keys: u64| usize::try_from(keys).unwrap_or(usize::MAX);
         let concurrency = scan::read_ahead(size(exact_up_to - count.keys), size(count.keys), count.counted);
-        let (step, later) = rest.split_at(concurrency.min(rest.len()));
+        let (step, later) = rest.split_at(concurrency.min(scan::CONCURRENCY).min(rest.len()));
         let mut listings = Vec::with_capacity(step.len());
         for partition in step {
             listings.push(scan.count_partition(*partition, conflict));
@@ -94,7 +94,7 @@ impl Progress {
         let mut quorums = Vec::with_capacity(self.remaining.len());
         let mut wanted: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
         for partition in &self.remaining {
-            let quorum = self.choose_quorum(scan, *partition);
+            let quorum = scan.preferred_quorum(*partition, &self.failed);
             for node in &quorum {
                 wanted.entry(*node).or_default().push(*partition);
             }
@@ -136,23 +136,6 @@ impl Progress {
             }
         }
         has_advanced
-    }
-
-    /// Returns the preferred quorum among the owners of a partition that keep counts, or no owners if there is none.
-    fn choose_quorum(&self, scan: &Scan<'_>, partition: PartitionId) -> SmallVec<[NodeId; 3]> {
-        let Scan { coordinator, ring, needed, .. } = *scan;
-        let owners = ring.preference_list(partition);
-        let mut chosen: SmallVec<[NodeId; 3]> = SmallVec::new();
-        for (_, node) in coordinator.rank_replicas(needed.eligible(owners)).0 {
-            if needed.is_advanced_by(node, owners, &chosen) && !self.failed.contains(&node) && scan.knows_headers(node)
-            {
-                chosen.push(node);
-            }
-        }
-        if !scan.is_quorum(owners, &chosen) {
-            chosen.clear();
-        }
-        chosen
     }
 }
 

@@ -62,7 +62,7 @@ pub(crate) use get::get;
 pub(crate) use pass_on::pass_on;
 pub(crate) use put::put;
 pub(crate) use put_context::ClientPut;
-pub(crate) use scan::{live_page, page, scan};
+pub(crate) use scan::{key_pages, live_page, page, scan};
 pub(crate) use shared::ReplicaTimeouts;
 
 use crate::membership::members::peer::Access;

@@ -5,9 +5,11 @@
 //! coordinator therefore queries that replica for any key that appears only in the other replicas' pages. A page ends
 //! early after a fixed number of dead records, which bounds its cost.
 //!
-//! A record's header has all that a merge needs, so a scan of keys reads and sends only headers.
+//! A record's header has all that a merge needs, so a scan of keys reads and sends only headers. Such pages are often
+//! tiny, so one message requests those of many partitions.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,11 +40,14 @@ use crate::storage::{ScanFilter, ScanKeys, ScanPage, StorageKey, StoreError};
 use crate::wire::blob::Blob;
 use crate::wire::error::ServeError;
 use crate::wire::rpc::{
-    Fetched, LivePage, LivePageRequest, PageRequest, Reply, Request, ScanCursor, ScanReply, ScanRequest, Verb,
+    Fetched, KeyPagesRequest, LivePage, LivePageRequest, PageRequest, Reply, Request, ScanCursor, ScanReply,
+    ScanRequest, Verb,
 };
 
 /// The maximum number of buckets that are read concurrently.
-const CONCURRENCY: usize = 16;
+pub(super) const CONCURRENCY: usize = 16;
+/// The maximum number of buckets whose keys are requested together.
+const KEY_BUCKETS_MAX: usize = 256;
 /// The number of omitted records that are fetched from a replica in one request.
 const FETCH_KEYS: usize = 16;
 /// The number of dead records that the engine skips in its index for about the cost of returning one. They count as one
@@ -85,7 +90,7 @@ pub(crate) async fn scan(
 /// `buckets_read` buckets so far contained `found`. Reading more buckets would waste work on every replica.
 pub(super) fn read_ahead(wanted: usize, found: usize, buckets_read: u32) -> usize {
     let buckets_read = usize::try_from(buckets_read).unwrap_or(usize::MAX);
-    wanted.saturating_mul(buckets_read).div_ceil(found.max(1)).clamp(1, CONCURRENCY)
+    wanted.saturating_mul(buckets_read).div_ceil(found.max(1)).max(1)
 }
 
 /// Returns the time after which a replica ends its part of a listing early.
@@ -121,34 +126,39 @@ pub(super) struct Scan<'a> {
     pub(super) scope: RequestScope<'a>,
 }
 
-/// The page of one replica, or the merged pages of a bucket.
+/// The merged pages of a partition or a bucket.
 #[derive(Default)]
 struct Page {
-    /// The records by namespaced key.
-    records: BTreeMap<Bytes, Siblings>,
+    /// The records in the order of their namespaced keys.
+    records: Vec<(Bytes, Siblings)>,
     /// The last key that was examined, or `None` if the page reached the end of its range.
     resume: Option<Bytes>,
     /// See [`LivePage::skipped`].
     skipped: usize,
 }
 
-/// Returns the last key up to which all pages are complete, or `None` if no page was cut short.
-fn horizon<'a>(pages: impl Iterator<Item = &'a Page>) -> Option<Bytes> {
-    pages.filter_map(|page| page.resume.as_ref()).min().cloned()
-}
+/// The pages that some replicas have returned for the same range of a partition.
+type ReplicaPages = Vec<(NodeId, LivePage)>;
 
-/// Merges the pages that quorums have returned for the same range of keys.
-fn merge(quorums: Vec<Vec<Page>>) -> Page {
-    let mut merged = Page { resume: horizon(quorums.iter().flatten()), ..Page::default() };
-    for pages in quorums {
-        merged.skipped += pages.iter().map(|page| page.skipped).max().unwrap_or(0);
-        for (key, state) in pages.into_iter().flat_map(|page| page.records) {
-            if merged.resume.as_ref().is_none_or(|horizon| key <= *horizon) {
-                merged.records.entry(key).or_default().merge(&state);
-            }
+/// Joins the pages of a bucket's partitions, as far as all of them are complete.
+fn join_partitions(mut pages: Vec<Page>) -> Page {
+    if pages.len() <= 1 {
+        return pages.pop().unwrap_or_default();
+    }
+    let resume = pages.iter().filter_map(|page| page.resume.as_ref()).min().cloned();
+    let skipped = pages.iter().map(|page| page.skipped).sum();
+    let mut records = BTreeMap::new();
+    for (key, state) in pages.into_iter().flat_map(|page| page.records) {
+        if resume.as_ref().is_none_or(|resume| key <= *resume) {
+            records.insert(key, state);
         }
     }
-    merged
+    Page { records: records.into_iter().collect(), resume, skipped }
+}
+
+/// Returns the records of a page up to and including the key `last`.
+fn records_through<'a>(page: &'a LivePage, last: Option<&Blob>) -> &'a [(Blob, Blob)] {
+    &page.items[..page.items.partition_point(|(key, _)| last.is_none_or(|last| key <= last))]
 }
 
 impl Scan<'_> {
@@ -171,21 +181,35 @@ impl Scan<'_> {
         let mut bytes = 0;
         let mut skipped = 0;
         let mut next_bucket = start.0;
-        let mut concurrency = 1;
+        let mut width = 1;
+        let mut failed = Vec::new();
         // The rest of a bucket says little about the size of the next ones.
         let partial_buckets = u32::from(after.is_some());
+        let partitions_per_bucket = self.partitions_of(Bucket(0)).count();
+        let key_offset = self.keyspace.key(&[]).len();
+        let user_key = |key: &Bytes| (key.len() >= key_offset).then(|| key.slice(key_offset..));
 
         while next_bucket < buckets {
-            let reads =
-                (next_bucket..buckets).take(concurrency).map(|bucket| self.read_bucket(Bucket(bucket), after.take()));
-            let mut pages = std::pin::pin!(stream::iter(reads).buffered(concurrency));
+            let mut prefetched = Vec::new();
+            if self.selection == Selection::Keys && width > 1 {
+                let end = buckets.min(next_bucket.saturating_add(u32::try_from(width).unwrap_or(u32::MAX)));
+                prefetched = Box::pin(self.prefetch(next_bucket..end, self.limit - items.len(), &mut failed)).await;
+                width = (prefetched.len() / partitions_per_bucket).max(1);
+            }
+            let mut prefetched = prefetched.into_iter();
+            let reads = (next_bucket..buckets).take(width).map(|bucket| {
+                let known = prefetched.by_ref().take(partitions_per_bucket).collect();
+                self.read_bucket(Bucket(bucket), after.take(), known, &failed)
+            });
+
+            let mut pages = std::pin::pin!(stream::iter(reads).buffered(CONCURRENCY));
             while let Some(page) = pages.next().await {
                 let page = page?;
                 skipped += page.skipped;
                 let cursor_after = |key| Some(ScanCursor { bucket: Bucket(next_bucket), after: Some(Blob(key)) });
-                for (namespaced_key, state) in page.records {
-                    let Some((_, key)) = record::split_namespaced_key(&namespaced_key) else { continue };
-                    let Some((item, size)) = to_item(&namespaced_key, &key, &state) else { continue };
+                for (namespaced_key, state) in &page.records {
+                    let Some(key) = user_key(namespaced_key) else { continue };
+                    let Some((item, size)) = to_item(namespaced_key, &key, state) else { continue };
                     bytes += key.len() + size;
                     items.push((Blob(key.clone()), item));
                     if items.len() >= self.limit || bytes >= Knob::ListingSize.size(limits::SCAN_PAGE_BYTES) {
@@ -193,7 +217,7 @@ impl Scan<'_> {
                     }
                 }
 
-                if let Some((_, key)) = page.resume.as_ref().and_then(record::split_namespaced_key) {
+                if let Some(key) = page.resume.as_ref().and_then(user_key) {
                     return Ok((items, cursor_after(key)));
                 }
 
@@ -207,24 +231,81 @@ impl Scan<'_> {
             let until_key_limit = read_ahead(self.limit - items.len(), items.len(), whole_buckets);
             let until_byte_limit =
                 read_ahead(Knob::ListingSize.size(limits::SCAN_PAGE_BYTES) - bytes, bytes, whole_buckets);
-            concurrency = until_key_limit.min(until_byte_limit);
+            let width_max = if self.selection == Selection::Keys { KEY_BUCKETS_MAX } else { CONCURRENCY };
+            width = until_key_limit.min(until_byte_limit).min(width_max);
             if skipped > 0 {
                 // A page ends after a fixed number of dead records. Estimate the bucket in which that limit will be
                 // reached, and do not read far beyond it.
                 let buckets_read = next_bucket - start.0;
                 let affordable = read_ahead(limits::SCAN_SKIPPED_MAX.saturating_sub(skipped), skipped, buckets_read);
-                concurrency = concurrency.min(affordable).min(2 * buckets_read as usize);
+                width = width.min(affordable).min(2 * buckets_read as usize);
             }
         }
         Ok((items, None))
     }
 
-    /// Returns the merged page of one bucket.
-    async fn read_bucket(&self, bucket: Bucket, after: Option<Blob>) -> Result<Page, ServeError> {
+    fn partitions_of(&self, bucket: Bucket) -> impl Iterator<Item = PartitionId> + use<> {
+        self.ring.partitions().within(bucket, self.coordinator.locator.buckets())
+    }
+
+    /// Requests the keys of whole buckets, with one message for each replica. Returns the pages of each partition in order,
+    /// up to the first partition before which a replica has stopped. Adds the replicas that fail to `failed`.
+    async fn prefetch(&self, buckets: Range<u32>, limit: usize, failed: &mut Vec<NodeId>) -> Vec<ReplicaPages> {
+        let mut quorums = Vec::with_capacity(buckets.len());
+        let mut wanted: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
+        for partition in buckets.flat_map(|bucket| self.partitions_of(Bucket(bucket))) {
+            let quorum = self.preferred_quorum(partition, failed);
+            for node in &quorum {
+                wanted.entry(*node).or_default().push(partition);
+            }
+            quorums.push(quorum);
+        }
+
+        let mut requests = Vec::with_capacity(wanted.len());
+        for (node, partitions) in &mut wanted {
+            requests.push(self.request_key_pages(*node, std::mem::take(partitions), limit));
+        }
+        let results = join_all(requests).await;
+
+        let mut responses = Vec::with_capacity(results.len());
+        for (node, result) in wanted.into_keys().zip(results) {
+            match result {
+                Ok(pages) => responses.push((node, pages.into_iter())),
+                Err(error) => {
+                    tracing::debug!(request = %self.scope.trace, %node, %error, "failed to list a replica's keys");
+                    failed.push(node);
+                }
+            }
+        }
+
+        let mut prefetched = Vec::with_capacity(quorums.len());
+        for quorum in quorums {
+            let mut pages = Vec::with_capacity(quorum.len());
+            for (node, response) in responses.iter_mut().filter(|(node, _)| quorum.contains(node)) {
+                let Some(page) = response.next() else { return prefetched };
+                pages.push((*node, page));
+            }
+            prefetched.push(pages);
+        }
+        prefetched
+    }
+
+    /// Returns the merged page of one bucket. `known` has the pages that were prefetched for each of its partitions.
+    async fn read_bucket(
+        &self,
+        bucket: Bucket,
+        after: Option<Blob>,
+        known: Vec<ReplicaPages>,
+        failed: &[NodeId],
+    ) -> Result<Page, ServeError> {
         let after = after.map(|key| self.keyspace.key(&key));
-        let partitions = self.ring.partitions().within(bucket, self.coordinator.locator.buckets());
-        let reads = partitions.map(|partition| self.read_quorum(bucket, partition, after.clone()).boxed());
-        Ok(merge(try_join_all(reads).await?))
+        let mut known = known.into_iter();
+        let mut reads = Vec::new();
+        for partition in self.partitions_of(bucket) {
+            let pages = known.next().unwrap_or_default();
+            reads.push(self.read_quorum(bucket, partition, after.clone(), pages, failed).boxed());
+        }
+        Ok(join_partitions(try_join_all(reads).await?))
     }
 
     /// Counts the live keys of a partition by listing them.
@@ -237,8 +318,8 @@ impl Scan<'_> {
         let mut keys = 0;
         let mut after = None;
         loop {
-            let page = merge(vec![self.read_quorum(bucket, partition, after).boxed().await?]);
-            for state in page.records.values() {
+            let page = self.read_quorum(bucket, partition, after, Vec::new(), &[]).boxed().await?;
+            for (_, state) in &page.records {
                 keys += u64::from(match conflict {
                     ConflictPolicy::Siblings => state.live(self.wall_ms).next().is_some(),
                     ConflictPolicy::LastWriteWins => state.latest(self.wall_ms).is_some(),
@@ -252,37 +333,72 @@ impl Scan<'_> {
     }
 
     /// Checks whether some of a partition's owners form a quorum.
-    pub(super) fn is_quorum(&self, owners: &[NodeId], nodes: &[NodeId]) -> bool {
+    fn is_quorum(&self, owners: &[NodeId], nodes: &[NodeId]) -> bool {
         nodes.len() >= usize::from(self.needed.size()) && self.needed.is_met(owners, |owner| nodes.contains(owner))
     }
 
     /// Checks whether a node is known to serve requests for headers and counts.
-    pub(super) fn knows_headers(&self, node: NodeId) -> bool {
+    fn knows_headers(&self, node: NodeId) -> bool {
         node == self.coordinator.id || self.coordinator.peer(node).protocol() >= Some(Request::HEADERS_PROTOCOL)
     }
 
-    /// Returns the pages of a quorum. A replica that cannot read its whole page does not count towards the
-    /// quorum, because an unreadable record must not be mistaken for an absent record.
+    /// Returns the best quorum among the owners of a partition that [know headers](Self::knows_headers) and have not
+    /// failed, or no owners if there is none.
+    pub(super) fn preferred_quorum(&self, partition: PartitionId, failed: &[NodeId]) -> SmallVec<[NodeId; 3]> {
+        let owners = self.ring.preference_list(partition);
+        let mut chosen: SmallVec<[NodeId; 3]> = SmallVec::new();
+        for (_, node) in self.coordinator.rank_replicas(self.needed.eligible(owners)).0 {
+            if self.needed.is_advanced_by(node, owners, &chosen) && !failed.contains(&node) && self.knows_headers(node)
+            {
+                chosen.push(node);
+            }
+        }
+        if !self.is_quorum(owners, &chosen) {
+            chosen.clear();
+        }
+        chosen
+    }
+
+    /// Returns the owners of a partition that have not returned a page, best first. The `failed` ones come last.
+    fn untried_owners(&self, owners: &[NodeId], pages: &[(NodeId, LivePage)], failed: &[NodeId]) -> Vec<NodeId> {
+        let (up, down) = self.coordinator.rank_replicas(self.needed.eligible(owners));
+        let ranked = up.into_iter().map(|(_, node)| node).chain(down);
+        let untried = ranked.filter(|node| pages.iter().all(|(responder, _)| responder != node));
+        let (mut healthy, mut suspect): (Vec<NodeId>, Vec<NodeId>) = untried.partition(|node| !failed.contains(node));
+        healthy.append(&mut suspect);
+        healthy
+    }
+
+    /// Completes `pages` to those of a quorum, and merges them. A replica that cannot read its whole page does not count
+    /// towards the quorum, because an unreadable record must not be mistaken for an absent record.
     async fn read_quorum(
         &self,
         bucket: Bucket,
         partition: PartitionId,
         after: Option<Bytes>,
-    ) -> Result<Vec<Page>, ServeError> {
+        mut pages: ReplicaPages,
+        failed: &[NodeId],
+    ) -> Result<Page, ServeError> {
         let coordinator = self.coordinator;
         let owners = self.ring.preference_list(partition);
-        let (up, down) = coordinator.rank_replicas(self.needed.eligible(owners));
-        let mut untried: Vec<NodeId> = up.into_iter().map(|(_, node)| node).chain(down).collect();
-        let mut pages: Vec<(NodeId, Page)> = Vec::new();
+        let mut untried = self.untried_owners(owners, &pages, failed);
         let mut failures: Vec<ReplicaFailure> = Vec::new();
-        let (mut unanswered, mut may_retry) = (Vec::new(), true);
-        let is_met = |pages: &[(NodeId, Page)]| {
-            let nodes: SmallVec<[NodeId; 3]> = pages.iter().map(|(node, _)| *node).collect();
-            self.is_quorum(owners, &nodes)
-        };
+        let mut unanswered = Vec::new();
+        let mut may_retry = true;
 
-        while !is_met(&pages) {
+        loop {
             let mut chosen: Vec<NodeId> = pages.iter().map(|(node, _)| *node).collect();
+            if self.is_quorum(owners, &chosen) {
+                match self.merge_replicas(bucket, &pages).await {
+                    Ok(page) => return Ok(page),
+                    Err(failure) => {
+                        pages.retain(|(node, _)| *node != failure.node);
+                        failures.push(failure);
+                        continue;
+                    }
+                }
+            }
+
             untried.retain(|node| {
                 let is_useful = self.needed.is_advanced_by(*node, owners, &chosen);
                 chosen.extend(is_useful.then_some(*node));
@@ -312,42 +428,51 @@ impl Scan<'_> {
                     }
                 }
             }
-
-            if is_met(&pages)
-                && let Err(failure) = self.fetch_omitted(bucket, &mut pages).await
-            {
-                pages.retain(|(node, _)| *node != failure.node);
-                failures.push(failure);
-            }
         }
-        Ok(pages.into_iter().map(|(_, page)| page).collect())
     }
 
-    /// Completes the pages of replicas that omitted dead records. If such a page lacks a key that another replica
-    /// returned, the record for that key is fetched from the page's replica and added to the page.
-    async fn fetch_omitted(&self, bucket: Bucket, pages: &mut [(NodeId, Page)]) -> Result<(), ReplicaFailure> {
-        if pages.len() < 2 || pages.iter().all(|(_, page)| page.skipped == 0) {
-            return Ok(());
+    /// Merges the pages of a quorum, as far as all of them are complete. If a replica has omitted dead records and its page
+    /// lacks a key that another replica returned, the record for that key is fetched from it.
+    async fn merge_replicas(&self, bucket: Bucket, pages: &[(NodeId, LivePage)]) -> Result<Page, ReplicaFailure> {
+        let Some(((first_node, first), others)) = pages.split_first() else { return Ok(Page::default()) };
+        let last = pages.iter().filter_map(|(_, page)| page.resume.as_ref()).min();
+        let skipped = pages.iter().map(|(_, page)| page.skipped as usize).max().unwrap_or(0);
+        let mut merged = Page { records: Vec::new(), resume: last.map(|key| key.0.clone()), skipped };
+
+        let first = records_through(first, last);
+        if others.iter().all(|(_, page)| records_through(page, last) == first) {
+            merged.records.reserve_exact(first.len());
+            for (key, record) in first {
+                merged.records.push((key.0.clone(), self.decode(*first_node, &key.0, &record.0)?));
+            }
+            return Ok(merged);
         }
 
-        let horizon = horizon(pages.iter().map(|(_, page)| page));
-        let returned = pages.iter().flat_map(|(_, page)| page.records.keys());
-        let returned: BTreeSet<Bytes> =
-            returned.filter(|key| horizon.as_ref().is_none_or(|horizon| *key <= horizon)).cloned().collect();
-
-        for (node, page) in pages.iter_mut().filter(|(_, page)| page.skipped > 0) {
-            let missing = returned.iter().filter(|key| !page.records.contains_key(*key));
-            let missing: Vec<StorageKey> = missing.map(|key| StorageKey { bucket, key: key.clone() }).collect();
-            for keys in missing.chunks(FETCH_KEYS) {
-                let fetched = self.fetch(*node, keys).await.and_then(|records| self.decode(records));
-                page.records.extend(fetched.map_err(|error| ReplicaFailure {
-                    node: *node,
-                    reason: error.reason,
-                    maybe_applied: false,
-                })?);
+        let mut states: BTreeMap<Bytes, Siblings> = BTreeMap::new();
+        for (node, page) in pages {
+            for (key, record) in records_through(page, last) {
+                states.entry(key.0.clone()).or_default().merge(&self.decode(*node, &key.0, &record.0)?);
             }
         }
-        Ok(())
+        for (node, page) in pages {
+            let mut missing = Vec::new();
+            for key in states.keys() {
+                if page.skipped > 0 && page.items.binary_search_by(|(listed, _)| listed.0.cmp(key)).is_err() {
+                    missing.push(StorageKey { bucket, key: key.clone() });
+                }
+            }
+            for keys in missing.chunks(FETCH_KEYS) {
+                let fetched = self.fetch(*node, keys).await;
+                let failure =
+                    |error: PeerError| ReplicaFailure { node: *node, reason: error.reason, maybe_applied: false };
+                for (key, record) in fetched.map_err(failure)? {
+                    let state = self.decode(*node, &key, &record)?;
+                    states.entry(key).or_default().merge(&state);
+                }
+            }
+        }
+        merged.records.extend(states);
+        Ok(merged)
     }
 
     /// Returns the records that a replica has for these keys. For a scan of keys, they may lack their values.
@@ -392,7 +517,7 @@ impl Scan<'_> {
         node: NodeId,
         partition: PartitionId,
         after: Option<Bytes>,
-    ) -> Result<Page, PeerError> {
+    ) -> Result<LivePage, PeerError> {
         let coordinator = self.coordinator;
         let limit = u32::try_from(self.limit).unwrap_or(u32::MAX);
         let page = PageRequest { partition, prefix: Blob(self.prefix.clone()), after: after.map(Blob), limit };
@@ -403,52 +528,109 @@ impl Scan<'_> {
         let with_deletes = self.selection == Selection::WithDeletes;
         let request = LivePageRequest { page, wall_ms: self.wall_ms, with_deletes, keys_only };
 
-        let page = if node == coordinator.id {
-            live_page(coordinator, &request, self.scope.deadline).await?
-        } else {
-            match coordinator.peers.request(node, Request::FetchLivePage(request), self.options()).await? {
-                Reply::LivePage(page) => page,
-                other => return Err(unexpected(other)),
-            }
-        };
-
-        let records = self.decode(page.items.into_iter().map(|(key, record)| (key.0, record.0)).collect())?;
-        Ok(Page { records, resume: page.resume.map(|key| key.0), skipped: page.skipped as usize })
+        if node == coordinator.id {
+            return Ok(live_page(coordinator, &request, self.scope.deadline).await?);
+        }
+        match coordinator.peers.request(node, Request::FetchLivePage(request), self.options()).await? {
+            Reply::LivePage(page) => Ok(page),
+            other => Err(unexpected(other)),
+        }
     }
 
-    async fn request_whole_page(&self, node: NodeId, request: PageRequest) -> Result<Page, PeerError> {
+    async fn request_key_pages(
+        &self,
+        node: NodeId,
+        partitions: Vec<PartitionId>,
+        limit: usize,
+    ) -> Result<Vec<LivePage>, PeerError> {
+        let coordinator = self.coordinator;
+        let limit = u32::try_from(limit).unwrap_or(u32::MAX);
+        let request = KeyPagesRequest { partitions, prefix: Blob(self.prefix.clone()), limit, wall_ms: self.wall_ms };
+        if node == coordinator.id {
+            return Ok(key_pages(coordinator, request, self.scope.deadline).await?);
+        }
+        match coordinator.peers.request(node, Request::FetchKeyPages(request), self.options()).await? {
+            Reply::KeyPages(pages) => Ok(pages),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    async fn request_whole_page(&self, node: NodeId, request: PageRequest) -> Result<LivePage, PeerError> {
         let coordinator = self.coordinator;
         let (items, more) = if node == coordinator.id {
-            page(coordinator, &request, self.scope.deadline).await?
+            let (items, more) = page(coordinator, &request, self.scope.deadline).await?;
+            (items.into_iter().map(|(key, record)| (Blob(key), Blob(record))).collect(), more)
         } else {
             match coordinator.peers.request(node, Request::FetchPage(request), self.options()).await? {
-                Reply::FetchPage { items, more } => {
-                    (items.into_iter().map(|(key, record)| (key.0, record.0)).collect(), more)
-                }
+                Reply::FetchPage { items, more } => (items, more),
                 other => return Err(unexpected(other)),
             }
         };
-        let resume = items.last().filter(|_| more).map(|(key, _)| key.clone());
-        Ok(Page { records: self.decode(items)?, resume, skipped: 0 })
+        let mut page = LivePage { items, resume: None, skipped: 0 };
+        page.resume = page.items.last().filter(|_| more).map(|(key, _)| key.clone());
+        Ok(page)
     }
 
     pub(super) fn options(&self) -> CallOptions {
         self.scope.call_options(self.scope.deadline.min(Instant::now() + self.coordinator.timeouts.replica))
     }
 
-    /// Decodes the records from one replica. For a scan of keys, only their headers are decoded, which the replica has
-    /// verified as far as it can.
-    fn decode(&self, records: Vec<(Bytes, Bytes)>) -> Result<BTreeMap<Bytes, Siblings>, PeerError> {
-        let decode_one = |(key, record): (Bytes, Bytes)| {
-            let state = match self.selection {
-                Selection::Keys => record::decode_header(&record),
-                _ => record::decode(self.coordinator.locator.hash(), &key, &record),
-            };
-            let reason = |error| format!("has an unreadable record: {error}").into();
-            Ok((key, state.map_err(|error| PeerError { reason: reason(error), maybe_executed: false })?))
+    /// Decodes a record from a replica. For a scan of keys, only its header is decoded, which the replica has verified as
+    /// far as it can.
+    fn decode(&self, node: NodeId, key: &[u8], record: &Bytes) -> Result<Siblings, ReplicaFailure> {
+        let state = match self.selection {
+            Selection::Keys => record::decode_header(record),
+            _ => record::decode(self.coordinator.locator.hash(), key, record),
         };
-        records.into_iter().map(decode_one).collect()
+        let reason = |error: RecordError| format!("has an unreadable record: {error}").into();
+        state.map_err(|error| ReplicaFailure { node, reason: reason(error), maybe_applied: false })
     }
+}
+
+/// Returns the first page of keys of each partition, until they add up to the limits of one page. Stops before a partition
+/// that cannot be read, and fails if that is the first one.
+pub(crate) async fn key_pages(
+    base: &NodeHandles,
+    request: KeyPagesRequest,
+    deadline: Instant,
+) -> Result<Vec<LivePage>, ServeError> {
+    let KeyPagesRequest { partitions, prefix, limit, wall_ms } = request;
+    let soft_deadline = replica_soft_deadline(deadline);
+    let read = |partition: PartitionId| {
+        let page = PageRequest { partition, prefix: prefix.clone(), after: None, limit };
+        async move {
+            base.locator.check_partition(partition)?;
+            let request = LivePageRequest { page, wall_ms, with_deletes: false, keys_only: true };
+            live_page(base, &request, deadline).await
+        }
+        .boxed()
+    };
+    let mut reads = stream::iter(partitions).map(read).buffered(CONCURRENCY);
+
+    let mut pages = Vec::new();
+    let mut keys = 0;
+    let mut bytes = 0;
+    let mut skipped = 0;
+    while let Some(page) = reads.next().await {
+        let page = match page {
+            Ok(page) => page,
+            Err(error) if pages.is_empty() => return Err(error),
+            // The next request starts with this partition, and reports the error.
+            Err(_) => break,
+        };
+        keys += page.items.len();
+        bytes += page.items.iter().map(|(key, header)| key.len() + header.len()).sum::<usize>();
+        skipped += page.skipped as usize;
+        let is_full = page.resume.is_some()
+            || keys >= limits::SCAN_PAGE_MAX.min(limit as usize)
+            || bytes >= Knob::ListingSize.size(limits::SCAN_PAGE_BYTES)
+            || skipped >= limits::SCAN_SKIPPED_MAX;
+        pages.push(page);
+        if is_full || pages.len() == limits::PARTITIONS_MAX as usize || Instant::now() >= soft_deadline {
+            break;
+        }
+    }
+    Ok(pages)
 }
 
 /// Returns a page of this node's replica, including dead records. Snapshots and coordinators on an older release
@@ -587,11 +769,7 @@ mod tests {
 
     #[test]
     fn read_ahead_matches_the_remaining_page() {
-        assert_eq!(
-            read_ahead(100, 0, 1),
-            CONCURRENCY,
-            "read as many buckets as allowed while no record has been found"
-        );
+        assert_eq!(read_ahead(100, 0, 1), 100);
         assert_eq!(read_ahead(900, 100, 1), 9);
         assert_eq!(read_ahead(1, 999, 1), 1);
         assert_eq!(read_ahead(50, 150, 3), 1);

@@ -101,9 +101,9 @@ impl<'a> Pages<'a> {
         // The bucket of the last key collected, or the starting bucket while no key has been collected.
         let mut current = self.next.as_ref().map_or(Bucket(0), |cursor| cursor.bucket);
 
-        // The page size grows with the number of keys collected, so that a large bucket needs few requests.
+        // Beyond `min_keys`, the pages start small and grow, so that the rest of a large bucket needs few requests.
         loop {
-            let limit = min_keys.max(PAGE_MIN).max(keys.len()).min(limits::SCAN_PAGE_MAX);
+            let limit = min_keys.abs_diff(keys.len()).clamp(PAGE_MIN, limits::SCAN_PAGE_MAX);
             let Some(page) = self.next(limit).await? else { break };
             let is_short = page.len() < limit;
             for key in page {

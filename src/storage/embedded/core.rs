@@ -28,8 +28,8 @@ use crate::storage::epoch::{BatchTrailer, EpochLineage, SavedPosition, StoragePo
 use crate::storage::files::is_full;
 use crate::storage::health::{Fault, HealthMonitor};
 use crate::storage::{
-    BeforeSync, Durability, Mutation, ScanPage, ScanRange, Shortage, StorageKey, StoreError, StoreSize, StoredValue,
-    UNREADABLE, WriteOptions, epoch, limits, position_file,
+    BeforeSync, Durability, Mutation, ScanFilter, ScanPage, ScanRange, Shortage, StorageKey, StoreError, StoreSize,
+    StoredValue, UNREADABLE, WriteOptions, epoch, limits, position_file,
 };
 
 pub(crate) struct EngineCore {
@@ -128,6 +128,20 @@ impl EngineCore {
             self.fetch(storage_key.bucket, &storage_key.key, lookup, true).map(T::from)
         };
         storage_keys.iter().map(read).collect::<io::Result<_>>().map_err(|error| read_failed(&error))
+    }
+
+    /// Returns a page of live headers if it takes little work and no disk read.
+    pub(super) fn scan_in_memory(&self, range: &ScanRange) -> Option<ScanPage> {
+        if !matches!(range.filter, ScanFilter::LiveHeaders(_)) || self.closed.load(Ordering::Acquire) {
+            return None;
+        }
+        let index = self.shared.read();
+        if index.has_more_rows(range, limits::STORE_INLINE_ROWS_MAX) {
+            return None;
+        }
+        let (keys, more, skipped) = index.page(range);
+        let items = keys.into_iter().map(|(key, header)| Some((key, header?))).collect::<Option<_>>()?;
+        Some(ScanPage { items, more, corrupt_regions: 0, skipped })
     }
 
     /// Reads a page of a bucket. It bypasses the cache, so that scans detect corruption on disk.

@@ -475,6 +475,11 @@ impl Index {
         bytes
     }
 
+    /// Checks whether the keys of a scan cover more than `count` rows, live or dead.
+    pub(super) fn has_more_rows(&self, range: &ScanRange, count: usize) -> bool {
+        self.rows_in(range).nth(count).is_some()
+    }
+
     fn rows_in<'a>(&'a self, range: &'a ScanRange) -> impl Iterator<Item = Row<'a>> {
         let table = table_index(&self.buckets, range.bucket).map(|position| &self.buckets[position]);
         table.into_iter().flat_map(move |table| {

@@ -266,6 +266,11 @@ impl Embedded {
     }
 
     pub(super) async fn scan(&self, range: ScanRange) -> Result<ScanPage, StoreError> {
+        if let Some(page) = self.core.scan_in_memory(&range) {
+            // A listing of many small buckets must let other tasks run.
+            tokio::task::coop::consume_budget().await;
+            return Ok(page);
+        }
         self.read(move |core| core.scan(&range)).await
     }
 
