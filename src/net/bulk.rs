@@ -1,4 +1,4 @@
-//! Sends a single large frame on its own stream, at lower priority than the lanes.
+//! Decides which frames are too large for a lane, and sends each of them on its own stream at a lower priority.
 
 use std::time::Duration;
 
@@ -6,15 +6,48 @@ use bytes::Bytes;
 use quinn::SendStream;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use crate::common::knobs::Knob;
 use crate::common::limits;
 use crate::net::lane::{WriteFailed, write_chunk};
+use crate::net::peer::Peer;
 
-/// The priority of a stream that carries a large frame. Lanes have the default priority of 0, which is higher.
-const PRIORITY: i32 = -1;
+/// A frame up to this size takes a lane on every path.
+const SMALL_FRAME_MAX: usize = 4 * 1024;
+/// A larger frame takes a lane only if the congestion window holds this many of them.
+const FRAMES_PER_WINDOW_MIN: usize = 4;
 
-/// Reserves part of the connection's send window for a large frame. This keeps large frames from filling the whole
-/// window, which would block the lanes.
+/// The priority of a bulk stream. Lanes have the default priority of 0, which is higher.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Priority {
+    /// A frame that would take a lane on a faster path.
+    Medium = -1,
+    /// A larger frame, or background work.
+    Low = -2,
+}
+
+impl Priority {
+    /// Returns the priority of a frame that is not background work.
+    pub(crate) fn of(bytes: usize) -> Self {
+        if bytes <= limits::LANE_FRAME_MAX { Self::Medium } else { Self::Low }
+    }
+}
+
+/// Checks whether a body of this size should take a lane, where it delays all frames behind it.
+pub(crate) fn fits_lane(peer: &Peer, bytes: usize) -> bool {
+    bytes <= Knob::BulkThreshold.size(limits::LANE_FRAME_MAX) && !is_large_for_path(peer, bytes)
+}
+
+/// Checks whether a frame would keep the path busy for a noticeable part of a round trip.
+pub(crate) fn is_large_for_path(peer: &Peer, bytes: usize) -> bool {
+    bytes > SMALL_FRAME_MAX && bytes > peer.window() / FRAMES_PER_WINDOW_MIN
+}
+
+/// Reserves part of a byte budget for a large frame. This keeps large frames from filling the whole send window, which
+/// would block the lanes. Medium frames must not wait for large ones, and the number of streams limits their total.
 pub(crate) async fn acquire(window: &Semaphore, bytes: usize) -> Option<SemaphorePermit<'_>> {
+    if Priority::of(bytes) == Priority::Medium {
+        return None;
+    }
     let permits = u32::try_from(bytes.min(limits::FRAME_MAX)).unwrap_or(u32::MAX);
     // The semaphore is never closed, so this cannot fail.
     window.acquire_many(permits).await.ok()
@@ -25,12 +58,13 @@ pub(crate) async fn acquire(window: &Semaphore, bytes: usize) -> Option<Semaphor
 pub(crate) async fn send(
     stream: SendStream,
     parts: [Bytes; 2],
+    priority: Priority,
     write_timeout: Duration,
 ) -> Result<SendGuard, WriteFailed> {
     let mut guard = SendGuard(Some(stream));
     if let Some(stream) = guard.0.as_mut() {
         // Fails only if the stream is closed, which the write below reports.
-        drop(stream.set_priority(PRIORITY));
+        drop(stream.set_priority(priority as i32));
         for part in parts {
             write_chunk(stream, part, write_timeout).await?;
         }

@@ -9,6 +9,10 @@
 //! congestion window never shrinks below the initial window, unless the path suffers heavy loss or persistent
 //! congestion. A smaller window would wait for a delayed acknowledgement in every round trip.
 //!
+//! A slow link cannot hold the initial window, which would overflow its queue each time that the loss rate has recovered.
+//! After heavy loss behind a long queue, this *floor* therefore drops to a few packets. It rises again only while the
+//! queue is short.
+//!
 //! Retransmission is unaffected and remains QUIC's responsibility.
 
 use std::any::Any;
@@ -26,6 +30,12 @@ use crate::net::policer::Policer;
 const QUEUE_DIVISOR: u32 = 4;
 /// Allowance for processing and scheduling delays, which increase the RTT without a queue.
 const QUEUE_SLACK: Duration = Duration::from_millis(5);
+/// The queueing delay from which a queue counts as long.
+const LONG_QUEUE: Duration = Duration::from_millis(15);
+/// The floor of the window after a queue has overflowed, in packets. Fewer would leave most losses to a timeout.
+const SLOW_FLOOR_PACKETS: u64 = 6;
+/// The floor rises by one byte for this many acknowledged bytes.
+const FLOOR_GROWTH_DIVISOR: u64 = 8;
 /// A path whose RTT is at least this long counts as far. On shorter paths, every loss is reported to Cubic. Such a loss
 /// costs little throughput, because the window grows back quickly.
 const FAR_RTT: Duration = Duration::from_millis(5);
@@ -87,6 +97,9 @@ struct PathStats {
     is_far: bool,
     /// Whether the RTT at the last acknowledgement indicated queueing.
     has_queue: bool,
+    has_long_queue: bool,
+    /// The limit on the floor of the window, which is low after a queue has overflowed.
+    floor_max: u64,
     /// Whether persistent congestion was reported and nothing has been acknowledged since.
     has_persistent_congestion: bool,
     acked: u64,
@@ -103,6 +116,8 @@ impl PathStats {
             period_start: now,
             is_far: false,
             has_queue: false,
+            has_long_queue: false,
+            floor_max: u64::MAX,
             has_persistent_congestion: false,
             acked: 0,
             lost: 0,
@@ -127,6 +142,10 @@ impl PathStats {
 
         self.is_far = rtt >= FAR_RTT;
         self.has_queue = rtt > min_smoothed + min_smoothed / QUEUE_DIVISOR + QUEUE_SLACK;
+        self.has_long_queue = self.has_queue && rtt > min_smoothed + LONG_QUEUE;
+        if !self.has_long_queue {
+            self.floor_max = self.floor_max.saturating_add(bytes / FLOOR_GROWTH_DIVISOR);
+        }
         self.has_persistent_congestion = false;
         self.acked_total += bytes;
         self.record_bytes(bytes, 0);
@@ -153,12 +172,13 @@ impl PathStats {
         self.lost * 1_000 > (self.acked + self.lost) * LOST_MAX
     }
 
-    /// Returns the lower bound of the congestion window. It holds more packets than the peer may leave unacknowledged.
+    /// Returns the lower bound of the congestion window. Except on a slow link, it holds more packets than the peer may
+    /// leave unacknowledged.
     fn window_min(&self, mtu: u16) -> u64 {
         if self.has_persistent_congestion || self.is_lossy() {
             return 0;
         }
-        limits::INITIAL_WINDOW.max(u64::from(limits::ACK_EVERY + 2) * u64::from(mtu))
+        limits::INITIAL_WINDOW.max(u64::from(limits::ACK_EVERY + 2) * u64::from(mtu)).min(self.floor_max)
     }
 }
 
@@ -192,6 +212,9 @@ impl Controller for LossTolerant {
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
         self.stats.record_bytes(0, lost_bytes);
+        if self.stats.has_long_queue && self.stats.is_lossy() {
+            self.stats.floor_max = SLOW_FLOOR_PACKETS * u64::from(self.mtu);
+        }
         self.policer.on_loss(sent, lost_bytes);
         self.stats.has_persistent_congestion |= is_persistent;
         // An event without lost bytes is an ECN mark: a router reports that its queue is growing.
@@ -300,6 +323,24 @@ mod tests {
         let (mut marked, now) = path(50 * MS);
         marked.on_congestion_event(now, now, false, 0);
         assert!(marked.cubic.window() < limits::INITIAL_WINDOW);
+    }
+
+    #[test]
+    fn floor_stays_low_while_an_overflowed_queue_is_long() {
+        let (mut slow, mut now) = path(10 * MS);
+        on_ack(&mut slow, now, 60 * MS);
+        while !slow.stats.is_lossy() {
+            now += MS;
+            after_loss(&mut slow, now);
+        }
+        for _ in 0..1_000 {
+            on_ack(&mut slow, now, 60 * MS);
+        }
+        assert_eq!(slow.window(), SLOW_FLOOR_PACKETS * PACKET);
+        for _ in 0..1_000 {
+            on_ack(&mut slow, now, 10 * MS);
+        }
+        assert_eq!(slow.window(), limits::INITIAL_WINDOW);
     }
 
     #[test]

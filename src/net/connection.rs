@@ -6,7 +6,7 @@
 //!    unidirectional stream instead.
 //!
 //! A request that is too large for a lane gets its own bidirectional stream, which also carries the reply. Such streams
-//! have a lower priority, so large bodies never block small ones.
+//! have a lower priority, so large bodies never block small ones. The limit depends on the path (see [`bulk`]).
 //!
 //! A connection does not reconnect (see [`crate::net::pool`]).
 
@@ -22,7 +22,7 @@ use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 use crate::common::env::{Env, StopOnDrop};
-use crate::common::knobs::Knob;
+use crate::net::bulk::Priority;
 use crate::net::connection_registry::{Direction, RegistryEntry};
 use crate::net::counters::NetCounters;
 use crate::net::error::{CloseCode, NetError, connection_lost};
@@ -206,8 +206,15 @@ impl Connection {
         shared.wakeup.notify();
         let id = ticket.id;
 
-        let push = lane
-            .push(|buffer| frame::put_request(buffer, RequestHead { id, deadline_ms: remaining_ms(deadline) }, encode));
+        let push = lane.push(|buffer| {
+            let start = buffer.len();
+            match frame::put_request(buffer, RequestHead { id, deadline_ms: remaining_ms(deadline) }, encode) {
+                Placement::Lane if bulk::is_large_for_path(&shared.peer, buffer.len() - start) => {
+                    Placement::Bulk(buffer.split_off(start).freeze())
+                }
+                placement => placement,
+            }
+        });
         let placement = timeout_at(deadline, push).await.map_err(|_| timed_out())?;
         match placement.map_err(|_| shared.lane_closed_error())? {
             Placement::Lane => {}
@@ -216,7 +223,8 @@ impl Connection {
                 // Boxed, like the future that opens a lane, so that this rare path does not enlarge every request's
                 // future.
                 let prefix = Bytes::from_static(&[frame::BULK]);
-                return Box::pin(self.send_bulk(prefix, body, deadline, transfer_time)).await;
+                let priority = Priority::of(body.len());
+                return Box::pin(self.send_bulk(prefix, body, priority, deadline, transfer_time)).await;
             }
             Placement::TooLarge(size) => return Err(NetError::TooLarge { size, max: limits::FRAME_MAX }),
         }
@@ -263,7 +271,7 @@ impl Connection {
     /// # Errors
     /// See [`Connection::request`].
     pub async fn request_bytes(&self, timeout: Duration, body: Bytes) -> Result<Bytes, NetError> {
-        if body.len() <= Knob::BulkThreshold.size(limits::LANE_FRAME_MAX) {
+        if body.len() <= limits::LANE_FRAME_MAX {
             return self.request(timeout, |buffer| buffer.put_slice(&body)).await;
         }
         self.request_in_bulk(timeout, body).await
@@ -315,7 +323,7 @@ impl Connection {
             compression::put_length(buffer, length);
         });
 
-        let reply = self.send_bulk(prefix, body, deadline, transfer_time).await?;
+        let reply = self.send_bulk(prefix, body, Priority::Low, deadline, transfer_time).await?;
         compression::decompress(reply, is_compressed).map_err(|error| self.0.shared.unanswered_error(error.to_string()))
     }
 
@@ -324,6 +332,7 @@ impl Connection {
         &self,
         prefix: Bytes,
         body: Bytes,
+        priority: Priority,
         deadline: Instant,
         transfer_time: TransferTime,
     ) -> Result<Bytes, NetError> {
@@ -349,7 +358,7 @@ impl Connection {
         let mut reader = FrameReader::bulk(receive);
         let mut sent = None;
         let deliver = async {
-            let written = bulk::send(send, [prefix, body], limits::DEADLINE_MAX).await;
+            let written = bulk::send(send, [prefix, body], priority, limits::DEADLINE_MAX).await;
             let sent = sent.insert(written.map_err(|error| shared.not_sent_error(error.to_string()))?);
             shared.counters.bulk_streams.increment();
             shared.counters.frames_sent.increment();
@@ -367,7 +376,10 @@ impl Connection {
 
         deadline.restart();
         let received = AtomicU64::new(0);
-        let read = reader.read_frame_with(|partial| received.store(partial.len() as u64, Ordering::Relaxed));
+        let read = reader.read_frame_with(|partial| {
+            received.store(partial.len() as u64, Ordering::Relaxed);
+            true
+        });
         let reply = deadline.wait(read, 0, || received.load(Ordering::Relaxed)).await;
         let mut reply = reply.ok_or_else(|| shared.on_request_timeout())?.map_err(|error| shared.read_error(&error))?;
 
@@ -668,7 +680,8 @@ impl ConnectionShared {
         self.counters.replies_late.count(self.pending.complete(replies));
     }
 
-    /// Reads a reply that was too large for a lane from its unidirectional stream.
+    /// Reads a reply that was too large for a lane from its unidirectional stream. If the caller stops waiting, the stream
+    /// is dropped, which makes the peer stop sending.
     async fn read_large_reply(&self, mut receive: RecvStream) -> Result<(), FrameError> {
         if FrameReader::kind(&mut receive).await? != Some(frame::BULK) {
             return Err(FrameError::Malformed);
@@ -676,9 +689,9 @@ impl ConnectionShared {
         let mut partial_id = None;
         let record_progress = |partial: &[u8]| {
             partial_id = frame::peek_id(partial);
-            if let Some(id) = partial_id {
-                self.partial_replies.lock().insert(id, partial.len() as u64);
-            }
+            let Some(id) = partial_id else { return true };
+            self.partial_replies.lock().insert(id, partial.len() as u64);
+            self.pending.contains(id)
         };
         let reply = FrameReader::bulk(receive).read_frame_with(record_progress).await;
         if let Some(id) = partial_id {
@@ -700,12 +713,14 @@ async fn accept_large_replies(shared: Arc<ConnectionShared>, env: Env) {
             Ok(receive) => {
                 let shared = shared.clone();
                 env.spawn("net/large-reply", async move {
-                    let read = shared.read_large_reply(receive).await;
-                    if let Err(FrameError::Read(ReadError::Reset(_))) = read {
+                    match shared.read_large_reply(receive).await {
+                        Ok(()) => {}
+                        Err(FrameError::Unwanted) => shared.counters.replies_late.increment(),
                         // The peer abandoned only this reply. The request will time out.
-                        tracing::debug!(peer = %shared.peer.label(), "peer aborted a large reply");
-                    } else if let Err(error) = read {
-                        shared.fail(CloseCode::Protocol, &error.to_string());
+                        Err(FrameError::Read(ReadError::Reset(_))) => {
+                            tracing::debug!(peer = %shared.peer.label(), "peer aborted a large reply");
+                        }
+                        Err(error) => shared.fail(CloseCode::Protocol, &error.to_string()),
                     }
                 });
             }

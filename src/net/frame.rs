@@ -63,6 +63,8 @@ pub(crate) enum FrameError {
     Malformed,
     #[error("the stream ended inside a frame")]
     Truncated,
+    #[error("the frame is no longer needed")]
+    Unwanted,
     #[error("stream error: {0}")]
     Read(#[from] ReadError),
 }
@@ -219,16 +221,22 @@ impl FrameReader {
 
     /// Waits for the next complete frame.
     pub(crate) async fn read_frame(&mut self) -> Result<Bytes, FrameError> {
-        self.read_frame_with(|_| {}).await
+        self.read_frame_with(|_| true).await
     }
 
-    /// Like [`Self::read_frame`], but calls `on_partial` with the received part of the frame before each wait.
-    pub(crate) async fn read_frame_with(&mut self, mut on_partial: impl FnMut(&[u8])) -> Result<Bytes, FrameError> {
+    /// Like [`Self::read_frame`], but calls `on_partial` with the received part of the frame before each wait. Fails with
+    /// [`FrameError::Unwanted`] if that returns false.
+    pub(crate) async fn read_frame_with(
+        &mut self,
+        mut on_partial: impl FnMut(&[u8]) -> bool,
+    ) -> Result<Bytes, FrameError> {
         loop {
             if let Some(frame) = self.next()? {
                 return Ok(frame);
             }
-            on_partial(self.splitter.buffer.get(LENGTH..).unwrap_or_default());
+            if !on_partial(self.splitter.buffer.get(LENGTH..).unwrap_or_default()) {
+                return Err(FrameError::Unwanted);
+            }
             if !self.fill().await? {
                 return Err(FrameError::Truncated);
             }

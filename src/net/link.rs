@@ -307,6 +307,15 @@ impl Link {
         }
     }
 
+    /// Returns the congestion window in bytes if the link is up.
+    #[cfg(feature = "server")]
+    pub(crate) fn window(&self) -> Option<usize> {
+        match &*self.0.core.phase.lock() {
+            Phase::Up(connection) => Some(connection.peer().window()),
+            _ => None,
+        }
+    }
+
     /// Returns whether the link is up and connected to `address`.
     pub fn is_at(&self, address: SocketAddr) -> bool {
         matches!(&*self.0.core.phase.lock(), Phase::Up(connection) if connection.peer().is_at(address))

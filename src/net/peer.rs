@@ -107,6 +107,11 @@ impl Peer {
         self.quic.stats()
     }
 
+    /// Returns the congestion window, which is the number of bytes that the path carries at once.
+    pub(crate) fn window(&self) -> usize {
+        usize::try_from(self.quic.stats().path.cwnd).unwrap_or(usize::MAX)
+    }
+
     /// Waits until the connection has ended, for any reason.
     pub async fn closed(&self) {
         // The close reason matters only to callers with pending requests.

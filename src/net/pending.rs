@@ -113,6 +113,11 @@ impl Pending {
         self.lock().end_error.clone()
     }
 
+    /// Checks whether the caller of a request still waits for its reply.
+    pub(crate) fn contains(&self, id: u64) -> bool {
+        self.lock().replies.contains_key(&id)
+    }
+
     /// Returns the number of pending requests.
     pub(crate) fn len(&self) -> usize {
         self.lock().replies.len()

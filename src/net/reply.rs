@@ -14,8 +14,8 @@ use quinn::SendStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::common::env::{BoxTask, Env};
-use crate::common::knobs::Knob;
 use crate::common::limits;
+use crate::net::bulk::Priority;
 use crate::net::counters::NetCounters;
 use crate::net::established::Established;
 use crate::net::frame::Status;
@@ -39,9 +39,10 @@ impl Replies {
         let prefix = frame::bulk_prefix(frame::BULK, body.len(), |buffer| {
             frame::put_reply_head(buffer, id, status);
         });
+        let priority = Priority::of(body.len());
         let _permit = bulk::acquire(&self.large_reply_window, body.len()).await;
         match self.quic.open_uni().await {
-            Ok(send) => self.write_large(send, [prefix, body]).await,
+            Ok(send) => self.write_large(send, [prefix, body], priority).await,
             Err(error) => {
                 tracing::debug!(peer = %self.peer.label(), %error, "failed to open a stream for a large reply")
             }
@@ -50,11 +51,11 @@ impl Replies {
 
     /// Writes a large reply and waits for the peer to acknowledge it. The acknowledgement frees the part of the send
     /// window that the reply occupied.
-    pub(super) async fn write_large(&self, send: SendStream, parts: [Bytes; 2]) {
+    pub(super) async fn write_large(&self, send: SendStream, parts: [Bytes; 2], priority: Priority) {
         self.counters.bulk_streams.increment();
         self.counters.bytes_sent.count(parts.iter().map(Bytes::len).sum());
 
-        match bulk::send(send, parts, self.write_timeout).await {
+        match bulk::send(send, parts, priority, self.write_timeout).await {
             Ok(sent) => {
                 if let Some(stream) = sent.disarm() {
                     drop(tokio::time::timeout(self.write_timeout, stream.stopped()).await);
@@ -127,7 +128,7 @@ impl Responder {
     /// Sends a reply of about `size` bytes that is written by `encode`, directly into the lane's buffer if possible.
     /// `encode` may be called twice.
     pub fn send_with(mut self, size: usize, encode: impl Fn(&mut BytesMut)) {
-        if size <= Knob::BulkThreshold.size(limits::LANE_FRAME_MAX) {
+        if bulk::fits_lane(&self.replies.peer, size) {
             self.lane.push_unless_full(|buffer| self.is_answered = frame::put_reply_if_small(buffer, self.id, &encode));
         }
         if self.is_answered {
@@ -155,14 +156,14 @@ impl Responder {
         self.is_answered = true;
         self.replies.counters.frames_sent.increment();
 
-        let fits = body.len() <= Knob::BulkThreshold.size(limits::LANE_FRAME_MAX);
+        let fits = bulk::fits_lane(&self.replies.peer, body.len());
         if !fits || !self.lane.push_unless_full(|buffer| frame::put_reply(buffer, self.id, status, &body)) {
             self.replies.clone().run(Box::pin(self.send_when_ready(status, body)));
         }
     }
 
     async fn send_when_ready(self, status: Status, body: Bytes) {
-        if body.len() > Knob::BulkThreshold.size(limits::LANE_FRAME_MAX) {
+        if !bulk::fits_lane(&self.replies.peer, body.len()) {
             return self.replies.send_on_own_stream(self.id, status, body).await;
         }
         // Fails only if the lane is closed, in which case the reply cannot be delivered.

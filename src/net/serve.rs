@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use crate::common::env::Env;
 use crate::common::meter::Gauge;
+use crate::net::bulk::Priority;
 use crate::net::connection_registry::{Direction, RegistryEntry};
 use crate::net::counters::NetCounters;
 use crate::net::error::CloseCode;
@@ -260,8 +261,7 @@ impl<H: Handler> Serving<H> {
         let decompressed = if is_compressed { limits::COMPRESSED_FRAME_MAX } else { 0 };
         let size = reader.next_frame_len().unwrap_or(0).saturating_add(decompressed).min(limits::FRAME_MAX);
         let permit = self.reserve(size).await;
-        let _bulk_permit =
-            self.bulk_budget.for_peer(self.peer.identity()).acquire_many(u32::try_from(size).unwrap_or(u32::MAX)).await;
+        let _bulk_permit = bulk::acquire(self.bulk_budget.for_peer(self.peer.identity()), size).await;
 
         // No caller waits longer than `DEADLINE_MAX`.
         let received = tokio::time::timeout(limits::DEADLINE_MAX, reader.read_frame()).await;
@@ -289,8 +289,10 @@ impl<H: Handler> Serving<H> {
         // Omit the kind byte, which only the side that opened the stream sends.
         let prefix = prefix.split_off(1);
 
+        // Only a request that its sender has put into the background has no ID.
+        let priority = if head.id == 0 { Priority::Low } else { Priority::of(body.len()) };
         let _window_permit = bulk::acquire(&self.large_reply_window, body.len()).await;
-        self.write_large(send, [prefix, body]).await;
+        self.write_large(send, [prefix, body], priority).await;
         Ok(())
     }
 

@@ -7,9 +7,10 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes};
 use dynamomini::common::env::Env;
 use dynamomini::net::{
-    BindConfig, Endpoint, EndpointKeys, Expect, FIRST_PROTOCOL, Handler, Incoming, Link, LinkSettings, PemFile, Socket,
-    TlsMaterial, TransportSettings,
+    BindConfig, Connection, Endpoint, EndpointKeys, Expect, FIRST_PROTOCOL, Handler, Incoming, Link, LinkSettings,
+    PemFile, Socket, TlsMaterial, TransportSettings,
 };
+use futures_util::future::join_all;
 use rand::Rng;
 
 use crate::certs::Authority;
@@ -149,6 +150,32 @@ fn abandoned_large_request_is_cancelled() {
     assert!(received < 100, "{received} bytes arrived after the deadline");
 }
 
+/// Answers every request with a megabyte.
+#[derive(Clone)]
+struct LargeReply;
+
+impl Handler for LargeReply {
+    async fn handle(&self, _: Incoming) -> Bytes {
+        vec![7; 1_000_000].into()
+    }
+}
+
+#[test]
+fn abandoned_large_reply_is_cancelled() {
+    simulate(6, 0.0, |simulation| async move {
+        let network = Network::new(&simulation, Conditions { bandwidth: Some(250e3), ..Conditions::default() });
+        let server = start_at(&simulation, &network, ("dynamomini://node/n1", 1), "10.0.0.1:1".parse().unwrap());
+        server.endpoint.serve(LargeReply);
+        let client = start(&simulation, &network, "dynamomini://client/c", 1);
+        let connection = client.endpoint.connect(server.address, &Expect::AnyNode, 1).await.unwrap();
+        connection.request(Duration::from_millis(200), |buffer| buffer.put_u8(1)).await.unwrap_err();
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        let sent = network.sent_by(server.address.ip());
+        assert!(sent < 300_000, "{sent}");
+        assert!(connection.end_error().is_none());
+    });
+}
+
 /// Kills a process. Its socket closes first, so it sends nothing more.
 pub(crate) fn crash(network: &Network, process: Process) {
     network.close(process.address);
@@ -237,6 +264,51 @@ fn small_request_overtakes_large_one() {
         let elapsed = tokio::select! { biased; _ = &mut large => panic!("the large request finished first"), elapsed = small => elapsed };
         assert!(elapsed < 4 * latency, "the small request waited {elapsed:?} behind the large one");
         assert_eq!(large.await.unwrap().len(), 4_000_000);
+    });
+}
+
+/// Connects a client to the echo server over a link of 2 Mbit/s, with one lane.
+async fn slow_connection(simulation: &Simulation) -> (Network, [Process; 2], Connection) {
+    let network = Network::new(simulation, Conditions { bandwidth: Some(250e3), ..Conditions::default() });
+    let server = start(simulation, &network, "dynamomini://node/n1", 1);
+    let client = start(simulation, &network, "dynamomini://client/c", 1);
+    let connection = client.endpoint.connect(server.address, &Expect::AnyNode, 1).await.unwrap();
+    (network, [server, client], connection)
+}
+
+/// Echoes bodies of these sizes concurrently.
+async fn echo(connection: &Connection, sizes: &[usize]) {
+    let send = |size: &usize| connection.request_bytes(Duration::from_secs(60), vec![1; *size].into());
+    for (reply, size) in join_all(sizes.iter().map(send)).await.into_iter().zip(sizes) {
+        assert_eq!(reply.unwrap().len(), *size);
+    }
+}
+
+#[test]
+fn frames_overtake_larger_ones_on_a_slow_link() {
+    simulate(4, 0.0, |simulation| async move {
+        let (_network, _processes, connection) = slow_connection(&simulation).await;
+        for (larger, smaller) in [([40_000; 8], 1), ([100_000; 8], 20_000)] {
+            let overtake = async {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                echo(&connection, &[smaller]).await;
+                simulation.elapsed()
+            };
+            let started = simulation.elapsed();
+            let ((), overtaken) = tokio::join!(echo(&connection, &larger), overtake);
+            let total = simulation.elapsed() - started;
+            assert!(overtaken - started < total / 3, "{smaller} bytes took {:?} of {total:?}", overtaken - started);
+        }
+    });
+}
+
+#[test]
+fn transfer_does_not_keep_overflowing_a_slow_link() {
+    simulate(5, 0.0, |simulation| async move {
+        let (network, [server, client], connection) = slow_connection(&simulation).await;
+        echo(&connection, &[1_500_000]).await;
+        let loss_rate = network.loss_rate(client.address.ip(), server.address.ip());
+        assert!(loss_rate < 0.07, "{loss_rate}");
     });
 }
 

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use crate::membership::members::expiring_flag::ExpiringFlag;
 use crate::membership::swim::{Liveness, StorageHealth};
+use crate::net::limits;
 use crate::net::link::{Link, LinkState};
 
 /// Time for which a peer is deprioritized after a request to it went unanswered.
@@ -238,6 +239,16 @@ impl PeerSnapshot {
     /// Returns the round-trip time, if the member is connected.
     pub(crate) fn rtt(&self) -> Option<Duration> {
         self.peer.as_ref()?.link.rtt()
+    }
+
+    /// Returns the number of bytes that the path to the member carries at once, if the member is connected.
+    pub(crate) fn window(&self) -> Option<usize> {
+        self.peer.as_ref()?.link.window()
+    }
+
+    /// Returns whether the path to the member has turned out to carry less than a new connection assumes.
+    pub(crate) fn has_slow_link(&self) -> bool {
+        self.window().is_some_and(|window| (window as u64) < limits::INITIAL_WINDOW)
     }
 
     /// Returns whether several requests to the member may be batched into one message. Batching is not used while the
