@@ -50,6 +50,10 @@ branches! {
     UndecidedProposalUnknown,
     /// A proposer found a value that was not known to be chosen, and proposed it again.
     UnchosenValueAdopted,
+    /// A large value was proposed again with only its header.
+    ProposalWithoutValues,
+    /// An owner failed to vote on such a header, and was sent the whole proposal.
+    ProposalValuesResent,
     /// The owners' request history showed that a write had already been applied.
     DuplicateInHistory,
     /// An owner failed to complete a request that was forwarded to it.

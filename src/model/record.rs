@@ -341,6 +341,17 @@ pub(crate) fn without_values(record: &[u8]) -> Option<&[u8]> {
     read_lifetime(record).map(|(_, header_end)| &record[..header_end])
 }
 
+/// Returns a hash of the values of a record, which is the same under every ballot.
+pub(crate) fn values_digest(hash: &ClusterHash, record: &[u8]) -> Option<u64> {
+    read_lifetime(record).map(|(_, header_end)| hash.checksum(&[], &record[header_end..]))
+}
+
+/// Completes the result of [`without_values`] with the values of another record. The checksum shows whether they were
+/// the right ones, so the caller must verify it.
+pub(crate) fn with_values_of(header: &[u8], other: &[u8]) -> Option<Bytes> {
+    read_lifetime(other).map(|(_, header_end)| [header, &other[header_end..]].concat().into())
+}
+
 /// Returns a record's lifetime and the offset at which its header ends.
 fn read_lifetime(record: &[u8]) -> Option<(Lifetime, usize)> {
     let mut rest = header_and_values(record)?;

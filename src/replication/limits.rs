@@ -41,6 +41,8 @@ pub const SITE_TRANSIT_BYTES_MAX: usize = 32 << 20;
 /// Maximum size of a record whose value every owner returns in a direct read. Only the nearest owner returns a larger
 /// value.
 pub const DIRECT_READ_BYTES_MAX: usize = 4 << 10;
+/// Size above which consensus takes an extra step to avoid sending a record's values to a node that has them.
+pub const RESENT_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of open Paxos promises on one node. Beyond this, the node discards all promises, just as it does when
 /// it restarts.
 pub const PROMISES_MAX: usize = 64 * 1024;

@@ -14,6 +14,8 @@ use crate::wire::replica::StorageKeyRef;
 
 /// The first protocol version that has consensus.
 pub const PROTOCOL: u8 = 3;
+/// The first protocol version in which an [`Accept`] may leave out the values.
+pub const OMITTED_VALUES_PROTOCOL: u8 = 5;
 
 /// Phase 1: asks an owner to promise a ballot.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -27,6 +29,9 @@ pub struct Prepare {
     pub requests: Vec<RequestId>,
     /// The digest of a record that the proposer has. An owner that holds the same record does not send it.
     pub known: Option<u64>,
+    /// The digest of that record's values, if they are large. An owner that has the same values sends only its header.
+    #[serde(skip)]
+    pub known_values: Option<u64>,
     /// The forwarded operations in the batch. From now on, the owner rejects their earlier attempts.
     #[serde(skip)]
     pub attempts: Vec<Attempt>,
@@ -65,7 +70,8 @@ pub struct Promise {
 pub struct Accept {
     /// The key.
     pub key: StorageKeyRef,
-    /// The encoded record, which contains the ballot.
+    /// The encoded record, which contains the ballot. If it is only a header, the owner takes the values from its own
+    /// record, and fails if the checksum does not match.
     pub record: Blob,
     /// The ballot of the record that the proposal was built on.
     pub base: Ballot,

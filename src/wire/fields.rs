@@ -50,6 +50,7 @@ const DETAILS_TIGHT_QUOTAS: u16 = 17;
 const PAGE_KEYS_ONLY: u16 = 18;
 const POLL_WANTS_ITEMS: u16 = 30;
 const CATALOG_KEYSPACE_EVENTS: u16 = 31;
+const PREPARE_KNOWN_VALUES: u16 = 50;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -133,7 +134,10 @@ impl Message for Traced {
     fn visit(&mut self, fields: &mut Fields) -> Result<(), postcard::Error> {
         match &mut self.request {
             Request::Submit(submission) => fields.field(SUBMISSION_FORWARDED, 0, &mut submission.forwarded),
-            Request::Prepare(prepare) => fields.field(PREPARE_ATTEMPTS, 0, &mut prepare.attempts),
+            Request::Prepare(prepare) => {
+                fields.field(PREPARE_ATTEMPTS, 0, &mut prepare.attempts)?;
+                fields.field(PREPARE_KNOWN_VALUES, 0, &mut prepare.known_values)
+            }
             Request::FetchLivePage(page) => fields.field(PAGE_KEYS_ONLY, 0, &mut page.keys_only),
             Request::Pubsub(PubsubRequest::Poll { wants_items, .. }) => fields.field(POLL_WANTS_ITEMS, 0, wants_items),
             Request::Accept(items) => items

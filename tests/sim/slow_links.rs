@@ -2,10 +2,16 @@
 
 use std::time::Duration;
 
+use dynamomini::common::coverage::{self, Branch};
 use dynamomini::model::internal_key::InternalKey;
 use dynamomini::model::record;
+use dynamomini::model::version::Ballot;
 use dynamomini::storage::{DiskFaults, Durability};
 use dynamomini::types::Namespace;
+use dynamomini::wire::blob::Blob;
+use dynamomini::wire::consensus::{Prepare, Prepared};
+use dynamomini::wire::rpc::{Reply, Request, StorageKeyRef};
+use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use crate::atomic::{run, stored};
@@ -23,6 +29,39 @@ const DRAIN_TIME: Duration = Duration::from_secs(4);
 async fn start(simulation: Simulation, setup: Setup) -> Cluster {
     let conditions = Conditions { bandwidth: Some(f64::from(BANDWIDTH)), ..Conditions::default() };
     Cluster::start_with(simulation, conditions, setup).await
+}
+
+/// Changes the links between all nodes.
+fn change_links(cluster: &Cluster, change: impl Fn(&mut Conditions)) {
+    for from in cluster.running() {
+        for to in cluster.running() {
+            cluster.network.set(address(from).ip(), address(to).ip(), &change);
+        }
+    }
+}
+
+/// Starts three nodes, and gives each of them a value of 200 kB under the key `large`.
+async fn start_with_large_value(simulation: Simulation) -> Cluster {
+    let cluster = start(simulation, Setup { nodes: 3, strict: true, survives_crash: true, ..Setup::default() }).await;
+    assert_eq!(run(&mut cluster.listeners.connection(1), "SETRANGE large 199999 x").await, "200000");
+    sleep(DRAIN_TIME).await;
+    cluster
+}
+
+/// Makes a node promise a ballot for the key `large` to a proposer that never returns.
+async fn leave_promise(cluster: &Cluster, node: usize) {
+    let all = records(&cluster.engines()[&1], cluster.info.partitions.buckets()).await;
+    let ((bucket, key), saved) = all.iter().find(|((_, key), _)| key.ends_with(b"large")).unwrap();
+    let prepare = Prepare {
+        key: StorageKeyRef { bucket: *bucket, key: Blob(key.clone()) },
+        ballot: Ballot(record::ballot(saved).0 + (1 << 20)),
+        requests: Vec::new(),
+        known: record::digest(saved),
+        known_values: None,
+        attempts: Vec::new(),
+    };
+    let reply = cluster.request_as(&format!("node/n{}", node % 3 + 1), node, Request::Prepare(prepare)).await;
+    assert!(matches!(reply, Ok(Reply::Prepared(Prepared::PromisedKnown(_) | Prepared::Promised(_)))), "n{node}");
 }
 
 fn atomic(nodes: usize) -> Setup {
@@ -111,15 +150,59 @@ fn large_reply_of_an_owner_is_awaited() {
         let setup = Setup { nodes: 4, strict: true, ..Setup::default() };
         let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
         assert_eq!(run(&mut cluster.listeners.connection(1), "SETRANGE large 249999 x").await, "250000");
-        for (from, to) in (1..=4).flat_map(|from| (1..=4).map(move |to| (address(from).ip(), address(to).ip()))) {
-            cluster.network.set(from, to, |link| link.bandwidth = Some(f64::from(BANDWIDTH)));
-        }
+        change_links(&cluster, |link| link.bandwidth = Some(f64::from(BANDWIDTH)));
 
         // One of the nodes does not own the key.
         for node in 1..=4 {
             sleep(DRAIN_TIME).await;
             assert_eq!(run(&mut cluster.listeners.connection(node), "GETRANGE large -1 -1").await, r#""x""#, "n{node}");
         }
+    });
+}
+
+#[test]
+fn hedge_does_not_fetch_a_value_that_the_coordinator_has() {
+    simulate(12, 0.0, |simulation| async move {
+        let cluster = start_with_large_value(simulation).await;
+        change_links(&cluster, |link| link.latency = Duration::from_millis(40));
+        let before = received(&cluster).await;
+        assert_eq!(run(&mut cluster.listeners.connection(1), "GETRANGE large -1 -1").await, r#""x""#);
+        sleep(DRAIN_TIME).await;
+        assert!(cluster.metric(1, "dynamomini_hedges_total").await >= 1.0);
+        assert_copies(received(&cluster).await - before, 200_000, 0);
+    });
+}
+
+// All owners read at once, as they do for a client that hedges. Only the results of forwarded reads contain the value.
+#[test]
+fn reads_decide_a_large_value_without_proposing_its_bytes() {
+    simulate(13, 0.0, |simulation| async move {
+        let cluster = start_with_large_value(simulation).await;
+        for node in 1..=3 {
+            leave_promise(&cluster, node).await;
+        }
+        let before = received(&cluster).await;
+        let read = async |node| run(&mut cluster.listeners.connection(node), "GETRANGE large -1 -1").await;
+        assert_eq!(join_all([1, 2, 3].map(read)).await, [r#""x""#; 3]);
+        sleep(DRAIN_TIME).await;
+        let copies = ((received(&cluster).await - before) / 200_000.0).floor();
+        assert!(copies <= 2.0, "{copies}");
+        assert_eq!(difference(&cluster).await, None);
+    });
+}
+
+#[test]
+fn owner_without_the_value_is_sent_the_whole_proposal() {
+    simulate(14, 0.0, |simulation| async move {
+        let setup = Setup { nodes: 3, strict: true, survives_crash: true, ..Setup::default() };
+        let mut cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        cluster.isolate(3, true);
+        assert_eq!(run(&mut cluster.listeners.connection(1), "SETRANGE large 49999 x").await, "50000");
+        // The majority now needs the owner that has missed the write.
+        cluster.crash(1);
+        cluster.isolate(3, false);
+        assert_eq!(run(&mut cluster.listeners.connection(2), "GETRANGE large -1 -1").await, r#""x""#);
+        assert!(coverage::take().iter().any(|(branch, count)| *branch == Branch::ProposalValuesResent && *count > 0));
     });
 }
 

@@ -66,6 +66,9 @@ pub(super) struct Read {
     records: SmallVec<[(u64, PartialState); 1]>,
     /// Whether a replica has declined to confirm its record.
     is_unconfirmed: bool,
+    /// Whether the local replica has declined to confirm a large record. Fetching that record from another replica would
+    /// take longer than letting the proposer confirm it.
+    has_large_local_record: bool,
 }
 
 #[expect(clippy::large_enum_variant, reason = "a read has one phase, which is changed in place")]
@@ -147,6 +150,7 @@ impl Read {
             hedge_delay: Duration::ZERO,
             records: SmallVec::new(),
             is_unconfirmed: false,
+            has_large_local_record: false,
         }
     }
 
@@ -172,7 +176,13 @@ impl Read {
 
     /// Checks whether the replicas may leave out values in the current phase.
     fn accepts_headers(&self) -> bool {
-        self.header_only && matches!(self.phase, Phase::Comparing)
+        (self.header_only || self.has_large_local_record) && matches!(self.phase, Phase::Comparing)
+    }
+
+    /// Checks whether a further replica only needs to send its digest, because the read has a state to compare it with.
+    fn accepts_digests(&self) -> bool {
+        let has_state = !self.records.is_empty() || self.quorum.replies().iter().any(|(_, digest)| digest.is_none());
+        has_state && matches!(self.phase, Phase::Comparing)
     }
 
     fn fetch(&mut self, node: NodeId, digest_only: bool, step: &mut Step<'_>) {
@@ -206,8 +216,7 @@ impl Read {
 
         let is_hedged = step.shared.read_hedge.try_hedge(self.hedge_delay);
         if is_hedged {
-            // Request the full record, because the slow replica may be the one that was asked for the record.
-            self.hedge(false, step);
+            self.hedge(self.accepts_digests(), step);
         }
         let waited = if is_hedged { Duration::ZERO } else { self.hedge_delay };
         self.hedge_delay = max_delay;
@@ -227,7 +236,14 @@ impl Read {
             Fetched::Digest(digest) => Ok(Some(digest)),
             Fetched::Unconfirmed => {
                 self.is_unconfirmed = true;
+                self.has_large_local_record |= node == shared.id && shared.replica.has_large_record(&self.key);
                 Err("has a consensus round in progress".into())
+            }
+            // This header cannot be the result, so it counts only as a digest.
+            Fetched::Record(record)
+                if self.has_large_local_record && !self.header_only && record::is_header_only(&record) =>
+            {
+                Ok(record::digest(&record))
             }
             // An unreadable record counts as a failure. It must not be mistaken for a missing key.
             Fetched::Record(record) => {
@@ -254,7 +270,9 @@ impl Read {
             Ok(digest) => self.quorum.reply(node, digest),
             Err(reason) => {
                 let (outcome, replacement) = self.quorum.fail(node, reason);
-                replacement.into_iter().for_each(|node| self.fetch(node, false, step));
+                if let Some(node) = replacement {
+                    self.fetch(node, self.accepts_digests(), step);
+                }
                 outcome
             }
         }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::common::env::millis;
+use crate::common::knobs::Knob;
 use crate::model::record;
 use crate::model::types::{Bucket, Epoch, PartitionId, TraceId};
 use crate::model::version::{Ballot, Siblings};
@@ -37,6 +38,11 @@ impl Replica {
     /// Returns the acceptor.
     pub(crate) fn acceptor(&self) -> &Acceptor {
         &self.acceptor
+    }
+
+    /// Checks whether this replica is known to have a record that is too large to be sent to it needlessly.
+    pub(crate) fn has_large_record(&self, key: &StorageKey) -> bool {
+        self.engine.bytes_to_read(key) > Knob::BulkThreshold.size(limits::RESENT_BYTES_MAX)
     }
 
     /// Reads a record for a proposal. If `header_only` is set, the engine may leave out the values.
@@ -102,7 +108,7 @@ impl Replica {
 
     /// Votes on a prepare request, the first phase of Paxos.
     pub(crate) async fn prepare(&self, prepare: Prepare, deadline: Instant) -> Result<Prepared, ServeError> {
-        let Prepare { key, ballot, requests, known, attempts } = prepare;
+        let Prepare { key, ballot, requests, known, known_values, attempts } = prepare;
         let key = self.locator.storage_key_of(key)?;
         let epoch = self.wait_until_readable(deadline).await?;
         // Register the attempts before the promise, so that every later vote sees them.
@@ -129,9 +135,16 @@ impl Replica {
         }
         let history_ms = millis(self.dedup_window(key.bucket));
         self.check_still_readable(epoch)?;
-        let promise = Promise { record, confirmed, applied, history_ms, forwarded };
+        let mut promise = Promise { record, confirmed, applied, history_ms, forwarded };
         if known.is_some() && known == promise.record.as_ref().and_then(|record| record::digest(record)) {
             return Ok(Prepared::PromisedKnown(Promise { record: None, ..promise }));
+        }
+        if let Some(record) = &mut promise.record
+            && known_values.is_some()
+            && known_values == record::values_digest(self.locator.hash(), record)
+            && let Some(header) = record::without_values(record).map(Blob::copy)
+        {
+            *record = header;
         }
         Ok(Prepared::Promised(promise))
     }
@@ -149,24 +162,47 @@ impl Replica {
             return Err(ServeError::Limit(format!("{} proposals in one message, the limit is {max}", accepts.len())));
         }
 
-        let decode = |(_, accept): (TraceId, Accept)| {
+        self.wait_until_readable(deadline).await?;
+        let mut proposals = Vec::with_capacity(accepts.len());
+        let mut failures = Vec::new();
+        for (index, (_, accept)) in accepts.into_iter().enumerate() {
             let storage_key = self.locator.storage_key_of(accept.key)?;
-            let state = record::decode(self.locator.hash(), &storage_key.key, &accept.record.0)
+            let mut encoded = accept.record.0;
+            if record::is_header_only(&encoded) {
+                match Box::pin(self.complete_header(&storage_key, &encoded, deadline)).await {
+                    Ok(complete) => encoded = complete,
+                    Err(error) => {
+                        failures.push((index, error));
+                        continue;
+                    }
+                }
+            }
+            let state = record::decode(self.locator.hash(), &storage_key.key, &encoded)
                 .map_err(|error| ServeError::Invalid(format!("the proposed record is invalid: {error}")))?;
             let add_transit =
                 |sent: Unprepared| Unprepared { age_ms: sent.age_ms.saturating_add(millis(transit)), ..sent };
-            let apply = Apply::new(storage_key, accept.record.0);
-            Ok(Proposal {
-                apply,
+            proposals.push(Proposal {
+                apply: Apply::new(storage_key, encoded),
                 state,
                 base: accept.base,
                 unprepared: accept.unprepared.map(add_transit),
                 forwarded: accept.forwarded,
-            })
-        };
-        let proposals = accepts.into_iter().map(decode).collect::<Result<Vec<_>, ServeError>>()?;
-        self.wait_until_readable(deadline).await?;
-        Ok(self.vote(proposals).await)
+            });
+        }
+
+        let mut votes = self.vote(proposals).await;
+        for (index, error) in failures {
+            votes.insert(index.min(votes.len()), Err(error));
+        }
+        Ok(votes)
+    }
+
+    /// Returns the record that a proposer has sent without its values, if this replica has those values.
+    async fn complete_header(&self, key: &StorageKey, header: &[u8], deadline: Instant) -> Result<Bytes, ServeError> {
+        let own = self.fetch_stored(vec![key.clone()], Some(deadline)).await?.pop().and_then(|stored| stored.value);
+        own.and_then(|own| record::with_values_of(header, &own))
+            .filter(|complete| record::check(self.locator.hash(), &key.key, complete).is_ok())
+            .ok_or_else(|| ServeError::Unavailable("this replica lacks the proposed value".to_owned()))
     }
 
     /// Votes on up to [`limits::PROPOSALS_PER_MESSAGE_MAX`] proposals. Returns one vote per proposal, in order.

@@ -7,6 +7,7 @@ use futures_util::FutureExt;
 use tokio::time::Instant;
 
 use crate::common::env::millis;
+use crate::common::knobs::Knob;
 use crate::model::record;
 use crate::model::types::NodeId;
 use crate::model::version::{Ballot, RequestId, Siblings};
@@ -17,7 +18,7 @@ use crate::replication::coordinate::consensus::round::{Failure, Round};
 use crate::replication::coordinate::machine::{Event, Step};
 use crate::replication::quorum::{Tally, Verdict};
 use crate::replication::replica::locator::key_ref;
-use crate::replication::stats;
+use crate::replication::{limits, stats};
 use crate::wire::blob::Blob;
 use crate::wire::consensus::{Attempt, AttemptInfo, Prepare, Prepared, Promise, ProposedReplies};
 use crate::wire::error::Reason;
@@ -30,7 +31,7 @@ pub(super) struct Promises {
     /// Each promise with its owner and the ballot of its record.
     promises: Vec<(NodeId, Ballot, Promise)>,
     tally: Tally,
-    /// This node's record. Owners that hold the same one do not send it.
+    /// This node's record. Owners that hold the same record, or the same large values, do not send them.
     known: Option<Bytes>,
     /// The age of the oldest request that may already have been applied, at `started`.
     age: Duration,
@@ -57,7 +58,9 @@ impl Promises {
     ) -> Self {
         let Inquiry { requests, attempts, age } = inquiry;
         let digest = known.as_deref().and_then(record::digest);
-        let prepare = Prepare { key: key_ref(&round.key), ballot, requests, known: digest, attempts };
+        let large = known.as_deref().filter(|known| known.len() > Knob::BulkThreshold.size(limits::RESENT_BYTES_MAX));
+        let known_values = large.and_then(|known| record::values_digest(step.shared.locator.hash(), known));
+        let prepare = Prepare { key: key_ref(&round.key), ballot, requests, known: digest, known_values, attempts };
         let mut tally = round.begin_phase(step);
         for node in round.voters() {
             if node == step.shared.id {
@@ -106,7 +109,13 @@ impl Promises {
 
     fn add(&mut self, round: &Round, node: NodeId, prepared: Prepared, step: &Step<'_>) -> Result<(), Reason> {
         let promise = match prepared {
-            Prepared::Promised(promise) => promise,
+            Prepared::Promised(mut promise) => {
+                if let Some(header) = promise.record.take_if(|found| record::is_header_only(found)) {
+                    let complete = self.known.as_deref().and_then(|known| record::with_values_of(&header, known));
+                    promise.record = Some(Blob(complete.ok_or("omitted values that this node does not have")?));
+                }
+                promise
+            }
             Prepared::PromisedKnown(promise) => {
                 let record = self.known.clone().ok_or("omitted a record that this node does not have")?;
                 Promise { record: Some(Blob(record)), ..promise }

@@ -559,7 +559,8 @@ impl Proposer {
         self.ballot = ballot;
         // The register of an atomic namespace can be large, and every batch is a full round during an ownership change.
         let is_register = record::internal_kind(&round.key.key) == Some(InternalKey::Register);
-        if !is_register && !round.voters().any(|node| round.view.is_remote(node)) {
+        let is_costly = is_register || shared.replica.has_large_record(&round.key);
+        if !is_costly && !round.voters().any(|node| round.view.is_remote(node)) {
             return self.prepare(round, ballot, None, step);
         }
         let key = round.key.clone();
@@ -631,7 +632,7 @@ impl Proposer {
         // Propose the base again, unchanged. This ensures that the base is chosen, prevents the earlier proposals for
         // these operations from being chosen later, and clears the owners' promises.
         coverage::reached_if(!is_chosen, Branch::UnchosenValueAdopted);
-        let proposed = round.propose(base.propose_again(ballot), base.ballot(), None, None, step);
+        let proposed = round.propose_again(base, ballot, step);
         self.on_votes(round, proposed, purpose, false, step)
     }
 

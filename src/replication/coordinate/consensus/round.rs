@@ -7,8 +7,10 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use tracing::Span;
 
+use crate::common::coverage::{self, Branch};
+use crate::common::knobs::Knob;
 use crate::membership::members::peer::PeerState;
-use crate::membership::members::peers::{PeerError, empty_response};
+use crate::membership::members::peers::{CallOptions, PeerError, empty_response};
 use crate::membership::swim::StorageHealth;
 use crate::model::record;
 use crate::model::types::{Copies, NamespacePolicy, NodeId};
@@ -22,6 +24,7 @@ use crate::replication::coordinate::machine::Step;
 use crate::replication::coordinate::relay::SiteDelivery;
 use crate::replication::coordinate::scope::{OwnedScope, StageTimings};
 use crate::replication::coordinate::{failures_at_deadline, has_quorums, joint_quorums, policy, quorum_error, relay};
+use crate::replication::limits;
 use crate::replication::quorum::{Tally, Verdict};
 use crate::replication::replica::fetch::FetchOptions;
 use crate::replication::replica::in_flight::WorkGuard;
@@ -30,7 +33,7 @@ use crate::replication::replica::voting::LocalRecord;
 use crate::replication::replica::{Apply, Proposal};
 use crate::storage::StorageKey;
 use crate::wire::blob::Blob;
-use crate::wire::consensus::{Accept, AttemptInfo, Operation, Unprepared, Vote};
+use crate::wire::consensus::{Accept, AttemptInfo, OMITTED_VALUES_PROTOCOL, Operation, Unprepared, Vote};
 use crate::wire::error::ServeError;
 use crate::wire::relay::{Payload, Receipt, RelayItem};
 use crate::wire::rpc::Verb;
@@ -85,6 +88,16 @@ pub(super) struct Proposed {
     pub(super) urgency: Option<Arc<()>>,
     /// The proposal to store in the local replica. It is taken when this node casts its own vote.
     local: Option<Proposal>,
+    omission: Option<Box<Omission>>,
+}
+
+/// The state of a proposal that was sent without its values.
+struct Omission {
+    /// The whole proposal, for the owners that turn out to lack the values.
+    accept: Accept,
+    options: CallOptions,
+    /// The owners that have been sent the whole proposal.
+    resent: Vec<NodeId>,
 }
 
 impl Round {
@@ -302,13 +315,52 @@ impl Round {
         let apply = Apply::new(self.key.clone(), record.clone());
         let local = Some(Proposal { apply, state, base, unprepared: None, forwarded: accept.forwarded });
         let is_relayed = urgency.is_some();
-        let mut proposed = Box::new(Proposed { ballot, record, origin, votes, is_relayed, urgency, local });
+        let mut proposed =
+            Box::new(Proposed { ballot, record, origin, votes, is_relayed, urgency, local, omission: None });
         // If phase 1 was skipped, the proposal may be based on a stale local record. A proposal with a stale base must
         // not be stored anywhere. This node therefore delays its vote until another owner has accepted the proposal. It
         // votes immediately only if phase 1 was run, or if its own vote is a majority.
         if is_prepared || self.has_quorum(self.majority, |node| node == shared.id) {
             proposed.vote_locally(step);
         }
+        proposed
+    }
+
+    /// Starts phase 2 for the unchanged result of phase 1. Most owners have its values, so large ones are left out.
+    pub(super) fn propose_again(&self, base: &Siblings, ballot: Ballot, step: &mut Step<'_>) -> Box<Proposed> {
+        let shared = step.shared;
+        let state = base.propose_again(ballot);
+        if state.value_bytes() <= Knob::BulkThreshold.size(limits::RESENT_BYTES_MAX)
+            || !shared.all_members_speak(&self.view, OMITTED_VALUES_PROTOCOL)
+        {
+            return self.propose(state, base.ballot(), None, None, step);
+        }
+
+        coverage::reached(Branch::ProposalWithoutValues);
+        let base = base.ballot();
+        let record = record::encode(shared.locator.hash(), &self.key.key, &state);
+        let header = Blob::copy(record::without_values(&record).unwrap_or(&record));
+        let accept =
+            Accept { key: key_ref(&self.key), record: Blob(record.clone()), base, unprepared: None, forwarded: None };
+        let mut votes = self.begin_phase(step);
+        for node in self.voters().filter(|node| *node != shared.id) {
+            self.ask(&mut votes, node, PeerCall::Accept(Accept { record: header.clone(), ..accept.clone() }), step);
+        }
+
+        let options = self.scope.borrow().call_options(self.deadline());
+        let origin = state.proposal().map(|proposal| proposal.origin());
+        let apply = Apply::new(self.key.clone(), record.clone());
+        let mut proposed = Box::new(Proposed {
+            ballot,
+            record,
+            origin,
+            votes,
+            is_relayed: false,
+            urgency: None,
+            local: Some(Proposal { apply, state, base, unprepared: None, forwarded: None }),
+            omission: Some(Box::new(Omission { accept, options, resent: Vec::new() })),
+        });
+        proposed.vote_locally(step);
         proposed
     }
 }
@@ -353,7 +405,16 @@ impl Proposed {
                 shared.replica.acceptor().observe(promised);
                 self.votes.disagree(node);
             }
-            Err(PeerError { reason, maybe_executed }) => drop(self.votes.fail(node, reason, maybe_executed)),
+            Err(PeerError { reason, maybe_executed }) => match &mut self.omission {
+                // The owner probably lacks the values, so its vote is still outstanding.
+                Some(omission) if !maybe_executed && node != shared.id && !omission.resent.contains(&node) => {
+                    coverage::reached(Branch::ProposalValuesResent);
+                    omission.resent.push(node);
+                    let options = CallOptions { deadline: step.replica_deadline(), ..omission.options };
+                    step.call(node, PeerCall::Accept(omission.accept.clone()), options);
+                }
+                _ => drop(self.votes.fail(node, reason, maybe_executed)),
+            },
         }
     }
 
