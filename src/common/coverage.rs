@@ -127,6 +127,8 @@ branches! {
     AtomicBundleAwaited,
     /// The other clients of a node passed a slow bundle in another session.
     AtomicBundlePassed,
+    /// A large output was left out of a reply that other clients were waiting for.
+    AtomicOutputWithheld,
     /// The changes of a batch were stored as a staged record.
     AtomicChangesStaged,
     /// A batch was discarded, so that other bundles could run while its changes were being transferred.

@@ -32,6 +32,9 @@ pub struct Bundle {
     /// The transactions, each with the milliseconds by which its deadline precedes that of the request. A repeated
     /// bundle without transactions cancels the earlier attempts.
     pub transactions: Vec<(Transaction, u64)>,
+    /// The size above which the output of a read is [withheld](Output::Withheld), if it would delay other clients.
+    #[serde(skip)]
+    pub output_max: Option<usize>,
 }
 
 /// Identifies a bundle, in all attempts to deliver it.
@@ -288,6 +291,9 @@ pub enum Output {
     Number(u64),
     /// The transaction has no result.
     Done,
+    /// The transaction has changed nothing, and its output exceeds [`Bundle::output_max`]. It ends the bundle, and must be
+    /// sent again.
+    Withheld,
 }
 
 impl Output {
@@ -295,7 +301,7 @@ impl Output {
     pub fn size(&self) -> usize {
         match self {
             Self::Reply(bytes) | Self::Entry(Entry { value: Some(bytes), .. }) => bytes.len(),
-            Self::Entry(_) | Self::Number(_) | Self::Done => 0,
+            Self::Entry(_) | Self::Number(_) | Self::Done | Self::Withheld => 0,
         }
     }
 }

@@ -51,6 +51,7 @@ const PAGE_KEYS_ONLY: u16 = 18;
 const POLL_WANTS_ITEMS: u16 = 30;
 const CATALOG_KEYSPACE_EVENTS: u16 = 31;
 const PREPARE_KNOWN_VALUES: u16 = 50;
+const BUNDLE_OUTPUT_MAX: u16 = 51;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -138,6 +139,7 @@ impl Message for Traced {
                 fields.field(PREPARE_ATTEMPTS, 0, &mut prepare.attempts)?;
                 fields.field(PREPARE_KNOWN_VALUES, 0, &mut prepare.known_values)
             }
+            Request::Bundle(bundle) => fields.field(BUNDLE_OUTPUT_MAX, 0, &mut bundle.output_max),
             Request::FetchLivePage(page) => fields.field(PAGE_KEYS_ONLY, 0, &mut page.keys_only),
             Request::Pubsub(PubsubRequest::Poll { wants_items, .. }) => fields.field(POLL_WANTS_ITEMS, 0, wants_items),
             Request::Accept(items) => items

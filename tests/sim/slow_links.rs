@@ -12,7 +12,7 @@ use dynamomini::wire::blob::Blob;
 use dynamomini::wire::consensus::{Prepare, Prepared};
 use dynamomini::wire::rpc::{Reply, Request, StorageKeyRef};
 use futures_util::future::join_all;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::atomic::{run, stored};
 use crate::cluster::{Cluster, Setup, address};
@@ -364,5 +364,53 @@ fn other_clients_of_a_node_pass_a_large_change_and_its_pipeline_does_not() {
         assert_eq!(reply, "300000");
         assert!(increments >= 3, "{increments}");
         assert_eq!(client.receive().await.unwrap().to_string(), "300000");
+    });
+}
+
+// The transactions of both clients wait for the same bundle.
+#[test]
+fn small_transaction_does_not_wait_for_a_large_request_or_reply() {
+    simulate(15, 0.0, |simulation| async move {
+        let cluster = start(simulation, atomic(3)).await;
+        let node = sequencer(&cluster).await % 3 + 1;
+        let set = format!("SET large {}", "x".repeat(150_000));
+        for (command, is_large_first) in [(&*set, true), ("GET large", true), (&*set, false), ("GET large", false)] {
+            let [mut earlier, mut large, mut small] = [node; 3].map(|node| cluster.listeners.connection(node));
+            earlier.send(&["INCR earlier"]).await.unwrap();
+            let mut sends = [(&mut large, command), (&mut small, "INCR small")];
+            sends.rotate_left(usize::from(!is_large_first));
+            for (client, command) in sends {
+                sleep(Duration::from_millis(1)).await;
+                client.send(&[command]).await.unwrap();
+            }
+
+            let started = Instant::now();
+            let finish = async |client: &mut Connection| {
+                assert!(!client.receive().await.unwrap().is_error());
+                started.elapsed()
+            };
+            let (large, small) = tokio::join!(finish(&mut large), finish(&mut small));
+            assert!(small < large * 3 / 4, "{command:.9} took {large:?}, and the small command {small:?}");
+            sleep(DRAIN_TIME).await;
+        }
+        assert_eq!(run(&mut cluster.listeners.connection(node), "GET small").await, r#""4""#);
+    });
+}
+
+#[test]
+fn medium_change_stays_out_of_the_register_on_a_slow_link() {
+    simulate(16, 0.0, |simulation| async move {
+        let cluster = start(simulation, atomic(3)).await;
+        let node = sequencer(&cluster).await;
+        let client = &mut cluster.listeners.connection(node);
+        // This shows that the links are slow.
+        assert_eq!(run(client, "SETRANGE large 149999 x").await, "150000");
+        sleep(DRAIN_TIME).await;
+
+        let before = received(&cluster).await;
+        let (reply, _) = run_beside(client, "SETRANGE medium 59999 x", cluster.listeners.connection(node)).await;
+        assert_eq!(reply, "60000");
+        sleep(DRAIN_TIME).await;
+        assert_copies(received(&cluster).await - before, 60_000, 2);
     });
 }

@@ -279,7 +279,14 @@ impl Batch {
             let seed = self.seed(&running.request.bundle, index);
             self.attempt(environment, &transactions[index].0, seed, false, None)
         };
+        let may_withhold = !transactions[index].0.may_write();
+        let output_max = running.request.bundle.output_max.filter(|_| may_withhold).unwrap_or(usize::MAX);
         match attempt {
+            Attempt::Ran { outcome: Ok(output), is_change: false } if output.size() > output_max => {
+                running.outcomes.push(Ok(Output::Withheld));
+                self.finish(running, &environment.draft);
+                return None;
+            }
             Attempt::Ran { outcome, is_change } => {
                 running.output_bytes += outcome.as_ref().map_or(0, Output::size);
                 running.outcomes.push(outcome);

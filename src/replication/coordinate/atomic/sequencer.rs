@@ -29,7 +29,7 @@ use crate::replication::coordinate::atomic::progress::Progress;
 use crate::replication::coordinate::atomic::register::{self, Register};
 use crate::replication::coordinate::atomic::request::{Request, Response};
 use crate::replication::coordinate::atomic::space::{Space, SpaceMonitor};
-use crate::replication::coordinate::atomic::staging::StagedRecord;
+use crate::replication::coordinate::atomic::staging::{StagedRecord, exceeds_register};
 use crate::replication::coordinate::atomic::storage::{CONCURRENT_READS, LocalRecords, Place, Storage};
 use crate::replication::coordinate::atomic::{before_images, leases};
 use crate::replication::coordinate::publisher::Receivers;
@@ -48,10 +48,6 @@ use crate::wire::rpc::KeyContext;
 /// batch carries them along, which is cheaper than a second round of messages for each small batch.
 const APPLY_BYTES: usize = 12 * 1024;
 const APPLY_DELAY: Duration = Duration::from_millis(50);
-/// A batch waits for earlier changes to be stored as records if it would have to carry more than this.
-const CARRIED_BYTES_MAX: usize = 64 * 1024;
-/// Larger changes are staged, which costs a round trip.
-const INLINE_BYTES_MAX: usize = 64 * 1024;
 /// A register above this size is rewritten once its changes are stored, because every read-only batch reads it.
 const IDLE_REGISTER_BYTES_MAX: usize = 16 * 1024;
 /// The size up to which a batch loads keys that only its later transactions need.
@@ -427,7 +423,7 @@ impl Sequencer {
     /// Checks whether the batch's changes should go into a staged record.
     fn should_stage(&self, storage: &Storage, space: Space) -> bool {
         // An owner without memory may reject the new key of the record, whereas it has the register already.
-        self.draft.lock().batch.changes.bytes() > Knob::RegisterSize.size(INLINE_BYTES_MAX)
+        exceeds_register(storage, self.draft.lock().batch.changes.bytes())
             && space == Space::Available
             && self.coordinator.all_members_speak(&storage.view, STAGING_PROTOCOL)
     }
@@ -442,7 +438,7 @@ impl Sequencer {
         // A register has room for one reference, and for few changes.
         let is_crowded = |draft: &DraftState| {
             staged.is_some() && draft.register.reference.is_some()
-                || draft.register.carried_bytes() > Knob::RegisterSize.size(CARRIED_BYTES_MAX)
+                || exceeds_register(storage, draft.register.carried_bytes())
         };
         if is_crowded(&self.draft.lock()) {
             self.finish_applying_or_log().await;

@@ -3,6 +3,9 @@
 //! A node keeps one queue of transactions for each namespace, and normally has one bundle from that queue in flight.
 //! If a bundle takes long, the clients that have no part in it pass it in another session. The transactions of one client
 //! always run in the order of their submission. A blocking command has a session of its own.
+//!
+//! A large transaction shares no bundle with the small ones of other clients. Only the sequencer knows the size of an
+//! output, so it withholds a large one, and the transaction is sent again as a large transaction.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock};
@@ -25,13 +28,15 @@ use crate::replication::coordinate::atomic::delivery::{Delivery, POLL_TIME};
 use crate::replication::coordinate::atomic::renewal::Renewer;
 use crate::replication::coordinate::atomic::storage::Place;
 use crate::replication::limits;
-use crate::wire::atomic::{Bundle, BundleId, BundleReply, Outcome, Relay, Transaction, Wait};
+use crate::wire::atomic::{Bundle, BundleId, BundleReply, Outcome, Output, Relay, Transaction, Wait};
 use crate::wire::blob::Blob;
 use crate::wire::error::ServeError;
 
 /// A bundle takes no further transaction once it has this many, or this many bytes.
 const BUNDLE_TRANSACTIONS: usize = 1024;
 const BUNDLE_BYTES: usize = 1024 * 1024;
+/// A transaction or an output up to this size never counts as large.
+const SMALL_BYTES_MAX: usize = 32 * 1024;
 /// The number of slow bundles of one queue that other clients may have passed.
 const PASSED_BUNDLES_MAX: usize = 4;
 /// The client of the transactions that the node submits for its own work.
@@ -75,18 +80,30 @@ struct Outbox {
 impl Outbox {
     /// Fills a bundle from the queue. It takes only the clients in `only`, or else those that are not held.
     fn take(&mut self, taken: &mut VecDeque<Queued>, only: Option<&BTreeSet<u64>>, now: Instant) {
-        let mut bytes: usize = taken.iter().map(|queued| queued.transaction.size()).sum();
+        debug_assert!(taken.is_empty(), "the rest of the previous bundle is back in the queue");
+        let mut bytes = 0;
+        let mut has_large = false;
         let mut skipped = Vec::new();
+        // The clients that must wait for a later bundle because of the size of a transaction.
+        let mut postponed = BTreeSet::new();
         while taken.len() < BUNDLE_TRANSACTIONS && bytes < Knob::TransactionSize.size(BUNDLE_BYTES) {
             let Some(queued) = self.queue.pop_front() else { break };
             if queued.deadline <= now {
                 continue;
             }
-            if only.map_or_else(|| !self.held.contains(&queued.client), |only| only.contains(&queued.client)) {
-                bytes += queued.transaction.size();
-                taken.push_back(queued);
-            } else {
+            let client = queued.client;
+            let is_large = queued.is_large();
+            let is_free = only.map_or_else(|| !self.held.contains(&client), |only| only.contains(&client));
+            let conflicts = |other: &Queued| other.client != client && other.is_large() != is_large;
+            if !is_free || postponed.contains(&client) {
                 skipped.push(queued);
+            } else if (is_large || has_large) && taken.iter().any(conflicts) {
+                postponed.insert(client);
+                skipped.push(queued);
+            } else {
+                bytes += queued.transaction.size();
+                has_large |= is_large;
+                taken.push_back(queued);
             }
         }
         self.put_back(skipped.into_iter());
@@ -105,6 +122,14 @@ struct Queued {
     transaction: Transaction,
     deadline: Instant,
     respond: oneshot::Sender<Outcome>,
+    /// Whether a sequencer has withheld the output.
+    has_large_output: bool,
+}
+
+impl Queued {
+    fn is_large(&self) -> bool {
+        self.has_large_output || self.transaction.size() > SMALL_BYTES_MAX
+    }
 }
 
 impl AtomicNamespaces {
@@ -142,11 +167,17 @@ impl AtomicNamespaces {
     /// Serves a bundle from another node.
     pub(crate) async fn serve(
         &self,
-        bundle: Bundle,
+        mut bundle: Bundle,
         sender: NodeId,
         deadline: Instant,
     ) -> Result<BundleReply, ServeError> {
         let place = self.with_outbox(&bundle.namespace, |outbox| outbox.place.clone())?;
+        // An output that the path carries at once delays nobody.
+        if let Some(output_max) = &mut bundle.output_max
+            && let Some(window) = self.coordinator().peer(sender).window()
+        {
+            *output_max = window.max(SMALL_BYTES_MAX).min(*output_max);
+        }
         self.delivery.serve(&place, bundle, sender, deadline).await
     }
 
@@ -204,7 +235,7 @@ impl AtomicNamespaces {
                 let text = format!("{} transactions are waiting for namespace {namespace}", limits::ATOMIC_QUEUED_MAX);
                 return Err(ServeError::Overloaded(text));
             }
-            outbox.queue.push_back(Queued { client, transaction, deadline, respond });
+            outbox.queue.push_back(Queued { client, transaction, deadline, respond, has_large_output: false });
             self.start_sending(outbox);
             Ok(())
         });
@@ -289,13 +320,12 @@ impl AtomicNamespaces {
                 let mut outboxes = self.outboxes.lock();
                 let Some(outbox) = outboxes.get_mut(&place.keyspace) else { return };
                 debug_assert!(held.is_some() || outbox.session.is_none(), "one task at a time takes any client");
-                taken.retain(|queued| now < queued.deadline);
+                outbox.put_back(taken.drain(..));
                 // Only a later bundle of the same session stops a failed one that is still in flight.
                 if held.is_none() || has_failed {
                     outbox.take(&mut taken, held.as_ref(), now);
                 }
-                if let Some(held) = held.as_ref().filter(|_| taken.is_empty() || !has_failed) {
-                    outbox.put_back(taken.into_iter());
+                if let Some(held) = held.as_ref().filter(|_| taken.is_empty()) {
                     outbox.held.retain(|client| !held.contains(client));
                     outbox.passed_bundles = outbox.passed_bundles.saturating_sub(1);
                     outbox.spare_sessions.push(session);
@@ -312,9 +342,12 @@ impl AtomicNamespaces {
             let transactions =
                 taken.iter().map(|queued| (queued.transaction.clone(), millis(deadline - queued.deadline)));
             let mut bundle = next_bundle(&place, &mut session, transactions.collect());
+            let is_shared = taken.iter().any(|queued| queued.client != taken[0].client);
+            bundle.output_max = (is_shared && !taken.iter().any(Queued::is_large)).then_some(limits::FRAME_MAX);
             let result = {
                 let mut delivery = std::pin::pin!(self.delivery.deliver(&place, &mut bundle, deadline));
-                let mut interval = limits::ATOMIC_HOLDUP_MAX;
+                let is_slow = taken.iter().any(|queued| queued.has_large_output);
+                let mut interval = if is_slow { Duration::ZERO } else { limits::ATOMIC_HOLDUP_MAX };
                 loop {
                     if let Ok(result) = timeout(interval, &mut delivery).await {
                         break result;
@@ -325,7 +358,13 @@ impl AtomicNamespaces {
             };
             has_failed = result.is_err();
             match result {
-                Ok(BundleReply::Done(outcomes)) => {
+                Ok(BundleReply::Done(mut outcomes)) => {
+                    if outcomes.pop_if(|last| matches!(last, Ok(Output::Withheld))).is_some()
+                        && let Some(withheld) = taken.get_mut(outcomes.len())
+                    {
+                        coverage::reached(Branch::AtomicOutputWithheld);
+                        withheld.has_large_output = true;
+                    }
                     let done = taken.drain(..outcomes.len().min(taken.len()));
                     for (queued, outcome) in done.zip(outcomes) {
                         drop(queued.respond.send(outcome));
@@ -434,6 +473,7 @@ fn next_bundle(place: &Place, session: &mut Session, transactions: Vec<(Transact
         relay: Relay::IfContended,
         wait: None,
         transactions,
+        output_max: None,
     }
 }
 

@@ -25,6 +25,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::common::coverage::{self, Branch};
+use crate::common::knobs::Knob;
 use crate::membership::members::peers::{CallOptions, PeerError};
 use crate::model::internal_key::InternalKey;
 use crate::model::types::NodeId;
@@ -45,6 +46,11 @@ use crate::wire::error::ServeError;
 /// The change numbers of every staged record and of its tombstone.
 const LIVE: u64 = 1;
 const DELETED: u64 = 2;
+/// The size up to which the register holds the changes of a batch, and those of earlier batches. Beyond it, a batch stages
+/// its own changes or waits until the earlier ones are stored, either of which costs a round trip.
+const REGISTER_BYTES_MAX: usize = 64 * 1024;
+/// The same size if an owner is behind a slow link, where sending changes twice takes longer than that round trip.
+const SLOW_REGISTER_BYTES_MAX: usize = 16 * 1024;
 /// Only one owner in each other site receives a record of this size from the sequencer. The others copy it from there.
 const COPIED_BYTES_MIN: usize = 256 * 1024;
 /// A shorter value is not worth a reference to an earlier record.
@@ -58,6 +64,14 @@ type Signal<T> = Shared<oneshot::Receiver<T>>;
 fn signal<T: Clone>() -> (oneshot::Sender<T>, Signal<T>) {
     let (sender, receiver) = oneshot::channel();
     (sender, receiver.shared())
+}
+
+/// Checks whether changes of this size should stay out of the register.
+pub(super) fn exceeds_register(storage: &Storage, bytes: usize) -> bool {
+    let is_slow = |node| storage.coordinator.peer(node).has_slow_link();
+    bytes > Knob::RegisterSize.size(REGISTER_BYTES_MAX)
+        || bytes > Knob::RegisterSize.size(SLOW_REGISTER_BYTES_MAX)
+            && storage.place.owners(&storage.view).iter().any(is_slow)
 }
 
 /// A sequencer's handle to a staged record. Dropping it ends the transfers, and deletes the record unless the register

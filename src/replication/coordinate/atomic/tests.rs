@@ -152,6 +152,7 @@ fn bundle(session: u64, commands: &[&str]) -> Bundle {
         relay: Relay::Never,
         wait: None,
         transactions,
+        output_max: None,
     }
 }
 
