@@ -29,8 +29,10 @@ const SEED_MAX: u64 = 1 << 61;
 /// The number of change counters. Keys are hashed to the counters, and a collision only sends an operation to the slow
 /// path.
 const COUNTERS: usize = 16 * 1024;
-/// Above this many [`Unvoted`] keys, only keys with an open promise are added.
+/// Above this many [`Unvoted`] keys, only keys with an open promise are listed. The others set a bit.
 const UNVOTED_KEYS_MAX: usize = 1024;
+/// The size of the bitmap for those keys. A collision only sends an operation to the slow path.
+const UNVOTED_BITMAP_BYTES: usize = 256 * 1024;
 /// The maximum total size of the keys in one stored list. The lists are rewritten whenever they change.
 const LIST_BYTES_MAX: usize = 4096;
 
@@ -69,9 +71,12 @@ struct State {
 #[derive(Debug, Default)]
 struct Unvoted {
     keys: BTreeSet<StorageKey>,
+    /// The hashes of the keys that did not fit into `keys`, or nothing if all did. After an outage, these are the keys
+    /// that the hints have brought. The bitmap is not stored, so it makes the stored list incomplete.
+    bitmap: Vec<u8>,
     /// Whether any key with a ballot up to [`State::forgotten`] may be unvoted too.
     is_incomplete: bool,
-    /// The number of changes to the two fields above, and to the [`Corrupt`] keys.
+    /// The number of changes to the stored form of the fields above, and to the [`Corrupt`] keys.
     version: u64,
     /// The latest version that is on disk.
     stored_version: u64,
@@ -232,7 +237,7 @@ impl Acceptor {
         (!if_changed || unvoted.version != unvoted.stored_version).then(|| KeyListsSnapshot {
             version: unvoted.version,
             lists: KeyLists {
-                unvoted: list(&unvoted.keys, unvoted.is_incomplete),
+                unvoted: list(&unvoted.keys, unvoted.is_incomplete || !unvoted.bitmap.is_empty()),
                 corrupt: list(&corrupt.keys, corrupt.is_incomplete),
             },
         })
@@ -384,7 +389,7 @@ impl Acceptor {
         if breaks_promise || may_break_promise && state.unvoted.keys.len() < UNVOTED_KEYS_MAX {
             state.mark_unvoted(key);
         } else if may_break_promise {
-            state.unvoted.mark_incomplete();
+            state.unvoted.set_bit(key);
         }
         state.begin_storing(key, ballot);
     }
@@ -494,6 +499,7 @@ impl Acceptor {
             let State { forgotten, unvoted, promises, .. } = &mut *state;
             *forgotten = Ballot::NONE;
             unvoted.keys.retain(|key| promises.contains_key(key));
+            unvoted.bitmap = Vec::new();
             unvoted.is_incomplete = false;
             unvoted.version += 1;
         }
@@ -523,7 +529,7 @@ impl State {
 
     /// Checks whether the key's proposal is known to have been stored without breaking a promise.
     fn has_voted(&self, key: &StorageKey) -> bool {
-        !self.unvoted.is_incomplete && !self.unvoted.keys.contains(key)
+        !self.unvoted.is_incomplete && !self.unvoted.keys.contains(key) && !self.unvoted.has_bit(key)
     }
 
     /// Checks that this node has voted for the proposal with `ballot`, or could do so now. `accepted` is the ballot of
@@ -600,6 +606,23 @@ impl Unvoted {
         self.version += u64::from(self.keys.remove(key));
     }
 
+    fn set_bit(&mut self, key: &StorageKey) {
+        if self.bitmap.is_empty() {
+            self.bitmap = vec![0; UNVOTED_BITMAP_BYTES];
+            self.version += 1;
+        }
+        let bit = bit_of(key);
+        self.bitmap[bit / 8] |= 1 << (bit % 8);
+    }
+
+    fn has_bit(&self, key: &StorageKey) -> bool {
+        if self.bitmap.is_empty() {
+            return false;
+        }
+        let bit = bit_of(key);
+        self.bitmap[bit / 8] & (1 << (bit % 8)) != 0
+    }
+
     fn mark_incomplete(&mut self) {
         self.is_incomplete = true;
         self.version += 1;
@@ -618,6 +641,10 @@ impl Corrupt {
 
 fn counter_of(key: &StorageKey) -> usize {
     usize::try_from(xxh3_64(&key.key) % COUNTERS as u64).unwrap_or_default()
+}
+
+fn bit_of(key: &StorageKey) -> usize {
+    usize::try_from(xxh3_64(&key.key) % (8 * UNVOTED_BITMAP_BYTES as u64)).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -727,6 +754,31 @@ mod tests {
             merge(&restarted, 11);
             assert_eq!(restarted.key_lists(true).unwrap().lists.unvoted, Some(Vec::new()));
         }
+    }
+
+    // A restarted node receives more hints than the list of unvoted keys can hold.
+    #[test]
+    fn many_merges_leave_other_votes_confirmed() {
+        let key = |number: usize| StorageKey { bucket: Bucket(0), key: format!("key{number}").into() };
+        let acceptor = Acceptor::new(0, Shards::new(1));
+        acceptor.load(Ballot(10), KeyLists { unvoted: Some(Vec::new()), corrupt: Some(Vec::new()) }, Epoch(1));
+        let is_confirmed = |key: StorageKey| acceptor.confirm(&key, acceptor.ticket(&key), Ballot(3)).is_ok();
+        let merge = |numbers: std::ops::Range<usize>, ballot| {
+            for number in numbers {
+                acceptor.merging(&key(number), Ballot(ballot));
+            }
+            acceptor.end_batch(0, BatchResult::Stored);
+        };
+        merge(0..2 * UNVOTED_KEYS_MAX, 3);
+        assert!(is_confirmed(KEY));
+        assert!(!(0..2 * UNVOTED_KEYS_MAX).map(key).any(is_confirmed));
+
+        // The listed keys get newer proposals, but a restart would still forget the others.
+        merge(0..UNVOTED_KEYS_MAX, 11);
+        assert_eq!(acceptor.key_lists(true).unwrap().lists.unvoted, None);
+        acceptor.complete_recovery(&acceptor.pending_recovery(Ballot::NONE).unwrap());
+        assert_eq!(acceptor.key_lists(true).unwrap().lists.unvoted, Some(Vec::new()));
+        assert!(is_confirmed(key(UNVOTED_KEYS_MAX)));
     }
 
     #[test]
