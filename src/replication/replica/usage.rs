@@ -72,7 +72,7 @@ pub(crate) struct UsageTable {
 /// The reads of the caches that evict their least recently used keys.
 #[derive(Debug, Default)]
 struct Recency {
-    keyspaces: Vec<Keyspace>,
+    keyspaces: BTreeSet<Keyspace>,
     times: AccessTimes,
 }
 
@@ -259,7 +259,7 @@ impl UsageTable {
     /// Sets the keyspaces to track. The counts of partitions that were tracked before are kept.
     pub(crate) fn track(&self, tracked: Vec<Tracked>) {
         let lru = tracked.iter().filter(|tracked| tracked.quota.eviction.is_lru());
-        let lru: Vec<Keyspace> = lru.map(|tracked| tracked.keyspace.clone()).collect();
+        let lru: BTreeSet<Keyspace> = lru.map(|tracked| tracked.keyspace.clone()).collect();
         let mut keyspaces = self.keyspaces.lock();
         let mut previous = std::mem::take(&mut *keyspaces);
         for Tracked { keyspace, quota, partitions, owned } in tracked {
@@ -530,8 +530,8 @@ impl UsageTable {
         if !self.is_active() {
             return;
         }
-        let (recency, name) = (self.recency.read(), record::keyspace_of(key));
-        if recency.keyspaces.iter().any(|keyspace| Some(keyspace.as_str()) == name) {
+        let recency = self.recency.read();
+        if record::keyspace_of(key).is_some_and(|name| recency.keyspaces.contains(name)) {
             recency.times.record(access_times::hash(key), wall_ms());
         }
     }
