@@ -327,7 +327,9 @@ fn memory_usage_agrees_with_the_quota() {
     simulate(1, 0.0, |simulation| async move {
         let (cluster, mut redis) = start_atomic(simulation, 1_000_000, "noeviction").await;
         let members: Vec<String> = (0..400).map(|number| format!("{number} {number:0100}")).collect();
-        for command in [push("limited:a", 80_000), format!("ZADD limited:a {}", members.join(" "))] {
+        // A sample would miss the one large element.
+        let uneven = format!("{} {}", push("limited:a", 40_000), "x".repeat(40_000));
+        for command in [uneven, format!("ZADD limited:a {}", members.join(" "))] {
             assert!(!redis.call(&command).await.is_error());
             sleep(SETTLE_TIME).await;
             let used = used_bytes(&cluster, 1).await;

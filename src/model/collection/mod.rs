@@ -458,7 +458,8 @@ impl EncodedValue {
         self.paged.is_some()
     }
 
-    /// Estimates the size of a collection's pages from this many members, or from all of them if `samples` is zero.
+    /// Returns the size of the members in a collection's pages. If the root page lacks it, estimates it from this many
+    /// members, or from all of them if `samples` is zero.
     pub fn estimate_page_bytes(&self, samples: usize) -> usize {
         self.paged.as_ref().and_then(|paged| paged.estimate_bytes(samples)).unwrap_or(0)
     }

@@ -9,7 +9,7 @@
 //!
 //! The removal of a large range is *deferred* in the same way. It rewrites only the pages at the ends of the range, and
 //! leaves a *backlog* in the root page: the detached subtrees, and the [range tombstones](super::range_tombstones) of a
-//! sorted set. The backlog follows the fields that release 0.3.0 knows, and is not stored if it is empty.
+//! sorted set. The backlog and the sizes of the primary tree follow the fields that release 0.3.0 knows.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -128,7 +128,9 @@ impl Root {
     pub fn decode(page: &[u8]) -> Option<Self> {
         let (mut root, rest) = postcard::take_from_bytes::<Self>(page).ok()?;
         if !rest.is_empty() {
-            root.backlog = postcard::from_bytes(rest).ok()?;
+            let (backlog, sizes) = postcard::take_from_bytes(rest).ok()?;
+            root.backlog = backlog;
+            root.primary.read_sizes(sizes)?;
         }
         Some(root)
     }
@@ -141,10 +143,10 @@ impl Root {
     fn encode(&self) -> Bytes {
         // Encoding into a `Vec` cannot fail.
         let mut page = postcard::to_extend(self, Vec::new()).unwrap_or_default();
-        if self.has_backlog() {
+        if self.has_backlog() || self.primary.has_sizes() {
             page = postcard::to_extend(&self.backlog, page).unwrap_or_default();
         }
-        page.into()
+        self.primary.append_sizes(page).into()
     }
 
     /// Checks whether deferred removals have left work for [`Self::clean_some`].
@@ -316,12 +318,14 @@ impl Paged {
         tree.members_at(shape, indices)
     }
 
-    /// Estimates the size of the leaves from evenly spaced members. The header cannot hold that size: a removal frees
-    /// leaves without reading them, and the command line of release 0.3.0 rejects a longer header.
+    /// Returns the size of the members, which the root page holds because release 0.3.0 rejects a longer header. If that
+    /// release wrote some of the pages, extrapolates the size from evenly spaced members.
     pub(super) fn estimate_bytes(&self, samples: usize) -> Option<usize> {
         let Header { kind, count, .. } = self.header;
         let size = |indices| Some(self.members_at(indices)?.map(|member| member.encoded_len(kind)).sum::<usize>());
-        let bytes = if samples >= count || !(1..=SIZE_SAMPLES_MAX).contains(&samples) {
+        let bytes = if let Some(bytes) = self.root()?.primary.bytes() {
+            bytes
+        } else if samples >= count || !(1..=SIZE_SAMPLES_MAX).contains(&samples) {
             size(0..count)?
         } else {
             let mut sampled = Some(0);

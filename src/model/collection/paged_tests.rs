@@ -138,6 +138,12 @@ fn normalized(value: &EncodedValue) -> Value {
     value
 }
 
+/// Returns the size that the members of a collection have in pages.
+fn member_bytes(value: &EncodedValue) -> usize {
+    let trees = if value.kind() == ValueKind::SortedSet { 2 } else { 1 };
+    trees * value.members().map(|member| member.encoded_len(value.kind())).sum::<usize>()
+}
+
 #[test]
 fn paged_collection_equals_inline_collection() {
     for kind in [ValueKind::Hash, ValueKind::Set, ValueKind::List, ValueKind::SortedSet] {
@@ -147,6 +153,7 @@ fn paged_collection_equals_inline_collection() {
         for seed in 0..40 {
             (paged, inline) = (memory.store(&change(&paged, seed)), change(&inline, seed));
             assert_eq!(normalized(&paged), normalized(&inline), "{kind:?}, step {seed}");
+            assert_eq!(paged.estimate_page_bytes(1), member_bytes(&inline), "{kind:?}, step {seed}");
         }
         if kind == ValueKind::SortedSet {
             let between =
@@ -253,11 +260,41 @@ fn sorted_set_with_deferred_removals_equals_a_map() {
     }
 }
 
-/// Checks whether release 0.3.0 would read and rewrite all of a sorted set's root page.
+/// Checks whether release 0.3.0 would lose nothing but the sizes if it rewrote a sorted set's root page.
 fn is_format_of_release_0_3(memory: &Memory, count: usize) -> bool {
     let page = memory.page(&InternalKey::Root.key(&[7])).unwrap();
-    let (root, rest) = postcard::take_from_bytes::<Root>(&page).unwrap();
-    rest.is_empty() && root.by_name.len() == Some(count)
+    let root: Root = postcard::from_bytes(&page).unwrap();
+    !Root::decode(&page).unwrap().has_backlog() && root.by_name.len() == Some(count)
+}
+
+// The removal detaches pages without reading them.
+#[test]
+fn size_is_read_from_the_root_page() {
+    for kind in [ValueKind::List, ValueKind::SortedSet] {
+        let (memory, paged) = Memory::create_deferring(&value_of(kind, 3_000));
+        let paged = memory.store(&without(&paged, 500..2_000));
+        assert!(!memory.root().unwrap().backlog.detached.is_empty());
+        memory.reads.store(0, Ordering::Relaxed);
+        let bytes = paged.estimate_page_bytes(0);
+        assert_eq!(memory.reads.load(Ordering::Relaxed), 1);
+        assert_eq!(bytes, member_bytes(&paged));
+        assert_eq!(memory.clean(&paged, 100).estimate_page_bytes(1), bytes);
+    }
+}
+
+#[test]
+fn size_is_sampled_if_release_0_3_has_dropped_it() {
+    let (memory, paged) = Memory::create(&value_of(ValueKind::List, 1_500));
+    let root: Root = postcard::from_bytes(&memory.page(&InternalKey::Root.key(&[7])).unwrap()).unwrap();
+    memory.write(&[(InternalKey::Root.key(&[7]), Some(postcard::to_stdvec(&root).unwrap().into()))]);
+
+    // The change restores the size of only the first child.
+    let paged = memory.store(&without(&paged, 0..1));
+    let root = memory.root().unwrap();
+    assert!(root.primary.has_sizes() && root.primary.bytes().is_none());
+    assert_eq!(paged.estimate_page_bytes(0), member_bytes(&paged));
+    assert!(paged.estimate_page_bytes(100).abs_diff(member_bytes(&paged)) < member_bytes(&paged) / 10);
+    memory.assert_complete(&paged);
 }
 
 #[test]

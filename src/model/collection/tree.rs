@@ -4,6 +4,9 @@
 //! its index or by its sort key, with one page per level. A leaf holds members in the encoding of a small collection.
 //! Pages are read on demand, and a method returns `None` if it needs a page that is not available.
 //!
+//! The list of children is followed by the sizes of their members. Release 0.3.0 ignores these sizes, and drops them from
+//! every page on the path to a leaf that it changes. A size can therefore be unknown, but it is never outdated.
+//!
 //! A page that grows too large is split, and an empty page is freed. Pages are never merged. A large removal detaches the
 //! subtrees that it empties, without reading them.
 
@@ -95,6 +98,9 @@ struct Child {
     /// The sort key of the first member. The name is stored only if the tree's order depends on its bytes.
     order: u64,
     name: Bytes,
+    /// The total size of the leaves, or zero if it is unknown.
+    #[serde(skip)]
+    bytes: usize,
     #[serde(skip)]
     node: OnceLock<Option<Arc<Node>>>,
 }
@@ -111,7 +117,7 @@ impl Child {
         let read = || {
             let bytes = shape.source.page(&shape.page_key(self.page))?;
             if height > 0 {
-                let children: Vec<Child> = postcard::from_bytes(&bytes).ok()?;
+                let children = decode_inner(&bytes)?;
                 return (total(&children) == Some(self.count)).then_some(Node::Inner(children));
             }
             let mut reader = Reader { kind: shape.kind, rest: &bytes };
@@ -134,6 +140,42 @@ fn total(children: &[Child]) -> Option<usize> {
     children.iter().try_fold(0_usize, |sum, child| sum.checked_add(child.count).filter(|_| child.count > 0))
 }
 
+/// Returns the size of the leaves in and below `children`, if all of those sizes are known.
+fn total_bytes(children: &[Child]) -> Option<usize> {
+    children.iter().try_fold(0_usize, |sum, child| sum.checked_add(child.bytes).filter(|_| child.bytes > 0))
+}
+
+fn has_sizes(children: &[Child]) -> bool {
+    children.iter().any(|child| child.bytes > 0)
+}
+
+/// Appends the sizes of `children` to their page, unless none is known.
+fn append_sizes(children: &[Child], mut page: Vec<u8>) -> Vec<u8> {
+    if has_sizes(children) {
+        for child in children {
+            // Encoding into a `Vec` cannot fail.
+            page = postcard::to_extend(&child.bytes, page).unwrap_or_default();
+        }
+    }
+    page
+}
+
+/// Reads the end of a page, which is either empty or the result of [`append_sizes`].
+fn read_sizes(children: &mut [Child], mut rest: &[u8]) -> Option<()> {
+    if !rest.is_empty() {
+        for child in children {
+            (child.bytes, rest) = postcard::take_from_bytes(rest).ok()?;
+        }
+    }
+    rest.is_empty().then_some(())
+}
+
+fn decode_inner(page: &[u8]) -> Option<Vec<Child>> {
+    let (mut children, rest) = postcard::take_from_bytes::<Vec<Child>>(page).ok()?;
+    read_sizes(&mut children, rest)?;
+    Some(children)
+}
+
 /// A reference to a page, without its sort key.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Link {
@@ -150,8 +192,7 @@ fn links(children: &[Child]) -> Option<Box<[Link]>> {
 
 /// Returns the links in an inner page, or `None` if the bytes are not an inner page.
 pub(super) fn links_in(page: &[u8]) -> Option<Box<[Link]>> {
-    let (children, []) = postcard::take_from_bytes::<Vec<Child>>(page).ok()? else { return None };
-    links(&children)
+    links(&decode_inner(page)?)
 }
 
 /// An inner page that was detached from its tree. It has yet to be freed, together with the pages below it.
@@ -230,6 +271,27 @@ impl Tree {
     /// Returns the number of members, or `None` if the tree is malformed.
     pub(super) fn len(&self) -> Option<usize> {
         total(&self.children).filter(|_| self.height < HEIGHT_MAX)
+    }
+
+    /// Returns the size of the leaves. It is unknown for the tree by name of a sorted set, and for as long as a tree has
+    /// pages that release 0.3.0 wrote.
+    pub(super) fn bytes(&self) -> Option<usize> {
+        total_bytes(&self.children)
+    }
+
+    /// Checks whether [`Self::append_sizes`] would append anything.
+    pub(super) fn has_sizes(&self) -> bool {
+        has_sizes(&self.children)
+    }
+
+    /// Appends the sizes of the top level to a root page.
+    pub(super) fn append_sizes(&self, page: Vec<u8>) -> Vec<u8> {
+        append_sizes(&self.children, page)
+    }
+
+    /// Reads the sizes of the top level from the end of a root page.
+    pub(super) fn read_sizes(&mut self, rest: &[u8]) -> Option<()> {
+        read_sizes(&mut self.children, rest)
     }
 
     /// Returns the number of leading members whose sort key satisfies `is_before`.
@@ -493,7 +555,10 @@ impl<'a> Editor<'a> {
             let has_name = matches!(shape.sort, Sort::Score | Sort::Lexical);
             let name = if has_name { Bytes::copy_from_slice(members[0].name) } else { Bytes::new() };
             let (count, order) = (members.len(), shape.order(&members[0]));
-            (Child { page: 0, count, order, name, node: OnceLock::new() }, bytes.freeze())
+            // The tree by score has the same members, and no stale ones.
+            let is_index = shape.kind == ValueKind::SortedSet && shape.sort == Sort::Name;
+            let known_bytes = if is_index { 0 } else { bytes.len() };
+            (Child { page: 0, count, order, name, bytes: known_bytes, node: OnceLock::new() }, bytes.freeze())
         });
         self.write_pages(page, pages)
     }
@@ -501,9 +566,13 @@ impl<'a> Editor<'a> {
     fn write_inner(&mut self, page: Option<u64>, children: &[Child]) -> Vec<Child> {
         let pages = split_inner(children).map(|children| {
             let count = children.iter().map(|child| child.count).sum();
+            let bytes = total_bytes(children).unwrap_or(0);
             // Encoding into a `Vec` cannot fail.
-            let bytes = postcard::to_extend(children, Vec::with_capacity(INNER_BYTES)).unwrap_or_default();
-            (Child { count, node: OnceLock::new(), ..children[0].clone() }, bytes.into())
+            let encoded = postcard::to_extend(children, Vec::with_capacity(INNER_BYTES)).unwrap_or_default();
+            (
+                Child { count, bytes, node: OnceLock::new(), ..children[0].clone() },
+                append_sizes(children, encoded).into(),
+            )
         });
         self.write_pages(page, pages)
     }
