@@ -103,6 +103,10 @@ branches! {
     PartitionListed,
     /// A read queried an extra replica.
     ReadHedged,
+    /// A read learned the size of a large record, and requested the record again with memory for it.
+    LargeRecordFetchedAgain,
+    /// A read waited for other reads of large records to free their memory.
+    LargeReadQueued,
     /// A read started to repair stale replicas in the background.
     ReadRepairInBackground,
     /// A read repaired stale replicas before it responded.

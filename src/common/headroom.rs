@@ -80,6 +80,11 @@ impl Headroom {
         }
     }
 
+    /// Returns the memory that was recently neither in use nor reserved.
+    pub(crate) fn spare(&self) -> usize {
+        self.available(&mut self.state.lock(), 0)
+    }
+
     /// Reserves up to `bytes`, but no more than half of what is available.
     #[cfg(feature = "cli")]
     pub(crate) fn reserve(self: &Arc<Self>, bytes: usize) -> Reservation {

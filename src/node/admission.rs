@@ -8,9 +8,10 @@
 //! keys.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 
@@ -75,6 +76,8 @@ pub(crate) struct Admission {
     work: Semaphore,
     waiting: Gauge,
     bytes: Gauge,
+    /// The size of the large replies that have not been delivered yet.
+    reply_bytes: AtomicUsize,
     headroom: Arc<Headroom>,
     is_for_nodes: bool,
     /// The moving average of a request's duration while the node is saturated, in microseconds. Zero if unknown.
@@ -101,6 +104,24 @@ impl Drop for Admitted {
     }
 }
 
+/// An encoded reply that counts towards [`Admission::reply_bytes`] until the transport drops it.
+struct HeldReply {
+    admission: Arc<Admission>,
+    frame: Bytes,
+}
+
+impl AsRef<[u8]> for HeldReply {
+    fn as_ref(&self) -> &[u8] {
+        &self.frame
+    }
+}
+
+impl Drop for HeldReply {
+    fn drop(&mut self) {
+        self.admission.reply_bytes.fetch_sub(self.frame.len(), Ordering::Relaxed);
+    }
+}
+
 impl Admission {
     pub(crate) fn new(limits: AdmissionLimits, headroom: Arc<Headroom>) -> Arc<Self> {
         Self::create(limits, headroom, false)
@@ -119,6 +140,7 @@ impl Admission {
             work: Semaphore::new(limits.work),
             waiting: Gauge::default(),
             bytes: Gauge::default(),
+            reply_bytes: AtomicUsize::new(0),
             mean_duration_us: AtomicU64::new(0),
             rejected: Default::default(),
         })
@@ -170,6 +192,23 @@ impl Admission {
     pub(crate) fn enter_unqueued(self: &Arc<Self>, bytes: usize) -> Result<Admitted, ServeError> {
         self.hold_bytes(bytes).ok_or_else(|| self.reject(Overload::Bytes))?.keep();
         Ok(Admitted { admission: self.clone(), units: 0, bytes, started: Instant::now() })
+    }
+
+    /// Charges a large reply for as long as the returned bytes exist. The replies that wait for the network may take half
+    /// of the free memory. A reply of any size is allowed while the others are within the allowance.
+    ///
+    /// # Errors
+    /// Returns [`ServeError::Overloaded`] if the node has no memory for the reply.
+    pub(crate) fn hold_reply(self: &Arc<Self>, frame: Bytes) -> Result<Bytes, ServeError> {
+        let bytes = frame.len();
+        let others = self.reply_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let held = HeldReply { admission: self.clone(), frame };
+        if !self.headroom.fits(others + bytes, others) {
+            self.rejected[Overload::Bytes as usize].increment();
+            return Err(ServeError::Overloaded("this node has reached its memory limit for replies".to_owned()));
+        }
+        self.headroom.take(bytes, others + bytes);
+        Ok(Bytes::from_owner(held))
     }
 
     fn hold_bytes(&self, bytes: usize) -> Option<GaugeGuard<'_>> {
@@ -353,5 +392,17 @@ mod tests {
         assert!(good >= 1_900, "{good} of {done} completed in time");
         assert!(done - good <= 40, "{} completed after their deadline", done - good);
         assert!(admission.rejected(Overload::Late) > 3_000, "{}", admission.rejected(Overload::Late));
+    }
+
+    #[tokio::test]
+    async fn undelivered_replies_are_limited() {
+        let headroom: Arc<Headroom> = Arc::default();
+        headroom.measure_with(|| Some(0));
+        let admission = Admission::for_nodes(headroom);
+        let frame = Bytes::from(vec![0; limits::VALUE_MAX]);
+        let mut held: Vec<Bytes> = std::iter::from_fn(|| admission.hold_reply(frame.clone()).ok()).take(9).collect();
+        assert_eq!(held.len(), 2);
+        held.pop();
+        assert!(admission.hold_reply(frame).is_ok());
     }
 }

@@ -25,10 +25,11 @@ use crate::replication::coordinate;
 use crate::replication::coordinate::scope::{OwnedScope, RequestScope, Respond, StageTimings};
 use crate::replication::coordinate::{ClientPut, atomic, consensus};
 use crate::replication::repair::{gc, recovery, sync};
-use crate::replication::replica::fetch::FetchOptions;
+use crate::replication::replica::fetch::{FetchOptions, is_large};
 use crate::wire::atomic::Bundle;
 use crate::wire::blob::Blob;
 use crate::wire::changes::ChangesRequest;
+use crate::wire::consensus::Applied;
 use crate::wire::error::ServeError;
 use crate::wire::normalize::{ClientWrite, Normalized};
 use crate::wire::properties::{Callers, RequestKind};
@@ -39,6 +40,9 @@ use crate::wire::rpc::{
 use crate::wire::script::ScriptRequest;
 use crate::wire::{blob, fields};
 
+/// The size up to which a reply is not charged to the node's memory.
+const UNRESERVED_REPLY_MAX: usize = 32 * 1024;
+
 /// The request handler for all connections of a node.
 #[derive(Clone)]
 pub(crate) struct Serve(pub(crate) Arc<Core>);
@@ -46,7 +50,9 @@ pub(crate) struct Serve(pub(crate) Arc<Core>);
 impl Handler for Serve {
     async fn handle(&self, incoming: Incoming) -> Bytes {
         let decoded = fields::decode::<Traced>(&incoming.body);
-        encode_reply(self.answer(Caller::of(&incoming), decoded).await, &incoming.peer)
+        let caller = Caller::of(&incoming);
+        let reply = self.answer(caller, decoded).await;
+        encode_within_memory(reply, &incoming.peer, self.admission(&caller))
     }
 
     fn dispatch(&self, incoming: Incoming, responder: Responder) {
@@ -55,15 +61,21 @@ impl Handler for Serve {
         match (decoded.as_ref().ok().and_then(|traced| self.admit_now(caller, traced)), decoded) {
             (Some((admitted, scope)), Ok(traced)) => {
                 let peer = incoming.peer.clone();
+                let admission = self.admission(&caller).clone();
                 self.coordinate(caller, traced, scope, move |reply, stages| {
                     let reply = admitted.end(peer.label(), reply, stages);
-                    responder.send_with(estimated_size(&reply), |frame| blob::append(&reply, frame));
+                    let size = estimated_size(&reply);
+                    if size > UNRESERVED_REPLY_MAX {
+                        return responder.send(encode_within_memory(reply, &peer, &admission));
+                    }
+                    responder.send_with(size, |frame| blob::append(&reply, frame));
                 });
             }
             (_, decoded) => {
                 let serve = self.clone();
                 responder.run_with(|responder| async move {
-                    send_reply(responder, serve.answer(Caller::of(&incoming), decoded).await, &incoming.peer);
+                    let reply = serve.answer(Caller::of(&incoming), decoded).await;
+                    send_reply(responder, reply, &incoming.peer, serve.admission(&Caller::of(&incoming)));
                 });
             }
         }
@@ -395,6 +407,7 @@ impl Serve {
         };
 
         match request {
+            Request::FetchSmall { key, confirmed } => self.fetch_small(key, confirmed, scope.deadline).await,
             Request::Scan(scan) => self.scan(scan, scope).await,
             Request::Count(count) => Box::pin(self.count(count, scope)).await,
             Request::PartitionCounts(request) => Box::pin(self.partition_counts(request, scope.deadline)).await,
@@ -588,6 +601,23 @@ impl Serve {
         core.replica.check_still_readable(epoch).map(|()| Reply::Fetch(fetched))
     }
 
+    async fn fetch_small(&self, key: StorageKeyRef, confirmed: bool, deadline: Instant) -> Result<Reply, ServeError> {
+        let core = &self.0;
+        if let Some(bytes) = core.replica.large_record_bytes(&core.locator.storage_key_of(key.clone())?) {
+            return Ok(Reply::LargeRecord(bytes));
+        }
+        let options = FetchOptions { digest_only: false, confirmed, header_only: false };
+        let reply = self.fetch(vec![key], options, deadline).await?;
+        // Only the embedded engine knows every size in advance.
+        if let Reply::Fetch(outcomes) = &reply
+            && let [Ok(Fetched::Record(record))] = &outcomes[..]
+            && is_large(record.len())
+        {
+            return Ok(Reply::LargeRecord(record.len()));
+        }
+        Ok(reply)
+    }
+
     async fn page(&self, page: PageRequest, deadline: Instant) -> Result<Reply, ServeError> {
         let core = &self.0;
         core.locator.check_partition(page.partition)?;
@@ -619,15 +649,26 @@ fn reply_with<T: 'static>(wrap: fn(T) -> Reply, respond: impl Respond<Reply>) ->
 
 /// Sends a reply. The frequent replies of replicas are encoded directly into the lane. Others may be far larger than their
 /// estimated size, and would then be encoded twice.
-fn send_reply(responder: Responder, mut reply: Reply, peer: &Peer) {
-    if !matches!(reply, Reply::Votes(_) | Reply::Replaced(_) | Reply::Fetch(_)) {
-        return responder.send(encode_reply(reply, peer));
+fn send_reply(responder: Responder, mut reply: Reply, peer: &Peer, admission: &Arc<Admission>) {
+    let size = estimated_size(&reply);
+    if size > UNRESERVED_REPLY_MAX || !matches!(reply, Reply::Votes(_) | Reply::Replaced(_) | Reply::Fetch(_)) {
+        return responder.send(encode_within_memory(reply, peer, admission));
     }
     let trailer = fields::trailer(&mut reply, peer.protocol());
-    responder.send_with(estimated_size(&reply), |frame| {
+    responder.send_with(size, |frame| {
         blob::append(&reply, frame);
         frame.extend_from_slice(&trailer);
     });
+}
+
+/// Encodes a reply. The large result of a read is replaced by an error if the node has no memory to queue it.
+fn encode_within_memory(reply: Reply, peer: &Peer, admission: &Arc<Admission>) -> Bytes {
+    let is_read_result = reply.is_read_result();
+    let frame = encode_reply(reply, peer);
+    if !is_read_result || frame.len() <= UNRESERVED_REPLY_MAX {
+        return frame;
+    }
+    admission.hold_reply(frame).unwrap_or_else(|error| encode_reply(Reply::Error(error), peer))
 }
 
 fn encode_reply(mut reply: Reply, peer: &Peer) -> Bytes {
@@ -655,6 +696,7 @@ fn estimated_size(reply: &Reply) -> usize {
             let size = |fetched: &Fetched| if let Fetched::Record(record) = fetched { record.len() } else { DIGEST };
             outcomes.iter().flatten().map(size).sum()
         }
+        Reply::Applied(Applied::Read(Some(record))) => record.len(),
         _ => 0,
     };
     OVERHEAD + values

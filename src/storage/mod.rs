@@ -494,6 +494,22 @@ impl Engine {
         }
     }
 
+    /// Checks whether a read can take more memory than [`Self::bytes_to_read`] predicts.
+    pub(crate) fn has_unknown_sizes(&self) -> bool {
+        !matches!(self, Self::Memory(_) | Self::Embedded(_))
+    }
+
+    /// Like [`Self::bytes_to_read`] for several records, but asks the server if the engine has one.
+    pub(crate) async fn measure(&self, storage_keys: &[StorageKey]) -> Result<Vec<usize>, StoreError> {
+        #[cfg(feature = "redis")]
+        if let Self::Redis(engine) = self
+            && !storage_keys.is_empty()
+        {
+            return engine.measure(storage_keys).await;
+        }
+        Ok(storage_keys.iter().map(|storage_key| self.bytes_to_read(storage_key)).collect())
+    }
+
     /// Estimates the memory that a page of whole records takes. The arguments are those of [`Self::scan_filtered`].
     pub(crate) fn bytes_to_scan(
         &self,

@@ -6,7 +6,7 @@ use crate::model::types::{Namespace, TraceId};
 use crate::wire::atomic::Bundle;
 use crate::wire::backup::BackupRequest;
 use crate::wire::catalog::CatalogRequest;
-use crate::wire::consensus::{Operation, Submission};
+use crate::wire::consensus::{Applied, Operation, Submission};
 use crate::wire::error::ServeError;
 use crate::wire::examine::ExamineRequest;
 use crate::wire::layout::{LayoutRequest, Update};
@@ -187,6 +187,7 @@ impl Request {
             Self::FetchHeaders { keys, .. } => {
                 (Self::HEADERS_PROTOCOL, RequestKind::Fetch, GarbageCollection, Members, keys.len().max(1))
             }
+            Self::FetchSmall { .. } => (Self::HEADERS_PROTOCOL, RequestKind::Fetch, GarbageCollection, Members, 1),
             Self::Relay(relay) => (3, RequestKind::Apply, OwnershipChanges, Members, relay.items.len().max(1)),
             Self::Fence(_) => (3, RequestKind::Fence, GarbageCollection, Members, 0),
             Self::Gossip(_) => (1, RequestKind::Gossip, GarbageCollection, Members, 0),
@@ -236,6 +237,7 @@ impl Request {
                 | Self::Prepare(_)
                 | Self::Accept(_)
                 | Self::Fetch { .. }
+                | Self::FetchSmall { .. }
                 | Self::Confirm { .. }
                 | Self::SyncRecords(_)
                 | Self::Staged(_)
@@ -270,13 +272,32 @@ impl Traced {
     /// client is waiting for, so they are counted as `upkeep`.
     pub fn kind(&self) -> RequestKind {
         match self.request {
-            Request::Apply(_) | Request::Fetch { .. } if self.trace == TraceId::NONE => RequestKind::Upkeep,
+            Request::Apply(_) | Request::Fetch { .. } | Request::FetchSmall { confirmed: false, .. }
+                if self.trace == TraceId::NONE =>
+            {
+                RequestKind::Upkeep
+            }
             _ => self.request.properties().kind,
         }
     }
 }
 
 impl Reply {
+    /// Checks whether the reply carries the values of a read, which the caller can safely repeat.
+    pub fn is_read_result(&self) -> bool {
+        matches!(
+            self,
+            Self::Get(_)
+                | Self::DirectRead(_)
+                | Self::Scan(_)
+                | Self::Fetch(_)
+                | Self::FetchPage { .. }
+                | Self::LivePage(_)
+                | Self::KeyPages(_)
+                | Self::Applied(Applied::Read(_))
+        )
+    }
+
     /// Returns the error of the request as a whole, or the first per-key error.
     pub fn error(&self) -> Option<&ServeError> {
         fn first<T>(outcomes: &[Result<T, ServeError>]) -> Option<&ServeError> {
@@ -325,6 +346,7 @@ impl Reply {
             | Self::Script(_)
             | Self::ClientList(_)
             | Self::FetchPage { .. }
+            | Self::LargeRecord(_)
             | Self::DirectRead(_)
             | Self::Duplicates(_)
             | Self::IdleTimes(_)

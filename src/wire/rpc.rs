@@ -243,6 +243,13 @@ pub enum Request {
     ClientList(ClientQuery),
     /// Protocol 5, peers only: return this replica's first page of keys in each of several partitions.
     FetchKeyPages(KeyPagesRequest),
+    /// Protocol 5, peers only: read one record if it is small. The reply is [`Reply::Fetch`] or [`Reply::LargeRecord`].
+    FetchSmall {
+        /// The key.
+        key: StorageKeyRef,
+        /// Whether the replica must confirm its record, as for [`Request::Confirm`].
+        confirmed: bool,
+    },
 }
 
 impl Request {
@@ -363,6 +370,8 @@ pub enum Reply {
     ClientList(String),
     /// The response to [`Request::FetchKeyPages`]: the pages of the first partitions, in order.
     KeyPages(Vec<LivePage>),
+    /// The size of a record that is too large for [`Request::FetchSmall`].
+    LargeRecord(usize),
 }
 
 impl From<ExplainableRequest> for Request {
@@ -504,6 +513,9 @@ mod tests {
         let query = ClientQuery { role: "r".to_owned(), user: "u".to_owned(), filter };
         assert_eq!(hex(&Request::ClientList(query)), "3a0172017500");
         assert_eq!(hex(&Reply::ClientList("l".to_owned())), "32016c");
+        let key = StorageKeyRef { bucket: Bucket(1), key: Blob::copy(b"k") };
+        assert_eq!(hex(&Request::FetchSmall { key, confirmed: true }), "3c01016b01");
+        assert_eq!(hex(&Reply::LargeRecord(300)), "34ac02");
     }
 
     proptest! {

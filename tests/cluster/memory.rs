@@ -19,6 +19,16 @@ fn launch_with_limit(cluster: &mut Cluster, limit_mib: u32) {
     cluster.launch_wrapped(0, &["env", &format!("DYNAMOMINI_STORAGE_MEMORY_LIMIT_MIB={limit_mib}")]);
 }
 
+/// Returns the most memory that a node has used, without its mapped program file.
+fn peak_mib(cluster: &Cluster, node: usize) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.pid(node, "pid"))).unwrap();
+    let kib = |field| -> u64 {
+        let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
+        line.split_whitespace().next().unwrap().parse().unwrap()
+    };
+    (kib("VmHWM:") - kib("RssFile:")) / 1024
+}
+
 #[tokio::test]
 async fn node_rejects_new_keys_at_its_limit_and_reports_what_it_needs() {
     let mut cluster = Cluster::start(&["--nodes", "1"]).await;
@@ -69,13 +79,32 @@ async fn runaway_scripts_stay_within_the_memory_limit() {
         };
         join_all((0..16).map(run_scripts)).await;
 
-        let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.pid(0, "pid"))).unwrap();
-        let kib = |field| -> u64 {
-            let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
-            line.split_whitespace().next().unwrap().parse().unwrap()
-        };
-        // The peak includes the mapped program file.
-        let peak_mib = (kib("VmHWM:") - kib("RssFile:")) / 1024;
+        let peak_mib = peak_mib(&cluster, 0);
         assert!(peak_mib <= LIMIT_MIB, "the node used {peak_mib} MiB with {storage} storage");
+    }
+}
+
+/// The values that the clients request at once are twice as large as a node's memory. The fourth node owns only some.
+#[tokio::test]
+async fn burst_of_large_reads_stays_within_the_memory_limit() {
+    const LIMIT_MIB: u64 = 160;
+    const KEYS: usize = 8;
+    for storage in ["embedded"].into_iter().chain(has_redis().then_some("redis")) {
+        let limit = format!("--set=storage.memory_limit_mib={LIMIT_MIB}");
+        let cluster = Cluster::start(&["--nodes", "4", "--storage", storage, "--", &limit]).await;
+        let connect = async || Connection::new(TcpStream::connect(cluster.field(3, "redis")).await.unwrap());
+        let mut writer = connect().await;
+        for key in 0..KEYS {
+            assert_eq!(writer.call(&format!("SETRANGE k{key} 3000000 x")).await, Reply::Integer(3_000_001));
+        }
+
+        // A slow machine cannot serve all reads before their deadline.
+        let read = async |number: usize| connect().await.call(&format!("GETRANGE k{} -1 -1", number % KEYS)).await;
+        let replies = join_all((0..112).map(read)).await;
+        assert!(replies.contains(&Reply::bulk("x")));
+        for node in 0..4 {
+            let peak_mib = peak_mib(&cluster, node);
+            assert!(peak_mib <= LIMIT_MIB, "node {node} used {peak_mib} MiB with {storage} storage");
+        }
     }
 }

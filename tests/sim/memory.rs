@@ -12,6 +12,7 @@ use tokio::time::sleep;
 use crate::atomic::run;
 use crate::cluster::{Cluster, Setup};
 use crate::network::Conditions;
+use crate::resp_client::Reply;
 use crate::world::{Simulation, simulate};
 
 const NO_MEMORY: &str = "more memory than the node can spare";
@@ -20,19 +21,17 @@ async fn start(simulation: Simulation, setup: Setup) -> Cluster {
     Cluster::start_with(simulation, Conditions::default(), Setup { nodes: 1, copies: Some(1), ..setup }).await
 }
 
-/// Leaves the node only the allowances of its headroom, and waits until an idle sequencer has forgotten its cache.
+/// Leaves each node only the allowances of its headroom, and waits until an idle sequencer has forgotten its cache.
 async fn use_up_memory(cluster: &Cluster) {
-    cluster.node(1).limit_memory(MemoryProbe::new(|| Some(MemoryUsage { used: 1 << 30, limit: 1 << 30 })));
+    for number in cluster.running() {
+        cluster.node(number).limit_memory(MemoryProbe::new(|| Some(MemoryUsage { used: 1 << 30, limit: 1 << 30 })));
+    }
     sleep(Duration::from_secs(30)).await;
 }
 
-/// Returns the number of reads that have taken turns since the last call.
-fn reads_without_memory() -> u64 {
-    coverage::take()
-        .into_iter()
-        .filter(|(branch, _)| *branch == Branch::ReadWithoutMemory)
-        .map(|(_, count)| count)
-        .sum()
+/// Returns the number of times that a branch was reached since the last call.
+fn times_reached(wanted: Branch) -> u64 {
+    coverage::take().into_iter().filter(|(branch, _)| *branch == wanted).map(|(_, count)| count).sum()
 }
 
 fn atomic() -> Setup {
@@ -91,14 +90,32 @@ fn large_reads_from_disk_take_turns() {
         coverage::take();
         let read = async |key| cluster.listeners.connection(1).call(&format!("GET k{key}")).await;
         assert!(join_all((0..4).map(read)).await.iter().all(|reply| !reply.is_error()));
-        assert!(reads_without_memory() >= 4);
+        assert!(times_reached(Branch::ReadWithoutMemory) >= 4);
 
         let native = cluster.client(1).await;
         let mut scan = native.scan("k", ScanOptions::default());
         for _ in 0..4 {
             assert!(scan.next().await.unwrap().is_some());
         }
-        assert!(reads_without_memory() > 0);
+        assert!(times_reached(Branch::ReadWithoutMemory) > 0);
+    });
+}
+
+/// One of the two nodes owns the key. The other has memory for two of the records, and one read needs no reservation.
+#[test]
+fn large_reads_from_another_node_wait_for_memory() {
+    simulate(5, 0.0, |simulation| async move {
+        let setup = Setup { nodes: 2, copies: Some(1), ..Setup::default() };
+        let cluster = &Cluster::start_with(simulation, Conditions::default(), setup).await;
+        use_up_memory(cluster).await;
+        assert_eq!(run(&mut cluster.listeners.connection(1), "SETRANGE k 3000000 x").await, "3000001");
+
+        coverage::take();
+        for number in 1..=2 {
+            let read = async |_| cluster.listeners.connection(number).call("GETRANGE k -1 -1").await;
+            assert_eq!(join_all((0..5).map(read)).await, vec![Reply::bulk("x"); 5]);
+        }
+        assert_eq!(times_reached(Branch::LargeReadQueued), 2);
     });
 }
 

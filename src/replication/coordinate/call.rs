@@ -19,6 +19,8 @@ use crate::wire::rpc::{ReplicaWrite, Reply, Request, StorageKeyRef};
 pub(super) enum PeerCall {
     /// Answered by [`Response::Fetched`].
     Fetch(StorageKeyRef, FetchOptions),
+    /// Reads a whole record if it is small. Answered by [`Response::Fetched`] or [`Response::LargeRecord`].
+    FetchSmall { key: StorageKeyRef, confirmed: bool },
     /// Stores a new version. Answered by [`Response::Stored`].
     Store(ReplicaWrite),
     /// Stores the result of a read. Answered by [`Response::Stored`].
@@ -38,8 +40,8 @@ pub(super) enum PeerCall {
 /// A call to the local replica.
 #[expect(clippy::large_enum_variant, reason = "boxing the record would add an allocation to every write")]
 pub(super) enum LocalCall {
-    /// Answered by [`Response::Fetched`].
-    Fetch { key: StorageKey, options: FetchOptions, deadline: Instant },
+    /// Answered by [`Response::Fetched`]. With `small_only`, the response can also be [`Response::LargeRecord`].
+    Fetch { key: StorageKey, options: FetchOptions, small_only: bool, deadline: Instant },
     /// Reads the record on which a proposal builds. Answered by [`Response::Base`].
     ReadBase { key: StorageKey, header_only: bool },
     /// Answered by [`Response::Voted`].
@@ -53,6 +55,8 @@ pub(super) enum LocalCall {
 /// The result of a call, or a report from another operation.
 pub(super) enum Response {
     Fetched(Result<FetchedRecord, PeerError>),
+    /// The size of a record that the caller has not reserved memory for.
+    LargeRecord(usize),
     /// The context identifies the replica's earlier versions that the record does not supersede.
     Stored(Result<Option<Context>, PeerError>),
     Prepared(Result<Prepared, PeerError>),

@@ -35,14 +35,17 @@ impl LocalCalls {
         for (token, call, span) in calls {
             let _entered = span.enter();
             let response = match call {
-                LocalCall::Fetch { key, options, deadline } => match replica.fetch_cached(&key, options) {
-                    Some(fetched) => Ok(Response::Fetched(Ok(fetched))),
-                    None => {
+                LocalCall::Fetch { key, options, small_only, deadline } => {
+                    if let Some(fetched) = replica.fetch_cached(&key, options) {
+                        Ok(Response::Fetched(Ok(fetched)))
+                    } else if small_only && let Some(bytes) = replica.large_record_bytes(&key) {
+                        Ok(Response::LargeRecord(bytes))
+                    } else {
                         let shared = shared.clone();
                         let fetched = async move { Ok(shared.replica.fetch_one(key, options, deadline).await?) };
                         Err(fetched.map(Response::Fetched).boxed())
                     }
-                },
+                }
                 LocalCall::ReadBase { key, header_only } => match replica.read_cached_base(&key, header_only) {
                     Some(base) => Ok(Response::Base(base)),
                     None => {

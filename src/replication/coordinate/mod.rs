@@ -44,6 +44,7 @@ mod put;
 mod put_context;
 mod read;
 mod read_level;
+mod read_memory;
 pub(crate) mod records;
 mod relay;
 pub(crate) mod restore;

@@ -91,6 +91,12 @@ impl Outbox {
             // An older peer is asked for whole records, which serve the same purpose.
             options.header_only = peers.snapshot(node).protocol() >= Some(Request::HEADERS_PROTOCOL);
         }
+        if let PeerCall::FetchSmall { key, confirmed } = &outgoing.call
+            && peers.snapshot(node).protocol() < Some(Request::HEADERS_PROTOCOL)
+        {
+            let options = FetchOptions { digest_only: false, confirmed: *confirmed, header_only: false };
+            outgoing.call = PeerCall::Fetch(key.clone(), options);
+        }
         self.add(outgoing, now, || if peers.snapshot(node).accepts_batches() { CALLS_MAX } else { 1 });
     }
 
@@ -169,7 +175,7 @@ impl Kind {
             {
                 Self::Digests { confirmed: *confirmed, header_only: *header_only }
             }
-            PeerCall::Fetch(..) => Self::Fetch,
+            PeerCall::Fetch(..) | PeerCall::FetchSmall { .. } => Self::Fetch,
             PeerCall::Store(_) => Self::Stores,
             PeerCall::Repair(_) => Self::Repair,
             PeerCall::Prepare(_) => Self::Prepare,
@@ -203,7 +209,7 @@ impl Kind {
 /// Returns the approximate encoded size of a call that may share its message.
 fn size(call: &PeerCall) -> usize {
     match call {
-        PeerCall::Fetch(key, _) => key.key.len(),
+        PeerCall::Fetch(key, _) | PeerCall::FetchSmall { key, .. } => key.key.len(),
         PeerCall::Store(write) => write.storage_key.key.len() + write.record.len(),
         PeerCall::Accept(accept) => accept.size(),
         PeerCall::Relay(item) => item.payload.size(),
@@ -229,6 +235,7 @@ impl Message {
                     false => Request::Fetch { storage_keys: vec![key], digest_only },
                 }
             }
+            (request, PeerCall::FetchSmall { key, confirmed }) => *request = Request::FetchSmall { key, confirmed },
             (request, PeerCall::Repair(write)) => *request = Request::Apply(vec![write]),
             (request, PeerCall::Prepare(prepare)) => *request = Request::Prepare(prepare),
             (request, PeerCall::Forward { request: forwarded, .. }) => *request = *forwarded,
@@ -268,6 +275,11 @@ impl Answered {
     pub(super) fn split(self, peers: &Peers, inputs: &mut Vec<Input>) {
         let Self { node, kind, reply, callers } = self;
         let mut callers = Callers { node, peers, callers, inputs };
+        if kind == Kind::Fetch
+            && let Ok(Reply::LargeRecord(bytes)) = reply
+        {
+            return callers.respond(Ok(vec![Ok(())]), |_| Response::LargeRecord(bytes));
+        }
         match kind {
             Kind::Digests { .. } | Kind::Fetch => {
                 let fetched = |reply| if let Reply::Fetch(items) = reply { Ok(items) } else { Err(unexpected(reply)) };

@@ -9,6 +9,8 @@
 //!
 //! A read of the header follows the same steps, but the replicas leave out large values while they are being compared.
 //! Merging, repair and consensus always use whole records.
+//!
+//! A read holds a large record only with a [permit](super::read_memory). If it has to wait for that, it starts again.
 
 use std::time::Duration;
 
@@ -27,12 +29,13 @@ use crate::replication::coordinate::call::{LocalCall, PeerCall, Response};
 use crate::replication::coordinate::key_queue::Pending;
 use crate::replication::coordinate::machine::{Deferred, Event, StateMachine, Status, Step};
 use crate::replication::coordinate::read_level::{ReadLevel, ReadMode, Replicas};
+use crate::replication::coordinate::read_memory::RecordPermit;
 use crate::replication::coordinate::scope::{OwnedScope, Respond};
 use crate::replication::coordinate::shared::Shared;
 use crate::replication::coordinate::{consensus, dedup, failures_at_deadline, quorum_error};
 use crate::replication::quorum::{Candidates, GetQuorum, GetStep, ReplicaFailure, Tally};
 use crate::replication::replica::Apply;
-use crate::replication::replica::fetch::{FetchOptions, FetchedRecord};
+use crate::replication::replica::fetch::{FetchOptions, FetchedRecord, is_large};
 use crate::replication::replica::locator::key_ref;
 use crate::replication::replica::stored::decode_one;
 use crate::replication::stats::Stage;
@@ -69,6 +72,7 @@ pub(super) struct Read {
     /// Whether the local replica has declined to confirm a large record. Fetching that record from another replica would
     /// take longer than letting the proposer confirm it.
     has_large_local_record: bool,
+    memory: Option<RecordPermit>,
 }
 
 #[expect(clippy::large_enum_variant, reason = "a read has one phase, which is changed in place")]
@@ -76,6 +80,8 @@ enum Phase {
     Starting(Candidates),
     /// One replica sends its record, and the others send digests.
     Comparing,
+    /// The record is large, and the read waits for memory.
+    Reserving(Deferred<RecordPermit>),
     /// Every replica sends its record.
     Merging,
     /// The owners report which siblings of the merged state are delayed duplicates.
@@ -97,10 +103,37 @@ impl StateMachine for Read {
             (Event::Start, Phase::Starting(candidates)) => {
                 let candidates = std::mem::take(candidates);
                 step.shared.read_hedge.on_read();
+                self.memory = step.shared.read_memory.try_unsized();
                 self.phase = Phase::Comparing;
                 self.query(candidates, step)
             }
-            (Event::Response(node, Response::Fetched(fetched)), _) => self.on_fetched(node, fetched, step),
+            (Event::Response(node, Response::Fetched(fetched)), _) => {
+                // The record may come from the cache, or from a replica that could not leave it out.
+                if let Ok(FetchedRecord { fetched: Fetched::Record(record), .. }) = &fetched
+                    && is_large(record.len())
+                    && !self.reserve(record.len(), step)
+                {
+                    return Status::Running;
+                }
+                self.on_fetched(node, fetched, step)
+            }
+            (Event::Response(node, Response::LargeRecord(bytes)), _) => {
+                if self.reserve(bytes, step) {
+                    coverage::reached(Branch::LargeRecordFetchedAgain);
+                    self.fetch(node, false, step);
+                    step.set_timer(self.scope.deadline.min(step.now + self.hedge_delay));
+                }
+                GetStep::Wait
+            }
+            (Event::Response(_, Response::Finished), Phase::Reserving(permit)) => {
+                match permit.take() {
+                    Ok(permit) => self.memory = Some(permit),
+                    Err(error) => return self.finish(Err(error)),
+                }
+                self.phase = Phase::Comparing;
+                let candidates: Candidates = self.quorum.candidates().into();
+                self.query(candidates, step)
+            }
             (Event::Timeout, _) => self.on_timeout(step),
             (Event::Response(_, Response::Finished), Phase::Deduplicating(state)) => {
                 return match state.take() {
@@ -151,6 +184,7 @@ impl Read {
             records: SmallVec::new(),
             is_unconfirmed: false,
             has_large_local_record: false,
+            memory: None,
         }
     }
 
@@ -186,14 +220,37 @@ impl Read {
     }
 
     fn fetch(&mut self, node: NodeId, digest_only: bool, step: &mut Step<'_>) {
-        let options =
-            FetchOptions { digest_only, confirmed: self.level.is_confirmed(), header_only: self.accepts_headers() };
+        let confirmed = self.level.is_confirmed();
+        let options = FetchOptions { digest_only, confirmed, header_only: self.accepts_headers() };
+        let small_only = self.memory.is_none() && !digest_only && !options.header_only;
         let deadline = step.replica_deadline();
         if node == step.shared.id {
-            return step.call_local(LocalCall::Fetch { key: self.key.clone(), options, deadline });
+            return step.call_local(LocalCall::Fetch { key: self.key.clone(), options, small_only, deadline });
         }
         self.sent.push((node, step.now));
-        step.call(node, PeerCall::Fetch(key_ref(&self.key), options), self.scope.borrow().call_options(deadline));
+        let key = key_ref(&self.key);
+        let call = if small_only { PeerCall::FetchSmall { key, confirmed } } else { PeerCall::Fetch(key, options) };
+        step.call(node, call, self.scope.borrow().call_options(deadline));
+    }
+
+    /// Ensures that the read has a permit for a large record. Returns `false` if it has instead discarded its responses,
+    /// and begun to wait for the permit.
+    fn reserve(&mut self, bytes: usize, step: &mut Step<'_>) -> bool {
+        if self.memory.is_none() {
+            self.memory = step.shared.read_memory.try_reserve(bytes);
+        }
+        if self.memory.is_some() {
+            return true;
+        }
+        coverage::reached(Branch::LargeReadQueued);
+        step.next_phase();
+        self.records.clear();
+        self.is_unconfirmed = false;
+        self.has_large_local_record = false;
+        let deadline = self.scope.deadline;
+        self.phase =
+            Phase::Reserving(step.defer(async move |shared| shared.read_memory.reserve(bytes, deadline).await));
+        false
     }
 
     /// Queries one extra replica, if any is left.

@@ -18,6 +18,7 @@ use crate::model::version::RequestId;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::hedge::ReadHedge;
 use crate::replication::coordinate::publisher::Publisher;
+use crate::replication::coordinate::read_memory::ReadMemory;
 use crate::replication::coordinate::scope::StageTimings;
 use crate::replication::coordinate::transit::Transit;
 use crate::replication::limits;
@@ -58,6 +59,7 @@ pub(crate) struct Shared {
     pub(super) timeouts: ReplicaTimeouts,
     /// Decides when a read queries an extra replica.
     pub(super) read_hedge: ReadHedge,
+    pub(super) read_memory: Arc<ReadMemory>,
     pub(super) transit: Arc<Transit>,
     /// Limits the work that continues in the background after a response.
     pub(crate) background: Arc<Semaphore>,
@@ -85,6 +87,7 @@ impl Shared {
         Self {
             timeouts,
             read_hedge: ReadHedge::new(timeouts.hedge),
+            read_memory: ReadMemory::new(base.replica.headroom.clone()),
             transit: Arc::default(),
             background: Arc::new(Semaphore::new(limits::BACKGROUND_MAX)),
             interpreter: OnceLock::new(),

@@ -4,6 +4,8 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
+use crate::common::knobs::Knob;
+use crate::common::limits;
 use crate::model::record;
 use crate::model::types::PartitionId;
 use crate::model::version::Siblings;
@@ -13,6 +15,12 @@ use crate::storage::{StorageKey, StoredValue};
 use crate::wire::blob::Blob;
 use crate::wire::error::ServeError;
 use crate::wire::rpc::Fetched;
+
+/// Checks whether a coordinator must reserve memory for a record of this size. The limit on concurrent requests bounds the
+/// total of the smaller ones.
+pub(crate) fn is_large(record_bytes: usize) -> bool {
+    record_bytes > Knob::BulkThreshold.size(limits::LANE_FRAME_MAX)
+}
 
 /// The options of a read from one replica.
 #[derive(Debug, Clone, Copy)]
@@ -82,6 +90,11 @@ impl Replica {
         let _span = tracing::debug_span!("storage_read", keys = 1);
         let fetched = self.to_fetched(key, stored, ticket, options).ok()?;
         self.check_still_readable(epoch).ok().map(|()| fetched)
+    }
+
+    /// Returns the size of a record without reading it, if the engine knows that it [is large](is_large).
+    pub(crate) fn large_record_bytes(&self, key: &StorageKey) -> Option<usize> {
+        Some(self.engine.bytes_to_read(key)).filter(|bytes| is_large(*bytes))
     }
 
     /// Returns the probable state of a key at once, or `None` if the read would fail or wait. With `may_block`, the thread

@@ -65,9 +65,7 @@ use futures_util::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use rand::Rng;
 pub(crate) use storage::health_status;
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::Instant;
-use tracing::Instrument;
+use tokio::sync::mpsc;
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::{Env, millis};
@@ -80,7 +78,6 @@ use crate::replication::replica::acceptor::Acceptor;
 use crate::replication::replica::commit::Committer;
 use crate::replication::replica::counts::KeyCounts;
 use crate::replication::replica::dedup::SharedDedupTable;
-use crate::replication::replica::errors::shutting_down;
 pub(crate) use crate::replication::replica::errors::stopped_midway;
 use crate::replication::replica::floor::DotFloor;
 use crate::replication::replica::hints::HintBudget;
@@ -104,7 +101,7 @@ use crate::replication::replica::walk::{Walk, WalkRange};
 use crate::replication::replica::write_queues::{WriteQueue, WriteQueues};
 use crate::replication::replica::writes::Writer;
 use crate::replication::stats::Meters;
-use crate::storage::{Engine, ScanFilter, ScanKeys, ScanPage, StorageKey, StoreError, StoredValue};
+use crate::storage::{Engine, ScanFilter, ScanKeys, ScanPage, StorageKey, StoreError};
 use crate::wire::changes::{JournalOffset, Watermark};
 use crate::wire::error::ServeError;
 
@@ -196,7 +193,11 @@ impl Replica {
             };
             env.spawn("replica-writes", writer.run(committer.clone(), inbox));
         }
-        env.spawn("replica-reads", serve_reads(engine.clone(), read_inbox, meters.clone(), env.clone()));
+        let headroom: Arc<Headroom> = Arc::default();
+        env.spawn(
+            "replica-reads",
+            serve_reads(engine.clone(), read_inbox, headroom.clone(), meters.clone(), env.clone()),
+        );
 
         Self {
             engine,
@@ -218,7 +219,7 @@ impl Replica {
             reserve,
             counts,
             fence_count: Arc::default(),
-            headroom: Arc::default(),
+            headroom,
         }
     }
 
@@ -414,32 +415,6 @@ impl Replica {
     pub(crate) async fn fetch(&self, storage_keys: Vec<StorageKey>) -> Result<Vec<Option<Bytes>>, ServeError> {
         let stored = self.fetch_stored(storage_keys, None).await?;
         Ok(stored.into_iter().map(|stored| stored.value).collect())
-    }
-
-    /// Like [`Self::fetch`], but also reports whether each record is already verified. The read is dropped if it has
-    /// not started by `deadline`.
-    pub(crate) async fn fetch_stored(
-        &self,
-        storage_keys: Vec<StorageKey>,
-        deadline: Option<Instant>,
-    ) -> Result<Vec<StoredValue>, ServeError> {
-        let span = tracing::debug_span!("storage_read", keys = storage_keys.len());
-        // An empty read is a health check, so it must reach the store.
-        if !storage_keys.is_empty()
-            && let Some(records) = self.engine.get_cached(&storage_keys)
-        {
-            return Ok(records);
-        }
-
-        let result = async move {
-            let _memory = self.reserve_for_read(&storage_keys, deadline).await?;
-            let (reply, response) = oneshot::channel();
-            let read = QueuedRead { storage_keys, queued_at: Instant::now(), deadline, reply };
-            self.reads.send(read).await.map_err(|_| shutting_down())?;
-            response.await.map_err(|_| shutting_down())?
-        };
-        // Boxed to keep the future small for reads that are served from memory.
-        Box::pin(result.instrument(span)).await
     }
 
     /// Iterates over the records of a partition.

@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 use tracing::Instrument;
 
 use crate::common::env::Env;
-use crate::common::headroom::ReadPermit;
+use crate::common::headroom::{Headroom, ReadPermit};
 use crate::common::knobs::Knob;
 use crate::common::limits;
 use crate::model::types::PartitionId;
 use crate::replication::replica::Replica;
-use crate::replication::replica::errors::storage_error;
+use crate::replication::replica::errors::{shutting_down, storage_error};
 use crate::replication::replica::op::ReplyTo;
 use crate::replication::replica::writes::{EPOCH_ATTEMPTS, next};
 use crate::replication::stats::{Meters, Stage, StorageCall};
@@ -72,35 +72,110 @@ impl Replica {
             let _span = tracing::debug_span!("storage_read", keys = keys.len());
             return Ok(records);
         }
-        self.fetch_stored(keys[..self.read_step_len(keys.iter())].to_vec(), Some(deadline)).await
+        self.fetch_records(keys[..self.read_step_len(keys.iter())].to_vec(), Some(deadline), true).await
+    }
+
+    /// Like [`Self::fetch`], but also reports whether each record is already verified. The read is dropped if it has
+    /// not started by `deadline`.
+    pub(crate) fn fetch_stored(
+        &self,
+        storage_keys: Vec<StorageKey>,
+        deadline: Option<Instant>,
+    ) -> impl Future<Output = Result<Vec<StoredValue>, ServeError>> {
+        self.fetch_records(storage_keys, deadline, false)
+    }
+
+    /// Reads records. With `is_one_step`, it leaves out those that turn out not to fit into one step.
+    async fn fetch_records(
+        &self,
+        mut storage_keys: Vec<StorageKey>,
+        deadline: Option<Instant>,
+        is_one_step: bool,
+    ) -> Result<Vec<StoredValue>, ServeError> {
+        let span = tracing::debug_span!("storage_read", keys = storage_keys.len());
+        // An empty read is a health check, so it must reach the store.
+        if !storage_keys.is_empty()
+            && let Some(records) = self.engine.get_cached(&storage_keys)
+        {
+            return Ok(records);
+        }
+
+        let result = async move {
+            let mut memory = self.reserve_for_read(&storage_keys, deadline).await?;
+            // Among several records, the engine may know the sizes of only some.
+            let mut is_reserved = memory.is_some() && storage_keys.len() == 1;
+            loop {
+                let (reply, response) = oneshot::channel();
+                let read = QueuedRead { storage_keys, is_reserved, queued_at: Instant::now(), deadline, reply };
+                self.reads.send(read).await.map_err(|_| shutting_down())?;
+                let outcome = response.await.map_err(|_| shutting_down())??;
+                drop(memory);
+
+                let (keys, sizes) = match outcome {
+                    ReadOutcome::Records(records) => return Ok(records),
+                    ReadOutcome::Unreserved { storage_keys, sizes } => (storage_keys, sizes),
+                };
+                debug_assert!(!is_reserved, "a read is returned at most once");
+                storage_keys = keys;
+                if is_one_step {
+                    storage_keys.truncate(step_len(sizes.iter().copied()));
+                }
+                memory = self.reserve_memory(sizes.iter().take(storage_keys.len()).sum(), deadline).await?;
+                is_reserved = true;
+            }
+        };
+        // Boxed to keep the future small for reads that are served from memory.
+        Box::pin(result.instrument(span)).await
     }
 
     /// Returns the number of leading records that may be read together. It is zero only if there are no keys.
     pub(crate) fn read_step_len<'a>(&self, keys: impl Iterator<Item = &'a StorageKey>) -> usize {
-        let mut len = 0;
-        let mut bytes = 0;
-        for key in keys {
-            len += 1;
-            bytes += self.engine.bytes_to_read(key);
-            if bytes > Knob::BulkThreshold.size(STEP_BYTES) {
-                break;
-            }
-        }
-        len
+        step_len(keys.map(|key| self.engine.bytes_to_read(key)))
     }
+}
+
+/// Like [`Replica::read_step_len`], for records of these sizes.
+fn step_len(sizes: impl Iterator<Item = usize>) -> usize {
+    let mut len = 0;
+    let mut bytes = 0;
+    for size in sizes {
+        len += 1;
+        bytes += size;
+        if bytes > Knob::BulkThreshold.size(STEP_BYTES) {
+            break;
+        }
+    }
+    len
 }
 
 /// A queued read.
 pub(super) struct QueuedRead {
-    pub(super) storage_keys: Vec<StorageKey>,
-    pub(super) queued_at: Instant,
+    storage_keys: Vec<StorageKey>,
+    /// Whether the caller has reserved memory for all of the records.
+    is_reserved: bool,
+    queued_at: Instant,
     /// The caller's deadline, if it has one.
-    pub(super) deadline: Option<Instant>,
-    pub(super) reply: ReplyTo<Vec<StoredValue>>,
+    deadline: Option<Instant>,
+    reply: ReplyTo<ReadOutcome>,
+}
+
+enum ReadOutcome {
+    Records(Vec<StoredValue>),
+    /// The records are large. The caller must reserve memory for them, and queue the read again.
+    Unreserved {
+        storage_keys: Vec<StorageKey>,
+        sizes: Vec<usize>,
+    },
 }
 
 /// Serves queued reads in batches. The next batch accumulates while one is being read.
-pub(super) async fn serve_reads(engine: Engine, mut inbox: mpsc::Receiver<QueuedRead>, meters: Arc<Meters>, env: Env) {
+pub(super) async fn serve_reads(
+    engine: Engine,
+    mut inbox: mpsc::Receiver<QueuedRead>,
+    headroom: Arc<Headroom>,
+    meters: Arc<Meters>,
+    env: Env,
+) {
     while let Some(first) = next(&env, &mut inbox).await {
         let now = Instant::now();
         let mut reads = vec![first];
@@ -114,7 +189,11 @@ pub(super) async fn serve_reads(engine: Engine, mut inbox: mpsc::Receiver<Queued
         for read in &reads {
             meters.record_stage(Stage::ReadQueue, now.saturating_duration_since(read.queued_at));
         }
-        let reads = drop_expired(reads, now, &meters);
+        let mut reads = drop_expired(reads, now, &meters);
+        // Measuring takes a round trip, so it is skipped if the node has memory for values of any size.
+        if engine.has_unknown_sizes() && count > 1 && count.saturating_mul(2 * limits::VALUE_MAX) > headroom.spare() {
+            reads = return_large(&engine, reads).await;
+        }
         if reads.is_empty() {
             continue;
         }
@@ -126,17 +205,21 @@ pub(super) async fn serve_reads(engine: Engine, mut inbox: mpsc::Receiver<Queued
 
         match records {
             Ok(records) => {
+                if engine.has_unknown_sizes() {
+                    let values = records.iter().filter_map(|stored| stored.value.as_ref());
+                    headroom.take(values.map(|value| value.len()).sum(), usize::MAX);
+                }
                 let mut records = records.into_iter();
                 for read in reads {
                     let values = records.by_ref().take(read.storage_keys.len()).collect();
-                    drop(read.reply.send(Ok(values)));
+                    drop(read.reply.send(Ok(ReadOutcome::Records(values))));
                 }
             }
             // One unreadable record must not fail the reads that merely share its batch.
             Err(StoreError::ReadFailed(_)) if reads.len() > 1 => {
                 for read in reads {
                     let values = read_all(&engine, &read.storage_keys).await;
-                    drop(read.reply.send(values.map_err(|error| storage_error(&error))));
+                    drop(read.reply.send(values.map(ReadOutcome::Records).map_err(|error| storage_error(&error))));
                 }
             }
             Err(error) => {
@@ -147,6 +230,32 @@ pub(super) async fn serve_reads(engine: Engine, mut inbox: mpsc::Receiver<Queued
             }
         }
     }
+}
+
+/// Removes the reads that need memory which they have not reserved, and returns those to their callers.
+async fn return_large(engine: &Engine, reads: Vec<QueuedRead>) -> Vec<QueuedRead> {
+    let mut keys = Vec::new();
+    for read in reads.iter().filter(|read| !read.is_reserved) {
+        keys.extend_from_slice(&read.storage_keys);
+    }
+    let mut measured = engine.measure(&keys).await.map(Vec::into_iter);
+
+    let mut kept = Vec::with_capacity(reads.len());
+    for read in reads {
+        match &mut measured {
+            _ if read.is_reserved => kept.push(read),
+            Ok(measured) => {
+                let sizes: Vec<usize> = measured.by_ref().take(read.storage_keys.len()).collect();
+                if sizes.iter().sum::<usize>() <= Knob::BulkThreshold.size(UNRESERVED_BYTES_MAX) {
+                    kept.push(read);
+                } else {
+                    drop(read.reply.send(Ok(ReadOutcome::Unreserved { storage_keys: read.storage_keys, sizes })));
+                }
+            }
+            Err(error) => drop(read.reply.send(Err(storage_error(error)))),
+        }
+    }
+    kept
 }
 
 /// Removes the reads whose caller is gone or whose deadline has passed, and fails them.

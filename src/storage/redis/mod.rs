@@ -134,6 +134,15 @@ impl Redis {
         self.link.current_session().map_or(0, |session| session.cache().value_bytes(storage_key))
     }
 
+    /// Asks the server for the sizes of records. They are only estimates, so the sentinel is not checked.
+    pub(super) async fn measure(&self, storage_keys: &[StorageKey]) -> Result<Vec<usize>, StoreError> {
+        let _call = self.link.monitor.begin();
+        let mut session = self.link.session().await?;
+        let pipeline = self.link.scripts.sizes(storage_keys);
+        let sizes: Result<Vec<usize>, _> = pipeline.query_async(&mut session.connection).await;
+        sizes.map_err(|error| self.link.handle_failure(&session, Failure::of(&error)))
+    }
+
     /// Returns the size of the largest record whose header this session has cached.
     pub(super) fn largest_record_bytes(&self) -> usize {
         self.link.current_session().map_or(0, |session| session.cache().largest_value_bytes())

@@ -259,6 +259,15 @@ impl Scripts {
         pipeline
     }
 
+    /// Reads the sizes of records.
+    pub(super) fn sizes(&self, storage_keys: &[StorageKey]) -> Pipeline {
+        let mut pipeline = Pipeline::with_capacity(storage_keys.len());
+        for storage_key in storage_keys {
+            pipeline.cmd("HSTRLEN").arg(self.hash_key(storage_key.bucket)).arg(&storage_key.key[..]);
+        }
+        pipeline
+    }
+
     /// Counts the records of a bucket.
     pub(super) fn count(&self, bucket: Bucket) -> Cmd {
         let mut cmd = redis::cmd("HLEN");

@@ -481,6 +481,19 @@ async fn headers_of_large_records_are_cached() {
 }
 
 #[tokio::test]
+async fn records_are_measured_after_a_restart() {
+    let Some(server) = TestServer::start(&[]).await else { return };
+    let large = record_with_siblings(b"k", 1, 50_000);
+    let engine = server.open().await;
+    engine.write_checked(engine.epoch(), vec![put(1, "a", &large)], Vec::new(), true, None).await.unwrap();
+    engine.close().await.unwrap();
+
+    let engine = server.open().await;
+    assert_eq!(engine.measure(&[storage_key(1, "a")]).await, Ok(vec![large.len()]));
+    assert_eq!(engine.measure(&[storage_key(2, "a"), storage_key(1, "a")]).await, Ok(vec![0, large.len()]));
+}
+
+#[tokio::test]
 async fn flushed_scripts_are_reloaded() {
     let Some(server) = TestServer::start(&[]).await else { return };
     let engine = server.open().await;

@@ -1,0 +1,146 @@
+//! The memory of the large records that the [reads](super::read) of a coordinator hold.
+//!
+//! A read does not know the size of its record in advance. Without a permit, it therefore asks the replicas only for a
+//! small record, and otherwise learns the size. It then takes a permit of that size and asks again. One read at a time
+//! gets a permit of any size at once, which saves a lone read the second request.
+//!
+//! A read needs only one permit, and releases it by its deadline. Waiting for a permit therefore cannot deadlock.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tokio::sync::{Mutex, MutexGuard};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::common::headroom::Headroom;
+use crate::common::limits;
+use crate::wire::error::ServeError;
+
+/// The number of times that a record can be in memory: from two replicas if the read is hedged, and in the reply.
+const COPIES: usize = 3;
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The permits of one node.
+pub(super) struct ReadMemory {
+    headroom: Arc<Headroom>,
+    /// The total of the permits that have a size.
+    bytes: AtomicUsize,
+    is_unsized_taken: AtomicBool,
+    /// Held by the oldest read that waits for a permit.
+    first_waiter: Mutex<()>,
+}
+
+/// The right to hold a large record, until this value is dropped.
+pub(super) struct RecordPermit {
+    memory: Arc<ReadMemory>,
+    /// `None` for the permit of any size.
+    bytes: Option<usize>,
+}
+
+impl ReadMemory {
+    pub(super) fn new(headroom: Arc<Headroom>) -> Arc<Self> {
+        Arc::new(Self {
+            headroom,
+            bytes: AtomicUsize::new(0),
+            is_unsized_taken: AtomicBool::new(false),
+            first_waiter: Mutex::new(()),
+        })
+    }
+
+    /// Returns the permit of any size, unless another read has it.
+    pub(super) fn try_unsized(self: &Arc<Self>) -> Option<RecordPermit> {
+        let is_taken =
+            self.is_unsized_taken.load(Ordering::Relaxed) || self.is_unsized_taken.swap(true, Ordering::Relaxed);
+        (!is_taken).then(|| RecordPermit { memory: self.clone(), bytes: None })
+    }
+
+    /// Returns a permit, unless the read would have to wait for it.
+    pub(super) fn try_reserve(self: &Arc<Self>, bytes: usize) -> Option<RecordPermit> {
+        let first = self.first_waiter.try_lock().ok()?;
+        self.grant(&first, bytes)
+    }
+
+    /// Waits for a permit, in the order of arrival.
+    pub(super) async fn reserve(self: &Arc<Self>, bytes: usize, deadline: Instant) -> Result<RecordPermit, ServeError> {
+        let wait = async {
+            let first = self.first_waiter.lock().await;
+            loop {
+                if let Some(permit) = self.grant(&first, bytes) {
+                    return permit;
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let text = "this node has reached its memory limit for reads of large values";
+        timeout_at(deadline, wait).await.map_err(|_| ServeError::Overloaded(text.to_owned()))
+    }
+
+    /// Returns a permit if the free memory suffices for all permits, none of whose records may have arrived yet. The only
+    /// permit is always granted.
+    fn grant(self: &Arc<Self>, _first: &MutexGuard<'_, ()>, bytes: usize) -> Option<RecordPermit> {
+        let bytes = bytes.min(limits::RECORD_MAX);
+        let others = self.bytes.load(Ordering::Relaxed);
+        let total = others.saturating_add(bytes);
+        if others > 0 && !self.headroom.fits(total.saturating_mul(COPIES), total) {
+            return None;
+        }
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        Some(RecordPermit { memory: self.clone(), bytes: Some(bytes) })
+    }
+}
+
+impl Drop for RecordPermit {
+    fn drop(&mut self) {
+        if let Some(bytes) = self.bytes {
+            self.memory.bytes.fetch_sub(bytes, Ordering::Relaxed);
+        } else {
+            self.memory.is_unsized_taken.store(false, Ordering::Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn with_free(bytes: usize) -> Arc<ReadMemory> {
+        let headroom: Arc<Headroom> = Arc::default();
+        headroom.measure_with(move || Some(bytes as u64));
+        ReadMemory::new(headroom)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn permits_stay_within_the_free_memory() {
+        for (free, size, expected) in [(120 * MIB, 4 * MIB, 10), (0, 4 * MIB, 2), (0, 40 * MIB, 1)] {
+            let memory = with_free(free);
+            let permits: Vec<RecordPermit> = std::iter::from_fn(|| memory.try_reserve(size)).take(100).collect();
+            assert_eq!(permits.len(), expected);
+        }
+
+        let memory = with_free(0);
+        let any_size = memory.try_unsized();
+        assert!(any_size.is_some() && memory.try_unsized().is_none());
+        drop(any_size);
+        assert!(memory.try_unsized().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_read_is_not_overtaken() {
+        let memory = with_free(0);
+        let deadline = Instant::now() + Duration::from_secs(1);
+        let first = memory.try_reserve(MIB).unwrap();
+        let mut waiting = pin!(memory.reserve(8 * MIB, deadline));
+        assert!((&mut waiting).now_or_never().is_none() && memory.try_reserve(MIB).is_none());
+
+        drop(first);
+        let _second = waiting.await.unwrap();
+        assert!(matches!(memory.reserve(MIB, deadline).await, Err(ServeError::Overloaded(_))));
+    }
+}
