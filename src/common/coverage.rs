@@ -213,6 +213,8 @@ branches! {
     LogDeletionCopied,
     /// A log file was released before an older one.
     LogFileBypassed,
+    /// The cleaner added a file of surviving records to the log.
+    LogSurvivorFileInserted,
     /// A full disk accepted a batch into its reserved space.
     DiskReserveUsed,
     /// A full disk rejected a batch.

@@ -40,11 +40,17 @@ pub const STORE_FILES_SHARE: u64 = 16;
 pub const STORE_FILES_SLACK: u64 = 4;
 /// Number of log files that one burst of cleaning frees.
 pub const STORE_BURST_FILES: u64 = 2;
+/// Number of file numbers in an opening for survivor files. It limits cleaning to this many files per file of new records.
+pub const STORE_OPENING_FILES: u32 = 3;
+/// Number of frame numbers in an opening for survivor files.
+pub const STORE_OPENING_FRAMES: u64 = 1 << 16;
+/// Minimum size of a frame in a survivor file, other than the last ones.
+pub const STORE_SURVIVOR_FRAME_MIN: u64 = 32 * 1024;
 /// Maximum number of log files, other than the oldest ones, that are released in one step. Each takes two syncs.
 pub const STORE_BRIDGES_PER_STEP: usize = 4;
 /// Number of bytes that the cleaner copies for each byte that a write batch appends during a burst.
 pub const STORE_CLEAN_SHARE: u64 = 3;
-/// Like [`STORE_CLEAN_SHARE`], for small batches. The higher it is, the fewer new records end up among the survivors.
+/// Like [`STORE_CLEAN_SHARE`], for small batches. The higher it is, the sooner a burst releases its files.
 pub const STORE_CLEAN_SHARE_MAX: u64 = 7;
 /// Number of bytes that are cleaned with each write batch, in addition to the amount given by [`STORE_CLEAN_SHARE`].
 pub const STORE_CLEAN_MIN: u64 = 1024;
@@ -94,3 +100,7 @@ pub const STORE_POSITION_FILE_MAX: u64 = 4 * 1024;
 pub const MEMBERS_FILE_MAX: u64 = 64 * 1024 * 1024;
 
 const _: () = assert!(STORE_CACHED_VALUE_MAX <= RECORD_MAX, "the cache limit must not exceed the record limit");
+const _: () = assert!(
+    STORE_OPENING_FILES as u64 * (STORE_FILE_MAX / STORE_SURVIVOR_FRAME_MIN + 2) < STORE_OPENING_FRAMES,
+    "an opening must have a number for each frame of its survivor files"
+);

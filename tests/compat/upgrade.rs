@@ -138,7 +138,8 @@ fn has_bridges(log: &Path) -> bool {
         .filter(|file| file.starts_with(b"DMSTORE"))
         .map(|file| [16, 24].map(|at| u64::from_le_bytes(file[at..at + 8].try_into().unwrap())).into())
         .collect();
-    heads.iter().max().is_some_and(|(newest, oldest)| newest - oldest > heads.len() as u64 + 2)
+    // A new file may also skip three numbers, which are meant for the files of surviving records.
+    heads.iter().max().is_some_and(|(newest, oldest)| newest - oldest > 4 * heads.len() as u64)
 }
 
 /// The cleaner releases files between those with cold data. The only node would serve no reads if it suspected a loss.
@@ -149,10 +150,14 @@ async fn previous_release_reads_a_log_with_bridges() {
     let client = cluster.client().await;
     for number in 0..50 {
         client.set(format!("cold{number}"), cold(number)).await.unwrap();
+        // The garbage between the later cold values makes the cleaner move those.
+        if number >= 25 {
+            client.set("hot", vec![number; 200_000]).await.unwrap();
+        }
     }
     client.delete("cold0", PutOptions::default()).await.unwrap();
     for number in 0..200 {
-        client.set("hot", vec![number; 100_000]).await.unwrap();
+        client.set("hot", vec![number; 200_000]).await.unwrap();
     }
     client.close().await;
     cluster.stop(0).await;
@@ -164,7 +169,7 @@ async fn previous_release_reads_a_log_with_bridges() {
         let found = client.get(format!("cold{number}")).await.unwrap();
         assert!(found.single().map(|value| value.to_vec()) == (number > 0).then(|| cold(number)), "cold{number}");
     }
-    assert!(client.get("hot").await.unwrap().single().is_some_and(|value| value[..] == [199; 100_000]));
+    assert!(client.get("hot").await.unwrap().single().is_some_and(|value| value[..] == vec![199; 200_000]));
     client.close().await;
 }
 

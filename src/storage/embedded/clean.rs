@@ -1,23 +1,22 @@
-//! The log cleaner. It copies the live records of a sealed file, the *victim*, to the newest file, so that the victim can
-//! be [released](super::release). Each write batch carries some of these copies. [`super::space`] chooses the victim.
+//! The log cleaner. It collects the live records of a sealed file, the *victim*, so that the victim can be
+//! [released](super::release) once they are in a [newer file](super::survivors). Each write batch does some of this work.
+//! [`super::space`] chooses the victim.
 //!
 //! A deletion entry hides the older versions of its record, which any earlier file may still hold. The cleaner therefore
 //! copies it like a live record, unless the victim is the oldest file or the key has been written again.
 
 use std::io;
 
-use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::common::coverage::{self, Branch};
 use crate::model::types::Bucket;
 use crate::storage::embedded::disk::{DiskFile, is_reachable};
 use crate::storage::embedded::format;
-use crate::storage::embedded::format::{
-    Content, Entry, EntryCursor, EntryKind, FRAME_HEAD_LEN, FrameHead, Framing, HeaderLength,
-};
+use crate::storage::embedded::format::{EntryCursor, EntryKind, FRAME_HEAD_LEN, FrameHead, Framing, HeaderLength};
 use crate::storage::embedded::index::Lookup;
 use crate::storage::embedded::log::{Cleaner, Log, SharedIndex};
+use crate::storage::embedded::survivor_file::{Relocated, RelocatedContent};
 use crate::storage::embedded::table::Key;
 use crate::storage::limits;
 
@@ -25,32 +24,6 @@ use crate::storage::limits;
 const READ_AHEAD: u64 = 4096;
 /// `collect_remaining` searches the index for leftover live records. Each step visits this many index rows.
 const SEARCH_ROWS: usize = 16_384;
-
-/// A live record or a deletion entry that is to be copied to the newest log file.
-pub(super) struct Relocated {
-    bucket: Bucket,
-    key: Key,
-    content: RelocatedContent,
-    header: HeaderLength,
-}
-
-/// The owned form of [`Content`].
-enum RelocatedContent {
-    Value(Bytes),
-    Deleted,
-    Lost,
-}
-
-impl Relocated {
-    pub(super) fn entry(&self) -> Entry<'_> {
-        let content = match &self.content {
-            RelocatedContent::Value(value) => Content::Value(value),
-            RelocatedContent::Deleted => Content::Deleted,
-            RelocatedContent::Lost => Content::Lost,
-        };
-        Entry { bucket: self.bucket, key: &self.key, content, header: self.header }
-    }
-}
 
 /// The records that the cleaner has collected for one frame.
 struct CleanBatch {
@@ -95,7 +68,8 @@ impl Log {
             }
 
             let is_oldest = self.uncleaned(&index).next().is_some_and(|(oldest, _)| oldest == file);
-            if !is_oldest && self.cleaner.is_scan_incomplete {
+            let has_survivor_file = self.survivors.is_some();
+            if (!is_oldest || has_survivor_file) && self.cleaner.is_scan_incomplete {
                 self.require_order();
                 continue;
             }
@@ -103,9 +77,15 @@ impl Log {
             let keeps_deletions = !is_oldest && log_file.deletion_bytes() > 0;
             let is_scanned = self.cleaner.entries.is_none() && self.cleaner.offset >= log_file.end;
             let has_copied_deletions = is_scanned && !self.cleaner.has_unwritten_deletions;
-            if !log_file.has_live_records() && (!keeps_deletions || has_copied_deletions) {
-                self.cleaned.insert(file);
-                shared.read_errors.forget_file(file);
+            let is_unneeded = !log_file.has_live_records() && (!keeps_deletions || has_copied_deletions);
+            if is_unneeded || (has_survivor_file && is_scanned) {
+                if has_survivor_file {
+                    // The index points at the victim until it has adopted the survivor file.
+                    self.copied.push(file);
+                } else {
+                    self.cleaned.insert(file);
+                    shared.read_errors.forget_file(file);
+                }
                 if disk_is_full || self.needs_cleaning(&index) {
                     continue;
                 }
@@ -179,7 +159,8 @@ impl Cleaner {
         Ok(())
     }
 
-    fn next_frame(&mut self, disk_file: &dyn DiskFile, framing: Framing, end: u64) -> io::Result<()> {
+    /// Reads the head and the entries of the next frame. Leaves `entries` empty if the frame is corrupt.
+    pub(super) fn next_frame(&mut self, disk_file: &dyn DiskFile, framing: Framing, end: u64) -> io::Result<()> {
         self.frame.resize(usize::try_from(READ_AHEAD.min(end - self.offset)).unwrap_or(FRAME_HEAD_LEN), 0);
         disk_file.read(self.offset, &mut self.frame)?;
         // Skip the rest of the file after a corrupt frame. `collect_remaining` finds the skipped records through the

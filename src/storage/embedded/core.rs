@@ -17,12 +17,12 @@ use crate::common::env::Env;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{Bucket, Epoch, Partitions};
 use crate::storage::embedded::budget::MemoryLimiter;
-use crate::storage::embedded::clean::Relocated;
 use crate::storage::embedded::disk::Disk;
 use crate::storage::embedded::format::{Content, Entry, HeaderLength};
 use crate::storage::embedded::index::{Index, Lookup};
 use crate::storage::embedded::log::{Log, Purpose, SharedIndex};
 use crate::storage::embedded::space::{BatchEffect, ReclaimStep};
+use crate::storage::embedded::survivor_file::Relocated;
 use crate::storage::embedded::{format, key_file, loss};
 use crate::storage::epoch::{BatchTrailer, EpochLineage, SavedPosition, StoragePosition};
 use crate::storage::files::is_full;
@@ -338,7 +338,7 @@ impl EngineCore {
         self.live_target.store(target.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// Writes a batch. If the log needs cleaning, the same frame also carries some live records of an older file.
+    /// Writes a batch, using the reserve if the disk is full and the batch is entitled to it.
     fn commit(
         &self,
         log: &mut Log,
@@ -351,17 +351,10 @@ impl EngineCore {
 
         let reason = match self.monitor.fault() {
             Some(Fault::Full(reason)) => reason,
-            _ => {
-                let index = self.shared.read();
-                let needs_cleaning = log.needs_cleaning(&index);
-                let budget = needs_cleaning.then(|| log.cleaning_budget(&index, format::length(batch.entries())));
-                drop(index);
-                let relocated = budget.map_or_else(Vec::new, |bytes| log.clean(&self.shared, bytes, u64::MAX, false));
-                match self.append(log, &relocated, batch, options, Purpose::Records, before_sync) {
-                    Err(StoreError::Full(reason)) => reason,
-                    result => return result,
-                }
-            }
+            _ => match self.clean_and_append(log, batch, options, before_sync) {
+                Err(StoreError::Full(reason)) => reason,
+                result => return result,
+            },
         };
 
         // The disk is full. Only deletes, bookkeeping and the empty batch that renews the epoch may use the space that
@@ -381,6 +374,39 @@ impl EngineCore {
             coverage::reached(Branch::DiskFullRejected);
             Err(StoreError::Full(reason))
         }
+    }
+
+    /// Writes a batch without using the reserve. If the log needs cleaning, first does the batch's share of that work.
+    fn clean_and_append(
+        &self,
+        log: &mut Log,
+        batch: Batch<'_>,
+        options: WriteOptions,
+        before_sync: Option<BeforeSync>,
+    ) -> Result<(), StoreError> {
+        let bytes = format::length(batch.entries());
+        if log.should_leave_opening(&self.shared, bytes) {
+            self.leave_opening(log, bytes)?;
+        }
+
+        let index = self.shared.read();
+        let should_clean = log.has_survivor_file() || log.needs_cleaning(&index);
+        let budget = should_clean.then(|| log.cleaning_budget(&index, bytes));
+        drop(index);
+        let relocated = budget.map_or_else(Vec::new, |work| log.advance_cleaning(&self.shared, work, u64::MAX, false));
+        self.append(log, &relocated, batch, options, Purpose::Records, before_sync)
+    }
+
+    /// Starts a new file with space for `bytes`, after an opening for [survivors](super::survivors).
+    fn leave_opening(&self, log: &mut Log, bytes: u64) -> Result<(), StoreError> {
+        let mut trailer = self.next_trailer(false);
+        trailer.position.commits += limits::STORE_OPENING_FRAMES;
+        let result = log.leave_opening(&self.shared, &trailer, bytes);
+        if log.last_frame == trailer.position.commits {
+            self.record_frame(&trailer);
+        }
+        self.files_changed.notify_one();
+        result.map_err(|error| self.report_write_error(&error))
     }
 
     fn append(
@@ -421,6 +447,9 @@ impl EngineCore {
         self.check_open()?;
 
         let is_full = matches!(self.monitor.fault(), Some(Fault::Full(_)));
+        if is_full {
+            log.abandon_survivors();
+        }
         let Some(step) = log.next_reclaim_step(&self.shared.read(), is_full) else { return Ok(false) };
         match step {
             ReclaimStep::Clean => self.clean_step(&mut log, is_full)?,
@@ -429,6 +458,7 @@ impl EngineCore {
                     .map_err(|error| self.report_write_error(&error))?;
                 self.files_changed.notify_one();
             }
+            ReclaimStep::LeaveOpening => self.leave_opening(&mut log, 0)?,
             ReclaimStep::Release => {
                 log.release(&self.shared).map_err(|error| self.report_write_error(&error))?;
                 self.files_changed.notify_one();
@@ -446,7 +476,7 @@ impl EngineCore {
         // Copy only as much as fits in the current file. If the ends of files were left unused, cleaning could use more
         // space than it frees.
         let space = log.space_in_current();
-        let relocated = log.clean(&self.shared, limits::STORE_CLEAN_PIECE, space, is_full);
+        let relocated = log.advance_cleaning(&self.shared, limits::STORE_CLEAN_PIECE, space, is_full);
         if relocated.is_empty() {
             return Ok(());
         }
@@ -579,6 +609,7 @@ impl EngineCore {
             return Err(StoreError::Unavailable("the store is closed".to_owned()));
         }
 
+        log.abandon_survivors();
         let trailer = self.next_trailer(clean);
         let written =
             log.append(&self.shared, &trailer, std::iter::empty(), (WriteOptions::SYNCED, Purpose::Maintenance), None);

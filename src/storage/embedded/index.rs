@@ -1,7 +1,8 @@
 //! The in-memory index: the key, location and header of every record, in key order. It also holds the value cache and
 //! the unsynced frames.
 //!
-//! The index is built only by applying frames in log order, first during recovery and then for each batch.
+//! The index is built by applying frames in log order, first during recovery and then for each batch. A
+//! [survivor file](super::survivors) changes only the locations of records.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -141,6 +142,23 @@ impl LogFile {
         }
     }
 
+    /// Drops the last frame, which must be empty. `last_frame` precedes it.
+    pub(super) fn drop_empty_frame(&mut self, last_frame: u64) {
+        let mut key_file = self.key_file.take();
+        if let Some(key_file) = &mut key_file {
+            key_file.drop_empty_frame();
+        }
+        self.end_at(self.end - FRAME_HEAD_LEN as u64, last_frame);
+        self.key_file = key_file;
+    }
+
+    /// Accounts for frames up to the offset `end`, the last of which has this trailer.
+    pub(super) fn extend_to(&mut self, end: u64, deletion_bytes: u64, trailer: BatchTrailer) {
+        self.end = self.end.max(end);
+        self.deletion_bytes += deletion_bytes;
+        self.last_trailer = Some(trailer);
+    }
+
     /// Returns an upper bound for the bytes of the file's deletion entries. They count as garbage.
     pub(super) fn deletion_bytes(&self) -> u64 {
         self.deletion_bytes
@@ -213,9 +231,25 @@ impl Index {
         }
 
         if let Some(log_file) = self.files.get_mut(&file) {
-            log_file.end = log_file.end.max(frame_offset + head.length());
-            log_file.deletion_bytes += deletion_bytes;
-            log_file.last_trailer = Some(head.trailer);
+            log_file.extend_to(frame_offset + head.length(), deletion_bytes, head.trailer);
+        }
+    }
+
+    /// Points the records in a frame of a survivor file at that frame, unless they have changed since they were copied.
+    pub(super) fn adopt_frame(&mut self, file: u32, frame_offset: u64, head: &FrameHead, metadata: &[u8]) {
+        let mut header = Vec::new();
+        let mut entries = EntryCursor::new(head);
+        while let Some(entry) = entries.next(metadata) {
+            let row = table_index(&self.buckets, entry.bucket).and_then(|table| self.buckets[table].get(entry.key));
+            // Every change since the copying is in a later file.
+            let Some(row) = row.filter(|row| Location::decode(row.location).file < file) else { continue };
+            debug_assert!(entry.kind != EntryKind::Deleted, "a deletion entry is copied only while its key is absent");
+            header.clear();
+            if entry.kind == EntryKind::Value {
+                debug_assert_eq!(Location::decode(row.location).checksum, entry.checksum, "a copy equals its original");
+                header.extend_from_slice(row.header);
+            }
+            self.put((file, frame_offset), &entry, None, &header);
         }
     }
 

@@ -74,6 +74,16 @@ impl KeyFile {
         }
     }
 
+    /// Removes the copy of the last frame, which must be empty. If that copy is already in the file, it stays there until the
+    /// next frame overwrites it.
+    pub(super) fn drop_empty_frame(&mut self) {
+        const COPY_BYTES: usize = size_of::<u64>() + FRAME_HEAD_LEN;
+        match self.pending.len().checked_sub(COPY_BYTES) {
+            Some(length) => self.pending.truncate(length),
+            None => self.written = self.written.saturating_sub(COPY_BYTES as u64),
+        }
+    }
+
     /// Removes the pending bytes if they are due: all of them if the log file is sealed, and otherwise only a large
     /// amount. The caller must write them, or else drop this state.
     pub(super) fn take_chunk(&mut self, is_sealed: bool) -> Option<Chunk> {
@@ -140,6 +150,7 @@ pub(super) fn rebuild(
 pub(super) fn read(
     disk: &dyn Disk,
     log_name: &str,
+    log_file: &dyn DiskFile,
     chain: ExpectedFrames<'_>,
     mut on_frame: impl FnMut(u64, &FrameHead, &[u8], &[u8]),
 ) -> io::Result<Option<KeyFile>> {
@@ -164,6 +175,15 @@ pub(super) fn read(
         position += OFFSET_BYTES + length;
     }
 
+    // The copy of an erased placeholder must not hide the loss of the survivor file that has replaced it.
+    if let Some((offset, head, _)) = frames.last()
+        && head.entries_len == 0
+        && head.number() > head.previous + 1
+        && empty_frame_at(log_file, chain.framing, *offset) != Some(head.number())
+    {
+        return Ok(None);
+    }
+
     position = 0;
     for (offset, head, length) in frames {
         let frame = reader.bytes(position + OFFSET_BYTES, length)?.unwrap_or_default();
@@ -181,6 +201,13 @@ pub(super) fn read(
         position += OFFSET_BYTES + length;
     }
     Ok(Some(KeyFile::complete(position)))
+}
+
+/// Returns the number of the frame at `offset` of a log file, if a readable frame without entries starts there.
+pub(super) fn empty_frame_at(log_file: &dyn DiskFile, framing: Framing, offset: u64) -> Option<u64> {
+    let mut bytes = [0; FRAME_HEAD_LEN];
+    log_file.read(offset, &mut bytes).ok()?;
+    framing.frame_head(&bytes).filter(|_| framing.verify(offset, &bytes)).map(|head| head.number())
 }
 
 /// Verifies the copy of one frame in a key file. `position` is the offset of the copy in the key file, and `offset` is

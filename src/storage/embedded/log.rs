@@ -25,6 +25,7 @@ use crate::storage::embedded::format::{
 use crate::storage::embedded::index::{Index, IndexCursor, LogFile, Payload, UnsyncedFrame};
 use crate::storage::embedded::key_file::KeyFile;
 use crate::storage::embedded::read_errors::ReadErrors;
+use crate::storage::embedded::survivor_file::{Opening, SurvivorFile};
 use crate::storage::embedded::sync_mark::SyncMark;
 use crate::storage::embedded::table::Key;
 use crate::storage::embedded::{format, loss};
@@ -88,6 +89,16 @@ pub(crate) struct Log {
     /// The highest number that occurs in a file name.
     pub(super) name_counter: u32,
     pub(super) cleaner: Cleaner,
+    /// The place for the next [survivor file](super::survivors).
+    pub(super) opening: Option<Opening>,
+    /// The survivor file that is being written.
+    pub(super) survivors: Option<SurvivorFile>,
+    /// The position in the survivor file that the index is adopting.
+    pub(super) adoption: Option<Cleaner>,
+    /// The victims whose records are in one of those two survivor files.
+    pub(super) copied: Vec<u32>,
+    /// The files up to this number take survivors together with new records, because a survivor file has failed.
+    pub(super) mixed_through: u32,
     pub(super) sync_mark: SyncMark,
     /// Whether the [loss marker](super::loss) has yet to be created.
     pub(super) must_mark_loss: bool,

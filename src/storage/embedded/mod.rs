@@ -1,7 +1,7 @@
 //! The embedded engine: an append-only log in reusable files, with an in-memory index of all keys.
 //!
 //! Each batch becomes one frame. The frame is appended to the newest file, synced if [`Durability`] requires it, and
-//! only then applied to the index. When there is enough garbage, each batch also carries live records from an older file,
+//! only then applied to the index. When there is enough garbage, each batch also copies live records out of an older file,
 //! until that file can be reused. `docs/design/stored-form.md` explains the design and the format.
 //!
 //! | module | purpose |
@@ -11,6 +11,7 @@
 //! | `format` | the encoding of file heads and frames |
 //! | `index`, `table` | the location and header of each record |
 //! | `log`, `clean`, `release`, `maintenance`, `space` | appending, cleaning, spare files and the disk space policy |
+//! | `survivors`, `survivor_file` | the files for the records that survive cleaning |
 //! | `open`, `recovery`, `walk`, `key_file`, `sync_mark` | recovery at startup |
 //! | `budget` | enforcement of the memory limit |
 //! | `read_errors` | the decision whether an unreadable value is lost |
@@ -34,6 +35,8 @@ mod read_errors;
 pub(crate) mod recovery;
 mod release;
 mod space;
+mod survivor_file;
+mod survivors;
 pub(crate) mod sync_mark;
 mod table;
 mod walk;

@@ -190,6 +190,11 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
         spares,
         name_counter,
         cleaner: Cleaner::default(),
+        opening: None,
+        survivors: None,
+        adoption: None,
+        copied: Vec::new(),
+        mixed_through: 0,
         sync_mark: SyncMark::default(),
         must_mark_loss: has_lost_frames,
         next_salt: rng.random(),
@@ -306,7 +311,7 @@ impl Replay<'_> {
         chain: ExpectedFrames<'_>,
     ) -> io::Result<()> {
         if chain.last.is_some() {
-            let read = key_file::read(disk, name, chain, |offset, head, metadata, headers| {
+            let read = key_file::read(disk, name, file, chain, |offset, head, metadata, headers| {
                 self.index.apply_frame(number, offset, head, metadata, Payload::Headers(headers));
                 self.trailer = Some(head.trailer);
                 self.budget.check(self.index);

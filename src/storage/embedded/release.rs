@@ -12,7 +12,7 @@ use std::io;
 use crate::common::coverage::{self, Branch};
 use crate::storage::embedded::disk::DiskFile;
 use crate::storage::embedded::format::{FileHead, FrameHead};
-use crate::storage::embedded::index::{LogFile, Payload};
+use crate::storage::embedded::index::{Index, LogFile, Payload};
 use crate::storage::embedded::log::{Log, Purpose, SharedIndex, SpareFile};
 use crate::storage::embedded::{format, key_file};
 use crate::storage::limits;
@@ -39,7 +39,7 @@ impl Log {
 
     /// Returns the number of the oldest file that has not been cleaned.
     pub(super) fn oldest_needed(&self, shared: &SharedIndex) -> u32 {
-        self.uncleaned(&shared.read()).next().map_or(self.file_number, |(oldest, _)| oldest)
+        shared.read().files.keys().copied().find(|number| !self.cleaned.contains(number)).unwrap_or(self.file_number)
     }
 
     /// Makes all existing files leave the log oldest first, which needs no bridges and no copies of deletion entries. This
@@ -47,6 +47,12 @@ impl Log {
     pub(super) fn require_order(&mut self) {
         self.in_order_through = self.file_number;
         self.cleaned.clear();
+        self.abandon_survivors();
+    }
+
+    /// Checks whether [`Self::require_order`] still applies.
+    pub(super) fn must_clean_in_order(&self, index: &Index) -> bool {
+        self.uncleaned(index).next().is_some_and(|(oldest, _)| oldest <= self.in_order_through)
     }
 
     /// Moves cleaned files to the spares. All frames must be durable, and the `oldest` field in the newest file's head

@@ -18,12 +18,15 @@ use crate::storage::embedded::format::{ALIGNMENT, FIRST_FRAME_OFFSET, FRAME_HEAD
 use crate::storage::embedded::index::{Index, LogFile};
 use crate::storage::embedded::key_file;
 use crate::storage::embedded::log::{CurrentFile, Log, SpareFile};
+use crate::storage::embedded::survivor_file::SurvivorFile;
 use crate::storage::limits;
 
 /// The maximum size of a frame beyond its entries and values.
 const FRAME_OVERHEAD: u64 = FRAME_HEAD_LEN as u64 + ALIGNMENT;
 /// The current file is replaced when it is this many times longer than a new file would be.
 const OVERSIZE_FACTOR: u64 = 4;
+/// A file is tiny if a new file would be this many times longer.
+const TINY_FILE_DIVISOR: u64 = 8;
 
 /// The effect of a batch on the amount of live data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,6 +48,8 @@ pub(super) enum ReclaimStep {
     Release,
     /// Start a new file, so that the current one can be cleaned or truncated.
     Rotate,
+    /// Start a new file after an opening for survivors.
+    LeaveOpening,
     /// Copy some live records out of a file.
     Clean,
 }
@@ -56,17 +61,25 @@ impl Log {
             return Some(ReclaimStep::Release);
         }
 
+        if self.has_survivor_file() {
+            return Some(ReclaimStep::Clean);
+        }
+
         let should_clean = if disk_is_full { self.cleaning_can_help(index) } else { self.needs_cleaning(index) };
-        if should_clean {
+        let lacks_opening = !disk_is_full && self.opening.is_none() && self.separates_survivors(index);
+        if should_clean && !lacks_opening {
             return Some(if index.files.len() > 1 { ReclaimStep::Clean } else { ReclaimStep::Rotate });
+        }
+        // Below the high watermark, the rest of a burst can wait until the current file is full.
+        if should_clean && self.bytes_until_cleaning(index).is_none() {
+            return Some(ReclaimStep::LeaveOpening);
         }
         (!disk_is_full && self.current_is_oversized(index)).then_some(ReclaimStep::Rotate)
     }
 
     /// Checks whether the files hold enough garbage to be cleaned.
     ///
-    /// As in LFS, cleaning runs in bursts between two watermarks. The records that survive a burst fill files of their
-    /// own, with few new records among them, and the files that are written between bursts hold only new records.
+    /// As in LFS, cleaning runs in bursts between two watermarks.
     pub(super) fn needs_cleaning(&mut self, index: &Index) -> bool {
         let burst_bytes = limits::STORE_BURST_FILES * self.file_length(index);
         // File heads and deletion entries may keep a log of tiny files above the low watermark.
@@ -81,23 +94,33 @@ impl Log {
         self.is_cleaning
     }
 
+    /// Checks whether a burst of cleaning may be due before the next file, which starts with a batch of `bytes`, is full.
+    pub(super) fn is_near_cleaning(&self, index: &Index, bytes: u64) -> bool {
+        self.is_cleaning
+            || self.bytes_until_cleaning(index).is_none_or(|left| left < bytes + 2 * self.file_length(index))
+    }
+
     /// Returns the distance to the high watermark, or `None` if the log is beyond it.
     fn bytes_until_cleaning(&self, index: &Index) -> Option<u64> {
+        let survivors = self.survivors.as_ref().filter(|survivors| !survivors.is_empty());
         let used: u64 = self.uncleaned(index).map(|(_, log_file)| log_file.end).sum();
+        let used = used + survivors.map_or(0, SurvivorFile::length);
         let slack = index.live_bytes() / 2 + limits::STORE_FILES_SLACK * self.file_length(index);
         (index.live_bytes() + slack).checked_sub(used)
     }
 
-    /// Returns the files that have not been cleaned, oldest first.
+    /// Returns the files that have been neither cleaned nor copied, oldest first.
     pub(super) fn uncleaned<'a>(&'a self, index: &'a Index) -> impl Iterator<Item = (u32, &'a LogFile)> {
         let files = index.files.iter().map(|(number, log_file)| (*number, log_file));
-        files.filter(|(number, _)| !self.cleaned.contains(number))
+        files.filter(|(number, _)| !self.cleaned.contains(number) && !self.copied.contains(number))
     }
 
     /// Returns the sealed file to clean.
     pub(super) fn choose_victim(&self, index: &Index, disk_is_full: bool) -> Option<u32> {
         let newest = self.current.as_ref().map_or(self.file_number, CurrentFile::number);
-        let candidates = || self.uncleaned(index).take_while(|(number, _)| *number < newest);
+        // A survivor file must come after its victims, and the file with its placeholder must stay.
+        let end = self.survivors.as_ref().map_or(newest, |survivors| survivors.opening.previous_file);
+        let candidates = || self.uncleaned(index).take_while(|(number, _)| *number < end);
         let (oldest, _) = candidates().next()?;
         if disk_is_full || oldest <= self.in_order_through {
             return Some(oldest);
@@ -114,9 +137,11 @@ impl Log {
 
         // This is the cost-benefit rule of LFS and RAMCloud: the freed bytes per unit of work, weighted by age. The garbage
         // of a young file is still growing, so it pays to wait for that file.
+        // A tiny file counts as longer than it is, so that such files are merged.
+        let length_min = self.file_length(index) / TINY_FILE_DIVISOR;
         let benefit = |(number, log_file): &(u32, &LogFile)| {
             let copied = log_file.live_bytes() + if *number == oldest { 0 } else { log_file.deletion_bytes() };
-            let freed = log_file.end.saturating_sub(copied);
+            let freed = log_file.end.max(length_min).saturating_sub(copied);
             let cost = copied + freed / limits::STORE_SKIP_DISCOUNT;
             let ratio = freed as f64 / cost as f64 * f64::from(newest - number).sqrt();
             // Non-negative floating-point numbers have the same order as their bits.

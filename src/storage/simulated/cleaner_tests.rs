@@ -6,7 +6,8 @@ use super::recovery_tests::{churn, flip, log_files};
 use super::tests::open;
 use super::*;
 use crate::storage::contract::{contents, delete, get, put};
-use crate::storage::{Engine, Mutation};
+use crate::storage::embedded::format::{EntryCursor, FIRST_FRAME_OFFSET, FRAME_HEAD_LEN, FileHead};
+use crate::storage::{Engine, Mutation, limits};
 
 const SYNCED: Durability = Durability::EveryBatch;
 
@@ -93,7 +94,118 @@ async fn write_cold_keys(engine: &Engine) {
 /// Checks whether the first file is still in the log, although later files have left it.
 fn has_bypassed_files(disk: &Disk) -> bool {
     let files = log_files(disk);
-    files.last().is_some_and(|(_, newest)| newest.oldest == 1 && newest.number as usize > 2 * files.len())
+    let numbers_per_file = 1 + limits::STORE_OPENING_FILES as usize;
+    files
+        .last()
+        .is_some_and(|(_, newest)| newest.oldest == 1 && newest.number as usize > numbers_per_file * files.len())
+}
+
+/// Checks whether a log file has an entry in bucket 1.
+fn has_cold_entry(disk: &Disk, name: &str, head: &FileHead) -> bool {
+    let state = disk.lock();
+    let bytes = state.files.bytes(name);
+    let mut offset = FIRST_FRAME_OFFSET;
+    while let Some(frame) = bytes.get(usize::try_from(offset).unwrap()..)
+        && let Some(frame_head) = head.framing.frame_head(frame)
+    {
+        let metadata = &frame[..FRAME_HEAD_LEN + frame_head.entries_len as usize];
+        let mut entries = EntryCursor::new(&frame_head);
+        if std::iter::from_fn(|| entries.next(metadata)).any(|entry| entry.bucket == Bucket(1)) {
+            return true;
+        }
+        offset += frame_head.length();
+    }
+    false
+}
+
+/// Checks whether the cleaner has moved a cold key to a file after the one with this number.
+fn has_moved_cold_keys(disk: &Disk, after: u32) -> bool {
+    log_files(disk).iter().any(|(name, head)| head.number > after && has_cold_entry(disk, name, head))
+}
+
+/// Writes cold keys to bucket 1, each next to four times as much garbage. Returns the number of the newest file.
+async fn write_cold_keys_among_garbage(disk: &Disk, engine: &Engine, count: u8) -> u32 {
+    for key in 0..count {
+        let batch = vec![put(1, [key], vec![key; 1_000]), put(2, "hot", vec![key; 4_000])];
+        engine.write(engine.epoch(), batch).await.unwrap();
+        tokio::task::yield_now().await;
+    }
+    log_files(disk).pop().unwrap().1.number
+}
+
+/// New records always go to the newest file. That file must never get a survivor, whether writes or maintenance clean.
+#[tokio::test(start_paused = true)]
+async fn survivors_do_not_share_files_with_new_records() {
+    for pause in [Duration::from_millis(1), Duration::from_secs(2)] {
+        let disk = Disk::new([5; 32]);
+        let engine = open(&disk, SYNCED);
+        let last_cold_file = write_cold_keys_among_garbage(&disk, &engine, 200).await;
+        let mut has_moved = false;
+        for number in 0..300u32 {
+            engine.write(engine.epoch(), vec![put(2, (number % 20).to_be_bytes(), vec![1; 4_000])]).await.unwrap();
+            tokio::time::sleep(pause).await;
+            let (name, newest) = log_files(&disk).pop().unwrap();
+            assert!(newest.number <= last_cold_file || !has_cold_entry(&disk, &name, &newest), "write {number}");
+            has_moved |= has_moved_cold_keys(&disk, last_cold_file);
+        }
+        assert!(has_moved, "the cleaner has copied no cold key");
+
+        // Neither a placeholder nor its copy in a key file may hide the loss of a survivor file.
+        let expected = contents(&engine).await;
+        engine.close().await.unwrap();
+        let intact = disk.snapshot();
+        for (name, _) in log_files(&disk) {
+            disk.restore(intact.clone());
+            disk.lock().files.remove(&name);
+            let engine = open(&disk, SYNCED);
+            assert!(engine.has_lost_records() || contents(&engine).await == expected, "{name}");
+        }
+    }
+}
+
+/// The process dies after each write or sync of a burst of cleaning, during which the survivors are changed and deleted. The
+/// next process releases files, and then the power fails.
+#[tokio::test(start_paused = true)]
+async fn survivor_file_is_safe_at_every_step() {
+    let base = Disk::new([6; 32]);
+    let engine = open(&base, SYNCED);
+    write_cold_keys_among_garbage(&base, &engine, 25).await;
+    let initial = contents(&engine).await;
+    engine.close().await.unwrap();
+
+    let mut has_moved = false;
+    for (calls, is_power_cut) in (0..120u8).flat_map(|calls| [(calls, false), (calls, true)]) {
+        let disk = Disk::new([calls; 32]);
+        disk.restore(base.snapshot());
+        let engine = open(&disk, SYNCED);
+        disk.lock().calls_until_kill = Some(calls.into());
+        let mut expected = initial.clone();
+        let mut with_failed_batch = initial.clone();
+        for step in 0..=u8::MAX {
+            let change = if step % 2 == 0 { delete(1, [step % 20]) } else { put(1, [step % 20], [step]) };
+            let batch = vec![put(2, "hot", vec![step; 9_000]), change];
+            with_failed_batch = applied(expected.clone(), &batch);
+            if engine.write(engine.epoch(), batch).await.is_err() {
+                break;
+            }
+            expected = with_failed_batch.clone();
+        }
+        if is_power_cut {
+            disk.power_cut();
+        }
+
+        let case = format!("{calls} calls, power cut: {is_power_cut}");
+        let engine = open(&disk, SYNCED);
+        let found = contents(&engine).await;
+        assert!(found == expected || found == with_failed_batch, "{case}: wrong contents");
+        engine.write(engine.epoch(), vec![put(3, "key", vec![1; 100_000]), delete(3, "key")]).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        disk.power_cut();
+        let engine = open(&disk, SYNCED);
+        assert!(contents(&engine).await == found && !engine.has_lost_records(), "{case}: the power cut lost data");
+        has_moved |= log_files(&disk).last().is_some_and(|(_, newest)| newest.oldest > 1);
+    }
+    assert!(has_moved, "the first cold keys were never moved");
 }
 
 /// The process dies after a random write or sync, again and again. The old values of the deleted keys stay in cold files.
