@@ -3,7 +3,7 @@
 //! The other modules check that a register is linearizable, so this model treats it as a variable. It checks the rest:
 //! that every batch sees the latest chosen change of the key, although changes leave the register, owners fall behind or
 //! lose their disk, and tombstones are collected. The first change is either in the register itself, or in a staged
-//! record to which the register refers.
+//! record to which the register refers. The second sequencer reads the key either from a majority or from its own store.
 
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
@@ -15,6 +15,8 @@ const CONFLICT: &str = "a batch is repeated";
 const READ_AFTER_LOSS: &str = "a value is read from an owner that has lost its disk";
 const PURGE: &str = "a tombstone is collected";
 const STAGED_READ: &str = "the second sequencer reads the staged record";
+const LOCAL_READ: &str = "the second sequencer may read a value from its own store";
+const STILL_COMPLETE: &str = "a store is still known to be complete after a failed batch";
 
 /// The change with which the first sequencer sets the key.
 const FIRST: Change = Change { number: 1, is_live: true };
@@ -46,6 +48,22 @@ enum Bug {
     KeepReference,
     /// An owner also unpacks a change that a later one in the register has replaced.
     UnpackSuperseded,
+    /// A store counts as complete although it differs from the other owner's.
+    IgnoreDifference,
+    /// An owner that has lost the record, with its disk or by corruption, takes part in a comparison.
+    CompareAfterLoss,
+    /// A comparison counts although the register has changed since it began.
+    KeepComparison,
+    /// A store stays complete after another sequencer has written the register.
+    IgnoreOtherWrites,
+    /// A store stays complete after another sequencer has dropped a change without changing the register's number.
+    IgnoreDroppedChange,
+    /// The local store is read while a change that has left the register is still on its way to it.
+    IgnoreLag,
+    /// A store stays complete although a change that has left the register never reaches it.
+    IgnoreFailedStore,
+    /// A store stays complete after it has lost the record.
+    IgnoreLocalLoss,
 }
 
 /// A change of the key. The default stands for a key without a record.
@@ -88,6 +106,19 @@ struct Applying {
     unpacks: bool,
 }
 
+/// A sequencer's knowledge of its own store.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+struct Completeness {
+    /// Whether the store has the latest change, unless the sequencer's register has it.
+    is_complete: bool,
+    /// The record that another owner has reported in a comparison that is still in flight.
+    reported: Option<Change>,
+    /// Whether a change has left the register before the local store has acknowledged it.
+    is_lagging: bool,
+    /// The register to which this knowledge refers, while the sequencer has to read the register again.
+    earlier: Option<Register>,
+}
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct Sequencer {
     /// The register as last seen, without a change that has been stored since.
@@ -102,6 +133,7 @@ struct Sequencer {
     applying: Option<Applying>,
     /// The owners that have acknowledged the staged record, until the sequencer proposes the reference.
     staging: Option<u8>,
+    local: Completeness,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -163,6 +195,14 @@ enum Step {
     /// Commits the batch that sets the key, with a reference to the staged record.
     ProposeReference,
     ReadRecord(usize),
+    /// Another owner reports the root of its hash tree.
+    Compare(usize),
+    FinishComparison,
+    ReadLocally,
+    /// A batch fails without a conflict.
+    Fail,
+    /// Rewrites the register without the changes that have been stored, which keeps its number.
+    Shrink,
     EvictFromCache,
     /// Commits a batch that reads the key, and then deletes it.
     Delete,
@@ -194,6 +234,8 @@ struct Namespace {
     loses_disk: bool,
     collects_garbage: bool,
     stages: bool,
+    /// Whether the second sequencer reads its own store instead of a majority.
+    reads_locally: bool,
 }
 
 impl Namespace {
@@ -215,7 +257,20 @@ impl Namespace {
             Step::Stage(_) | Step::ProposeReference => self.stage(state, &mut sequencer, step)?,
             Step::ReadRegister | Step::ReadStaged(_) | Step::FindStagedDeleted => {
                 (state.is_readable(index) && sequencer.register.is_none()).then_some(())?;
-                sequencer.register = Some(state.read_register(step)?);
+                let register = state.read_register(step)?;
+                sequencer.register = Some(register);
+                self.check_continuity(&mut sequencer.local, register);
+            }
+            Step::Compare(_) | Step::FinishComparison | Step::ReadLocally => {
+                self.use_local_store(state, &mut sequencer, step)?;
+            }
+            Step::Fail => {
+                sequencer.register?;
+                self.forget_register(&mut sequencer);
+            }
+            Step::Shrink => {
+                let register = sequencer.register.filter(|register| register.number == state.register.number)?;
+                state.register = register.encoded();
             }
             Step::ReadRecord(owner) => {
                 let is_unknown = sequencer.register?.unapplied.or(sequencer.cached).is_none();
@@ -238,9 +293,11 @@ impl Namespace {
                 let applying = sequencer.applying.as_mut().filter(|applying| applying.stored & 1 << owner == 0)?;
                 state.records[owner] = state.records[owner].max(applying.change);
                 applying.stored |= 1 << owner;
+                sequencer.local.is_lagging &= owner != index;
                 let is_stored = applying.stored.count_ones() >= MAJORITY || self.has(Bug::ApplyToOne);
                 state.is_staged_deleted |= applying.unpacks && self.has(Bug::DeleteStagedEarly);
                 if is_stored && std::mem::take(&mut applying.is_awaited) {
+                    sequencer.local.is_lagging = self.reads_locally && index == 1 && applying.stored & 1 << index == 0;
                     if applying.unpacks && !self.has(Bug::KeepReference) {
                         state.is_staged_deleted = true;
                         sequencer.register.as_mut()?.has_reference = false;
@@ -254,10 +311,64 @@ impl Namespace {
                 (self.has(Bug::UnpackSuperseded) && sequencer.applying?.unpacks).then_some(())?;
                 state.records[owner] = state.records[owner].max(FIRST);
             }
-            Step::StopApplying => drop(sequencer.applying.take()?),
+            Step::StopApplying => {
+                sequencer.applying.take()?;
+                if std::mem::take(&mut sequencer.local.is_lagging) && !self.has(Bug::IgnoreFailedStore) {
+                    sequencer.local = Completeness::default();
+                }
+            }
         }
         state.sequencers[index] = sequencer;
         Some(())
+    }
+
+    /// Takes a step with which the second sequencer compares or reads the store of its owner.
+    fn use_local_store(self, state: &State, sequencer: &mut Sequencer, step: Step) -> Option<()> {
+        let own = state.records[1];
+        let local = &mut sequencer.local;
+        (state.is_readable(1) || self.has(Bug::IgnoreLocalLoss) && step == Step::ReadLocally).then_some(())?;
+        match step {
+            Step::Compare(owner) => {
+                (sequencer.register.is_some() && !local.is_complete && local.reported.is_none()).then_some(())?;
+                (state.is_readable(owner) || self.has(Bug::CompareAfterLoss)).then_some(())?;
+                local.reported = Some(state.records[owner]);
+            }
+            // The two owners are a majority.
+            Step::FinishComparison => {
+                local.is_complete = local.reported.take()? == own || self.has(Bug::IgnoreDifference);
+            }
+            _ => {
+                let is_unknown = sequencer.register?.unapplied.or(sequencer.cached).is_none();
+                (is_unknown && local.is_complete && (!local.is_lagging || self.has(Bug::IgnoreLag))).then_some(())?;
+                sequencer.cached = Some(own);
+            }
+        }
+        Some(())
+    }
+
+    /// Discards the knowledge of the local store, unless a register that has just been read is as it was known before.
+    fn check_continuity(self, local: &mut Completeness, register: Register) {
+        let Some(earlier) = local.earlier.take() else { return };
+        let is_continued = if earlier.number == register.number {
+            earlier.unapplied.is_none() || earlier.unapplied == register.unapplied || self.has(Bug::IgnoreDroppedChange)
+        } else {
+            self.has(Bug::IgnoreOtherWrites)
+        };
+        if !is_continued {
+            let reported = local.reported.filter(|_| self.has(Bug::KeepComparison));
+            *local = Completeness { reported, ..Completeness::default() };
+        }
+    }
+
+    /// Ends a batch that has failed.
+    fn forget_register(self, sequencer: &mut Sequencer) {
+        let earlier = sequencer.register.filter(|_| sequencer.local != Completeness::default());
+        *sequencer = Sequencer {
+            cached: sequencer.cached.filter(|_| self.has(Bug::KeepCache)),
+            applying: sequencer.applying.map(|applying| Applying { is_awaited: false, ..applying }),
+            local: Completeness { earlier, ..sequencer.local },
+            ..Sequencer::default()
+        };
     }
 
     /// Stores the staged record on one owner, or proposes the reference to it.
@@ -285,11 +396,7 @@ impl Namespace {
         let mut register = sequencer.register.filter(|_| sequencer.reading.0 == 0)?;
         let seen = if step == Step::WriteOther { None } else { Some(register.unapplied.or(sequencer.cached)?) };
         if register.number != state.register.number && !(step == Step::Read && self.has(Bug::NoConfirmation)) {
-            *sequencer = Sequencer {
-                cached: sequencer.cached.filter(|_| self.has(Bug::KeepCache)),
-                applying: sequencer.applying.map(|applying| Applying { is_awaited: false, ..applying }),
-                ..Sequencer::default()
-            };
+            self.forget_register(sequencer);
             return Some(());
         }
 
@@ -315,7 +422,14 @@ impl Namespace {
             (Action::LoseDisk(owner), Recovery::NoLoss) if self.loses_disk => {
                 (state.records[owner], state.recovery) = (Change::default(), Recovery::Lost(owner));
                 state.staged &= !(1 << owner);
-                state.sequencers.get_mut(owner).into_iter().for_each(|sequencer| *sequencer = Sequencer::default());
+                if owner == 1 && self.reads_locally {
+                    // A node may survive the loss of its store, or of one record.
+                    if !self.has(Bug::IgnoreLocalLoss) {
+                        state.sequencers[owner].local = Completeness::default();
+                    }
+                } else if let Some(sequencer) = state.sequencers.get_mut(owner) {
+                    *sequencer = Sequencer::default();
+                }
             }
             (Action::Fence, Recovery::Lost(owner)) => {
                 state.recovery = Recovery::Fenced(owner, 1 << owner);
@@ -382,7 +496,7 @@ impl Model for Namespace {
         for index in 0..2 {
             let batches = [Delete, WriteOther, Read];
             // Reads change no shared state, so it is enough that one sequencer reads records.
-            let reads = (0..OWNERS).filter(|_| index == 1).map(Step::ReadRecord);
+            let reads = (0..OWNERS).filter(|_| index == 1 && !self.reads_locally).map(Step::ReadRecord);
             let messages = (0..OWNERS).map(Step::Store).chain(reads);
             let steps = [ReadRegister, EvictFromCache, StartApplying, StopApplying].into_iter();
             actions.extend(steps.chain(batches).chain(messages).map(|step| Action::Sequencer(index, step)));
@@ -391,6 +505,11 @@ impl Model for Namespace {
                 let steps = (0..OWNERS).flat_map(at_owner).chain([Step::ProposeReference, Step::FindStagedDeleted]);
                 actions.extend(steps.map(|step| Action::Sequencer(index, step)));
             }
+        }
+        if self.reads_locally {
+            let steps = [Step::Compare(0), Step::Compare(2), Step::FinishComparison, Step::ReadLocally, Step::Fail];
+            actions.extend(steps.map(|step| Action::Sequencer(1, step)));
+            actions.push(Action::Sequencer(0, Step::Shrink));
         }
         actions.extend([Action::Fence, Action::FindTombstone]);
         actions.extend(
@@ -424,6 +543,14 @@ impl Model for Namespace {
             }),
             Property::sometimes(STAGED_READ, |_, state: &State| {
                 state.sequencers[1].register.is_some_and(|register| register.has_reference)
+            }),
+            Property::sometimes(LOCAL_READ, |_, state: &State| {
+                let Sequencer { register, local, .. } = state.sequencers[1];
+                local.is_complete && state.records[1].is_live && register.is_some_and(|it| it.unapplied.is_none())
+            }),
+            Property::sometimes(STILL_COMPLETE, |_, state: &State| {
+                let local = state.sequencers[1].local;
+                local.is_complete && local.earlier == Some(state.register)
             }),
             Property::sometimes(PURGE, |_, state: &State| {
                 state.collectable.is_some() && state.records == [Change::default(); OWNERS]
@@ -461,7 +588,7 @@ fn planted_bugs_are_detected() {
             bug: Some(bug),
             loses_disk: bug == IgnoreFence,
             collects_garbage: bug == NoGuard,
-            stages: false,
+            ..Namespace::default()
         };
         check(model).assert_any_discovery(SERIALIZABLE);
     }
@@ -489,7 +616,48 @@ fn planted_bugs_of_staging_are_detected() {
     for bug in [StageOnOne, StageIgnoresFence, DeleteStagedEarly, SweepReferenced, KeepReference, UnpackSuperseded] {
         let loses_disk = bug == StageIgnoresFence;
         let collects_garbage = matches!(bug, KeepReference | UnpackSuperseded);
-        check(Namespace { bug: Some(bug), loses_disk, collects_garbage, stages: true })
+        check(Namespace { bug: Some(bug), loses_disk, collects_garbage, stages: true, reads_locally: false })
+            .assert_any_discovery(SERIALIZABLE);
+    }
+}
+
+#[test]
+fn complete_store_has_the_latest_change_despite_a_lost_disk() {
+    let checker = check(Namespace { loses_disk: true, reads_locally: true, ..Namespace::default() });
+    checker.assert_no_discovery(SERIALIZABLE);
+    checker.assert_any_discovery(LOCAL_READ);
+    checker.assert_any_discovery(STILL_COMPLETE);
+}
+
+#[test]
+fn complete_store_has_the_latest_change_despite_garbage_collection() {
+    let checker = check(Namespace { collects_garbage: true, reads_locally: true, ..Namespace::default() });
+    checker.assert_no_discovery(SERIALIZABLE);
+    checker.assert_any_discovery(PURGE);
+}
+
+#[test]
+fn complete_store_has_the_latest_change_of_a_staged_record() {
+    let checker = check(Namespace { stages: true, reads_locally: true, ..Namespace::default() });
+    checker.assert_no_discovery(SERIALIZABLE);
+    checker.assert_any_discovery(STAGED_READ);
+    checker.assert_any_discovery(LOCAL_READ);
+}
+
+#[test]
+fn planted_bugs_of_local_reads_are_detected() {
+    for bug in [
+        Bug::IgnoreDifference,
+        Bug::CompareAfterLoss,
+        Bug::KeepComparison,
+        Bug::IgnoreOtherWrites,
+        Bug::IgnoreDroppedChange,
+        Bug::IgnoreLag,
+        Bug::IgnoreFailedStore,
+        Bug::IgnoreLocalLoss,
+    ] {
+        let loses_disk = matches!(bug, Bug::CompareAfterLoss | Bug::IgnoreLocalLoss);
+        check(Namespace { bug: Some(bug), loses_disk, reads_locally: true, ..Namespace::default() })
             .assert_any_discovery(SERIALIZABLE);
     }
 }
