@@ -117,6 +117,8 @@ branches! {
     ExpiredKeyChanged,
     /// A batch in an atomic namespace ran again, because another sequencer had changed the register.
     AtomicBatchRepeated,
+    /// A sequencer that could read its own store had to go back to reading a majority.
+    AtomicCompletenessLost,
     /// A bundle that may have had an effect was sent again.
     AtomicBundleRepeated,
     /// A sequencer found recent notifications of another sequencer in the register, and published them again.

@@ -464,6 +464,7 @@ impl Serve {
             Request::Staged(request) => {
                 Box::pin(atomic::serve_staged(&core.coordinator, request, scope)).await.map(|()| Reply::Done)
             }
+            Request::PartitionRoots(namespace, partitions) => atomic::serve_roots(core, &namespace, &partitions),
             Request::IsProgressing(bundle) => Ok(Reply::IsProgressing(core.atomic.is_progressing(&bundle))),
             Request::IsFull => Ok(Reply::IsFull(core.replica.is_full())),
             Request::OpenStoreReserve(name) => Box::pin(core.open_reserve(&name)).await.map(Reply::StoreReserve),
@@ -529,8 +530,10 @@ impl Serve {
         }
         let span = tracing::debug_span!("coordinate_scan", limit = scan.limit);
         let coordinator = &self.0.coordinator;
-        let mut page =
-            Box::pin(coordinate::scan(coordinator, scan, coordinator.env.wall_ms(), scope).instrument(span)).await?;
+        let mut page = Box::pin(
+            coordinate::scan(coordinator, scan, coordinator.env.wall_ms(), &|_| false, scope).instrument(span),
+        )
+        .await?;
         if let Some(flushed) = flushed {
             flushed.remove_from(&mut page);
         }
@@ -556,7 +559,9 @@ impl Serve {
                 }));
             }
         }
-        let count = coordinate::count(&core.coordinator, &namespace, r, core.env.wall_ms(), exact_up_to, scope).await?;
+        let count =
+            coordinate::count(&core.coordinator, &namespace, r, core.env.wall_ms(), exact_up_to, &|_| false, scope)
+                .await?;
         if is_atomic {
             // The count is wrong if a restore has begun to delete keys meanwhile.
             core.atomic.flush(&namespace, scope.deadline).await?;

@@ -204,7 +204,7 @@ impl Request {
             Self::Staged(_) => (5, RequestKind::Apply, OwnershipChanges, Members, PAGE_COST),
             Self::IdleTimes(_) | Self::IsFull => (4, RequestKind::Upkeep, Nothing, Members, 0),
             Self::OpenStoreReserve(_) => (5, RequestKind::Upkeep, Nothing, Members, 0),
-            Self::IsProgressing(_) => (5, RequestKind::Upkeep, Nothing, Members, 0),
+            Self::IsProgressing(_) | Self::PartitionRoots(..) => (5, RequestKind::Upkeep, Nothing, Members, 0),
             Self::Clock => (3, RequestKind::Reap, Nothing, Members, 0),
             Self::FetchLivePage(_) => (3, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),
             Self::PartitionCounts(_) | Self::FetchKeyPages(_) => {
@@ -261,6 +261,7 @@ impl Request {
             Self::Scan(scan) => Some(&scan.namespace),
             Self::Count(count) => Some(&count.namespace),
             Self::PartitionCounts(counts) => Some(&counts.namespace),
+            Self::PartitionRoots(namespace, _) => Some(namespace),
             Self::Changes(changes) => Some(&changes.namespace),
             _ => self.as_write().map(|put| &put.namespace),
         }
@@ -356,6 +357,7 @@ impl Reply {
             | Self::IsProgressing(_)
             | Self::Count(_)
             | Self::PartitionCounts(_)
+            | Self::PartitionRoots(_)
             | Self::Pubsub(_)
             | Self::Done
             | Self::Unchanged => None,

@@ -7,7 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::types::{Namespace, TraceId};
+use crate::model::types::{Namespace, PartitionId, TraceId};
 use crate::model::version::{Ballot, Context, RequestId};
 pub use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
 use crate::wire::atomic::{Bundle, BundleId, BundleReply, StagedRequest};
@@ -250,6 +250,8 @@ pub enum Request {
         /// Whether the replica must confirm its record, as for [`Request::Confirm`].
         confirmed: bool,
     },
+    /// Protocol 5, peers only: return the roots of the hash trees that hold these partitions of an atomic namespace.
+    PartitionRoots(Namespace, Vec<PartitionId>),
 }
 
 impl Request {
@@ -372,6 +374,8 @@ pub enum Reply {
     KeyPages(Vec<LivePage>),
     /// The size of a record that is too large for [`Request::FetchSmall`].
     LargeRecord(usize),
+    /// Half of the root hash for each requested partition, in order. It is `None` if the replica cannot vouch for it.
+    PartitionRoots(Vec<Option<u64>>),
 }
 
 impl From<ExplainableRequest> for Request {
@@ -401,7 +405,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::model::types::{Bucket, Consistency, PartitionId};
+    use crate::model::types::{Bucket, Consistency};
     use crate::wire::blob;
     use crate::wire::golden::hex;
 
@@ -505,6 +509,12 @@ mod tests {
             KeyPagesRequest { partitions: vec![PartitionId(16)], prefix: Blob::copy(b"p"), limit: 3, wall_ms: 7 };
         assert_eq!(hex(&Request::FetchKeyPages(request)), "3b011001700307");
         assert_eq!(hex(&Reply::KeyPages(vec![LivePage::default()])), "3301000000");
+    }
+
+    #[test]
+    fn encoding_of_roots_is_stable() {
+        assert_eq!(hex(&Request::PartitionRoots(Namespace::new("n").unwrap(), vec![PartitionId(16)])), "3d016e0110");
+        assert_eq!(hex(&Reply::PartitionRoots(vec![None, Some(7)])), "3502000107");
     }
 
     #[test]

@@ -29,6 +29,7 @@ mod cluster;
 
 mod anti_entropy;
 mod atomic;
+mod atomic_reads;
 mod atomic_restore;
 mod availability;
 mod batching;

@@ -14,7 +14,7 @@ use crate::common::coverage::{self, Branch};
 use crate::membership::members::peers::{PeerError, empty_response, unexpected};
 use crate::model::types::{Consistency, Namespace, NodeId, PartitionId};
 use crate::replication::base::NodeHandles;
-use crate::replication::coordinate::scan::{self, Scan, Selection};
+use crate::replication::coordinate::scan::{self, IsComplete, Scan, Selection};
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, keyspace, policy, quorum, ring, unknown_namespace};
 use crate::replication::limits;
@@ -31,6 +31,7 @@ pub(crate) async fn count(
     r: Option<Consistency>,
     wall_ms: u64,
     exact_up_to: u64,
+    is_complete: IsComplete<'_>,
     scope: RequestScope<'_>,
 ) -> Result<CountReply, ServeError> {
     let view = coordinator.view();
@@ -40,7 +41,8 @@ pub(crate) async fn count(
     let keyspace = keyspace(&view, namespace)?;
     let prefix = keyspace.key(&[]);
     let limit = limits::SCAN_PAGE_MAX;
-    let scan = Scan { coordinator, ring, needed, keyspace, prefix, limit, wall_ms, selection: Selection::Keys, scope };
+    let selection = Selection::Keys;
+    let scan = Scan { coordinator, ring, needed, keyspace, prefix, limit, wall_ms, selection, is_complete, scope };
     coordinator.meters.scans.increment();
 
     let started = Instant::now();
@@ -94,7 +96,11 @@ impl Progress {
         let mut quorums = Vec::with_capacity(self.remaining.len());
         let mut wanted: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
         for partition in &self.remaining {
-            let quorum = scan.preferred_quorum(*partition, &self.failed);
+            let quorum = if (scan.is_complete)(*partition) && !self.failed.contains(&scan.coordinator.id) {
+                SmallVec::from_slice(&[scan.coordinator.id])
+            } else {
+                scan.preferred_quorum(*partition, &self.failed)
+            };
             for node in &quorum {
                 wanted.entry(*node).or_default().push(*partition);
             }

@@ -92,6 +92,7 @@ pub(crate) async fn page(
         limit: limits::SCAN_PAGE_MAX,
         wall_ms,
         selection: Selection::WithDeletes,
+        is_complete: &|_| false,
         scope,
     };
 

@@ -57,11 +57,15 @@ const INDEX_SKIPS_PER_RECORD: usize = 16;
 /// because an engine reads the whole record if it lacks the header.
 const REPLICA_PAGE_TIME: Duration = Duration::from_millis(100);
 
+/// Checks whether the local replica is known to have everything that a quorum would return for a partition.
+pub(crate) type IsComplete<'a> = &'a (dyn Fn(PartitionId) -> bool + Sync);
+
 /// Reads one page of the keys that are live at `wall_ms`.
 pub(crate) async fn scan(
     coordinator: &Arc<Coordinator>,
     request: ScanRequest,
     wall_ms: u64,
+    is_complete: IsComplete<'_>,
     scope: RequestScope<'_>,
 ) -> Result<ScanReply, ServeError> {
     let view = coordinator.view();
@@ -75,7 +79,7 @@ pub(crate) async fn scan(
     let keyspace = keyspace(&view, &namespace)?;
     let prefix = keyspace.key(&prefix);
     let selection = if keys_only { Selection::Keys } else { Selection::Values };
-    let scan = Scan { coordinator, ring, needed, keyspace, prefix, limit, wall_ms, selection, scope };
+    let scan = Scan { coordinator, ring, needed, keyspace, prefix, limit, wall_ms, selection, is_complete, scope };
 
     let to_item = |_: &Bytes, key: &Bytes, state: &Siblings| {
         let found = get::to_get_result(policy.conflict, &coordinator.locator.locate(keyspace, key), state, wall_ms);
@@ -123,6 +127,7 @@ pub(super) struct Scan<'a> {
     /// The time that decides whether a value has expired.
     pub(super) wall_ms: u64,
     pub(super) selection: Selection,
+    pub(super) is_complete: IsComplete<'a>,
     pub(super) scope: RequestScope<'a>,
 }
 
@@ -254,7 +259,8 @@ impl Scan<'_> {
         let mut quorums = Vec::with_capacity(buckets.len());
         let mut wanted: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
         for partition in buckets.flat_map(|bucket| self.partitions_of(Bucket(bucket))) {
-            let quorum = self.preferred_quorum(partition, failed);
+            let is_local = (self.is_complete)(partition);
+            let quorum = if is_local { SmallVec::new() } else { self.preferred_quorum(partition, failed) };
             for node in &quorum {
                 wanted.entry(*node).or_default().push(partition);
             }
@@ -380,6 +386,15 @@ impl Scan<'_> {
         failed: &[NodeId],
     ) -> Result<Page, ServeError> {
         let coordinator = self.coordinator;
+        // If this read fails, the local replica gets another chance below, where its error is reported.
+        if pages.is_empty()
+            && (self.is_complete)(partition)
+            && let Ok(page) = self.request_page(coordinator.id, partition, after.clone()).await
+            && let Ok(page) = self.merge_replicas(bucket, &[(coordinator.id, page)]).await
+        {
+            return Ok(page);
+        }
+
         let owners = self.ring.preference_list(partition);
         let mut untried = self.untried_owners(owners, &pages, failed);
         let mut failures: Vec<ReplicaFailure> = Vec::new();

@@ -240,8 +240,12 @@ impl Forest {
     /// Checks whether the store has any record that belongs to a tree, including the corrupt records that the tree
     /// omits. Returns `None` while the partition is unknown.
     pub fn has_records(&self, partition: PartitionId, copies: Copies) -> Option<bool> {
-        let has_corrupt_records = self.with_corrupt_records.get(&partition).is_some_and(|all| all.contains(&copies));
-        Some(self.tree(partition, copies)?.root() != 0 || has_corrupt_records)
+        Some(self.tree(partition, copies)?.root() != 0 || self.omits_records(partition, copies))
+    }
+
+    /// Checks whether a tree omits records because they are corrupt.
+    pub fn omits_records(&self, partition: PartitionId, copies: Copies) -> bool {
+        self.with_corrupt_records.get(&partition).is_some_and(|all| all.contains(&copies))
     }
 
     /// Returns the trees of all known partitions, for saving. Partitions with corrupt records are left out, so that the

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::model::types::Epoch;
+use crate::model::keyspace::Keyspace;
+use crate::model::types::{Epoch, PartitionId};
 use crate::replication::replica::Replica;
 use crate::replication::replica::read_gate::ReadGate;
 use crate::storage::{EpochLineage, StorageKey, StoreError};
@@ -41,6 +42,26 @@ impl Replica {
         let epoch = self.epoch();
         let records = self.fetch(storage_keys).await?;
         self.check_still_readable(epoch).map(|()| records)
+    }
+
+    /// Returns a digest of each partition that covers the records of a keyspace, and possibly those of others. It stands
+    /// for a read of those records, so it is `None` if such a read would not count towards a quorum.
+    pub(crate) fn readable_roots(
+        &self,
+        keyspace: &Keyspace,
+        partitions: &[PartitionId],
+    ) -> Result<Vec<Option<u64>>, ServeError> {
+        let epoch = self.check_readable()?;
+        let prefix = keyspace.key(&[]);
+        let is_current = |partition: &PartitionId| self.check_range(*partition, &prefix).is_ok();
+        let was_current: Vec<bool> = partitions.iter().map(is_current).collect();
+
+        self.reset_trees_on_new_epoch();
+        let mut roots = self.trees.intact_roots(keyspace, partitions);
+        for ((root, partition), was_current) in roots.iter_mut().zip(partitions).zip(was_current) {
+            *root = root.filter(|_| was_current && is_current(partition));
+        }
+        self.check_still_readable(epoch).map(|()| roots)
     }
 
     /// Returns the current epoch if the records of a tree may be sent to other nodes. Sending is forbidden while the

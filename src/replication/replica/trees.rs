@@ -87,6 +87,7 @@ struct TreesState {
     expiries: ExpiryQueues,
     /// The last time that a batch ended with an unknown outcome.
     unknown_outcome: Option<Instant>,
+    loss_count: u64,
 }
 
 impl Trees {
@@ -103,6 +104,7 @@ impl Trees {
             garbage: Garbage::default(),
             expiries: ExpiryQueues::default(),
             unknown_outcome: None,
+            loss_count: 0,
         };
         Self { hash: *view.hash(), state: Mutex::new(state), expiry_queued: Notify::new() }
     }
@@ -181,6 +183,7 @@ impl Trees {
         let mut expiring = Vec::new();
         for changed in changed {
             let Some(change) = state.change(&self.hash, &changed) else { continue };
+            state.loss_count += u64::from(!change.readable);
             if change.old != change.new || !change.readable {
                 let tree = TreeId { partition: state.forest.partitions().of(change.position), copies: change.copies };
                 if change.new.is_some() {
@@ -253,6 +256,28 @@ impl Trees {
     /// Returns the root hash of a tree, or `None` if its partition has not been built.
     pub(crate) fn root(&self, tree: TreeId) -> Option<u128> {
         self.lock().forest.tree(tree.partition, tree.copies).map(|tree| tree.root())
+    }
+
+    /// Returns half of the root hash of each partition's tree that holds a keyspace. A tree that has not been built, or
+    /// that omits a corrupt record, has none.
+    pub(super) fn intact_roots(&self, keyspace: &Keyspace, partitions: &[PartitionId]) -> Vec<Option<u64>> {
+        let state = self.lock();
+        let copies = copies_of_keyspace(&state.copies, keyspace.as_str());
+        let root = |partition: &PartitionId| {
+            let copies = copies.filter(|copies| !state.forest.omits_records(*partition, *copies))?;
+            u64::try_from(state.forest.tree(*partition, copies)?.root() >> u64::BITS).ok()
+        };
+        partitions.iter().map(root).collect()
+    }
+
+    /// Returns the number of times that the store may have lost a record without starting a new epoch, as it does when a
+    /// corrupt record is replaced.
+    pub(crate) fn loss_count(&self) -> u64 {
+        self.lock().loss_count
+    }
+
+    pub(crate) fn count_loss(&self) {
+        self.lock().loss_count += 1;
     }
 
     /// Returns the hashes of tree nodes, or `None` if the partition has not been built or a node does not exist.

@@ -79,8 +79,10 @@ impl AtomicNamespaces {
         let (ring, keyspace) = (ring(&view, namespace)?, keyspace(&view, namespace)?);
         let (needed, prefix, limit) =
             (quorum(&view, namespace, Verb::Read, None)?, keyspace.key(prefix), limits::SCAN_PAGE_MAX);
+        let selection = Selection::All;
+        let is_complete = &|_| false;
         let scan =
-            Scan { coordinator, ring, needed, keyspace, prefix, limit, wall_ms: 0, selection: Selection::All, scope };
+            Scan { coordinator, ring, needed, keyspace, prefix, limit, wall_ms: 0, selection, is_complete, scope };
         let to_item =
             |_: &Bytes, key: &Bytes, state: &Siblings| is_user_data(key).then(|| (state.clone(), state.value_bytes()));
         scan.read(cursor, to_item).await

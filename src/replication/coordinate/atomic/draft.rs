@@ -398,7 +398,7 @@ impl DraftState {
         self.recent.insert(Bytes::copy_from_slice(key), Entry { value, ..*entry });
     }
 
-    /// Adds a record that was read from a majority. A record from before the namespace became atomic is written again,
+    /// Adds a record that was read from the store. A record from before the namespace became atomic is written again,
     /// because another majority could return another state of it. Returns false if the batch has no room for that.
     pub(super) fn load(&mut self, key: Bytes, entry: Entry, is_inherited: bool) -> bool {
         debug_assert!(!is_inherited || entry.version == 0, "an inherited record has no change number");
@@ -419,7 +419,7 @@ impl DraftState {
         true
     }
 
-    /// Adds the header of a record that was read from a majority. It is kept only for this batch.
+    /// Adds the header of a record that was read from the store. It is kept only for this batch.
     pub(super) fn load_header(&mut self, key: Bytes, header: PartialEntry) {
         debug_assert!(header.entry.version > 0, "an inherited record must be loaded as a whole");
         self.batch.loaded_bytes += register::size(&key, &header.entry);

@@ -11,7 +11,8 @@
 //! 3. The sequencer commits the batch's changes with a conditional write of the namespace's [`register`], and responds.
 //!    Large changes take a detour through [`staging`], and [`deferral`] lets other bundles pass meanwhile.
 //!    It then publishes the batch's [`notifications`].
-//! 4. [`storage`] later stores the changes as ordinary records.
+//! 4. [`storage`] later stores the changes as ordinary records. It reads them from a majority, or from the local store
+//!    as far as [`completeness`] allows.
 //!
 //! [`native`], [`backup`] and [`load`] turn other requests into transactions. [`before_images`] keeps the old values that
 //! backups read, and [`leases`] has the steps of restores and imports. [`space`] protects owners that are full,
@@ -21,6 +22,7 @@
 mod backup;
 mod batch;
 mod before_images;
+mod completeness;
 mod deferral;
 mod delivery;
 mod draft;
@@ -52,6 +54,7 @@ mod waiters;
 
 use std::sync::Arc;
 
+pub(crate) use completeness::serve as serve_roots;
 pub(crate) use eviction::Eviction;
 pub(crate) use sessions::AtomicNamespaces;
 pub(crate) use staging::serve as serve_staged;

@@ -41,6 +41,14 @@ impl Register {
         }
     }
 
+    /// Checks whether no change has entered or left the register since it was `known`. A sequencer may drop stored changes
+    /// without changing the header.
+    pub(super) fn has_all_of(&self, known: &Self) -> bool {
+        let is_kept =
+            |(key, entry): (&Bytes, &Entry)| self.unapplied.get(key).is_some_and(|it| it.version == entry.version);
+        self.header == known.header && known.unapplied.iter().all(is_kept)
+    }
+
     /// Returns the size of the changes that the encoded register contains.
     pub(super) fn carried_bytes(&self) -> usize {
         let Some(reference) = self.reference else { return self.unapplied.bytes() };
@@ -122,5 +130,21 @@ impl Entries {
                 self.insert(key, entry);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn equal_header_does_not_hide_a_dropped_change() {
+        let empty =
+            Register { header: RegisterHeader { number: 1, ..RegisterHeader::default() }, ..Register::default() };
+        let mut with_change = empty.clone();
+        with_change.unapplied.insert("k".into(), Entry { version: 1, ..Entry::default() });
+        assert!(with_change.has_all_of(&with_change) && with_change.has_all_of(&empty));
+        assert!(!empty.has_all_of(&with_change));
+        assert!(!empty.has_all_of(&Register::default()));
     }
 }

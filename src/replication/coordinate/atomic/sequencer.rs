@@ -19,6 +19,7 @@ use crate::common::env::millis;
 use crate::common::knobs::Knob;
 use crate::model::types::NodeId;
 use crate::replication::coordinate::atomic::batch::{Batch, Pause};
+use crate::replication::coordinate::atomic::completeness::{Completeness, LocalAck};
 use crate::replication::coordinate::atomic::deferral::{LargeBatch, Stager};
 use crate::replication::coordinate::atomic::draft::{Draft, DraftState, KeyCount};
 use crate::replication::coordinate::atomic::execute::Environment;
@@ -85,6 +86,12 @@ struct Unapplied {
     due: Instant,
 }
 
+/// Changes that a majority has stored as records.
+struct Applied {
+    changes: Changes,
+    local_ack: LocalAck,
+}
+
 /// The end of a batch that has not failed.
 enum Ending {
     Committed,
@@ -107,7 +114,8 @@ pub(super) struct Sequencer {
     staged: Option<Arc<StagedRecord>>,
     stager: Stager,
     /// The result of the task that is storing changes as records.
-    applying: Option<oneshot::Receiver<Result<Changes, ServeError>>>,
+    applying: Option<oneshot::Receiver<Result<Applied, ServeError>>>,
+    completeness: Arc<Completeness>,
     /// Whether the register should be rewritten once it has no changes. Release 0.3.0 cannot read one with a reference.
     is_bloated: bool,
     /// The number of batches that have lost to another sequencer since the last success.
@@ -125,6 +133,9 @@ impl Sequencer {
         progress: Arc<Progress>,
     ) -> Self {
         let batch = Arc::new(Mutex::new(Batch::new(coordinator.env.rng("sequencer"))));
+        let Place { namespace, keyspace, register } = &*place;
+        let completeness =
+            Completeness::new(coordinator.clone(), namespace.clone(), keyspace.clone(), register.position);
         Self {
             coordinator,
             place,
@@ -137,6 +148,7 @@ impl Sequencer {
             staged: None,
             stager: Stager::default(),
             applying: None,
+            completeness: Arc::new(completeness),
             is_bloated: false,
             conflicts: 0,
             published: 0,
@@ -257,7 +269,7 @@ impl Sequencer {
         let coordinator = self.coordinator.clone();
         let earliest = Instant::now() + BATCH_TIMEOUTS_MIN * coordinator.timeouts.replica;
         let deadline = self.batch.lock().queue.iter().map(|request| request.deadline).fold(earliest, Instant::max);
-        let storage = Storage::open(&coordinator, &self.place, coordinator.in_flight.begin(), deadline)?;
+        let mut storage = Storage::open(&coordinator, &self.place, coordinator.in_flight.begin(), deadline)?;
 
         // This comes first, because reading the register may have to complete a write on full owners.
         let space = self.space.check(&coordinator, &self.place, &storage.view).await;
@@ -268,11 +280,16 @@ impl Sequencer {
                 let mut register = value.as_ref().map_or_else(|| Ok(Register::default()), Register::decode)?;
                 self.resolve(&storage, &mut register).await?;
                 self.repeat_notifications(&register)?;
+                if !register.has_all_of(&self.draft.lock().register) {
+                    self.completeness.reset();
+                }
                 *self.draft.lock() = DraftState::new(register);
                 self.batch.lock().waiters.wake_all();
                 context
             }
         };
+        storage.completeness = Some(self.completeness.clone());
+        self.completeness.compare_if_due();
 
         let unapplied_bytes = self.draft.lock().register.unapplied.bytes();
         let space = space.for_batch(self.batch.lock().may_remove(), unapplied_bytes);
@@ -562,6 +579,7 @@ impl Sequencer {
         let mut needs = std::mem::take(&mut self.draft.lock().batch.needs);
         let keys = needs.take_keys();
         debug_assert!(required <= keys.len(), "looking ahead only adds keys");
+        self.completeness.on_load(!needs.listings.is_empty());
         // A scan reads only records, so it would miss the changes in the register.
         if needs.flush || needs.key_count || !needs.listings.is_empty() {
             self.flush(storage).await?;
@@ -648,7 +666,9 @@ impl Sequencer {
             return;
         }
         let (sender, applying) = oneshot::channel();
+        let (ack_sender, local_ack) = mpsc::channel(1);
         let storage = Storage::open(&self.coordinator, &self.place, work, Instant::now());
+        let storage = storage.map(|storage| storage.with_local_ack(ack_sender));
         let staged = self.staged.clone();
         self.coordinator.env.spawn("atomic-apply", async move {
             let applied = match (storage, staged) {
@@ -656,7 +676,7 @@ impl Sequencer {
                 (Ok(storage), None) => storage.apply(&changes).await,
                 (Err(error), _) => Err(error),
             };
-            drop(sender.send(applied.map(|()| changes)));
+            drop(sender.send(applied.map(|()| Applied { changes, local_ack })));
         });
         self.applying = Some(applying);
     }
@@ -666,7 +686,9 @@ impl Sequencer {
         let Some(applying) = &mut self.applying else { return Ok(()) };
         let applied = applying.await;
         self.applying = None;
-        let applied = applied.map_err(|_| ServeError::Unavailable(stopped_midway().to_string()))??;
+        let Applied { changes: applied, local_ack } =
+            applied.map_err(|_| ServeError::Unavailable(stopped_midway().to_string()))??;
+        self.completeness.on_applied(local_ack);
         let mut draft = self.draft.lock();
         draft.mark_applied(&applied);
         // The task has taken all changes of the register. It has thus unpacked the record, unless it is older.

@@ -7,18 +7,20 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::common::knobs::Knob;
 use crate::membership::members::peers::{CallOptions, PeerError, unexpected};
 use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::Keyspace;
-use crate::model::record;
+use crate::model::record::{self, PartialState};
 use crate::model::types::{Bucket, ConflictPolicy, Consistency, Namespace, NodeId, TraceId};
 use crate::model::version::{RequestId, Siblings};
 use crate::placement::quorum::{Quorum, SiteMajorities};
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
+use crate::replication::coordinate::atomic::completeness::Completeness;
 use crate::replication::coordinate::atomic::draft::{Guesser, PartialEntry};
 use crate::replication::coordinate::atomic::flushed::Flushed;
 use crate::replication::coordinate::atomic::listing::{self, Buckets};
@@ -31,14 +33,16 @@ use crate::replication::coordinate::{
 use crate::replication::limits;
 use crate::replication::quorum::{Tally, Verdict};
 use crate::replication::replica::Apply;
+use crate::replication::replica::fetch::FetchOptions;
 use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::replica::locator::{KeyLocation, Owners, key_ref};
+use crate::replication::replica::stored::decode_one;
 use crate::storage::StorageKey;
 use crate::wire::atomic::{Entry, StagedRequest, StagedStep};
 use crate::wire::blob::Blob;
 use crate::wire::consensus::{Applied, Operation, Submission, Write};
 use crate::wire::error::ServeError;
-use crate::wire::rpc::{KeyContext, ReplicaWrite, Reply, Request, ScanCursor, ScanReply, ScanRequest, Verb};
+use crate::wire::rpc::{Fetched, KeyContext, ReplicaWrite, Reply, Request, ScanCursor, ScanReply, ScanRequest, Verb};
 
 /// The number of records in one message to an owner.
 const MESSAGE_RECORDS: usize = limits::STORE_BATCH_MAX;
@@ -96,6 +100,10 @@ pub(super) struct Storage {
     pub(super) place: Arc<Place>,
     pub(super) view: Arc<ClusterView>,
     pub(super) scope: OwnedScope,
+    /// The partitions for which the local store stands in for a majority. Only a batch that knows the register has any.
+    pub(super) completeness: Option<Arc<Completeness>>,
+    /// Notified when the local store has done its part of [`Self::on_majority`].
+    local_ack: Option<mpsc::Sender<()>>,
     _layout_guard: WorkGuard,
 }
 
@@ -117,7 +125,20 @@ impl Storage {
         let id = coordinator.next_id();
         let trace = TraceId(id.client.wrapping_add(id.sequence));
         let scope = OwnedScope { trace, arrived, sent: None, deadline, layout: view.version(), stages, work };
-        Ok(Self { coordinator: coordinator.clone(), place: place.clone(), view, scope, _layout_guard: layout_guard })
+        Ok(Self {
+            coordinator: coordinator.clone(),
+            place: place.clone(),
+            view,
+            scope,
+            completeness: None,
+            local_ack: None,
+            _layout_guard: layout_guard,
+        })
+    }
+
+    /// Returns a handle that reports the local store's success. It must be used for only one call of [`Self::on_majority`].
+    pub(super) fn with_local_ack(self, sender: mpsc::Sender<()>) -> Self {
+        Self { local_ack: Some(sender), ..self }
     }
 
     fn majority(&self) -> Result<[Quorum; 2], ServeError> {
@@ -171,9 +192,46 @@ impl Storage {
         Ok(context)
     }
 
-    /// Reads a key from a majority. Also returns whether its record is from before the namespace became atomic.
+    /// Reads a key from the local store, if that has every change of it. After an error or a delay, the caller reads a
+    /// majority instead, which also reports and repairs a corrupt record.
+    async fn read_local(&self, key: &[u8], header_only: bool) -> Option<PartialState> {
+        let Self { coordinator, place, view, scope, completeness, .. } = self;
+        let completeness = completeness.as_ref()?;
+        // These records are not stored as changes, so nothing tracks whether the local store has received them.
+        if matches!(InternalKey::of(key), Some(InternalKey::Register | InternalKey::BeforeImage | InternalKey::Staged))
+        {
+            return None;
+        }
+        // A read from memory never waits, and a long load must not hold up the thread's other tasks.
+        tokio::task::coop::consume_budget().await;
+
+        let KeyLocation { position, storage_key } = coordinator.locator.locate(&place.keyspace, key);
+        let generation = completeness.generation();
+        if !completeness.includes(view.partitions().of(position)) {
+            return None;
+        }
+        let options = FetchOptions { digest_only: false, confirmed: false, header_only };
+        let fetch = Box::pin(coordinator.replica.fetch_one(storage_key.clone(), options, scope.deadline));
+        let found = timeout(coordinator.timeouts.hedge, fetch).await.ok()?.ok()?;
+        let state = match found.fetched {
+            Fetched::Missing => PartialState::default(),
+            Fetched::Record(Blob(header)) if header_only && record::is_header_only(&header) => {
+                PartialState::decode(&header).ok()?
+            }
+            Fetched::Record(Blob(record)) => {
+                decode_one(coordinator.locator.hash(), &storage_key.key, &record, found.is_checked).ok()?.into()
+            }
+            Fetched::Digest(_) | Fetched::Unconfirmed => return None,
+        };
+        (completeness.generation() == generation).then_some(state)
+    }
+
+    /// Reads the latest stored change of a key. Also returns whether its record is from before the namespace became atomic.
     pub(super) async fn read_record(&self, key: &[u8]) -> Result<(Entry, bool), ServeError> {
-        let state = self.read_majority(key).await?;
+        let state = match self.read_local(key, false).await {
+            Some(found) => found.state,
+            None => self.read_majority(key).await?,
+        };
         Ok((entry_of(&state), !state.versions().is_empty() && state.change_number() == 0))
     }
 
@@ -191,8 +249,13 @@ impl Storage {
         let ring = ring(view, &place.namespace)?;
         let policy = policy(view, &place.namespace)?;
         let level = ReadLevel { needed: self.majority()?[0], mode: ReadMode::Plain };
-        let found = get::read_header(coordinator, ring, policy, &storage_key, level, self.scope.borrow()).await;
-        let found = found.map_err(unapplied)?;
+        let found = match self.read_local(key, true).await {
+            Some(found) => found,
+            None => {
+                let read = get::read_header(coordinator, ring, policy, &storage_key, level, self.scope.borrow());
+                read.await.map_err(unapplied)?
+            }
+        };
         if !found.state.versions().is_empty() && found.state.change_number() == 0 {
             let (entry, is_inherited) = Box::pin(self.read_record(key)).await?;
             return Ok((entry.into(), is_inherited));
@@ -201,7 +264,7 @@ impl Storage {
         Ok((PartialEntry { entry: entry_of(&found.state), omitted_bytes }, false))
     }
 
-    /// Counts the keys that are live at `now_ms` in a majority. Returns `None` if that takes too long, which with
+    /// Counts the keys that are live at `now_ms`. Returns `None` if that takes too long, which with
     /// `is_hurried` is a quarter of a replica timeout.
     pub(super) async fn count(&self, now_ms: u64, is_hurried: bool) -> Result<Option<usize>, ServeError> {
         let Self { coordinator, place, .. } = self;
@@ -209,12 +272,20 @@ impl Storage {
         if is_hurried {
             scope.deadline = scope.deadline.min(Instant::now() + coordinator.timeouts.replica / 2);
         }
-        let counted = count(coordinator, &place.namespace, Some(Consistency::Quorum), now_ms, u64::MAX, scope).await;
-        let counted = counted.map_err(unapplied)?;
-        Ok(counted.is_exact().then(|| usize::try_from(counted.keys).unwrap_or(usize::MAX)))
+        let mut completeness = self.completeness.as_deref();
+        loop {
+            let generation = completeness.map(Completeness::generation);
+            let is_complete = move |partition| completeness.is_some_and(|known| known.includes(partition));
+            let level = Some(Consistency::Quorum);
+            let counted = count(coordinator, &place.namespace, level, now_ms, u64::MAX, &is_complete, scope).await;
+            let counted = counted.map_err(unapplied)?;
+            if completeness.take().map(Completeness::generation) == generation {
+                return Ok(counted.is_exact().then(|| usize::try_from(counted.keys).unwrap_or(usize::MAX)));
+            }
+        }
     }
 
-    /// Reads one page of the keys that start with `prefix` and are live at `now_ms` from a majority.
+    /// Reads one page of the keys that start with `prefix` and are live at `now_ms`.
     pub(super) async fn scan_keys(
         &self,
         prefix: &[u8],
@@ -230,7 +301,17 @@ impl Storage {
             r: Some(Consistency::Quorum),
             keys_only: true,
         };
-        Box::pin(scan::scan(&self.coordinator, request, now_ms, self.scope.borrow())).await.map_err(unapplied)
+        let mut completeness = self.completeness.as_deref();
+        loop {
+            let generation = completeness.map(Completeness::generation);
+            let is_complete = move |partition| completeness.is_some_and(|known| known.includes(partition));
+            let read = scan::scan(&self.coordinator, request.clone(), now_ms, &is_complete, self.scope.borrow());
+            let page = Box::pin(read).await.map_err(unapplied)?;
+            // If the local store has lost records meanwhile, the page is read again from a majority.
+            if completeness.take().map(Completeness::generation) == generation {
+                return Ok(page);
+            }
+        }
     }
 
     /// Lists the keys that start with `prefix` and are live at `now_ms`, in whole buckets from `cursor` on. Stops once it
@@ -268,6 +349,7 @@ impl Storage {
             if unfinished > first && (complete >= count || bytes >= LISTED_BYTES || Instant::now() >= until) {
                 break unfinished;
             }
+            tokio::task::yield_now().await;
         };
         Ok((first..end).map(|bucket| (bucket, buckets.remove(&bucket).unwrap_or_default())).collect())
     }
@@ -308,7 +390,13 @@ impl Storage {
         let mut sends = FuturesUnordered::new();
         for node in tally.waiting() {
             let owner = Owner { storage: self.clone(), node, down: down.clone() };
-            sends.push(send(owner).map(move |result| (node, result)));
+            let ack = self.local_ack.clone().filter(|_| owner.is_local());
+            sends.push(send(owner).map(move |result| {
+                if let Some(ack) = ack.filter(|_| result.is_ok()) {
+                    let _is_awaited = ack.try_send(());
+                }
+                (node, result)
+            }));
         }
 
         // Even if the majority is out of reach, wait for all responses. The guards must outlast the records in flight.

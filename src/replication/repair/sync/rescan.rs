@@ -159,6 +159,7 @@ fn finish(repairer: &Repairer, partition: PartitionId, progress: ScanProgress, u
         _ => {
             meters.trees_corrected.increment();
             repairer.replica.counts().clear();
+            repairer.replica.trees().count_loss();
             tracing::warn!(%partition, unreadable, "a hash tree did not match the store and was rebuilt");
         }
     }
