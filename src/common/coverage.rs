@@ -173,6 +173,10 @@ branches! {
     GcTreeSkipped,
     /// A purge removed tombstones.
     GcPurged,
+    /// A member was recorded as out of date.
+    MemberOutOfDate,
+    /// A returning member discarded a record that differed from another owner's.
+    OutdatedRecordDiscarded,
 
     // Ownership changes
     /// A node learned that an ownership change had been cancelled.

@@ -164,6 +164,8 @@ pub struct Timeouts {
     pub keepalive: Duration,
     /// The minimum age at which tombstones and expired records are garbage collected. `None` keeps them forever.
     pub tombstone_gc_after: Option<Duration>,
+    /// The absence after which garbage collection continues without a member. `None` waits for every member.
+    pub out_of_date_after: Option<Duration>,
     /// The p99 request latency above which background work slows down.
     pub background_p99: Duration,
     /// The time allowed for in-flight work to finish at shutdown.
@@ -640,6 +642,7 @@ fn timeouts(merged: &mut MergedSettings) -> Timeouts {
         keepalive: millis(merged, "timeouts.keepalive_ms"),
         background_p99: millis(merged, "timeouts.background_p99_ms"),
         tombstone_gc_after: Some(millis(merged, "storage.reap_after_ms")).filter(|after| !after.is_zero()),
+        out_of_date_after: Some(millis(merged, "storage.out_of_date_after_ms")).filter(|after| !after.is_zero()),
         shutdown: millis(merged, "timeouts.shutdown_ms"),
     };
 
@@ -651,6 +654,13 @@ fn timeouts(merged: &mut MergedSettings) -> Timeouts {
             after.as_millis()
         );
         merged.report(key, message, format!("use at least {minimum}, or 0 to keep tombstones forever"));
+    }
+
+    if let Some(after) = timeouts.out_of_date_after.filter(|after| *after < limits::REAP_AFTER_MIN) {
+        let minimum = limits::REAP_AFTER_MIN.as_millis();
+        let key = "storage.out_of_date_after_ms";
+        let message = format!("{key} = {} is below the minimum of {minimum}", after.as_millis());
+        merged.report(key, message, format!("use at least {minimum}, or 0 to always wait for every member"));
     }
 
     check_at_most(merged, "timeouts.replica_ms", "timeouts.request_ms", 1);

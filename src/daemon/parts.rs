@@ -27,6 +27,7 @@ pub(super) fn timeouts(config: &NodeConfig) -> Timeouts {
         replica: timeouts.replica,
         hedge: timeouts.hedge,
         reap_after: timeouts.tombstone_gc_after,
+        out_of_date_after: timeouts.out_of_date_after,
         background_p99: timeouts.background_p99,
         shutdown: timeouts.shutdown,
     }

@@ -12,6 +12,7 @@ const REMOTE_STEPS: &[&str] = &[
     "catch up with the other replicas",
     "check that an owner serves reads",
     "compare hash trees",
+    "compare the records of a returning member",
     "complete a garbage collection round",
     "complete a gossip handshake",
     "deliver a bucket hint",
@@ -24,8 +25,10 @@ const REMOTE_STEPS: &[&str] = &[
     "make an owner enforce the layout",
     "poll a member for a newer layout",
     "read the clock of a member",
+    "record that a member is out of date",
     "recover forgotten consensus promises",
     "release the request IDs of retried writes",
+    "return from a long absence",
     "send the catalog",
     "synchronize a partition",
 ];

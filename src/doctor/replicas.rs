@@ -14,6 +14,7 @@ pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
         findings.extend(report.siblings.as_ref().map(|warning| too_many_siblings(&report.node, warning)));
     }
     findings.extend(blocked_tombstones(queries));
+    findings.extend(out_of_date(queries));
     findings
 }
 
@@ -24,16 +25,43 @@ fn blocked_tombstones(queries: &[QueryResult]) -> Option<Finding> {
         responders(queries).map(|(_, report)| report).filter(|report| report.gc.blocked.is_some()).collect();
     let reason = blocked.first()?.gc.blocked.as_ref()?;
     let counts = list(blocked.iter().map(|report| format!("{} on {}", report.gc.tombstones, report.node)));
+    let forecasts = blocked.iter().filter_map(|report| Some((report.details.memory_lasts_ms?, &report.node)));
+    let forecast = forecasts.min().map_or_else(String::new, |(lasts_ms, node)| {
+        format!("; at the current rate, the memory of {node} lasts for {}", duration(lasts_ms))
+    });
     Some(Finding {
         kind: Kind::TombstonesBlocked,
         severity: Severity::Warning,
         nodes: blocked.iter().map(|report| report.node.clone()).collect(),
         summary: format!("tombstones cannot be removed: {reason}"),
-        evidence: format!("deleted and expired keys that still use memory and disk space: {counts}"),
-        remedy: "garbage collection needs every member: start or remove the member that blocks it, run \
-                 `dynamomini repair` if replicas differ, or reduce the load if nodes are overloaded; collection then \
-                 resumes automatically"
+        evidence: format!("deleted and expired keys that still use memory and disk space: {counts}{forecast}"),
+        remedy: "start the members that are down, or run `dynamomini cluster remove` if they are permanently lost, and raise \
+                 the memory limit meanwhile; run `dynamomini repair` if replicas differ, or reduce the load if nodes are \
+                 overloaded; collection then resumes automatically"
             .to_owned(),
+    })
+}
+
+/// Reports the member that is out of date according to the newest catalog.
+fn out_of_date(queries: &[QueryResult]) -> Option<Finding> {
+    let newest =
+        responders(queries).map(|(_, report)| &report.details).max_by_key(|details| details.catalog_version)?;
+    let (member, is_returning) = newest.out_of_date.as_ref()?;
+    let evidence = if *is_returning {
+        format!("{member} has come back, and is comparing its records with those of the other owners")
+    } else {
+        format!("the other members collect garbage without {member}, and accept none of its records")
+    };
+    Some(Finding {
+        kind: Kind::MemberOutOfDate,
+        severity: Severity::Warning,
+        nodes: vec![member.clone()],
+        summary: format!("{member} is out of date after a long absence"),
+        evidence,
+        remedy: format!(
+            "start {member} with release 0.4.0 or later, and it catches up by itself; if it is permanently lost, run \
+             `dynamomini cluster replace {member} NEW` or `dynamomini cluster remove {member}`"
+        ),
     })
 }
 

@@ -524,6 +524,31 @@ fn blocked_tombstones_are_one_finding_with_counts_and_reason() {
 }
 
 #[test]
+fn blocked_tombstones_name_the_node_whose_memory_ends_first() {
+    let finding = only(examine_with(|queries| {
+        for (query, hours) in queries.iter_mut().zip([9, 5]) {
+            report(query).gc = GcReport { tombstones: 70, blocked: Some("n3 is down".to_owned()) };
+            report(query).details.memory_lasts_ms = Some(hours * 3_600_000);
+        }
+    }));
+    assert!(finding.evidence.contains("the memory of n2 lasts for 5"), "{}", finding.evidence);
+}
+
+#[test]
+fn out_of_date_member_is_taken_from_the_newest_catalog() {
+    let findings = |version| {
+        examine_with(|queries| {
+            report(&mut queries[0]).details.catalog_version = Some(5);
+            report(&mut queries[1]).details.catalog_version = Some(version);
+            report(&mut queries[1]).details.out_of_date = Some((name("n3"), false));
+        })
+    };
+    let finding = only(findings(6));
+    assert_eq!((finding.kind, finding.nodes), (Kind::MemberOutOfDate, vec![name("n3")]));
+    assert!(findings(4).is_empty());
+}
+
+#[test]
 fn failing_job_is_reported_unless_explained() {
     let [job, step, error] = ["hints", "read hints", "corrupt"].map(str::to_owned);
     let failing = FailingJob { job, step, attempts: 9, duration_ms: 90_000, error };

@@ -37,6 +37,8 @@ pub enum Kind {
     ReplicasDiffer,
     /// Garbage collection is blocked: tombstones that are old enough to be removed remain in the store.
     TombstonesBlocked,
+    /// Garbage collection continues without a member, which has to catch up when it returns.
+    MemberOutOfDate,
     /// An atomic namespace serves no clients, because its restore has not finished.
     RestoreUnfinished,
     /// A namespace rejects new data because of its quota, or soon will.
@@ -57,7 +59,7 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds, in reporting order.
-    pub const ALL: [Self; 26] = [
+    pub const ALL: [Self; 27] = [
         Self::SiteUnreachable,
         Self::NoQuorum,
         Self::MemberDown,
@@ -76,6 +78,7 @@ impl Kind {
         Self::PortBlocked,
         Self::ReplicasDiffer,
         Self::TombstonesBlocked,
+        Self::MemberOutOfDate,
         Self::RestoreUnfinished,
         Self::QuotaFull,
         Self::JobFailing,
@@ -107,6 +110,7 @@ impl Kind {
             Self::PortBlocked => "port_blocked",
             Self::ReplicasDiffer => "replicas_differ",
             Self::TombstonesBlocked => "tombstones_blocked",
+            Self::MemberOutOfDate => "member_out_of_date",
             Self::RestoreUnfinished => "restore_unfinished",
             Self::QuotaFull => "quota_full",
             Self::JobFailing => "job_failing",

@@ -357,8 +357,13 @@ fn tombstones(core: &Core) -> Vec<Family> {
         blocked = blocked.with([("reason", reason.label())], Value::Gauge(count as f64));
     }
 
+    let view = core.view();
+    let is_out_of_date = view.catalog().out_of_date.is_some_and(|entry| view.members().contains_key(&entry.member));
+    let help = "1 while a member is out of date after a long absence.";
+    let out_of_date = Family::gauge("dynamomini_member_out_of_date", help, u64::from(is_out_of_date));
+
     let help = "Deleted and expired records that this node holds, counted every few minutes.";
-    vec![Family::gauge("dynamomini_tombstones", help, status.tombstones), blocked]
+    vec![Family::gauge("dynamomini_tombstones", help, status.tombstones), blocked, out_of_date]
 }
 
 /// Returns the state of the connections to the other members.

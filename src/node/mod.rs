@@ -295,6 +295,7 @@ impl Node {
             pace: Arc::new(Pace::new(timeouts.background_p99)),
             meters,
             reap_after: timeouts.reap_after,
+            out_of_date_after: timeouts.out_of_date_after,
             env: background,
         };
 

@@ -299,6 +299,9 @@ impl Serve {
     /// Makes the checks that keep a request from occupying the admission queue, and charges the rate limits.
     fn check_before_admission(&self, caller: &Caller<'_>, traced: &Traced) -> Result<Option<Receipt>, ServeError> {
         self.check_sender_layout(traced)?;
+        if let (Identity::Node(name), Some(peer)) = (caller.identity, caller.peer) {
+            self.0.peers.check_sender(name, peer.protocol(), caller.sent.unwrap_or(caller.arrived), &traced.request)?;
+        }
         if !matches!(caller.identity, Identity::Node(_)) {
             self.0.exclusion.check(traced.request.properties().kind)?;
         }

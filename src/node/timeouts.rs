@@ -18,6 +18,8 @@ pub struct Timeouts {
     /// The age at which deleted and expired records become eligible for garbage collection. It must be at least
     /// [`limits::REAP_AFTER_MIN`]. `None` keeps such records forever.
     pub reap_after: Option<Duration>,
+    /// The absence after which garbage collection continues without a member. `None` waits for every member.
+    pub out_of_date_after: Option<Duration>,
     /// The target for the 99th percentile latency of puts and gets. Background work is throttled to meet it.
     pub background_p99: Duration,
     /// The timeout for shutdown, excluding its short final steps: sending the last packets and closing the store's
@@ -31,6 +33,7 @@ impl Default for Timeouts {
             replica: Duration::from_secs(2),
             hedge: Duration::from_millis(50),
             reap_after: None,
+            out_of_date_after: None,
             background_p99: Duration::from_millis(50),
             shutdown: Duration::from_secs(10),
         }

@@ -41,6 +41,8 @@ pub(crate) struct NodeHandles {
     pub(crate) meters: Arc<Meters>,
     /// The age at which deleted and expired records become eligible for garbage collection. `None` keeps them forever.
     pub(crate) reap_after: Option<Duration>,
+    /// The absence after which garbage collection continues without a member. `None` waits for every member.
+    pub(crate) out_of_date_after: Option<Duration>,
     /// The task scope for background jobs, and for work that continues after its request was answered: writes to slow
     /// replicas, read repair and hints.
     pub(crate) env: Env,

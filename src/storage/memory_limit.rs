@@ -131,6 +131,11 @@ impl MemoryUsage {
         self.percent_of_limit(HEADROOM_PERCENT).saturating_sub(self.used)
     }
 
+    /// Returns the bytes by which the index may grow until the pressure is critical.
+    pub(super) fn left_for_keys(self, cache_bytes: u64) -> u64 {
+        self.percent_of_limit(CRITICAL_PERCENT).saturating_sub(self.used.saturating_sub(cache_bytes))
+    }
+
     /// Checks whether not even a tombstone may add a key to the index.
     pub(super) fn is_at_ceiling(self) -> bool {
         self.used >= self.percent_of_limit(CEILING_PERCENT)

@@ -353,6 +353,19 @@ impl Engine {
         }
     }
 
+    /// Returns the bytes by which the store may grow until it rejects new keys, if it has a memory limit.
+    pub(crate) async fn memory_left(&self) -> Result<Option<u64>, StoreError> {
+        match self {
+            Self::Memory(_) => Ok(None),
+            Self::Embedded(engine) => {
+                let report = engine.memory_report();
+                Ok(report.usage.map(|usage| usage.left_for_keys(report.cache_bytes)))
+            }
+            #[cfg(feature = "redis")]
+            Self::Redis(engine) => engine.memory_left().await,
+        }
+    }
+
     /// Returns the memory state. Only the embedded engine has one.
     pub(crate) fn memory_report(&self) -> Option<MemoryReport> {
         if let Self::Embedded(engine) = self { Some(engine.memory_report()) } else { None }

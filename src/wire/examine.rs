@@ -94,6 +94,13 @@ pub struct NodeDetails {
     /// This is an [optional field](crate::wire::fields).
     #[serde(skip)]
     pub restores: Vec<(Namespace, u64)>,
+    /// The member that is out of date, and whether it is returning. This is an optional field too.
+    #[serde(skip)]
+    pub out_of_date: Option<(NodeName, bool)>,
+    /// While garbage collection is blocked, the time until the node rejects new keys if its memory keeps filling at the
+    /// same rate. This is an optional field too.
+    #[serde(skip)]
+    pub memory_lasts_ms: Option<u64>,
     /// The namespaces that are within a tenth of their quotas, and that cannot evict keys. This is an optional field too.
     #[serde(skip)]
     pub tight_quotas: Vec<QuotaUsage>,

@@ -50,6 +50,9 @@ const DETAILS_TIGHT_QUOTAS: u16 = 17;
 const PAGE_KEYS_ONLY: u16 = 18;
 const POLL_WANTS_ITEMS: u16 = 30;
 const CATALOG_KEYSPACE_EVENTS: u16 = 31;
+const CATALOG_OUT_OF_DATE: u16 = 40;
+const DETAILS_OUT_OF_DATE: u16 = 41;
+const DETAILS_MEMORY_LASTS: u16 = 42;
 const PREPARE_KNOWN_VALUES: u16 = 50;
 const BUNDLE_OUTPUT_MAX: u16 = 51;
 
@@ -117,6 +120,11 @@ impl Fields {
         self.field(CATALOG_KEYSPACE_EVENTS, 0, &mut events)?;
         if events != catalog.keyspace_events {
             Arc::make_mut(catalog).keyspace_events = events;
+        }
+        let mut out_of_date = catalog.out_of_date;
+        self.field(CATALOG_OUT_OF_DATE, 0, &mut out_of_date)?;
+        if out_of_date != catalog.out_of_date {
+            Arc::make_mut(catalog).out_of_date = out_of_date;
         }
         Ok(())
     }
@@ -199,6 +207,8 @@ impl Message for Reply {
             }
             Self::Examined(ExamineReply::Details(details)) => {
                 fields.field(DETAILS_RESTORES, 0, &mut details.restores)?;
+                fields.field(DETAILS_OUT_OF_DATE, 0, &mut details.out_of_date)?;
+                fields.field(DETAILS_MEMORY_LASTS, 0, &mut details.memory_lasts_ms)?;
                 fields.field(DETAILS_TIGHT_QUOTAS, 0, &mut details.tight_quotas)
             }
             Self::Error(error) => fields.error(0, error),

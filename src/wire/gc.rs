@@ -23,6 +23,12 @@ pub enum GcRequest {
         token: u64,
         step: GcStep,
     },
+    /// Protocol 5: report whether `member` may be recorded as out of date. This request is not part of a round.
+    Absence {
+        /// The digest of the caller's cluster view, which must match the responder's.
+        view: u64,
+        member: NodeId,
+    },
 }
 
 /// The steps of a round, in order.
@@ -75,6 +81,19 @@ pub enum GcReply {
     Done,
     /// The member cannot continue this round, for the given reason.
     Rejected(String),
+    /// The response to [`GcRequest::Absence`].
+    Absence(AbsenceReport),
+}
+
+/// One member's knowledge of another member that it cannot reach.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AbsenceReport {
+    /// The time for which the responder has had no connection to that member.
+    pub absent_ms: u64,
+    /// The responder has received every record that the remaining owners of its partitions held this long ago.
+    pub synced_ms: u64,
+    /// Whether the responder has tombstones to collect, and can wait no longer.
+    pub is_due: bool,
 }
 
 /// A node's tombstones, for diagnostics.
@@ -108,6 +127,8 @@ mod tests {
         assert_eq!(hex(&GcReply::Synced(vec![tree])), "0101070303");
         assert_eq!(hex(&GcReply::Proposed { horizons: vec![8], checkpoint }), "020108010203");
         assert_eq!(hex(&[GcReply::Done, GcReply::Rejected("x".to_owned())]), "03040178");
+        assert_eq!(hex(&GcRequest::Absence { view: 9, member: NodeId(5) }), "020905");
+        assert_eq!(hex(&GcReply::Absence(AbsenceReport { absent_ms: 7, synced_ms: 6, is_due: true })), "05070601");
         assert_eq!(hex(&GcReport { tombstones: 4, blocked: Some("x".to_owned()) }), "04010178");
     }
 }

@@ -9,6 +9,7 @@ use crate::wire::catalog::CatalogRequest;
 use crate::wire::consensus::{Applied, Operation, Submission};
 use crate::wire::error::ServeError;
 use crate::wire::examine::ExamineRequest;
+use crate::wire::gc::GcRequest;
 use crate::wire::layout::{LayoutRequest, Update};
 use crate::wire::rpc::{ExpiringPutRequest, Reply, Request, Traced};
 use crate::wire::tasks::TaskOrder;
@@ -144,7 +145,9 @@ impl Request {
             Self::Layout(
                 LayoutRequest::Sync(Update { catalog: Some(catalog), .. })
                 | LayoutRequest::AcceptWithCatalog { catalog, .. },
-            ) if catalog.keyspace_events.is_on() => (5, RequestKind::Layout, Nothing, Members, 0),
+            ) if catalog.keyspace_events.is_on() || catalog.out_of_date.is_some() => {
+                (5, RequestKind::Layout, Nothing, Members, 0)
+            }
             Self::Layout(
                 LayoutRequest::Sync(Update { catalog: Some(catalog), .. })
                 | LayoutRequest::AcceptWithCatalog { catalog, .. },
@@ -195,6 +198,7 @@ impl Request {
             Self::SyncSums(_) => (1, RequestKind::SyncSums, GarbageCollection, Members, 0),
             Self::SyncRecords(_) => (1, RequestKind::SyncRecords, GarbageCollection, Members, PAGE_COST),
             Self::Reap(_) => (1, RequestKind::Reap, GarbageCollection, Members, 0),
+            Self::Gc(GcRequest::Absence { .. }) => (5, RequestKind::Reap, Nothing, Members, 0),
             Self::Gc(_) => (3, RequestKind::Reap, Nothing, Members, 0),
             // The sequencer registers its own work, and a blocking command waits there without holding any record.
             Self::Bundle(bundle @ Bundle { wait: Some(_), .. }) => {

@@ -16,6 +16,7 @@ pub(crate) mod outages;
 pub(crate) mod pauses;
 pub(crate) mod peer;
 pub(crate) mod peers;
+mod quarantine;
 pub(crate) mod views;
 
 pub(crate) use call_recorder::RecordedCall;

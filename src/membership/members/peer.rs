@@ -152,6 +152,8 @@ pub(crate) enum Access {
 /// This node's knowledge of a member. The local node always appears connected and healthy here.
 pub(crate) struct PeerSnapshot {
     pub(super) is_local: bool,
+    /// Whether the member is out of date, so that this node neither reads from its store nor writes to it.
+    pub(crate) is_out_of_date: bool,
     pub(super) peer: Option<Arc<Peer>>,
     pub(super) health: Option<MemberHealth>,
 }
@@ -217,6 +219,9 @@ impl PeerSnapshot {
 
     /// Returns the member's storage health, which is assumed to be `Ok` if unknown.
     pub(crate) fn storage(&self) -> StorageHealth {
+        if self.is_out_of_date {
+            return StorageHealth::Down;
+        }
         self.health.map_or(StorageHealth::Ok, |health| health.storage)
     }
 

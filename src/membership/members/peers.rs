@@ -16,8 +16,10 @@ use crate::common::limits;
 use crate::membership::members::call_recorder::CallRecorder;
 use crate::membership::members::failures::FailureHistory;
 use crate::membership::members::peer::{MemberHealth, Peer, PeerSnapshot, SILENCE_DURATION};
+use crate::membership::members::quarantine::Quarantine;
 use crate::membership::swim::Record;
 use crate::model::connect_failure::ConnectFailureCause;
+use crate::model::hash::ClusterHash;
 use crate::model::types::{NodeId, NodeName, TraceId};
 use crate::model::version::Ballot;
 use crate::net::link::{Link, LinkSettings, LinkState};
@@ -98,6 +100,7 @@ struct PeerTable {
     health: BTreeMap<NodeId, MemberHealth>,
     /// Recent failures of each member.
     failures: FailureHistory,
+    quarantine: Quarantine,
 }
 
 /// The pool of connections to the other members.
@@ -141,6 +144,7 @@ impl Peers {
     pub(crate) fn reconcile(&self, view: &ClusterView) {
         self.env.record_activity();
         let mut table = self.table_mut();
+        table.quarantine.apply(view.catalog(), Instant::now());
         let mut wanted = table.addresses.clone();
         for (id, member) in view.members() {
             wanted.insert(*id, (member.name.clone(), member.quic.clone()));
@@ -284,14 +288,40 @@ impl Peers {
         self.table().peers.get(&node).cloned()
     }
 
+    /// Returns the peer to which a request may be sent.
+    fn receiver(&self, node: NodeId, request: &Request) -> Result<Arc<Peer>, PeerError> {
+        let table = self.table();
+        if let Err(error) = table.quarantine.check_outgoing(self.local_node, node, request) {
+            return Err(PeerError { reason: error.reason(), maybe_executed: false });
+        }
+        let not_a_member = || PeerError { reason: "is not a member".into(), maybe_executed: false };
+        table.peers.get(&node).cloned().ok_or_else(not_a_member)
+    }
+
+    /// Rejects a request that a member may not send while it is out of date. `sent` is the estimated time of sending.
+    pub(crate) fn check_sender(
+        &self,
+        name: &NodeName,
+        protocol: u8,
+        sent: Instant,
+        request: &Request,
+    ) -> Result<(), ServeError> {
+        let table = self.table();
+        if table.quarantine.is_unused() {
+            return Ok(());
+        }
+        table.quarantine.check_incoming(ClusterHash::node_id(name), protocol, sent, request)
+    }
+
     /// Returns a snapshot of a member's state.
     pub(crate) fn snapshot(&self, node: NodeId) -> PeerSnapshot {
         if node == self.local_node {
-            return PeerSnapshot { is_local: true, peer: None, health: None };
+            return PeerSnapshot { is_local: true, is_out_of_date: false, peer: None, health: None };
         }
         let table = self.table();
         PeerSnapshot {
             is_local: false,
+            is_out_of_date: table.quarantine.holds(node),
             peer: table.peers.get(&node).cloned(),
             health: table.health.get(&node).copied(),
         }
@@ -342,6 +372,7 @@ impl Peers {
             let state = match peer.link.state() {
                 LinkState::Up => "up".to_owned(),
                 LinkState::Idle | LinkState::Connecting => "connecting".to_owned(),
+                LinkState::Down { error, .. } if table.quarantine.holds(*id) => format!("down: {error} (out of date)"),
                 LinkState::Down { error, .. } => format!("down: {error}"),
             };
 
@@ -440,8 +471,7 @@ impl Peers {
 
     /// Like [`Self::request`], for a caller that traces and records the call itself.
     pub(crate) async fn send(&self, node: NodeId, request: Request, options: CallOptions) -> Result<Reply, PeerError> {
-        let not_a_member = || PeerError { reason: "is not a member".into(), maybe_executed: false };
-        let peer = self.get(node).ok_or_else(not_a_member)?;
+        let peer = self.receiver(node, &request)?;
 
         let mut traced = Traced { trace: options.trace, layout: options.layout, request };
         let connection = peer.link.connection_with_protocol(traced.request.protocol(), options.deadline).await?;
@@ -482,8 +512,7 @@ impl Peers {
         request: Request,
         deadline: Instant,
     ) -> Result<(Reply, Traffic), PeerError> {
-        let not_a_member = || PeerError { reason: "is not a member".into(), maybe_executed: false };
-        let peer = self.get(node).ok_or_else(not_a_member)?;
+        let peer = self.receiver(node, &request)?;
 
         let protocol = request.protocol();
         let transfer_time = transfer_time(&request);

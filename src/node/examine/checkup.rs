@@ -73,7 +73,10 @@ pub(super) async fn details(core: &Core) -> NodeDetails {
         }
     }
 
+    let out_of_date = view.catalog().out_of_date.filter(|entry| view.members().contains_key(&entry.member));
     NodeDetails {
+        out_of_date: out_of_date.map(|entry| (view.name_of(entry.member), entry.is_returning)),
+        memory_lasts_ms: gc::status(&core.repairer).memory_lasts.map(millis),
         failing_jobs: failing_jobs(&core.env),
         redis_limitations: core.redis_limitations.report(),
         restores: core.atomic.unfinished_restores().await,

@@ -20,7 +20,7 @@ pub use settings::NamespaceSettings;
 
 use crate::model::event_flags::EventFlags;
 use crate::model::keyspace::{self, Keyspace};
-use crate::model::types::{Namespace, NamespacePolicy, Quota, RateLimit};
+use crate::model::types::{Namespace, NamespacePolicy, NodeId, Quota, RateLimit};
 use crate::placement::layout::Layout;
 use crate::placement::limits;
 
@@ -42,6 +42,20 @@ pub struct Catalog {
     /// The keyspace events that atomic namespaces publish. Release 0.3.0 does not know this field, so it follows the quotas.
     #[serde(skip)]
     pub keyspace_events: EventFlags,
+    /// The member whose records the others do not accept. This field follows the keyspace events.
+    #[serde(skip)]
+    pub out_of_date: Option<OutOfDate>,
+}
+
+/// A member that may have missed a garbage collection (see `docs/design/absent-members.md`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutOfDate {
+    /// The member.
+    pub member: NodeId,
+    /// The catalog version that stored this entry.
+    pub since: u64,
+    /// Whether the member is back and has stopped serving reads. Garbage collection then waits for it again.
+    pub is_returning: bool,
 }
 
 /// A namespace in the catalog.
@@ -75,6 +89,11 @@ impl Catalog {
     /// Returns the keyspace of a namespace that exists.
     pub fn keyspace(&self, namespace: &Namespace) -> Keyspace {
         self.namespaces.get(namespace).map_or_else(|| Keyspace::configured(namespace), |entry| entry.keyspace.clone())
+    }
+
+    /// Returns the member that garbage collection and hinted handoff do without.
+    pub fn absent_member(&self) -> Option<NodeId> {
+        self.out_of_date.filter(|entry| !entry.is_returning).map(|entry| entry.member)
     }
 
     /// Returns the rate limit of a namespace.

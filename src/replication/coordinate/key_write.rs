@@ -197,7 +197,8 @@ impl KeyWrite {
         let obstacle = |node| write_obstacle(shared, node, self.is_delete);
         let reachable = || fallbacks.reachable(shared);
         let (needed, is_remote) = (self.needed(), |node| request.settings.view.is_remote(node));
-        let quorum = PutQuorum::start(needed, [owners.read, owners.other], obstacle, is_remote, reachable);
+        let absent = request.settings.view.catalog().absent_member();
+        let quorum = PutQuorum::start(needed, [owners.read, owners.other], absent, obstacle, is_remote, reachable);
         let needs_other_sites = !has_quorums(owners, needed, |node| !is_remote(*node));
         let options =
             ReplicationOptions { replaces: self.replaces, needs_other_sites, ..ReplicationOptions::default() };

@@ -43,6 +43,7 @@ pub(crate) async fn pass_on(
         // During an ownership change, the targets come from two preference lists.
         targets.truncate(2 * limits::REPLICAS_MAX);
         targets.retain(|target| *target != coordinator.id && view.members().contains_key(target));
+        targets.retain(|target| Some(*target) != view.catalog().absent_member());
         let scope = RequestScope { trace, layout, ..scope };
         async move {
             match payload {
@@ -78,7 +79,7 @@ async fn pass_on_write(
     let all = [Quorum::any(u8::try_from(targets.len()).unwrap_or(u8::MAX)); 2];
     // A full disk still accepts deletes, so leave it to each owner to reject the record.
     let obstacle = |node| super::write_obstacle(coordinator, node, true);
-    let quorum = PutQuorum::start(all, [&targets, &[]], obstacle, |_| false, || fallbacks.reachable(coordinator));
+    let quorum = PutQuorum::start(all, [&targets, &[]], None, obstacle, |_| false, || fallbacks.reachable(coordinator));
     let minted = Minted { dot, may_replace: replaces, record: record.0 };
     let options = ReplicationOptions { replaces, waits_for_site: true, ..ReplicationOptions::default() };
     let (sender, receipts) = oneshot::channel();

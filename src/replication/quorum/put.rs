@@ -52,9 +52,13 @@ impl PutQuorum {
     /// set of owners, which must meet `needed[1]`. A node in both sets counts for both. `obstacle` returns the
     /// reason why an owner must not be sent the write, if there is one. `fallbacks` returns the available fallback nodes
     /// in order of preference, or none for a strict quorum.
+    ///
+    /// The `absent` member gets no hint, and a fallback node only if the quorum needs one. A record on a fallback node
+    /// keeps garbage collection out of its partition.
     pub fn start(
         needed: [Quorum; 2],
         [owners, others]: [&[NodeId]; 2],
+        absent: Option<NodeId>,
         obstacle: impl Fn(NodeId) -> Option<Reason>,
         is_remote: impl Fn(NodeId) -> bool,
         fallbacks: impl FnOnce() -> Vec<NodeId>,
@@ -70,6 +74,9 @@ impl PutQuorum {
         let mut put =
             Self { tally: Tally::default(), groups, fallbacks: None, uncovered: Vec::new(), remote, decided: false };
 
+        let skipped = absent.filter(|absent| {
+            put.groups.iter().all(|(needed, group)| group.iter().filter(|owner| *owner != absent).count() >= *needed)
+        });
         let mut find_fallbacks = Some(fallbacks);
         let mut sends = Vec::with_capacity(owners.len());
         for owner in all_owners() {
@@ -78,7 +85,7 @@ impl PutQuorum {
                 continue;
             };
             put.tally.fail(owner, reason, false);
-            if !put.remote.contains(&owner) {
+            if !put.remote.contains(&owner) && Some(owner) != skipped {
                 put.fallbacks
                     .get_or_insert_with(|| find_fallbacks.take().map(|find| find().into()).unwrap_or_default());
                 sends.extend(put.cover(owner));
@@ -193,17 +200,29 @@ mod tests {
         is_up: impl Fn(NodeId) -> bool,
         fallbacks: impl FnOnce() -> Vec<NodeId>,
     ) -> (PutQuorum, Vec<SendTo>) {
-        PutQuorum::start(needed.map(Quorum::any), [owners, others], down_unless(is_up), |_| false, fallbacks)
+        PutQuorum::start(needed.map(Quorum::any), [owners, others], None, down_unless(is_up), |_| false, fallbacks)
     }
 
     #[test]
     fn remote_owners_get_no_fallback() {
         let (is_up, is_remote, fallbacks) = (|node: NodeId| node.0 != 2, |node: NodeId| node.0 > 1, || vec![NodeId(8)]);
         let (mut put, sends) =
-            PutQuorum::start([Quorum::any(2); 2], [&OWNERS, &[]], down_unless(is_up), is_remote, fallbacks);
+            PutQuorum::start([Quorum::any(2); 2], [&OWNERS, &[]], None, down_unless(is_up), is_remote, fallbacks);
         assert_eq!(sends, [send(1, None), send(3, None)]);
         assert_eq!(put.fail(NodeId(3), "timed out", true, fallbacks), (PutStep::GiveUp, None));
         assert_eq!(put.uncovered(), []);
+    }
+
+    #[test]
+    fn absent_member_gets_a_fallback_only_if_needed() {
+        for (needed, fallback) in [(2, None), (3, Some(send(8, Some(3))))] {
+            let obstacle = down_unless(|node| node.0 != 3);
+            let needed = [Quorum::any(needed); 2];
+            let (put, sends) =
+                PutQuorum::start(needed, [&OWNERS, &[]], Some(NodeId(3)), obstacle, |_| false, || vec![NodeId(8)]);
+            assert_eq!(sends.get(2), fallback.as_ref());
+            assert_eq!(put.uncovered(), []);
+        }
     }
 
     #[test]

@@ -11,7 +11,8 @@
 //! 4. Wait until this node has received every record that the other owners held after step 3. Merging discards the
 //!    duplicates, and from then on the records themselves show that the duplicates are superseded.
 //!
-//! A single member that is down blocks this process, just as it blocks garbage collection.
+//! A member that is down blocks this process for as long as it blocks garbage collection. Once it is out of date, its
+//! duplicates no longer matter, because it discards them when it returns.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +24,7 @@ use crate::membership::members::peers::{CallOptions, Peers, unexpected};
 use crate::model::types::NodeId;
 use crate::replication::base::NodeHandles;
 use crate::replication::limits;
+use crate::replication::repair::gc::other_participants;
 use crate::replication::repair::sync::SyncState;
 use crate::wire::rpc::{Reply, Request};
 use crate::wire::tasks::{TaskKind, TaskOrder, TasksRequest};
@@ -73,10 +75,10 @@ async fn rule_out_duplicates(base: &NodeHandles, sync: &SyncState) -> Result<(),
         if view.layout().next.is_some() || base.view().version() != view.version() {
             return Err("ownership is changing".to_owned());
         }
-        if sync.has_received_all_since(delivered) {
+        if sync.received_until(view.catalog().absent_member()).is_some_and(|until| until >= delivered) {
             return Ok(());
         }
-        if let Some(down) = view.others().find(|member| !base.peer(*member).is_connected()) {
+        if let Some(down) = other_participants(&view).find(|member| !base.peer(*member).is_connected()) {
             return Err(format!("{} is down", view.name_of(down)));
         }
     }
@@ -88,7 +90,7 @@ async fn rule_out_duplicates(base: &NodeHandles, sync: &SyncState) -> Result<(),
 /// it holds.
 async fn all_have_delivered(base: &NodeHandles) -> Result<(), String> {
     let view = base.view();
-    for member in view.others() {
+    for member in other_participants(&view) {
         has_delivered(&base.peers, member).await.map_err(|reason| format!("{}: {reason}", view.name_of(member)))?;
     }
     Ok(())

@@ -308,6 +308,7 @@ impl Replica {
     }
 
     /// Returns the hint key to write for each target: an individual hint if the budget allows, or else a bucket hint.
+    /// The absent member gets none, because it catches up when it returns.
     pub(crate) fn hint_keys(&self, storage_key: &StorageKey, targets: &[NodeId]) -> Vec<StorageKey> {
         let hint_key = |target: &NodeId| {
             // Each individual hint is a key of the index.
@@ -320,7 +321,7 @@ impl Replica {
             self.meters.hints_collapsed.increment();
             hint_record::storage_key(*target, &hint_record::whole_bucket(storage_key.bucket))
         };
-        targets.iter().map(hint_key).collect()
+        targets.iter().filter(|target| Some(**target) != self.trees.catalog().absent_member()).map(hint_key).collect()
     }
 
     /// Stores a hint for each target. The hint indicates that the target lacks this local record.

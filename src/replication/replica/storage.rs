@@ -45,6 +45,16 @@ impl Replica {
         self.engine.risks().await
     }
 
+    /// Checks whether the store is so close to its memory limit that it trades speed for memory.
+    pub(crate) fn is_memory_tight(&self) -> bool {
+        self.engine.memory_state().is_tight
+    }
+
+    /// Returns the bytes by which the store may grow until it rejects new keys, if it has a memory limit.
+    pub(crate) async fn memory_left(&self) -> Result<Option<u64>, StoreError> {
+        self.engine.memory_left().await
+    }
+
     pub(crate) fn memory_report(&self) -> Option<MemoryReport> {
         self.engine.memory_report()
     }

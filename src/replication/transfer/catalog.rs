@@ -87,7 +87,7 @@ impl Rebalancer {
     /// outdated catalog would reject valid changes, or become the base of a second catalog with the same version.
     /// Layout changes do not wait like this, because an operator must be able to remove a lost member that keeps the
     /// first voter from catching up.
-    async fn await_intact_majority(&self, deadline: Instant) -> Result<(), ServeError> {
+    pub(super) async fn await_intact_majority(&self, deadline: Instant) -> Result<(), ServeError> {
         let view = self.view();
         let majority = view.layout().voters().count() / 2 + 1;
         let probe_until_intact = async |name: &NodeName| {
@@ -149,7 +149,7 @@ impl Rebalancer {
     ///
     /// Fails unless a majority of the voters has adopted the catalog. A lagging node catches up by asking a majority of
     /// the voters. Until a majority has the new catalog, that node might ask only voters that lack it.
-    async fn send_to_members(&self, deadline: Instant) -> Result<Vec<NodeName>, ServeError> {
+    pub(super) async fn send_to_members(&self, deadline: Instant) -> Result<Vec<NodeName>, ServeError> {
         let view = self.view();
         let layout = view.layout();
         let deadline = deadline.min(Instant::now() + EXCHANGE_TIMEOUT);

@@ -10,6 +10,7 @@
 //!
 //! A change of the catalog starts in `catalog` and takes the same path through `propose` and `adopt`. `exchange`
 //! carries decided layouts and catalogs between nodes, and `discard` deletes the data of dropped namespaces.
+//! `out_of_date` records the member that garbage collection does without.
 //!
 //! [`crate::placement::layout`] defines layouts and the conditions for advancing a change.
 
@@ -25,6 +26,7 @@ mod jobs;
 mod join;
 mod lead;
 mod orphans;
+mod out_of_date;
 mod progress;
 mod propose;
 mod serve;

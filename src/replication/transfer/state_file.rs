@@ -2,8 +2,8 @@
 //!
 //! There are two files, one for the layout and one for the vote. The catalog is the last field of both, so it is
 //! written atomically with the layout that it belongs to. Older releases that do not support the catalog ignore this
-//! trailing field when they read a file, and omit it when they write a file. The catalog's quotas and keyspace
-//! events follow in the same way.
+//! trailing field when they read a file, and omit it when they write a file. The catalog's quotas, keyspace
+//! events and out-of-date member follow in the same way.
 
 use std::io;
 use std::path::Path;
@@ -64,11 +64,14 @@ impl SavedVote {
 }
 
 fn serialize_catalog<S: Serializer>(catalog: &Arc<Catalog>, serializer: S) -> Result<S::Ok, S::Error> {
-    (catalog, &catalog.quotas, catalog.keyspace_events).serialize(serializer)
+    (catalog, &catalog.quotas, catalog.keyspace_events, catalog.out_of_date).serialize(serializer)
 }
 
 fn serialize_optional_catalog<S: Serializer>(catalog: &Option<Arc<Catalog>>, serializer: S) -> Result<S::Ok, S::Error> {
-    catalog.as_ref().map(|catalog| (catalog, &catalog.quotas, catalog.keyspace_events)).serialize(serializer)
+    catalog
+        .as_ref()
+        .map(|catalog| (catalog, &catalog.quotas, catalog.keyspace_events, catalog.out_of_date))
+        .serialize(serializer)
 }
 
 /// Decodes a value that the file of an older release lacks, and returns it with the bytes that follow.
@@ -79,8 +82,9 @@ fn take_optional<T: DeserializeOwned + Default>(bytes: &[u8]) -> Option<(T, &[u8
 /// Completes a catalog with the fields that follow it.
 fn with_trailers(catalog: Catalog, rest: &[u8]) -> Option<Arc<Catalog>> {
     let (quotas, rest) = take_optional(rest)?;
-    let (keyspace_events, _) = take_optional(rest)?;
-    Some(Arc::new(Catalog { quotas, keyspace_events, ..catalog }))
+    let (keyspace_events, rest) = take_optional(rest)?;
+    let (out_of_date, _) = take_optional(rest)?;
+    Some(Arc::new(Catalog { quotas, keyspace_events, out_of_date, ..catalog }))
 }
 
 /// The guard of the write lock. `save` takes ownership of the guard, and the lock stays held until the file is written,
@@ -126,6 +130,8 @@ mod tests {
 
     use super::*;
     use crate::model::event_flags::EventFlags;
+    use crate::model::types::NodeId;
+    use crate::placement::catalog::OutOfDate;
 
     #[test]
     fn layout_in_another_format_is_rejected_and_kept() {
@@ -142,7 +148,8 @@ mod tests {
     #[test]
     fn files_are_compatible_with_releases_without_a_catalog() {
         let keyspace_events = EventFlags::parse(b"Ex").unwrap();
-        let catalog = Arc::new(Catalog { version: 4, keyspace_events, ..Catalog::default() });
+        let out_of_date = Some(OutOfDate { member: NodeId(7), since: 4, is_returning: true });
+        let catalog = Arc::new(Catalog { version: 4, keyspace_events, out_of_date, ..Catalog::default() });
         let released = (Layout { version: 5, ..Layout::default() }, true, 3_u64, Some(Epoch(2)));
         let saved = SavedLayout::decode(&postcard::to_stdvec(&released).unwrap()).unwrap();
         assert_eq!((saved.layout.version, saved.copied_in, saved.catalog.version), (5, Some(Epoch(2)), 0));

@@ -239,6 +239,10 @@ impl Redis {
         Ok(Shortage { index_bytes: 0, record_bytes: self.measure_memory().await?.excess_memory() })
     }
 
+    pub(super) async fn memory_left(&self) -> Result<Option<u64>, StoreError> {
+        Ok(self.measure_memory().await?.memory_left())
+    }
+
     async fn measure_memory(&self) -> Result<ServerInfo, StoreError> {
         let session = self.link.session().await?;
         let server = ServerInfo::query_memory(&mut session.connection.clone()).await;

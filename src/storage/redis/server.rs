@@ -71,6 +71,11 @@ impl ServerInfo {
         self.info("maxmemory").parse::<u64>().ok().filter(|limit| *limit > 0)
     }
 
+    /// Returns the unused part of `maxmemory`, if the server has a limit.
+    pub(super) fn memory_left(&self) -> Option<u64> {
+        self.memory_limit().map(|limit| limit.saturating_sub(self.used_memory()))
+    }
+
     /// Returns the memory in use beyond three quarters of `maxmemory`, which is 0 if the server has no limit.
     pub(super) fn excess_memory(&self) -> u64 {
         self.memory_limit().map_or(0, |limit| self.used_memory().saturating_sub(limit / 4 * 3))

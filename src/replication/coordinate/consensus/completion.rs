@@ -162,7 +162,9 @@ impl Completion {
         };
         let is_remote = |node| round.view.is_remote(node);
         let reachable = || fallbacks.reachable(shared);
-        let quorum = PutQuorum::start(round.needed, [owners.read, owners.other], obstacle, is_remote, reachable);
+        let absent = round.view.catalog().absent_member();
+        let quorum =
+            PutQuorum::start(round.needed, [owners.read, owners.other], absent, obstacle, is_remote, reachable);
 
         let minted = Minted { dot: ballot.dot(), may_replace: false, record: record.clone() };
         let needs_other_sites = round.needed != round.majority;

@@ -1,11 +1,12 @@
-//! Coordinates the rounds of garbage collection. The coordinator is the member with the lowest ID.
+//! Coordinates the rounds of garbage collection. The coordinator is the participant with the lowest ID.
 //!
-//! A round needs every member to be up anyway, so using a fixed coordinator does not reduce availability, and it avoids
+//! A round needs every participant anyway, so using a fixed coordinator does not reduce availability, and it avoids
 //! an election. If two members coordinate at once because their views differ, both rounds are rejected.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::common::coverage::{self, Branch};
@@ -16,7 +17,7 @@ use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::gc::round::{self, Members};
-use crate::replication::repair::gc::{grace_period, member};
+use crate::replication::repair::gc::{absence, grace_period, member, round_digest};
 use crate::replication::replica::locator::Owners;
 use crate::wire::gc::{GcReply, GcRequest};
 use crate::wire::rpc::{Reply, Request};
@@ -39,7 +40,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
 /// Runs one round if this node is the coordinator. Returns whether any tree was purged.
 async fn run_round(repairer: &Arc<Repairer>, grace: Duration) -> bool {
     let view = repairer.view();
-    if view.members().keys().min() != Some(&repairer.id) {
+    if participants(&view).min() != Some(repairer.id) {
         repairer.gc.lock().last_error = None;
         return false;
     }
@@ -62,6 +63,46 @@ async fn run_round(repairer: &Arc<Repairer>, grace: Duration) -> bool {
     }
 }
 
+/// Checks whether `member` should be recorded as out of date, by asking all other members. Only the one with the lowest
+/// ID does that, because it will coordinate the rounds.
+pub(crate) async fn is_exclusion_due(repairer: &Arc<Repairer>, view: &ClusterView, member: NodeId) -> bool {
+    let remaining = || view.members().keys().copied().filter(move |other| *other != member);
+    if remaining().min() != Some(repairer.id) || absence::report(repairer, member).is_err() {
+        return false;
+    }
+
+    let request = GcRequest::Absence { view: round_digest(view), member };
+    let mut reports = Vec::new();
+    for reply in join_all(remaining().map(|node| send(repairer, node, request.clone()))).await {
+        match reply {
+            Ok(GcReply::Absence(report)) => reports.push(report),
+            other => {
+                tracing::debug!(%member, reply = ?other, "another member does not agree that the member is absent");
+                return false;
+            }
+        }
+    }
+    absence::is_due(&reports)
+}
+
+/// Iterates over all members except the absent one.
+fn participants(view: &ClusterView) -> impl Iterator<Item = NodeId> {
+    view.members().keys().copied().filter(|member| Some(*member) != view.catalog().absent_member())
+}
+
+/// Sends one request to a member, which may be this node.
+async fn send(repairer: &Arc<Repairer>, node: NodeId, request: GcRequest) -> Result<GcReply, PeerError> {
+    if node == repairer.id {
+        return member::serve(repairer, request).await.map_err(PeerError::from);
+    }
+
+    let deadline = Instant::now() + limits::DEADLINE_MAX;
+    match repairer.peers.request_in_bulk(node, Request::Gc(request), deadline).await? {
+        (Reply::Gc(reply), _) => Ok(reply),
+        (other, _) => Err(unexpected(other)),
+    }
+}
+
 /// The members of the view in which a round began.
 struct Cluster<'a> {
     repairer: &'a Arc<Repairer>,
@@ -69,23 +110,9 @@ struct Cluster<'a> {
     grace: Duration,
 }
 
-impl Cluster<'_> {
-    async fn send(&self, node: NodeId, request: GcRequest) -> Result<GcReply, PeerError> {
-        if node == self.repairer.id {
-            return member::serve(self.repairer, request).await.map_err(PeerError::from);
-        }
-
-        let deadline = Instant::now() + limits::DEADLINE_MAX;
-        match self.repairer.peers.request_in_bulk(node, Request::Gc(request), deadline).await? {
-            (Reply::Gc(reply), _) => Ok(reply),
-            (other, _) => Err(unexpected(other)),
-        }
-    }
-}
-
 impl Members for Cluster<'_> {
     fn member_ids(&self) -> Vec<NodeId> {
-        self.view.members().keys().copied().collect()
+        participants(&self.view).collect()
     }
 
     fn owners(&self, tree: TreeId) -> Vec<NodeId> {
@@ -93,13 +120,13 @@ impl Members for Cluster<'_> {
     }
 
     fn view_digest(&self) -> u64 {
-        self.view.digest()
+        round_digest(&self.view)
     }
 
     async fn call(&self, node: NodeId, request: GcRequest) -> Result<GcReply, String> {
         let mut attempt = 1;
         let reason = loop {
-            match self.send(node, request.clone()).await {
+            match send(self.repairer, node, request.clone()).await {
                 Ok(GcReply::Rejected(reason)) => break reason,
                 Ok(reply) => return Ok(reply),
                 Err(error) if attempt == ATTEMPTS => break error.reason.text,

@@ -15,7 +15,9 @@ use crate::model::record;
 use crate::model::types::{Epoch, NodeId};
 use crate::placement::view::ClusterView;
 use crate::replication::limits;
-use crate::replication::repair::gc::{ExpiringRecord, HeaderScan, JOB, grace_period, owned_trees};
+use crate::replication::repair::gc::{
+    ExpiringRecord, HeaderScan, JOB, absence, grace_period, other_participants, owned_trees, round_digest,
+};
 use crate::replication::repair::sync::{self, Purpose};
 use crate::replication::repair::{Repairer, recovery};
 use crate::replication::replica::locator::Owners;
@@ -62,6 +64,10 @@ pub(crate) async fn serve(repairer: &Arc<Repairer>, request: GcRequest) -> Resul
         GcRequest::Begin { view: digest } => {
             return Ok(begin(repairer, &view, digest, reap_after).unwrap_or_else(rejected));
         }
+        GcRequest::Absence { view: digest, member } => {
+            let report = check_ready(repairer, &view, digest).and_then(|()| absence::report(repairer, member));
+            return Ok(report.map_or_else(rejected, GcReply::Absence));
+        }
         GcRequest::Step { token, step } => (token, step),
     };
 
@@ -92,7 +98,7 @@ fn rejected(reason: &str) -> GcReply {
 
 /// Checks that this node can take part in a round that uses the view with the given digest.
 fn check_ready(repairer: &Repairer, view: &ClusterView, digest: u64) -> Result<(), &'static str> {
-    if view.digest() != digest || view.layout().next.is_some() {
+    if round_digest(view) != digest || view.layout().next.is_some() {
         return Err("the membership or the ownership is changing");
     }
     if !repairer.replica.is_caught_up() {
@@ -180,7 +186,7 @@ impl Member<'_> {
         let (mut synced, unowned): (Vec<TreeId>, Vec<TreeId>) =
             trees.into_iter().partition(|tree| self.owners(*tree).contains(&self.repairer.id));
         let deadline = Instant::now() + SYNC_TIMEOUT;
-        for peer in self.view.others() {
+        for peer in other_participants(&self.view) {
             let shared = synced.iter().copied().filter(|tree| self.owners(*tree).contains(&peer)).collect();
             let failed = self.sync_with(peer, shared, deadline).await;
             synced.retain(|tree| !failed.contains(tree));

@@ -5,8 +5,10 @@
 //! - `round` is the protocol by which all members agree on a horizon (a point in time) for each hash tree. The owners
 //!   then remove the records that were deleted or expired before the horizon. `coordinator` runs the rounds, and
 //!   `member` handles the coordinator's requests.
+//! - `absence` decides when the rounds may continue without a member that is down.
 //! - `status` reports the tombstones that cannot be collected yet, and why.
 
+pub(crate) mod absence;
 pub(super) mod coordinator;
 pub(super) mod expiry;
 mod member;
@@ -20,6 +22,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+pub(crate) use coordinator::is_exclusion_due;
 pub(crate) use member::serve;
 pub(crate) use status::{Blocker, status};
 use tokio::time::Instant;
@@ -48,12 +51,25 @@ pub(super) struct GcState {
     /// The time at which a survey first found overdue tombstones. A tombstone is overdue if a round should already have
     /// removed it. This field is reset to `None` whenever a survey finds no overdue tombstones.
     overdue_since: Option<Instant>,
+    /// The store's remaining memory since collection has been blocked.
+    memory: Option<status::MemoryTrend>,
 }
 
 /// Returns the time for which a round waits for delayed messages. With any valid configuration, this is `GC_GRACE`.
 /// Only tests set `reap_after` low enough to shorten it.
 fn grace_period(reap_after: Duration) -> Duration {
     limits::GC_GRACE.min(reap_after / 2)
+}
+
+/// Iterates over the other members that take part in the rounds.
+pub(super) fn other_participants(view: &ClusterView) -> impl Iterator<Item = NodeId> {
+    view.others().filter(|member| Some(*member) != view.catalog().absent_member())
+}
+
+/// Returns the digest on which the members of a round must agree. It includes the absent member, so that a node which
+/// still accepts that member's records takes no part.
+fn round_digest(view: &ClusterView) -> u64 {
+    view.digest() ^ view.catalog().absent_member().map_or(0, |member| member.0)
 }
 
 fn owned_trees(view: &ClusterView, node: NodeId) -> BTreeSet<TreeId> {

@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
-use crate::common::env::millis;
+use tokio::time::Instant;
+
+use crate::common::env::track;
 use crate::common::meter::labels;
 use crate::membership::members::peer::PeerSnapshot;
 use crate::membership::swim::StorageHealth;
 use crate::replication::repair::Repairer;
+use crate::replication::repair::gc::{absence, other_participants};
 use crate::wire::gc::GcReport;
 
 /// Garbage collection is reported as stalled once tombstones have been overdue for this long without a known cause.
@@ -29,6 +32,27 @@ pub(crate) struct GcStatus {
     /// The obstacle that blocks collection, and its description. `None` if there is no obstacle, or if no tombstone is
     /// old enough to be collected.
     pub(crate) blocked: Option<(Blocker, String)>,
+    /// While collection is blocked and memory is filling up, the time until the store rejects new keys.
+    pub(crate) memory_lasts: Option<Duration>,
+}
+
+/// The first and the latest measurement of the memory that is left for new keys.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct MemoryTrend {
+    first_at: Instant,
+    first_bytes: u64,
+    elapsed: Duration,
+    latest_bytes: u64,
+}
+
+impl MemoryTrend {
+    /// Returns the time until no memory is left, unless the amount has not fallen.
+    fn lasts(self) -> Option<Duration> {
+        let consumed = self.first_bytes.saturating_sub(self.latest_bytes);
+        let seconds =
+            (u128::from(self.latest_bytes) * u128::from(self.elapsed.as_secs())).checked_div(consumed.into())?;
+        u64::try_from(seconds).ok().map(Duration::from_secs)
+    }
 }
 
 impl From<GcStatus> for GcReport {
@@ -38,17 +62,48 @@ impl From<GcStatus> for GcReport {
 }
 
 pub(crate) fn status(repairer: &Repairer) -> GcStatus {
-    let total = repairer.replica.trees().garbage(|garbage| garbage.total());
-    let age_ms = repairer.env.wall_ms().saturating_sub(total.oldest);
-    let is_due = total.dead > 0 && repairer.reap_after.is_some_and(|reap_after| age_ms >= millis(reap_after));
-    GcStatus { tombstones: total.dead, blocked: is_due.then(|| obstacle(repairer)).flatten() }
+    let tombstones = repairer.replica.trees().garbage(|garbage| garbage.total().dead);
+    let blocked = if absence::has_due_tombstones(repairer) { obstacle(repairer) } else { None };
+    let memory_lasts = repairer.gc.lock().memory.filter(|_| blocked.is_some()).and_then(MemoryTrend::lasts);
+    GcStatus { tombstones, blocked, memory_lasts }
+}
+
+/// Measures the remaining memory while collection is blocked.
+pub(super) async fn update_memory_trend(repairer: &Repairer) {
+    if status(repairer).blocked.is_none() {
+        repairer.gc.lock().memory = None;
+        return;
+    }
+    let measured = repairer.replica.memory_left().await;
+    track("measure the memory of the store", "", &measured);
+    if let Ok(Some(latest_bytes)) = measured {
+        let first =
+            MemoryTrend { first_at: Instant::now(), first_bytes: latest_bytes, elapsed: Duration::ZERO, latest_bytes };
+        let mut state = repairer.gc.lock();
+        let trend = state.memory.get_or_insert(first);
+        trend.elapsed = trend.first_at.elapsed();
+        trend.latest_bytes = latest_bytes;
+    }
+}
+
+/// Describes a member that is down, and says whether collection will continue without it.
+fn down_problem(repairer: &Repairer) -> String {
+    if repairer.out_of_date_after.is_none() {
+        return "is down".to_owned();
+    }
+    match absence::candidate(repairer, &repairer.view()) {
+        Ok(_) => "is down; if all other members are healthy, collection continues without it after \
+                  storage.out_of_date_after_ms, or when memory runs low"
+            .to_owned(),
+        Err(reason) => format!("is down, {reason}"),
+    }
 }
 
 /// Returns the first obstacle that this node can see.
 fn obstacle(repairer: &Repairer) -> Option<(Blocker, String)> {
     let view = repairer.view();
     let find = |blocker, problem: &str, applies: fn(&PeerSnapshot) -> bool| {
-        let member = view.others().find(|member| applies(&repairer.peer(*member)))?;
+        let member = other_participants(&view).find(|member| applies(&repairer.peer(*member)))?;
         Some((blocker, format!("{} {problem}", view.name_of(member))))
     };
     let own_storage = || {
@@ -60,7 +115,7 @@ fn obstacle(repairer: &Repairer) -> Option<(Blocker, String)> {
         view.layout().next.is_some().then_some((Blocker::OwnershipChange, description))
     };
 
-    find(Blocker::MemberDown, "is down", |peer| !peer.is_connected())
+    find(Blocker::MemberDown, &down_problem(repairer), |peer| !peer.is_connected())
         .or_else(change)
         .or_else(own_storage)
         .or_else(|| {
@@ -86,4 +141,17 @@ fn stalled(repairer: &Repairer) -> Option<(Blocker, String)> {
             .to_owned(),
     };
     Some((Blocker::Stalled, description))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_is_extrapolated() {
+        let elapsed = Duration::from_secs(600);
+        let lasts =
+            |latest_bytes| MemoryTrend { first_at: Instant::now(), first_bytes: 1_000, elapsed, latest_bytes }.lasts();
+        assert_eq!([900, 0, 1_000, 1_100].map(lasts), [Some(9 * elapsed), Some(Duration::ZERO), None, None]);
+    }
 }

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use crate::common::env::{millis, pause, track};
 use crate::replication::limits;
 use crate::replication::repair::Repairer;
+use crate::replication::repair::gc::status::update_memory_trend;
 use crate::replication::repair::gc::{HeaderScan, owned_trees};
 use crate::replication::replica::garbage::{NEVER, Tally};
 use crate::storage::StoreError;
@@ -51,6 +52,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         }
 
         update_overdue(&repairer);
+        update_memory_trend(&repairer).await;
         pause(interval).await;
     }
 }

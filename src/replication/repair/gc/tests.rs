@@ -3,7 +3,9 @@
 //!
 //! No deleted value may ever reappear, and no live value may be discarded in the mistaken belief that it was garbage
 //! collected. A second test omits each part of the protocol in turn, and checks that the model detects the resulting
-//! bug.
+//! bug. [`absence`] does the same for rounds without an absent member.
+
+mod absence;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -130,6 +132,10 @@ struct World {
     /// All versions ever written. `superseded` lists those that a later write replaced or deleted.
     written: BTreeMap<Dot, Option<Bytes>>,
     superseded: BTreeSet<Dot>,
+    /// The nodes that the rounds leave out.
+    absent: Vec<usize>,
+    /// The nodes with which no other node exchanges records.
+    quarantined: Vec<usize>,
 }
 
 fn id(node_index: usize) -> NodeId {
@@ -180,6 +186,8 @@ impl World {
             second_value: None,
             written: BTreeMap::new(),
             superseded: BTreeSet::new(),
+            absent: Vec::new(),
+            quarantined: Vec::new(),
         }
     }
 
@@ -320,6 +328,9 @@ impl World {
 
     fn arrive(&mut self, index: usize) {
         let message = self.messages.swap_remove(index);
+        if !self.may_exchange(message.from, message.to) {
+            return;
+        }
         let hints: Vec<NodeId> = message.hint.map(id).into_iter().collect();
         self.nodes[message.to].apply(&storage_key(), &message.record, &hints).unwrap();
         if !(message.delivers && message.open) {
@@ -355,8 +366,15 @@ impl World {
         fallback.hint_keys(&storage_key(), &[id(target)]).iter().all(|hint_key| fallback.stored.contains_key(hint_key))
     }
 
+    fn may_exchange(&self, one: usize, other: usize) -> bool {
+        !self.quarantined.contains(&one) && !self.quarantined.contains(&other)
+    }
+
     /// Synchronizes two owners.
     fn compare(&mut self, one: usize, other: usize) {
+        if !self.may_exchange(one, other) {
+            return;
+        }
         for (from, to, storage_key) in [storage_key(), other_key()]
             .into_iter()
             .flat_map(|storage_key| [(one, other, storage_key.clone()), (other, one, storage_key)])
@@ -450,7 +468,11 @@ impl World {
             }
             GcStep::Sync(trees) => {
                 if self.omission != Omission::Sync {
-                    OWNERS.filter(|other| *other != member).for_each(|other| self.compare(member, other));
+                    for other in OWNERS {
+                        if other != member && !self.absent.contains(&other) {
+                            self.compare(member, other);
+                        }
+                    }
                 }
                 return Ok(GcReply::Synced(trees));
             }
@@ -528,7 +550,7 @@ fn index_of(member: NodeId) -> usize {
 
 impl Members for Model {
     fn member_ids(&self) -> Vec<NodeId> {
-        (0..=FALLBACK).map(id).collect()
+        (0..=FALLBACK).filter(|node_index| !self.0.borrow().absent.contains(node_index)).map(id).collect()
     }
 
     fn owners(&self, _: TreeId) -> Vec<NodeId> {
@@ -542,9 +564,13 @@ impl Members for Model {
     async fn call(&self, member: NodeId, request: GcRequest) -> Result<GcReply, String> {
         let mut world = self.0.borrow_mut();
         world.interleave();
+        if world.quarantined.contains(&index_of(member)) {
+            return Err("the node has not caught up".to_owned());
+        }
         match request {
             GcRequest::Begin { .. } => Ok(world.join_round(index_of(member))),
             GcRequest::Step { token, step } => world.step(index_of(member), token, step),
+            GcRequest::Absence { .. } => panic!("a round does not ask about absences"),
         }
     }
 

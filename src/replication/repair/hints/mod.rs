@@ -16,7 +16,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use crate::common::env::{track, wait_idle};
-use crate::model::types::NodeId;
+use crate::model::types::{Bucket, NodeId};
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::replication::limits;
@@ -25,7 +25,9 @@ use crate::replication::repair::hints::page::{DeliveryCounts, deliver_page};
 use crate::replication::replica::hint_record::{self, HintRecord};
 use crate::replication::replica::hints::HintCounts;
 use crate::replication::replica::pace::Priority;
+use crate::replication::replica::storage_error;
 use crate::storage::StorageKey;
+use crate::wire::error::ServeError;
 
 /// The delivery interval while hints are pending.
 const DELIVERY_INTERVAL: Duration = Duration::from_millis(500);
@@ -43,8 +45,12 @@ pub(crate) async fn deliver(repairer: Arc<Repairer>) {
         let view = repairer.view();
         counted_at.retain(|target, _| view.members().contains_key(target));
         for target in view.others() {
-            let connected = repairer.peer(target).is_connected();
+            let connected = is_reachable(&repairer, target);
             let has_hints = repairer.replica.hint_budget().has_hints(target);
+            if has_hints && view.catalog().absent_member() == Some(target) {
+                track("delete the hints for an absent member", target, &delete_all(&repairer, target).await);
+                repairer.replica.hint_budget().request_recount(target);
+            }
             let is_backing_off = failed_at.get(&target).is_some_and(|at| at.elapsed() < RETRY_DELAY);
 
             // Count every target's hints once, to find the hints stored before a restart. The running count drifts
@@ -70,6 +76,25 @@ pub(crate) async fn deliver(repairer: Arc<Repairer>) {
         }
         wait_for_hints(&repairer, &view).await;
     }
+}
+
+/// Deletes the hints for the absent member, which catches up when it returns. The cleanup job hands the records that
+/// this node holds as a fallback node over to the other owners.
+async fn delete_all(base: &NodeHandles, target: NodeId) -> Result<(), ServeError> {
+    let mut walk = base.replica.walk_system(&hint_record::prefix(target), limits::BACKGROUND_DROP_STEP);
+    while let Some(page) = walk.next().await.map_err(|error| storage_error(&error))? {
+        if base.views.catalog().absent_member() != Some(target) {
+            break;
+        }
+        let keys = page.into_iter().map(|(key, _)| StorageKey { bucket: Bucket::SYSTEM, key }).collect();
+        base.replica.discard(keys).await?;
+    }
+    Ok(())
+}
+
+fn is_reachable(base: &NodeHandles, target: NodeId) -> bool {
+    let peer = base.peer(target);
+    peer.is_connected() && !peer.is_out_of_date
 }
 
 /// Waits for the next tick. If no hints are pending, it first waits for a new hint, a new view or a recount.
@@ -135,7 +160,7 @@ async fn deliver_to(repairer: &Arc<Repairer>, target: NodeId) -> bool {
 /// Returns whether hints can be delivered to the target now. A rolled-back store must catch up first, because it may
 /// hold records whose tombstones the other nodes have already dropped.
 fn can_deliver(base: &NodeHandles, target: NodeId) -> bool {
-    base.peer(target).is_connected() && base.replica.is_caught_up()
+    is_reachable(base, target) && base.replica.is_caught_up()
 }
 
 /// Delivers a bucket hint, or counts it in `remaining`. Returns `false` if a delivery was attempted and failed.

@@ -48,8 +48,8 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 const ROLLED_BACK: &str = "the store was rolled back to an older copy";
 /// The reason for catching up after the storage engine has detected missing records.
 const LOST_RECORDS: &str = "the store has lost records; if no other replica has them, run `dynamomini accept-loss`";
-/// A special checkpoint sequence number. It marks a former member that missed a purge of tombstones. If that node
-/// rejoins, its store counts as rolled back, whatever it contains.
+/// A special checkpoint sequence number. It marks a former or absent member that missed a purge of tombstones. If that
+/// node returns, its store counts as rolled back, whatever it contains.
 const MISSED_PURGE: u64 = u64::MAX;
 
 /// Runs the startup query, and then the loop that writes and sends checkpoints and detects lost writes.
@@ -322,7 +322,7 @@ async fn check_late_reports(repairer: &Repairer, started_from: &mut Option<Check
 
         if !seen.checkpoints.is_empty() || last_seen_writes::lacks_any(repairer, &seen.writes).await? {
             let starts = seen.checkpoints.iter().map(|known| known.starts).fold(own.starts, u64::max);
-            recover_from_rollback(repairer, starts).await?;
+            recover_from_rollback(repairer, ROLLED_BACK, starts).await?;
             *started_from = None;
         }
     }
@@ -336,12 +336,16 @@ async fn check_late_reports(repairer: &Repairer, started_from: &mut Option<Check
 
 /// Stops serving reads, renews the epoch and starts catching up. `starts` is the highest start count of any known
 /// checkpoint.
-async fn recover_from_rollback(repairer: &Repairer, starts: u64) -> Result<(), StoreError> {
-    coverage::reached(Branch::RollbackFoundLate);
+pub(super) async fn recover_from_rollback(
+    repairer: &Repairer,
+    reason: &'static str,
+    starts: u64,
+) -> Result<(), StoreError> {
+    coverage::reached_if(reason == ROLLED_BACK, Branch::RollbackFoundLate);
     let from = repairer.replica.epoch();
-    repairer.replica.gate().stop_serving(ROLLED_BACK);
-    repairer.replica.renew(from, ROLLED_BACK, false).await?;
-    start_catching_up(repairer, ROLLED_BACK, starts).await;
+    repairer.replica.gate().stop_serving(reason);
+    repairer.replica.renew(from, reason, false).await?;
+    start_catching_up(repairer, reason, starts).await;
     Ok(())
 }
 
@@ -429,7 +433,11 @@ async fn send_checkpoint(repairer: &Repairer, sent: &mut BTreeMap<NodeId, Checkp
             if known.sequence != MISSED_PURGE {
                 return supersede_checkpoint(repairer, &own, &known).await;
             }
-            track("renew the storage epoch", "", &recover_from_rollback(repairer, known.starts.max(own.starts)).await);
+            track(
+                "renew the storage epoch",
+                "",
+                &recover_from_rollback(repairer, ROLLED_BACK, known.starts.max(own.starts)).await,
+            );
             return;
         }
         sent.insert(peer, own);
@@ -508,14 +516,17 @@ pub(crate) async fn serve_checkpoint(
     response.await.map_err(|error: StoreError| storage_error(&error))
 }
 
-/// Stores the members' checkpoints before a purge. Former members are marked as having missed the purge.
+/// Stores the members' checkpoints before a purge. Former members and the absent member are marked as having missed
+/// the purge.
 pub(crate) async fn store_checkpoints(
     repairer: &Repairer,
     checkpoints: &[(NodeId, Checkpoint)],
 ) -> Result<(), StoreError> {
     let _guard = repairer.recovery.checkpoint_lock.lock().await;
     let epoch = repairer.replica.epoch();
-    let members: BTreeSet<NodeId> = repairer.view().members().keys().copied().collect();
+    let view = repairer.view();
+    let members: BTreeSet<NodeId> =
+        view.members().keys().copied().filter(|member| Some(*member) != view.catalog().absent_member()).collect();
     let known = repairer.replica.checkpoints().await?;
 
     let is_newer =

@@ -12,6 +12,8 @@
 //!
 //! A member's silence proves nothing, so a node that may have lost data waits for the members that are down
 //! ([`awaited`]).
+//!
+//! A node that returns from a long absence takes one more step before it catches up ([`out_of_date`]).
 
 pub(super) mod accepted_loss;
 pub(super) mod awaited;
@@ -19,6 +21,7 @@ pub(super) mod catch_up;
 pub(super) mod checkpoints;
 mod last_seen_writes;
 mod lost_hints;
+pub(crate) mod out_of_date;
 mod pairs;
 pub(super) mod promises;
 

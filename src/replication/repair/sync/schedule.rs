@@ -153,10 +153,12 @@ impl Schedule {
         self.change(peer, tree, |comparison| comparison.received_at = Some(began));
     }
 
-    /// Returns whether this node has received everything that the other owners held at `since`.
-    pub(crate) fn has_received_all_since(&self, since: Instant) -> bool {
-        let mut comparisons = self.peers.values().flat_map(|peer_schedule| peer_schedule.comparisons.values());
-        comparisons.all(|comparison| comparison.received_at.is_some_and(|received_at| received_at >= since))
+    /// Returns the latest time such that this node has received everything that the other owners held then, apart from
+    /// the `ignored` one. Returns `None` if some tree has yet to be compared.
+    pub(crate) fn received_until(&self, ignored: Option<NodeId>, now: Instant) -> Option<Instant> {
+        let peers = self.peers.iter().filter(|(peer, _)| Some(**peer) != ignored);
+        let mut comparisons = peers.flat_map(|(_, peer_schedule)| peer_schedule.comparisons.values());
+        comparisons.try_fold(now, |earliest, comparison| Some(earliest.min(comparison.received_at?)))
     }
 
     /// Skips a due comparison if the trees were recently equal and the local root has not changed. If the peer's tree

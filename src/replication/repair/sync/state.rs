@@ -102,9 +102,9 @@ impl SyncState {
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 
-    /// See [`Schedule::has_received_all_since`].
-    pub(crate) fn has_received_all_since(&self, since: Instant) -> bool {
-        self.schedule().has_received_all_since(since)
+    /// See [`Schedule::received_until`].
+    pub(crate) fn received_until(&self, ignored: Option<NodeId>) -> Option<Instant> {
+        self.schedule().received_until(ignored, Instant::now())
     }
 
     /// Marks that records were rejected for this peer and tree. Returns whether the mark is new, so that the caller can

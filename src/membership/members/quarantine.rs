@@ -1,0 +1,192 @@
+//! Decides which requests may pass between the member that is out of date and the others.
+//!
+//! That member may hold values whose tombstones the others have collected. None of its records and votes may therefore
+//! reach them, whether in a request or in a response. See `docs/design/absent-members.md`.
+
+use tokio::time::Instant;
+
+use crate::model::types::NodeId;
+use crate::placement::catalog::{Catalog, OutOfDate};
+use crate::wire::error::ServeError;
+use crate::wire::properties::RequestKind;
+use crate::wire::rpc::Request;
+
+/// The first protocol version whose catalog names the member that is out of date.
+const PROTOCOL: u8 = 5;
+
+/// The way in which a request involves stored records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RecordUse {
+    None,
+    /// The request reads records, or makes its receiver coordinate an operation.
+    Reads,
+    /// The request carries records or ballots, or is a step of catching up.
+    Replicates,
+}
+
+impl RecordUse {
+    fn of(request: &Request) -> Self {
+        match request.properties().kind {
+            RequestKind::Apply
+            | RequestKind::Prepare
+            | RequestKind::Fence
+            | RequestKind::Reserve
+            | RequestKind::SyncRoots
+            | RequestKind::SyncSums
+            | RequestKind::SyncRecords
+            | RequestKind::Dropped => Self::Replicates,
+            RequestKind::Put
+            | RequestKind::Get
+            | RequestKind::Scan
+            | RequestKind::Fetch
+            | RequestKind::FetchPage
+            | RequestKind::Backup => Self::Reads,
+            _ if request.namespace().is_some() => Self::Reads,
+            _ => Self::None,
+        }
+    }
+}
+
+/// This node's knowledge of the member that is out of date.
+#[derive(Debug, Default)]
+pub(super) struct Quarantine {
+    catalog_version: u64,
+    entry: Option<OutOfDate>,
+    /// The member that was last readmitted, and the time at which this node learned of that.
+    readmitted: Option<(NodeId, Instant)>,
+}
+
+impl Quarantine {
+    /// Follows a catalog, unless a later one has already been applied.
+    pub(super) fn apply(&mut self, catalog: &Catalog, now: Instant) {
+        if catalog.version <= self.catalog_version {
+            return;
+        }
+        self.catalog_version = catalog.version;
+        if let Some(previous) = std::mem::replace(&mut self.entry, catalog.out_of_date)
+            && !self.holds(previous.member)
+        {
+            self.readmitted = Some((previous.member, now));
+        }
+    }
+
+    /// Checks whether a member is out of date.
+    pub(super) fn holds(&self, node: NodeId) -> bool {
+        self.entry.is_some_and(|entry| entry.member == node)
+    }
+
+    /// Checks whether no member has been out of date since this node started, so that no request needs a check.
+    pub(super) fn is_unused(&self) -> bool {
+        self.entry.is_none() && self.readmitted.is_none()
+    }
+
+    /// Checks a request that `local_node` is about to send.
+    pub(super) fn check_outgoing(&self, local_node: NodeId, to: NodeId, request: &Request) -> Result<(), ServeError> {
+        if self.holds(to) && RecordUse::of(request) != RecordUse::None {
+            return Err(ServeError::Unavailable("is out of date after a long absence".to_owned()));
+        }
+        // A member that has missed the entry would otherwise let this node catch up before it has discarded its records.
+        if self.holds(local_node) && RecordUse::of(request) == RecordUse::Replicates {
+            return Err(sender_is_out_of_date());
+        }
+        Ok(())
+    }
+
+    /// Checks a request that another node has sent at `sent`, on a connection with this protocol version.
+    pub(super) fn check_incoming(
+        &self,
+        from: NodeId,
+        protocol: u8,
+        sent: Instant,
+        request: &Request,
+    ) -> Result<(), ServeError> {
+        // An older release would pass the catalog on without the entry.
+        if self.entry.is_some() && protocol < PROTOCOL && matches!(request, Request::Layout(_)) {
+            let text = "a member is out of date, which the sender's release does not support; upgrade the sender";
+            return Err(ServeError::Unavailable(text.to_owned()));
+        }
+
+        let is_allowed = match self.entry.filter(|entry| entry.member == from) {
+            Some(entry) => match RecordUse::of(request) {
+                RecordUse::None => true,
+                // Until the member has stopped serving reads, it would merge the results with its own records.
+                RecordUse::Reads => entry.is_returning,
+                RecordUse::Replicates => false,
+            },
+            None => {
+                let is_delayed = self.readmitted.is_some_and(|(member, learned)| member == from && sent < learned);
+                !is_delayed || RecordUse::of(request) != RecordUse::Replicates
+            }
+        };
+        if is_allowed { Ok(()) } else { Err(sender_is_out_of_date()) }
+    }
+}
+
+fn sender_is_out_of_date() -> ServeError {
+    ServeError::Unavailable("the sending node is out of date after a long absence; it recovers by itself".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::model::version::Ballot;
+    use crate::wire::layout::LayoutRequest;
+
+    const ABSENT: NodeId = NodeId(1);
+    const OTHER: NodeId = NodeId(2);
+
+    fn catalog(version: u64, is_returning: Option<bool>) -> Catalog {
+        let out_of_date = is_returning.map(|is_returning| OutOfDate { member: ABSENT, since: version, is_returning });
+        Catalog { version, out_of_date, ..Catalog::default() }
+    }
+
+    /// Returns a request for the layout, a read, a write and a vote.
+    fn requests() -> [Request; 4] {
+        [
+            Request::Layout(LayoutRequest::Show),
+            Request::Fetch { storage_keys: Vec::new(), digest_only: true },
+            Request::Apply(Vec::new()),
+            Request::Fence(Ballot::NONE),
+        ]
+    }
+
+    fn accepted(quarantine: &Quarantine, from: NodeId, protocol: u8, sent: Instant) -> [bool; 4] {
+        requests().map(|request| quarantine.check_incoming(from, protocol, sent, &request).is_ok())
+    }
+
+    #[test]
+    fn member_is_readmitted_in_steps() {
+        let before = Instant::now();
+        let now = before + Duration::from_secs(1);
+        let mut quarantine = Quarantine::default();
+        let sendable = |quarantine: &Quarantine, from, to| {
+            requests().map(|request| quarantine.check_outgoing(from, to, &request).is_ok())
+        };
+
+        quarantine.apply(&catalog(1, Some(false)), now);
+        assert_eq!(accepted(&quarantine, ABSENT, PROTOCOL, now), [true, false, false, false]);
+        assert_eq!(accepted(&quarantine, OTHER, PROTOCOL, now), [true; 4]);
+        assert_eq!(sendable(&quarantine, OTHER, ABSENT), [true, false, false, false]);
+
+        quarantine.apply(&catalog(2, Some(true)), now);
+        assert_eq!(accepted(&quarantine, ABSENT, PROTOCOL, now), [true, true, false, false]);
+        assert_eq!(sendable(&quarantine, ABSENT, OTHER), [true, true, false, false]);
+        assert_eq!(sendable(&quarantine, OTHER, ABSENT), [true, false, false, false]);
+
+        quarantine.apply(&catalog(3, None), now);
+        quarantine.apply(&catalog(2, Some(true)), now);
+        assert_eq!(accepted(&quarantine, ABSENT, PROTOCOL, now), [true; 4]);
+        assert_eq!(accepted(&quarantine, ABSENT, PROTOCOL, before), [true, true, false, false]);
+        assert_eq!(accepted(&quarantine, OTHER, PROTOCOL, before), [true; 4]);
+    }
+
+    #[test]
+    fn older_release_gets_neither_records_nor_the_catalog() {
+        let now = Instant::now();
+        let mut quarantine = Quarantine::default();
+        quarantine.apply(&catalog(1, Some(false)), now);
+        assert_eq!(accepted(&quarantine, ABSENT, PROTOCOL - 1, now), [false; 4]);
+    }
+}

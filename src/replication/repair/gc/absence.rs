@@ -1,0 +1,82 @@
+//! The conditions under which a member that is down may be recorded as out of date, so that the rounds continue without
+//! it. `docs/design/absent-members.md` explains why they are sufficient.
+//!
+//! The member discards its records when it returns. Every write that a quorum has acknowledged must therefore be stored
+//! elsewhere too, including the writes that the member may be serving behind a network partition.
+
+use std::time::Duration;
+
+use crate::common::env::millis;
+use crate::model::types::NodeId;
+use crate::placement::view::ClusterView;
+use crate::replication::base::NodeHandles;
+use crate::replication::repair::Repairer;
+use crate::replication::repair::gc::grace_period;
+use crate::wire::gc::AbsenceReport;
+
+/// The smallest cluster that has a majority without one member.
+const VOTERS_MIN: usize = 3;
+
+/// Returns the one member that this node cannot reach, or else the reason why no member may be left out. The reason
+/// continues the sentence "a member is down".
+pub(crate) fn candidate(base: &NodeHandles, view: &ClusterView) -> Result<NodeId, String> {
+    let out_of_date = view.catalog().out_of_date.map(|entry| entry.member);
+    let mut missing = view.others().filter(|member| !base.peer(*member).is_connected() || Some(*member) == out_of_date);
+    let Some(member) = missing.next() else { return Err("but has reconnected".to_owned()) };
+    // With fallback nodes, any two members can form a quorum for any key.
+    if let Some(second) = missing.next() {
+        let names = format!("{} and {}", view.name_of(member), view.name_of(second));
+        return Err(format!("and {names} may still be acknowledging writes together"));
+    }
+    if view.layout().voters().count() < VOTERS_MIN {
+        return Err("and the other members are not a majority".to_owned());
+    }
+
+    let site = view.members().get(&member).map(|info| info.zone.site());
+    for (namespace, policy) in view.namespaces().filter(|(namespace, _)| !view.is_atomic(namespace)) {
+        let Some(ring) = view.ring_of(namespace) else { continue };
+        let is_quorum_alone =
+            ring.sites().iter().any(|span| Some(&span.site) == site.as_ref() && span.positions.len() == 1);
+        // The only owner of a key keeps its record when it returns, but a fallback node does not.
+        if is_quorum_alone && (ring.replicas() > 1 || policy.sloppy) {
+            return Err(format!(
+                "and may still be acknowledging writes by itself, because its site has one replica of namespace \
+                 {namespace}"
+            ));
+        }
+    }
+    Ok(member)
+}
+
+/// Describes the absence of a member as this node sees it, or returns the reason why this node objects.
+pub(super) fn report(repairer: &Repairer, member: NodeId) -> Result<AbsenceReport, &'static str> {
+    let (Some(reap_after), Some(out_of_date_after)) = (repairer.reap_after, repairer.out_of_date_after) else {
+        return Err("storage.out_of_date_after_ms is 0");
+    };
+    let absent_ms = repairer.peers.disconnection(member).map_or(0, |failure| failure.duration_ms);
+    let absent = Duration::from_millis(absent_ms);
+    if absent < grace_period(reap_after) {
+        return Err("the member was connected recently");
+    }
+    let synced = repairer.sync.received_until(Some(member)).ok_or("some replicas have not been compared yet")?;
+
+    let is_urgent = repairer.replica.is_memory_tight() && absent >= reap_after;
+    let is_due = (absent >= out_of_date_after || is_urgent) && has_due_tombstones(repairer);
+    Ok(AbsenceReport { absent_ms, synced_ms: millis(synced.elapsed()), is_due })
+}
+
+/// Checks whether this node has tombstones that are old enough to be removed.
+pub(super) fn has_due_tombstones(base: &NodeHandles) -> bool {
+    let total = base.replica.trees().garbage(|garbage| garbage.total());
+    let age_ms = base.env.wall_ms().saturating_sub(total.oldest);
+    total.dead > 0 && base.reap_after.is_some_and(|reap_after| age_ms >= millis(reap_after))
+}
+
+/// Decides from the reports of all other members whether a member is recorded as out of date.
+///
+/// The owners must have exchanged their records since the last of them lost contact with the member. A write that the
+/// member and one other owner have acknowledged would otherwise be lost with that owner's disk.
+pub(super) fn is_due(reports: &[AbsenceReport]) -> bool {
+    let absent_ms = reports.iter().map(|report| report.absent_ms).min().unwrap_or_default();
+    reports.iter().any(|report| report.is_due) && reports.iter().all(|report| report.synced_ms <= absent_ms)
+}

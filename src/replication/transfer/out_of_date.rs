@@ -1,0 +1,138 @@
+//! Changes the catalog's entry for the member that is out of date. See `docs/design/absent-members.md`.
+//!
+//! 1. The other members record that a member is *absent*, and collect garbage without it.
+//! 2. The member learns of that when it is back. It stops serving reads, and records that it is *returning*.
+//! 3. It discards its outdated records, and removes the entry. It then catches up like a store that was rolled back.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use tokio::time::Instant;
+
+use crate::common::coverage::{self, Branch};
+use crate::common::env::{pause, track, wait_idle};
+use crate::model::hash::ClusterHash;
+use crate::model::types::{Epoch, NodeId};
+use crate::placement::catalog::{Catalog, CatalogError, OutOfDate, Proposal};
+use crate::placement::layout::Layout;
+use crate::placement::view::ClusterView;
+use crate::replication::repair::gc;
+use crate::replication::repair::recovery::out_of_date::{discard_records, stop_serving};
+use crate::replication::transfer::{Rebalancer, poll_interval, propose, wait_for_change};
+
+/// The timeout for each step of a change of the catalog.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay before a returning member repeats a step that has failed.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// The steps of its return that this process has completed.
+#[derive(Default)]
+struct Progress {
+    /// The epoch in which the node has stopped serving reads.
+    stopped_in: Option<Epoch>,
+    /// The entry under which the node has discarded its outdated records in that epoch.
+    discarded_under: Option<OutOfDate>,
+}
+
+/// Runs the loop that records an absent member, and that lets this node return if it is out of date itself.
+pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
+    let rebalancer = &rebalancer;
+    let mut progress = Progress::default();
+    loop {
+        let view = rebalancer.view();
+        if let Some(entry) = view.catalog().out_of_date.filter(|entry| entry.member == rebalancer.id) {
+            let stepped = step_of_return(rebalancer, entry, &mut progress).await;
+            track("return from a long absence", "", &stepped);
+            if stepped.is_err() {
+                pause(RETRY_DELAY).await;
+            }
+            continue;
+        }
+
+        progress = Progress::default();
+        let Some(out_of_date_after) = rebalancer.out_of_date_after else {
+            wait_idle(
+                rebalancer
+                    .views
+                    .wait_until(|view| view.catalog().out_of_date.is_some_and(|entry| entry.member == rebalancer.id)),
+            )
+            .await;
+            continue;
+        };
+        if view.layout().next.is_none()
+            && let Ok(member) = gc::absence::candidate(rebalancer, &view)
+            && view.catalog().absent_member() != Some(member)
+            && gc::is_exclusion_due(&rebalancer.repairer, &view, member).await
+        {
+            track("record that a member is out of date", "", &record_absence(rebalancer, &view, member).await);
+        }
+        wait_for_change(rebalancer, &view, poll_interval(rebalancer).min(out_of_date_after / 2)).await;
+    }
+}
+
+/// Records that a member is absent, unless the view in which the other members have agreed to that is outdated.
+async fn record_absence(rebalancer: &Arc<Rebalancer>, agreed: &ClusterView, member: NodeId) -> Result<(), String> {
+    let entry = |since| Some(OutOfDate { member, since, is_returning: false });
+    change(rebalancer, &|view| view.version() == agreed.version(), &entry).await?;
+    coverage::reached(Branch::MemberOutOfDate);
+    tracing::warn!(
+        member = %agreed.name_of(member),
+        "a member is out of date; garbage collection continues without it, and it catches up when it returns"
+    );
+    Ok(())
+}
+
+/// Takes this node's next step towards removing its entry.
+async fn step_of_return(rebalancer: &Arc<Rebalancer>, entry: OutOfDate, progress: &mut Progress) -> Result<(), String> {
+    // In another epoch, the store may have been rolled back.
+    if progress.stopped_in != Some(rebalancer.replica.epoch()) {
+        stop_serving(&rebalancer.repairer).await?;
+        *progress = Progress { stopped_in: Some(rebalancer.replica.epoch()), discarded_under: None };
+    }
+
+    // If this node was absent again in the meantime, the catalog has another entry, and the comparison is void.
+    let is_current = |view: &ClusterView| view.catalog().out_of_date == Some(entry);
+    if !entry.is_returning {
+        change(rebalancer, &is_current, &|since| Some(OutOfDate { since, is_returning: true, ..entry })).await
+    } else if progress.discarded_under != Some(entry) {
+        discard_records(&rebalancer.repairer, entry).await?;
+        progress.discarded_under = Some(entry);
+        Ok(())
+    } else {
+        change(rebalancer, &is_current, &|_| None).await?;
+        tracing::info!("discarded the records that were out of date; catching up");
+        Ok(())
+    }
+}
+
+/// Replaces the catalog's entry with the one that `entry` returns for the new version, provided that the latest view
+/// meets a condition.
+async fn change(
+    rebalancer: &Arc<Rebalancer>,
+    condition: &(dyn Fn(&ClusterView) -> bool + Sync),
+    entry: &(dyn Fn(u64) -> Option<OutOfDate> + Sync),
+) -> Result<(), String> {
+    let deadline = || Instant::now() + STEP_TIMEOUT;
+    if !rebalancer.catch_up(deadline()).await {
+        return Err("failed to reach a majority of the members".to_owned());
+    }
+    // A voter that has lost its data directory does not count, and may be waiting for this node. No change can be
+    // missed if all voters respond.
+    if let Err(error) = rebalancer.await_intact_majority(deadline()).await {
+        let voters: Vec<NodeId> = rebalancer.view().layout().voters().map(ClusterHash::node_id).collect();
+        let pulls = voters.into_iter().filter(|voter| *voter != rebalancer.id).map(|voter| rebalancer.pull(voter));
+        try_join_all(pulls).await.map_err(|_| error.to_string())?;
+    }
+
+    let make = |view: &ClusterView| {
+        if !condition(view) {
+            return Err(CatalogError::Invalid("the layout or the catalog has changed".to_owned()));
+        }
+        let version = view.version() + 1;
+        let catalog = Catalog { version, out_of_date: entry(version), ..Catalog::clone(view.catalog()) };
+        Ok(Proposal { layout: Layout { version, ..view.layout().clone() }, catalog: Some(Arc::new(catalog)) })
+    };
+    propose::agree(rebalancer, make, deadline()).await.map_err(|error| error.to_string())?;
+    rebalancer.send_to_members(deadline()).await.map(drop).map_err(|error| error.to_string())
+}
