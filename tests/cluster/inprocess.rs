@@ -48,6 +48,8 @@ pub(crate) struct Setup {
     pub(crate) gossip: Option<&'static str>,
     /// The grace period after which tombstones are removed.
     pub(crate) reap_after: Option<Duration>,
+    /// The absence after which garbage collection continues without a member.
+    pub(crate) out_of_date_after: Option<Duration>,
     /// The timeout of a request to one replica.
     pub(crate) replica_timeout: Duration,
 }
@@ -66,7 +68,16 @@ impl Default for Setup {
     fn default() -> Self {
         let namespaces = vec![("default", NamespacePolicy::default())];
         let (storage, replica_timeout) = (Storage::Memory, Timeouts::default().replica);
-        Self { nodes: 3, partitions: 64, namespaces, storage, gossip: None, reap_after: None, replica_timeout }
+        Self {
+            nodes: 3,
+            partitions: 64,
+            namespaces,
+            storage,
+            gossip: None,
+            reap_after: None,
+            out_of_date_after: None,
+            replica_timeout,
+        }
     }
 }
 
@@ -81,6 +92,7 @@ pub(crate) struct Cluster {
     storage: Storage,
     gossip: Option<&'static str>,
     reap_after: Option<Duration>,
+    out_of_date_after: Option<Duration>,
     replica_timeout: Duration,
 }
 
@@ -188,6 +200,7 @@ impl Cluster {
             storage: setup.storage,
             gossip: setup.gossip,
             reap_after: setup.reap_after,
+            out_of_date_after: setup.out_of_date_after,
             replica_timeout: setup.replica_timeout,
         };
         for index in 0..cluster.members.len() {
@@ -234,7 +247,12 @@ impl Cluster {
             engine,
             endpoint: Endpoint::bind(bind, &env).unwrap(),
             links: link_settings(),
-            timeouts: Timeouts { reap_after: self.reap_after, replica: self.replica_timeout, ..Timeouts::default() },
+            timeouts: Timeouts {
+                reap_after: self.reap_after,
+                out_of_date_after: self.out_of_date_after,
+                replica: self.replica_timeout,
+                ..Timeouts::default()
+            },
             admission_limits: AdmissionLimits::CLIENTS,
             rate_limits: RateLimits::default(),
             hints_max: limits::HINTS_PER_TARGET_MAX,

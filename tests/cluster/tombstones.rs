@@ -10,6 +10,7 @@ use dynamomini::client::{Client, GetOptions, PutOptions};
 use dynamomini::types::Consistency;
 use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
 use dynamomini::wire::gc::GcReport;
+use dynamomini::wire::sync::RepairRequest;
 
 use crate::inprocess::{ADMIN, Cluster, Setup, Storage};
 use crate::processes::{counter, eventually, has_redis, output, program, stderr};
@@ -33,8 +34,9 @@ fn deleted() -> u64 {
 }
 
 /// Starts a cluster on Redis and writes every key to all of its owners.
-async fn start_filled() -> (Cluster, Client) {
-    let setup = Setup { storage: Storage::Redis, reap_after: Some(GRACE_PERIOD), partitions: 16, ..Setup::default() };
+async fn start_filled(out_of_date_after: Option<Duration>) -> (Cluster, Client) {
+    let reap_after = Some(GRACE_PERIOD);
+    let setup = Setup { storage: Storage::Redis, reap_after, out_of_date_after, partitions: 16, ..Setup::default() };
     let cluster = Cluster::start(setup).await;
     let client = cluster.client().await;
     for number in 0..KEYS {
@@ -105,7 +107,7 @@ async fn tombstones_are_kept_until_down_node_returns() {
     if !has_redis() {
         return;
     }
-    let (mut cluster, client) = start_filled().await;
+    let (mut cluster, client) = start_filled(None).await;
     cluster.stop(VICTIM).await;
     delete(&client).await;
     let blocked = GcReport { tombstones: deleted(), blocked: Some(format!("{} is down", cluster.name(VICTIM))) };
@@ -134,6 +136,42 @@ async fn tombstones_are_kept_until_down_node_returns() {
     assert_no_resurrection(&cluster, &client).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn stores_level_off_while_a_node_is_down() {
+    if !has_redis() {
+        return;
+    }
+    let (mut cluster, client) = start_filled(Some(GRACE_PERIOD)).await;
+    cluster.stop(VICTIM).await;
+    delete(&client).await;
+    eventually("the node is out of date", async || {
+        // The owners must have compared their replicas, which they do by themselves only every few minutes.
+        for index in (0..3).filter(|index| *index != VICTIM) {
+            client.repair(&cluster.name(index), RepairRequest { partition: None, since_ms: None }).await.unwrap();
+        }
+        cluster.node(0).0.local().view().catalog().out_of_date.is_some()
+    })
+    .await;
+
+    for wave in 0..2 {
+        for number in 0..KEYS {
+            let expiring = PutOptions { ttl: Some(Duration::from_millis(100)), ..PutOptions::default() };
+            client.put(format!("session {wave} {number}"), "value", expiring).await.unwrap();
+        }
+        for index in (0..3).filter(|index| *index != VICTIM) {
+            eventually("the node has only the live keys, and no hints", async || {
+                let status = client.status(&cluster.name(index)).await.unwrap();
+                status.keys == KEYS as u64 - deleted() && status.hints == 0
+            })
+            .await;
+        }
+    }
+
+    cluster.start_node(VICTIM).await;
+    cluster.wait_until_connected().await;
+    assert_no_resurrection(&cluster, &client).await;
+}
+
 /// Takes a dump of a node's Redis, deletes keys, waits until their tombstones are collected, and restores the dump. If
 /// `running` is set, the node keeps running during the restore. Otherwise the node is stopped first, and its position
 /// file (`memo`) is rolled back too.
@@ -141,7 +179,7 @@ async fn rollback_scenario(running: bool) {
     if !has_redis() {
         return;
     }
-    let (mut cluster, client) = start_filled().await;
+    let (mut cluster, client) = start_filled(None).await;
     let memo = cluster.data_dir(VICTIM).join("memo");
     let older = (cluster.redis(VICTIM).dump(), std::fs::read(&memo).unwrap());
     delete(&client).await;
@@ -191,7 +229,7 @@ async fn restore_skips_collected_keys_unless_told_to_include_them() {
     if !has_redis() {
         return;
     }
-    let (cluster, client) = start_filled().await;
+    let (cluster, client) = start_filled(None).await;
     let dir = tempfile::tempdir().unwrap();
     let admin = cluster.authority.issue(&[ADMIN]);
     let config = format!(

@@ -60,6 +60,8 @@ pub(crate) struct Setup {
     pub(crate) nodes: usize,
     /// The grace period after which tombstones are removed. `None` keeps them forever.
     pub(crate) reap_after: Option<Duration>,
+    /// The absence after which garbage collection continues without a member. `None` waits for every member.
+    pub(crate) out_of_date_after: Option<Duration>,
     /// The sync policy of the simulated disks. `None` selects the memory engine.
     pub(crate) durability: Option<Durability>,
     /// The size of the value cache of nodes on simulated disks.
@@ -427,6 +429,7 @@ impl Cluster {
             timeouts: Timeouts {
                 replica: Duration::from_millis(500),
                 reap_after: self.setup.reap_after,
+                out_of_date_after: self.setup.out_of_date_after,
                 ..Timeouts::default()
             },
             admission_limits: self
@@ -676,6 +679,11 @@ impl Cluster {
     /// Checks whether a node is running and reports that it is ready, which implies that it has caught up.
     pub(crate) fn is_ready(&self, number: usize) -> bool {
         self.running.get(&number).is_some_and(|running| running.node.observer().not_ready_reasons().is_empty())
+    }
+
+    /// Checks whether the catalog of any running node has a member that is out of date.
+    pub(crate) fn has_out_of_date_member(&self) -> bool {
+        self.running.values().any(|running| running.node.local().view().catalog().out_of_date.is_some())
     }
 
     /// Returns one of the counters in a node's status.

@@ -27,6 +27,7 @@ mod world;
 mod client;
 mod cluster;
 
+mod absence;
 mod anti_entropy;
 mod atomic;
 mod atomic_reads;

@@ -166,6 +166,7 @@ impl<'a> Inspection<'a> {
             Kind::MemberFlaps => history.iter().any(|one| matches!(one.fault.layer(), Layer::Network | Layer::Process)),
             Kind::RecordsLost => named.iter().all(|node| self.injector.has_lost_data(*node)),
             Kind::RedisLimitation => self.plan.converted_namespace().is_some(),
+            Kind::MemberOutOfDate => self.cluster.has_out_of_date_member(),
             Kind::RestoreUnfinished => self.plan.has(Feature::Restores),
             Kind::QuotaFull => self.plan.has(Feature::Quotas) || self.plan.has(Feature::CollectionQuota),
             Kind::TooManySiblings => self.plan.has(Feature::Carts) || self.plan.has(Feature::Locks),

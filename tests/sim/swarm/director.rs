@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dynamomini::client::{Client, GetOptions};
+use dynamomini::limits;
 use dynamomini::model::record;
 use dynamomini::placement::view::ClusterView;
 use dynamomini::types::Consistency;
@@ -167,6 +168,34 @@ impl Director {
         }
     }
 
+    /// Takes one node away until the others have collected the tombstones of the first bursts without it. A partition takes
+    /// several nodes away, which must not be left out. In half of the runs, further faults interrupt the return.
+    pub(super) async fn long_absence(&mut self, round: &Round) {
+        let mut rng = round.rng("absence");
+        let node = *self.cluster.running().choose(&mut rng).unwrap();
+        let faults =
+            [Fault::Kill, Fault::Stop, Fault::Pause, Fault::Pause, Fault::Stall, Fault::Isolate, Fault::Isolate];
+        let fault = if rng.random_bool(0.1) { Fault::Partition } else { *faults.choose(&mut rng).unwrap() };
+        self.bursts(round, 4, FAST).await;
+        round.begin_burst();
+        sleep(round.width.mul_f64(1.5 * rng.random::<f64>())).await;
+        self.injector.begin(&mut self.cluster, fault, node, Duration::MAX, &mut rng).await;
+        self.bursts(round, 4, FAST).await;
+        self.bursts(round, 8, SLOW).await;
+
+        // Once the member is out of date, a round begins within half of its own length.
+        let until = Instant::now() + limits::REAP_AFTER_MIN + limits::GC_GRACE * 3 / 2 + 4 * SETTLE_TIME;
+        while Instant::now() < until {
+            self.wait(SETTLE_TIME).await;
+        }
+        self.bursts(round, 4, FAST).await;
+
+        if rng.random_bool(0.5) {
+            self.injector.heal(&mut self.cluster).await;
+            self.inject_faults(round, None, false).await;
+        }
+    }
+
     /// If some faults are lasting, lets the others end and the cluster settle, and then checks how it copes.
     pub(super) async fn inspect_outage(&mut self, round: &Round, logins: &RefCell<Vec<String>>) {
         if !self.injector.has_lasting_fault() {
@@ -225,6 +254,9 @@ impl Director {
         let others: Vec<usize> = running.iter().copied().filter(|node| !members.contains(node)).collect();
         if is_requesting_change {
             return Some("the ownership change has not been accepted".to_owned());
+        }
+        if self.cluster.has_out_of_date_member() {
+            return Some("a member is still out of date".to_owned());
         }
         let unready = members.iter().filter(|member| running.contains(member)).find_map(|member| {
             let reasons = self.cluster.node(*member).observer().not_ready_reasons();

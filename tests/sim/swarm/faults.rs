@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use dynamomini::limits;
 use dynamomini::storage::{Corruption, DiskFaults, DiskSnapshot};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -376,6 +377,7 @@ impl Injector {
                 && impairment.fault != Fault::Corrupt
                 && now >= impairment.start + RECOVERY_CHECK
                 && cluster.is_ready(impairment.node)
+                && !cluster.has_out_of_date_member()
             {
                 impairment.end = now;
             }
@@ -436,7 +438,12 @@ impl Injector {
                 && self.timeline.impairments.iter().any(has_started_meanwhile)
             || matches!(fault, Fault::PowerCut | Fault::FailingWrites)
             || fault == Fault::Kill && self.plan.has(Feature::WeakDurability);
-        if may_catch_up {
+        let is_out_of_date = cluster.has_out_of_date_member() && now - began >= limits::REAP_AFTER_MIN;
+        if is_out_of_date {
+            // The member has discarded records, so no other node may lose data until it has caught up.
+            self.loss.get_or_insert(DataLoss { node, fault });
+        }
+        if may_catch_up || is_out_of_date {
             self.timeline.begin(fault, node, Scope::Recovery, now);
         }
     }

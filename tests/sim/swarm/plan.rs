@@ -102,10 +102,12 @@ pub(super) enum Feature {
     Outage,
     /// All nodes stop, and start again in a random order with one empty disk.
     ColdStart,
+    /// A node is down, paused or cut off for so long that the others collect garbage without it.
+    Absence,
 }
 
 /// Every feature, with the percentage of seeds that select it. Features that need much simulated time are rarer.
-const FEATURES: [(Feature, u32); 49] = [
+const FEATURES: [(Feature, u32); 50] = [
     (Feature::MoreNodes, 40),
     (Feature::Sites, 25),
     (Feature::LossyNetwork, 40),
@@ -155,6 +157,7 @@ const FEATURES: [(Feature, u32); 49] = [
     (Feature::GarbageCollection, 8),
     (Feature::Outage, 45),
     (Feature::ColdStart, 8),
+    (Feature::Absence, 4),
 ];
 
 /// Every knob, with the divisors from which a seed chooses.
@@ -248,6 +251,10 @@ impl Plan {
 
     pub(super) fn has(&self, feature: Feature) -> bool {
         self.features.contains(&feature)
+    }
+
+    pub(super) fn collects_garbage(&self) -> bool {
+        self.has(Feature::GarbageCollection) || self.has(Feature::Absence)
     }
 
     pub(super) fn rng(&self, label: &str) -> StdRng {
@@ -356,7 +363,8 @@ impl Plan {
             cache_bytes: if self.has(Feature::ValueCache) { cache_bytes } else { 0 },
             log_file_bytes: self.has(Feature::TinyLogFiles).then_some(12 * 1024),
             hints_max: self.has(Feature::FewHints).then(|| self.rng("hints").random_range(0..4)),
-            reap_after: self.has(Feature::GarbageCollection).then_some(limits::REAP_AFTER_MIN),
+            reap_after: self.collects_garbage().then_some(limits::REAP_AFTER_MIN),
+            out_of_date_after: self.has(Feature::Absence).then_some(limits::REAP_AFTER_MIN),
             namespaces: self.namespaces(),
             second_database: self.has(Feature::Databases).then(|| namespace(DATABASE)),
             survives_crash: true,

@@ -1,4 +1,4 @@
-//! One run of a plan. It has up to three rounds. Each round injects faults while the applications work, heals them, waits
+//! One run of a plan. It has up to four rounds. Each round injects faults while the applications work, heals them, waits
 //! for the cluster to recover by itself, and then runs the checkers.
 
 use std::cell::Cell;
@@ -42,6 +42,7 @@ enum RoundKind {
     First,
     ColdStart,
     GarbageCollection,
+    Absence,
 }
 
 /// The results of a run.
@@ -95,6 +96,7 @@ pub(super) async fn run(plan: Plan, simulation: Simulation) -> Report {
         Some(RoundKind::First),
         plan.has(Feature::GarbageCollection).then_some(RoundKind::GarbageCollection),
         plan.has(Feature::ColdStart).then_some(RoundKind::ColdStart),
+        plan.has(Feature::Absence).then_some(RoundKind::Absence),
     ];
     let mut fatal = None;
     for (index, kind) in rounds.into_iter().flatten().enumerate() {
@@ -160,6 +162,7 @@ impl Run {
                 RoundKind::First => director.inject_faults(round, change, plan.has(Feature::Outage)).await,
                 RoundKind::GarbageCollection => director.inject_faults(round, None, false).await,
                 RoundKind::ColdStart => director.cold_start(round).await,
+                RoundKind::Absence => director.long_absence(round).await,
             }
             director.inspect_outage(round, &acknowledged_logins).await;
             director.recover(round, &is_requesting).await?;
@@ -180,7 +183,9 @@ impl Run {
         tokio::try_join!(biased; Box::pin(faults), work, administer)?;
 
         director.await_convergence().await?;
-        let has_lost_data = (1..=plan.nodes() + 1).any(|node| director.injector.has_lost_data(node));
+        // A member that returns from a long absence discards the failed writes that only it has.
+        let has_lost_data =
+            kind == RoundKind::Absence || (1..=plan.nodes() + 1).any(|node| director.injector.has_lost_data(node));
         let outcome = RoundResult { wall_ms: director.injector.wall_ms(&director.cluster), has_lost_data };
         for application in applications {
             application.verify(round, outcome).await?;

@@ -39,7 +39,7 @@ pub(crate) fn workload(plan: &Plan) -> Workload {
         transactions: plan.has(Feature::Transactions),
         scripts: plan.has(Feature::Scripts),
         sketch_counts: true,
-        tombstones_removable: plan.has(Feature::GarbageCollection),
+        tombstones_removable: plan.collects_garbage(),
         reconnect_probability: 0.05,
         timeout: CLIENT_TIMEOUT,
         start_timeout: START_TIMEOUT,

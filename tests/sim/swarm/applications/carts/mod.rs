@@ -33,7 +33,7 @@ impl Carts {
             Worker::new(number, &client, plan.has(Feature::LastWriteWins), rng, network, history.clone())
         };
         let workers = (1..=2).map(worker).collect();
-        Self { client, history, workers, collects_garbage: plan.has(Feature::GarbageCollection) }
+        Self { client, history, workers, collects_garbage: plan.collects_garbage() }
     }
 }
 
