@@ -4,10 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use rustix::process::Signal;
 use tokio::net::TcpStream;
 
 use crate::doctor::doctor;
-use crate::processes::{Cluster, eventually, has_redis};
+use crate::processes::{Cluster, eventually, has_redis, send_signal};
 use crate::resp_client::{Connection, Reply};
 
 /// Returns a key that takes about 2 KB in the index.
@@ -82,6 +83,33 @@ async fn runaway_scripts_stay_within_the_memory_limit() {
         let peak_mib = peak_mib(&cluster, 0);
         assert!(peak_mib <= LIMIT_MIB, "the node used {peak_mib} MiB with {storage} storage");
     }
+}
+
+/// A node misses the deletes of large values, and then gets their tombstones in one batch. Redis sends it the whole values.
+#[tokio::test]
+async fn batch_of_deletes_from_redis_takes_little_memory() {
+    const LIMIT_MIB: u64 = 128;
+    if !has_redis() {
+        return;
+    }
+    let limit = format!("--set=storage.memory_limit_mib={LIMIT_MIB}");
+    let cluster = Cluster::start(&["--nodes", "3", "--storage", "redis", "--", &limit]).await;
+    let mut redis = Connection::new(TcpStream::connect(cluster.field(0, "redis")).await.unwrap());
+    let keys: Vec<String> = (0..64).map(|key| format!("k{key}")).collect();
+    for key in &keys {
+        assert_eq!(redis.call(&format!("SETRANGE {key} 1500000 x")).await, Reply::Integer(1_500_001));
+    }
+
+    let client = cluster.pinned(0).await;
+    let has_hints = async || client.status(&cluster.name(0)).await.ok().map(|status| status.hints > 0);
+    send_signal(cluster.pid(2, "pid"), Signal::STOP);
+    let delete = format!("DEL {}", keys.join(" "));
+    eventually("the keys are deleted", async || !redis.call(&delete).await.is_error()).await;
+    eventually("hints are stored", async || has_hints().await == Some(true)).await;
+    send_signal(cluster.pid(2, "pid"), Signal::CONT);
+    eventually("the hints are delivered", async || has_hints().await == Some(false)).await;
+    let peak_mib = peak_mib(&cluster, 2);
+    assert!(peak_mib <= LIMIT_MIB / 2, "the node used {peak_mib} MiB");
 }
 
 /// The values that the clients request at once are twice as large as a node's memory. The fourth node owns only some.

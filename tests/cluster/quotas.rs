@@ -91,6 +91,20 @@ async fn cache_without_quota_stays_below_the_maxmemory_of_a_redis_engine() {
 }
 
 #[tokio::test]
+async fn atomic_deletes_succeed_above_the_maxmemory_of_a_redis_engine() {
+    if !has_redis() {
+        return;
+    }
+    let (cluster, mut redis) = start("redis", "1", &["--set=namespaces.default.atomic=true"]).await;
+    assert_eq!(redis.call("SELECT 0").await, Reply::ok());
+    fill(&mut redis, 300, 3, 10_000).await;
+    assert!(redis_command(&cluster, 0, "CONFIG SET maxmemory 2mb").unwrap().starts_with("+OK"));
+    eventually("the store is full", async || redis.call("SET new v").await.is_error_with("OOM")).await;
+    eventually("a delete succeeds", async || !redis.call("DEL 000").await.is_error()).await;
+    assert_eq!(redis.call("DEL 001 002").await, Reply::Integer(2));
+}
+
+#[tokio::test]
 async fn backup_keeps_the_quota() {
     let (cluster, _) = start("embedded", "1", &[]).await;
     cli(&cluster, "namespace create limited --max-bytes 1MiB --eviction volatile-ttl").await;

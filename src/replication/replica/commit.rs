@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::common::headroom::Headroom;
 use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{Epoch, NodeId};
@@ -83,6 +84,7 @@ pub(super) struct Committer {
     pub(super) gate: Arc<ReadGate>,
     pub(super) dedup: SharedDedupTable,
     pub(super) acceptor: Arc<Acceptor>,
+    pub(super) headroom: Arc<Headroom>,
     pub(super) queue: Mutex<VecDeque<(Commit, CommitReply)>>,
     /// The commit lock.
     pub(super) state: tokio::sync::Mutex<CommitState>,

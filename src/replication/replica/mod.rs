@@ -34,6 +34,7 @@ pub(crate) mod op;
 pub(crate) mod pace;
 pub(crate) mod quota;
 pub(crate) mod read_gate;
+mod read_steps;
 mod reads;
 mod reserve;
 mod send_times;
@@ -162,6 +163,7 @@ impl Replica {
         let counts = Arc::new(KeyCounts::new(*locator.hash(), shards.count()));
         let (writes, inboxes) = WriteQueues::new(shards);
         let (reads, read_inbox) = mpsc::channel(limits::REPLICA_QUEUE_MAX);
+        let headroom: Arc<Headroom> = Arc::default();
 
         let committer = Arc::new(Committer {
             engine: engine.clone(),
@@ -172,6 +174,7 @@ impl Replica {
             gate: gate.clone(),
             dedup: dedup.clone(),
             acceptor: acceptor.clone(),
+            headroom: headroom.clone(),
             queue: Default::default(),
             state: Default::default(),
             epoch_lock: Default::default(),
@@ -193,7 +196,6 @@ impl Replica {
             };
             env.spawn("replica-writes", writer.run(committer.clone(), inbox));
         }
-        let headroom: Arc<Headroom> = Arc::default();
         env.spawn(
             "replica-reads",
             serve_reads(engine.clone(), read_inbox, headroom.clone(), meters.clone(), env.clone()),

@@ -14,6 +14,7 @@ use crate::model::types::PartitionId;
 use crate::replication::replica::Replica;
 use crate::replication::replica::errors::{shutting_down, storage_error};
 use crate::replication::replica::op::ReplyTo;
+use crate::replication::replica::read_steps::{must_measure, step_len};
 use crate::replication::replica::writes::{EPOCH_ATTEMPTS, next};
 use crate::replication::stats::{Meters, Stage, StorageCall};
 use crate::storage::{Engine, ScanKeys, StorageKey, StoreError, StoredValue};
@@ -21,8 +22,6 @@ use crate::wire::error::ServeError;
 
 /// A read up to this size reserves no memory. The limits on concurrent requests bound the total of such reads.
 const UNRESERVED_BYTES_MAX: usize = 32 * 1024;
-/// The size after which a read of many records takes no further record.
-const STEP_BYTES: usize = 1024 * 1024;
 
 impl Replica {
     /// Waits until the node has memory for these records, if they are large.
@@ -134,20 +133,6 @@ impl Replica {
     }
 }
 
-/// Like [`Replica::read_step_len`], for records of these sizes.
-fn step_len(sizes: impl Iterator<Item = usize>) -> usize {
-    let mut len = 0;
-    let mut bytes = 0;
-    for size in sizes {
-        len += 1;
-        bytes += size;
-        if bytes > Knob::BulkThreshold.size(STEP_BYTES) {
-            break;
-        }
-    }
-    len
-}
-
 /// A queued read.
 pub(super) struct QueuedRead {
     storage_keys: Vec<StorageKey>,
@@ -190,8 +175,7 @@ pub(super) async fn serve_reads(
             meters.record_stage(Stage::ReadQueue, now.saturating_duration_since(read.queued_at));
         }
         let mut reads = drop_expired(reads, now, &meters);
-        // Measuring takes a round trip, so it is skipped if the node has memory for values of any size.
-        if engine.has_unknown_sizes() && count > 1 && count.saturating_mul(2 * limits::VALUE_MAX) > headroom.spare() {
+        if must_measure(&engine, &headroom, count) {
             reads = return_large(&engine, reads).await;
         }
         if reads.is_empty() {

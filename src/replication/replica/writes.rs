@@ -33,7 +33,7 @@ use crate::replication::replica::send_times::SendTimes;
 use crate::replication::replica::stored::{HeaderOnlyRecords, StoredRecord};
 use crate::replication::replica::usage::{UsageChange, UsageTable};
 use crate::replication::replica::write_queues::QueuedWrite;
-use crate::replication::replica::{collections, hint_record, stored};
+use crate::replication::replica::{collections, hint_record, read_steps, stored};
 use crate::replication::stats::{Stage, StorageCall};
 use crate::storage::{Health, Mutation, StorageKey, StoreError};
 use crate::wire::error::ServeError;
@@ -373,12 +373,16 @@ async fn read_for_batch<'a>(
 
 /// Reads and decodes the current records, and records the latency.
 async fn read_current(
-    Committer { engine, hash, meters, .. }: &Committer,
+    Committer { engine, hash, meters, headroom, .. }: &Committer,
     storage_keys: &[StorageKey],
     is_header_enough: impl Fn(&StorageKey) -> bool,
 ) -> Result<CurrentRecords, StoreError> {
     let (epoch, began) = (engine.epoch(), Instant::now());
-    let read = engine.get_for_update(storage_keys, is_header_enough).await;
+    let read = if read_steps::must_measure(engine, headroom, storage_keys.len()) {
+        Box::pin(read_steps::read_in_steps(engine, hash, storage_keys, is_header_enough)).await
+    } else {
+        engine.get_for_update(storage_keys, is_header_enough).await
+    };
     meters.record_storage_call(StorageCall::Read, began.elapsed(), &read);
     let (values, is_cached) = read?;
     Ok(CurrentRecords { epoch, stored: stored::decode(hash, storage_keys, values), is_cached })
