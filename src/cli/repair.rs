@@ -19,9 +19,13 @@ use crate::common::env::millis;
 use crate::common::meter::quantity::{bytes, span};
 use crate::model::types::{NodeName, PartitionId};
 use crate::node::admin;
+use crate::placement::view::ClusterView;
 use crate::wire::sync::{PeerSync, RepairProgress, RepairRequest, TreeAge};
+use crate::wire::tasks::TaskOrder;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The time for which the command waits for nodes that are down, once nothing else remains.
+const ABSENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Arguments of `repair`.
 #[derive(Debug, clap::Args)]
@@ -30,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 This command starts those comparisons now, on all nodes or only on the node given with --node. With --wait, the \
 command returns once every comparison has ended. A comparison normally ends when the replicas are equal. It also ends \
 if a node refuses to store a record from another replica. In that case the replicas still differ, and that node's log \
-gives the reason.
+gives the reason. The command does not wait for comparisons with a node that is down; it names that node instead.
 
 Each row describes a node and one of its peers. A shared partition is a partition that both of them store. VERIFIED \
 shows how many shared partitions have been repaired or found to be equal since the node started. Each shared \
@@ -98,6 +102,18 @@ impl Job {
         remaining == 0 && self.has_loaded_all_partitions()
     }
 
+    /// Like [`Self::has_ended`], but ignores the nodes that are down and the comparisons with them.
+    fn has_ended_without(&self, down: &[NodeName], view: &ClusterView) -> bool {
+        let has_ended = |age: &TreeAge| {
+            let owners = view.ring(age.tree.copies).map(|ring| ring.preference_list(age.tree.partition));
+            let blocked =
+                owners.unwrap_or_default().iter().filter(|owner| down.contains(&view.name_of(**owner))).count();
+            age.peers.saturating_sub(age.done).saturating_sub(age.refused) as usize <= blocked
+        };
+        let mut trees = self.last.iter().flat_map(|progress| &progress.trees);
+        down.contains(&self.name) || self.has_loaded_all_partitions() && trees.all(has_ended)
+    }
+
     fn has_loaded_all_partitions(&self) -> bool {
         self.last.as_ref().is_ok_and(|progress| progress.sync.known == progress.sync.partitions)
     }
@@ -112,7 +128,7 @@ impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { partition, waiting: WaitFlags { wait, within }, connect } = self;
         let only = connect.node().cloned();
-        let (jobs, elapsed) = connect.run(context, async |client, _| {
+        let (jobs, down, elapsed) = connect.run(context, async |client, _| {
             let started = Instant::now();
             let view = client.view();
             let count = view.partitions().count();
@@ -123,19 +139,22 @@ impl Args {
             let names = view.info().members.iter().map(|member| member.name.clone());
             let names = names.filter(|name| only.as_ref().is_none_or(|only| only == name));
             let mut jobs = join_all(names.map(|name| Job::start(client, name, partition))).await;
-            if wait {
-                wait_for(client, partition, &mut jobs, within.map(|within| started + within)).await;
-            }
-            Ok((jobs, started.elapsed()))
+            let deadline = within.map(|within| started + within);
+            let down = if wait { wait_for(client, partition, &mut jobs, deadline).await } else { Vec::new() };
+            Ok((jobs, down, started.elapsed()))
         })?;
         let done = jobs.iter().all(Job::is_done);
         let nodes: Vec<Value> = jobs.iter().map(object).collect();
-        let value = json!({"done": done, "took_ms": millis(elapsed), "nodes": nodes});
+        let value = json!({"done": done, "took_ms": millis(elapsed), "nodes": nodes, "waits_for": describe(&down)});
         context.output.print(&value, |_| text(&jobs))?;
         let unreachable = jobs.iter().filter(|job| job.last.is_err()).count();
         match (unreachable, wait && !done) {
             (0, false) => Ok(()),
             _ if context.output.is_json() => Err(AlreadyReported.into()),
+            _ if !down.is_empty() => bail!(
+                "the repair is incomplete: {}; the comparisons with a node that is down run when it returns",
+                describe(&down).join(", ")
+            ),
             (0, true) if jobs.iter().all(Job::has_ended) => bail!(
                 "{} comparisons found differences that cannot be repaired, because a node rejects its peer's \
                  records; see the node logs for the partitions and causes",
@@ -149,20 +168,48 @@ impl Args {
     }
 }
 
-async fn wait_for(client: &Client, partition: Option<PartitionId>, jobs: &mut [Job], deadline: Option<Instant>) {
+/// Waits until the comparisons among the nodes that are up have ended. Returns the nodes that the others still wait
+/// for.
+async fn wait_for(
+    client: &Client,
+    partition: Option<PartitionId>,
+    jobs: &mut [Job],
+    deadline: Option<Instant>,
+) -> Vec<NodeName> {
     let show_progress = std::io::stderr().is_terminal();
+    let mut down = Vec::new();
+    let mut stalled_since = None;
     while !jobs.iter().all(Job::has_ended) && deadline.is_none_or(|deadline| Instant::now() < deadline) {
         sleep(POLL_INTERVAL).await;
-        join_all(jobs.iter_mut().filter(|job| !job.has_ended()).map(|job| job.poll(client, partition))).await;
+        let polled = jobs.iter_mut().filter(|job| !job.has_ended() && !down.contains(&job.name));
+        join_all(polled.map(|job| job.poll(client, partition))).await;
+        match client.tasks(TaskOrder::List).await {
+            Ok(report) => down = report.silent.into_iter().map(|(name, _)| name).collect(),
+            Err(error) => tracing::debug!(%error, "failed to find out which nodes are down"),
+        }
+
+        let view = client.view();
+        down.retain(|name| view.info().members.iter().any(|member| member.name == *name));
+        if down.is_empty() || !jobs.iter().all(|job| job.has_ended_without(&down, &view)) {
+            stalled_since = None;
+        } else if stalled_since.get_or_insert_with(Instant::now).elapsed() >= ABSENCE_TIMEOUT {
+            break;
+        }
         if show_progress {
             let (done, total) =
                 jobs.iter().map(Job::counts).fold((0, 0), |sum, counts| (sum.0 + counts.0, sum.1 + counts.1));
-            output::progress(&format!("{done} of {total} comparisons completed"));
+            let reasons: String = describe(&down).into_iter().flat_map(|reason| ["; ".to_owned(), reason]).collect();
+            output::progress(&format!("{done} of {total} comparisons completed{reasons}"));
         }
     }
     if show_progress {
         output::progress("");
     }
+    if jobs.iter().all(Job::has_ended) { Vec::new() } else { down }
+}
+
+fn describe(down: &[NodeName]) -> Vec<String> {
+    down.iter().map(|name| format!("{name} is down")).collect()
 }
 
 fn text(jobs: &[Job]) -> String {

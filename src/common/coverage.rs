@@ -66,6 +66,8 @@ branches! {
     AttemptSuperseded,
     /// A node recovered from forgotten or abandoned promises.
     PromisesRecovered,
+    /// A node settled the partitions whose owners were all up, while others had to wait.
+    PromisesRecoveredInPart,
     /// Pipelined commands that shared a proposal failed for lack of a quorum or of time.
     SeriesFailed,
 
@@ -163,6 +165,8 @@ branches! {
     StartedOnFullDisk,
     /// A node finished catching up.
     CaughtUp,
+    /// A node served the partitions that had caught up, while others waited for an owner that was down.
+    CaughtUpInPart,
     /// A store lost writes again while it was catching up.
     CatchUpRestarted,
     /// A node that was catching up discarded a version that the other owners had garbage collected.
@@ -187,6 +191,12 @@ branches! {
     LayoutProposalAdopted,
     /// A node tried to complete the copy of a tree without some of its owners.
     CopyWithoutAllOwners,
+    /// An owner copied partitions because one of their next owners was down.
+    CopiedForAbsentOwner,
+    /// A node learned that it had gained partitions without copying them.
+    CopyMissed,
+    /// A former owner handed a partition over while one of its owners was down.
+    HandoverWithoutAllOwners,
     /// A tree changed while it was handed over, so its records were kept.
     HandoverRaced,
 

@@ -8,6 +8,7 @@ use crate::wire::examine::FailingJob;
 
 /// The steps that need other members, as the jobs name them in their calls to `track`. All other steps are local.
 const REMOTE_STEPS: &[&str] = &[
+    "announce the partitions that have caught up",
     "ask an owner for removed versions",
     "catch up with the other replicas",
     "check that an owner serves reads",
@@ -22,6 +23,7 @@ const REMOTE_STEPS: &[&str] = &[
     "invalidate the consensus votes that were lost",
     "join the layout",
     "make a member enforce the layout",
+    "make an owner copy for an absent member",
     "make an owner enforce the layout",
     "poll a member for a newer layout",
     "read the clock of a member",

@@ -20,6 +20,7 @@ mod settings;
 mod sites;
 mod statuses;
 mod storage;
+mod tasks;
 #[cfg(test)]
 mod tests;
 
@@ -151,6 +152,7 @@ fn examine(queries: &[QueryResult]) -> Vec<Finding> {
     findings.extend(settings::find(queries));
     findings.extend(replicas::find(queries));
     findings.extend(redis_clients::find(queries));
+    findings.extend(tasks::find(queries, &findings));
     findings.extend(jobs::find(queries, &findings));
     let explained: Vec<NodeName> = critical(&findings).flat_map(|finding| finding.nodes.iter().cloned()).collect();
     findings.extend(members::not_ready(queries, &explained));

@@ -43,6 +43,8 @@ pub enum Kind {
     RestoreUnfinished,
     /// A namespace rejects new data because of its quota, or soon will.
     QuotaFull,
+    /// Catching up, a repair or an ownership change is waiting for a member that is down.
+    TaskWaiting,
     /// A background job keeps failing.
     JobFailing,
     /// Settings that must match differ between nodes.
@@ -81,6 +83,7 @@ impl Kind {
         Self::MemberOutOfDate,
         Self::RestoreUnfinished,
         Self::QuotaFull,
+        Self::TaskWaiting,
         Self::JobFailing,
         Self::SettingsDiffer,
         Self::RedisLimitation,
@@ -113,6 +116,7 @@ impl Kind {
             Self::MemberOutOfDate => "member_out_of_date",
             Self::RestoreUnfinished => "restore_unfinished",
             Self::QuotaFull => "quota_full",
+            Self::TaskWaiting => "task_waiting",
             Self::JobFailing => "job_failing",
             Self::SettingsDiffer => "settings_differ",
             Self::RedisLimitation => "redis_limitation",

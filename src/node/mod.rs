@@ -290,6 +290,7 @@ impl Node {
             replica,
             peers,
             gossip,
+            served_trees: Arc::default(),
             in_flight: InFlight::default(),
             layout_users: InFlight::default(),
             pace: Arc::new(Pace::new(timeouts.background_p99)),

@@ -62,6 +62,11 @@ impl Observer {
         readiness::not_ready_reasons(&self.0)
     }
 
+    /// Checks whether some partitions have yet to catch up. A node can be ready meanwhile.
+    pub fn is_catching_up(&self) -> bool {
+        self.0.replica.gate().catching_up().is_some()
+    }
+
     /// Returns the reasons why the node cannot serve all requests of a namespace, or `None` if the namespace does not exist.
     pub fn namespace_not_ready_reasons(&self, namespace: &Namespace) -> Option<Vec<String>> {
         readiness::namespace_not_ready_reasons(&self.0, namespace)

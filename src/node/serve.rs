@@ -503,6 +503,7 @@ impl Serve {
             Request::Checkpoint(checkpoint) => {
                 recovery::serve_checkpoint(&core.repairer, from, checkpoint).await.map(Reply::Checkpoint)
             }
+            Request::ServedTrees(trees) => recovery::store_served_trees(core, from, trees).map(|()| Reply::Done),
             Request::Dropped(dropped) => core.replica.dropped(&core.view(), dropped).await.map(Reply::Dropped),
             Request::Repair(repair) => sync::repair(&core.repairer, repair).map(|done| Reply::Repair(Box::new(done))),
             other => Err(ServeError::Internal(format!("no handler for a {} request", other.label()))),
@@ -604,9 +605,7 @@ impl Serve {
             .into_iter()
             .map(|storage_key| core.locator.storage_key_of(storage_key))
             .collect::<Result<Vec<_>, _>>()?;
-        let epoch = core.replica.wait_until_readable(deadline).await?;
-        let fetched = core.replica.fetch_verified(storage_keys, options, deadline).await;
-        core.replica.check_still_readable(epoch).map(|()| Reply::Fetch(fetched))
+        core.replica.fetch_served(storage_keys, options, deadline).await.map(Reply::Fetch)
     }
 
     async fn fetch_small(&self, key: StorageKeyRef, confirmed: bool, deadline: Instant) -> Result<Reply, ServeError> {

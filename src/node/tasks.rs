@@ -12,7 +12,7 @@ use crate::model::types::NodeId;
 use crate::node::core::Core;
 use crate::node::limits;
 use crate::replication::base::NodeHandles;
-use crate::replication::repair::sync;
+use crate::replication::repair::{recovery, sync};
 use crate::replication::transfer::tasks;
 use crate::wire::error::ServeError;
 use crate::wire::rpc::{Reply, Request};
@@ -39,15 +39,20 @@ pub(crate) async fn serve(
         TaskOrder::Pause(id) => tasks::set_paused(&core.rebalancer, id, true).await?,
         TaskOrder::Resume(id) => tasks::set_paused(&core.rebalancer, id, false).await?,
     };
-    let local_tasks: Vec<Task> =
-        tasks::list(&core.rebalancer).into_iter().chain(sync::repair_task(&core.repairer)).collect();
-
-    let mut report = TasksReport { tasks: local_tasks, found, silent: Vec::new() };
+    let mut report = TasksReport { tasks: local_tasks(core), found, silent: Vec::new() };
     if everywhere {
         let timeout = MEMBER_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
         broadcast(core, order, timeout, &mut report).await;
     }
     Ok(report)
+}
+
+/// Returns this node's current and recently finished tasks.
+pub(super) fn local_tasks(core: &Core) -> Vec<Task> {
+    let mut tasks = tasks::list(&core.rebalancer);
+    tasks.extend(sync::repair_task(&core.repairer));
+    tasks.extend(recovery::tasks(&core.repairer));
+    tasks
 }
 
 /// Sends the same request to all other members, and merges their reports.

@@ -15,6 +15,7 @@ use crate::placement::catalog::Catalog;
 use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
 use crate::placement::layout::{Change, ChangeError, Layout, Placement, Role};
 use crate::placement::limits;
+use crate::placement::quorum::Quorum;
 use crate::placement::ring::{PartitionCounts, Ring, RingError, RingMember};
 use crate::placement::site_copies::{SiteCopies, ring_ids};
 
@@ -434,6 +435,21 @@ impl ClusterView {
         let Some(other) = self.other_ring(copies).map(|ring| ring.preference_list(partition)) else { return &[] };
         let same = self.ring(copies).is_some_and(|ring| same_set(ring.preference_list(partition), other));
         if same { &[] } else { other }
+    }
+
+    /// Checks whether the owners for which `counts` returns true are a majority of a partition's owners in `ring`, and
+    /// meet the read and write levels of all namespaces with these replica counts, in every site.
+    pub(crate) fn has_all_quorums(
+        &self,
+        copies: Copies,
+        ring: &Ring,
+        partition: PartitionId,
+        counts: &dyn Fn(&NodeId) -> bool,
+    ) -> bool {
+        let policies = self.namespaces().filter(|(name, _)| self.copies(name) == Some(copies));
+        let levels = policies.flat_map(|(_, policy)| [policy.r, policy.w]).chain([Consistency::Quorum]);
+        let mut quorums = levels.flat_map(|level| Quorum::in_every_site(ring, level));
+        quorums.all(|quorum| quorum.is_met(ring.preference_list(partition), counts))
     }
 
     /// Returns the version of the layout.

@@ -1,6 +1,7 @@
 //! The handles to the local replica, the peers and the cluster view. All components of a node that work with records
 //! share these handles.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,9 +9,10 @@ use bytes::Bytes;
 
 use crate::common::env::Env;
 use crate::membership::members::gossip::Gossip;
-use crate::membership::members::peer::PeerSnapshot;
+use crate::membership::members::peer::{Access, PeerSnapshot};
 use crate::membership::members::peers::Peers;
 use crate::membership::members::views::Views;
+use crate::membership::swim::StorageHealth;
 use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{Namespace, NodeId, NodeName};
@@ -19,6 +21,8 @@ use crate::replication::replica::Replica;
 use crate::replication::replica::in_flight::InFlight;
 use crate::replication::replica::locator::KeyLocator;
 use crate::replication::replica::pace::Pace;
+use crate::replication::replica::read_gate::ReadScope;
+use crate::replication::served_trees::ServedTrees;
 use crate::replication::stats::Meters;
 use crate::wire::atomic::RegisterHeader;
 use crate::wire::error::ServeError;
@@ -32,6 +36,8 @@ pub(crate) struct NodeHandles {
     pub(crate) replica: Replica,
     pub(crate) peers: Arc<Peers>,
     pub(crate) gossip: Arc<Gossip>,
+    /// The trees that peers serve while they are catching up.
+    pub(crate) served_trees: Arc<ServedTrees>,
     /// Tracks all work that may hold a record in memory.
     pub(crate) in_flight: InFlight,
     /// Tracks work that depends on a layout: requests coordinated here, and writes accepted from other coordinators.
@@ -59,6 +65,25 @@ impl NodeHandles {
         self.peers.snapshot(node)
     }
 
+    /// Checks whether a node serves the reads of a scope and votes on its keys. For a peer, the result may be outdated.
+    pub(crate) fn serves(&self, node: NodeId, scope: ReadScope<'_>) -> bool {
+        if node == self.id {
+            return self.replica.serves(scope);
+        }
+        self.peer_serves(&self.peer(node), node, scope)
+    }
+
+    /// Like [`Self::serves`], for another node whose state the caller already has.
+    pub(crate) fn peer_serves(&self, peer: &PeerSnapshot, node: NodeId, scope: ReadScope<'_>) -> bool {
+        if peer.storage() != StorageHealth::CatchingUp || !peer.is_connected() {
+            return peer.accepts(Access::Read);
+        }
+        match scope {
+            ReadScope::Any => self.served_trees.has_any(node),
+            _ => scope.tree(self.replica.trees()).is_some_and(|tree| self.served_trees.contains(node, tree)),
+        }
+    }
+
     /// Checks whether every member is known to speak a protocol, from its current or its last connection.
     pub(crate) fn all_members_speak(&self, view: &ClusterView, protocol: u8) -> bool {
         view.members().iter().all(|(node, member)| {
@@ -79,6 +104,22 @@ impl NodeHandles {
             }
         }
         names
+    }
+
+    /// Describes those of `nodes` that are down, or whose storage is, as reasons for which a task waits.
+    pub(crate) fn describe_unavailable(&self, nodes: BTreeSet<NodeId>) -> Vec<String> {
+        let view = self.view();
+        let describe = |node: NodeId| {
+            let peer = self.peer(node);
+            if !peer.is_connected() {
+                Some(format!("{} is down", view.name_of(node)))
+            } else if peer.storage() == StorageHealth::Down {
+                Some(format!("the storage of {} is down", view.name_of(node)))
+            } else {
+                None
+            }
+        };
+        nodes.into_iter().filter_map(describe).collect()
     }
 
     pub(crate) fn own_name(&self) -> NodeName {

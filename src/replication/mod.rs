@@ -8,7 +8,7 @@
 //! | `repair` | Background work: hinted handoff, anti-entropy and garbage collection of tombstones. |
 //! | `merkle` | The hash trees that anti-entropy compares. |
 //! | `transfer` | Moves data during an ownership change. |
-//! | `base`, `stats` | The handles and counters that the modules above share. |
+//! | `base`, `served_trees`, `stats` | The handles, tables and counters that the modules above share. |
 
 pub(crate) mod base;
 pub(crate) mod coordinate;
@@ -18,5 +18,6 @@ pub mod quorum;
 pub(crate) mod quota;
 pub(crate) mod repair;
 pub(crate) mod replica;
+pub(crate) mod served_trees;
 pub(crate) mod stats;
 pub mod transfer;

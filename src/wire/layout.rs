@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::model::types::NodeId;
 use crate::placement::catalog::Catalog;
 use crate::placement::layout::{Ballot, Change, ChangeError, Layout, Obstacle, Prepared, Report, VoteRejection};
 
@@ -35,6 +36,15 @@ pub enum LayoutRequest {
     Sync(Update),
     /// Protocol 3, voters only: like [`LayoutRequest::Accept`], for a layout that comes with a new catalog.
     AcceptWithCatalog { ballot: Ballot, layout: Box<Layout>, catalog: Arc<Catalog> },
+    /// Protocol 5, nodes only: fetch the partitions that the receiver shares with the `absent` members in the next
+    /// placement, and that those members gain in this layout version. The request is repeated until the copy is
+    /// complete.
+    CopyFor { version: u64, absent: Vec<NodeId> },
+}
+
+impl LayoutRequest {
+    /// The first protocol version that has [`Self::CopyFor`].
+    pub const COPY_FOR_PROTOCOL: u8 = 5;
 }
 
 /// The versions of a node's layout and catalog.
@@ -117,6 +127,8 @@ pub enum LayoutReply {
         /// The version of the catalog that the voter has adopted.
         adopted: u64,
     },
+    /// Protocol 5: the reply to [`LayoutRequest::CopyFor`].
+    CopiedFor { is_complete: bool },
 }
 
 /// One node's view of the layout and of the change in progress.
@@ -160,5 +172,7 @@ mod tests {
         assert_eq!(hex(&LayoutRequest::Change(request)), "050701730300");
         let request = ChangeRequest { change: Change::Split { partitions }, safety_override: SafetyOverride::Nothing };
         assert_eq!(hex(&LayoutRequest::Change(request)), "0508801000");
+        assert_eq!(hex(&LayoutRequest::CopyFor { version: 5, absent: vec![NodeId(7)] }), "08050107");
+        assert_eq!(hex(&LayoutReply::CopiedFor { is_complete: true }), "0901");
     }
 }

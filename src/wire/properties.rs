@@ -160,6 +160,9 @@ impl Request {
                 (4, RequestKind::Catalog, Nothing, Admins, 0)
             }
             Self::Catalog(_) => (3, RequestKind::Catalog, Nothing, Admins, 0),
+            Self::Layout(LayoutRequest::CopyFor { .. }) => {
+                (LayoutRequest::COPY_FOR_PROTOCOL, RequestKind::Layout, Nothing, Members, 0)
+            }
             Self::Layout(_) => (1, RequestKind::Layout, Nothing, Members, 0),
             Self::Apply(writes) => (1, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
             Self::Replace(writes) => (2, RequestKind::Apply, OwnershipChanges, Members, writes.len().max(1)),
@@ -219,6 +222,7 @@ impl Request {
             Self::ClientList(_) => (5, RequestKind::Status, Nothing, Members, PAGE_COST),
             Self::Drain => (1, RequestKind::Drain, Nothing, Members, 0),
             Self::Checkpoint(_) => (1, RequestKind::Checkpoint, GarbageCollection, Members, 0),
+            Self::ServedTrees(_) => (5, RequestKind::Checkpoint, Nothing, Members, 0),
             Self::Dropped(_) => (1, RequestKind::Dropped, GarbageCollection, Members, 0),
         };
         let protocol = if self.as_write().is_some_and(|put| put.attempt.is_some()) { 4 } else { protocol };

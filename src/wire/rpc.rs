@@ -41,7 +41,7 @@ pub use crate::wire::replica::{
 use crate::wire::script::ScriptRequest;
 use crate::wire::status::NodeStatus;
 use crate::wire::sync::{
-    RecordsPage, RecordsRequest, RepairProgress, RepairRequest, RootVerdict, SumsRequest, TreeRoot,
+    RecordsPage, RecordsRequest, RepairProgress, RepairRequest, RootVerdict, SumsRequest, TreeId, TreeRoot,
 };
 use crate::wire::tasks::{TasksReport, TasksRequest};
 
@@ -252,6 +252,9 @@ pub enum Request {
     },
     /// Protocol 5, peers only: return the roots of the hash trees that hold these partitions of an atomic namespace.
     PartitionRoots(Namespace, Vec<PartitionId>),
+    /// Protocol 5, peers only: the sender is catching up, but serves these trees, which are sorted. The reply is
+    /// [`Reply::Done`].
+    ServedTrees(Vec<TreeId>),
 }
 
 impl Request {

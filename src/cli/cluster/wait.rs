@@ -14,7 +14,7 @@ use crate::client::Client;
 use crate::common::env::millis;
 use crate::common::meter::quantity::span;
 use crate::model::types::NodeName;
-use crate::placement::layout::{Change, ChangeError, Layout};
+use crate::placement::layout::{Change, ChangeError, Layout, Obstacle};
 use crate::wire::layout::LayoutReport;
 use crate::wire::tasks::TaskOrder;
 
@@ -71,6 +71,8 @@ pub(super) struct LayoutSurvey {
     pub(super) layout: Layout,
     pub(super) confirmed: bool,
     pub(super) obstacles: Vec<String>,
+    /// The obstacles that are members which are down.
+    absences: Vec<String>,
     pub(super) responses: Vec<(NodeName, Result<LayoutReport, String>)>,
 }
 
@@ -93,8 +95,11 @@ pub(super) async fn survey_layout(client: &Client) -> anyhow::Result<LayoutSurve
     let is_latest = |status: &&LayoutReport| status.layout.version == layout.version;
     let obstacles: BTreeSet<String> =
         responses().filter(is_latest).flat_map(|status| status.obstacles.iter().map(ToString::to_string)).collect();
+    let is_absence = |obstacle: &&Obstacle| matches!(obstacle, Obstacle::Down(_) | Obstacle::OwnerDown(_));
+    let absences = responses().filter(is_latest).flat_map(|status| &status.obstacles).filter(is_absence);
+    let absences = absences.map(ToString::to_string).collect();
     let confirmed = layout.version == 0 || responses().all(|status| status.report.confirmed >= layout.version);
-    Ok(LayoutSurvey { confirmed, obstacles: obstacles.into_iter().collect(), layout, responses: results })
+    Ok(LayoutSurvey { confirmed, obstacles: obstacles.into_iter().collect(), absences, layout, responses: results })
 }
 
 /// Waits until the change that started at layout `version` has completed or was cancelled, and every responding member
@@ -107,6 +112,7 @@ pub(crate) async fn wait(
 ) -> anyhow::Result<WaitOutcome> {
     let started = Instant::now();
     let show_progress = std::io::stderr().is_terminal();
+    let mut noted: Vec<String> = Vec::new();
     let outcome = loop {
         let survey = survey_layout(client).await?;
         if survey.layout.version >= version && survey.layout.next.is_none() && survey.confirmed {
@@ -121,6 +127,11 @@ pub(crate) async fn wait(
         }
         if show_progress {
             output::progress(&progress(client, &survey).await);
+        } else {
+            for reason in survey.absences.iter().filter(|reason| !noted.contains(reason)) {
+                output::note(&format!("waiting: {reason}"));
+            }
+            noted = survey.absences;
         }
         sleep(POLL_INTERVAL).await;
     };

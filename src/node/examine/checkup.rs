@@ -11,10 +11,9 @@ use crate::membership::members::views;
 use crate::model::types::{NodeId, Site};
 use crate::net::{ChainLink, TlsMaterial};
 use crate::node::core::Core;
-use crate::node::{limits, status};
+use crate::node::{limits, status, tasks};
 use crate::replication::base::NodeHandles;
 use crate::replication::repair::{gc, sync};
-use crate::replication::transfer::tasks;
 use crate::storage::{MemoryPressure, MemoryReport};
 use crate::wire::examine::{
     CertificateExpiry, FailingJob, NodeDetails, NodeLoad, NodeReport, OpenFiles, PeerReport, QuotaUsage, StorageAlert,
@@ -54,11 +53,7 @@ pub(super) async fn build_report(core: &Core) -> NodeReport {
         details: details(core).await,
         siblings: core.meters.sibling_peak.read(),
         hints: core.replica.hint_budget().total(),
-        tasks: tasks::list(&core.rebalancer)
-            .into_iter()
-            .chain(sync::repair_task(&core.repairer))
-            .filter(is_active)
-            .collect(),
+        tasks: tasks::local_tasks(core).into_iter().filter(is_active).collect(),
     }
 }
 

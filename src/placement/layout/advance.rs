@@ -29,8 +29,8 @@ pub struct LeaderView {
     /// The members that the failure detector considers down. A member that does not respond but is not in this list
     /// blocks the change.
     pub failed: Vec<NodeName>,
-    /// The members that are down and that gain partitions in this change. They must fetch the data of those partitions
-    /// before they can serve reads.
+    /// The members that are down and that gain partitions in this change. The change waits for them, so the
+    /// leader leaves out those whose partitions the other next owners can serve.
     pub gaining: BTreeSet<NodeName>,
 }
 
@@ -51,9 +51,9 @@ pub enum Obstacle {
     Down(NodeName),
     /// A node that becomes an owner in this change is down and cannot fetch its data.
     #[error(
-        "{0} has data to fetch but is down. Restart it. If it is permanently lost, run `dynamomini cluster remove \
-         {0}` or `dynamomini cluster replace {0} NEW` to continue without it, or `dynamomini cluster cancel` to \
-         abandon the change"
+        "{0} has data to fetch but is down. The change continues without an existing member if the other owners of \
+         that data form a quorum. Otherwise restart it. If it is permanently lost, run `dynamomini cluster remove {0}` \
+         or `dynamomini cluster replace {0} NEW`, or `dynamomini cluster cancel` to abandon the change"
     )]
     OwnerDown(NodeName),
     /// An owner in the next placement has not finished fetching its data.

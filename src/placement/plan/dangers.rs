@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::model::hash::ClusterHash;
 use crate::model::types::{Consistency, Copies, Namespace, NamespacePolicy, NodeId, NodeName};
 use crate::placement::layout::{Change, Layout};
 use crate::placement::plan::{NodePlan, Observations, Plan, ZonePlan};
@@ -45,6 +46,14 @@ pub(super) fn assess(
         dangers.extend(view.namespaces().flat_map(|(namespace, _)| check_new_factor(view, namespace)));
     }
     plan.dangers = dangers;
+    let describe = |node: &NodePlan| {
+        format!(
+            "{} is down; the {} partitions that it gains have one copy fewer until it returns",
+            node.name, node.gains
+        )
+    };
+    let absent: Vec<String> = absent_gainers(plan, view).map(describe).collect();
+    plan.notes.extend(absent);
     for ring in plan.rings.iter().filter(|ring| ring.max_over_mean.1 > IMBALANCE_THRESHOLD) {
         let n = ring.copies.next;
         let ratio = ring.max_over_mean.1;
@@ -230,7 +239,6 @@ fn check_site_sizes(view: &ClusterView) -> Vec<String> {
 
 /// Checks for members that are down and would prevent the change from completing.
 fn check_members(plan: &Plan, view: &ClusterView, observations: &Observations, current: &Layout) -> Vec<String> {
-    let layout = view.layout();
     let mut dangers = Vec::new();
     let voters: Vec<&NodeName> = current.voters().collect();
     let up = voters.iter().filter(|name| observations.alive.contains(**name)).count();
@@ -241,15 +249,29 @@ fn check_members(plan: &Plan, view: &ClusterView, observations: &Observations, c
             voters.len()
         ));
     }
-    for node in plan.nodes.iter().filter(|node| !node.alive && node.gains > 0 && !layout.is_dead(&node.name)) {
-        let name = &node.name;
-        // `check_liveness` already reports a joining node that is down.
-        if layout.current.has(name) {
+    for node in absent_gainers(plan, view) {
+        let id = ClusterHash::node_id(&node.name);
+        let is_live = |owner: &NodeId| observations.alive.contains(&view.name_of(*owner));
+        let can_continue = view.all_copies().all(|copies| {
+            let (Some(current), Some(next)) = (view.ring(copies), view.other_ring(copies)) else { return true };
+            let mut gained = next.owned(id).filter(|partition| !current.preference_list(*partition).contains(&id));
+            gained.all(|partition| view.has_all_quorums(copies, next, partition, &is_live))
+        });
+        if !can_continue {
             dangers.push(format!(
-                "{name} is down and would gain {} partitions, so the change would wait for it",
-                node.gains
+                "{} is down and would gain {} partitions, of which some have too few other owners, so the change would \
+                 wait for it",
+                node.name, node.gains
             ));
         }
     }
     dangers
+}
+
+/// Iterates over the current members that are down and gain partitions. `check_liveness` reports a joining node that is
+/// down.
+fn absent_gainers<'a>(plan: &'a Plan, view: &'a ClusterView) -> impl Iterator<Item = &'a NodePlan> {
+    let layout = view.layout();
+    let gainers = plan.nodes.iter().filter(|node| !node.alive && node.gains > 0);
+    gainers.filter(|node| layout.current.has(&node.name) && !layout.is_dead(&node.name))
 }

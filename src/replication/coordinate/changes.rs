@@ -40,6 +40,7 @@ use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, get, keyspace, policy, records, ring};
 use crate::replication::limits;
 use crate::replication::replica::journal::JournalPage;
+use crate::replication::replica::read_gate::ReadScope;
 use crate::replication::replica::storage_error;
 use crate::storage::StorageKey;
 use crate::wire::blob::Blob;
@@ -100,9 +101,9 @@ async fn poll_changes(
 ) -> Result<ChangesReply, ServeError> {
     let deadline = scope.deadline.min(Instant::now() + limits::WATCH_MAX);
     policy(&coordinator.view(), &request.namespace)?;
-    let epoch = coordinator.replica.wait_until_readable(deadline).await?;
+    let epoch = coordinator.replica.wait_until_readable(ReadScope::All, deadline).await?;
     let response = wait_for_changes(coordinator, request, scope, deadline).await?;
-    coordinator.replica.check_still_readable(epoch).map(|()| response)
+    coordinator.replica.check_still_readable(ReadScope::All, epoch).map(|()| response)
 }
 
 async fn wait_for_changes(

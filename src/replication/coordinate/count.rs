@@ -19,6 +19,7 @@ use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::coordinate::{Coordinator, keyspace, policy, quorum, ring, unknown_namespace};
 use crate::replication::limits;
 use crate::replication::replica::counts::{CountedKeyspace, KeyTotals};
+use crate::replication::replica::read_gate::ReadScope;
 use crate::replication::replica::{check_keyspace, storage_error};
 use crate::wire::error::ServeError;
 use crate::wire::rpc::{CountReply, PartitionCount, PartitionCountsRequest, Reply, Request, Verb};
@@ -175,12 +176,15 @@ pub(crate) async fn partition_counts(
         let text = format!("{} partitions in one request, the limit is {}", partitions.len(), limits::PARTITIONS_MAX);
         return Err(ServeError::Limit(text));
     }
-    let epoch = base.replica.wait_until_readable(deadline).await?;
+    let epoch = base.replica.wait_until_readable(ReadScope::Any, deadline).await?;
     let view = base.view();
     let settings = CountedKeyspace::new(&view, namespace, epoch).ok_or_else(|| unknown_namespace(&view, namespace))?;
     let prefix = settings.keyspace.key(&[]);
     let is_current = |partition: &PartitionId| base.replica.check_range(*partition, &prefix).is_ok();
+    let check_readable =
+        |partition: &PartitionId| base.replica.check_still_readable(ReadScope::Range(*partition, &prefix), epoch);
 
+    partitions.iter().try_for_each(check_readable)?;
     let was_current: Vec<bool> = partitions.iter().map(is_current).collect();
     let soft_deadline = Some(scan::replica_soft_deadline(deadline));
     let totals = base.replica.count_keys(&settings, partitions, *wall_ms, soft_deadline).await;
@@ -192,5 +196,5 @@ pub(crate) async fn partition_counts(
         counts.push(totals.map(|KeyTotals { keys, digest, .. }| PartitionCount { keys, digest }));
     }
     check_keyspace(&base.views.catalog(), &prefix)?;
-    base.replica.check_still_readable(epoch).map(|()| counts)
+    partitions.iter().try_for_each(check_readable).map(|()| counts)
 }

@@ -77,6 +77,7 @@ use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::scope::RequestScope;
 use crate::replication::quorum::{ReplicaFailure, Tally};
 use crate::replication::replica::locator::Owners;
+use crate::replication::replica::read_gate::ReadScope;
 use crate::wire::error::{ErrorCode, QuorumFailure, Reason, ServeError};
 use crate::wire::rpc::Verb;
 
@@ -236,11 +237,10 @@ pub(crate) fn is_hopeless(
         let peer = base.peer(*node);
         let is_known_full = || if *node == base.id { base.replica.is_full() } else { peer.is_read_only() };
         let is_full = rejected.contains(node) || !rejected.is_empty() && is_known_full();
-        let is_behind = if *node == base.id {
-            base.replica.gate().is_long_closed()
-        } else {
-            peer.is_long_behind() || recovering.contains(node)
-        };
+        let is_catching_up =
+            if *node == base.id { base.replica.gate().is_long_closed() } else { peer.is_long_behind() };
+        let is_behind = is_catching_up && !base.serves(*node, ReadScope::Tree(owners.tree))
+            || *node != base.id && recovering.contains(node);
         let is_missing = peer.state().has_failed() && !has_fallbacks;
         let cannot_vote = is_behind && needs_votes && !is_sloppy;
         !is_full && !is_missing && !cannot_vote

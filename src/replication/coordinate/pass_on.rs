@@ -9,7 +9,6 @@ use futures_util::future::join_all;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::membership::members::peer::Access;
 use crate::model::types::NodeId;
 use crate::placement::quorum::Quorum;
 use crate::replication::coordinate::call::{PeerCall, Response};
@@ -21,6 +20,7 @@ use crate::replication::coordinate::shared::Shared;
 use crate::replication::coordinate::{dedup, relay};
 use crate::replication::limits;
 use crate::replication::quorum::{PutQuorum, Tally};
+use crate::replication::replica::read_gate::ReadScope;
 use crate::replication::replica::{Apply, Merged, Minted, stopped_midway};
 use crate::storage::StorageKey;
 use crate::wire::consensus::{Accept, Vote};
@@ -144,7 +144,8 @@ impl StateMachine for SiteVote {
         let is_timeout = matches!(event, Event::Timeout);
         match event {
             Event::Start => {
-                for &node in self.targets.iter().filter(|node| shared.peer(**node).accepts(Access::Read)) {
+                let scope = ReadScope::Key(&self.storage_key.key);
+                for &node in self.targets.iter().filter(|node| shared.serves(**node, scope)) {
                     self.voters.ask(node);
                     step.call(node, PeerCall::Accept(self.accept.clone()), self.scope.borrow().call_options(deadline));
                 }

@@ -167,7 +167,7 @@ impl Read {
         scope: OwnedScope,
         respond: impl Respond<PartialState>,
     ) -> Self {
-        let (candidates, rtt) = replicas.candidates(shared, level);
+        let (candidates, rtt) = replicas.candidates(shared, &key.key, level);
         Self {
             key,
             level,

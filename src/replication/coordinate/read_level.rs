@@ -13,6 +13,7 @@ use crate::replication::coordinate::shared::Shared;
 use crate::replication::coordinate::{consensus, policy};
 use crate::replication::quorum::{Candidates, Role};
 use crate::replication::replica::locator::Owners;
+use crate::replication::replica::read_gate::ReadScope;
 use crate::wire::error::ServeError;
 
 /// The consistency level of a read.
@@ -86,8 +87,8 @@ impl<'a> Replicas<'a> {
     /// Returns the nodes to query in order of preference: this node, nearby owners, recently unresponsive owners,
     /// fallback nodes, and owners that are down. Also returns the longest round-trip time among the first
     /// `level.needed` owners.
-    pub(super) fn candidates(self, shared: &Shared, level: ReadLevel) -> (Candidates, Duration) {
-        let (up, down) = shared.rank_replicas(level.needed.eligible(self.owners()));
+    pub(super) fn candidates(self, shared: &Shared, key: &[u8], level: ReadLevel) -> (Candidates, Duration) {
+        let (up, down) = shared.rank_replicas(level.needed.eligible(self.owners()), ReadScope::Key(key));
         let first = up.iter().take(usize::from(level.needed.size()));
         let rtt = first.filter_map(|((.., rtt), _)| *rtt).max().unwrap_or_default();
         let mut candidates: Candidates = up.into_iter().map(|(_, node)| (node, Role::Owner)).collect();

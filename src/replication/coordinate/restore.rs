@@ -36,6 +36,7 @@ use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::Apply;
 use crate::replication::replica::fetch::FetchOptions;
 use crate::replication::replica::locator::{KeyLocation, Owners, key_ref};
+use crate::replication::replica::read_gate::ReadScope;
 use crate::storage::StorageKey;
 use crate::wire::backup::{BackupReply, MergeRequest};
 use crate::wire::blob::Blob;
@@ -217,17 +218,9 @@ async fn read_owner(
     let fetch = async |indexes: &[usize], digest_only| {
         let keys = indexes.iter().map(|index| &records[*index].storage_key);
         if node == base.id {
-            if base.replica.wait_until_readable(options.deadline).await.is_err() {
-                return Vec::new();
-            }
-            base.replica
-                .fetch_verified(
-                    keys.cloned().collect(),
-                    FetchOptions { digest_only, confirmed: false, header_only: false },
-                    options.deadline,
-                )
-                .await
-        } else if base.peer(node).accepts(Access::Read) {
+            let fetch = FetchOptions { digest_only, confirmed: false, header_only: false };
+            base.replica.fetch_served(keys.cloned().collect(), fetch, options.deadline).await.unwrap_or_default()
+        } else if base.serves(node, ReadScope::Any) {
             base.peers.fetch(node, keys.map(key_ref).collect(), digest_only, options).await.unwrap_or_default()
         } else {
             Vec::new()

@@ -34,6 +34,7 @@ use crate::replication::limits;
 use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::fetch::FetchOptions;
 use crate::replication::replica::locator::key_ref;
+use crate::replication::replica::read_gate::ReadScope;
 use crate::replication::replica::{check_keyspace, storage_error};
 use crate::replication::stats::StorageCall;
 use crate::storage::{ScanFilter, ScanKeys, ScanPage, StorageKey, StoreError};
@@ -353,7 +354,8 @@ impl Scan<'_> {
     pub(super) fn preferred_quorum(&self, partition: PartitionId, failed: &[NodeId]) -> SmallVec<[NodeId; 3]> {
         let owners = self.ring.preference_list(partition);
         let mut chosen: SmallVec<[NodeId; 3]> = SmallVec::new();
-        for (_, node) in self.coordinator.rank_replicas(self.needed.eligible(owners)).0 {
+        let scope = ReadScope::Range(partition, &self.prefix);
+        for (_, node) in self.coordinator.rank_replicas(self.needed.eligible(owners), scope).0 {
             if self.needed.is_advanced_by(node, owners, &chosen) && !failed.contains(&node) && self.knows_headers(node)
             {
                 chosen.push(node);
@@ -366,8 +368,9 @@ impl Scan<'_> {
     }
 
     /// Returns the owners of a partition that have not returned a page, best first. The `failed` ones come last.
-    fn untried_owners(&self, owners: &[NodeId], pages: &[(NodeId, LivePage)], failed: &[NodeId]) -> Vec<NodeId> {
-        let (up, down) = self.coordinator.rank_replicas(self.needed.eligible(owners));
+    fn untried_owners(&self, partition: PartitionId, pages: &[(NodeId, LivePage)], failed: &[NodeId]) -> Vec<NodeId> {
+        let owners = self.needed.eligible(self.ring.preference_list(partition));
+        let (up, down) = self.coordinator.rank_replicas(owners, ReadScope::Range(partition, &self.prefix));
         let ranked = up.into_iter().map(|(_, node)| node).chain(down);
         let untried = ranked.filter(|node| pages.iter().all(|(responder, _)| responder != node));
         let (mut healthy, mut suspect): (Vec<NodeId>, Vec<NodeId>) = untried.partition(|node| !failed.contains(node));
@@ -396,7 +399,7 @@ impl Scan<'_> {
         }
 
         let owners = self.ring.preference_list(partition);
-        let mut untried = self.untried_owners(owners, &pages, failed);
+        let mut untried = self.untried_owners(partition, &pages, failed);
         let mut failures: Vec<ReplicaFailure> = Vec::new();
         let mut unanswered = Vec::new();
         let mut may_retry = true;
@@ -496,11 +499,8 @@ impl Scan<'_> {
         let header_only = self.selection == Selection::Keys && self.knows_headers(node);
         let options = self.options();
         let fetched = if node == coordinator.id {
-            let epoch = coordinator.replica.check_readable()?;
             let fetch = FetchOptions { digest_only: false, confirmed: false, header_only };
-            let fetched = coordinator.replica.fetch_verified(keys.to_vec(), fetch, options.deadline).await;
-            coordinator.replica.check_still_readable(epoch)?;
-            fetched
+            coordinator.replica.fetch_served(keys.to_vec(), fetch, options.deadline).await?
         } else if header_only {
             let keys = keys.iter().map(|key| (options.trace, key_ref(key))).collect();
             let request = Request::FetchHeaders { keys, digest_only: false, confirmed: false };
@@ -657,7 +657,8 @@ pub(crate) async fn page(
     deadline: Instant,
 ) -> Result<(Vec<(Bytes, Bytes)>, bool), ServeError> {
     check_keyspace(&base.views.catalog(), &request.prefix)?;
-    let epoch = base.replica.wait_until_readable(deadline).await?;
+    let scope = ReadScope::Range(request.partition, &request.prefix.0);
+    let epoch = base.replica.wait_until_readable(scope, deadline).await?;
     base.replica.check_range(request.partition, &request.prefix.0)?;
     let after = request.after.as_ref().map(|after| &after[..]);
     let size = (page_limit(request), Knob::ListingSize.size(limits::SCAN_PAGE_BYTES));
@@ -670,7 +671,7 @@ pub(crate) async fn page(
         base.replica.verify(key, record)?;
     }
     base.replica.check_range(request.partition, &request.prefix.0)?;
-    base.replica.check_still_readable(epoch)?;
+    base.replica.check_still_readable(scope, epoch)?;
     Ok((page.items, page.more))
 }
 
@@ -683,7 +684,8 @@ pub(crate) async fn live_page(
 ) -> Result<LivePage, ServeError> {
     let LivePageRequest { page: range, wall_ms, with_deletes, keys_only } = request;
     check_keyspace(&base.views.catalog(), &range.prefix)?;
-    let epoch = base.replica.wait_until_readable(deadline).await?;
+    let scope = ReadScope::Range(range.partition, &range.prefix.0);
+    let epoch = base.replica.wait_until_readable(scope, deadline).await?;
     base.replica.check_range(range.partition, &range.prefix.0)?;
     let limit = page_limit(range);
     let bytes_max = Knob::ListingSize.size(limits::SCAN_PAGE_BYTES);
@@ -750,7 +752,7 @@ pub(crate) async fn live_page(
         if !has_more || is_full || is_overdue {
             live.resume = after.filter(|_| has_more);
             base.replica.check_range(range.partition, &range.prefix.0)?;
-            return base.replica.check_still_readable(epoch).map(|()| live);
+            return base.replica.check_still_readable(scope, epoch).map(|()| live);
         }
         tokio::task::yield_now().await;
     }

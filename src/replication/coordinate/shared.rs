@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::common::env::{WorkerError, Workers};
 use crate::membership::members::expiring_flag::ExpiringFlag;
-use crate::membership::members::peer::{Access, PeerState};
+use crate::membership::members::peer::PeerState;
 use crate::model::types::NodeId;
 use crate::model::version::RequestId;
 use crate::replication::base::NodeHandles;
@@ -24,6 +24,7 @@ use crate::replication::coordinate::transit::Transit;
 use crate::replication::limits;
 use crate::replication::replica::health_status;
 use crate::replication::replica::locator::KeyLocation;
+use crate::replication::replica::read_gate::ReadScope;
 use crate::replication::stats::Stage;
 use crate::wire::command::Interpreter;
 use crate::wire::consensus::Submission;
@@ -167,11 +168,15 @@ impl Shared {
         stages.record(stage, elapsed);
     }
 
-    /// Splits replicas into those that can serve reads, best first, and those that cannot.
-    pub(super) fn rank_replicas(&self, replicas: &[NodeId]) -> (SmallVec<[(ReadRank, NodeId); 3]>, Vec<NodeId>) {
+    /// Splits replicas into those that can serve the reads of a scope, best first, and those that cannot.
+    pub(super) fn rank_replicas(
+        &self,
+        replicas: &[NodeId],
+        scope: ReadScope<'_>,
+    ) -> (SmallVec<[(ReadRank, NodeId); 3]>, Vec<NodeId>) {
         let (mut up, mut down) = (SmallVec::new(), Vec::new());
         for &node in replicas {
-            match self.read_rank(node) {
+            match self.read_rank(node, scope) {
                 Some(rank) => up.push((rank, node)),
                 None => down.push(node),
             }
@@ -184,14 +189,14 @@ impl Shared {
     /// Returns a replica's sort key for reads, or `None` if the replica cannot serve reads now. Replicas are sorted by
     /// storage health first, and a read-only store counts as healthy. Among equally healthy replicas, this node comes
     /// first, followed by the responsive peers. Round-trip time breaks the remaining ties. For this node, the result is
-    /// `None` only while it is catching up.
-    fn read_rank(&self, node: NodeId) -> Option<ReadRank> {
+    /// `None` only while the scope is catching up.
+    fn read_rank(&self, node: NodeId, scope: ReadScope<'_>) -> Option<ReadRank> {
         if node == self.id {
             let rank = (health_status(&self.replica.health()).read_rank(), false, false, None);
-            return self.replica.gate().catching_up().is_none().then_some(rank);
+            return (self.replica.serves(scope) || self.replica.gate().catching_up().is_none()).then_some(rank);
         }
         let peer = self.peer(node);
-        peer.accepts(Access::Read)
+        self.peer_serves(&peer, node, scope)
             .then(|| (peer.storage().read_rank(), true, peer.state() != PeerState::Responsive, peer.rtt()))
     }
 }

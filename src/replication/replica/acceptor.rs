@@ -7,6 +7,7 @@
 //! they first take a [`Ticket`], with which they can later detect whether the record has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
@@ -14,11 +15,14 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::model::types::Epoch;
 use crate::model::version::{Ballot, Stamp};
+use crate::placement::view::ClusterView;
 use crate::replication::limits;
 use crate::replication::replica::forwarded::AttemptTable;
+use crate::replication::replica::locator::KeyLocator;
 use crate::replication::replica::shards::Shards;
 use crate::storage::StorageKey;
 use crate::wire::consensus::Attempt;
+use crate::wire::sync::TreeId;
 
 /// The ceiling is the persisted upper bound on promised ballots. A new ceiling exceeds the highest known ballot by this
 /// margin. A large margin makes ceiling writes rare.
@@ -53,6 +57,8 @@ struct State {
     fence: Ballot,
     /// Promises up to this ballot may have been forgotten.
     forgotten: Ballot,
+    /// The trees in which the forgotten promises no longer matter.
+    settled: Option<Arc<SettledTrees>>,
     unvoted: Unvoted,
     promises: BTreeMap<StorageKey, OpenPromise>,
     shards: Shards,
@@ -152,6 +158,38 @@ pub(crate) struct PendingRecovery {
     /// All promises up to this ballot are cleared.
     pub(crate) ballot: Ballot,
     corrupt: Corrupt,
+    /// The keys with abandoned promises.
+    abandoned: Vec<StorageKey>,
+    has_forgotten: bool,
+    settled: Option<Arc<SettledTrees>>,
+}
+
+impl PendingRecovery {
+    /// Iterates over the keys that need a pass even if no promise was forgotten.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &StorageKey> {
+        self.abandoned.iter().chain(&self.corrupt.keys)
+    }
+
+    /// Checks whether a tree of the view may have forgotten promises that no earlier pass has cleared.
+    pub(crate) fn has_forgotten_in(&self, view: &ClusterView, tree: TreeId) -> bool {
+        let is_settled =
+            |settled: &Arc<SettledTrees>| settled.view.version() == view.version() && settled.trees.contains(&tree);
+        self.has_forgotten && !self.settled.as_ref().is_some_and(is_settled)
+    }
+}
+
+/// The trees that a recovery pass has covered. Tree IDs depend on the layout, so the view of that pass is kept.
+#[derive(Debug)]
+pub(crate) struct SettledTrees {
+    pub(crate) view: Arc<ClusterView>,
+    pub(crate) locator: KeyLocator,
+    pub(crate) trees: BTreeSet<TreeId>,
+}
+
+impl SettledTrees {
+    fn contains(&self, key: &StorageKey) -> bool {
+        self.locator.tree_of(&self.view, key).is_some_and(|tree| self.trees.contains(&tree))
+    }
 }
 
 impl Acceptor {
@@ -164,6 +202,7 @@ impl Acceptor {
             ceiling: (Ballot::NONE, Epoch(0)),
             fence: Ballot::NONE,
             forgotten: Ballot::NONE,
+            settled: None,
             unvoted: Unvoted::default(),
             promises: BTreeMap::new(),
             shards,
@@ -302,7 +341,7 @@ impl Acceptor {
         let mut state = self.state();
         if state.promised(key) == ballot {
             state.promises.remove(key);
-            if state.forgotten == Ballot::NONE {
+            if state.forgotten == Ballot::NONE || state.is_settled(key) {
                 state.unvoted.remove(key);
             }
         }
@@ -385,7 +424,7 @@ impl Acceptor {
     pub(super) fn merging(&self, key: &StorageKey, ballot: Ballot) {
         let mut state = self.state();
         let breaks_promise = ballot > Ballot::NONE && ballot < state.promised(key);
-        let may_break_promise = ballot > Ballot::NONE && ballot <= state.forgotten && !state.unvoted.is_incomplete;
+        let may_break_promise = !state.unvoted.is_incomplete && state.may_have_forgotten(key, ballot);
         if breaks_promise || may_break_promise && state.unvoted.keys.len() < UNVOTED_KEYS_MAX {
             state.mark_unvoted(key);
         } else if may_break_promise {
@@ -405,7 +444,7 @@ impl Acceptor {
             match result {
                 BatchResult::Stored if state.promised(&key) <= ballot => {
                     state.promises.remove(&key);
-                    if ballot > state.forgotten {
+                    if ballot > state.forgotten || state.is_settled(&key) {
                         state.unvoted.remove(&key);
                         state.unvoted.version += u64::from(state.corrupt.keys.remove(&key));
                     }
@@ -483,29 +522,56 @@ impl Acceptor {
     /// abandoned by their proposers.
     pub(crate) fn pending_recovery(&self, abandoned: Ballot) -> Option<PendingRecovery> {
         let state = self.state();
-        let open = state.promises.values().map(|promise| promise.ballot).filter(|ballot| *ballot <= abandoned);
-        let ballot = open.fold(state.forgotten, Ballot::max);
+        let mut ballot = state.forgotten;
+        let mut keys = Vec::new();
+        for (key, promise) in state.promises.iter().filter(|(_, promise)| promise.ballot <= abandoned) {
+            ballot = ballot.max(promise.ballot);
+            keys.push(key.clone());
+        }
         let is_needed = state.is_loaded && (ballot > Ballot::NONE || !state.corrupt.is_empty());
-        is_needed.then(|| PendingRecovery { ballot, corrupt: state.corrupt.clone() })
+        is_needed.then(|| PendingRecovery {
+            ballot,
+            corrupt: state.corrupt.clone(),
+            abandoned: keys,
+            has_forgotten: state.forgotten > Ballot::NONE,
+            settled: state.settled.clone(),
+        })
     }
 
-    /// Completes a recovery pass. Before this is called, all owners must reject ballots up to `pending.ballot`, and
-    /// must then have exchanged their records with this node.
-    pub(crate) fn complete_recovery(&self, pending: &PendingRecovery) {
+    /// Completes a recovery pass for some trees, or for all keys if `scope` is `None`. Before this is called, all
+    /// owners of those keys must reject ballots up to `pending.ballot`, and must then have exchanged their records with
+    /// this node.
+    pub(crate) fn complete_recovery(&self, pending: &PendingRecovery, scope: Option<SettledTrees>) {
         let mut state = self.state();
         debug_assert!(state.forgotten <= state.fence, "a ballot whose promise may be forgotten is never accepted");
-        state.promises.retain(|_, promise| promise.ballot > pending.ballot);
-        if state.forgotten <= pending.ballot {
-            let State { forgotten, unvoted, promises, .. } = &mut *state;
-            *forgotten = Ballot::NONE;
-            unvoted.keys.retain(|key| promises.contains_key(key));
-            unvoted.bitmap = Vec::new();
-            unvoted.is_incomplete = false;
-            unvoted.version += 1;
-        }
-        state.corrupt.keys.retain(|key| !pending.corrupt.keys.contains(key));
-        state.corrupt.is_incomplete &= !pending.corrupt.is_incomplete;
+        let is_covered = |key: &StorageKey| scope.as_ref().is_none_or(|scope| scope.contains(key));
+        state.promises.retain(|key, promise| promise.ballot > pending.ballot || !is_covered(key));
+        state.corrupt.keys.retain(|key| !(pending.corrupt.keys.contains(key) && is_covered(key)));
+        state.corrupt.is_incomplete &= !(pending.corrupt.is_incomplete && scope.is_none());
         state.unvoted.version += u64::from(!pending.corrupt.is_empty());
+
+        if state.forgotten <= pending.ballot {
+            let State { forgotten, settled, unvoted, promises, .. } = &mut *state;
+            unvoted.keys.retain(|key| promises.contains_key(key) || !is_covered(key));
+            unvoted.version += 1;
+            match scope {
+                None => {
+                    *forgotten = Ballot::NONE;
+                    *settled = None;
+                    unvoted.bitmap = Vec::new();
+                    unvoted.is_incomplete = false;
+                }
+                Some(mut scope) if *forgotten > Ballot::NONE => {
+                    if let Some(earlier) =
+                        settled.take().filter(|earlier| earlier.view.version() == scope.view.version())
+                    {
+                        scope.trees.extend(&earlier.trees);
+                    }
+                    *settled = Some(Arc::new(scope));
+                }
+                Some(_) => {}
+            }
+        }
         // Invalidate all tickets, because a record that was read before the exchange may be older than one of the
         // removed promises.
         state.changes.iter_mut().for_each(|changes| *changes = changes.wrapping_add(1));
@@ -529,7 +595,17 @@ impl State {
 
     /// Checks whether the key's proposal is known to have been stored without breaking a promise.
     fn has_voted(&self, key: &StorageKey) -> bool {
-        !self.unvoted.is_incomplete && !self.unvoted.keys.contains(key) && !self.unvoted.has_bit(key)
+        let may_be_unlisted = self.unvoted.is_incomplete || self.unvoted.has_bit(key);
+        (!may_be_unlisted || self.is_settled(key)) && !self.unvoted.keys.contains(key)
+    }
+
+    fn is_settled(&self, key: &StorageKey) -> bool {
+        self.settled.as_ref().is_some_and(|settled| settled.contains(key))
+    }
+
+    /// Checks whether this node may have promised a higher ballot than `ballot` for the key, and forgotten that.
+    fn may_have_forgotten(&self, key: &StorageKey, ballot: Ballot) -> bool {
+        ballot > Ballot::NONE && ballot <= self.forgotten && !self.is_settled(key)
     }
 
     /// Checks that this node has voted for the proposal with `ballot`, or could do so now. `accepted` is the ballot of
@@ -538,7 +614,7 @@ impl State {
         if self.promised(key) > ballot {
             return Err(Unconfirmed::Contended);
         }
-        let may_have_forgotten = ballot > Ballot::NONE && ballot <= self.forgotten;
+        let may_have_forgotten = self.may_have_forgotten(key, ballot);
         let has_voted = || ballot == accepted && self.has_voted(key);
         if !self.is_loaded || may_have_forgotten && !has_voted() || self.corrupt.contains(key) {
             return Err(Unconfirmed::NeedsRecovery);
@@ -596,6 +672,7 @@ impl State {
 
     fn forget_up_to(&mut self, ballot: Ballot) {
         self.forgotten = self.forgotten.max(ballot);
+        self.settled = None;
         self.fence = self.fence.max(ballot);
         self.highest = self.highest.max(ballot);
     }
@@ -716,7 +793,7 @@ mod tests {
             [0, 3, 11].map(|ballot| confirm(&acceptor, ballot)),
             [Ok(()), Err(Unconfirmed::NeedsRecovery), Ok(())]
         );
-        acceptor.complete_recovery(&acceptor.pending_recovery(Ballot::NONE).unwrap());
+        acceptor.complete_recovery(&acceptor.pending_recovery(Ballot::NONE).unwrap(), None);
         assert_eq!(confirm(&acceptor, 3), Ok(()));
         assert_eq!(
             acceptor.prepare(&KEY, Ballot(3), Ballot(10)),
@@ -776,7 +853,7 @@ mod tests {
         // The listed keys get newer proposals, but a restart would still forget the others.
         merge(0..UNVOTED_KEYS_MAX, 11);
         assert_eq!(acceptor.key_lists(true).unwrap().lists.unvoted, None);
-        acceptor.complete_recovery(&acceptor.pending_recovery(Ballot::NONE).unwrap());
+        acceptor.complete_recovery(&acceptor.pending_recovery(Ballot::NONE).unwrap(), None);
         assert_eq!(acceptor.key_lists(true).unwrap().lists.unvoted, Some(Vec::new()));
         assert!(is_confirmed(key(UNVOTED_KEYS_MAX)));
     }
@@ -793,7 +870,7 @@ mod tests {
             assert!(restarted.is_corrupt(&key(0)) && restarted.is_any_corrupt(&KEY));
             assert_eq!(restarted.is_corrupt(&KEY), count > 1);
 
-            restarted.complete_recovery(&restarted.pending_recovery(Ballot::NONE).unwrap());
+            restarted.complete_recovery(&restarted.pending_recovery(Ballot::NONE).unwrap(), None);
             assert!(!restarted.is_any_corrupt(&KEY));
             assert_eq!(restarted.key_lists(true).unwrap().lists.corrupt, Some(Vec::new()));
         }
@@ -802,7 +879,7 @@ mod tests {
     #[test]
     fn inherited_promise_is_stored_before_the_next_one() {
         let acceptor = loaded(10);
-        acceptor.complete_recovery(&acceptor.pending_recovery(Ballot::NONE).unwrap());
+        acceptor.complete_recovery(&acceptor.pending_recovery(Ballot::NONE).unwrap(), None);
         assert_eq!(acceptor.ceiling_for(Ballot(5), Epoch(1)), None);
         acceptor.inherit(&KEY, Ballot(5));
         assert!(acceptor.ceiling_for(Ballot(5), Epoch(1)).is_some());

@@ -50,7 +50,7 @@ pub(crate) struct PlanContext<'a> {
     pub(crate) epoch: Epoch,
     /// Whether the store is caught up, which means that it has lost none of the writes that it acknowledged.
     pub(crate) is_caught_up: bool,
-    /// Fails if this node must not vote on a key, although it is caught up.
+    /// Fails if this node must not vote on a key, for example because the key's tree is catching up.
     pub(crate) check_may_vote: &'a (dyn Fn(&StorageKey) -> Result<(), ServeError> + Sync),
     pub(crate) memory: MemoryState,
     /// Returns the limits that apply to a client's write of a key.
@@ -552,9 +552,6 @@ impl Planner<'_, '_> {
 
     /// Returns the entry of a key that this replica may vote on.
     fn voting_entry(&mut self, storage_key: &StorageKey) -> Result<&mut BatchEntry, ServeError> {
-        if !self.context.is_caught_up {
-            return Err(ServeError::Unavailable("this node does not vote until it has caught up".to_owned()));
-        }
         (self.context.check_may_vote)(storage_key)?;
         self.entry(storage_key)
     }

@@ -10,6 +10,7 @@ use crate::model::record;
 use crate::model::types::PartitionId;
 use crate::model::version::Siblings;
 use crate::replication::replica::acceptor::Ticket;
+use crate::replication::replica::read_gate::ReadScope;
 use crate::replication::replica::{Replica, check_keyspace, storage_error};
 use crate::storage::{StorageKey, StoredValue};
 use crate::wire::blob::Blob;
@@ -68,16 +69,16 @@ impl Replica {
         options: FetchOptions,
         deadline: Instant,
     ) -> Result<FetchedRecord, ServeError> {
-        let epoch = self.wait_until_readable(deadline).await?;
+        let epoch = self.wait_until_readable(ReadScope::Key(&key.key), deadline).await?;
         let ticket = self.acceptor.ticket(&key);
         let stored = self.fetch_needed(std::slice::from_ref(&key), options, deadline).await?.pop().unwrap_or_default();
         let fetched = self.to_fetched(&key, stored, ticket, options)?;
-        self.check_still_readable(epoch).map(|()| fetched)
+        self.check_still_readable(ReadScope::Key(&key.key), epoch).map(|()| fetched)
     }
 
     /// Like [`Self::fetch_one`], but returns `None` if the read would wait or fail.
     pub(crate) fn fetch_cached(&self, key: &StorageKey, options: FetchOptions) -> Option<FetchedRecord> {
-        let epoch = self.check_readable().ok()?;
+        let epoch = self.check_readable(ReadScope::Key(&key.key)).ok()?;
         let ticket = self.acceptor.ticket(key);
         let header = if options.header_only { self.engine.get_header(key) } else { None };
         let stored = match header.filter(|header| options.is_satisfied_by(header)) {
@@ -89,7 +90,7 @@ impl Replica {
         }
         let _span = tracing::debug_span!("storage_read", keys = 1);
         let fetched = self.to_fetched(key, stored, ticket, options).ok()?;
-        self.check_still_readable(epoch).ok().map(|()| fetched)
+        self.check_still_readable(ReadScope::Key(&key.key), epoch).ok().map(|()| fetched)
     }
 
     /// Returns the size of a record without reading it, if the engine knows that it [is large](is_large).
@@ -111,8 +112,40 @@ impl Replica {
         }
     }
 
-    /// Reads and verifies records for another node. Returns one outcome per key.
-    pub(crate) async fn fetch_verified(
+    /// Reads and verifies the records of the keys that this node serves. Returns one outcome per key. A read of no keys
+    /// succeeds only if the whole store is served.
+    pub(crate) async fn fetch_served(
+        &self,
+        keys: Vec<StorageKey>,
+        options: FetchOptions,
+        deadline: Instant,
+    ) -> Result<Vec<Result<Fetched, ServeError>>, ServeError> {
+        let mut scope = if keys.is_empty() { ReadScope::All } else { ReadScope::Any };
+        let epoch = self.wait_until_readable(scope, deadline).await?;
+        let generation = (!self.is_caught_up()).then(|| self.gate.generation());
+        let mut rejections = Vec::new();
+        if generation.is_some() {
+            rejections.extend(keys.iter().map(|key| self.check_readable(ReadScope::Key(&key.key)).err()));
+        } else {
+            scope = ReadScope::All;
+        }
+
+        let mut outcomes = self.fetch_verified(keys, options, deadline).await;
+        self.check_still_readable(scope, epoch)?;
+        // Within one generation, a tree that has caught up stays served.
+        if generation.is_some_and(|generation| generation != self.gate.generation()) {
+            self.check_still_readable(ReadScope::All, epoch)?;
+        }
+        for (outcome, rejection) in outcomes.iter_mut().zip(rejections) {
+            if let Some(error) = rejection {
+                *outcome = Err(error);
+            }
+        }
+        Ok(outcomes)
+    }
+
+    /// Reads and verifies records. Returns one outcome per key.
+    async fn fetch_verified(
         &self,
         keys: Vec<StorageKey>,
         options: FetchOptions,

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{Epoch, PartitionId};
 use crate::replication::replica::Replica;
-use crate::replication::replica::read_gate::ReadGate;
+use crate::replication::replica::read_gate::{ReadGate, ReadScope};
 use crate::storage::{EpochLineage, StorageKey, StoreError};
 use crate::wire::error::ServeError;
 use crate::wire::sync::TreeId;
@@ -16,32 +16,55 @@ impl Replica {
         &self.gate
     }
 
-    /// Waits for the startup check, and fails if this node does not serve reads. Returns the current epoch, which the
-    /// caller must pass to [`Replica::check_still_readable`] after reading.
-    pub(crate) async fn wait_until_readable(&self, deadline: Instant) -> Result<Epoch, ServeError> {
+    /// Waits for the startup check, and fails if this node does not serve the reads of a scope. Returns the current
+    /// epoch, which the caller must pass to [`Replica::check_still_readable`] after reading.
+    pub(crate) async fn wait_until_readable(
+        &self,
+        scope: ReadScope<'_>,
+        deadline: Instant,
+    ) -> Result<Epoch, ServeError> {
         if !self.is_caught_up() {
             self.gate.wait_for_check(deadline).await;
         }
-        self.check_readable()
+        self.check_readable(scope)
     }
 
     /// Like [`Self::wait_until_readable`], but does not wait.
-    pub(crate) fn check_readable(&self) -> Result<Epoch, ServeError> {
+    pub(crate) fn check_readable(&self, scope: ReadScope<'_>) -> Result<Epoch, ServeError> {
         let epoch = self.epoch();
-        if self.gate.serves_reads(epoch) { Ok(epoch) } else { Err(self.gate.read_rejection()) }
+        if self.gate.serves(&self.trees, scope, epoch) { Ok(epoch) } else { Err(self.gate.read_rejection()) }
     }
 
     /// Fails if the epoch changed during a read, because the store may have lost data.
-    pub(crate) fn check_still_readable(&self, epoch: Epoch) -> Result<(), ServeError> {
-        if self.gate.serves_reads(epoch) && self.epoch() == epoch { Ok(()) } else { Err(self.gate.read_rejection()) }
+    pub(crate) fn check_still_readable(&self, scope: ReadScope<'_>, epoch: Epoch) -> Result<(), ServeError> {
+        let is_readable = self.gate.serves(&self.trees, scope, epoch) && self.epoch() == epoch;
+        if is_readable { Ok(()) } else { Err(self.gate.read_rejection()) }
     }
 
-    /// Reads records that will be sent to other nodes. Fails while this node is catching up, because it may still hold
-    /// records that the other owners have garbage collected.
+    /// Checks whether this node serves the reads of a scope, and votes on its keys.
+    pub(crate) fn serves(&self, scope: ReadScope<'_>) -> bool {
+        self.gate.serves(&self.trees, scope, self.epoch())
+    }
+
+    /// Reads records that will be sent to other nodes. Fails while their trees are catching up, because those may still
+    /// hold records that the other owners have garbage collected.
     pub(crate) async fn fetch_for_peer(&self, storage_keys: Vec<StorageKey>) -> Result<Vec<Option<Bytes>>, ServeError> {
         let epoch = self.epoch();
-        let records = self.fetch(storage_keys).await?;
-        self.check_still_readable(epoch).map(|()| records)
+        if self.gate.serves_reads(epoch) {
+            let records = self.fetch(storage_keys).await?;
+            return self.check_still_readable(ReadScope::All, epoch).map(|()| records);
+        }
+        let check =
+            || storage_keys.iter().try_for_each(|key| self.check_still_readable(ReadScope::Key(&key.key), epoch));
+        check()?;
+        let records = self.fetch(storage_keys.clone()).await?;
+        check().map(|()| records)
+    }
+
+    /// Like [`Self::epoch_if_sendable`], for one record and an epoch from before the read.
+    pub(crate) fn may_send(&self, key: &StorageKey, epoch: Epoch) -> bool {
+        let is_checked = || self.trees.tree_of(&key.key).is_some_and(|tree| self.gate.may_offer(tree, epoch));
+        self.epoch() == epoch && (self.gate.serves_reads(epoch) || is_checked())
     }
 
     /// Returns a digest of each partition that covers the records of a keyspace, and possibly those of others. It stands
@@ -51,9 +74,11 @@ impl Replica {
         keyspace: &Keyspace,
         partitions: &[PartitionId],
     ) -> Result<Vec<Option<u64>>, ServeError> {
-        let epoch = self.check_readable()?;
+        let epoch = self.check_readable(ReadScope::Any)?;
         let prefix = keyspace.key(&[]);
-        let is_current = |partition: &PartitionId| self.check_range(*partition, &prefix).is_ok();
+        let is_current = |partition: &PartitionId| {
+            self.serves(ReadScope::Range(*partition, &prefix)) && self.check_range(*partition, &prefix).is_ok()
+        };
         let was_current: Vec<bool> = partitions.iter().map(is_current).collect();
 
         self.reset_trees_on_new_epoch();
@@ -61,7 +86,7 @@ impl Replica {
         for ((root, partition), was_current) in roots.iter_mut().zip(partitions).zip(was_current) {
             *root = root.filter(|_| was_current && is_current(partition));
         }
-        self.check_still_readable(epoch).map(|()| roots)
+        self.check_still_readable(ReadScope::Any, epoch).map(|()| roots)
     }
 
     /// Returns the current epoch if the records of a tree may be sent to other nodes. Sending is forbidden while the
@@ -88,7 +113,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Checks whether the store is caught up, which means that it has lost none of the writes that it acknowledged.
+    /// Checks whether the whole store is caught up, which means that it has lost none of the writes that it
+    /// acknowledged.
     pub(crate) fn is_caught_up(&self) -> bool {
         self.gate.serves_reads(self.epoch())
     }

@@ -6,7 +6,7 @@ use crate::common::limits;
 use crate::model::hash::ClusterHash;
 use crate::model::keyspace::Keyspace;
 use crate::model::record;
-use crate::model::types::{Bucket, Namespace, NodeId, PartitionId, Partitions};
+use crate::model::types::{Bucket, Copies, Namespace, NodeId, PartitionId, Partitions};
 use crate::placement::ring::Ring;
 use crate::placement::view::ClusterView;
 use crate::storage::{StorageKey, StoreError};
@@ -25,6 +25,7 @@ pub(crate) struct KeyLocation {
 /// The owners of the records in a tree.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Owners<'a> {
+    pub(crate) tree: TreeId,
     /// The owners that serve reads, in order of preference.
     pub(crate) read: &'a [NodeId],
     /// During an ownership change, the set of owners (old or new) that receives writes but serves no reads. A node may
@@ -36,13 +37,14 @@ impl<'a> Owners<'a> {
     /// Returns the owners of a tree.
     pub(crate) fn of(view: &'a ClusterView, tree: TreeId) -> Self {
         let read = view.ring(tree.copies).map(|ring| ring.preference_list(tree.partition)).unwrap_or_default();
-        Self { read, other: view.other_owners(tree.copies, tree.partition) }
+        Self { tree, read, other: view.other_owners(tree.copies, tree.partition) }
     }
 
     /// Returns the owners of a position in a namespace. There are none if the namespace does not exist.
     pub(crate) fn at(view: &'a ClusterView, namespace: &Namespace, position: u64) -> Self {
-        let tree = view.copies(namespace).map(|copies| TreeId { partition: view.partitions().of(position), copies });
-        tree.map_or(Self { read: &[], other: &[] }, |tree| Self::of(view, tree))
+        // No ring has zero copies.
+        let copies = view.copies(namespace).unwrap_or(Copies::settled(0));
+        Self::of(view, TreeId { partition: view.partitions().of(position), copies })
     }
 
     /// Iterates over the nodes in `read` and `other`, without duplicates.

@@ -1,5 +1,6 @@
 //! Controls whether the store's data may be served. A store that has lost data or was rolled back accepts writes, but
-//! serves no reads until it has caught up. `repair::recovery` detects that case and sets the phase.
+//! serves a hash tree's records only once that tree has caught up. `repair::recovery` detects that case and sets the
+//! phase.
 //!
 //! A store can be rolled back while its node is running. Its epoch then changes, and the gate's state describes only
 //! the previous epoch. Data that is read for a client or a peer is therefore valid only if the epoch is the same before
@@ -13,7 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use crate::model::types::Epoch;
+use crate::model::types::{Epoch, PartitionId};
 use crate::replication::limits;
 use crate::replication::replica::trees::Trees;
 use crate::storage::{Engine, StorageKey, StoreError};
@@ -38,13 +39,38 @@ pub(crate) enum RecoveryPhase {
     StartNotRecorded,
     /// The node serves all requests.
     Serving,
-    /// The node accepts writes but serves no reads, for the given reason.
+    /// The node accepts writes, but serves reads only of the trees that have caught up. Holds the reason.
     CatchingUp(&'static str),
 }
 
 impl RecoveryPhase {
     fn serves_reads(self) -> bool {
         matches!(self, Self::Serving | Self::StartNotRecorded)
+    }
+}
+
+/// The part of the store that a read needs.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum ReadScope<'a> {
+    All,
+    /// At least one tree. The caller then checks each part that it reads.
+    Any,
+    Tree(TreeId),
+    /// A namespaced key.
+    Key(&'a [u8]),
+    /// The keys in a partition that have a prefix, which includes the keyspace.
+    Range(PartitionId, &'a [u8]),
+}
+
+impl ReadScope<'_> {
+    /// Returns the one tree that covers the scope, if there is one.
+    pub(crate) fn tree(self, trees: &Trees) -> Option<TreeId> {
+        match self {
+            Self::All | Self::Any => None,
+            Self::Tree(tree) => Some(tree),
+            Self::Key(key) => trees.tree_of(key),
+            Self::Range(partition, prefix) => trees.tree_in(partition, prefix),
+        }
     }
 }
 
@@ -74,9 +100,23 @@ struct GateState {
     /// The trees that were checked and are free of records that other owners have garbage collected. The set stays
     /// valid until the store loses data, and survives an epoch renewal that this node started.
     checked: BTreeSet<TreeId>,
+    /// The trees that have caught up, while others have not. The set is not stored, so a restart repeats their work.
+    complete: BTreeSet<TreeId>,
+    /// The number of times that `checked` and `complete` were cleared.
+    generation: u64,
+    /// A reason to catch up that has arisen in a phase other than `Serving`.
+    requested: Option<&'static str>,
     /// The trees on whose keys this node does not vote, because too few of their owners have reported what they
     /// remember of this store. The others may know that the store was rolled back.
     unverified: BTreeSet<TreeId>,
+}
+
+impl GateState {
+    fn clear_progress(&mut self) {
+        self.checked.clear();
+        self.complete.clear();
+        self.generation += 1;
+    }
 }
 
 /// A snapshot of the gate's state.
@@ -113,6 +153,9 @@ impl ReadGate {
             checkpoint: Checkpoint::default(),
             batches_at_checkpoint: 0,
             checked: BTreeSet::new(),
+            complete: BTreeSet::new(),
+            generation: 0,
+            requested: None,
             unverified: BTreeSet::new(),
         };
         Self {
@@ -127,9 +170,63 @@ impl ReadGate {
         self.state.lock()
     }
 
-    /// Checks whether reads are served in this epoch.
+    /// Checks whether all reads are served in this epoch.
     pub(super) fn serves_reads(&self, epoch: Epoch) -> bool {
         self.serving.load(Ordering::Acquire) == epoch.0
+    }
+
+    /// Checks whether the reads of a scope are served in this epoch.
+    pub(super) fn serves(&self, trees: &Trees, scope: ReadScope<'_>, epoch: Epoch) -> bool {
+        if self.serves_reads(epoch) {
+            return true;
+        }
+        let tree = scope.tree(trees);
+        let state = self.state();
+        state.epoch == epoch
+            && match scope {
+                // The last tree may have caught up since the first check.
+                _ if state.phase.serves_reads() => true,
+                ReadScope::Any => !state.complete.is_empty(),
+                _ => tree.is_some_and(|tree| state.complete.contains(&tree)),
+            }
+    }
+
+    /// Returns a number that changes whenever catching up has to start over.
+    pub(crate) fn generation(&self) -> u64 {
+        self.state().generation
+    }
+
+    /// Serves trees that have caught up, unless the [generation](Self::generation) has changed since their work began.
+    pub(crate) fn mark_complete(&self, generation: u64, trees: &[TreeId]) {
+        let mut state = self.state();
+        if state.generation == generation && matches!(state.phase, RecoveryPhase::CatchingUp(_)) {
+            debug_assert!(
+                trees.iter().all(|tree| state.checked.contains(tree)),
+                "a tree is checked before it is served"
+            );
+            state.complete.extend(trees);
+        }
+    }
+
+    /// Returns the trees that a node serves while it is catching up, in order.
+    pub(crate) fn complete_trees(&self) -> Vec<TreeId> {
+        self.state().complete.iter().copied().collect()
+    }
+
+    /// Makes a store catch up that has lost nothing: at once if it serves all requests, and otherwise instead of doing
+    /// so.
+    pub(crate) fn request_catch_up(&self, reason: &'static str) {
+        let mut state = self.state();
+        state.requested = Some(reason);
+        if state.phase == RecoveryPhase::Serving {
+            let (epoch, checkpoint) = (state.epoch, state.checkpoint);
+            self.enter_locked(state, RecoveryPhase::Serving, epoch, checkpoint);
+        }
+    }
+
+    /// Drops a request to catch up, because the caller is about to fulfil it.
+    pub(crate) fn clear_request(&self) {
+        self.state().requested = None;
     }
 
     /// Returns the reason why the node is catching up, if it is.
@@ -276,10 +373,21 @@ impl ReadGate {
 
     /// Enters a phase with the given epoch and checkpoint.
     pub(crate) fn enter(&self, phase: RecoveryPhase, epoch: Epoch, checkpoint: Checkpoint) {
-        let mut state = self.state();
+        self.enter_locked(self.state(), phase, epoch, checkpoint);
+    }
+
+    fn enter_locked(
+        &self,
+        mut state: MutexGuard<'_, GateState>,
+        phase: RecoveryPhase,
+        epoch: Epoch,
+        checkpoint: Checkpoint,
+    ) {
+        let requested = state.requested.take_if(|_| phase == RecoveryPhase::Serving);
+        let phase = requested.map_or(phase, RecoveryPhase::CatchingUp);
         let serving = if phase.serves_reads() { epoch.0 } else { 0 };
-        if phase != state.phase || checkpoint.start_id != state.checkpoint.start_id {
-            state.checked.clear();
+        if phase != state.phase || checkpoint.start_id != state.checkpoint.start_id || requested.is_some() {
+            state.clear_progress();
         }
 
         if state.phase.serves_reads() {
@@ -304,12 +412,10 @@ impl ReadGate {
 
     /// Stops serving reads immediately.
     pub(crate) fn stop_serving(&self, reason: &'static str) {
-        let (epoch, checkpoint) = {
-            let mut state = self.state();
-            state.checked.clear();
-            (state.epoch, state.checkpoint)
-        };
-        self.enter(RecoveryPhase::CatchingUp(reason), epoch, checkpoint);
+        let mut state = self.state();
+        state.clear_progress();
+        let (epoch, checkpoint) = (state.epoch, state.checkpoint);
+        self.enter_locked(state, RecoveryPhase::CatchingUp(reason), epoch, checkpoint);
     }
 
     /// Waits until the startup check has a result or is held up, or until the deadline passes.
@@ -352,7 +458,7 @@ impl ReadGate {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::types::{Copies, PartitionId};
+    use crate::model::types::Copies;
 
     #[test]
     fn trees_are_offered_only_in_the_checked_epoch() {
@@ -371,5 +477,31 @@ mod tests {
         assert_eq!([1, 2].map(|partition| gate.may_offer(tree(partition), Epoch(2))), [true, false]);
         gate.enter(RecoveryPhase::CatchingUp("rolled back"), Epoch(3), checkpoint(3));
         assert!(!gate.may_offer(tree(1), Epoch(3)), "the store was rolled back again");
+    }
+
+    #[test]
+    fn completed_trees_are_dropped_at_the_next_loss() {
+        let tree = TreeId { partition: PartitionId(1), copies: Copies::settled(3) };
+        let gate = ReadGate::new(Epoch(1));
+        gate.enter(RecoveryPhase::CatchingUp("lost"), Epoch(1), Checkpoint::default());
+        let generation = gate.generation();
+        gate.mark_checked(0, [tree]);
+        gate.mark_complete(generation, &[tree]);
+        assert_eq!(gate.complete_trees(), [tree]);
+
+        gate.stop_serving("lost");
+        gate.mark_complete(generation, &[tree]);
+        assert_eq!(gate.complete_trees(), []);
+    }
+
+    #[test]
+    fn request_during_the_startup_check_takes_effect_after_it() {
+        let gate = ReadGate::new(Epoch(1));
+        gate.request_catch_up("missed");
+        assert_eq!(gate.phase(), RecoveryPhase::Checking);
+        gate.enter(RecoveryPhase::Serving, Epoch(1), Checkpoint::default());
+        assert!(gate.catching_up() == Some("missed") && !gate.serves_reads(Epoch(1)));
+        gate.enter(RecoveryPhase::Serving, Epoch(1), Checkpoint::default());
+        assert!(gate.serves_reads(Epoch(1)));
     }
 }

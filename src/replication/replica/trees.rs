@@ -142,6 +142,11 @@ impl Trees {
         Some(TreeId { partition: self.partition_of(key), copies })
     }
 
+    /// Returns the tree that covers the keys with a prefix in a partition.
+    pub(super) fn tree_in(&self, partition: PartitionId, prefix: &[u8]) -> Option<TreeId> {
+        Some(TreeId { partition, copies: copies_of(&self.lock().copies, prefix)? })
+    }
+
     /// Checks whether a namespaced key belongs to an atomic namespace.
     pub(super) fn is_atomic(&self, key: &[u8]) -> bool {
         record::keyspace_of(key).is_some_and(|name| self.lock().atomic.contains_key(name))

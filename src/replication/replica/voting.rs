@@ -17,6 +17,7 @@ use crate::replication::limits;
 use crate::replication::replica::acceptor::{Acceptor, Ticket};
 use crate::replication::replica::locator::key_ref;
 use crate::replication::replica::op::{Op, PrepareVote, Proposal};
+use crate::replication::replica::read_gate::ReadScope;
 use crate::replication::replica::stored::decode_one;
 use crate::replication::replica::{Apply, Replica, storage_error};
 use crate::storage::{StorageKey, StoredValue};
@@ -48,7 +49,7 @@ impl Replica {
     /// Reads a record for a proposal. If `header_only` is set, the engine may leave out the values.
     pub(crate) async fn read_base(&self, key: &StorageKey, header_only: bool) -> Result<LocalRecord, ServeError> {
         self.gate.check_may_vote(&self.trees, key)?;
-        let epoch = self.epoch();
+        let epoch = self.check_readable(ReadScope::Key(&key.key))?;
         let ticket = self.acceptor.ticket(key);
         let stored = if self.engine.needs_round_trip(key) {
             // The read loop lets concurrent proposers share the round trip.
@@ -79,7 +80,7 @@ impl Replica {
         epoch: Epoch,
         ticket: Ticket,
     ) -> Result<LocalRecord, ServeError> {
-        self.check_still_readable(epoch)?;
+        self.check_still_readable(ReadScope::Key(&key.key), epoch)?;
 
         let state = match &stored.value {
             None => Ok(Siblings::new()),
@@ -110,7 +111,7 @@ impl Replica {
     pub(crate) async fn prepare(&self, prepare: Prepare, deadline: Instant) -> Result<Prepared, ServeError> {
         let Prepare { key, ballot, requests, known, known_values, attempts } = prepare;
         let key = self.locator.storage_key_of(key)?;
-        let epoch = self.wait_until_readable(deadline).await?;
+        let epoch = self.wait_until_readable(ReadScope::Key(&key.key), deadline).await?;
         // Register the attempts before the promise, so that every later vote sees them.
         {
             let mut dedup = self.dedup.lock();
@@ -134,7 +135,7 @@ impl Replica {
             }
         }
         let history_ms = millis(self.dedup_window(key.bucket));
-        self.check_still_readable(epoch)?;
+        self.check_still_readable(ReadScope::Key(&key.key), epoch)?;
         let mut promise = Promise { record, confirmed, applied, history_ms, forwarded };
         if known.is_some() && known == promise.record.as_ref().and_then(|record| record::digest(record)) {
             return Ok(Prepared::PromisedKnown(Promise { record: None, ..promise }));
@@ -162,7 +163,7 @@ impl Replica {
             return Err(ServeError::Limit(format!("{} proposals in one message, the limit is {max}", accepts.len())));
         }
 
-        self.wait_until_readable(deadline).await?;
+        self.wait_until_readable(ReadScope::Any, deadline).await?;
         let mut proposals = Vec::with_capacity(accepts.len());
         let mut failures = Vec::new();
         for (index, (_, accept)) in accepts.into_iter().enumerate() {

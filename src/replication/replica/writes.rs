@@ -28,6 +28,7 @@ use crate::replication::replica::hints::HintBudget;
 use crate::replication::replica::journal::Journal;
 use crate::replication::replica::op::{self, BatchVec, Mint, MintProgress, MintReply, MintResult, Minted, Op};
 use crate::replication::replica::quota::QuotaCheck;
+use crate::replication::replica::read_gate::ReadScope;
 use crate::replication::replica::reserve::Reserve;
 use crate::replication::replica::send_times::SendTimes;
 use crate::replication::replica::stored::{HeaderOnlyRecords, StoredRecord};
@@ -243,7 +244,12 @@ impl Writer {
 
         let catalog = trees.catalog();
         self.floor.observe_catalog(catalog.version);
-        let check_may_vote = |key: &StorageKey| gate.check_may_vote(trees, key);
+        let check_may_vote = |key: &StorageKey| {
+            if !gate.serves(trees, ReadScope::Key(&key.key), epoch) {
+                return Err(gate.read_rejection());
+            }
+            gate.check_may_vote(trees, key)
+        };
         let memory = engine.memory_state();
         let is_tracked = self.usage.tracks_any(storage_keys.iter().map(|key| &key.key[..]));
         let quota_check = |key: &StorageKey| is_tracked.then(|| QuotaCheck::new(&self.usage, || memory, &key.key))?;

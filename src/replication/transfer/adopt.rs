@@ -4,8 +4,11 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
+use crate::common::coverage::{self, Branch};
 use crate::placement::catalog::Catalog;
 use crate::placement::layout::Layout;
+use crate::replication::repair::recovery::MISSED_COPY;
+use crate::replication::replica::storage_error;
 use crate::replication::transfer::state_file::{SavedLayout, SavedVote, WriteGuard, save};
 use crate::replication::transfer::{ABSTAIN_PERIOD, Rebalancer, check_soundness, tasks};
 use crate::wire::error::ServeError;
@@ -32,7 +35,16 @@ impl Rebalancer {
             Some(catalog) => self.keep_revocations(previous_view.catalog(), catalog)?,
             None => previous_view.catalog().clone(),
         };
-        let guard = match self.save_layout(&layout, &catalog, guard).await {
+        let has_missed_copy = self.has_missed_copy(&previous_view, &layout);
+        let saved = async {
+            if has_missed_copy {
+                // This node may have owned a gained partition long ago. Its frontier would make the partition's
+                // records, which this node lacks, look garbage-collected.
+                self.replica.delete_frontiers(self.replica.epoch()).await.map_err(|error| storage_error(&error))?;
+            }
+            self.save_layout(&layout, &catalog, guard).await
+        };
+        let guard = match saved.await {
             Ok(guard) => guard,
             Err(error) => {
                 if let Some(suppressed) = self.ownership.save_failures.may_log() {
@@ -56,6 +68,10 @@ impl Rebalancer {
 
         let catalog_version = catalog.version;
         self.views.adopt(Some(layout), catalog).map_err(|error| ServeError::Invalid(error.to_string()))?;
+        if has_missed_copy {
+            coverage::reached(Branch::CopyMissed);
+            self.replica.gate().request_catch_up(MISSED_COPY);
+        }
         if catalog_version == version && version == previous_view.version() + 1 {
             // Only the catalog has changed, so this node has nothing new to hand over.
             let mut state = self.ownership.state();

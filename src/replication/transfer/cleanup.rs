@@ -1,10 +1,13 @@
 //! Deletes the data that this node no longer owns.
 //!
 //! After an ownership change has completed, this node synchronizes each tree that it does not own with every owner. If
-//! all exchanges succeed and the local tree did not change meanwhile, it deletes the tree's records.
+//! all exchanges succeed and the local tree did not change meanwhile, it deletes the tree's records. Owners that are
+//! down are left out if the others form a write quorum. Anti-entropy brings them the records when they return.
 //!
 //! A record with a pending hint is kept until the hint is delivered. This also applies to records that this node stores
-//! as a fallback node. A corrupt record cannot be handed over, and is deleted with the rest of its tree.
+//! as a fallback node. A node that has left does not wait for the target of a hint that is down.
+//!
+//! A corrupt record cannot be handed over, and is deleted with the rest of its tree.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +17,8 @@ use futures_util::future::join_all;
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::{self, run_concurrently, track};
+use crate::membership::members::peer::PeerState;
+use crate::membership::swim::StorageHealth;
 use crate::model::record;
 use crate::model::types::NodeId;
 use crate::placement::view::ClusterView;
@@ -46,6 +51,10 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
         let view = rebalancer.view();
         let is_new_layout = view.version() != last_view.version();
         last_view = view.clone();
+
+        if is_new_layout {
+            rebalancer.ownership.state().handed_over.clear();
+        }
 
         // Under the initial layout, no node has data left over from a change.
         if view.version() == 0 || view.layout().next.is_some() {
@@ -80,7 +89,9 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
 /// Deletes every tree that can be deleted now. Returns whether any tree was deleted.
 async fn round(rebalancer: &Arc<Rebalancer>, view: &ClusterView) -> bool {
     let version = view.version();
-    let trees = not_owned(rebalancer, view);
+    let trees = remaining_trees(rebalancer, view);
+    let owners = trees.iter().flat_map(|tree| Owners::of(view, *tree).read).copied();
+    rebalancer.ownership.state().cleanup_needs = owners.collect();
     let cleanup = &rebalancer.ownership.cleanup;
     // A catalog change moves no data. If cleanup had already finished before the change, any trees that are left hold
     // only records that this node keeps for other nodes. Those trees are not reported as a cleanup task.
@@ -106,7 +117,7 @@ async fn round(rebalancer: &Arc<Rebalancer>, view: &ClusterView) -> bool {
     let is_unfinished = rebalancer.ownership.state().cleaned_up != version;
     if is_unfinished
         && sync::all_trees_built(&rebalancer.repairer)
-        && not_owned(rebalancer, view).is_empty()
+        && remaining_trees(rebalancer, view).is_empty()
         && rebalancer.view().version() == version
     {
         rebalancer.ownership.state().cleaned_up = version;
@@ -117,14 +128,31 @@ async fn round(rebalancer: &Arc<Rebalancer>, view: &ClusterView) -> bool {
     any_deleted
 }
 
-/// Returns the nonempty trees that this node holds but does not own.
-fn not_owned(base: &NodeHandles, view: &ClusterView) -> Vec<TreeId> {
+/// Checks whether a member cannot take records now, and is unlikely to do so soon.
+fn is_unavailable(base: &NodeHandles, node: NodeId) -> bool {
+    let peer = base.peer(node);
+    peer.state() == PeerState::Down || peer.storage() == StorageHealth::Down
+}
+
+/// Checks whether this node is a member, and has hints that cannot be delivered now.
+fn has_waiting_hints(base: &NodeHandles, view: &ClusterView) -> bool {
+    let is_awaited = |node: NodeId| is_unavailable(base, node) && base.replica.hint_budget().has_hints(node);
+    view.members().contains_key(&base.id) && view.others().any(is_awaited)
+}
+
+/// Returns the nonempty trees that this node holds but does not own. A tree that was handed over once is left out while
+/// its records may be waiting for the target of their hints.
+fn remaining_trees(base: &Rebalancer, view: &ClusterView) -> Vec<TreeId> {
+    if !has_waiting_hints(base, view) {
+        base.ownership.state().handed_over.clear();
+    }
     let mut trees = Vec::new();
     for (copies, ring) in view.all_copies().filter_map(|copies| Some((copies, view.ring(copies)?))) {
         for partition in ring.partitions().iter() {
             let tree = TreeId { partition, copies };
             let owned = Owners::of(view, tree).read.contains(&base.id);
-            if !owned && base.replica.has_records(tree) == Some(true) {
+            let is_kept = || base.ownership.state().handed_over.contains(&tree);
+            if !owned && base.replica.has_records(tree) == Some(true) && !is_kept() {
                 trees.push(tree);
             }
         }
@@ -132,16 +160,22 @@ fn not_owned(base: &NodeHandles, view: &ClusterView) -> Vec<TreeId> {
     trees
 }
 
-/// Hands a tree over to all of its owners and then deletes its records. Returns whether the tree is now empty.
+/// Hands a tree over to its owners and then deletes its records. Returns whether the tree is now empty, apart from
+/// records that are kept for a member that is unavailable.
 async fn clean_up(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId) -> bool {
-    let owners = Owners::of(view, tree).read;
-    if owners.is_empty() {
+    let Some(ring) = view.ring(tree.copies) else { return false };
+    let mut owners = ring.preference_list(tree.partition).to_vec();
+    let count = owners.len();
+    owners.retain(|owner| !is_unavailable(rebalancer, *owner));
+    let has_quorums = || view.has_all_quorums(tree.copies, ring, tree.partition, &|owner| owners.contains(owner));
+    if owners.is_empty() || owners.len() < count && !has_quorums() {
         return false;
     }
+    coverage::reached_if(owners.len() < count, Branch::HandoverWithoutAllOwners);
 
     let root_before = rebalancer.replica.current_root(tree);
     for owner in owners {
-        if sync::sync_pair(&rebalancer.repairer, Purpose::HandOver, (tree, *owner)).await.is_err() {
+        if sync::sync_pair(&rebalancer.repairer, Purpose::HandOver, (tree, owner)).await.is_err() {
             return false;
         }
     }
@@ -157,12 +191,20 @@ async fn clean_up(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId
     if let Ok(dropped @ 1..) = deleted {
         tracing::debug!(partition = %tree.partition, dropped, "deleted records that were handed over");
     }
-    rebalancer.replica.has_records(tree) == Some(false)
+    if rebalancer.replica.has_records(tree) == Some(false) {
+        return true;
+    }
+    let is_kept = deleted.is_ok() && has_waiting_hints(rebalancer, view);
+    if is_kept {
+        rebalancer.ownership.state().handed_over.insert(tree);
+    }
+    is_kept
 }
 
 /// Deletes the records that belong to the tree, and returns their number.
 async fn delete_records(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId) -> Result<usize, String> {
-    let members: Vec<NodeId> = view.others().collect();
+    let is_member = view.members().contains_key(&rebalancer.id);
+    let members: Vec<NodeId> = view.others().filter(|node| is_member || !is_unavailable(rebalancer, *node)).collect();
     let copies = rebalancer.replica.trees().copies();
     let mut dropped = 0;
     let page = (limits::BACKGROUND_DROP_STEP, limits::SYNC_BYTES);

@@ -18,7 +18,7 @@ use crate::common::coverage::{self, Branch};
 use crate::common::env::{pause, run_concurrently, track};
 use crate::membership::members::peers::CallOptions;
 use crate::model::hash::ClusterHash;
-use crate::model::types::{Copies, NodeId};
+use crate::model::types::{Copies, Epoch, NodeId};
 use crate::model::version::Ballot;
 use crate::placement::layout::Stage;
 use crate::placement::quorum::Quorum;
@@ -39,20 +39,33 @@ const TREE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The timeout for an owner to adopt or enforce the layout.
 const ENFORCE_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The leader's request to copy the partitions that absent members gain.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct CopyFor {
+    pub(super) version: u64,
+    pub(super) absent: Vec<NodeId>,
+}
+
 /// Runs the copy loop.
 pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
     let rebalancer = &rebalancer;
     loop {
         let view = rebalancer.view();
-        let is_due = view.layout().stage() == Some(Stage::Copying)
-            && rebalancer.report().copied < view.version()
+        let may_copy = view.layout().stage() == Some(Stage::Copying)
             && view.layout().next.as_ref().is_some_and(|next| next.placement.has(&rebalancer.own_name()))
             && !rebalancer.ownership.tasks.is_copy_paused(&view);
 
-        let pause = if is_due {
-            if copy(rebalancer, &view).await { Duration::ZERO } else { RETRY_DELAY }
+        let is_complete = if may_copy && rebalancer.report().copied < view.version() {
+            Some(copy_gained(rebalancer, &view).await)
+        } else if may_copy && let Some(request) = rebalancer.pending_copy_for(view.version()) {
+            Some(copy_for_absent(rebalancer, &view, request).await)
         } else {
-            poll_interval(rebalancer)
+            None
+        };
+        let pause = match is_complete {
+            Some(true) => Duration::ZERO,
+            Some(false) => RETRY_DELAY,
+            None => poll_interval(rebalancer),
         };
         rebalancer.ownership.copying.mark_idle();
         wait_for_change(rebalancer, &view, pause).await;
@@ -60,31 +73,63 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
 }
 
 /// Fetches all gained trees. Returns whether the copy is complete.
-async fn copy(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>) -> bool {
+async fn copy_gained(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>) -> bool {
+    let Some(epoch) = copy(rebalancer, view, gained(rebalancer.id, view)).await else { return false };
+    match rebalancer.record_copied(view.version(), epoch).await {
+        Ok(()) => {
+            tracing::info!(version = view.version(), "finished copying the data that this node will own");
+            true
+        }
+        Err(error) => {
+            tracing::warn!(%error, "failed to record that the copy is complete; will retry");
+            false
+        }
+    }
+}
+
+/// Fetches the trees that absent members gain and that this node will own too. Returns whether the copy is complete.
+async fn copy_for_absent(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>, request: CopyFor) -> bool {
+    let trees = gained_by_any(view, &request.absent);
+    let targets = next_trees(rebalancer.id, view, &|tree| trees.contains(&tree));
+    let Some(epoch) = copy(rebalancer, view, targets).await else { return false };
+
+    // The absent members have not learned the ballots of the previous owners, and must not succeed with a lower one.
+    if let Err(error) = rebalancer.replica.fence(rebalancer.replica.acceptor().highest()).await {
+        tracing::warn!(%error, "failed to store the consensus state of the previous owners; will retry");
+        return false;
+    }
+    coverage::reached(Branch::CopiedForAbsentOwner);
+    let names: Vec<String> = request.absent.iter().map(|node| view.name_of(*node).to_string()).collect();
+    tracing::info!(
+        members = names.join(", "),
+        "finished copying the partitions that are gained by members that are down"
+    );
+    rebalancer.ownership.state().copied_for = Some((request, epoch));
+    true
+}
+
+/// Fetches trees from their current owners. Returns the store's epoch if all records are durable.
+async fn copy(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>, mut targets: Vec<GainedTree>) -> Option<Epoch> {
     // Deletions started under an earlier layout must finish before the local trees can be trusted.
     let enforced = rebalancer.enforce(view.version()).await;
     track("enforce the layout", "", &enforced);
-    if enforced.is_err() {
-        return false;
-    }
+    enforced.ok()?;
 
     let epoch = rebalancer.replica.epoch();
-    let gained = gained(rebalancer.id, view);
     let version = view.version();
     let since = view.layout().next.as_ref().map_or(version, |next| next.since);
     rebalancer.ownership.copying.begin(since, (version, epoch), rebalancer.env.wall_ms());
-    let remaining_count =
-        gained.iter().filter(|target| !rebalancer.ownership.copying.is_done(version, target.tree)).count();
-    rebalancer.ownership.copying.set_remaining(remaining_count);
+    targets.retain(|target| !rebalancer.ownership.copying.is_done(version, target.tree));
+    rebalancer.ownership.copying.set_remaining(targets.len());
 
-    let mut ready = enforcing_owners(rebalancer, view, &gained).await;
+    let mut ready = enforcing_owners(rebalancer, view, &targets).await;
     let promises = open_promises(rebalancer, &mut ready).await;
-    gained.iter().for_each(|target| rebalancer.replica.forget_requests_of(target.tree.partition));
+    targets.iter().for_each(|target| rebalancer.replica.forget_requests_of(target.tree.partition));
     for promises in promises {
         if let Err(error) = rebalancer.replica.inherit(promises).await {
             tracing::warn!(%error, "failed to import the consensus state (Paxos promises) of a previous owner; will \
                 retry");
-            return false;
+            return None;
         }
     }
 
@@ -96,38 +141,30 @@ async fn copy(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>) -> bool {
         done
     };
 
-    let remaining = gained.into_iter().filter(|target| !rebalancer.ownership.copying.is_done(version, target.tree));
-    let mut outcomes = Box::pin(run_concurrently(remaining.map(fetch_tree), limits::CONCURRENT_COPIES_MAX));
+    let mut outcomes =
+        Box::pin(run_concurrently(targets.clone().into_iter().map(fetch_tree), limits::CONCURRENT_COPIES_MAX));
     let mut all_fetched = true;
     while let Some(done) = outcomes.next().await {
         all_fetched &= done;
         if rebalancer.view().version() != view.version() {
-            return false;
+            return None;
         }
     }
     drop(outcomes);
+    targets.retain(|target| !rebalancer.ownership.copying.is_done(version, target.tree));
+    rebalancer.ownership.state().copy_needs = targets.into_iter().flat_map(|target| target.owners).collect();
 
     // A new epoch means that the store may have lost fetched data, so the copy must be repeated.
     if !all_fetched || rebalancer.replica.epoch() != epoch {
-        return false;
+        return None;
     }
 
     // The fetched records must be durable before the copy is reported as complete.
     if let Err(error) = rebalancer.replica.flush().await {
         tracing::warn!(%error, "failed to flush the fetched records; will retry");
-        return false;
+        return None;
     }
-
-    match rebalancer.record_copied(view.version(), epoch).await {
-        Ok(()) => {
-            tracing::info!(version = view.version(), "finished copying the data that this node will own");
-            true
-        }
-        Err(error) => {
-            tracing::warn!(%error, "failed to record that the copy is complete; will retry");
-            false
-        }
-    }
+    Some(epoch)
 }
 
 /// A tree to fetch.
@@ -157,18 +194,29 @@ pub(super) fn gained_count(base: &NodeHandles) -> usize {
 /// same number of missing copies. A node that already owns a partition therefore fetches it only if the replica count
 /// changes in some site.
 pub(super) fn gained(node_id: NodeId, view: &ClusterView) -> Vec<GainedTree> {
+    next_trees(node_id, view, &|tree| {
+        let (Some(current), Some(next)) = (view.ring(tree.copies), view.other_ring(tree.copies)) else { return false };
+        let owns = current.preference_list(tree.partition).contains(&node_id);
+        !owns || tree.copies.is_changing() || current.sites() != next.sites()
+    })
+}
+
+/// Returns the trees that any of these nodes must fetch.
+pub(super) fn gained_by_any(view: &ClusterView, nodes: &[NodeId]) -> BTreeSet<TreeId> {
+    nodes.iter().flat_map(|node| gained(*node, view)).map(|target| target.tree).collect()
+}
+
+/// Returns the selected trees that `node_id` will own under the next layout, unless its own copy is certain to be
+/// complete.
+fn next_trees(node_id: NodeId, view: &ClusterView, is_selected: &dyn Fn(TreeId) -> bool) -> Vec<GainedTree> {
     let dead: BTreeSet<NodeId> = view.layout().dead().map(ClusterHash::node_id).collect();
     let mut gained = Vec::new();
     for copies in view.all_copies() {
         let (Some(current), Some(next)) = (view.ring(copies), view.other_ring(copies)) else { continue };
         let w = least_write_quorum(view, copies, current);
-        for partition in next.owned(node_id) {
+        for partition in next.owned(node_id).filter(|partition| is_selected(TreeId { partition: *partition, copies })) {
             let current_owners = current.preference_list(partition);
             let owns = current_owners.contains(&node_id);
-            if owns && !copies.is_changing() && current.sites() == next.sites() {
-                continue;
-            }
-
             let needed = (current_owners.len() + 1).saturating_sub(w).max(1) - usize::from(owns);
             let others = current_owners.iter().copied().filter(|node| *node != node_id && !dead.contains(node));
             let mut owners: Vec<NodeId> = others.collect();
@@ -281,7 +329,7 @@ async fn fetch(
     intact >= target.sources_needed
 }
 
-/// Checks whether an owner serves reads, by reading no keys from it.
+/// Checks whether an owner serves all reads, by reading no keys from it.
 async fn serves_reads(base: &NodeHandles, owner: NodeId) -> bool {
     let read = base.peers.fetch(owner, Vec::new(), true, CallOptions::internal(ENFORCE_TIMEOUT)).await;
     track("check that an owner serves reads", owner, &read);

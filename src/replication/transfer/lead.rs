@@ -18,10 +18,10 @@ use crate::common::env::{pause, track};
 use crate::membership::members::peers::Peers;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{NodeId, NodeName};
-use crate::placement::layout::{self, ChangeError, Layout, LeaderView, Obstacle, Progress, Report};
+use crate::placement::layout::{self, ChangeError, Layout, LeaderView, Obstacle, Progress, Report, Stage};
 use crate::placement::quorum::Quorum;
 use crate::placement::view::ClusterView;
-use crate::replication::transfer::{Rebalancer, copy, propose, request_by_name};
+use crate::replication::transfer::{Rebalancer, absent, copy, propose, request_by_name};
 use crate::wire::layout::LayoutRequest;
 
 /// The polling interval during a change.
@@ -39,6 +39,8 @@ const ENFORCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// rejects requests that still use the previous version. A catalog change moves no data, so those requests are still
 /// going to the right owners, and the delay gives them time to finish.
 const CATALOG_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// The time for which a change waits for a member that gains partitions, so that a restart does not cause extra copies.
+const ABSENCE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// The timeout for agreeing on the next stage.
 const DECIDE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -99,6 +101,8 @@ struct Leader {
     reports: BTreeMap<NodeName, Report>,
     /// The earliest time at which the leader asks the members to enforce the version.
     enforce_after: Option<Instant>,
+    /// The time since which some member that gains partitions has been down.
+    absent_since: Option<Instant>,
     is_complete: bool,
 }
 
@@ -129,7 +133,10 @@ impl Leader {
             .collect();
         let gains = |name: &&NodeName| !copy::gained(ClusterHash::node_id(name), &view).is_empty();
         let gaining = down_members.iter().filter(gains).cloned().collect();
-        let leader_view = LeaderView { reports: self.reports.clone(), failed: down_members, gaining };
+        let mut leader_view = LeaderView { reports: self.reports.clone(), failed: down_members, gaining };
+        if layout.stage() == Some(Stage::Copying) {
+            self.continue_without_absent(rebalancer, &view, &mut leader_view).await;
+        }
 
         match layout::advance(layout, &leader_view, |down| forms_quorum(&view, down)) {
             Progress::Settled => {
@@ -142,6 +149,32 @@ impl Leader {
             Progress::Advance(next) => advance(rebalancer, layout, *next).await,
         }
         self.is_complete
+    }
+
+    /// Makes the change wait for the other next owners instead of the gaining members that are down, if that is safe.
+    async fn continue_without_absent(
+        &mut self,
+        rebalancer: &Arc<Rebalancer>,
+        view: &ClusterView,
+        leader_view: &mut LeaderView,
+    ) {
+        let absent: Vec<NodeId> = leader_view.gaining.iter().map(ClusterHash::node_id).collect();
+        if absent.is_empty() {
+            self.absent_since = None;
+            return;
+        }
+        if self.absent_since.get_or_insert_with(Instant::now).elapsed() < ABSENCE_GRACE_PERIOD {
+            return;
+        }
+        let Some(unfinished) = absent::request_copies(rebalancer, view, absent, &leader_view.failed).await else {
+            return;
+        };
+        leader_view.gaining.clear();
+        for owner in unfinished {
+            if let Some(report) = leader_view.reports.get_mut(&owner) {
+                report.copied = 0;
+            }
+        }
     }
 
     async fn collect_reports(&mut self, rebalancer: &Arc<Rebalancer>, layout: &Layout) {

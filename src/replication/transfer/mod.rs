@@ -5,7 +5,8 @@
 //!
 //! 1. `serve` receives the request, or `join` creates one for this node.
 //! 2. `propose` has the voters agree on the new layout, and each node switches to it in `adopt`.
-//! 3. `lead` drives the change through its stages, while `copy` fetches data on the next owners.
+//! 3. `lead` drives the change through its stages, while `copy` fetches data on the next owners. `absent` lets the
+//!    change continue without a next owner that is down.
 //! 4. `cleanup` deletes the data from the previous owners.
 //!
 //! A change of the catalog starts in `catalog` and takes the same path through `propose` and `adopt`. `exchange`
@@ -14,6 +15,7 @@
 //!
 //! [`crate::placement::layout`] defines layouts and the conditions for advancing a change.
 
+mod absent;
 mod adopt;
 mod catalog;
 mod cleanup;
@@ -34,6 +36,7 @@ mod state_file;
 mod task_file;
 pub(crate) mod tasks;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Deref;
 use std::path::Path;
@@ -64,6 +67,7 @@ use crate::replication::transfer::task_file::Tasks;
 use crate::wire::error::ServeError;
 use crate::wire::layout::{LayoutReply, LayoutReport, LayoutRequest};
 use crate::wire::rpc::{ClusterInfo, Reply, Request};
+use crate::wire::sync::TreeId;
 
 /// After losing its vote file, a node abstains for this long. Any ballot in which it may have voted is assumed to be
 /// decided or abandoned by then.
@@ -280,7 +284,7 @@ pub(crate) struct Ownership {
     pub(crate) tasks: Tasks,
     /// Notified when a layout is adopted, or when a newer layout may exist.
     layout_changed: Notify,
-    /// Notified when a task is paused or resumed.
+    /// Notified when a task is paused or resumed, or when the leader requests a copy.
     pause_changed: Notify,
 }
 
@@ -293,6 +297,15 @@ struct OwnershipState {
     copied: u64,
     /// The store epoch for which `copied` is valid.
     copied_in: Option<Epoch>,
+    /// The leader's latest request to copy for absent members, and the latest one that was fulfilled, with its store
+    /// epoch.
+    copy_for: Option<copy::CopyFor>,
+    copied_for: Option<(copy::CopyFor, Epoch)>,
+    /// The owners of the trees that remain to be copied, and of those that remain to be handed over.
+    copy_needs: BTreeSet<NodeId>,
+    cleanup_needs: BTreeSet<NodeId>,
+    /// The trees that were handed over under the current layout, but that keep records for the targets of their hints.
+    handed_over: BTreeSet<TreeId>,
     /// Whether this node has ever had a role. This distinguishes a removed node from one that has yet to join.
     was_member: bool,
     abstains_until: Option<Instant>,
@@ -367,7 +380,12 @@ impl Ownership {
     }
 
     fn set_obstacles(&self, obstacles: Vec<Obstacle>) {
-        self.state().obstacles = obstacles;
+        let previous = std::mem::replace(&mut self.state().obstacles, obstacles.clone());
+        for obstacle in obstacles.iter().filter(|obstacle| !previous.contains(obstacle)) {
+            if matches!(obstacle, Obstacle::Down(_) | Obstacle::OwnerDown(_)) {
+                tracing::warn!(reason = %obstacle, "the ownership change is waiting for a member");
+            }
+        }
     }
 }
 

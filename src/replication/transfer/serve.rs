@@ -30,6 +30,7 @@ impl Rebalancer {
                 self.apply_update(update).await?;
                 LayoutReply::Synced { update: self.update_for(sender), report: self.report() }
             }
+            LayoutRequest::CopyFor { version, absent } => self.copy_for(version, absent)?,
             LayoutRequest::Prepare { version, ballot } => self.prepare(version, ballot).await?,
             LayoutRequest::Accept { ballot, layout } => self.accept(ballot, Proposal::from(*layout)).await?,
             LayoutRequest::AcceptWithCatalog { ballot, layout, catalog } => {

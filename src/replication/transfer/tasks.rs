@@ -103,7 +103,9 @@ fn copy_task(rebalancer: &Rebalancer, layout: &Layout) -> Option<Task> {
     let is_begun = progress.is_some_and(|progress| progress.version == layout.version);
     let state = match next.stage {
         Stage::Reading => TaskState::Done,
-        Stage::Copying if copied >= layout.version => TaskState::Done,
+        Stage::Copying if copied >= layout.version && rebalancer.pending_copy_for(layout.version).is_none() => {
+            TaskState::Done
+        }
         _ if rebalancer.ownership.tasks.is_paused(&id) => TaskState::Paused,
         Stage::Copying if is_begun => TaskState::Running,
         Stage::Copying | Stage::Spreading => TaskState::Pending,
@@ -116,7 +118,9 @@ fn copy_task(rebalancer: &Rebalancer, layout: &Layout) -> Option<Task> {
             Task { total: copy::gained_count(rebalancer) as u64, records, bytes, ..blank }
         }
     };
-    (current.total > 0).then_some(Task { state, ..current })
+    let needed = rebalancer.ownership.state().copy_needs.clone();
+    let waits_for = if state == TaskState::Running { rebalancer.describe_unavailable(needed) } else { Vec::new() };
+    (current.total > 0).then_some(Task { state, waits_for, ..current })
 }
 
 /// Returns the number of trees that this node has yet to fetch.
@@ -143,7 +147,9 @@ fn cleanup_task(rebalancer: &Rebalancer) -> Option<Task> {
     // A later layout may have given the remaining data back to this node.
     let is_superseded = rebalancer.ownership.state().cleaned_up > progress.since;
     let unfinished = progress.done < progress.total && !is_superseded;
-    let current = Task { what, state, ..task(rebalancer, id, TaskKind::Shed, progress.since) };
+    let needed = rebalancer.ownership.state().cleanup_needs.clone();
+    let waits_for = rebalancer.describe_unavailable(needed);
+    let current = Task { what, state, waits_for, ..task(rebalancer, id, TaskKind::Shed, progress.since) };
     unfinished.then(|| with_progress(current, progress))
 }
 
@@ -178,7 +184,7 @@ pub(super) fn ended_by(rebalancer: &Rebalancer, before: &Layout, layout: &Layout
     let mut tasks = vec![Task { state, ended_ms, ..change }];
     tasks.extend(copy.map(|copy| {
         // If the change was cancelled, even a finished copy counts as cancelled, because its data is not used.
-        Task { state, ended_ms, ..copy }
+        Task { state, ended_ms, waits_for: Vec::new(), ..copy }
     }));
     tasks
 }

@@ -22,6 +22,7 @@ use crate::replication::coordinate::machine::{Event, StateMachine, Status, Step}
 use crate::replication::coordinate::{policy, quorum_error, recreated};
 use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::locator::Owners;
+use crate::replication::replica::read_gate::ReadScope;
 use crate::replication::stats::Stage;
 use crate::wire::consensus::{Applied, Attempt, Forwarded, Operation, Submission};
 use crate::wire::error::ServeError;
@@ -142,7 +143,7 @@ impl Forwarder {
         // the owners in its own site, which saves crossing to another site and back.
         let is_owner = owners.read.contains(&shared.id);
         let mut order: SmallVec<[NodeId; 3]> = owners.read.into();
-        order.retain(|node| *node != shared.id || can_vote(shared, *node));
+        order.retain(|node| *node != shared.id || can_vote(shared, *node, ReadScope::Tree(owners.tree)));
         order.sort_by_key(|node| (fitness(shared, *node), !is_owner && view.is_remote(*node)));
         let id = (failover == Failover::Supersede).then(|| shared.next_id());
         let mut attempts = Attempts::new(order, deadline);

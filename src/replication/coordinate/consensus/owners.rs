@@ -9,6 +9,7 @@ use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::shared::Shared;
 use crate::replication::coordinate::{has_quorums, joint_quorums};
 use crate::replication::replica::locator::Owners;
+use crate::replication::replica::read_gate::ReadScope;
 use crate::storage::Health;
 
 /// Returns two majorities. The first is for the owners that serve reads. The second applies during an ownership
@@ -34,17 +35,17 @@ pub(in crate::replication::coordinate) fn has_majority(
     owners: Owners<'_>,
     majority: [Quorum; 2],
 ) -> bool {
-    has_quorums(owners, majority, |node| can_vote(base, *node))
+    has_quorums(owners, majority, |node| can_vote(base, *node, ReadScope::Tree(owners.tree)))
 }
 
-pub(super) fn can_vote(base: &NodeHandles, node: NodeId) -> bool {
+pub(super) fn can_vote(base: &NodeHandles, node: NodeId, scope: ReadScope<'_>) -> bool {
     if node == base.id {
         // A node that has just started counts as a voter during its startup check. The check takes only seconds, and
         // requests wait for it to finish.
         let gate = base.replica.gate();
-        return base.replica.is_caught_up() || gate.is_startup_check_pending() && !gate.is_check_overdue();
+        return base.replica.serves(scope) || gate.is_startup_check_pending() && !gate.is_check_overdue();
     }
-    base.peer(node).accepts(Access::Read)
+    base.serves(node, scope)
 }
 
 /// The suitability of a node as proposer or sequencer, best first.
@@ -60,7 +61,7 @@ pub(in crate::replication::coordinate) enum Fitness {
 pub(in crate::replication::coordinate) fn fitness(shared: &Shared, node: NodeId) -> Fitness {
     if node == shared.id {
         return match shared.replica.health() {
-            _ if !can_vote(shared, node) => Fitness::Unhealthy,
+            _ if !can_vote(shared, node, ReadScope::All) => Fitness::Unhealthy,
             Health::Ok | Health::LosingData { .. } => Fitness::Healthy,
             Health::Slow { .. } => Fitness::Slow,
             Health::ReadOnly { .. } | Health::Down { .. } => Fitness::Unhealthy,

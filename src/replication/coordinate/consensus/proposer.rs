@@ -41,7 +41,7 @@ use crate::replication::replica::acceptor::{Ticket, Unconfirmed};
 use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::quota::QuotaCheck;
-use crate::replication::replica::read_gate::RecoveryPhase;
+use crate::replication::replica::read_gate::{ReadScope, RecoveryPhase};
 use crate::replication::replica::voting::LocalRecord;
 use crate::wire::consensus::{Operation, Unprepared};
 use crate::wire::error::ServeError;
@@ -267,12 +267,14 @@ impl Proposer {
         if !is_register && round.view.is_atomic(&self.batch.key.namespace) {
             return Err(ServeError::Unavailable(format!("namespace {} has become atomic", self.batch.key.namespace)));
         }
-        let readable = shared.replica.check_readable();
+        let readable = shared.replica.check_readable(ReadScope::Key(&round.key.key));
         let gate = shared.replica.gate();
         if readable.is_err() && gate.phase() == RecoveryPhase::Checking && !gate.is_check_overdue() {
-            let checked = step.defer(async move |shared| match shared.replica.wait_until_readable(deadline).await {
-                Err(error) if Instant::now() >= deadline => Err(error),
-                _ => Ok(()),
+            let checked = step.defer(async move |shared| {
+                match shared.replica.wait_until_readable(ReadScope::Any, deadline).await {
+                    Err(error) if Instant::now() >= deadline => Err(error),
+                    _ => Ok(()),
+                }
             });
             return Ok(Some(Progress::Waiting(Phase::AwaitingStore(checked))));
         }

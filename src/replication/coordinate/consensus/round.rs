@@ -29,6 +29,7 @@ use crate::replication::quorum::{Tally, Verdict};
 use crate::replication::replica::fetch::FetchOptions;
 use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::replica::locator::{Owners, key_ref};
+use crate::replication::replica::read_gate::ReadScope;
 use crate::replication::replica::voting::LocalRecord;
 use crate::replication::replica::{Apply, Proposal};
 use crate::storage::StorageKey;
@@ -121,7 +122,8 @@ impl Round {
         let requested = joint_quorums(requested, owners);
         let reason =
             |node| if shared.peer(node).storage() == StorageHealth::CatchingUp { "is catching up" } else { "is down" };
-        let absent = owners.iter().filter(|node| !can_vote(shared, *node)).map(|node| (node, reason(node))).collect();
+        let is_absent = |node: &NodeId| !can_vote(shared, *node, ReadScope::Tree(tree));
+        let absent = owners.iter().filter(is_absent).map(|node| (node, reason(node))).collect();
         let is_read = batch.iter().all(|pending| *pending.operation() == Operation::Read);
         let scope = OwnedScope {
             trace: first.trace,

@@ -25,6 +25,7 @@ use crate::replication::repair::hints::page::{DeliveryCounts, deliver_page};
 use crate::replication::replica::hint_record::{self, HintRecord};
 use crate::replication::replica::hints::HintCounts;
 use crate::replication::replica::pace::Priority;
+use crate::replication::replica::read_gate::ReadScope;
 use crate::replication::replica::storage_error;
 use crate::storage::StorageKey;
 use crate::wire::error::ServeError;
@@ -65,7 +66,7 @@ pub(crate) async fn deliver(repairer: Arc<Repairer>) {
             };
             let due = repairer.replica.hint_budget().take_recount_request(target) || due;
 
-            if due || (connected && has_hints && repairer.replica.is_caught_up() && !is_backing_off) {
+            if due || (has_hints && can_deliver(&repairer, target) && !is_backing_off) {
                 if deliver_to(&repairer, target).await {
                     failed_at.remove(&target);
                 } else {
@@ -154,13 +155,14 @@ async fn deliver_to(repairer: &Arc<Repairer>, target: NodeId) -> bool {
 
     repairer.replica.hint_budget().end_count(target, remaining);
     drop(delivering);
-    succeeded
+    // The hints in the trees that are catching up were skipped, and would otherwise be scanned again at once.
+    succeeded && repairer.replica.gate().catching_up().is_none()
 }
 
-/// Returns whether hints can be delivered to the target now. A rolled-back store must catch up first, because it may
+/// Returns whether hints can be delivered to the target now. A rolled-back tree must be checked first, because it may
 /// hold records whose tombstones the other nodes have already dropped.
 fn can_deliver(base: &NodeHandles, target: NodeId) -> bool {
-    is_reachable(base, target) && base.replica.is_caught_up()
+    is_reachable(base, target) && base.replica.serves(ReadScope::Any)
 }
 
 /// Delivers a bucket hint, or counts it in `remaining`. Returns `false` if a delivery was attempted and failed.

@@ -105,11 +105,16 @@ pub(super) async fn deliver_page(
 async fn load_deliveries(
     base: &NodeHandles,
     target: NodeId,
-    entries: Vec<(StorageKey, Option<HintRecord>)>,
+    mut entries: Vec<(StorageKey, Option<HintRecord>)>,
     may_delete: bool,
 ) -> Result<Vec<Delivery>, ServeError> {
-    let records =
-        base.replica.fetch_for_peer(entries.iter().map(|(storage_key, _)| storage_key.clone()).collect()).await?;
+    // A tree that is catching up may hold records that the owners have garbage collected, so its hints wait.
+    let epoch = base.replica.epoch();
+    entries.retain(|(storage_key, _)| base.replica.may_send(storage_key, epoch));
+    let records = base.replica.fetch(entries.iter().map(|(storage_key, _)| storage_key.clone()).collect()).await?;
+    if !entries.iter().all(|(storage_key, _)| base.replica.may_send(storage_key, epoch)) {
+        return Err(ServeError::Unavailable("the store lost writes during the read".to_owned()));
+    }
 
     let mut hints = Vec::with_capacity(entries.len());
     for ((storage_key, hint), record) in entries.into_iter().zip(records) {

@@ -9,16 +9,22 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::common::env::{pause, wait_idle};
+use crate::common::env::{pause, track, wait_idle};
 use crate::common::limits;
 use crate::membership::members::peer::Access;
+use crate::membership::members::peers::CallOptions;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{NodeId, NodeName};
+use crate::net::Identity;
+use crate::replication::base::NodeHandles;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::recovery::pairs::layout_sources;
-use crate::replication::replica::read_gate::{ReadGate, RecoveryPhase};
+use crate::replication::replica::read_gate::{ReadGate, ReadScope, RecoveryPhase};
 use crate::storage;
+use crate::wire::error::ServeError;
+use crate::wire::rpc::Request;
 use crate::wire::status::STARTUP_CHECK_PENDING;
+use crate::wire::sync::TreeId;
 
 /// Checks whether the layout has declared a member dead, or an operator has abandoned it.
 pub(super) fn is_given_up(repairer: &Repairer, member: NodeId) -> bool {
@@ -38,7 +44,8 @@ fn awaited(repairer: &Repairer) -> BTreeSet<NodeName> {
         RecoveryPhase::Checking | RecoveryPhase::AwaitingMembers => unreported(repairer),
         RecoveryPhase::CatchingUp(_) => {
             let is_missing = |owner: &NodeId| !repairer.peer(*owner).is_connected() && !is_given_up(repairer, *owner);
-            layout_sources(repairer).into_iter().filter(is_missing).collect()
+            let needed = repairer.recovery.progress.lock().as_ref().map(|progress| progress.needed.clone());
+            needed.unwrap_or_else(|| layout_sources(repairer)).into_iter().filter(is_missing).collect()
         }
         RecoveryPhase::StartNotRecorded | RecoveryPhase::Serving => Vec::new(),
     };
@@ -69,7 +76,18 @@ pub(crate) fn not_ready_reason(repairer: &Repairer) -> Option<String> {
             waiting()
         )),
         RecoveryPhase::CatchingUp(reason) => {
-            Some(format!("the node serves no reads until it has caught up: {reason}{}", waiting()))
+            let progress =
+                repairer.recovery.progress.lock().clone().filter(|_| repairer.replica.serves(ReadScope::Any));
+            let served = match progress {
+                // The node is as useful as any other, because its remaining partitions are degraded for all nodes
+                // alike.
+                Some(progress) if progress.has_served_available_trees && !repairer.replica.has_lost_records() => {
+                    return None;
+                }
+                Some(progress) => format!("only {} of its {} partitions", progress.done, progress.total),
+                None => "no reads".to_owned(),
+            };
+            Some(format!("the node serves {served} until it has caught up: {reason}{}", waiting()))
         }
         RecoveryPhase::StartNotRecorded | RecoveryPhase::Serving => {
             let is_pending = gate.has_unverified() && unreported(repairer).iter().any(is_about_to_report);
@@ -99,6 +117,7 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
 
             // The pause also gives the members that are up time to connect.
             pause(limits::POLL_INTERVAL).await;
+            send_served_trees(repairer);
             let awaited = awaited(repairer);
             if awaited != logged && !awaited.is_empty() {
                 tracing::warn!(
@@ -121,6 +140,35 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         }
         wait_idle(gate.wait_until(is_recovering)).await;
     }
+}
+
+/// Tells the connected members which trees this node already serves. Older releases send it no reads until it serves
+/// all.
+fn send_served_trees(base: &NodeHandles) {
+    let trees = base.replica.gate().complete_trees();
+    if trees.is_empty() {
+        return;
+    }
+    let request = Request::ServedTrees(trees);
+    for member in base.view().others() {
+        if base.peer(member).protocol().is_some_and(|protocol| protocol >= request.protocol()) {
+            let peers = base.peers.clone();
+            let request = request.clone();
+            base.env.spawn("recovery/served", async move {
+                let reply = peers.request(member, request, CallOptions::internal(limits::POLL_INTERVAL)).await;
+                track("announce the partitions that have caught up", member, &reply);
+            });
+        }
+    }
+}
+
+/// Records the trees that a peer serves while it is catching up.
+pub(crate) fn store_served_trees(base: &NodeHandles, from: &Identity, trees: Vec<TreeId>) -> Result<(), ServeError> {
+    let Identity::Node(name) = from else {
+        return Err(ServeError::Forbidden("only nodes can announce the partitions that they serve".to_owned()));
+    };
+    base.served_trees.set(ClusterHash::node_id(name), trees);
+    Ok(())
 }
 
 /// Reads or writes the files in the data directory. Returns `None` if that fails, or if the node has no data directory.

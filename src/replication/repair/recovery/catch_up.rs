@@ -1,20 +1,20 @@
-//! Catches up a store that has lost writes or was rolled back.
+//! Catches up a store that has lost writes or was rolled back. Each hash tree takes these steps with its other owners,
+//! so an owner that is down holds up only its own trees:
 //!
-//! 1. For each hash tree, the node asks every other owner which of the locally stored versions have been garbage
-//!    collected on that owner (see `replica::dropped`), and discards those versions. Until then the node sends no
-//!    record of the tree to any peer. All other versions are kept, because they may be acknowledged writes that the
-//!    other owners lost.
+//! 1. The node asks every other owner which of the locally stored versions have been garbage collected on that owner
+//!    (see `replica::dropped`), and discards those versions. Until then the node sends no record of the tree to any
+//!    peer. All other versions are kept, because they may be acknowledged writes that the other owners lost.
 //! 2. The node makes the other owners reject the consensus ballots on which it may have voted (fencing).
-//! 3. The node runs one anti-entropy exchange per tree with every other owner. Later writes reach the node through
-//!    normal replication. The node does not wait until the root hashes are equal, because that rarely happens under
-//!    heavy writes.
+//! 3. The node runs one anti-entropy exchange with every other owner. Later writes reach the node through normal
+//!    replication. The node does not wait until the root hashes are equal, because that rarely happens under heavy writes.
+//! 4. The node serves the tree.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::future::try_join_all;
-use futures_util::{StreamExt, TryFutureExt};
 use rand::Rng;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use crate::common::coverage::{self, Branch};
 use crate::common::env::{pause, run_concurrently, track, wait_idle};
 use crate::common::limits;
-use crate::membership::members::peer::Access;
+use crate::membership::members::peer::{Access, PeerState};
 use crate::membership::members::peers::{CallOptions, Peers, unexpected};
 use crate::membership::swim::StorageHealth;
 use crate::model::record;
@@ -31,13 +31,13 @@ use crate::model::version::Stamp;
 use crate::replication::base::NodeHandles;
 use crate::replication::merkle::Leaves;
 use crate::replication::repair::Repairer;
-use crate::replication::repair::recovery::pairs::{co_owners, covers_owned_trees, layout_sources, pairs};
+use crate::replication::repair::recovery::pairs::{co_owners, layout_sources, owned_trees, pairs};
 use crate::replication::repair::recovery::{
-    MACHINE_CRASHED, RETRY_INTERVAL, accepted_loss, awaited, checkpoints, lost_hints, promises,
+    MISSED_COPY, RETRY_INTERVAL, accepted_loss, awaited, checkpoints, is_precaution, lost_hints, promises,
 };
 use crate::replication::repair::sync::records::{LeafRange, LeafRecord, walk};
 use crate::replication::repair::sync::{DescentResult, Pair, Purpose, descend, sync_pairs};
-use crate::replication::replica::Replica;
+use crate::replication::replica::read_gate::ReadScope;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
 use crate::wire::recovery::{DroppedReply, DroppedRequest, KeyVersions};
 use crate::wire::rpc::{Reply, Request};
@@ -54,6 +54,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECK_CONCURRENCY: usize = 128;
 /// The number of trees that are scanned concurrently for versions that other owners have garbage collected.
 const SCAN_CONCURRENCY: usize = 16;
+/// The time after which a pass without progress is repeated less often.
+const QUICK_RETRY_PERIOD: Duration = Duration::from_secs(30);
 /// The longest pause between two passes. The next pass notices a change of ownership.
 const PASS_PAUSE_MAX: Duration = Duration::from_secs(2);
 
@@ -62,34 +64,315 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
     let repairer = &repairer;
     loop {
         wait_idle(repairer.replica.gate().wait_until(|gate| gate.catching_up().is_some())).await;
-        let began = Instant::now();
-        let start_id = repairer.replica.gate().checkpoint().start_id;
-        track("catch up with the other replicas", "", &catch_up(repairer, began, start_id).await);
+        track("catch up with the other replicas", "", &CatchUp::new(repairer).run().await);
+        *repairer.recovery.progress.lock() = None;
         pause(RETRY_INTERVAL).await;
     }
 }
 
-async fn catch_up(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Result<(), String> {
-    loop {
-        discard_all_removed(repairer, began, start_id).await?;
-        fence(repairer, began, start_id).await?;
-        // A newer layout may have added trees meanwhile. An empty one needs no check, but still has to be filled.
-        let is_filled = refill_all(repairer, began, start_id).await?;
-        if is_filled && unchecked(repairer, start_id).await.is_empty() {
-            break;
+/// The progress of catching up, for reports.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Progress {
+    /// The start time in Unix milliseconds.
+    pub(super) began_ms: u64,
+    /// The number of owned trees, and of those that have caught up.
+    pub(super) total: usize,
+    pub(super) done: usize,
+    /// The members that the remaining trees need.
+    pub(super) needed: BTreeSet<NodeId>,
+    /// Whether the node has at some time served every tree but those with an owner that was down.
+    pub(super) has_served_available_trees: bool,
+}
+
+/// One attempt to catch up. It ends early if the store loses writes again.
+struct CatchUp<'a> {
+    repairer: &'a Arc<Repairer>,
+    began: Instant,
+    start_id: u64,
+    generation: u64,
+    /// The pairs that have taken step 1.
+    checked: BTreeSet<Pair>,
+    /// The trees that have taken step 2.
+    fenced: BTreeSet<TreeId>,
+    /// The pairs that have taken step 3, and the trees for which it was attempted.
+    filled: BTreeSet<Pair>,
+    attempted: BTreeSet<TreeId>,
+    /// The trees that have taken step 4.
+    complete: BTreeSet<TreeId>,
+    /// The trees that have received the records of one owner while they wait for another.
+    prefilled: BTreeSet<TreeId>,
+    has_reported_loss: bool,
+}
+
+impl<'a> CatchUp<'a> {
+    fn new(repairer: &'a Arc<Repairer>) -> Self {
+        let gate = repairer.replica.gate();
+        Self {
+            repairer,
+            began: Instant::now(),
+            generation: gate.generation(),
+            start_id: gate.checkpoint().start_id,
+            checked: BTreeSet::new(),
+            fenced: BTreeSet::new(),
+            filled: BTreeSet::new(),
+            attempted: BTreeSet::new(),
+            complete: BTreeSet::new(),
+            prefilled: BTreeSet::new(),
+            has_reported_loss: false,
         }
     }
 
-    if repairer.replica.has_lost_records() {
-        repairer.replica.mark_repaired().await.map_err(|error| error.to_string())?;
+    /// Makes passes over the trees until all have caught up, and then serves the whole store.
+    async fn run(mut self) -> Result<(), String> {
+        let repairer = self.repairer;
+        let gate = repairer.replica.gate();
+        let mut progress = Progress { began_ms: repairer.env.wall_ms(), ..Progress::default() };
+        if gate.catching_up() == Some(MISSED_COPY) {
+            tracing::warn!(reason = MISSED_COPY, "catching up; this node serves no reads until it is done");
+            // This stores the phase, so that it survives a restart.
+            track("write a checkpoint", "", &checkpoints::store_phase(repairer).await);
+        }
+
+        loop {
+            if gate.generation() != self.generation {
+                coverage::reached(Branch::CatchUpRestarted);
+                return Err("the store has lost writes again".to_owned());
+            }
+            gate.clear_request();
+            // A newer layout can add trees, which the next pass then finds.
+            let version = repairer.view().version();
+            let owned = owned_trees(repairer);
+            let mut pending: Vec<TreeId> = owned.iter().filter(|tree| !self.complete.contains(tree)).copied().collect();
+
+            *repairer.recovery.dispensable.lock() = dispensable_member(repairer, &owned);
+            let steps = self.step_count();
+            self.discard_all_removed().await;
+            let knows_layout = self.fence(&pending, version, owned.is_empty()).await;
+            let done = self.refill(&pending).await;
+            pending.retain(|tree| !done.contains(tree));
+            let unchecked = unchecked(repairer, self.start_id).await;
+            if pending.is_empty() && unchecked.is_empty() && knows_layout && repairer.view().version() == version {
+                break;
+            }
+
+            if !done.is_empty() {
+                // The records must be durable before a vote or a read relies on them.
+                repairer.replica.flush().await.map_err(|error| error.to_string())?;
+                gate.mark_complete(self.generation, &Vec::from_iter(done.iter().copied()));
+                self.complete.extend(done);
+            }
+
+            let remaining: Vec<Vec<NodeId>> =
+                pending.iter().chain(&unchecked).map(|tree| co_owners(repairer, *tree)).collect();
+            let is_down = |owner: &NodeId| repairer.peer(*owner).state() == PeerState::Down && self.is_blocking(*owner);
+            let is_waiting = !is_precaution(repairer) && remaining.iter().all(|owners| owners.iter().any(is_down));
+            progress.total = owned.len();
+            progress.done = owned.len() - pending.len();
+            progress.needed = match owned.is_empty() {
+                true => layout_sources(repairer),
+                false => remaining.iter().flatten().copied().collect(),
+            };
+            if is_waiting && progress.done > 0 && !progress.has_served_available_trees {
+                progress.has_served_available_trees = true;
+                coverage::reached(Branch::CaughtUpInPart);
+                tracing::info!(
+                    served = progress.done,
+                    waiting = pending.len(),
+                    "serving the partitions that have caught up"
+                );
+            }
+            *repairer.recovery.progress.lock() = Some(progress.clone());
+
+            if is_waiting {
+                self.prefill(&pending).await;
+            }
+            self.pause_after_pass(&remaining, self.step_count() > steps).await;
+        }
+
+        if repairer.replica.has_lost_records() {
+            repairer.replica.mark_repaired().await.map_err(|error| error.to_string())?;
+        }
+        accepted_loss::replace_corrupt_records(repairer).await;
+        lost_hints::recreate(repairer).await.map_err(|error| error.to_string())?;
+        if checkpoints::caught_up(repairer, self.generation).await.map_err(|error| error.to_string())? {
+            coverage::reached(Branch::CaughtUp);
+            tracing::info!(took = ?self.began.elapsed(), "caught up; serving reads again");
+        }
+        Ok(())
     }
-    accepted_loss::replace_corrupt_records(repairer).await;
-    lost_hints::recreate(repairer).await.map_err(|error| error.to_string())?;
-    if checkpoints::caught_up(repairer, start_id).await.map_err(|error| error.to_string())? {
-        coverage::reached(Branch::CaughtUp);
-        tracing::info!(took = ?began.elapsed(), "caught up; serving reads again");
+
+    /// Checks whether an owner is needed but not connected, so that its trees cannot catch up now.
+    fn is_blocking(&self, owner: NodeId) -> bool {
+        !self.repairer.peer(owner).is_connected() && is_needed(self.repairer, owner, self.began)
     }
-    Ok(())
+
+    /// Returns a number that grows with every step that a tree takes.
+    fn step_count(&self) -> usize {
+        self.checked.len() + self.fenced.len() + self.filled.len() + self.complete.len()
+    }
+
+    /// Pauses between two passes. `remaining` has the other owners of each remaining tree. While all of those trees are
+    /// blocked, a pass would be wasted work.
+    async fn pause_after_pass(&self, remaining: &[Vec<NodeId>], has_advanced: bool) {
+        let until = Instant::now() + PASS_PAUSE_MAX;
+        let is_stuck = !has_advanced && self.began.elapsed() >= QUICK_RETRY_PERIOD;
+        pause(if is_stuck { RETRY_INTERVAL } else { RETRY_INTERVAL / 5 }).await;
+        let is_blocked = |owners: &Vec<NodeId>| owners.iter().any(|owner| self.is_blocking(*owner));
+        while !remaining.is_empty() && remaining.iter().all(is_blocked) && Instant::now() < until {
+            pause(RETRY_INTERVAL / 5).await;
+        }
+    }
+
+    /// Step 1: discards the local versions that the connected owners have garbage collected.
+    async fn discard_all_removed(&mut self) {
+        let repairer = self.repairer;
+        let began = self.began;
+        let scans = Semaphore::new(SCAN_CONCURRENCY);
+        let mut pending: Vec<(TreeId, Vec<NodeId>)> = Vec::new();
+        for tree in unchecked(repairer, self.start_id).await {
+            let mut peers = co_owners(repairer, tree);
+            peers.retain(|peer| !self.checked.contains(&(tree, *peer)));
+            pending.push((tree, peers));
+        }
+
+        let checks = pending.into_iter().map(|(tree, peers)| check_tree(repairer, tree, peers, began, &scans));
+        let mut checks = std::pin::pin!(run_concurrently(checks, CHECK_CONCURRENCY));
+        while let Some((tree, checked, must_retry)) = checks.next().await {
+            self.checked.extend(checked.into_iter().map(|peer| (tree, peer)));
+            if !must_retry {
+                repairer.replica.gate().mark_checked(self.start_id, [tree]);
+            }
+        }
+    }
+
+    /// Step 2: fences the owners of the trees that no owner blocks. Returns `false` if a node that owns nothing in
+    /// layout `version` cannot rule out that it owns data in a newer layout.
+    async fn fence(&mut self, pending: &[TreeId], version: u64, owns_nothing: bool) -> bool {
+        let repairer = self.repairer;
+        let began = self.began;
+        // An owner that cannot write cannot store the fence either.
+        let is_excused =
+            |owner: NodeId| is_overdue_precaution(repairer, began) && !repairer.peer(owner).accepts(Access::Write);
+        let is_awaited = |owner: &NodeId| is_needed(repairer, *owner, began) && !is_excused(*owner);
+        let is_available = |owner: &NodeId| {
+            let peer = repairer.peer(*owner);
+            peer.is_connected() && peer.storage() != StorageHealth::Down
+        };
+
+        let mut trees: Vec<(TreeId, Vec<NodeId>)> = Vec::new();
+        for tree in pending.iter().filter(|tree| !self.fenced.contains(tree)) {
+            let mut owners = co_owners(repairer, *tree);
+            owners.retain(is_awaited);
+            if owners.iter().all(is_available) {
+                trees.push((*tree, owners));
+            }
+        }
+        if trees.is_empty() && !owns_nothing {
+            return true;
+        }
+
+        let sources: Vec<NodeId> = layout_sources(repairer).into_iter().filter(is_awaited).collect();
+        let fenced = async {
+            let informed = check_layout(repairer, version, &sources, owns_nothing).await?;
+            trees.retain(|(_, owners)| owners.iter().all(|owner| informed.contains(owner)));
+            if trees.is_empty() && !owns_nothing {
+                return Err("some owners have not reported their layout".to_owned());
+            }
+            promises::fence_lost_votes(repairer, trees, is_precaution(repairer)).await
+        };
+        let fenced = fenced.await;
+        track("invalidate the consensus votes that were lost", "", &fenced);
+        self.fenced.extend(fenced.iter().flatten());
+        fenced.is_ok()
+    }
+
+    /// Step 3: synchronizes the trees that have taken the earlier steps with every other owner that [`is_needed`].
+    /// Returns the trees that need no further exchange.
+    async fn refill(&mut self, pending: &[TreeId]) -> BTreeSet<TreeId> {
+        let repairer = self.repairer;
+        let began = self.began;
+        let mut trees: BTreeSet<TreeId> = pending.iter().filter(|tree| self.fenced.contains(tree)).copied().collect();
+        for tree in repairer.replica.gate().unchecked(pending.to_vec()) {
+            trees.remove(&tree);
+        }
+
+        // The first attempt synchronizes a tree with only one owner, preferably in this site. Most trees then match on
+        // the remaining owners too, and need no further exchange. A pair whose roots could not be compared is exchanged
+        // as well: on a slow link, comparing many roots at once can time out even though an exchange succeeds.
+        //
+        // Owners that are not needed come last, in random order. A partition has one exchange at a time, so an exchange
+        // that fails in every pass could otherwise keep the others from starting.
+        let mut exchanges = self.unfilled_pairs(&trees);
+        exchanges.retain(|(tree, owner)| {
+            repairer.peer(*owner).is_connected() && repairer.replica.current_root(*tree).is_some()
+        });
+        let view = repairer.view();
+        let rank = |peer| (!is_needed(repairer, peer, began)).then(|| repairer.env.rng("catch-up order").next_u64());
+        exchanges.sort_by_cached_key(|(_, peer)| (rank(*peer), view.is_remote(*peer)));
+        let mut first_attempts = BTreeSet::new();
+        let select = |(tree, _): Pair, _| self.attempted.contains(&tree) || first_attempts.insert(tree);
+        let filled = sync_pairs(repairer, Purpose::Refill, exchanges, select).await;
+        self.filled.extend(filled);
+        self.attempted.append(&mut first_attempts);
+
+        // A full store cannot take the writes that it has missed, and must still serve reads and deletes. It has copied
+        // what fits.
+        if !self.attempted.is_empty() && is_overdue_precaution(repairer, began) && repairer.replica.is_full() {
+            return trees;
+        }
+        for (tree, _) in self.unfilled_pairs(&trees) {
+            trees.remove(&tree);
+        }
+        if repairer.replica.has_lost_records() {
+            let count = trees.len();
+            let exchanged = self.exchanged_trees();
+            trees.retain(|tree| exchanged.contains(tree));
+            if trees.len() < count && !std::mem::replace(&mut self.has_reported_loss, true) {
+                tracing::error!(
+                    "records were lost and no other replica is available to repair them; this node serves no reads of \
+                     their partitions until a replica becomes available or an operator runs `dynamomini accept-loss`"
+                );
+            }
+        }
+        // At least one exchange must succeed, unless all other owners were given up.
+        if self.filled.is_empty() && !pairs(repairer).iter().all(|(_, owner)| awaited::is_given_up(repairer, *owner)) {
+            trees.clear();
+        }
+        trees
+    }
+
+    fn exchanged_trees(&self) -> BTreeSet<TreeId> {
+        self.filled.iter().map(|(tree, _)| *tree).collect()
+    }
+
+    /// Returns the exchanges that `trees` still need. A tree needs one, even if its only connected owners are not
+    /// needed.
+    fn unfilled_pairs(&self, trees: &BTreeSet<TreeId>) -> Vec<Pair> {
+        let repairer = self.repairer;
+        let exchanged = self.exchanged_trees();
+        let mut pairs = pairs(repairer);
+        pairs.retain(|&(tree, owner)| {
+            let is_wanted = is_needed(repairer, owner, self.began)
+                || !exchanged.contains(&tree) && repairer.peer(owner).is_connected();
+            trees.contains(&tree) && is_wanted && !self.filled.contains(&(tree, owner))
+        });
+        pairs
+    }
+
+    /// Copies each waiting tree from one owner that is up, whose copy may otherwise stay the only one for days. This
+    /// does not count as step 3, which must follow the fence.
+    async fn prefill(&mut self, pending: &[TreeId]) {
+        let repairer = self.repairer;
+        let view = repairer.view();
+        let mut exchanges = Vec::new();
+        for tree in pending.iter().filter(|tree| !self.prefilled.contains(tree)) {
+            let owners = co_owners(repairer, *tree).into_iter();
+            let sources = owners.filter(|owner| repairer.serves(*owner, ReadScope::Tree(*tree)));
+            exchanges.extend(sources.min_by_key(|owner| view.is_remote(*owner)).map(|owner| (*tree, owner)));
+        }
+        let filled = sync_pairs(repairer, Purpose::Prefill, exchanges, |_, differs| differs).await;
+        self.prefilled.extend(filled.into_iter().map(|(tree, _)| tree));
+    }
 }
 
 /// Checks whether catching up needs an owner. An owner that is down may hold the only other copy of a write that this
@@ -98,6 +381,9 @@ async fn catch_up(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Re
 /// A precaution soon stops waiting for an owner that is down, is distant or cannot read, because that owner's requests may
 /// need this node for their quorum.
 fn is_needed(repairer: &Repairer, owner: NodeId, began: Instant) -> bool {
+    if *repairer.recovery.dispensable.lock() == Some(owner) {
+        return false;
+    }
     let peer = repairer.peer(owner);
     if is_overdue_precaution(repairer, began) {
         return peer.is_connected()
@@ -107,101 +393,62 @@ fn is_needed(repairer: &Repairer, owner: NodeId, began: Instant) -> bool {
     peer.is_connected() || !awaited::is_given_up(repairer, owner)
 }
 
+/// Returns the member that is out of date, if each tree that it shares with this node has a third owner that serves it. The
+/// member was left out only after the other owners had received its writes, and it discards its own copies when it returns.
+fn dispensable_member(base: &NodeHandles, owned: &[TreeId]) -> Option<NodeId> {
+    let member = base.views.catalog().absent_member()?;
+    let has_source = |tree: &TreeId| {
+        let owners = co_owners(base, *tree);
+        let is_source = |owner: &NodeId| *owner != member && base.serves(*owner, ReadScope::Tree(*tree));
+        !owners.contains(&member) || owners.iter().any(is_source)
+    };
+    owned.iter().all(has_source).then_some(member)
+}
+
 fn is_overdue_precaution(repairer: &Repairer, began: Instant) -> bool {
     began.elapsed() >= PRECAUTION_TIMEOUT && is_precaution(repairer)
 }
 
-/// Checks whether the only reason for catching up is a machine crash. The completed syncs are then evidence that nothing
-/// was lost.
-fn is_precaution(repairer: &Repairer) -> bool {
-    repairer.replica.gate().catching_up() == Some(MACHINE_CRASHED)
-}
-
-/// Pauses between two passes. `pending` has the owners that the next pass needs. While all of them are down, a pass
-/// over every tree would be wasted work.
-async fn pause_after_pass(repairer: &Repairer, pending: &BTreeSet<NodeId>, began: Instant) {
-    let until = Instant::now() + PASS_PAUSE_MAX;
-    let is_blocked = |owner: &NodeId| !repairer.peer(*owner).is_connected() && is_needed(repairer, *owner, began);
-    pause(RETRY_INTERVAL / 5).await;
-    while !pending.is_empty() && pending.iter().all(is_blocked) && Instant::now() < until {
-        pause(RETRY_INTERVAL / 5).await;
-    }
-}
-
-/// Makes the other owners reject the consensus ballots on which this node may have voted before it lost data.
-async fn fence(base: &Repairer, began: Instant, start_id: u64) -> Result<(), String> {
-    loop {
-        check_same_start(&base.replica, start_id)?;
-        // An owner that cannot write cannot store the fence either.
-        let is_excused = |owner: NodeId| is_overdue_precaution(base, began) && !base.peer(owner).accepts(Access::Write);
-        let is_awaited = |owner: &NodeId| is_needed(base, *owner, began) && !is_excused(*owner);
-        let version = base.view().version();
-        let sources = layout_sources(base).into_iter().filter(is_awaited).collect();
-        let owners = pairs(base).into_iter().map(|(_, owner)| owner).collect::<BTreeSet<NodeId>>();
-        let owners = owners.into_iter().filter(is_awaited).collect();
-        let fence_votes = |()| promises::fence_lost_votes(base, &owners, is_precaution(base));
-        let fenced = check_layout(base, version, &sources).and_then(fence_votes).await;
-        track("invalidate the consensus votes that were lost", "", &fenced);
-        if fenced.is_ok() {
-            return Ok(());
+/// Returns those of `sources` that have no newer layout than `version`. Fails if any member has one, because a node
+/// that has lost its data directory would otherwise ask the wrong owners, and skip the partitions that it does not know
+/// of yet.
+///
+/// If some sources do not respond, this fails with `needs_all`. Otherwise a majority of the members must respond
+/// instead.
+async fn check_layout(
+    base: &NodeHandles,
+    version: u64,
+    sources: &[NodeId],
+    needs_all: bool,
+) -> Result<Vec<NodeId>, String> {
+    let mut informed = query_layouts(base, version, sources).await?;
+    let view = base.view();
+    let Some(silent) = sources.iter().find(|source| !informed.contains(source)) else { return Ok(informed) };
+    if !needs_all {
+        let others: Vec<NodeId> = view.others().filter(|member| !sources.contains(member)).collect();
+        informed.extend(query_layouts(base, version, &others).await?);
+        if 2 * (informed.len() + 1) > view.members().len() {
+            return Ok(informed);
         }
-        pause(RETRY_INTERVAL / 5).await;
     }
+    Err(format!("{} has not reported its layout", view.name_of(*silent)))
 }
 
-/// Fails if any of `members` has a newer layout than `version`. A node that has lost its data directory would
-/// otherwise skip the partitions and namespaces that it does not know of yet.
-async fn check_layout(base: &NodeHandles, version: u64, members: &BTreeSet<NodeId>) -> Result<(), String> {
-    let check = |member: NodeId| async move {
+/// Returns those of `members` that report their layout. Fails if any of those layouts is newer than `version`.
+async fn query_layouts(base: &NodeHandles, version: u64, members: &[NodeId]) -> Result<Vec<NodeId>, String> {
+    let query = |member: NodeId| async move {
         let request = Request::Layout(LayoutRequest::Show);
         let reply = base.peers.request(member, request, CallOptions::internal(REQUEST_TIMEOUT)).await;
-        match reply.map_err(|error| error.reason.text)? {
-            Reply::Layout(LayoutReply::Show(shown)) if shown.layout.version <= version => Ok(()),
-            Reply::Layout(LayoutReply::Show(_)) => Err("another member has a newer layout".to_owned()),
-            other => Err(unexpected(other).reason.text),
+        track("poll a member for a newer layout", member, &reply);
+        match reply {
+            Ok(Reply::Layout(LayoutReply::Show(shown))) if shown.layout.version <= version => Ok(Some(member)),
+            Ok(Reply::Layout(LayoutReply::Show(_))) => Err("another member has a newer layout".to_owned()),
+            Ok(other) => Err(unexpected(other).reason.text),
+            Err(_) => Ok(None),
         }
     };
-    try_join_all(members.iter().copied().map(check)).await.map(drop)
-}
-
-/// Fails if the store has lost writes again since catching up began.
-fn check_same_start(replica: &Replica, start_id: u64) -> Result<(), String> {
-    if replica.gate().checkpoint().start_id == start_id {
-        Ok(())
-    } else {
-        coverage::reached(Branch::CatchUpRestarted);
-        Err("the store has lost writes again".to_owned())
-    }
-}
-
-/// Discards the local versions that other owners have garbage collected, in every tree.
-async fn discard_all_removed(repairer: &Arc<Repairer>, began: Instant, start_id: u64) -> Result<(), String> {
-    let mut done: BTreeSet<Pair> = BTreeSet::new();
-    let scans = Semaphore::new(SCAN_CONCURRENCY);
-    loop {
-        check_same_start(&repairer.replica, start_id)?;
-        let trees = unchecked(repairer, start_id).await;
-        if trees.is_empty() {
-            return Ok(());
-        }
-
-        let pending = |tree| {
-            let peers = co_owners(repairer, tree).into_iter();
-            peers.filter(|peer| !done.contains(&(tree, *peer))).collect()
-        };
-        let pending: Vec<(TreeId, Vec<NodeId>)> = trees.into_iter().map(|tree| (tree, pending(tree))).collect();
-
-        let owners: BTreeSet<NodeId> = pending.iter().flat_map(|(_, peers)| peers).copied().collect();
-        let checks = pending.into_iter().map(|(tree, peers)| check_tree(repairer, tree, peers, began, &scans));
-        let mut checks = std::pin::pin!(run_concurrently(checks, CHECK_CONCURRENCY));
-        while let Some((tree, checked, must_retry)) = checks.next().await {
-            done.extend(checked.into_iter().map(|peer| (tree, peer)));
-            if !must_retry {
-                repairer.replica.gate().mark_checked(start_id, [tree]);
-            }
-        }
-        pause_after_pass(repairer, &owners, began).await;
-    }
+    let connected: Vec<NodeId> = members.iter().copied().filter(|member| base.peer(*member).is_connected()).collect();
+    Ok(try_join_all(connected.into_iter().map(query)).await?.into_iter().flatten().collect())
 }
 
 /// Discards the local versions in a tree that the given owners have garbage collected. Returns the tree, the owners

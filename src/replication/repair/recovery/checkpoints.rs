@@ -169,7 +169,7 @@ fn catch_up_reason(
 
 /// Returns the stored form of a checkpoint in the gate's current phase.
 fn own_checkpoint(repairer: &Repairer, checkpoint: Checkpoint, gate: GateSnapshot) -> OwnCheckpoint {
-    let is_precaution = repairer.replica.gate().catching_up() == Some(MACHINE_CRASHED) && !gate.serves;
+    let is_precaution = super::is_precaution(repairer) && !gate.serves;
     OwnCheckpoint { checkpoint, epoch: gate.epoch, serving_reads: gate.serves, is_precaution }
 }
 
@@ -393,11 +393,18 @@ async fn start_catching_up(repairer: &Repairer, reason: &'static str, starts: u6
     }
 }
 
+/// Stores the gate's phase with the current checkpoint.
+pub(super) async fn store_phase(repairer: &Repairer) -> Result<(), StoreError> {
+    let _guard = repairer.recovery.checkpoint_lock.lock().await;
+    let gate = repairer.replica.gate().snapshot();
+    repairer.replica.write_own_checkpoint(own_checkpoint(repairer, gate.checkpoint, gate)).await
+}
+
 /// Records that this node has caught up, and serves reads again. Returns `false` if the store has lost writes again.
-pub(super) async fn caught_up(repairer: &Repairer, start_id: u64) -> Result<bool, StoreError> {
+pub(super) async fn caught_up(repairer: &Repairer, generation: u64) -> Result<bool, StoreError> {
     let _guard = repairer.recovery.checkpoint_lock.lock().await;
     let GateSnapshot { epoch, checkpoint: own, .. } = repairer.replica.gate().snapshot();
-    if own.start_id != start_id || repairer.replica.epoch() != epoch {
+    if repairer.replica.gate().generation() != generation || repairer.replica.epoch() != epoch {
         return Ok(false);
     }
 

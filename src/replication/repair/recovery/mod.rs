@@ -11,7 +11,7 @@
 //! and synchronizes its hash trees with theirs.
 //!
 //! A member's silence proves nothing, so a node that may have lost data waits for the members that are down
-//! ([`awaited`]).
+//! ([`awaited`]). Meanwhile it serves the trees that it does not share with them.
 //!
 //! A node that returns from a long absence takes one more step before it catches up ([`out_of_date`]).
 
@@ -24,17 +24,20 @@ mod lost_hints;
 pub(crate) mod out_of_date;
 mod pairs;
 pub(super) mod promises;
+mod tasks;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub(crate) use awaited::not_ready_reason;
+pub(crate) use awaited::{not_ready_reason, store_served_trees};
 pub(crate) use checkpoints::{send_final_checkpoint, serve_checkpoint, store_checkpoints, write_checkpoint};
 use parking_lot::Mutex;
+pub(crate) use tasks::tasks;
 
 use crate::common::log_limiter::LogLimiter;
 use crate::model::types::NodeId;
+use crate::replication::base::NodeHandles;
 
 /// The delay between retries during recovery.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -42,6 +45,14 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const FILE_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The reason for catching up when nothing points to a loss, except that the disk may have lied about a sync.
 const MACHINE_CRASHED: &str = "the machine crashed, so the store may have lost writes";
+/// The reason for catching up when an ownership change has given this node partitions that it has not copied.
+pub(crate) const MISSED_COPY: &str = "the node gained partitions while it was down";
+
+/// Checks whether the node is catching up although it has lost nothing. After a machine crash, the completed syncs are
+/// the evidence of that.
+fn is_precaution(base: &NodeHandles) -> bool {
+    matches!(base.replica.gate().catching_up(), Some(MACHINE_CRASHED | MISSED_COPY))
+}
 
 /// The state that the recovery jobs share.
 #[derive(Debug)]
@@ -57,6 +68,12 @@ pub(crate) struct Recovery {
     data_dir: Option<PathBuf>,
     /// Rate-limits the warnings about those files.
     file_errors: LogLimiter,
+    /// The progress of catching up, from the end of its first pass.
+    progress: Mutex<Option<catch_up::Progress>>,
+    /// The member that is out of date, if catching up can do without it.
+    dispensable: Mutex<Option<NodeId>>,
+    /// The owners that keep this node from settling the promises of some trees.
+    settling_needs: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Recovery {
@@ -67,6 +84,9 @@ impl Recovery {
             abandoned: Mutex::default(),
             data_dir,
             file_errors: LogLimiter::new(1, FILE_WARNING_INTERVAL),
+            progress: Mutex::default(),
+            dispensable: Mutex::default(),
+            settling_needs: Mutex::default(),
         }
     }
 

@@ -35,12 +35,6 @@ pub(super) fn layout_sources(base: &NodeHandles) -> BTreeSet<NodeId> {
     }
 }
 
-/// Checks whether every tree that this node owns occurs in `pairs`.
-pub(super) fn covers_owned_trees(base: &NodeHandles, pairs: &BTreeSet<Pair>) -> bool {
-    let covered: BTreeSet<TreeId> = pairs.iter().map(|(tree, _)| *tree).collect();
-    owned_trees(base).iter().all(|tree| covered.contains(tree))
-}
-
 pub(super) fn owned_trees(base: &NodeHandles) -> Vec<TreeId> {
     let view = base.view();
     let rings = view.all_copies().filter_map(|copies| Some((copies, view.ring(copies)?)));

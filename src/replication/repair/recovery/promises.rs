@@ -3,7 +3,7 @@
 //! A node that has restarted does not know which ballots it has promised, so it cannot confirm an older proposal for
 //! which it has not voted. To recover, the node makes the other owners reject those ballots (fencing) and then synchronizes its
 //! partitions with them. Afterwards, every proposal that relied on a forgotten promise is either stored locally or can
-//! no longer be accepted.
+//! no longer be accepted. This needs all owners of a tree, so the trees with an owner that is down are settled later.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +14,6 @@ use tokio::time::Instant;
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::{pause, track};
-use crate::membership::members::peer::Access;
 use crate::membership::members::peers::CallOptions;
 use crate::model::types::NodeId;
 use crate::model::version::Ballot;
@@ -22,10 +21,13 @@ use crate::replication::base::NodeHandles;
 use crate::replication::limits;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::recovery::RETRY_INTERVAL;
-use crate::replication::repair::recovery::pairs::pairs;
+use crate::replication::repair::recovery::pairs::{owned_trees, pairs};
 use crate::replication::repair::sync::{Purpose, sync_pairs};
-use crate::replication::replica::acceptor::{CEILING_MARGIN, PendingRecovery};
+use crate::replication::replica::acceptor::{CEILING_MARGIN, PendingRecovery, SettledTrees};
+use crate::replication::replica::locator::Owners;
+use crate::replication::replica::read_gate::ReadScope;
 use crate::wire::consensus::Fenced;
+use crate::wire::sync::TreeId;
 
 /// If no proposal has followed a promise within this time, the promise counts as abandoned by its proposer.
 const ABANDONED_AFTER: Duration = Duration::from_secs(60);
@@ -41,61 +43,93 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
             abandoned = std::mem::replace(&mut sample, (Instant::now(), acceptor.highest())).1;
         }
 
-        let Some(pending_recovery) = acceptor.pending_recovery(abandoned) else { continue };
-        let recovered = recover(&repairer, &pending_recovery).await;
-        track("recover forgotten consensus promises", "", &recovered);
-        if recovered.is_ok() {
-            coverage::reached(Branch::PromisesRecovered);
-            acceptor.complete_recovery(&pending_recovery);
+        match acceptor.pending_recovery(abandoned) {
+            Some(pending) => track("recover forgotten consensus promises", "", &recover(&repairer, &pending).await),
+            None => repairer.recovery.settling_needs.lock().clear(),
         }
     }
 }
 
-async fn recover(repairer: &Arc<Repairer>, pending_recovery: &PendingRecovery) -> Result<(), String> {
-    let (version, epoch) = (repairer.view().version(), repairer.replica.epoch());
-    let mut pending = pairs(repairer);
-    let owners: BTreeSet<NodeId> = pending.iter().map(|(_, owner)| *owner).collect();
-    let check = || {
-        let view = repairer.view();
-        if view.version() != version || view.layout().next.is_some() {
+/// Settles the trees that all of their owners serve. Fails if other trees remain to be settled.
+async fn recover(repairer: &Arc<Repairer>, pending: &PendingRecovery) -> Result<(), String> {
+    let view = repairer.view();
+    let epoch = repairer.replica.epoch();
+    let check_unchanged = || {
+        if repairer.view().version() != view.version() || view.layout().next.is_some() {
             return Err("ownership is changing".to_owned());
         }
-        if !repairer.replica.is_caught_up() || repairer.replica.epoch() != epoch {
+        if !repairer.replica.serves(ReadScope::Any) || repairer.replica.epoch() != epoch {
             return Err("this node is catching up".to_owned());
         }
-        let unavailable = owners.iter().find(|owner| !repairer.peer(**owner).accepts(Access::Read));
-        unavailable.map_or(Ok(()), |owner| Err(format!("{} is down or catching up", view.name_of(*owner))))
+        Ok(())
+    };
+    check_unchanged()?;
+    let absent_owners = |tree: TreeId| {
+        let owners = Owners::of(&view, tree).read.iter().copied();
+        owners.filter(|owner| !repairer.serves(*owner, ReadScope::Tree(tree))).collect::<Vec<NodeId>>()
     };
 
-    check()?;
-    repairer.replica.fence(pending_recovery.ballot).await.map_err(|error| error.to_string())?;
-    fence(repairer, &owners, pending_recovery.ballot).await?;
-
-    loop {
-        // A pair that cannot be compared yet, for example because a tree is being built, waits for the next pass.
-        let synced = sync_pairs(repairer, Purpose::Refill, pending.clone(), |_, differs| differs).await;
-        pending.retain(|pair| !synced.contains(pair));
-
-        check()?;
-        if pending.is_empty() {
-            return Ok(());
-        }
-        pause(RETRY_INTERVAL).await;
+    // If all trees can be settled, so can the keys that belong to none of them.
+    let mut trees = owned_trees(repairer);
+    let is_whole = repairer.replica.is_caught_up() && trees.iter().all(|tree| absent_owners(*tree).is_empty());
+    let mut needed = BTreeSet::new();
+    if !is_whole {
+        let named: BTreeSet<TreeId> = pending.keys().filter_map(|key| repairer.locator.tree_of(&view, key)).collect();
+        trees.retain(|tree| named.contains(tree) || pending.has_forgotten_in(&view, *tree));
+        trees.retain(|tree| {
+            let absent = absent_owners(*tree);
+            needed.extend(absent.iter().copied());
+            absent.is_empty()
+        });
     }
+    repairer.recovery.settling_needs.lock().clone_from(&needed);
+    let trees: BTreeSet<TreeId> = trees.into_iter().collect();
+
+    if is_whole || !trees.is_empty() {
+        let mut pairs = pairs(repairer);
+        pairs.retain(|(tree, _)| trees.contains(tree));
+        let owners: BTreeSet<NodeId> = pairs.iter().map(|(_, owner)| *owner).collect();
+        repairer.replica.fence(pending.ballot).await.map_err(|error| error.to_string())?;
+        if let Some(error) = fence(repairer, &owners, pending.ballot).await.error {
+            return Err(error);
+        }
+
+        loop {
+            // A pair that cannot be compared yet, for example because a tree is being built, waits for the next pass.
+            let synced = sync_pairs(repairer, Purpose::Refill, pairs.clone(), |_, differs| differs).await;
+            pairs.retain(|pair| !synced.contains(pair));
+
+            check_unchanged()?;
+            if let Some(owner) = trees.iter().find_map(|tree| absent_owners(*tree).pop()) {
+                return Err(format!("{} is down or catching up", view.name_of(owner)));
+            }
+            if pairs.is_empty() {
+                break;
+            }
+            pause(RETRY_INTERVAL).await;
+        }
+
+        coverage::reached(if is_whole { Branch::PromisesRecovered } else { Branch::PromisesRecoveredInPart });
+        let scope = (!is_whole).then(|| SettledTrees { view: view.clone(), locator: repairer.locator, trees });
+        repairer.replica.acceptor().complete_recovery(pending, scope);
+    }
+    needed.first().map_or(Ok(()), |owner| Err(format!("{} is down or catching up", view.name_of(*owner))))
 }
 
-/// Makes the other owners reject every ballot that this node may have voted on before it lost data. After that, a
-/// consensus round that is still running cannot succeed on the basis of a vote that this node has forgotten.
+/// Makes the other owners of some trees reject every ballot that this node may have voted on before it lost data. After
+/// that, a consensus round that is still running cannot succeed on the basis of a vote that this node has forgotten.
 /// `is_precaution` is set if the store has synced all of its votes.
+///
+/// Returns the trees of which all listed owners were fenced. Fails if an error has left no such tree.
 pub(super) async fn fence_lost_votes(
     base: &NodeHandles,
-    owners: &BTreeSet<NodeId>,
+    mut trees: Vec<(TreeId, Vec<NodeId>)>,
     is_precaution: bool,
-) -> Result<(), String> {
-    let highest = fence(base, owners, Ballot::NONE).await?;
+) -> Result<Vec<TreeId>, String> {
+    let known = fence_trees(base, &mut trees, Ballot::NONE).await?;
     // Add a margin for this node's own most recent ballots, which the other owners may not have seen yet.
-    let highest = highest.max(base.replica.acceptor().highest()).plus(CEILING_MARGIN);
-    fence(base, owners, highest).await?;
+    let highest = known.max(base.replica.acceptor().highest()).plus(CEILING_MARGIN);
+    fence_trees(base, &mut trees, highest).await?;
     let stored = match is_precaution {
         true => base.replica.forget_promises(highest).await,
         false => {
@@ -103,14 +137,49 @@ pub(super) async fn fence_lost_votes(
             base.replica.inherit(Fenced { highest, open: None }).await
         }
     };
-    stored.map_err(|error| error.to_string())
+    stored.map_err(|error| error.to_string())?;
+    Ok(trees.into_iter().map(|(tree, _)| tree).collect())
 }
 
-/// Makes `nodes` reject all ballots up to `ballot`, and returns the highest ballot that any of them knows.
-async fn fence(base: &NodeHandles, nodes: &BTreeSet<NodeId>, ballot: Ballot) -> Result<Ballot, String> {
+/// Fences the listed owners of `trees`, and removes the trees with an owner that has failed. Returns the highest ballot
+/// that any owner knows.
+async fn fence_trees(
+    base: &NodeHandles,
+    trees: &mut Vec<(TreeId, Vec<NodeId>)>,
+    ballot: Ballot,
+) -> Result<Ballot, String> {
+    let owners = trees.iter().flat_map(|(_, owners)| owners).copied().collect();
+    let outcome = fence(base, &owners, ballot).await;
+    trees.retain(|(_, owners)| owners.iter().all(|owner| outcome.fenced.contains(owner)));
+    match outcome.error {
+        Some(error) if trees.is_empty() => Err(error),
+        _ => Ok(outcome.highest),
+    }
+}
+
+/// The responses to a fence.
+struct FenceOutcome {
+    /// The nodes that have stored the fence.
+    fenced: Vec<NodeId>,
+    /// The highest ballot that any of those nodes knows.
+    highest: Ballot,
+    /// The error of one other node.
+    error: Option<String>,
+}
+
+/// Makes `nodes` reject all ballots up to `ballot`.
+async fn fence(base: &NodeHandles, nodes: &BTreeSet<NodeId>, ballot: Ballot) -> FenceOutcome {
     let options = CallOptions::internal(limits::FENCE_TIMEOUT);
     let replies = join_all(nodes.iter().map(|node| base.peers.fence(*node, ballot, options))).await;
-    replies
-        .into_iter()
-        .try_fold(Ballot::NONE, |highest, reply| Ok(highest.max(reply.map_err(|error| error.reason.text)?.highest)))
+    let mut outcome = FenceOutcome { fenced: Vec::new(), highest: Ballot::NONE, error: None };
+    for (node, reply) in nodes.iter().zip(replies) {
+        match reply {
+            Ok(fenced) => {
+                outcome.fenced.push(*node);
+                outcome.highest = outcome.highest.max(fenced.highest);
+            }
+            Err(error) => outcome.error = Some(format!("{}: {}", base.view().name_of(*node), error.reason.text)),
+        }
+    }
+    outcome
 }

@@ -21,7 +21,8 @@ use crate::replication::repair::Repairer;
 use crate::replication::repair::sync::exchange::{Exchange, Purpose, SyncError};
 use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
 
-/// The number of concurrent exchanges for [`Purpose::Refill`]. Other passes run one exchange at a time.
+/// The number of concurrent exchanges for [`Purpose::Refill`] and [`Purpose::Prefill`]. Other passes run one exchange
+/// at a time.
 const REFILL_CONCURRENCY: usize = 16;
 /// The random delay after a peer was busy, in round trips.
 const BUSY_BACKOFF: Range<f64> = 0.0..2.0;
@@ -61,7 +62,7 @@ pub(crate) async fn sync_pair(repairer: &Arc<Repairer>, purpose: Purpose, (tree,
         sleep(backoff).await;
     }
     match result {
-        Err(SyncError::Records(..)) if purpose == Purpose::Refill => Ok(()),
+        Err(SyncError::Records(..)) if matches!(purpose, Purpose::Refill | Purpose::Prefill) => Ok(()),
         result => result,
     }
 }
@@ -102,7 +103,7 @@ pub(crate) async fn sync_pairs(
         let exchange = async move { sync_pair(repairer, purpose, pair).await.ok().map(|()| pair) };
         select(pair, has_verdict(pair, RootVerdict::Differs)).then_some(exchange)
     });
-    let concurrency = if purpose == Purpose::Refill { REFILL_CONCURRENCY } else { 1 };
+    let concurrency = if matches!(purpose, Purpose::Refill | Purpose::Prefill) { REFILL_CONCURRENCY } else { 1 };
     let exchanged: Vec<Option<Pair>> = run_concurrently(exchanges, concurrency).collect().await;
     equal.into_iter().chain(exchanged.into_iter().flatten()).collect()
 }

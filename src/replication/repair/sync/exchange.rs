@@ -30,6 +30,7 @@ use crate::replication::repair::sync::records::{LeafRange, walk};
 use crate::replication::replica::Apply;
 use crate::replication::replica::locator::key_ref;
 use crate::replication::replica::pace::Priority;
+use crate::replication::replica::read_gate::ReadScope;
 use crate::storage::{StorageKey, StoreError};
 use crate::wire::blob::Blob;
 use crate::wire::error::ServeError;
@@ -89,6 +90,8 @@ pub(crate) enum Purpose {
     /// Like `Repair`, but after this node has lost data or promises. The exchange succeeds once it has covered the
     /// whole tree. Records that fail to merge are left to later comparisons.
     Refill,
+    /// Like `Refill`, but only this node receives records. The tree need not have been checked for deleted keys.
+    Prefill,
     /// Like `Repair`, but for data gained in an ownership change. An administrator can pause it between pages.
     Copy,
     /// Only the peer receives the records that it lacks.
@@ -171,7 +174,9 @@ impl Exchange<'_> {
             }
             let is_covered = |record: &LocalRecord| covered.as_ref().is_none_or(|covered| record.key <= *covered);
             let covered_records = local.drain(..local.partition_point(is_covered)).collect();
-            transferred.sent += self.send(tree, &page, covered_records, &mut failed).await?;
+            if self.purpose != Purpose::Prefill {
+                transferred.sent += self.send(tree, &page, covered_records, &mut failed).await?;
+            }
 
             self.repairer.pace.throttle_with(priority, &self.repairer.meters, read_time + work_started.elapsed()).await;
 
@@ -265,7 +270,11 @@ impl Exchange<'_> {
         let repairer = self.repairer;
         // These writes can skip fsync, because the node flushes its store before it reports that it has caught up or
         // finished copying.
-        let unsynced = self.purpose == Purpose::Copy || repairer.replica.gate().catching_up().is_some();
+        let unsynced = match self.purpose {
+            Purpose::Copy => true,
+            Purpose::Refill | Purpose::Prefill => !repairer.replica.serves(ReadScope::Tree(tree)),
+            Purpose::Repair | Purpose::HandOver => false,
+        };
 
         // Small batches let client requests run in between. However, each batch waits for its turn in the write queue,
         // and on a busy node that wait limits the throughput. Urgent work therefore merges a whole page at once.

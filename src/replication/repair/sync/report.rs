@@ -10,6 +10,7 @@ use crate::model::types::NodeId;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::sync::schedule::Progress;
 use crate::replication::repair::sync::state::RequestedRepair;
+use crate::replication::replica::locator::Owners;
 use crate::wire::error::ServeError;
 use crate::wire::examine::RepairState;
 use crate::wire::sync::{PeerSync, RepairProgress, RepairRequest, SyncStatus, TreeAge, TreeId};
@@ -29,6 +30,11 @@ pub(crate) fn repair_task(repairer: &Repairer) -> Option<Task> {
     let (done, total) = trees
         .values()
         .fold((0, 0), |(done, total), progress| (done + u64::from(progress.done), total + u64::from(progress.pairs)));
+
+    let view = repairer.view();
+    let unfinished = trees.iter().filter(|(_, progress)| progress.done < progress.pairs);
+    let owners = unfinished.flat_map(|(tree, _)| Owners::of(&view, *tree).read).copied();
+    let waits_for = repairer.describe_unavailable(owners.collect());
 
     let name = repairer.own_name();
     let is_done = done >= total;
@@ -50,7 +56,7 @@ pub(crate) fn repair_task(repairer: &Repairer) -> Option<Task> {
         active_ms: millis(repairer.started.elapsed()).saturating_sub(repair.since_ms),
         began_ms: repair.wall_ms,
         ended_ms: 0,
-        waits_for: Vec::new(),
+        waits_for,
     })
 }
 

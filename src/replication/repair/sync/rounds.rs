@@ -17,6 +17,7 @@ use crate::placement::view::ClusterView;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::sync::exchange::{Exchange, Purpose, SyncError, priority};
 use crate::replication::repair::sync::{JITTER, SyncState};
+use crate::replication::replica::read_gate::ReadScope;
 use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
 
 /// The delay between a peer connecting and the first comparison. Hinted handoff runs during this delay, and delivers
@@ -49,15 +50,18 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         track_connections(repairer, &view, &mut connected);
 
         // Skip scheduled comparisons while this node or the peer is catching up. During catch-up, a node synchronizes
-        // with every other owner anyway, so comparing would duplicate the work.
-        let is_catching_up = repairer.replica.gate().catching_up().is_some();
+        // with every other owner anyway, so comparing would duplicate the work. A node that already serves some trees
+        // may wait for days to complete the others, so it takes part.
+        let is_catching_up =
+            repairer.replica.gate().catching_up().is_some() && !repairer.replica.serves(ReadScope::Any);
         let delay_if_usable = |peer: NodeId| {
             let delay = if view.is_remote(peer) { REMOTE_DELAY } else { Duration::ZERO };
             let is_past_connect_delay =
                 connected.get(&peer).is_some_and(|since| since.elapsed() >= CONNECT_DELAY + delay);
             let is_usable = is_past_connect_delay
                 && !is_catching_up
-                && repairer.peer(peer).storage() != StorageHealth::CatchingUp
+                && (repairer.peer(peer).storage() != StorageHealth::CatchingUp
+                    || repairer.serves(peer, ReadScope::Any))
                 && !repairer.replica.hint_budget().is_delivering(peer);
             is_usable.then_some(delay)
         };

@@ -1,0 +1,45 @@
+//! Presents recovery as tasks, so that administrators see its progress and the members that it waits for.
+
+use crate::replication::repair::Repairer;
+use crate::replication::repair::recovery::awaited::is_given_up;
+use crate::wire::tasks::{Task, TaskKind, TaskState};
+
+/// Returns the task of catching up while that is in progress, and the task of settling promises while that is blocked.
+pub(crate) fn tasks(repairer: &Repairer) -> Vec<Task> {
+    let name = repairer.own_name();
+    // Older releases could not decode another kind of task.
+    let task = |id: &str, what: &str, waits_for: Vec<String>| Task {
+        id: format!("{id}-{name}"),
+        kind: TaskKind::Repair,
+        node: name.clone(),
+        state: TaskState::Running,
+        what: format!("{name} {what}"),
+        change: 0,
+        done: 0,
+        total: 0,
+        records: 0,
+        bytes: 0,
+        active_ms: 0,
+        began_ms: 0,
+        ended_ms: 0,
+        waits_for,
+    };
+
+    let mut tasks = Vec::new();
+    let progress = repairer.recovery.progress.lock().clone();
+    if let Some(mut progress) = progress {
+        progress.needed.retain(|member| !is_given_up(repairer, *member));
+        tasks.push(Task {
+            done: progress.done as u64,
+            total: progress.total as u64,
+            began_ms: progress.began_ms,
+            ..task("catch-up", "catches up with the other owners", repairer.describe_unavailable(progress.needed))
+        });
+    }
+    let needed = repairer.recovery.settling_needs.lock().clone();
+    let waits_for = repairer.describe_unavailable(needed);
+    if !waits_for.is_empty() {
+        tasks.push(task("settle", "settles its consensus promises", waits_for));
+    }
+    tasks
+}

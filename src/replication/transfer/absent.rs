@@ -1,0 +1,137 @@
+//! Lets an ownership change continue without members that are down and that gain partitions.
+//!
+//! Normally only the nodes that gain a partition copy it. If one of them is absent, *all* other next owners copy the
+//! partition, including those that keep it. They form a write quorum, so the absent member is afterwards no different
+//! from an owner that has missed writes. When it returns, it notices the partitions that it has not copied, and catches
+//! up.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use crate::common::env::track;
+use crate::model::types::{Copies, NodeId, NodeName};
+use crate::placement::layout::{Layout, Stage};
+use crate::placement::view::ClusterView;
+use crate::replication::replica::locator::Owners;
+use crate::replication::transfer::copy::{self, CopyFor};
+use crate::replication::transfer::{Rebalancer, request_node};
+use crate::wire::error::ServeError;
+use crate::wire::layout::{LayoutReply, LayoutRequest};
+use crate::wire::sync::TreeId;
+
+/// The timeout for asking an owner about its copy.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Asks the other next owners to copy the trees that the `absent` members gain, and returns the owners that have not
+/// finished. Returns `None` if the change has to wait for those members. `down` has all members that are down.
+pub(super) async fn request_copies(
+    rebalancer: &Arc<Rebalancer>,
+    view: &ClusterView,
+    absent: Vec<NodeId>,
+    down: &[NodeName],
+) -> Option<Vec<NodeName>> {
+    let layout = view.layout();
+    let is_up = |node: &NodeId| {
+        let name = view.name_of(*node);
+        !down.contains(&name) && !layout.is_dead(&name)
+    };
+    let mut owners = BTreeSet::new();
+    for tree in copy::gained_by_any(view, &absent) {
+        let next = view.other_ring(tree.copies)?;
+        if !view.has_all_quorums(tree.copies, next, tree.partition, &is_up) {
+            return None;
+        }
+        owners.extend(next.preference_list(tree.partition).iter().copied().filter(is_up));
+    }
+
+    // A node that joins has no use until it has its data. An older release would neither copy nor catch up.
+    let older = rebalancer.members_older_than(view, LayoutRequest::COPY_FOR_PROTOCOL);
+    let is_older = |node: &NodeId| older.contains(&view.name_of(*node));
+    if absent.iter().any(|node| !layout.current.has(&view.name_of(*node))) || absent.iter().chain(&owners).any(is_older)
+    {
+        return None;
+    }
+
+    let request = &LayoutRequest::CopyFor { version: view.version(), absent: absent.clone() };
+    let absent = &absent;
+    let ask = |owner: NodeId| async move {
+        let reply = if owner == rebalancer.id {
+            rebalancer.copy_for(view.version(), absent.clone()).map_err(|error| error.to_string())
+        } else {
+            let reply = request_node(&rebalancer.peers, owner, request.clone(), REQUEST_TIMEOUT).await;
+            reply.map_err(|error| error.reason.text)
+        };
+        track("make an owner copy for an absent member", owner, &reply);
+        (reply != Ok(LayoutReply::CopiedFor { is_complete: true })).then(|| view.name_of(owner))
+    };
+    Some(join_all(owners.into_iter().map(ask)).await.into_iter().flatten().collect())
+}
+
+impl Rebalancer {
+    /// Starts the copy that the leader requests, and reports whether it is complete.
+    pub(super) fn copy_for(&self, version: u64, absent: Vec<NodeId>) -> Result<LayoutReply, ServeError> {
+        let view = self.view();
+        if view.version() != version || view.layout().stage() != Some(Stage::Copying) {
+            return Err(ServeError::Unavailable(format!("is not copying for layout version {version}")));
+        }
+        if absent.len() > view.members().len() || !absent.iter().all(|node| view.members().contains_key(node)) {
+            return Err(ServeError::Invalid("the absent nodes are not members".to_owned()));
+        }
+
+        self.ownership.state().copy_for = Some(CopyFor { version, absent });
+        let is_complete = self.pending_copy_for(version).is_none();
+        if !is_complete {
+            self.ownership.pause_changed.notify_waiters();
+        }
+        Ok(LayoutReply::CopiedFor { is_complete })
+    }
+
+    /// Returns the leader's request for a layout version, unless the store in its current epoch has fulfilled it.
+    pub(super) fn pending_copy_for(&self, version: u64) -> Option<CopyFor> {
+        let epoch = self.replica.epoch();
+        let state = self.ownership.state();
+        let request = state.copy_for.as_ref().filter(|request| request.version == version)?;
+        let is_done = state.copied_for.as_ref().is_some_and(|(done, done_in)| done == request && *done_in == epoch);
+        (!is_done).then(|| request.clone())
+    }
+
+    /// Checks whether `layout` makes this node serve partitions that it has neither owned in `previous` nor copied.
+    pub(super) fn has_missed_copy(&self, previous: &ClusterView, layout: &Layout) -> bool {
+        let before = previous.layout();
+        let was_copying = before.stage() == Some(Stage::Copying);
+        let may_have_passed_copying = was_copying || layout.version > before.version + 1;
+        let has_copied = was_copying && self.ownership.state().copied >= before.version;
+        if !may_have_passed_copying
+            || layout.read_placement() == before.read_placement()
+            || has_copied && layout.read_placement() == before.last_placement()
+        {
+            return false;
+        }
+
+        // The layout may be valid only together with a newer catalog. A needless catch-up is harmless.
+        let Ok(view) = previous.becoming(previous.info().with_layout(layout.clone())) else { return true };
+        let mut compared: Vec<(Copies, Copies)> = Vec::new();
+        for (namespace, copies) in view.copies_of_each() {
+            let (Some(earlier), Some(ring)) = (previous.copies(namespace), view.ring(copies)) else { continue };
+            if compared.contains(&(earlier, copies)) {
+                continue;
+            }
+            compared.push((earlier, copies));
+            let was_owned = |partition| {
+                let tree =
+                    previous.partitions().containing(partition).map(|partition| TreeId { partition, copies: earlier });
+                tree.is_some_and(|tree| {
+                    let owners = Owners::of(previous, tree);
+                    if has_copied { owners.contains(self.id) } else { owners.read.contains(&self.id) }
+                })
+            };
+            if !ring.owned(self.id).all(was_owned) {
+                return true;
+            }
+        }
+        false
+    }
+}
