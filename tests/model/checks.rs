@@ -213,3 +213,13 @@ fn detects_fast_round_after_memory_loss() {
 fn detects_volatile_fence() {
     assert_detected(Bug::VolatileFence, two_restarts());
 }
+
+#[test]
+fn detects_settling_without_all_owners() {
+    assert_detected(Bug::SettlesWithMajority, one_restart());
+}
+
+#[test]
+fn detects_catching_up_without_all_owners() {
+    assert_detected(Bug::CatchesUpFromOnePeer, disk_loss());
+}

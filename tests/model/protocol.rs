@@ -412,8 +412,9 @@ impl State {
             Stage::Merge => owner.merge(scenario, peer.accepted),
         }
         let begin = |stage, lost_disk| Some(Recovery { stage, done: Set::default(), lost_disk });
+        let skips_peer = scenario.has(if lost_disk { Bug::CatchesUpFromOnePeer } else { Bug::SettlesWithMajority });
         owner.recovery = match stage {
-            _ if done.len() == 0 => Some(Recovery { stage, done: done.with(peer_index), lost_disk }),
+            _ if done.len() == 0 && !skips_peer => Some(Recovery { stage, done: done.with(peer_index), lost_disk }),
             Stage::ReadBallots => begin(Stage::Fence, lost_disk),
             Stage::Fence => begin(Stage::Merge, lost_disk),
             Stage::Merge if lost_disk => {

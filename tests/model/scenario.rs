@@ -63,6 +63,10 @@ pub(crate) enum Bug {
     /// An owner does not persist its fence (the highest ballot that it rejects) when a peer asks it to raise the fence.
     /// A restart therefore loses the raised fence.
     VolatileFence,
+    /// A restarted owner settles with a majority of the owners, instead of waiting for one that is down.
+    SettlesWithMajority,
+    /// After losing its disk, an owner catches up from one peer, instead of waiting for the other.
+    CatchesUpFromOnePeer,
 }
 
 #[derive(Clone, Debug)]

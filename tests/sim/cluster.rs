@@ -676,9 +676,10 @@ impl Cluster {
         self.running[&number].world.resume();
     }
 
-    /// Checks whether a node is running and reports that it is ready, which implies that it has caught up.
+    /// Checks whether a node is running, reports that it is ready, and has caught up in all partitions.
     pub(crate) fn is_ready(&self, number: usize) -> bool {
-        self.running.get(&number).is_some_and(|running| running.node.observer().not_ready_reasons().is_empty())
+        let observer = self.running.get(&number).map(|running| running.node.observer());
+        observer.is_some_and(|observer| observer.not_ready_reasons().is_empty() && !observer.is_catching_up())
     }
 
     /// Checks whether the catalog of any running node has a member that is out of date.

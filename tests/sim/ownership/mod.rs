@@ -9,6 +9,7 @@ mod catalog;
 pub(crate) mod checks;
 mod cleanup;
 mod copies;
+mod dead_member;
 mod history;
 mod lost_nodes;
 mod minority;

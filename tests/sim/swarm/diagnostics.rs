@@ -191,6 +191,7 @@ impl<'a> Inspection<'a> {
             | Kind::PortBlocked
             | Kind::ReplicasDiffer
             | Kind::TombstonesBlocked
+            | Kind::TaskWaiting
             | Kind::JobFailing => !self.recent.is_empty() || self.is_layout_changing,
             _ => false,
         }

@@ -48,6 +48,8 @@ pub(super) struct Director {
     pub(super) cluster: Cluster,
     pub(super) injector: Injector,
     admin: Client,
+    /// The member that [`Feature::DeadMember`] keeps down.
+    dead_member: Option<usize>,
     /// The violations after which the run has continued.
     pub(super) violations: Vec<Violation>,
 }
@@ -65,7 +67,7 @@ impl Director {
         let mut injector = Injector::new(plan, OwnershipChange::of(plan).is_some_and(OwnershipChange::loses_node));
         injector.timeline.views.push((Duration::ZERO, ClusterView::new(cluster.info.clone()).unwrap()));
         injector.update_links(&cluster);
-        Self { plan: plan.clone(), cluster, injector, admin, violations: Vec::new() }
+        Self { plan: plan.clone(), cluster, injector, admin, dead_member: None, violations: Vec::new() }
     }
 
     /// Lets the applications run for `count` bursts without starting a fault.
@@ -106,7 +108,17 @@ impl Director {
         for burst in 0..FAULTY_BURSTS {
             round.begin_burst();
             sleep(round.width.mul_f64(1.5 * rng.random::<f64>())).await;
-            if burst == 2 && change.is_some_and(OwnershipChange::loses_node) {
+            if burst == 1
+                && round.index == 0
+                && self.plan.has(Feature::DeadMember)
+                && !change.is_some_and(OwnershipChange::loses_node)
+            {
+                let mut rng = round.rng("dead member");
+                let candidates: Vec<usize> = (1..=self.plan.nodes()).filter(|node| *node != LEAVING_NODE).collect();
+                let node = *candidates.choose(&mut rng).unwrap();
+                self.injector.begin(&mut self.cluster, Fault::Kill, node, Duration::MAX, &mut rng).await;
+                self.dead_member = Some(node);
+            } else if burst == 2 && change.is_some_and(OwnershipChange::loses_node) {
                 self.injector.lose_node(&mut self.cluster, LEAVING_NODE);
             } else if burst >= 2 {
                 let is_lasting = has_outage && lasting.contains(&burst);
@@ -216,6 +228,64 @@ impl Director {
         }
     }
 
+    /// Heals the other faults while the dead member stays down. The ownership change must then finish. Without one,
+    /// another member loses its disk and must become ready.
+    pub(super) async fn work_without_dead_member(
+        &mut self,
+        round: &Round,
+        change: Option<OwnershipChange>,
+        is_requesting_change: &Cell<bool>,
+    ) -> Result<(), Violation> {
+        let Some(dead) = self.dead_member.take() else { return Ok(()) };
+        self.injector.heal_except(&mut self.cluster, dead).await;
+        self.bursts(round, 4, SLOW).await;
+        // Only one node may lose data at a time, and that node may hold up the change.
+        if (1..=self.plan.nodes() + 1).any(|node| self.injector.has_lost_data(node)) {
+            return Ok(());
+        }
+        if change.is_none() {
+            let mut rng = round.rng("new disk");
+            self.injector.begin(&mut self.cluster, Fault::LoseDisk, LEAVING_NODE, Duration::ZERO, &mut rng).await;
+            self.bursts(round, 2, FAST).await;
+        }
+
+        // Otherwise the dead member may be essential to a quorum, or share all partitions with the new disk.
+        let is_dispensable = !self.plan.has(Feature::Sites)
+            && if change.is_some() { self.plan.level() == Consistency::Quorum } else { self.plan.nodes() > 3 };
+        let began = Instant::now();
+        while let Some(problem) = self.find_unfinished_work(change.is_some(), is_requesting_change.get()) {
+            if !is_dispensable && began.elapsed() > 2 * SETTLE_TIME {
+                break;
+            }
+            if began.elapsed() > RECOVERY_TIMEOUT {
+                return Err(Symptom::NoRecovery.with(format!("while n{dead} is down, {problem}")));
+            }
+            self.bursts(round, 1, SLOW).await;
+        }
+        self.bursts(round, 4, FAST).await;
+        Ok(())
+    }
+
+    /// Describes why the ownership change, or else the replacement of the disk, has not finished.
+    fn find_unfinished_work(&self, has_change: bool, is_requesting_change: bool) -> Option<String> {
+        let running = self.cluster.running();
+        if !has_change {
+            let reasons = self.cluster.node(LEAVING_NODE).observer().not_ready_reasons();
+            return (!reasons.is_empty()).then(|| format!("n{LEAVING_NODE} is not ready: {reasons:?}"));
+        }
+        // A node that may have lost writes in a crash is no source for the partitions that it shares with the dead
+        // member.
+        if running.iter().any(|node| self.cluster.node(*node).observer().is_catching_up()) {
+            return None;
+        }
+        if is_requesting_change {
+            return Some("the ownership change has not been accepted".to_owned());
+        }
+        let members = self.members();
+        let others: Vec<usize> = running.into_iter().filter(|node| !members.contains(node)).collect();
+        instability(&self.cluster, &others)
+    }
+
     /// Heals all faults, and waits until the ownership change has finished and all members are ready. The applications
     /// then run on a cluster that has been healthy for long enough that every request must succeed.
     pub(super) async fn recover(&mut self, round: &Round, is_requesting_change: &Cell<bool>) -> Result<(), Violation> {
@@ -260,7 +330,7 @@ impl Director {
         }
         let unready = members.iter().filter(|member| running.contains(member)).find_map(|member| {
             let reasons = self.cluster.node(*member).observer().not_ready_reasons();
-            (!reasons.is_empty()).then(|| format!("n{member} is not ready: {reasons:?}"))
+            (!self.cluster.is_ready(*member)).then(|| format!("n{member} is not ready or is catching up: {reasons:?}"))
         });
         unready.or_else(|| instability(&self.cluster, &others))
     }

@@ -455,6 +455,17 @@ impl Injector {
         cluster.log("all faults are healed");
     }
 
+    /// Ends all faults but the one that has stopped the process of a node.
+    pub(super) async fn heal_except(&mut self, cluster: &mut Cluster, node: usize) {
+        for active in &mut self.active {
+            if active.node != node || active.fault.layer() != Layer::Process {
+                active.until = Duration::ZERO;
+            }
+        }
+        self.end_due_faults(cluster, Duration::ZERO).await;
+        cluster.log(&format!("all faults are healed, but n{node} stays down"));
+    }
+
     /// Kills a node for good.
     pub(super) fn lose_node(&mut self, cluster: &mut Cluster, node: usize) {
         cluster.log(&format!("n{node} is lost permanently"));

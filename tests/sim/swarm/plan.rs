@@ -100,6 +100,9 @@ pub(super) enum Feature {
     GarbageCollection,
     /// One or two faults of the first round last long enough for every node to notice them.
     Outage,
+    /// A member is killed in the first round, and stays down until the ownership change has finished, or else until
+    /// another member has replaced its disk.
+    DeadMember,
     /// All nodes stop, and start again in a random order with one empty disk.
     ColdStart,
     /// A node is down, paused or cut off for so long that the others collect garbage without it.
@@ -156,6 +159,7 @@ const FEATURES: [(Feature, u32); 50] = [
     (Feature::OwnershipChange, 25),
     (Feature::GarbageCollection, 8),
     (Feature::Outage, 45),
+    (Feature::DeadMember, 15),
     (Feature::ColdStart, 8),
     (Feature::Absence, 4),
 ];

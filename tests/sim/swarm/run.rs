@@ -165,6 +165,7 @@ impl Run {
                 RoundKind::Absence => director.long_absence(round).await,
             }
             director.inspect_outage(round, &acknowledged_logins).await;
+            director.work_without_dead_member(round, change, &is_requesting).await?;
             director.recover(round, &is_requesting).await?;
             round.finish();
             Ok(())
