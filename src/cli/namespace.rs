@@ -86,7 +86,8 @@ struct CreateArgs {
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Changing the number of replicas (-n) works like `dynamomini cluster copies`: the command prints a \
-plan and asks for confirmation, and the cluster then moves the data in the background."
+plan and asks for confirmation, and the cluster then moves the data in the background. Making a namespace atomic also \
+prints a plan, but does not ask. Both are rejected if the plan is unsafe, for example because the data would not fit."
 )]
 struct SetArgs {
     /// The namespace.
@@ -94,7 +95,7 @@ struct SetArgs {
     /// Change the number of replicas (-n) without asking for confirmation.
     #[arg(long)]
     yes: bool,
-    /// Change the number of replicas (-n) even if the plan is unsafe.
+    /// Change the number of replicas (-n), or make the namespace atomic, even if the plan is unsafe.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -275,17 +276,26 @@ impl SetArgs {
             // R and W must not exceed N at any time, which determines the order of the two changes. If the new N is
             // smaller than the current R or W, change R and W first. In all other cases change N first, because the new
             // R or W may be larger than the old N.
-            let alter = CatalogChange::AlterNamespace { namespace: name.clone(), settings: settings.clone() };
+            let mut altered = settings.clone();
+            let converts = flags.atomic == Some(true) && !admin.is_or_becomes_atomic(&name).await?;
+            if converts {
+                // The conversion is submitted as an ownership change, which has a plan and can be forced.
+                altered.atomic = None;
+            }
+            let alter = CatalogChange::AlterNamespace { namespace: name.clone(), settings: altered };
             let must_lower_first = (target.r, target.w) != (current.r, current.w);
             let lowered = if must_lower_first { Some(admin.change(alter.clone()).await?) } else { None };
-            let copies_change = match n {
-                Some(n) => {
-                    let started = StartedChange::of_copies(context, client, name.clone(), n, yes, force).await?;
-                    admin.wait_for_copies(&name, n).await?;
-                    Some(started)
-                }
-                None => None,
-            };
+            let mut ownership_change = None;
+            if let Some(n) = n {
+                let started = StartedChange::of_copies(context, client, name.clone(), n, yes, force).await?;
+                admin.wait_for_layout(started.version).await?;
+                ownership_change = Some(started);
+            }
+            if converts {
+                let started = Box::pin(StartedChange::of_conversion(context, client, name.clone(), force)).await?;
+                admin.wait_for_layout(started.version).await?;
+                ownership_change = Some(started);
+            }
             let outcome = match lowered {
                 Some(outcome) => outcome,
                 None => admin.change(alter).await?,
@@ -297,16 +307,16 @@ impl SetArgs {
                 admin.require(&name).await?
             };
             note_ignored_settings(&info, &settings);
-            let changed = copies_change.is_some() || outcome.changed;
+            let changed = ownership_change.is_some() || outcome.changed;
             let mut object = outcome_object(&info, Some(&outcome));
             object["changed"] = changed.into();
             let text =
                 outcome_text(&info, if changed { "changed" } else { "already has these settings" }, Some(&outcome));
-            let Some(copies_change) = copies_change else { return context.output.print(&object, |_| text) };
+            let Some(ownership_change) = ownership_change else { return context.output.print(&object, |_| text) };
             if !context.output.is_json() {
                 context.output.line(&text)?;
             }
-            copies_change.finish(context, client, waiting, object).await
+            ownership_change.finish(context, client, waiting, object).await
         })
     }
 }
@@ -413,15 +423,17 @@ impl<'a> Admin<'a> {
         Ok(self.client.namespaces_on(&self.node).await?.namespaces.into_iter().find(|info| info.name == *name))
     }
 
-    /// Waits until `self.node` has learned that the replica count is changing to `n`. It may not know yet, because the
-    /// change may have been submitted through another node.
-    async fn wait_for_copies(&self, name: &Namespace, n: u8) -> anyhow::Result<()> {
+    async fn is_or_becomes_atomic(&self, name: &Namespace) -> Result<bool, ClientError> {
+        Ok(self.client.layout(&self.node).await?.layout.last_placement().is_atomic(name))
+    }
+
+    /// Waits until `self.node` has adopted a layout version, which may have been decided through another node.
+    async fn wait_for_layout(&self, version: u64) -> anyhow::Result<()> {
         let started = Instant::now();
-        while self.require(name).await?.copies.next != n {
+        while self.client.layout(&self.node).await?.layout.version < version {
             if started.elapsed() >= LEARN_TIMEOUT {
                 bail!(
-                    "{} has not received the new replication factor yet; repeat the command to apply any other \
-                     settings",
+                    "{} has not received the ownership change yet; repeat the command to apply any other settings",
                     self.node
                 );
             }
@@ -438,7 +450,7 @@ impl<'a> Admin<'a> {
             if info.is_atomic {
                 return Ok(info);
             }
-            if !self.client.layout(&self.node).await?.layout.last_placement().is_atomic(name) {
+            if !self.is_or_becomes_atomic(name).await? {
                 bail!("the ownership change that makes namespace {name} atomic was cancelled");
             }
             if started.elapsed() >= REPORT_TIMEOUT && !std::mem::replace(&mut has_reported, true) {

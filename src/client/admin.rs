@@ -6,6 +6,7 @@ use crate::client::call::{Call, unexpected};
 use crate::client::choose::Strategy;
 use crate::client::order::{NodeOrder, Targets};
 use crate::client::{Client, ClientError};
+use crate::model::capacity::NodeCapacity;
 use crate::model::types::NodeName;
 use crate::placement::layout::{Change, Layout};
 use crate::wire::examine::{ExamineReply, ExamineRequest};
@@ -118,6 +119,19 @@ impl Client {
             Reply::Layout(LayoutReply::Impossible(error)) => {
                 Err(ClientError::Rejected(ServeError::Invalid(error.to_string())))
             }
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Measures the data and limits of the members, and of a node that is about to join. Used by the command line.
+    ///
+    /// # Errors
+    /// Fails without an administrator certificate, or if the node that collects the measurements is too old.
+    #[doc(hidden)]
+    pub async fn capacities(&self, newcomer: Option<NodeName>) -> Result<Vec<NodeCapacity>, ClientError> {
+        let request = Request::Layout(LayoutRequest::Capacities { newcomer });
+        match self.request_node(&self.responsive_node().await?, request).await? {
+            Reply::Layout(LayoutReply::Capacities(capacities)) => Ok(capacities),
             _ => Err(unexpected()),
         }
     }

@@ -10,6 +10,7 @@ mod cuts;
 mod finding;
 mod format;
 mod jobs;
+mod joins;
 mod members;
 mod paths;
 mod quotas;
@@ -158,6 +159,7 @@ fn examine(queries: &[QueryResult]) -> Vec<Finding> {
     findings.extend(members::not_ready(queries, &explained));
     findings.extend(restores::find(queries));
     findings.extend(quotas::find(queries));
+    findings.extend(joins::find(queries));
     findings.sort_by(|a, b| (a.severity, a.kind, &a.nodes).cmp(&(b.severity, b.kind, &b.nodes)));
     findings
 }

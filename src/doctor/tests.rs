@@ -832,3 +832,14 @@ fn highest_usage_of_a_quota_is_reported() {
         assert!(finding.summary.contains(summary) && finding.remedy.contains("--max-keys"), "{finding:?}");
     }
 }
+
+#[test]
+fn held_join_is_reported_once() {
+    let finding = only(examine_with(|queries| {
+        for query in queries {
+            report(query).details.held_joins = vec![(name("n4"), "n4 would own too much".to_owned())];
+        }
+    }));
+    assert_eq!((finding.kind, &finding.nodes[..]), (Kind::JoinHeld, &[name("n4")][..]));
+    assert!(finding.evidence.contains("too much") && finding.remedy.contains("cluster join n4"), "{finding:?}");
+}

@@ -45,6 +45,8 @@ pub enum Kind {
     QuotaFull,
     /// Catching up, a repair or an ownership change is waiting for a member that is down.
     TaskWaiting,
+    /// A node does not join automatically, because it would own too much.
+    JoinHeld,
     /// A background job keeps failing.
     JobFailing,
     /// Settings that must match differ between nodes.
@@ -61,7 +63,7 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds, in reporting order.
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 29] = [
         Self::SiteUnreachable,
         Self::NoQuorum,
         Self::MemberDown,
@@ -84,6 +86,7 @@ impl Kind {
         Self::RestoreUnfinished,
         Self::QuotaFull,
         Self::TaskWaiting,
+        Self::JoinHeld,
         Self::JobFailing,
         Self::SettingsDiffer,
         Self::RedisLimitation,
@@ -117,6 +120,7 @@ impl Kind {
             Self::RestoreUnfinished => "restore_unfinished",
             Self::QuotaFull => "quota_full",
             Self::TaskWaiting => "task_waiting",
+            Self::JoinHeld => "join_held",
             Self::JobFailing => "job_failing",
             Self::SettingsDiffer => "settings_differ",
             Self::RedisLimitation => "redis_limitation",

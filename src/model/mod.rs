@@ -2,6 +2,7 @@
 //!
 //! Start with [`version`], which defines dots and causal contexts and merges the versions of a key.
 
+pub mod capacity;
 #[cfg(feature = "server")]
 pub mod collection;
 pub mod connect_failure;

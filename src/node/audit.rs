@@ -99,6 +99,7 @@ impl Action {
                 };
                 Self::change(format!("change the layout: {}{flag}", change.describe()))
             }
+            Request::Layout(LayoutRequest::Capacities { .. }) => Self::repeated("measure the capacity of the nodes"),
             Request::Catalog(CatalogRequest::Change(change)) => Self::change(change.describe()),
             Request::Catalog(CatalogRequest::Show) => Self::repeated("read the catalog"),
             Request::Keys(KeyringCommand::List) => Self::repeated("list the gossip keys"),

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::model::hash::ClusterHash;
 use crate::model::types::{ClusterName, Namespace, NamespacePolicy, NodeName, Partitions, Zone};
 use crate::placement::layout::{Layout, Placement, Role};
+use crate::placement::ring::RingMember;
 
 /// The cluster: members, placement and namespaces.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -68,4 +70,14 @@ pub struct MemberInfo {
     pub zone: Zone,
     /// The member's relative share of the data.
     pub weight: u32,
+}
+
+/// Converts a member's name and role into the input for ring placement.
+pub(crate) fn ring_member((name, role): (&NodeName, &Role)) -> RingMember {
+    RingMember {
+        id: ClusterHash::node_id(name),
+        seat: ClusterHash::node_id(&role.seat),
+        zone: role.zone.clone(),
+        weight: role.weight,
+    }
 }

@@ -12,8 +12,8 @@ use crate::model::types::{
     Consistency, Copies, Invalid, Namespace, NamespacePolicy, NodeId, NodeName, PartitionId, Partitions, Site,
 };
 use crate::placement::catalog::Catalog;
-use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
-use crate::placement::layout::{Change, ChangeError, Layout, Placement, Role};
+use crate::placement::cluster_info::{ClusterInfo, MemberInfo, ring_member};
+use crate::placement::layout::{Change, ChangeError, Layout, Placement};
 use crate::placement::limits;
 use crate::placement::quorum::Quorum;
 use crate::placement::ring::{PartitionCounts, Ring, RingError, RingMember};
@@ -503,16 +503,6 @@ fn other_factor(layout: &Layout, copies: Copies) -> u8 {
 
 fn same_set(one: &[NodeId], other: &[NodeId]) -> bool {
     one.len() == other.len() && one.iter().all(|node| other.contains(node))
-}
-
-/// Converts a member's name and role into the input for ring placement.
-pub fn ring_member((name, role): (&NodeName, &Role)) -> RingMember {
-    RingMember {
-        id: ClusterHash::node_id(name),
-        seat: ClusterHash::node_id(&role.seat),
-        zone: role.zone.clone(),
-        weight: role.weight,
-    }
 }
 
 /// Hashes a description. `info.node` is excluded, so that all nodes with the same view get the same digest.

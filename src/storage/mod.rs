@@ -70,6 +70,7 @@ pub use simulated::DiskSnapshot;
 pub(crate) use state_file::StateFile;
 
 use crate::common::env::Env;
+use crate::model::capacity::ResourceUsage;
 use crate::model::types::{Bucket, ClusterName, Epoch, NodeName, Partitions};
 
 /// The full key of a record: its bucket and its key within the bucket.
@@ -340,6 +341,16 @@ impl Engine {
             Self::Embedded(engine) => Ok(engine.shortage()),
             #[cfg(feature = "redis")]
             Self::Redis(engine) => engine.shortage().await,
+        }
+    }
+
+    /// Measures the resources that limit the size of the store, as far as their limits are known.
+    pub(crate) async fn resources(&self) -> Result<Vec<ResourceUsage>, StoreError> {
+        match self {
+            Self::Memory(_) => Ok(Vec::new()),
+            Self::Embedded(engine) => engine.resources().await,
+            #[cfg(feature = "redis")]
+            Self::Redis(engine) => engine.resources().await,
         }
     }
 

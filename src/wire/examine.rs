@@ -104,6 +104,9 @@ pub struct NodeDetails {
     /// The namespaces that are within a tenth of their quotas, and that cannot evict keys. This is an optional field too.
     #[serde(skip)]
     pub tight_quotas: Vec<QuotaUsage>,
+    /// The nodes that have put off their automatic join, each with the reason. This is an optional field too.
+    #[serde(skip)]
+    pub held_joins: Vec<(NodeName, String)>,
 }
 
 /// The quota of a namespace, and one node's estimate of its usage.

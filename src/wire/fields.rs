@@ -53,6 +53,7 @@ const CATALOG_KEYSPACE_EVENTS: u16 = 31;
 const CATALOG_OUT_OF_DATE: u16 = 40;
 const DETAILS_OUT_OF_DATE: u16 = 41;
 const DETAILS_MEMORY_LASTS: u16 = 42;
+const DETAILS_HELD_JOINS: u16 = 47;
 const PREPARE_KNOWN_VALUES: u16 = 50;
 const BUNDLE_OUTPUT_MAX: u16 = 51;
 
@@ -209,6 +210,7 @@ impl Message for Reply {
                 fields.field(DETAILS_RESTORES, 0, &mut details.restores)?;
                 fields.field(DETAILS_OUT_OF_DATE, 0, &mut details.out_of_date)?;
                 fields.field(DETAILS_MEMORY_LASTS, 0, &mut details.memory_lasts_ms)?;
+                fields.field(DETAILS_HELD_JOINS, 0, &mut details.held_joins)?;
                 fields.field(DETAILS_TIGHT_QUOTAS, 0, &mut details.tight_quotas)
             }
             Self::Error(error) => fields.error(0, error),

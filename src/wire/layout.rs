@@ -5,9 +5,13 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::types::NodeId;
+use crate::model::capacity::NodeCapacity;
+use crate::model::types::{NodeId, NodeName};
 use crate::placement::catalog::Catalog;
 use crate::placement::layout::{Ballot, Change, ChangeError, Layout, Obstacle, Prepared, Report, VoteRejection};
+
+/// The first protocol version with capacity checks.
+pub const CAPACITY_PROTOCOL: u8 = 5;
 
 /// A request concerning the layout.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -40,6 +44,12 @@ pub enum LayoutRequest {
     /// placement, and that those members gain in this layout version. The request is repeated until the copy is
     /// complete.
     CopyFor { version: u64, absent: Vec<NodeId> },
+    /// Protocol 5, nodes only: measure the receiver's data and limits.
+    Capacity,
+    /// Protocol 5, administrators only: collect those measurements from the members and from a node that is about to join.
+    Capacities { newcomer: Option<NodeName> },
+    /// Protocol 5, nodes only: report to `doctor` that the sender has put off its automatic join. The reply is a `Report`.
+    JoinHeld { node: NodeName, reason: String },
 }
 
 impl LayoutRequest {
@@ -129,6 +139,8 @@ pub enum LayoutReply {
     },
     /// Protocol 5: the reply to [`LayoutRequest::CopyFor`].
     CopiedFor { is_complete: bool },
+    /// Protocol 5: the measurements of the nodes that responded.
+    Capacities(Vec<NodeCapacity>),
 }
 
 /// One node's view of the layout and of the change in progress.
@@ -148,7 +160,8 @@ pub type Shown = LayoutReport;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::types::{Namespace, NodeName, Partitions};
+    use crate::model::capacity::{DataSize, NamespaceSample, Resource, ResourceUsage};
+    use crate::model::types::{Namespace, Partitions};
     use crate::placement::layout::{Next, Placement, Role, Stage};
     use crate::wire::golden::hex;
 
@@ -174,5 +187,19 @@ mod tests {
         assert_eq!(hex(&LayoutRequest::Change(request)), "0508801000");
         assert_eq!(hex(&LayoutRequest::CopyFor { version: 5, absent: vec![NodeId(7)] }), "08050107");
         assert_eq!(hex(&LayoutReply::CopiedFor { is_complete: true }), "0901");
+    }
+
+    #[test]
+    fn capacity_encoding_is_stable() {
+        let size = DataSize { keys: 4, metadata_bytes: 5, value_bytes: 6 };
+        let namespace = Namespace::new("s").unwrap();
+        let capacity = NodeCapacity {
+            node: NodeName::new("a").unwrap(),
+            resources: vec![ResourceUsage { resource: Resource::Disk, used: 2, limit: 3 }],
+            samples: vec![NamespaceSample { namespace, measured: 1, partitions: Partitions::new(16).unwrap(), size }],
+            stored_keys: 7,
+            is_catching_up: false,
+        };
+        assert_eq!(hex(&capacity), "01610101020301017301100405060700");
     }
 }

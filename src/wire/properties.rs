@@ -10,7 +10,7 @@ use crate::wire::consensus::{Applied, Operation, Submission};
 use crate::wire::error::ServeError;
 use crate::wire::examine::ExamineRequest;
 use crate::wire::gc::GcRequest;
-use crate::wire::layout::{LayoutRequest, Update};
+use crate::wire::layout::{CAPACITY_PROTOCOL, LayoutRequest, Update};
 use crate::wire::rpc::{ExpiringPutRequest, Reply, Request, Traced};
 use crate::wire::tasks::TaskOrder;
 
@@ -142,6 +142,12 @@ impl Request {
             Self::Tasks(_) => (1, RequestKind::Tasks, Nothing, Admins, 0),
             Self::Layout(LayoutRequest::Show) => (1, RequestKind::Layout, Nothing, All, 0),
             Self::Layout(LayoutRequest::Change(_)) => (1, RequestKind::Layout, Nothing, Admins, 0),
+            Self::Layout(LayoutRequest::Capacities { .. }) => {
+                (CAPACITY_PROTOCOL, RequestKind::Layout, Nothing, Admins, 0)
+            }
+            Self::Layout(LayoutRequest::Capacity | LayoutRequest::JoinHeld { .. }) => {
+                (CAPACITY_PROTOCOL, RequestKind::Layout, Nothing, Members, 0)
+            }
             Self::Layout(
                 LayoutRequest::Sync(Update { catalog: Some(catalog), .. })
                 | LayoutRequest::AcceptWithCatalog { catalog, .. },

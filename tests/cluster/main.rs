@@ -28,6 +28,7 @@ mod anti_entropy;
 mod atomic;
 mod backup;
 mod bench;
+mod capacity;
 mod catalog;
 mod corruption;
 mod crashes;

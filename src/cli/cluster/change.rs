@@ -73,7 +73,8 @@ pub(crate) struct StartedChange {
     plan: Value,
     /// The ID of the task that carries out the change, or `None` if the request was to cancel the change in progress.
     task: Option<String>,
-    version: u64,
+    /// The layout version that started the change.
+    pub(crate) version: u64,
 }
 
 impl StartedChange {
@@ -90,6 +91,17 @@ impl StartedChange {
         client.refresh().await?;
         let force_level = if force { SafetyOverride::Danger } else { SafetyOverride::Nothing };
         Self::start(context, client, &ChangeRequest::Copies(namespace, n), yes, force_level).await
+    }
+
+    /// Starts making a namespace atomic. This asks for no confirmation.
+    pub(crate) async fn of_conversion(
+        context: &Context,
+        client: &Client,
+        namespace: Namespace,
+        force: bool,
+    ) -> anyhow::Result<Self> {
+        let force_level = if force { SafetyOverride::Danger } else { SafetyOverride::Nothing };
+        Self::start(context, client, &ChangeRequest::Atomic(namespace), true, force_level).await
     }
 
     /// Shows the plan, asks for confirmation unless `yes` is set, and submits the change.
@@ -176,9 +188,17 @@ async fn build_plan(
     timeout: Duration,
     request: &ChangeRequest,
 ) -> anyhow::Result<(ClusterSnapshot, Change, Plan)> {
-    let snapshot = ClusterSnapshot::fetch(client, timeout).await?;
+    let mut snapshot = ClusterSnapshot::fetch(client, timeout).await?;
     let change = snapshot.change(request)?;
-    let plan = Plan::new(&snapshot.view, &change, &snapshot.observations)?;
+    let mut note = None;
+    if change != Change::Cancel {
+        match client.capacities(change.newcomer().cloned()).await {
+            Ok(capacities) => snapshot.observations.capacities = capacities,
+            Err(error) => note = Some(format!("this plan does not check the memory and disk of the nodes: {error}")),
+        }
+    }
+    let mut plan = Plan::new(&snapshot.view, &change, &snapshot.observations)?;
+    plan.notes.extend(note);
     Ok((snapshot, change, plan))
 }
 

@@ -157,6 +157,7 @@ pub(super) enum ChangeRequest {
     Weight(NodeName, u32),
     Zone(NodeName, Zone),
     Copies(Namespace, u8),
+    Atomic(Namespace),
     Split,
     Cancel,
 }

@@ -24,7 +24,7 @@ use crate::cli::connect::Connect;
 while the cluster keeps serving requests. Each such subcommand first prints a plan. The plan shows how much data will \
 move, the estimated duration, how many replicas will stay available, and how evenly the data will be distributed. An \
 unsafe change is rejected unless --force is given. For example, a change is unsafe if it would leave a partition \
-without a quorum. A change requires an administrator certificate, and a majority of the members must be reachable.
+without a quorum, or if the data would not fit in the memory or on the disk of a node. A change requires an administrator certificate, and a majority of the members must be reachable.
 
 Examples:
   dynamomini cluster show
@@ -65,6 +65,12 @@ FETCHES, BYTES  the number of partitions that the node must fetch, and their est
 DROPS           the number of partitions that the node gives up
 RATIO           the node's share of the data after the change, divided by its ideal share; 1.000 is balanced.
                 The ideal share depends on the node's weight and on the zones
+
+A second table shows whether the data fits. Its figures are estimates, and need an administrator certificate.
+
+KEYS, DATA      the records in the node's partitions, now and after the change (AFTER)
+PEAK MEMORY,    the memory and disk space that the node needs while it holds both its old and its new partitions,
+PEAK DISK       and its limits. With Redis as storage, the memory is that of the Redis server
 
 The exit status is 1 if the plan shows that the change is unsafe. Applying such a change requires --force.")]
     Plan {

@@ -7,8 +7,9 @@ use serde_json::{Value, json};
 use crate::cli::cluster::snapshot::ClusterSnapshot;
 use crate::cli::table::{row, table};
 use crate::common::meter::quantity::{bytes, span};
+use crate::model::capacity::Resource;
 use crate::placement::layout::Change;
-use crate::placement::plan::{NodePlan, Plan, RingPlan};
+use crate::placement::plan::{Forecast, NodePlan, Plan, Projection, RingPlan};
 
 pub(super) fn text(plan: &Plan, snapshot: &ClusterSnapshot) -> String {
     let mut text = String::new();
@@ -17,6 +18,9 @@ pub(super) fn text(plan: &Plan, snapshot: &ClusterSnapshot) -> String {
         changes => changes.iter().for_each(|change| text.push_str(&format!("plan: {}\n", change.describe()))),
     }
     text.push_str(&format!("\n{}", nodes(plan)));
+    if plan.nodes.iter().any(|node| node.projection.is_some()) {
+        text.push_str(&format!("\n{}", capacities(plan)));
+    }
     if plan.zones.len() > 1 {
         text.push_str(&format!("\n{}", zones(plan)));
     }
@@ -73,6 +77,28 @@ fn nodes(plan: &Plan) -> String {
     table(&rows)
 }
 
+fn capacities(plan: &Plan) -> String {
+    let mut rows = vec![row(["NODE", "KEYS", "AFTER", "DATA", "AFTER", "PEAK MEMORY", "PEAK DISK"])];
+    for node in &plan.nodes {
+        let Some(projection) = &node.projection else { continue };
+        let peak = |is_disk: bool| {
+            let found = projection.resources.iter().find(|forecast| (forecast.resource == Resource::Disk) == is_disk);
+            found
+                .map_or_else(|| "?".to_owned(), |found| format!("{} of {}", bytes(found.used.peak), bytes(found.limit)))
+        };
+        rows.push(row([
+            node.name.as_str(),
+            &projection.keys.now.to_string(),
+            &projection.keys.after.to_string(),
+            &bytes(projection.bytes.now),
+            &bytes(projection.bytes.after),
+            &peak(false),
+            &peak(true),
+        ]));
+    }
+    table(&rows)
+}
+
 fn zones(plan: &Plan) -> String {
     let mut rows = vec![row(["ZONE", "NODES", "AFTER", "OWNS", "AFTER"])];
     rows.extend(plan.zones.iter().map(|zone| {
@@ -104,12 +130,26 @@ fn format_estimate(duration: Duration) -> String {
     if duration < Duration::from_secs(60) { "under a minute".to_owned() } else { span(duration) }
 }
 
+fn capacity_object(projection: &Projection) -> Value {
+    let amounts = |forecast: Forecast| json!({"now": forecast.now, "peak": forecast.peak, "after": forecast.after});
+    let mut object = json!({
+        "keys": amounts(projection.keys), "bytes": amounts(projection.bytes), "fits": projection.shortages.is_empty(),
+    });
+    for forecast in &projection.resources {
+        let mut resource = amounts(forecast.used);
+        resource["limit"] = forecast.limit.into();
+        object[forecast.resource.as_str()] = resource;
+    }
+    object
+}
+
 pub(super) fn object(plan: &Plan, snapshot: &ClusterSnapshot) -> Value {
     let node = |node: &NodePlan| {
         json!({
             "id": node.name.as_str(), "alive": node.alive, "zone": node.zone.as_str(),
             "weight": node.weight.0, "weight_after": node.weight.1, "owned": node.owned.0, "owned_after": node.owned.1,
             "fetches": node.gains, "gives_up": node.loses, "bytes": node.bytes, "ratio_after": node.ratio,
+            "capacity": node.projection.as_ref().map(capacity_object),
         })
     };
     let zones = plan.zones.iter().map(|zone| {

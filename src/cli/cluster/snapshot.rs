@@ -9,6 +9,7 @@ use crate::cli::cluster::command::ChangeRequest;
 use crate::cli::collect;
 use crate::client::Client;
 use crate::model::types::{Invalid, NodeName, Zone};
+use crate::placement::anchor;
 use crate::placement::layout::Change;
 use crate::placement::plan::Observations;
 use crate::placement::view::ClusterView;
@@ -88,6 +89,7 @@ impl ClusterSnapshot {
                 None => Change::Zone { name, zone },
             },
             ChangeRequest::Copies(namespace, n) => Change::Copies { namespace, n },
+            ChangeRequest::Atomic(namespace) => anchor::make_atomic(self.view.info(), self.view.layout(), &namespace),
             ChangeRequest::Split => {
                 let before = self.view.layout().last_placement().partitions;
                 let at_maximum = || anyhow!("cannot split: {} partitions is the maximum", before.count());

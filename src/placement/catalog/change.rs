@@ -12,8 +12,9 @@ use crate::placement::catalog::revocations::RevocationChange;
 use crate::placement::catalog::settings::NamespaceSettings;
 use crate::placement::catalog::{Catalog, NamespaceEntry, Proposal};
 use crate::placement::cluster_info::ClusterInfo;
-use crate::placement::layout::{Change, Layout};
-use crate::placement::limits;
+use crate::placement::layout::Layout;
+use crate::placement::site_copies::SiteCopies;
+use crate::placement::{anchor, limits};
 
 /// A requested change of the catalog.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -172,7 +173,14 @@ impl Draft<'_> {
         // The namespace is empty, so its replication factor can be set in both the current and the next placement
         // without moving any data.
         self.remove_copies(namespace);
-        let anchor = is_atomic.then(|| self.layout.last_placement().least_used_anchor());
+        let anchor = is_atomic.then(|| {
+            let placement = self.layout.last_placement();
+            let mut copies = SiteCopies::uniform(policy.n);
+            if n.is_none() {
+                copies.overrides = placement.site_copies(like, policy.n).overrides;
+            }
+            anchor::choose(self.cluster, placement, &copies)
+        });
         for placement in self.layout.placements_mut() {
             placement.copies.extend(anchor.map(|anchor| (namespace.in_site(&Site::anchor()), anchor)));
             let overrides = placement.site_copies(like, policy.n).overrides.into_iter().filter(|_| n.is_none());
@@ -229,7 +237,7 @@ impl Draft<'_> {
                 "namespace {namespace} cannot stop being atomic; export it, and import it into an ordinary namespace"
             ))),
             Some(true) => {
-                let converting = Change::make_atomic(namespace, layout).apply(layout);
+                let converting = anchor::make_atomic(self.cluster, layout, namespace).apply(layout);
                 self.layout = converting.map_err(|error| CatalogError::Invalid(error.to_string()))?;
                 Ok(true)
             }

@@ -196,11 +196,6 @@ fn split(placement: &mut Placement, partitions: Partitions) -> Result<(), Change
 }
 
 impl Change {
-    /// Returns the change that makes a namespace atomic.
-    pub(crate) fn make_atomic(namespace: &Namespace, layout: &Layout) -> Self {
-        Self::Copies { namespace: namespace.in_site(&Site::anchor()), n: layout.last_placement().least_used_anchor() }
-    }
-
     /// Returns the next layout version, with this change applied.
     ///
     /// If another change is in progress, the two are merged, and the merged change restarts from the first stage.
@@ -313,6 +308,14 @@ impl Change {
     pub fn gives_up(&self) -> Option<&NodeName> {
         match self {
             Self::Remove { name } | Self::Replace { old: name, .. } => Some(name),
+            _ => None,
+        }
+    }
+
+    /// Returns the node that this change makes a member, if any.
+    pub fn newcomer(&self) -> Option<&NodeName> {
+        match self {
+            Self::Join { name, .. } | Self::Replace { new: name, .. } => Some(name),
             _ => None,
         }
     }

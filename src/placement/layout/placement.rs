@@ -83,13 +83,6 @@ impl Placement {
         })
     }
 
-    /// Returns the anchor that the fewest atomic namespaces have.
-    pub(crate) fn least_used_anchor(&self) -> u8 {
-        let used: Vec<u8> = self.anchors().map(|(_, anchor)| anchor).collect();
-        let users = |anchor: &u8| used.iter().filter(|used| *used == anchor).count();
-        (0..limits::ATOMIC_ANCHORS_MAX).min_by_key(users).unwrap_or_default()
-    }
-
     /// Removes the entries that make namespaces atomic.
     pub(crate) fn remove_anchors(&mut self) {
         self.copies.retain(|name, _| !name.split_site().1.is_some_and(|site| site.is_anchor()));

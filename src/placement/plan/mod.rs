@@ -1,19 +1,25 @@
 //! Dry runs of ownership changes. A plan predicts the data movement, its duration, the number of live replicas during
-//! the change, the final balance and the risks.
+//! the change, the final balance, each node's use of memory and disk, and the risks.
 //!
 //! This module is pure: liveness, data sizes and the transfer rate are arguments. It depends only on
 //! [`crate::placement::layout`], not on the code that executes a change.
 
+mod capacity;
 mod dangers;
+mod skew;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+pub use capacity::{Forecast, Projection, ResourceForecast};
+
+use crate::model::capacity::NodeCapacity;
 use crate::model::hash::ClusterHash;
 use crate::model::types::{Copies, NodeId, NodeName, Zone};
 use crate::placement::layout::{Change, ChangeError, Layout};
+use crate::placement::plan::capacity::Projector;
 use crate::placement::ring::Ring;
 use crate::placement::view::{ClusterView, ViewError};
 
@@ -26,6 +32,8 @@ pub struct Observations {
     pub bytes: BTreeMap<NodeName, u64>,
     /// The rate at which one node receives data, in bytes per second. Must be positive.
     pub rate: u64,
+    /// The data and the limits of each node that reported them.
+    pub capacities: Vec<NodeCapacity>,
 }
 
 /// The predicted effects of a change.
@@ -54,6 +62,8 @@ pub struct Plan {
     pub dangers: Vec<String>,
     /// Informational remarks that do not make the change unsafe.
     pub notes: Vec<String>,
+    /// The note about a joining node that would own far more than the others. Such a node does not join automatically.
+    pub excessive_share: Option<String>,
 }
 
 /// The effects of a change on the ring for one replica count.
@@ -92,6 +102,8 @@ pub struct NodePlan {
     pub bytes: Option<u64>,
     /// The ratio of the node's load to its ideal load after the change.
     pub ratio: f64,
+    /// The node's data during and after the change. `None` if no node reported its capacity.
+    pub projection: Option<Projection>,
 }
 
 /// The effects of a change on one zone.
@@ -149,7 +161,20 @@ impl Plan {
         let rings = rings(&planned);
         let changes = next.differences();
         let per_copy = bytes_per_copy(&planned, observations);
-        let nodes = nodes(&planned, &rings, observations, per_copy);
+        let mut nodes = nodes(&planned, &rings, observations, per_copy);
+        if !observations.capacities.is_empty() {
+            let projector = Projector::new(view, &planned, &observations.capacities);
+            for node in &mut nodes {
+                let projection = projector.project(&node.name);
+                // The samples are more accurate than the sizes of the stores, because they distinguish the namespaces.
+                node.bytes = Some(projection.bytes.peak - projection.bytes.now);
+                node.projection = Some(projection);
+            }
+        }
+        let excessive_share = match change {
+            Change::Join { name, .. } => skew::excessive_share(view, &planned, name),
+            _ => None,
+        };
         let mut plan = Self {
             rings: rings.iter().map(|rings| ring_plan(&planned, rings, observations)).collect(),
             zones: zones(&planned, &nodes),
@@ -163,13 +188,47 @@ impl Plan {
                 .map(|bytes| transfer_time(bytes, observations.rate)),
             dangers: Vec::new(),
             notes: Vec::new(),
+            excessive_share,
             next,
             changes,
             nodes,
         };
         dangers::assess(&mut plan, &planned, change, observations, view.layout());
+        let shortages = plan.shortages();
+        plan.dangers.extend(shortages);
+        plan.notes.extend(plan.excessive_share.clone());
+        let unchecked = unchecked(&plan.nodes, &planned, &observations.capacities);
+        plan.notes.extend(unchecked);
         Ok(plan)
     }
+
+    /// Returns those of the dangers that concern a node's memory or disk.
+    pub fn shortages(&self) -> Vec<String> {
+        let mut shortages = Vec::new();
+        for projection in self.nodes.iter().filter_map(|node| node.projection.as_ref()) {
+            shortages.extend_from_slice(&projection.shortages);
+        }
+        shortages
+    }
+}
+
+/// Returns notes about the nodes and namespaces that the capacity check had to leave out.
+fn unchecked(nodes: &[NodePlan], view: &ClusterView, capacities: &[NodeCapacity]) -> Vec<String> {
+    let mut notes = Vec::new();
+    if capacities.is_empty() {
+        return notes;
+    }
+    for node in nodes {
+        if node.gains > 0 && node.projection.as_ref().is_some_and(|projection| projection.resources.is_empty()) {
+            notes.push(format!("{} reported no limits, so its capacity was not checked", node.name));
+        }
+    }
+    for (namespace, _) in view.namespaces() {
+        if capacity::estimate(namespace, capacities).is_none() {
+            notes.push(format!("no owner reported the size of namespace {namespace}, so it counts as empty"));
+        }
+    }
+    notes
 }
 
 fn transfer_time(bytes: u64, rate: u64) -> Duration {
@@ -264,6 +323,7 @@ fn nodes(view: &ClusterView, rings: &[Rings<'_>], observations: &Observations, p
             loses,
             bytes: per_copy.map(|bytes| truncate(bytes * f64::from(gains))),
             ratio: if ideal > 0.0 { f64::from(owned.1) / ideal } else { 1.0 },
+            projection: None,
         }
     };
     layout.members().into_iter().map(plan).collect()

@@ -1,7 +1,9 @@
 //! Tests for plans on small clusters.
 
 use super::*;
-use crate::model::types::{NamespacePolicy, Partitions};
+use crate::model::capacity::{DataSize, NamespaceSample, Resource, ResourceUsage};
+use crate::model::types::{Namespace, NamespacePolicy, Partitions};
+use crate::placement::anchor;
 use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
 use crate::placement::layout::{Next, Stage};
 
@@ -30,7 +32,7 @@ fn view(nodes: &[(&str, &str)]) -> ClusterView {
 
 fn observations(alive: &[&str]) -> Observations {
     let bytes = alive.iter().map(|node| (name(node), 64 << 20)).collect();
-    Observations { alive: alive.iter().map(|node| name(node)).collect(), bytes, rate: 1 << 20 }
+    Observations { alive: alive.iter().map(|node| name(node)).collect(), bytes, rate: 1 << 20, capacities: Vec::new() }
 }
 
 fn join(node: &str) -> Change {
@@ -158,4 +160,122 @@ fn replication_factor_changes_are_assessed() {
     let plan = |n| Plan::new(&numbers, &copies(n), &observations(&all));
     assert!(plan(5).unwrap().dangers.join("\n").contains("do not overlap"));
     assert!(matches!(plan(1), Err(PlanError::Change(ChangeError::Above { n: 1, .. }))));
+}
+
+const FOUR: [(&str, &str); 4] = [("n1", "a"), ("n2", "a"), ("n3", "a"), ("n4", "a")];
+/// One replica of the default namespace. It takes 96 MiB of disk space, or 1.5 MiB in each partition.
+const DATA: DataSize = DataSize { keys: 6_400, metadata_bytes: 640_000, value_bytes: (64 << 20) - 768_000 };
+
+/// Returns the reports of nodes that each store their share of [`DATA`], given the sizes of their disks in MiB.
+fn with_disks(view: &ClusterView, disks: &[(&str, u64)]) -> Observations {
+    let mut observations = observations(&["n1", "n2", "n3", "n4", "n5"]);
+    for (node, disk_mib) in disks {
+        let ring = view.ring_of(&Namespace::default()).unwrap();
+        let owned = ring.owned(ClusterHash::node_id(&name(node))).count() as u64;
+        let stored = DATA.scaled(owned, 64);
+        let used = Resource::Disk.cost(stored);
+        let sample = NamespaceSample {
+            namespace: Namespace::default(),
+            measured: 8,
+            partitions: view.partitions(),
+            size: DATA.scaled(8, 64),
+        };
+        observations.capacities.push(NodeCapacity {
+            node: name(node),
+            resources: vec![ResourceUsage { resource: Resource::Disk, used, limit: disk_mib << 20 }],
+            samples: if owned > 0 { vec![sample] } else { Vec::new() },
+            stored_keys: stored.keys,
+            is_catching_up: false,
+        });
+    }
+    observations
+}
+
+fn projection<'a>(plan: &'a Plan, node: &str) -> &'a Projection {
+    plan.nodes.iter().find(|planned| planned.name == name(node)).unwrap().projection.as_ref().unwrap()
+}
+
+#[test]
+fn change_that_does_not_fit_is_unsafe() {
+    let view = view(&FOUR);
+    let leave = Change::Leave { name: name("n4") };
+    // n3 has no report, which must not block the change.
+    let plan = |disk_mib| Plan::new(&view, &leave, &with_disks(&view, &[("n1", disk_mib), ("n2", 200)])).unwrap();
+
+    let fitting = plan(107);
+    assert_eq!(fitting.dangers, [""; 0]);
+    assert_eq!(fitting.notes, ["n3 reported no limits, so its capacity was not checked"]);
+    assert_eq!(projection(&fitting, "n1").resources[0].used.after, 96 << 20);
+    assert_eq!((projection(&fitting, "n3").keys.after, projection(&fitting, "n4").keys.after), (DATA.keys, 0));
+
+    let [danger] = &plan(106).dangers[..] else { panic!("{:?}", plan(106).dangers) };
+    let expected = "n1 would need 96.0 MiB of disk space after the change, which is more than 90% of its available disk \
+                    space of 106.0 MiB: enlarge";
+    assert!(danger.starts_with(expected), "{danger}");
+}
+
+#[test]
+fn every_kind_of_change_is_checked() {
+    let view = view(&FOUR);
+    let full = with_disks(&view, &[("n1", 75), ("n2", 75), ("n3", 75), ("n4", 75), ("n5", 10)]);
+    for change in [
+        join("n5"),
+        Change::Remove { name: name("n4") },
+        Change::Replace { old: name("n4"), new: name("n5"), quic: "n5:1".to_owned() },
+        Change::Weight { name: name("n1"), weight: 200 },
+        Change::Zone { name: name("n1"), zone: "b".parse().unwrap() },
+        Change::Copies { namespace: Namespace::default(), n: 4 },
+        Change::Split { partitions: Partitions::new(128).unwrap() },
+        anchor::make_atomic(view.info(), view.layout(), &Namespace::default()),
+    ] {
+        assert!(!Plan::new(&view, &change, &full).unwrap().shortages().is_empty(), "{change:?}");
+    }
+}
+
+#[test]
+fn peak_includes_the_partitions_that_a_node_gives_up() {
+    let view = view(&FOUR);
+    let split = Change::Split { partitions: Partitions::new(128).unwrap() };
+    let plan = Plan::new(&view, &split, &with_disks(&view, &[("n1", 76), ("n2", 76), ("n3", 76), ("n4", 76)])).unwrap();
+    let shrinks = |node: &&(&str, &str)| projection(&plan, node.0).keys.after <= projection(&plan, node.0).keys.now;
+    let (node, _) = FOUR.iter().find(shrinks).unwrap();
+    assert!(projection(&plan, node).shortages[0].contains("during the change"), "{:?}", plan.dangers);
+}
+
+#[test]
+fn full_node_does_not_block_a_change_that_adds_nothing_to_it() {
+    let three = view(&THREE);
+    let full = with_disks(&three, &[("n1", 1), ("n2", 1), ("n3", 1), ("n4", 100)]);
+    assert_eq!(Plan::new(&three, &join("n4"), &full).unwrap().dangers, [""; 0]);
+
+    // A forced join overfills n4, and a lower weight relieves it.
+    let joining = three.becoming(three.info().with_layout(join("n4").apply(three.layout()).unwrap())).unwrap();
+    let mut small = with_disks(&joining, &[("n1", 200), ("n4", 10)]);
+    let weight = |weight| Change::Weight { name: name("n4"), weight };
+    assert_eq!(Plan::new(&joining, &weight(50), &small).unwrap().dangers, [""; 0]);
+    let heavier = Plan::new(&joining, &weight(200), &small).unwrap();
+    assert_eq!(heavier.dangers.len(), 1);
+
+    // The records that n4 has already copied do not count twice.
+    small.capacities[1].stored_keys = DATA.keys / 4;
+    small.capacities[1].resources[0].used = 24 << 20;
+    let halfway = Plan::new(&joining, &weight(200), &small).unwrap();
+    let peak = |plan| projection(plan, "n4").resources[0].used.peak;
+    assert_eq!(peak(&halfway), peak(&heavier));
+}
+
+#[test]
+fn share_is_excessive_only_if_zones_make_the_balance_worse() {
+    let excess = |zones: &str, zone: &str, weight| {
+        let names: Vec<String> = (0..zones.len()).map(|number| format!("n{number}")).collect();
+        let nodes: Vec<(&str, &str)> =
+            names.iter().enumerate().map(|(at, node)| (&node[..], &zones[at..=at])).collect();
+        let join = Change::Join { name: name("new"), quic: "new:1".to_owned(), zone: zone.parse().unwrap(), weight };
+        Plan::new(&view(&nodes), &join, &observations(&[])).unwrap().excessive_share
+    };
+    assert!(excess("aaaaa", "b", 100).unwrap().starts_with("new would own 2.5 times"));
+    for (zones, zone, weight) in [("aaaaa", "a", 1_000), ("aa", "a", 10), ("aaa", "b", 100), ("aaaaabbbbbc", "c", 100)]
+    {
+        assert_eq!(excess(zones, zone, weight), None, "{zones} {zone} {weight}");
+    }
 }

@@ -226,9 +226,13 @@ impl Ring {
         copies: &SiteCopies,
         members: &[RingMember],
     ) -> bool {
+        let has = |member: &RingMember| {
+            let found = self.members.binary_search_by_key(&member.seat, |own| own.seat);
+            found.is_ok_and(|index| self.members[index] == *member)
+        };
         (self.hash, self.counts, &self.copies) == (*hash, counts, copies)
             && self.members.len() == members.len()
-            && members.iter().all(|member| self.members.contains(member))
+            && members.iter().all(has)
     }
 
     /// Splits the ring into `partitions` partitions, each of which keeps the owners of its parent.

@@ -3,6 +3,7 @@
 use crate::common::env::Env;
 use crate::common::limits;
 use crate::membership::swim::StorageHealth;
+use crate::model::capacity::ResourceUsage;
 use crate::model::record;
 use crate::model::types::Epoch;
 use crate::model::version::Context;
@@ -53,6 +54,11 @@ impl Replica {
     /// Returns the bytes by which the store may grow until it rejects new keys, if it has a memory limit.
     pub(crate) async fn memory_left(&self) -> Result<Option<u64>, StoreError> {
         self.engine.memory_left().await
+    }
+
+    /// Measures the memory and disk space that limit the size of the store.
+    pub(crate) async fn resources(&self) -> Result<Vec<ResourceUsage>, StoreError> {
+        self.engine.resources().await
     }
 
     pub(crate) fn memory_report(&self) -> Option<MemoryReport> {

@@ -12,12 +12,13 @@ use crate::membership::members::peer::PeerState;
 use crate::model::hash::ClusterHash;
 use crate::model::types::NodeName;
 use crate::net::tls::{OLDEST_NODE_PROTOCOL, too_old_message};
+use crate::placement::anchor;
 use crate::placement::catalog::{CatalogChange, CatalogError};
 use crate::placement::layout::{Ballot, Change, ChangeError, VoteRejection};
 use crate::placement::view::ClusterView;
 use crate::replication::transfer::exchange::EXCHANGE_TIMEOUT;
 use crate::replication::transfer::propose::{self, ProposeError, Rejection, VOTE_TIMEOUT};
-use crate::replication::transfer::{PROBE_VERSION, Rebalancer, request_by_name};
+use crate::replication::transfer::{PROBE_VERSION, Rebalancer, capacity, request_by_name};
 use crate::wire::catalog::CatalogOutcome;
 use crate::wire::error::ServeError;
 use crate::wire::gossip::MemberStatus;
@@ -51,6 +52,20 @@ impl Rebalancer {
             return Err(self.no_majority());
         }
         self.await_intact_majority(deadline).await?;
+
+        if let CatalogChange::AlterNamespace { namespace, settings } = change
+            && settings.atomic == Some(true)
+        {
+            let view = self.view();
+            let conversion = anchor::make_atomic(view.info(), view.layout(), namespace);
+            let shortages = capacity::shortages(self, &conversion, deadline).await;
+            if !shortages.is_empty() {
+                return Ok(Err(CatalogError::Limit(format!(
+                    "{}; `dynamomini namespace set {namespace} --atomic true --force` converts the namespace anyway",
+                    shortages.join("; ")
+                ))));
+            }
+        }
 
         let mut change = change.clone();
         // A retry must not drop a namespace that was created again after the first attempt succeeded.
@@ -132,7 +147,7 @@ impl Rebalancer {
     /// Checks whether the change involves a node whose release is too old. If so, returns the error with which the
     /// change must be rejected.
     pub(super) async fn check_new_member(&self, change: &Change) -> Result<Option<ChangeError>, ServeError> {
-        let (Change::Join { name, .. } | Change::Replace { new: name, .. }) = change else { return Ok(None) };
+        let Some(name) = change.newcomer() else { return Ok(None) };
         // A node that is too old cannot connect to this node. It can still appear alive in gossip, through a member
         // that runs the previous release.
         if self.peer(ClusterHash::node_id(name)).is_connected() {

@@ -11,13 +11,16 @@ use tokio::time::Instant;
 
 use crate::common::env::{Backoff, pause, track};
 use crate::model::types::Namespace;
-use crate::placement::layout::{Change, Layout};
-use crate::replication::transfer::{Rebalancer, propose};
+use crate::placement::anchor;
+use crate::placement::layout::Layout;
+use crate::replication::transfer::{Rebalancer, capacity, propose, wait_for_change};
 
 /// The bounds of the delay between two attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 /// The timeout of one attempt, which needs the approval of a majority of the voters.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval at which a conversion that does not fit is checked again.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Proposes the change until the namespaces are atomic, or until the catalog has replaced their configuration.
 pub(crate) async fn run(rebalancer: Arc<Rebalancer>, namespaces: BTreeSet<Namespace>) {
@@ -34,8 +37,22 @@ pub(crate) async fn run(rebalancer: Arc<Rebalancer>, namespaces: BTreeSet<Namesp
             continue;
         };
 
-        let convert = |layout: &Layout| Change::make_atomic(namespace, layout).apply(layout);
-        let change = Change::make_atomic(namespace, view.layout());
+        let change = anchor::make_atomic(view.info(), view.layout(), namespace);
+        let shortages = capacity::shortages(&rebalancer, &change, Instant::now() + TIMEOUT).await;
+        if !shortages.is_empty() {
+            let reason = shortages.join("; ");
+            tracing::warn!(
+                %namespace,
+                reason,
+                "the namespace does not fit on its atomic owners; will retry, or run `dynamomini namespace set \
+                 {namespace} --atomic true --force`"
+            );
+            track("make a namespace atomic", namespace.as_str(), &Err::<(), _>(reason));
+            wait_for_change(&rebalancer, &view, RECHECK_INTERVAL).await;
+            continue;
+        }
+
+        let convert = |layout: &Layout| anchor::make_atomic(view.info(), layout, namespace).apply(layout);
         // Another node may have made the same change first.
         match propose::change(&rebalancer, &change, convert, Instant::now() + TIMEOUT).await {
             Err(_) if rebalancer.view().layout().last_placement().is_atomic(namespace) => {}

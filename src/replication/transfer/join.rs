@@ -1,19 +1,32 @@
 //! Requests a share of the data for a node that is not yet in the layout.
+//!
+//! The node holds its join while it would own far more than the others, or while the data would not fit on some node. It
+//! then reports the reason to the members, because `doctor` queries only them.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::common::env::{Backoff, pause, track};
-use crate::model::types::{Site, Zone};
+use crate::model::hash::ClusterHash;
+use crate::model::types::{NodeName, Site, Zone};
 use crate::placement::layout::Change;
-use crate::replication::transfer::{Rebalancer, propose};
+use crate::replication::transfer::propose::ProposeError;
+use crate::replication::transfer::{HeldJoin, Rebalancer, capacity, propose, request_node, wait_for_change};
+use crate::wire::layout::LayoutRequest;
 
 /// The initial and maximum backoff between attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
 /// The timeout of one join attempt, which needs the approval of a majority of the voters.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The initial and maximum delay between the checks of a held join. Each check makes all members sample their stores.
+const HOLD_BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+/// The time for which a member remembers a held join.
+const HOLD_TTL: Duration = Duration::from_secs(150);
+/// The maximum length of the reason that a member remembers, in characters.
+const HOLD_REASON_MAX: usize = 1_000;
 
 /// The role that a node requests when it joins.
 #[derive(Debug, Clone)]
@@ -34,6 +47,8 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>, JoinRole { quic, zone, is_s
     let (name, site) = (rebalancer.own_name(), zone.site());
     let change = Change::Join { name: name.clone(), quic, zone, weight };
     let mut backoff = Backoff::new(BACKOFF.0, BACKOFF.1);
+    let mut hold_backoff = Backoff::new(HOLD_BACKOFF.0, HOLD_BACKOFF.1);
+    let mut logged_reason = String::new();
     let mut rng = rebalancer.env.rng("ownership/join");
 
     loop {
@@ -58,7 +73,25 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>, JoinRole { quic, zone, is_s
             return;
         }
 
-        let joined = propose::join(&rebalancer, &change, Instant::now() + JOIN_TIMEOUT).await;
+        // The checks need the latest layout, and connections to the members.
+        let joined = if rebalancer.catch_up(Instant::now() + JOIN_TIMEOUT).await {
+            let view = rebalancer.view();
+            if let Some(reason) = reason_to_hold(&rebalancer, &change).await {
+                if reason != logged_reason {
+                    tracing::warn!(
+                        reason,
+                        "holding the automatic join; correct the cause, or approve it with `dynamomini cluster join {name}`"
+                    );
+                }
+                report_hold(&rebalancer, &reason).await;
+                logged_reason = reason;
+                wait_for_change(&rebalancer, &view, hold_backoff.next(&mut rng)).await;
+                continue;
+            }
+            propose::join(&rebalancer, &change, Instant::now() + JOIN_TIMEOUT).await
+        } else {
+            Err(ProposeError::Undecided("no majority of the voting members responded".to_owned()))
+        };
         track("join the layout", "", &joined);
         match joined {
             Ok(layout) => {
@@ -70,5 +103,56 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>, JoinRole { quic, zone, is_s
             Err(error) => tracing::info!(%error, "failed to join the layout; will retry"),
         }
         pause(backoff.next(&mut rng)).await;
+    }
+}
+
+async fn reason_to_hold(rebalancer: &Rebalancer, change: &Change) -> Option<String> {
+    // An impossible join is not held, because proposing it reports the error.
+    let excessive_share = propose::plan(rebalancer, change, Vec::new()).ok()?.excessive_share;
+    if excessive_share.is_some() {
+        return excessive_share;
+    }
+    let shortages = capacity::shortages(rebalancer, change, Instant::now() + JOIN_TIMEOUT).await;
+    (!shortages.is_empty()).then(|| shortages.join("; "))
+}
+
+async fn report_hold(rebalancer: &Rebalancer, reason: &str) {
+    let view = rebalancer.view();
+    let mut requests = Vec::new();
+    for member in view.others() {
+        if capacity::supports_capacity(rebalancer, member) {
+            let request = LayoutRequest::JoinHeld { node: rebalancer.own_name(), reason: reason.to_owned() };
+            requests.push(request_node(&rebalancer.peers, member, request, propose::VOTE_TIMEOUT));
+        }
+    }
+    for response in join_all(requests).await {
+        if let Err(error) = response {
+            tracing::debug!(%error, "failed to report the held join to a member; will retry");
+        }
+    }
+}
+
+impl Rebalancer {
+    /// Remembers that a node has put off its join.
+    pub(super) fn record_held_join(&self, node: NodeName, reason: &str) {
+        // Gossip limits the number of nodes that it knows, and thereby the length of the list.
+        if !self.peers.knows(ClusterHash::node_id(&node)) {
+            return;
+        }
+        let mut state = self.ownership.state();
+        state.held_joins.retain(|held| held.node != node && held.reported.elapsed() < HOLD_TTL);
+        let reason = reason.chars().take(HOLD_REASON_MAX).collect();
+        state.held_joins.push(HeldJoin { node, reason, reported: Instant::now() });
+    }
+
+    /// Returns the running nodes that have put off their join, each with the reason.
+    pub(crate) fn held_joins(&self) -> Vec<(NodeName, String)> {
+        let view = self.view();
+        let mut state = self.ownership.state();
+        state.held_joins.retain(|held| {
+            let node = ClusterHash::node_id(&held.node);
+            held.reported.elapsed() < HOLD_TTL && !view.members().contains_key(&node) && self.peer(node).is_connected()
+        });
+        state.held_joins.iter().map(|held| (held.node.clone(), held.reason.clone())).collect()
     }
 }

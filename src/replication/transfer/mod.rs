@@ -3,7 +3,7 @@
 //!
 //! A change takes this path:
 //!
-//! 1. `serve` receives the request, or `join` creates one for this node.
+//! 1. `serve` receives the request, or `join` creates one for this node. `capacity` measures whether the data fits.
 //! 2. `propose` has the voters agree on the new layout, and each node switches to it in `adopt`.
 //! 3. `lead` drives the change through its stages, while `copy` fetches data on the next owners. `absent` lets the
 //!    change continue without a next owner that is down.
@@ -17,6 +17,7 @@
 
 mod absent;
 mod adopt;
+mod capacity;
 mod catalog;
 mod cleanup;
 pub(crate) mod convert;
@@ -318,6 +319,16 @@ struct OwnershipState {
     /// A store epoch and a catalog version. The data of all namespaces that were dropped up to that version has been
     /// deleted. The entry is valid only while the store is in that epoch.
     discarded: Option<(Epoch, u64)>,
+    held_joins: Vec<HeldJoin>,
+}
+
+/// A node that has put off its automatic join.
+#[derive(Debug)]
+struct HeldJoin {
+    node: NodeName,
+    reason: String,
+    /// The time at which the node last reported this.
+    reported: Instant,
 }
 
 impl Ownership {

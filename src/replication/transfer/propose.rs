@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::Backoff;
+use crate::model::capacity::NodeCapacity;
 use crate::model::hash::ClusterHash;
 use crate::model::types::NodeName;
 use crate::placement::catalog::Proposal;
@@ -101,19 +102,24 @@ pub(super) async fn change(
 
 /// Rejects a change that `Plan` considers dangerous. The command-line tool runs the same checks before it sends a
 /// request, but other clients might not.
-pub(super) fn check_safety(base: &NodeHandles, change: &Change) -> Result<(), ChangeError> {
+pub(super) fn check_safety(
+    base: &NodeHandles,
+    change: &Change,
+    capacities: &[NodeCapacity],
+) -> Result<(), ChangeError> {
+    let dangers = plan(base, change, capacities.to_vec())?.dangers;
+    if dangers.is_empty() { Ok(()) } else { Err(ChangeError::Unsafe(dangers)) }
+}
+
+/// Plans a change from this node's view of the members. The estimated duration is meaningless.
+pub(super) fn plan(base: &NodeHandles, change: &Change, capacities: Vec<NodeCapacity>) -> Result<Plan, ChangeError> {
     let view = base.view();
     let is_up = |name: &&NodeName| !base.peer(ClusterHash::node_id(name)).state().is_absent();
-    let new = match change {
-        Change::Join { name, .. } | Change::Replace { new: name, .. } => Some(name),
-        _ => None,
-    };
-    let alive = view.members().values().map(|member| &member.name).chain(new).filter(is_up).cloned().collect();
+    let names = view.members().values().map(|member| &member.name).chain(change.newcomer());
+    let alive = names.filter(is_up).cloned().collect();
 
-    // Only the dangers matter here, so the transfer rate is arbitrary.
-    match Plan::new(&view, change, &Observations { alive, rate: 1, ..Observations::default() }) {
-        Ok(plan) if plan.dangers.is_empty() => Ok(()),
-        Ok(plan) => Err(ChangeError::Unsafe(plan.dangers)),
+    match Plan::new(&view, change, &Observations { alive, rate: 1, capacities, ..Observations::default() }) {
+        Ok(plan) => Ok(plan),
         Err(PlanError::Change(error)) => Err(error),
         Err(PlanError::View(error)) => Err(ChangeError::Limit(error.to_string())),
     }

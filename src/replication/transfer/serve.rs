@@ -5,9 +5,9 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use crate::placement::catalog::Proposal;
-use crate::placement::layout::{ChangeError, Layout};
+use crate::placement::layout::{Change, ChangeError, Layout};
 use crate::replication::transfer::propose::ProposeError;
-use crate::replication::transfer::{Rebalancer, impose, propose};
+use crate::replication::transfer::{Rebalancer, capacity, impose, propose};
 use crate::wire::error::ServeError;
 use crate::wire::layout::{ChangeRequest, LayoutReply, LayoutRequest, SafetyOverride};
 
@@ -36,6 +36,14 @@ impl Rebalancer {
             LayoutRequest::AcceptWithCatalog { ballot, layout, catalog } => {
                 self.accept(ballot, Proposal { layout: *layout, catalog: Some(catalog) }).await?
             }
+            LayoutRequest::Capacity => LayoutReply::Capacities(vec![capacity::measure(self, deadline).await]),
+            LayoutRequest::Capacities { newcomer } => {
+                LayoutReply::Capacities(capacity::collect(self, newcomer.as_ref(), deadline).await)
+            }
+            LayoutRequest::JoinHeld { node, reason } => {
+                self.record_held_join(node, &reason);
+                LayoutReply::Report(self.report())
+            }
             LayoutRequest::Change(change_request) => match execute_change(self, &change_request, deadline).await {
                 Ok(layout) => LayoutReply::Changed(Box::new(layout)),
                 Err(ProposeError::Impossible(error)) => LayoutReply::Impossible(error),
@@ -56,10 +64,16 @@ async fn execute_change(
         return Err(rejection.into());
     }
 
+    let is_checked = change_request.safety_override == SafetyOverride::Nothing;
+    let capacities = if is_checked && change_request.change != Change::Cancel {
+        capacity::collect(rebalancer, change_request.change.newcomer(), deadline).await
+    } else {
+        Vec::new()
+    };
     let make = |current: &Layout| {
         rebalancer.view().check_change(&change_request.change)?;
-        if change_request.safety_override == SafetyOverride::Nothing {
-            propose::check_safety(rebalancer, &change_request.change)?;
+        if is_checked {
+            propose::check_safety(rebalancer, &change_request.change, &capacities)?;
         }
         change_request.change.apply(current)
     };

@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::Env;
+use crate::model::capacity::{Resource, ResourceUsage};
 use crate::model::hash::ClusterHash;
 use crate::model::types::{Bucket, Epoch, Partitions};
 use crate::storage::embedded::budget::MemoryLimiter;
@@ -322,6 +323,26 @@ impl EngineCore {
         };
         let record_bytes = live_bytes.saturating_sub(self.live_target.load(Ordering::Relaxed));
         Shortage { index_bytes: self.budget.index_excess(index_bytes), record_bytes }
+    }
+
+    /// Measures the memory and the disk space.
+    pub(super) fn resources(&self) -> Vec<ResourceUsage> {
+        let mut resources = Vec::new();
+        self.budget.check(&self.shared);
+        let memory = self.budget.report(&self.shared);
+        if let Some(usage) = memory.usage {
+            // The cache shrinks when the index needs its memory.
+            let used = usage.used.saturating_sub(memory.cache_bytes);
+            resources.push(ResourceUsage { resource: Resource::Memory, used, limit: usage.limit });
+        }
+        if let Some(free) = self.disk.free_bytes() {
+            let log = self.writer();
+            let index = self.shared.read();
+            // The log may hold less garbage now than the cleaner tolerates.
+            let used = index.live_bytes() + index.live_bytes() / 2;
+            resources.push(ResourceUsage { resource: Resource::Disk, used, limit: log.available_bytes(&index, free) });
+        }
+        resources
     }
 
     pub(super) fn reserve_bytes(&self) -> u64 {

@@ -54,6 +54,7 @@ use std::time::Duration;
 use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::common::env::{Env, IoPool, StopOnDrop};
+use crate::model::capacity::ResourceUsage;
 use crate::model::types::{Bucket, Epoch, Partitions};
 use crate::storage::embedded::core::{Batch, EngineCore};
 use crate::storage::embedded::disk::Directory;
@@ -164,6 +165,10 @@ impl Embedded {
 
     pub(super) async fn reserve_bytes(&self) -> Result<u64, StoreError> {
         self.run(|core| Ok(core.reserve_bytes())).await
+    }
+
+    pub(super) async fn resources(&self) -> Result<Vec<ResourceUsage>, StoreError> {
+        self.run(|core| Ok(core.resources())).await
     }
 
     pub(super) fn memory_report(&self) -> MemoryReport {

@@ -181,9 +181,14 @@ impl Log {
     /// Garbage takes half as much as the live data, plus the slack and the spare files. Those are about eight files, whose
     /// length grows with the log up to a maximum.
     pub(super) fn live_target(&self, index: &Index, free: u64) -> Option<u64> {
-        let available = free.saturating_add(index.used_bytes() + self.free_bytes());
+        let available = self.available_bytes(index, free);
         let with_longest_files = (available / 10 * 9).saturating_sub(8 * limits::STORE_FILE_MAX) / 3 * 2;
         (free < available / 3).then_some(with_longest_files.max(available / 5))
+    }
+
+    /// Returns the disk space that the log has or can get, if the file system has `free` bytes left.
+    pub(super) fn available_bytes(&self, index: &Index, free: u64) -> u64 {
+        free.saturating_add(index.used_bytes() + self.free_bytes())
     }
 
     /// Returns the length of new files. It grows with the store, so that there are a few dozen files.

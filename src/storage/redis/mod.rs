@@ -41,6 +41,7 @@ use futures_util::future::join;
 use tokio::time::MissedTickBehavior;
 
 use crate::common::env::{Env, StopOnDrop};
+use crate::model::capacity::{Resource, ResourceUsage};
 use crate::model::types::{Bucket, Epoch, Partitions};
 use crate::storage::health::Fault;
 use crate::storage::redis::failure::Failure;
@@ -241,6 +242,12 @@ impl Redis {
 
     pub(super) async fn memory_left(&self) -> Result<Option<u64>, StoreError> {
         Ok(self.measure_memory().await?.memory_left())
+    }
+
+    pub(super) async fn resources(&self) -> Result<Vec<ResourceUsage>, StoreError> {
+        let server = self.measure_memory().await?;
+        let usage = |limit| ResourceUsage { resource: Resource::RedisMemory, used: server.used_memory(), limit };
+        Ok(server.memory_limit().map(usage).into_iter().collect())
     }
 
     async fn measure_memory(&self) -> Result<ServerInfo, StoreError> {

@@ -67,7 +67,8 @@ impl ServerInfo {
         self.info("used_memory").parse().unwrap_or(0)
     }
 
-    fn memory_limit(&self) -> Option<u64> {
+    /// Returns `maxmemory`, or `None` if the server has no limit.
+    pub(super) fn memory_limit(&self) -> Option<u64> {
         self.info("maxmemory").parse::<u64>().ok().filter(|limit| *limit > 0)
     }
 

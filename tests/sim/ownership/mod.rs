@@ -5,6 +5,7 @@
 //! partition must have identical data, and no other node may have data of that partition. `history` generates and
 //! checks the load; `checks` verifies the final state.
 
+mod capacity;
 mod catalog;
 pub(crate) mod checks;
 mod cleanup;

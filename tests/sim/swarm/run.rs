@@ -217,9 +217,12 @@ async fn request_change(admin: &Client, round: &Round, change: OwnershipChange, 
         round.next_burst(&mut rng).await;
     }
     // An attempt that returned an error may have been accepted too.
-    while admin.change_layout(request.clone(), SafetyOverride::Danger).await.is_err()
+    // The first attempt is subject to the safety and capacity checks, which may reject it during a fault.
+    let mut safety_override = SafetyOverride::Nothing;
+    while admin.change_layout(request.clone(), safety_override).await.is_err()
         && !admin.refresh().await.is_ok_and(|view| change.has_begun(view.layout(), founders))
     {
+        safety_override = SafetyOverride::Danger;
         round.next_burst(&mut rng).await;
     }
 
