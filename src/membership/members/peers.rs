@@ -153,19 +153,35 @@ impl Peers {
         table.peers.retain(|id, _| wanted.contains_key(id));
 
         for (id, (name, quic)) in wanted {
-            let fallback = table.gossip_addresses.get(&id).and_then(|gossip| fallback_address(&quic, *gossip));
-            let addresses = vec![quic];
-            if let Some(peer) = table.peers.get(&id) {
-                peer.link.set_addresses(addresses);
-                peer.link.set_fallback_address(fallback);
-                continue;
-            }
-
-            let link = Link::duplex(&self.endpoint, name, addresses, self.settings.clone(), &self.env);
-            link.set_fallback_address(fallback);
-            link.start();
-            table.peers.insert(id, Arc::new(Peer::new(link)));
+            self.connect(&mut table, id, name, quic);
         }
+    }
+
+    /// Like [`Self::reconcile`], for one member that gossip has reported.
+    pub(crate) fn reconcile_member(&self, view: &ClusterView, node: NodeId) {
+        self.env.record_activity();
+        let mut table = self.table_mut();
+        let listed = view.members().get(&node).map(|member| (member.name.clone(), member.quic.clone()));
+        if let Some((name, quic)) = listed.or_else(|| table.addresses.get(&node).cloned()) {
+            self.connect(&mut table, node, name, quic);
+        }
+    }
+
+    /// Starts connecting to a peer, or updates the addresses of its connection.
+    fn connect(&self, table: &mut PeerTable, id: NodeId, name: NodeName, quic: String) {
+        debug_assert_ne!(id, self.local_node, "a node has no connection to itself");
+        let fallback = table.gossip_addresses.get(&id).and_then(|gossip| fallback_address(&quic, *gossip));
+        let addresses = vec![quic];
+        if let Some(peer) = table.peers.get(&id) {
+            peer.link.set_addresses(addresses);
+            peer.link.set_fallback_address(fallback);
+            return;
+        }
+
+        let link = Link::duplex(&self.endpoint, name, addresses, self.settings.clone(), &self.env);
+        link.set_fallback_address(fallback);
+        link.start();
+        table.peers.insert(id, Arc::new(Peer::new(link)));
     }
 
     /// Registers a member discovered by gossip. The next call to [`Peers::reconcile`] connects to it.
@@ -247,7 +263,7 @@ impl Peers {
         self.table().peers.contains_key(&node)
     }
 
-    /// Returns the peers whose connections are up, regardless of gossip.
+    /// Returns the peers whose connections are up, regardless of gossip, in ascending order.
     pub(crate) fn linked(&self) -> Vec<NodeId> {
         self.table().peers.iter().filter(|(_, peer)| peer.is_up()).map(|(id, _)| *id).collect()
     }

@@ -176,6 +176,10 @@ impl Views {
 
     /// Updates a member's QUIC address, and returns whether the view changed.
     pub(crate) fn update_address(&self, node: NodeId, quic: &str) -> bool {
+        // Gossip calls this for every record, and the search below visits all members.
+        if self.latest().members().get(&node).is_none_or(|member| member.quic == quic) {
+            return false;
+        }
         let changed = self.change(|info| {
             let has_moved = |member: &MemberInfo| ClusterHash::node_id(&member.name) == node && member.quic != quic;
             let index = info.members.iter().position(has_moved)?;

@@ -61,9 +61,14 @@ impl Rebalancer {
 
     /// Brings a peer up to date, and returns its report.
     pub(super) async fn push(&self, node: NodeId, timeout: Duration) -> Result<Report, PeerError> {
+        self.push_from(node, 0, timeout).await
+    }
+
+    /// Like [`Self::push`], for a peer that has reported layout version `adopted`. The layout is sent only if it is newer.
+    pub(super) async fn push_from(&self, node: NodeId, adopted: u64, timeout: Duration) -> Result<Report, PeerError> {
         // The catalog is large and rarely changes, so it is sent only once the peer turns out to lack it.
         let catalog = self.views.catalog().version;
-        match self.sync(node, Versions { layout: 0, ..Versions::LATEST }, timeout).await? {
+        match self.sync(node, Versions { layout: adopted, ..Versions::LATEST }, timeout).await? {
             (versions, _) if versions.catalog < catalog => Ok(self.sync(node, versions, timeout).await?.1),
             (_, report) => Ok(report),
         }
@@ -151,7 +156,7 @@ pub(super) async fn spread(rebalancer: Arc<Rebalancer>) {
         rebalancer.env.tick(OFFER_INTERVAL).await;
         // A peer that reconnects may have lost its disk, so it is checked again.
         let linked = rebalancer.peers.linked();
-        known.retain(|node, _| linked.contains(node));
+        known.retain(|node, _| linked.binary_search(node).is_ok());
         let unchecked = linked.into_iter().filter(|node| known.get(node).is_none_or(|known| *known < version));
         let offers = join_all(unchecked.map(async |node| (node, offer(rebalancer, node, version).await))).await;
 

@@ -79,7 +79,7 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
 /// connected are the second choice: they were on this node's side of any network partition, so they may be just as out
 /// of date.
 fn refresh_candidates(linked: &[NodeId], before: &[NodeId]) -> Vec<NodeId> {
-    let reconnected: Vec<NodeId> = linked.iter().filter(|node| !before.contains(node)).copied().collect();
+    let reconnected: Vec<NodeId> = linked.iter().filter(|node| before.binary_search(node).is_err()).copied().collect();
     if reconnected.is_empty() { linked.to_vec() } else { reconnected }
 }
 
@@ -181,8 +181,12 @@ impl Leader {
         let own_name = rebalancer.own_name();
         let members: Vec<NodeName> =
             layout.members().into_keys().filter(|name| !layout.is_dead(name)).cloned().collect();
-        let request_report =
-            async |name: &NodeName| rebalancer.push(ClusterHash::node_id(name), REPORT_TIMEOUT).await.ok();
+        // The layout grows with the cluster, so sending it in every poll would cost the square of the cluster's size.
+        let previous = std::mem::take(&mut self.reports);
+        let request_report = async |name: &NodeName| {
+            let adopted = previous.get(name).map_or(0, |report| report.adopted);
+            rebalancer.push_from(ClusterHash::node_id(name), adopted, REPORT_TIMEOUT).await.ok()
+        };
 
         let others = members.iter().filter(|name| **name != own_name);
         let responses = join_all(others.map(async |name| (name.clone(), request_report(name).await))).await;

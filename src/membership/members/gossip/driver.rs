@@ -580,7 +580,7 @@ impl Driver {
         // owners.
         self.gossip.peers.add_known(node, record);
         if !self.gossip.views.update_address(node, &record.quic) {
-            self.gossip.peers.reconcile(&self.gossip.views.latest());
+            self.gossip.peers.reconcile_member(&self.gossip.views.latest(), node);
         }
 
         let now = self.gossip.now();
