@@ -89,6 +89,10 @@ pub(crate) struct Setup {
     pub(crate) copies: Option<u8>,
     /// Divides the nodes into sites of this size, in the order of their numbers. The first is the default site.
     pub(crate) site_size: Option<usize>,
+    /// Overrides the 64 partitions.
+    pub(crate) partitions: Option<Partitions>,
+    /// Overrides the short timeouts of connections.
+    pub(crate) transport: Option<TransportSettings>,
     /// Overrides R and W.
     pub(crate) level: Option<Consistency>,
     /// Overrides the `lan` gossip preset.
@@ -240,7 +244,7 @@ impl Cluster {
         };
         let info = ClusterInfo {
             cluster: "simulated".parse().unwrap(),
-            partitions: Partitions::new(64).unwrap(),
+            partitions: setup.partitions.unwrap_or_else(|| Partitions::new(64).unwrap()),
             members: (1..=nodes).map(member).collect(),
             namespaces: [namespaces, setup.namespaces.clone()].concat(),
             node: "n1".parse().unwrap(),
@@ -715,7 +719,8 @@ impl Cluster {
         let keys = EndpointKeys::generate(&self.simulation.world(uri, 0).env());
         let socket = Socket::Abstract(self.network.socket(address));
         let material = self.material(uri);
-        Endpoint::bind(BindConfig { socket, material, provider, keys, settings: settings() }, env).unwrap()
+        let settings = self.setup.transport.clone().unwrap_or_else(settings);
+        Endpoint::bind(BindConfig { socket, material, provider, keys, settings }, env).unwrap()
     }
 
     fn material(&self, uri: &str) -> TlsMaterial {

@@ -79,6 +79,7 @@ mod request_cost;
 mod restore;
 mod revocation;
 mod round_trips;
+mod scale;
 mod scripts;
 mod sites;
 mod slow_links;

@@ -228,6 +228,13 @@ impl Network {
             .sum()
     }
 
+    /// Returns the number of packets that a host has sent to other hosts.
+    pub(crate) fn packets_sent_by(&self, host: IpAddr) -> u64 {
+        let state = self.lock();
+        let links = state.stats.iter().filter(|((from, to), _)| *from == host && *to != host);
+        links.map(|(_, stats)| u64::from(stats.sent)).sum()
+    }
+
     /// Returns the bytes that one host has sent to another, including headers.
     pub(crate) fn sent_between(&self, from: IpAddr, to: IpAddr) -> u64 {
         self.lock().stats.get(&(from, to)).map_or(0, |stats| stats.bytes)
