@@ -129,10 +129,7 @@ impl NodeHandles {
     /// Returns the live value of a key in the local replica.
     pub(crate) async fn local_value(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Option<Bytes>, ServeError> {
         let storage_key = self.locator.locate(keyspace, key).storage_key;
-        let Some(record) = self.replica.fetch(vec![storage_key.clone()]).await?.pop().flatten() else {
-            return Ok(None);
-        };
-        let state = self.replica.decode(&storage_key.key, &record)?;
+        let state = self.replica.read_state(storage_key).await?;
         Ok(state.latest(self.env.wall_ms()).and_then(|version| version.value.clone()))
     }
 

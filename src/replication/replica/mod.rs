@@ -490,6 +490,14 @@ impl Replica {
         record::decode(self.locator.hash(), key, record).map_err(|error| self.unreadable(key, &error))
     }
 
+    /// Reads and decodes one record. A record that has stayed in memory since it was verified is not hashed again.
+    pub(crate) async fn read_state(&self, key: StorageKey) -> Result<Siblings, ServeError> {
+        let stored = self.fetch_stored(vec![key.clone()], None).await?.pop().unwrap_or_default();
+        let Some(record) = &stored.value else { return Ok(Siblings::new()) };
+        let state = stored::decode_one(self.locator.hash(), &key.key, record, stored.is_checked);
+        state.map_err(|error| self.unreadable(&key.key, &error))
+    }
+
     fn unreadable(&self, key: &[u8], error: &RecordError) -> ServeError {
         self.report_unreadable(self.trees.partition_of(key), error);
         ServeError::Unavailable(format!("the local record is unreadable: {error}"))

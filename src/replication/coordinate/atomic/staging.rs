@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
 use futures_util::future::Shared;
 use parking_lot::Mutex;
@@ -185,9 +185,11 @@ impl StagedRecord {
         let versions = || changes.iter().map(|(_, entry)| entry.version);
         let reference = Reference { id, first: versions().min().unwrap_or(0), last: versions().max().unwrap_or(0) };
         let stamp = changes.iter().map(|(_, entry)| entry.stamp).max().unwrap_or_default();
-        let value = blob::encode(&changes.iter().collect::<Vec<_>>());
+        // A buffer that grew would copy the values again.
+        let mut value = BytesMut::with_capacity(changes.bytes());
+        blob::append(&changes.iter().collect::<Vec<_>>(), &mut value);
         let value_bytes = value.len();
-        let value = Some(value);
+        let value = Some(Blob(value.freeze()));
         let record = place.encode(&coordinator, &key(id), &Entry { version: LIVE, stamp, value, ..Entry::default() });
 
         let mut senders = BTreeMap::new();
