@@ -98,6 +98,11 @@ impl Interpreter for CommandInterpreter {
         }
     }
 
+    fn wait_condition(&self, command: &Bytes) -> Option<Bytes> {
+        let Message { body: Body::Blocking(args), .. } = envelope::decode_atomic(command)? else { return None };
+        streams::read::wait_condition(&to_args(args))
+    }
+
     fn is_expensive(&self, command: &[u8]) -> bool {
         envelope::is_expensive(command)
     }

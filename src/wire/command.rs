@@ -224,6 +224,12 @@ pub trait Interpreter: Send + Sync {
     /// command must wait. This must have no side effects other than those on the store.
     fn transact(&self, inputs: TransactionInputs<'_>) -> Option<Bytes>;
 
+    /// Returns the condition for which a blocking command waits, if it has one besides the existence of its keys. If a
+    /// command blocks, then none of its keys can end the wait of another command with the same condition.
+    fn wait_condition(&self, _command: &Bytes) -> Option<Bytes> {
+        None
+    }
+
     /// Returns whether a command may run for a long time, as a Lua script can. Such a command must not be interpreted
     /// on a thread that serves the network.
     fn is_expensive(&self, command: &[u8]) -> bool;

@@ -66,6 +66,52 @@ fn entry_wakes_all_readers_and_one_consumer() {
     });
 }
 
+#[test]
+fn expiry_ends_the_wait_of_consumers() {
+    simulate(5, 0.0, |simulation| async move {
+        let cluster = start(simulation, None).await;
+        let producer = &mut connect(&cluster, Kind::Atomic).await;
+        run(producer, "XGROUP CREATE s g $ MKSTREAM; XGROUP CREATE t g $ MKSTREAM; EXPIRE s 3").await;
+        let mut reader = block(&cluster, 1, "XREAD BLOCK 0 STREAMS s $").await;
+        let mut consumers = [
+            block(&cluster, 1, "XREADGROUP GROUP g first BLOCK 20000 STREAMS s >").await,
+            block(&cluster, 2, "XREADGROUP GROUP g second BLOCK 20000 STREAMS s >").await,
+            block(&cluster, 3, "XREADGROUP GROUP g third BLOCK 20000 STREAMS t >").await,
+        ];
+        // This stream gets its expiry time only during the wait.
+        assert_eq!(run(producer, "EXPIRE t 5").await, "1");
+        for client in &mut consumers {
+            let reply = reply(client).await;
+            assert!(reply.contains("UNBLOCKED"), "{reply}");
+        }
+        run(producer, "XADD s 1 f v").await;
+        assert_eq!(reply(&mut reader).await, r#"[["s" [["1-0" ["f" "v"]]]]]"#);
+    });
+}
+
+// A waiter that blocks again must not hide the later ones that wait for something else.
+#[test]
+fn entry_reaches_each_group_and_position() {
+    simulate(6, 0.0, |simulation| async move {
+        let cluster = start(simulation, None).await;
+        let producer = &mut connect(&cluster, Kind::Atomic).await;
+        run(producer, "XGROUP CREATE s ahead 9 MKSTREAM; XGROUP CREATE s g 0").await;
+        let _waiting = [
+            block(&cluster, 1, "XREADGROUP GROUP ahead c BLOCK 0 STREAMS s >").await,
+            block(&cluster, 1, "XREAD BLOCK 0 STREAMS s 9").await,
+        ];
+        let mut served = [
+            block(&cluster, 2, "XREADGROUP GROUP g c COUNT 1 BLOCK 20000 STREAMS s >").await,
+            block(&cluster, 2, "XREADGROUP GROUP g d COUNT 1 BLOCK 20000 STREAMS s >").await,
+            block(&cluster, 3, "XREAD COUNT 1 BLOCK 20000 STREAMS s 0").await,
+        ];
+        run(producer, "MULTI; XADD s 1 f v; XADD s 2 f v; EXEC").await;
+        for (client, id) in served.iter_mut().zip([1, 2, 1]) {
+            assert_eq!(reply(client).await, format!(r#"[["s" [["{id}-0" ["f" "v"]]]]]"#));
+        }
+    });
+}
+
 // The command is repeated at the next sequencer, where `$` must still mean the ID that was the last one at first.
 #[test]
 fn reader_keeps_its_position_when_an_owner_fails() {

@@ -13,6 +13,7 @@ use crate::commands::types::streams::{
 use crate::commands::update::Keys;
 use crate::model::collection::ValueKind;
 use crate::model::collection::stream::{GroupState, PendingScan, StoredStream, StreamId};
+use crate::wire::blob::{self, Blob};
 
 /// The default of `COUNT` for a command that has waited, as in Redis.
 const COUNT_AFTER_WAIT: usize = 1_000;
@@ -122,6 +123,19 @@ pub(crate) fn resolve_ids(keys: &dyn Keys, args: &[Bytes]) -> Result<Args, Comma
         }
     }
     Ok(resolved)
+}
+
+/// Returns the group of an `XREADGROUP`, or the keys and IDs of an `XREAD`. Nothing else decides whether it must wait.
+pub(crate) fn wait_condition(args: &[Bytes]) -> Option<Bytes> {
+    args.first().filter(|name| is(name, "xread") || is(name, "xreadgroup"))?;
+    let options = ReadOptions::parse(args).ok()?;
+    // A group is a list of one element, whereas keys and IDs come in pairs.
+    let parts = match options.reader {
+        Some(reader) => std::slice::from_ref(reader.group),
+        None => &args[args.len() - 2 * options.keys.len()..],
+    };
+    let parts: Vec<Blob> = parts.iter().cloned().map(Blob).collect();
+    Some(blob::encode(&parts).0)
 }
 
 /// Runs `XREAD` or `XREADGROUP`.

@@ -4,6 +4,7 @@
 //! again. No result may leave the node before the batch's register has been chosen or confirmed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::Rng;
@@ -26,7 +27,7 @@ use crate::replication::limits;
 use crate::replication::replica::quota::QuotaCheck;
 use crate::wire::atomic::{Bundle, BundleReply, Outcome, Output, RegisterHeader, Transaction, Wait, WaitStep};
 use crate::wire::blob;
-use crate::wire::command::LiveValue;
+use crate::wire::command::{Interpreter, LiveValue};
 use crate::wire::error::ServeError;
 
 /// A batch takes no further transaction once its changes and notifications have this size.
@@ -149,12 +150,13 @@ struct Work {
 }
 
 impl Batch {
-    pub(super) fn new(mut rng: StdRng) -> Self {
+    pub(super) fn new(mut rng: StdRng, interpreter: Option<Arc<dyn Interpreter>>) -> Self {
+        let salt = rng.next_u64();
         Self {
             queue: VecDeque::new(),
-            waiters: Waiters::default(),
+            waiters: Waiters::new(interpreter, salt),
             deferred: Vec::new(),
-            salt: rng.next_u64(),
+            salt,
             rng,
             current: None,
             finished: Vec::new(),
@@ -374,8 +376,7 @@ impl Batch {
         match self.attempt(environment, &transaction, seed, has_blocked, unverified) {
             Attempt::Paused(pause) => return Some(pause),
             Attempt::Blocks => {
-                let exists = |key: &[u8]| draft.lock().peek(key).is_some_and(|entry| entry.value.is_some());
-                self.waiters.mark_tried(ticket, &exists);
+                self.waiters.mark_tried(ticket, &mut draft.lock(), now);
                 if !has_blocked {
                     self.blocked.push(session);
                 }

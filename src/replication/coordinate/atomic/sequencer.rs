@@ -132,7 +132,8 @@ impl Sequencer {
         orphans: mpsc::Sender<(Arc<Place>, Bytes)>,
         progress: Arc<Progress>,
     ) -> Self {
-        let batch = Arc::new(Mutex::new(Batch::new(coordinator.env.rng("sequencer"))));
+        let interpreter = coordinator.interpreter.get().cloned();
+        let batch = Arc::new(Mutex::new(Batch::new(coordinator.env.rng("sequencer"), interpreter)));
         let Place { namespace, keyspace, register } = &*place;
         let completeness =
             Completeness::new(coordinator.clone(), namespace.clone(), keyspace.clone(), register.position);
@@ -164,6 +165,7 @@ impl Sequencer {
         loop {
             let now = Instant::now();
             let awaited = self.stager.resume_if_ready(&mut self.batch.lock(), now);
+            let key_expires_in = self.batch.lock().waiters.wake_expired_keys(env.wall_ms());
             let has_work = {
                 let batch = &mut *self.batch.lock();
                 while let Ok(request) = inbox.try_recv() {
@@ -198,6 +200,7 @@ impl Sequencer {
                 },
                 () = self.finish_applying_or_log(), if self.applying.is_some() => {}
                 Some(_) = transfer => {}
+                () = sleep(key_expires_in.unwrap_or(IDLE_TIMEOUT)), if key_expires_in.is_some() => {}
                 // A request that is already in the inbox is still served. The next one starts a new sequencer.
                 () = env.stopped(), if !inbox.is_closed() => inbox.close(),
                 () = sleep_until(apply_at.unwrap_or(idle_at)) => if apply_at.is_none() { inbox.close() },

@@ -1,6 +1,7 @@
 //! Runs batches against an empty store, with the test in the role of the sequencer.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,16 +27,20 @@ const LIVE_NODE: NodeId = NodeId(1);
 const STOPPED_NODE: NodeId = NodeId(2);
 
 /// Interprets commands on counters, and replies with the new count. `+k` increments the key `k`, `?k` reads it, and
-/// `-k` decrements it or blocks.
-struct Counters;
+/// `-k` decrements it or blocks. `=k` is like `-k`, with a wait condition.
+#[derive(Default)]
+struct Counters {
+    runs: AtomicUsize,
+}
 
 impl Interpreter for Counters {
     fn transact(&self, inputs: TransactionInputs<'_>) -> Option<Bytes> {
+        self.runs.fetch_add(1, Ordering::Relaxed);
         let key = inputs.commands.slice(1..);
         let old = inputs.store.get(&key).map_or(0, |live| live.value[0]);
         let new = match inputs.commands[0] {
             b'+' => old + 1,
-            b'-' => old.checked_sub(1)?,
+            b'-' | b'=' => old.checked_sub(1)?,
             _ => old,
         };
         let value = Bytes::from(vec![new]);
@@ -43,6 +48,10 @@ impl Interpreter for Counters {
             inputs.store.put(key, Some(LiveValue { value: value.clone(), expires_at: None }));
         }
         Some(value)
+    }
+
+    fn wait_condition(&self, command: &Bytes) -> Option<Bytes> {
+        command.starts_with(b"=").then(Bytes::new)
     }
 
     fn interpret(&self, _: Inputs<'_>) -> Effect {
@@ -61,18 +70,20 @@ impl Interpreter for Counters {
 struct Fixture {
     batch: Batch,
     environment: Environment,
+    counters: Arc<Counters>,
     loads: usize,
 }
 
 impl Fixture {
     fn new() -> Self {
+        let counters = Arc::<Counters>::default();
         let environment = Environment {
             draft: Arc::default(),
-            interpreter: Some(Arc::new(Counters)),
+            interpreter: Some(counters.clone()),
             now_ms: 1_000,
             default_expiry: None,
         };
-        Self { batch: Batch::new(StdRng::seed_from_u64(1)), environment, loads: 0 }
+        Self { batch: Batch::new(StdRng::seed_from_u64(1), environment.interpreter.clone()), environment, counters, loads: 0 }
     }
 
     fn push(&mut self, bundle: Bundle) -> oneshot::Receiver<Response> {
@@ -289,6 +300,23 @@ async fn oldest_waiter_of_a_live_node_is_served() {
     assert!(newer.is_empty());
     // A cancellation that comes too late returns the outcome.
     assert_eq!(fixture.send(repeated(bundle(2, &[]))), counts(&[0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiters_with_one_condition_are_tried_until_one_blocks() {
+    let mut fixture = Fixture::new();
+    let mut responses = Vec::new();
+    for session in 1..=100 {
+        let Bundle { wait, .. } = waiter(session, LIVE_NODE, 0);
+        responses.push(fixture.push(Bundle { wait, ..bundle(session, &["=k"]) }));
+    }
+    fixture.run();
+    fixture.commit();
+
+    fixture.counters.runs.store(0, Ordering::Relaxed);
+    assert_eq!(fixture.send(bundle(101, &["+k", "+k", "?k"])), counts(&[1, 1, 0]));
+    assert!(responses[..2].iter().all(|response| !response.is_empty()) && responses[2].is_empty());
+    assert!(fixture.counters.runs.load(Ordering::Relaxed) < 30);
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,35 +2,55 @@
 //!
 //! Waiters exist only in memory. Each lasts until the deadline of its request, or for as long as the lease under which
 //! it is [parked](super::parking). Its sender repeats it to carry it to a new sequencer. A waiter is tried right after
-//! each transaction that writes one of its keys, in order of arrival.
+//! each transaction that writes one of its keys, in order of arrival, and when one of its keys expires.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_set};
 use std::ops::Bound;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::common::env::millis;
+use crate::model::hash::ClusterHash;
+use crate::replication::coordinate::atomic::draft::DraftState;
 use crate::replication::coordinate::atomic::parking::Parking;
 use crate::replication::coordinate::atomic::request::Request;
 use crate::replication::limits;
-use crate::wire::atomic::BundleReply;
+use crate::wire::atomic::{Bundle, BundleReply, Transaction};
+use crate::wire::command::Interpreter;
 use crate::wire::error::ServeError;
 
 /// The position of a waiter in the order of service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Ticket {
+    /// The fingerprint of the command's [condition](Interpreter::wait_condition). Commands with different conditions do
+    /// not compete, so their order does not matter.
+    condition: Option<u64>,
     arrived: Instant,
     pub(super) session: u64,
 }
 
+/// The waiters of one key.
+#[derive(Default)]
+struct KeyWaiters {
+    all: BTreeSet<Ticket>,
+    /// The waiters that have blocked although the key existed. Its deletion may end their wait, as it does for `XREADGROUP`.
+    on_existing: BTreeSet<Ticket>,
+    /// The expiry time that the key had when one of its waiters last blocked.
+    expires_at: Option<u64>,
+}
+
 #[derive(Default)]
 pub(super) struct Waiters {
+    interpreter: Option<Arc<dyn Interpreter>>,
+    /// The secret from which the fingerprints of conditions are derived.
+    salt: u64,
     waiters: BTreeMap<u64, (Ticket, Request)>,
-    by_key: BTreeMap<Bytes, BTreeSet<Ticket>>,
-    /// The waiters that have blocked although a key existed. Its deletion may end their wait, as it does for `XREADGROUP`.
-    by_existing_key: BTreeMap<Bytes, BTreeSet<Ticket>>,
+    by_key: BTreeMap<Bytes, KeyWaiters>,
+    /// A lower bound on the expiry times in `by_key`.
+    next_expiry_ms: Option<u64>,
     /// The written keys whose waiters have yet to be tried, each with the last waiter that has been tried.
     ready: VecDeque<(Bytes, Option<Ticket>)>,
     /// The waiters whose senders have just sent or repeated them.
@@ -39,6 +59,10 @@ pub(super) struct Waiters {
 }
 
 impl Waiters {
+    pub(super) fn new(interpreter: Option<Arc<dyn Interpreter>>, salt: u64) -> Self {
+        Self { interpreter, salt, ..Self::default() }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.waiters.is_empty()
     }
@@ -59,7 +83,10 @@ impl Waiters {
         let renewed = self.waiters.get(&session).filter(|(_, known)| known.bundle.sequence == sequence);
         let Some(wait) = &request.bundle.wait else { return };
         let arrived = now.checked_sub(Duration::from_millis(wait.age_ms)).unwrap_or(now);
-        let ticket = renewed.map_or(Ticket { arrived, session }, |(ticket, _)| *ticket);
+        let ticket = match renewed {
+            Some((ticket, _)) => *ticket,
+            None => Ticket { condition: self.condition_of(&request.bundle), arrived, session },
+        };
 
         self.remove(session);
         if self.waiters.len() >= limits::ATOMIC_WAITERS_MAX {
@@ -67,10 +94,16 @@ impl Waiters {
             return request.respond(Err(ServeError::Limit(text)));
         }
         for key in &wait.keys {
-            self.by_key.entry(key.0.clone()).or_default().insert(ticket);
+            self.by_key.entry(key.0.clone()).or_default().all.insert(ticket);
         }
         self.due.insert(ticket);
         self.waiters.insert(session, (ticket, request));
+    }
+
+    fn condition_of(&self, bundle: &Bundle) -> Option<u64> {
+        let (Transaction::Commands { encoded, .. }, _) = bundle.transactions.first()? else { return None };
+        let condition = self.interpreter.as_ref()?.wait_condition(&encoded.0)?;
+        Some(ClusterHash::key_fingerprint(self.salt, &condition)[0])
     }
 
     /// Serves a request to park a waiter under a lease.
@@ -117,7 +150,7 @@ impl Waiters {
     }
 
     fn untried(&self, key: &[u8], tried: Option<Ticket>) -> Option<btree_set::Range<'_, Ticket>> {
-        Some(self.by_key.get(key)?.range((tried.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)))
+        Some(self.by_key.get(key)?.all.range((tried.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)))
     }
 
     pub(super) fn get_mut(&mut self, session: u64) -> Option<&mut Request> {
@@ -133,16 +166,15 @@ impl Waiters {
         self.due.remove(&ticket);
         self.parking.on_removed(session);
         for key in request.bundle.wait.iter().flat_map(|wait| &wait.keys) {
-            for index in [&mut self.by_key, &mut self.by_existing_key] {
-                let Some(tickets) = index.get_mut(&key.0) else { continue };
-                tickets.remove(&ticket);
-                if tickets.is_empty() {
-                    index.remove(&key.0);
-                }
+            let Some(waiters) = self.by_key.get_mut(&key.0) else { continue };
+            waiters.all.remove(&ticket);
+            waiters.on_existing.remove(&ticket);
+            if waiters.all.is_empty() {
+                self.by_key.remove(&key.0);
             }
         }
         debug_assert!(
-            !self.is_empty() || self.by_key.is_empty() && self.by_existing_key.is_empty() && self.due.is_empty(),
+            !self.is_empty() || self.by_key.is_empty() && self.due.is_empty(),
             "no ticket outlives its waiter"
         );
         Some(request)
@@ -171,7 +203,8 @@ impl Waiters {
 
     /// Removes all waiters. Their senders receive the error.
     pub(super) fn fail_all(&mut self, error: &ServeError) {
-        let failed = std::mem::take(self);
+        let empty = Self::new(self.interpreter.take(), self.salt);
+        let failed = std::mem::replace(self, empty);
         self.parking = failed.parking;
         for (session, (_, mut request)) in failed.waiters {
             self.parking.on_removed(session);
@@ -184,6 +217,19 @@ impl Waiters {
         if self.by_key.contains_key(key) && self.ready.back().is_none_or(|last| *last != (key.clone(), None)) {
             self.ready.push_back((key.clone(), None));
         }
+    }
+
+    /// Treats the keys that have expired as written. Returns the time until this must be called again.
+    pub(super) fn wake_expired_keys(&mut self, now_ms: u64) -> Option<Duration> {
+        if self.next_expiry_ms.take_if(|at| *at <= now_ms).is_some() {
+            for (key, waiters) in &mut self.by_key {
+                if waiters.expires_at.take_if(|at| *at <= now_ms).is_some() {
+                    self.ready.push_back((key.clone(), None));
+                }
+            }
+            self.next_expiry_ms = self.by_key.values().filter_map(|waiters| waiters.expires_at).min();
+        }
+        self.next_expiry_ms.map(|at| Duration::from_millis(at.saturating_sub(now_ms)))
     }
 
     /// Makes all waiters due, for example because another sequencer may have written any key.
@@ -199,8 +245,9 @@ impl Waiters {
             match self.untried(key, *tried).and_then(|mut tickets| tickets.next().copied()) {
                 Some(ticket) if may_exist(key) => return Some(ticket),
                 Some(_) => {
-                    if let Some(tickets) = self.by_existing_key.remove(key) {
-                        self.due.extend(tickets);
+                    if let Some(waiters) = self.by_key.get_mut(key) {
+                        self.due.extend(std::mem::take(&mut waiters.on_existing));
+                        waiters.expires_at = None;
                     }
                     self.ready.pop_front();
                 }
@@ -211,15 +258,23 @@ impl Waiters {
     }
 
     /// Records that a waiter has been tried, and must go on waiting.
-    pub(super) fn mark_tried(&mut self, ticket: Ticket, exists: &dyn Fn(&[u8]) -> bool) {
+    pub(super) fn mark_tried(&mut self, ticket: Ticket, draft: &mut DraftState, now: Instant) {
+        let now_ms = draft.batch.now_ms;
         let wait = self.waiters.get(&ticket.session).and_then(|(_, request)| request.bundle.wait.as_ref());
-        for key in wait.iter().flat_map(|wait| &wait.keys).filter(|key| exists(&key.0)) {
-            self.by_existing_key.entry(key.0.clone()).or_default().insert(ticket);
+        for key in wait.iter().flat_map(|wait| &wait.keys) {
+            let Some(entry) = draft.peek(&key.0).filter(|entry| entry.value.is_some()) else { continue };
+            let Some(waiters) = self.by_key.get_mut(&key.0) else { continue };
+            waiters.on_existing.insert(ticket);
+            waiters.expires_at = entry.expires_at.filter(|at| now_ms < *at);
+            self.next_expiry_ms = self.next_expiry_ms.into_iter().chain(waiters.expires_at).min();
         }
         self.due.remove(&ticket);
         if let Some((_, tried)) = self.ready.front_mut() {
             debug_assert!(*tried < Some(ticket), "the waiters of a key are tried in order");
-            *tried = Some(ticket);
+            debug_assert!(ticket.arrived <= now);
+            // The key has nothing for the later waiters with the same condition either.
+            let last_alike = Ticket { arrived: now, session: u64::MAX, ..ticket };
+            *tried = Some(if ticket.condition.is_some() { last_alike } else { ticket });
         }
     }
 }
