@@ -35,6 +35,8 @@ pub(super) struct Executor<S> {
     pub(super) is_scripted: bool,
     /// Whether the command is a blocking one that has waited before.
     pub(super) has_blocked: bool,
+    /// Whether the writes of the current command succeed even if the namespace is full.
+    is_exempt: bool,
     reads: Reads,
     event_flags: EventFlags,
     /// The writes of the current command, if keyspace events are on.
@@ -58,6 +60,7 @@ impl<S: Storage> Executor<S> {
             context,
             is_scripted: false,
             has_blocked: false,
+            is_exempt: false,
             reads: Reads::Values,
             changes: Vec::new(),
             decoded_bytes: 0,
@@ -73,6 +76,7 @@ impl<S: Storage> Executor<S> {
     pub(super) fn run(&mut self, command: &Command, args: &[Bytes]) -> CommandResult {
         debug_assert!(command.accepts_arity(args.len()), "the caller checks the arity");
         let is_removal = command.is_removal(args);
+        self.is_exempt = is_removal;
         self.storage.begin_command(is_removal);
         // All keys of a blocking command stay in memory while it waits, although it removes from only one.
         if (!is_removal || command.is_blocking()) && !self.storage.reserve(args.len() * ARGUMENT_MEMORY) {
@@ -92,7 +96,7 @@ impl<S: Storage> Executor<S> {
         self.reads = Reads::Values;
         if result.is_err() {
             self.storage.roll_back(&savepoint);
-        } else if is_removal {
+        } else if self.is_exempt {
             // As in Redis, the kind of a command decides. A removal can enlarge the stored form, because it may
             // divide a collection into pages or copy the remaining members, but it is the only way to make room.
             self.storage.exempt_from_limits(&savepoint);
@@ -266,6 +270,10 @@ impl<S: Storage> Keys for Executor<S> {
     fn reserve(&self, bytes: usize) -> Result<(), CommandError> {
         // The sequencer replaces this error with the reason.
         if bytes == 0 || self.storage.reserve(bytes) { Ok(()) } else { Err(CommandError::values_too_large()) }
+    }
+
+    fn subject_to_limits(&mut self) {
+        self.is_exempt = false;
     }
 
     fn has_blocked(&self) -> bool {

@@ -41,6 +41,9 @@ pub(crate) trait Keys {
     /// Reserves memory until the command ends.
     fn reserve(&self, bytes: usize) -> Result<(), CommandError>;
 
+    /// Makes the command's writes fail in a full namespace, although commands of its kind normally run there.
+    fn subject_to_limits(&mut self);
+
     /// Checks whether the command is a blocking one that has waited before.
     fn has_blocked(&self) -> bool;
 

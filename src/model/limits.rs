@@ -10,6 +10,9 @@ pub const TOMBSTONE_SIBLINGS_MAX: usize = 4;
 pub const STREAM_ENTRY_MAX: usize = VALUE_MAX - 1024 * 1024;
 /// Maximum length of the name of a consumer group or a consumer.
 pub const STREAM_NAME_MAX: usize = 1024;
+/// Maximum number of a stream's entries and pending entries that one command returns, copies or removes one by one. Other
+/// clients of the namespace wait for that work.
+pub const STREAM_COMMAND_ENTRIES_MAX: usize = 100_000;
 /// Maximum length of a site name.
 pub const SITE_NAME_MAX: usize = 32;
 /// Maximum length of a cluster name.

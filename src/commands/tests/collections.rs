@@ -15,7 +15,7 @@ use crate::model::internal_key::first_number;
 /// The work of one transaction.
 #[derive(Debug)]
 pub(super) struct Cost {
-    runs: usize,
+    pub(super) runs: usize,
     pub(super) loaded: usize,
     pub(super) written: usize,
 }

@@ -3,7 +3,7 @@
 use super::collections::run_cold;
 use super::*;
 use crate::model::collection::stream::{Consumer, Group, PendingEntry, Stream, StreamEntry, StreamId};
-use crate::model::collection::{Audit, EncodedValue, Header, Inventory};
+use crate::model::collection::{Audit, DECODED_MEMBERS, EncodedValue, Header, Inventory};
 
 fn id(ms: u64) -> StreamId {
     StreamId { ms, seq: 0 }
@@ -22,6 +22,19 @@ fn half_read(len: u64) -> Stream {
     };
     let entries = (1..=len).map(entry).collect();
     Stream { entries, last_id: id(len), max_deleted_id: StreamId::MIN, entries_added: len, groups: vec![group] }
+}
+
+/// Returns a stream without entries. The IDs from 1 to `len` are pending in the group `g`, for the consumer `c` if
+/// `is_own` holds and for `d` otherwise.
+fn shared(len: u64, is_own: &dyn Fn(u64) -> bool) -> Stream {
+    let mut stream = half_read(0);
+    let group = &mut stream.groups[0];
+    group.consumers.push(Consumer { name: "d".into(), seen_ms: 1 });
+    for ms in 1..=len {
+        let consumer = if is_own(ms) { "c" } else { "d" };
+        group.pending.push(PendingEntry { id: id(ms), consumer: consumer.into(), delivered_ms: 1, deliveries: 1 });
+    }
+    stream
 }
 
 /// Stores a stream in pages under the key `s`.
@@ -82,6 +95,100 @@ fn only_commands_that_create_something_need_room() {
         assert!(map.savepoint() > 0, "{line}");
         assert_eq!(*map.exempt_writes.lock() > 0, is_exempt, "{line}");
     }
+}
+
+#[test]
+fn surplus_consumers_need_room() {
+    let mut stream = half_read(10);
+    stream.groups[0].consumers.extend((1..1_009).map(|name| Consumer { name: name.to_string().into(), seen_ms: 1 }));
+    let map = paged(&stream);
+    for (line, is_exempt) in [
+        ("xreadgroup group g last count 1 streams s >", true),
+        ("xreadgroup group g new count 1 streams s >", false),
+        ("xreadgroup group g history streams s 0", false),
+        ("xclaim s g claim 0 1", false),
+        ("xautoclaim s g auto 0 0", false),
+        ("xreadgroup group g c count 1 streams s >", true),
+    ] {
+        run(&map, line);
+        assert!(map.savepoint() > 0, "{line}");
+        assert_eq!(*map.exempt_writes.lock() > 0, is_exempt, "{line}");
+    }
+}
+
+// A leaf has about 100 members, which a search must not decode again for each entry.
+#[test]
+fn bulk_commands_work_per_page() {
+    const COUNT: usize = 2_000;
+    let map = paged(&half_read(3 * COUNT as u64));
+    let ids: Vec<String> = (1..=COUNT).map(|ms| ms.to_string()).collect();
+    let ids = ids.join(" ");
+    for line in [
+        format!("xreadgroup group g c count {COUNT} streams s >"),
+        format!("xreadgroup group g c count {COUNT} streams s 0"),
+        format!("xautoclaim s g d 0 0 count {COUNT}"),
+        format!("xpending s g - + {COUNT} d"),
+        format!("xclaim s g e 0 {ids}"),
+        format!("xack s g {ids}"),
+        format!("xdel s {ids}"),
+    ] {
+        DECODED_MEMBERS.set(0);
+        let (reply, cost) = run_cold(&map, &line);
+        let decoded = DECODED_MEMBERS.get() / cost.runs / COUNT;
+        assert!(reply.contains(&COUNT.to_string()) && !reply.starts_with('-'), "{line:.40}: {reply:.80}");
+        assert!(decoded <= 50, "{line:.40}: {decoded} members for each entry");
+        assert!(cost.runs <= 12 && cost.loaded + cost.written <= COUNT / 5, "{line:.40}: {cost:?}");
+    }
+}
+
+#[test]
+fn search_for_idle_entries_copies_none_of_the_others() {
+    let map = paged(&shared(20_000, &|_| true));
+    let (reply, cost) = run_cold(&map, &format!("xpending s g idle {NOW_MS} - + 10"));
+    assert!(reply == "*0" && cost.runs <= 16, "{reply} {cost:?}");
+    assert!(*map.reserved_bytes.lock() < 100_000);
+    assert!(run(&map, &format!("xpending s g idle {} - + 10", NOW_MS - 1)).starts_with("*10 "));
+}
+
+#[test]
+fn deleting_a_consumer_reads_only_the_ends_of_its_runs() {
+    let map = paged(&shared(30_000, &|ms| ms % 10_000 != 5_000));
+    let (reply, cost) = run_cold(&map, "xgroup delconsumer s g c");
+    assert!(reply == ":29997" && cost.loaded <= map.entries.lock().len() / 3 + 100, "{reply} {cost:?}");
+    assert_eq!(run_cold(&map, "xpending s g").0, "*4 :3 $6 5000-0 $7 25000-0 *1 *2 $1 d $1 3");
+    assert_complete(&map);
+
+    let map = paged(&shared(30_000, &|ms| ms > 3));
+    let (reply, cost) = run_cold(&map, "xgroup delconsumer s g c");
+    assert!(reply == ":29997" && cost.loaded <= 16 && cost.written <= 200, "{reply} {cost:?}");
+    assert_complete(&map);
+}
+
+#[test]
+fn deleting_a_consumer_keeps_the_entries_of_others() {
+    for run_len in [1_u64, 7, 300] {
+        let stream = shared(2_000, &|ms| (ms / run_len).is_multiple_of(2));
+        let map = paged(&stream);
+        let others = run(&map, "xpending s g - + 2000 d");
+        run_cold(&map, "xgroup delconsumer s g c");
+        assert_eq!(run_cold(&map, "xpending s g - + 2000").0, others);
+        assert_complete(&map);
+    }
+}
+
+#[test]
+fn commands_on_too_many_entries_fail_without_reading_them() {
+    let len = limits::STREAM_COMMAND_ENTRIES_MAX as u64 + 1;
+    let entry = |ms| StreamEntry { id: id(ms), fields: vec![("f".into(), "v".into())] };
+    let entries = (1..=len).map(entry).collect();
+    let map = paged(&Stream { entries, last_id: id(len), entries_added: len, ..half_read(0) });
+    for line in ["xrange s - +", "xrevrange s + -", "xread streams s 0", "xinfo stream s full count 0", "copy s t"] {
+        let (reply, cost) = run_cold(&map, line);
+        assert!(reply.contains("limit of 100000") && cost.loaded <= 16, "{line}: {reply:.80} {cost:?}");
+    }
+
+    *map.cache.lock() = None;
+    assert!(run(&map, "xreadgroup group g c count 99999 streams s >").starts_with("*1 *2 $1 s *10000 "));
 }
 
 #[test]

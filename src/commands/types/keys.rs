@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use crate::commands::args::{integer, is};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
+use crate::commands::types::streams;
 use crate::commands::update::{KeyState, Keys, UpdateContext, Write};
 use crate::model::collection::{EncodedValue, ValueKind};
 
@@ -81,6 +82,9 @@ pub(crate) fn copy(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
         return Ok(Reply::boolean(false));
     }
     let Some(value) = &source.value else { return Ok(Reply::boolean(false)) };
+    if value.kind() == ValueKind::Stream {
+        streams::check_copy(value)?;
+    }
     keys.write(&args[2], None, Write::Replace(value.read(), source.expiry()))?;
     Ok(Reply::boolean(true))
 }

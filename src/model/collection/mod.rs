@@ -660,6 +660,12 @@ impl EncodedValue {
     }
 }
 
+#[cfg(test)]
+thread_local! {
+    /// The number of members that this thread has decoded, as a measure of its work.
+    pub(crate) static DECODED_MEMBERS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 /// A cursor over encoded members. Its methods return `None` at the end of the input or on malformed input.
 #[derive(Debug)]
 struct Reader<'a> {
@@ -719,6 +725,8 @@ impl<'a> Reader<'a> {
 
     #[inline]
     fn member(&mut self) -> Option<Member<'a>> {
+        #[cfg(test)]
+        DECODED_MEMBERS.set(DECODED_MEMBERS.get() + 1);
         let score = if self.kind == ValueKind::SortedSet { self.score()? } else { 0.0 };
         let name = self.bytes()?;
         let value = if self.kind.has_values() { self.bytes()? } else { &[] };

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::common::knobs::Knob;
 use crate::model::collection::cursor::Cursor;
 use crate::model::collection::range_tombstones::RangeTombstones;
-use crate::model::collection::tree::{self, Changes, HashedName, PageWrites, Shape, Sort, Subtree, Tree};
+use crate::model::collection::tree::{self, Boundary, Changes, HashedName, PageWrites, Shape, Sort, Subtree, Tree};
 use crate::model::collection::{MAGIC, Member, Members, ValueKind};
 use crate::model::hash::ClusterHash;
 use crate::model::internal_key::{InternalKey, PageSource};
@@ -340,10 +340,16 @@ impl Paged {
         Some(if kind == ValueKind::SortedSet { bytes.saturating_mul(2) } else { bytes })
     }
 
-    /// Returns the number of leading members of a sorted set or a stream that satisfy `is_before`.
+    /// Returns the number of leading members of a sorted set that satisfy `is_before`.
     pub(super) fn partition_point(&self, is_before: impl Fn(&Member<'_>) -> bool) -> Option<usize> {
         let (tree, shape) = self.primary()?;
         tree.partition_point(shape, |order, name| is_before(&Member::scored(name, f64::from_bits(order))))
+    }
+
+    /// Finds the boundary after the leading members of a stream whose names satisfy `is_before`.
+    pub(super) fn search_names(&self, is_before: &dyn Fn(&[u8]) -> bool) -> Option<Boundary<'_>> {
+        let (tree, shape) = self.primary()?;
+        tree.search(shape, &|_, name| is_before(name))
     }
 
     /// Returns the member with this name, and its index in the order of names.

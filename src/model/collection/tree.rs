@@ -107,8 +107,44 @@ struct Child {
 
 #[derive(Debug)]
 enum Node {
-    Leaf(Bytes),
+    Leaf(Leaf),
     Inner(Vec<Child>),
+}
+
+/// The members of a leaf page.
+#[derive(Debug)]
+struct Leaf {
+    bytes: Bytes,
+    /// The offset of each member, once the leaf has been searched. A command with many arguments searches it repeatedly.
+    offsets: OnceLock<Vec<usize>>,
+}
+
+impl Leaf {
+    fn reader(&self, kind: ValueKind, offset: usize) -> Reader<'_> {
+        Reader { kind, rest: &self.bytes[offset..] }
+    }
+
+    /// Returns the offsets of the members. The leaf was validated to have `count` of them.
+    fn offsets(&self, kind: ValueKind, count: usize) -> &[usize] {
+        self.offsets.get_or_init(|| {
+            let mut offsets = Vec::with_capacity(count);
+            let mut reader = self.reader(kind, 0);
+            for _ in 0..count {
+                offsets.push(self.bytes.len() - reader.rest.len());
+                reader.next();
+            }
+            offsets
+        })
+    }
+}
+
+/// The result of a search by sort key.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Boundary<'a> {
+    /// The number of members before the boundary.
+    pub(super) index: usize,
+    /// The last of those members.
+    pub(super) previous: Option<Member<'a>>,
 }
 
 impl Child {
@@ -122,7 +158,7 @@ impl Child {
             }
             let mut reader = Reader { kind: shape.kind, rest: &bytes };
             let is_valid = reader.by_ref().count() == self.count && reader.rest.is_empty();
-            is_valid.then_some(Node::Leaf(bytes))
+            is_valid.then_some(Node::Leaf(Leaf { bytes, offsets: OnceLock::new() }))
         };
         let node = self.node.get_or_init(|| read().map(Arc::new)).as_deref();
         if node.is_none() {
@@ -296,16 +332,32 @@ impl Tree {
 
     /// Returns the number of leading members whose sort key satisfies `is_before`.
     pub(super) fn partition_point(&self, shape: Shape<'_>, is_before: impl Fn(u64, &[u8]) -> bool) -> Option<usize> {
-        let (mut children, mut height, mut index) = (&self.children[..], self.height, 0);
+        Some(self.search(shape, &is_before)?.index)
+    }
+
+    /// Finds the boundary after the leading members whose sort key satisfies `is_before`.
+    pub(super) fn search(&self, shape: Shape<'_>, is_before: &dyn Fn(u64, &[u8]) -> bool) -> Option<Boundary<'_>> {
+        let mut children = &self.children[..];
+        let mut height = self.height;
+        let mut index = 0;
         loop {
             let before = children.partition_point(|child| is_before(child.order, &child.name));
-            let Some((last, skipped)) = children[..before].split_last() else { return Some(index) };
+            let Some((last, skipped)) = children[..before].split_last() else {
+                return Some(Boundary { index, previous: None });
+            };
             index += total(skipped)?;
             match last.load(shape, height)? {
                 Node::Inner(next) => (children, height) = (next, height - 1),
-                Node::Leaf(bytes) => {
-                    let members: Vec<Member<'_>> = Reader { kind: shape.kind, rest: bytes }.collect();
-                    return Some(index + members.partition_point(|member| is_before(shape.order(member), member.name)));
+                Node::Leaf(leaf) => {
+                    let offsets = leaf.offsets(shape.kind, last.count);
+                    let member = |offset: &usize| leaf.reader(shape.kind, *offset).next();
+                    let before = offsets.partition_point(|offset| {
+                        member(offset).is_some_and(|member| is_before(shape.order(&member), member.name))
+                    });
+                    return Some(Boundary {
+                        index: index + before,
+                        previous: offsets[..before].last().and_then(member),
+                    });
                 }
             }
         }
@@ -401,7 +453,8 @@ fn visit_slices<'a>(
     for (child, within) in overlapping(children, indices) {
         match child.load(shape, height) {
             Some(Node::Inner(next)) => is_complete &= visit_slices(next, height - 1, shape, within, visit),
-            Some(Node::Leaf(bytes)) => visit(child.page, Reader { kind: shape.kind, rest: bytes }.slice(within)),
+            Some(Node::Leaf(leaf)) if within.len() == child.count => visit(child.page, &leaf.bytes),
+            Some(Node::Leaf(leaf)) => visit(child.page, leaf.reader(shape.kind, 0).slice(within)),
             None => is_complete = false,
         }
     }
@@ -436,8 +489,8 @@ fn collect_named<'a>(
         }
         match child.load(shape, height) {
             Some(Node::Inner(next)) => is_complete &= collect_named(next, height - 1, shape, first, names, found),
-            Some(Node::Leaf(bytes)) => {
-                for (index, member) in (first..).zip(Reader { kind: shape.kind, rest: bytes }) {
+            Some(Node::Leaf(leaf)) => {
+                for (index, member) in (first..).zip(leaf.reader(shape.kind, 0)) {
                     // Comparing a member with a few names is cheaper than hashing it.
                     let mut candidates = names;
                     if names.len() > COMPARED_NAMES_MAX {
@@ -522,9 +575,9 @@ impl<'a> Editor<'a> {
                 let children = self.edit_level(children, height - 1, span.start)?;
                 self.write_inner(Some(child.page), &children)
             }
-            Node::Leaf(bytes) => {
+            Node::Leaf(leaf) => {
                 let (mut inserted, mut removed) = (self.inserted.iter().peekable(), self.removed.iter().peekable());
-                let mut old = Reader { kind: self.shape.kind, rest: bytes };
+                let mut old = leaf.reader(self.shape.kind, 0);
                 let mut members = Vec::with_capacity(child.count + 1);
                 for index in span.start..=last {
                     members

@@ -5,11 +5,11 @@ use bytes::Bytes;
 use crate::commands::args::{is, parse_integer};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::types::streams::{
-    PENDING_MEMORY, check_reply_size, clamp_count, entry_reply, id_reply, increment, no_key_or_group, open_group,
-    parse_id, parse_start, save,
+    DELIVERED_MAX, PENDING_MEMORY, check_reply_size, clamp_count, entry_reply, id_reply, increment, no_key_or_group,
+    open_group, parse_id, parse_start, save,
 };
 use crate::commands::update::Keys;
-use crate::model::collection::stream::{GroupState, PendingScan, StoredStream, StreamId};
+use crate::model::collection::stream::{ConsumerState, GroupState, PendingScan, StoredStream, StreamId};
 
 /// The default of `COUNT` in `XAUTOCLAIM`, and the highest value that Redis accepts.
 const DEFAULT_COUNT: usize = 100;
@@ -19,7 +19,9 @@ const ATTEMPTS_PER_CLAIM: usize = 10;
 
 /// The arguments that say which entries are claimed, and what becomes of them.
 struct Claim<'a> {
-    consumer: &'a Bytes,
+    name: &'a Bytes,
+    /// The consumer, once it has claimed an entry.
+    consumer: Option<ConsumerState>,
     now_ms: u64,
     min_idle_ms: u64,
     /// The new delivery time.
@@ -34,7 +36,15 @@ impl<'a> Claim<'a> {
     fn parse(args: &'a [Bytes], command: &str, now_ms: u64) -> Result<Self, CommandError> {
         let invalid = || CommandError::err(format!("Invalid min-idle-time argument for {command}"));
         let min_idle_ms = parse_integer(&args[4]).ok_or_else(invalid)?.max(0).unsigned_abs();
-        Ok(Self { consumer: &args[3], now_ms, min_idle_ms, delivered_ms: now_ms, deliveries: None, is_just_id: false })
+        Ok(Self {
+            name: &args[3],
+            consumer: None,
+            now_ms,
+            min_idle_ms,
+            delivered_ms: now_ms,
+            deliveries: None,
+            is_just_id: false,
+        })
     }
 
     fn is_idle(&self, delivered_ms: u64) -> bool {
@@ -43,17 +53,21 @@ impl<'a> Claim<'a> {
 
     /// Claims an entry that exists, and that has been delivered this often. Returns its part of the reply.
     fn take(
-        &self,
+        &mut self,
         keys: &dyn Keys,
         stream: &mut StoredStream,
         group: &GroupState,
         id: StreamId,
         deliveries: u64,
     ) -> CommandResult {
-        keys.reserve(PENDING_MEMORY + self.consumer.len())?;
-        let consumer = stream.touch_consumer(group, self.consumer, self.now_ms)?;
+        keys.reserve(PENDING_MEMORY + self.name.len())?;
+        let consumer = match self.consumer.take() {
+            Some(consumer) => consumer,
+            None => stream.touch_consumer(group, self.name, self.now_ms)?,
+        };
         let deliveries = self.deliveries.unwrap_or(if self.is_just_id { deliveries } else { increment(deliveries) });
         stream.put_pending(group, &consumer, id, self.delivered_ms, deliveries)?;
+        self.consumer = Some(consumer);
         if self.is_just_id {
             return Ok(id_reply(id));
         }
@@ -145,7 +159,7 @@ pub(crate) fn xautoclaim(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
         } else if is(option, "count") {
             let value = parse_integer(options.next().ok_or(CommandError::SYNTAX)?);
             let value = value.filter(|value| (1..=COUNT_MAX).contains(value));
-            count = clamp_count(value.ok_or(CommandError::from_static("ERR COUNT must be > 0"))?);
+            count = clamp_count(value.ok_or(CommandError::from_static("ERR COUNT must be > 0"))?).min(DELIVERED_MAX);
         } else {
             return Err(CommandError::SYNTAX);
         }

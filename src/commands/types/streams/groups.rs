@@ -5,8 +5,8 @@ use bytes::Bytes;
 use crate::commands::args::{integer, is};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::types::streams::{
-    clamp_count, help_reply, id_reply, invalid_subcommand, no_group, no_key_or_group, number_reply, open, open_group,
-    parse_end, parse_id, parse_id_or_extreme, parse_start, save,
+    check_reply_entries, clamp_count, help_reply, id_reply, invalid_subcommand, no_group, no_key_or_group,
+    number_reply, open, open_group, parse_end, parse_id, parse_id_or_extreme, parse_start, save,
 };
 use crate::commands::update::Keys;
 use crate::model::collection::stream::{GroupState, PendingScan, StoredStream, StreamId};
@@ -137,21 +137,28 @@ pub(crate) fn xpending(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
         }
     }
 
+    let now_ms = keys.context().now_ms;
+    let indices = stream.pending_between(&group, owner.as_ref(), first, last);
+    let mut scan = PendingScan::new(indices.clone(), count);
+    match now_ms.checked_sub(min_idle_ms) {
+        // This includes an entry that was delivered by a node whose clock is ahead.
+        _ if min_idle_ms == 0 => check_reply_entries(indices.len().min(count))?,
+        Some(until_ms) => scan = scan.delivered_until(until_ms),
+        None => return Ok(Reply::Array(Vec::new())),
+    }
+
     let mut replies = Vec::new();
-    let mut scan = PendingScan::new(stream.pending_between(&group, owner.as_ref(), first, last), count);
     while replies.len() < count
         && let Some(pending) = scan.next(&stream, &group)?
     {
-        let idle_ms = keys.context().now_ms.saturating_sub(pending.delivered_ms);
-        if idle_ms >= min_idle_ms {
-            keys.reserve(5 * size_of::<Reply>())?;
-            replies.push(Reply::Array(vec![
-                id_reply(pending.id),
-                Reply::Bulk(pending.consumer),
-                number_reply(idle_ms),
-                number_reply(pending.deliveries),
-            ]));
-        }
+        check_reply_entries(replies.len() + 1)?;
+        keys.reserve(5 * size_of::<Reply>())?;
+        replies.push(Reply::Array(vec![
+            id_reply(pending.id),
+            Reply::Bulk(pending.consumer),
+            number_reply(now_ms.saturating_sub(pending.delivered_ms)),
+            number_reply(pending.deliveries),
+        ]));
     }
     Ok(Reply::Array(replies))
 }

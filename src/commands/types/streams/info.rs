@@ -7,8 +7,8 @@ use bytes::Bytes;
 use crate::commands::args::{integer, is};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::types::streams::{
-    NODE_ENTRIES, clamp_count, entries_added_up_to, entry_replies, first_id, first_indices, has_gap_from, help_reply,
-    id_reply, invalid_subcommand, no_group, number_reply, open,
+    NODE_ENTRIES, check_reply_entries, clamp_count, entries_added_up_to, entry_replies, first_id, first_indices,
+    has_gap_from, help_reply, id_reply, invalid_subcommand, no_group, number_reply, open,
 };
 use crate::commands::update::Keys;
 use crate::model::collection::stream::{ConsumerState, GroupState, PendingScan, StoredStream, StreamId};
@@ -134,10 +134,15 @@ fn list_consumers(keys: &dyn Keys, stream: &StoredStream, group: &GroupState) ->
 
 /// Replies to `XINFO STREAM FULL`, with up to `count` entries in each list of entries.
 fn describe_stream(keys: &dyn Keys, stream: &StoredStream, count: usize) -> CommandResult {
+    // The reply lists pending entries under their group and under their consumer, but they count only once.
+    let mut listed = stream.len().min(count);
+    check_reply_entries(listed)?;
     let mut groups = Vec::new();
     for group in stream.groups()? {
         let mut consumers = Vec::new();
         for consumer in stream.consumers(&group)? {
+            listed += all_pending(stream, &group, Some(&consumer)).len().min(count);
+            check_reply_entries(listed)?;
             let mut properties =
                 vec![("name", Reply::Bulk(consumer.name.clone())), ("seen-time", number_reply(consumer.seen_ms))];
             properties.extend(describe_pending(keys, stream, &group, Some(&consumer), count)?);

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use crate::commands::limits;
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::update::{Keys, Write};
-use crate::model::collection::ValueKind;
 use crate::model::collection::stream::{COUNTER_MAX, GroupState, InvalidStream, StoredEntry, StoredStream, StreamId};
+use crate::model::collection::{EncodedValue, ValueKind};
 use crate::model::event_flags::EventFlag;
 
 const INVALID_ID: CommandError =
@@ -25,6 +25,13 @@ const NODE_ENTRIES: usize = 100;
 
 /// The memory that a command takes for each pending entry that it writes, apart from the name of the consumer.
 const PENDING_MEMORY: usize = 512;
+
+/// The number of entries that a command delivers or claims at most, whatever its `COUNT` is. Each is written, so a consumer
+/// that is far behind would otherwise hold up the namespace, or exceed the size of a transaction with every attempt.
+const DELIVERED_MAX: usize = 10_000;
+
+/// The number of consumers that a group may have beyond one for each entry, before a new one needs free space.
+const SPARE_CONSUMERS: usize = 1_000;
 
 impl From<InvalidStream> for CommandError {
     fn from(InvalidStream(reason): InvalidStream) -> Self {
@@ -49,12 +56,32 @@ fn open_group(keys: &dyn Keys, key: &Bytes, name: &Bytes) -> Result<Option<(Stor
 
 /// Writes the changes to a stream, if there are any, with these keyspace events and that of a new consumer.
 fn save(keys: &mut dyn Keys, key: &Bytes, stream: StoredStream, events: &[&'static str]) -> Result<(), CommandError> {
-    let created = stream.has_new_consumer.then_some("xgroup-createconsumer");
+    let mut created = None;
+    if let Some(group) = &stream.group_of_new_consumer {
+        created = Some("xgroup-createconsumer");
+        // New workers must be able to drain a full namespace, but not to fill it further without bound.
+        if stream.consumer_count(group) >= stream.len() + SPARE_CONSUMERS {
+            keys.subject_to_limits();
+        }
+    }
     let Some(changed) = stream.finish() else { return Ok(()) };
     let old = keys.read(key)?;
     keys.write(key, Some(&old), Write::Collection(changed))?;
     for name in events.iter().copied().chain(created) {
         keys.notify(EventFlag::Stream, name, key);
+    }
+    Ok(())
+}
+
+/// Checks that a stream is small enough for `COPY`.
+pub(super) fn check_copy(value: &EncodedValue) -> Result<(), CommandError> {
+    // An entry is one member, and a pending entry is two.
+    let entries = StoredStream::open(value.clone())?.len();
+    if entries.midpoint(value.len()) > limits::STREAM_COMMAND_ENTRIES_MAX {
+        return Err(CommandError::err(format!(
+            "the stream exceeds the limit of {} entries and pending entries for COPY; use `dynamomini export` instead",
+            limits::STREAM_COMMAND_ENTRIES_MAX
+        )));
     }
     Ok(())
 }
@@ -170,7 +197,19 @@ fn entry_reply(keys: &dyn Keys, entry: &StoredEntry) -> CommandResult {
 
 /// Returns the replies for the entries with these indices.
 fn entry_replies(keys: &dyn Keys, stream: &StoredStream, indices: Range<usize>) -> Result<Vec<Reply>, CommandError> {
+    check_reply_entries(indices.len())?;
     stream.entries_at(indices)?.iter().map(|entry| entry_reply(keys, entry)).collect()
+}
+
+/// Checks the number of entries and pending entries in a reply, before they are read.
+fn check_reply_entries(count: usize) -> Result<(), CommandError> {
+    if count > limits::STREAM_COMMAND_ENTRIES_MAX {
+        return Err(CommandError::err(format!(
+            "the reply would exceed the limit of {} entries of a stream; request fewer with COUNT",
+            limits::STREAM_COMMAND_ENTRIES_MAX
+        )));
+    }
+    Ok(())
 }
 
 /// Checks the size of a reply that is about to grow. A command can repeat a key or an ID, so the size of the stream does

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use crate::commands::args::{Args, integer, is, parse_integer};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::types::streams::{
-    PENDING_MEMORY, check_reply_size, clamp_count, entries_added_up_to, entry_replies, entry_reply, first_indices,
-    has_gap_from, id_reply, increment, no_key_or_group, open, parse_id, save,
+    DELIVERED_MAX, PENDING_MEMORY, check_reply_size, clamp_count, entries_added_up_to, entry_replies, entry_reply,
+    first_indices, has_gap_from, id_reply, increment, no_key_or_group, open, parse_id, save,
 };
 use crate::commands::update::Keys;
 use crate::model::collection::ValueKind;
@@ -17,9 +17,6 @@ use crate::wire::blob::{self, Blob};
 
 /// The default of `COUNT` for a command that has waited, as in Redis.
 const COUNT_AFTER_WAIT: usize = 1_000;
-/// The default of `COUNT` for the new entries of a group. Each becomes pending, so without a limit a consumer that is far
-/// behind would exceed the size of a transaction with every attempt.
-const NEW_ENTRIES_COUNT: usize = 10_000;
 
 /// The arguments of either command.
 #[derive(Debug, Default)]
@@ -212,6 +209,7 @@ fn read_as_consumer(
         });
     };
 
+    let count = options.count.unwrap_or(DELIVERED_MAX).min(DELIVERED_MAX);
     let entries = match id {
         b"$" => {
             return Err(CommandError::from_static(
@@ -220,8 +218,8 @@ fn read_as_consumer(
                  an empty result set.",
             ));
         }
-        b">" => deliver_new(keys, &mut stream, group, reader.consumer, options)?,
-        _ => deliver_again(keys, &mut stream, &group, reader.consumer, parse_id(id)?, options.count)?,
+        b">" => deliver_new(keys, &mut stream, group, reader.consumer, count, options.is_acknowledged)?,
+        _ => deliver_again(keys, &mut stream, &group, reader.consumer, parse_id(id)?, count)?,
     };
     save(keys, key, stream, &[])?;
     Ok(entries)
@@ -233,9 +231,10 @@ fn deliver_new(
     stream: &mut StoredStream,
     mut group: GroupState,
     consumer: &Bytes,
-    options: &ReadOptions<'_>,
+    count: usize,
+    is_acknowledged: bool,
 ) -> Served {
-    let indices = indices_after(stream, group.last_id, options.count.unwrap_or(NEW_ENTRIES_COUNT));
+    let indices = indices_after(stream, group.last_id, count);
     if indices.is_empty() {
         return Ok(None);
     }
@@ -244,7 +243,7 @@ fn deliver_new(
 
     let entries = stream.entries_at(indices)?;
     // New entries are pending already only if the group was set back, or if a claim was forced.
-    let may_be_pending = !options.is_acknowledged
+    let may_be_pending = !is_acknowledged
         && entries
             .first()
             .zip(entries.last())
@@ -256,7 +255,7 @@ fn deliver_new(
             _ => entries_added_up_to(stream, entry.id),
         };
         group.last_id = entry.id;
-        if !options.is_acknowledged {
+        if !is_acknowledged {
             keys.reserve(PENDING_MEMORY + consumer.name.len())?;
             if may_be_pending {
                 stream.remove_pending(&group, entry.id)?;
@@ -276,7 +275,7 @@ fn deliver_again(
     group: &GroupState,
     consumer: &Bytes,
     after: StreamId,
-    count: Option<usize>,
+    count: usize,
 ) -> Served {
     let now_ms = keys.context().now_ms;
     let consumer = stream.touch_consumer(group, consumer, now_ms)?;
@@ -284,12 +283,12 @@ fn deliver_again(
         after.successor().map_or(0..0, |first| stream.pending_between(group, Some(&consumer), first, StreamId::MAX));
 
     let mut replies = Vec::new();
-    let mut scan = PendingScan::new(first_indices(indices, count.unwrap_or(usize::MAX)), usize::MAX);
+    let mut scan = PendingScan::new(first_indices(indices, count), count);
     while let Some(pending) = scan.next(stream, group)? {
         keys.reserve(PENDING_MEMORY + consumer.name.len())?;
         match stream.entry(pending.id) {
             Some(entry) => {
-                stream.put_pending(group, &consumer, entry.id, now_ms, increment(pending.deliveries))?;
+                stream.add_pending(group, &consumer, entry.id, now_ms, increment(pending.deliveries));
                 replies.push(entry_reply(keys, &entry)?);
             }
             None => replies.push(Reply::Array(vec![id_reply(pending.id), Reply::NullArray])),

@@ -276,15 +276,28 @@ pub(super) fn encode_pending(consumer: &ConsumerState, delivered_ms: u64, delive
     Builder::new().number(consumer.number).number(delivered_ms).number(deliveries).bytes(&consumer.name).finish()
 }
 
-/// Returns the number of the consumer that owns a pending entry.
-pub(super) fn decode_owner(value: &[u8]) -> Result<u64, InvalidStream> {
-    Parser(value).number()
+/// The value of a pending entry.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PendingValue<'a> {
+    /// The number of the consumer.
+    pub(super) owner: u64,
+    pub(super) delivered_ms: u64,
+    deliveries: u64,
+    /// The name of the consumer.
+    pub(super) consumer: &'a [u8],
 }
 
-pub(super) fn decode_pending(id: StreamId, value: &Bytes) -> Result<PendingEntry, InvalidStream> {
-    let mut parser = Parser(value);
-    parser.number()?;
-    let delivered_ms = parser.number()?;
-    let deliveries = parser.number()?;
-    Ok(PendingEntry { id, consumer: value.slice_ref(parser.0), delivered_ms, deliveries })
+impl<'a> PendingValue<'a> {
+    pub(super) fn decode(value: &'a [u8]) -> Result<Self, InvalidStream> {
+        let mut parser = Parser(value);
+        let owner = parser.number()?;
+        let delivered_ms = parser.number()?;
+        let deliveries = parser.number()?;
+        Ok(Self { owner, delivered_ms, deliveries, consumer: parser.0 })
+    }
+
+    /// Returns the entry, given a copy of the consumer's name.
+    pub(super) fn to_entry(self, id: StreamId, consumer: Bytes) -> PendingEntry {
+        PendingEntry { id, consumer, delivered_ms: self.delivered_ms, deliveries: self.deliveries }
+    }
 }

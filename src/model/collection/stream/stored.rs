@@ -1,24 +1,34 @@
 //! Reads and changes the parts of a stored stream, in logarithmic time each.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use bytes::Bytes;
 
 use crate::model::collection::stream::layout::{
-    self, ConsumerState, GROUPS, GroupState, MALFORMED, METADATA, Metadata, PendingName, StoredEntry,
+    self, ConsumerState, GROUPS, GroupState, MALFORMED, METADATA, Metadata, PendingName, PendingValue, StoredEntry,
 };
 use crate::model::collection::stream::{InvalidStream, PendingEntry, StreamId};
+use crate::model::collection::tree::Boundary;
 use crate::model::collection::{EncodedValue, Member, Value, ValueKind};
+use crate::model::limits;
 
-/// The number of pending entries that a [`PendingScan`] reads at a time at most.
-const SCAN_STEP_MAX: usize = 16 * 1024;
-/// The number of names from which it pays to check whether they are close together in the stream.
-const MERGED_NAMES_MIN: usize = 64;
+/// The number of pending entries that a [`PendingScan`] holds at most.
+const SCAN_BUFFER_MAX: usize = 16 * 1024;
+/// The number of pending entries up to which [`StoredStream::find_runs`] looks up each of them.
+const LOOKED_UP_MAX: usize = 64;
+/// The number of parts into which it divides more entries.
+const RUN_PARTS: usize = 16;
+
+const _: () = assert!(limits::STREAM_COMMAND_ENTRIES_MAX == 100_000, "the error names the limit");
+const TOO_INTERLEAVED: InvalidStream = InvalidStream(
+    "the consumer's pending entries that alternate with those of other consumers exceed the limit of 100000; \
+     acknowledge or claim some of them first",
+);
 
 /// A stream, with the changes that one command has made to it. The default is a new stream.
 ///
-/// A lookup of a single entry, group, consumer or pending entry sees those changes, except for the removal of a range.
+/// A lookup of a single entry, group, consumer or pending entry sees those changes, except for the removal of ranges.
 /// Indices, counts and lists always describe the unchanged stream.
 ///
 /// A page that is not available looks empty, so that a command goes on to request its other pages. The page's source
@@ -37,10 +47,10 @@ pub struct StoredStream {
     stored_metadata: Option<Metadata>,
     /// The new values of members by name. `None` removes a member.
     changes: BTreeMap<Bytes, Option<Bytes>>,
-    /// The indices of further members to remove. No name in `changes` lies among them.
-    removed: Range<usize>,
-    /// Whether the changes create a consumer.
-    pub has_new_consumer: bool,
+    /// The indices of further members to remove, in ascending order. No name in `changes` lies within a range.
+    removed: Vec<Range<usize>>,
+    /// The group in which the changes create a consumer, if any.
+    pub group_of_new_consumer: Option<GroupState>,
 }
 
 /// The result of searching for a name.
@@ -76,58 +86,23 @@ impl StoredStream {
 
     // Members.
 
-    /// Returns the number of leading members whose names satisfy `is_before`.
-    fn partition_point(&self, is_before: &dyn Fn(&[u8]) -> bool) -> Option<usize> {
-        match &self.paged {
-            Some(value) => value.paged.as_ref()?.partition_point(|member| is_before(member.name)),
-            None => Some(self.inline.partition_point(|(name, _)| is_before(name))),
+    /// Finds the boundary after the leading members whose names satisfy `is_before`.
+    fn search(&self, is_before: &dyn Fn(&[u8]) -> bool) -> Option<Boundary<'_>> {
+        if let Some(value) = &self.paged {
+            return value.paged.as_ref()?.search_names(is_before);
         }
+        let index = self.inline.partition_point(|(name, _)| is_before(name));
+        Some(Boundary { index, previous: self.inline[..index].last().map(|(name, value)| Member::field(name, value)) })
     }
 
+    /// Finds a member of the unchanged stream. Returns `None` if a page is not available.
     fn look_up(&self, name: &[u8]) -> Option<Lookup<'_>> {
         // A search for the member's start would read the previous leaf if the member is the first of its own.
-        let end = self.partition_point(&|other| other <= name)?;
-        let Some(index) = end.checked_sub(1) else { return Some(Lookup { index: 0, value: None }) };
-        let last = match &self.paged {
-            Some(value) => value.try_members_at(index..end)?.next()?,
-            None => Member::field(&self.inline[index].0, &self.inline[index].1),
-        };
-        Some(if last.name == name {
-            Lookup { index, value: Some(last.value) }
-        } else {
-            Lookup { index: end, value: None }
+        let Boundary { index, previous } = self.search(&|other| other <= name)?;
+        Some(match previous.filter(|member| member.name == name) {
+            Some(member) => Lookup { index: index - 1, value: Some(member.value) },
+            None => Lookup { index, value: None },
         })
-    }
-
-    /// Appends the result of [`Self::look_up`] for each name. The names must be sorted. Those that are close together in
-    /// the stream are found in one pass over its members, so that a leaf is not decoded again for each of them.
-    fn look_up_all<'a>(&'a self, paged: &'a EncodedValue, names: &[&[u8]], results: &mut Vec<Option<Lookup<'a>>>) {
-        if names.len() < MERGED_NAMES_MIN {
-            results.extend(names.iter().map(|name| self.look_up(name)));
-            return;
-        }
-        let bounds = self.look_up(names[0]).zip(self.look_up(names[names.len() - 1]));
-        let indices = bounds.map(|(first, last)| first.index..last.index + usize::from(last.value.is_some()));
-        let Some(indices) = indices.filter(|indices| indices.len() <= 2 * names.len()) else {
-            let (left, right) = names.split_at(names.len() / 2);
-            self.look_up_all(paged, left, results);
-            self.look_up_all(paged, right, results);
-            return;
-        };
-
-        let mut index = indices.start;
-        let Some(members) = paged.try_members_at(indices) else {
-            results.extend(names.iter().map(|_| None));
-            return;
-        };
-        let mut members = members.peekable();
-        for name in names {
-            while members.next_if(|member| member.name < *name).is_some() {
-                index += 1;
-            }
-            let value = members.peek().filter(|member| member.name == *name).map(|member| member.value);
-            results.push(Some(Lookup { index, value }));
-        }
     }
 
     fn get(&self, name: &[u8]) -> Option<Bytes> {
@@ -144,9 +119,9 @@ impl StoredStream {
 
     /// Returns the indices of the members from the name `first` up to the last name that starts with `last`.
     fn between(&self, first: &[u8], last: &[u8]) -> Range<usize> {
-        let start = self.partition_point(&|name| name < first);
-        let end = self.partition_point(&|name| name < last || name.starts_with(last));
-        start.zip(end).map_or(0..0, |(start, end)| start..start.max(end))
+        let start = self.search(&|name| name < first);
+        let end = self.search(&|name| name < last || name.starts_with(last));
+        start.zip(end).map_or(0..0, |(start, end)| start.index..start.index.max(end.index))
     }
 
     fn members_at(&self, indices: Range<usize>) -> Vec<(Bytes, Bytes)> {
@@ -156,9 +131,34 @@ impl StoredStream {
         }
     }
 
+    /// Iterates over members without copying them. Returns `None` if a page is not available.
+    fn try_members_at(&self, indices: Range<usize>) -> Option<impl Iterator<Item = Member<'_>>> {
+        let paged = match &self.paged {
+            Some(value) => Some(value.try_members_at(indices.clone())?),
+            None => None,
+        };
+        let inline = self.inline.get(indices).unwrap_or_default();
+        Some(paged.into_iter().flatten().chain(inline.iter().map(|(name, value)| Member::field(name, value))))
+    }
+
+    /// Reserves the memory to collect this many members. If this returns false, the command's result is discarded.
+    fn reserve(&self, count: usize) -> bool {
+        self.paged.as_ref().is_none_or(|paged| paged.reserve_members(count))
+    }
+
+    /// Copies a part of a member.
+    fn part(&self, part: &[u8]) -> Bytes {
+        self.paged.as_ref().map_or_else(|| Bytes::copy_from_slice(part), |paged| paged.part(part))
+    }
+
+    /// Removes members that follow those of all earlier calls.
     fn remove_range(&mut self, indices: Range<usize>) {
-        debug_assert!(self.removed.is_empty(), "a command removes only one range");
-        self.removed = indices;
+        debug_assert!(indices.is_empty() || self.removed.last().is_none_or(|last| last.end <= indices.start));
+        match self.removed.last_mut() {
+            _ if indices.is_empty() => {}
+            Some(last) if last.end == indices.start => last.end = indices.end,
+            _ => self.removed.push(indices),
+        }
     }
 
     // Entries.
@@ -187,7 +187,7 @@ impl StoredStream {
             return Some(self.len);
         }
         let last = layout::entry_name(id);
-        self.partition_point(&|name| name <= &last[..])
+        Some(self.search(&|name| name <= &last[..])?.index)
     }
 
     /// Returns the entries with these indices.
@@ -307,7 +307,7 @@ impl StoredStream {
         let number = match self.consumer(group, name)? {
             Some(known) => known.number,
             None => {
-                self.has_new_consumer = true;
+                self.group_of_new_consumer = Some(group.clone());
                 self.metadata.take_number()
             }
         };
@@ -317,22 +317,108 @@ impl StoredStream {
     }
 
     /// Removes a consumer with its pending entries. Returns the number of those.
+    ///
+    /// The consumer's index is one range. In the list of the group, its entries form *runs* between those of other
+    /// consumers. The work depends on the number of runs, because the pages within a range are not read.
     pub fn remove_consumer(&mut self, group: &GroupState, consumer: &ConsumerState) -> Result<usize, InvalidStream> {
         let owned = self.pending_between(group, Some(consumer), StreamId::MIN, StreamId::MAX);
-        for (name, _) in self.members_at(owned.clone()) {
-            let PendingName::InIndex(id) = PendingName::decode(&name)? else { return Err(MALFORMED) };
-            self.changes.insert(group.pending_name(None, id), None);
+        if self.has_too_many_runs(group, owned.clone())? {
+            return Err(TOO_INTERLEAVED);
+        }
+        let mut runs = Vec::new();
+        self.find_runs(group, owned.clone(), &mut runs)?;
+        for indices in runs.into_iter().chain([owned.clone()]) {
+            if self.removed.last().is_some_and(|last| indices.start < last.end) {
+                return Err(MALFORMED);
+            }
+            self.remove_range(indices);
+        }
+        if !self.reserve(self.removed.len()) {
+            self.removed.clear();
         }
         self.changes.insert(group.consumer_name(&consumer.name), None);
-        self.remove_range(owned.clone());
         Ok(owned.len())
+    }
+
+    /// Checks whether the entries in a consumer's index may form more runs than a command should remove. This reads only
+    /// the ends of a fixed number of parts.
+    fn has_too_many_runs(&self, group: &GroupState, owned: Range<usize>) -> Result<bool, InvalidStream> {
+        if owned.len() <= limits::STREAM_COMMAND_ENTRIES_MAX {
+            return Ok(false);
+        }
+        for count in [1, RUN_PARTS, RUN_PARTS * RUN_PARTS] {
+            let mut gaps = 0;
+            let mut is_complete = true;
+            for part in divide(owned.clone(), count) {
+                match self.span_in_group(group, part.clone())? {
+                    Some(span) => gaps += part.len().min(span.len().saturating_sub(part.len())),
+                    None => is_complete = false,
+                }
+            }
+            // Without all pages, the command must end here. Its result is discarded.
+            if !is_complete {
+                return Ok(true);
+            }
+            if gaps <= limits::STREAM_COMMAND_ENTRIES_MAX {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Appends the indices that the entries of a part of a consumer's index have in the list of the group.
+    fn find_runs(
+        &self,
+        group: &GroupState,
+        owned: Range<usize>,
+        runs: &mut Vec<Range<usize>>,
+    ) -> Result<(), InvalidStream> {
+        if owned.len() <= LOOKED_UP_MAX {
+            for member in self.try_members_at(owned).into_iter().flatten() {
+                runs.extend(self.index_in_group(group, member)?.map(|index| index..index + 1));
+            }
+            return Ok(());
+        }
+        match self.span_in_group(group, owned.clone())? {
+            Some(span) if span.len() == owned.len() => runs.push(span),
+            Some(_) => {
+                for part in divide(owned.clone(), RUN_PARTS.min(owned.len().div_ceil(LOOKED_UP_MAX))) {
+                    self.find_runs(group, part, runs)?;
+                }
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Returns the indices in the list of the group from the first to the last entry of a part of a consumer's index.
+    /// Returns `None` if a page is not available.
+    fn span_in_group(&self, group: &GroupState, owned: Range<usize>) -> Result<Option<Range<usize>>, InvalidStream> {
+        let locate = |index: usize| match self.try_members_at(index..index + 1).and_then(|mut members| members.next()) {
+            Some(member) => self.index_in_group(group, member),
+            None => Ok(None),
+        };
+        let first = locate(owned.start)?;
+        let last = locate(owned.end - 1)?;
+        Ok(first.zip(last).map(|(first, last)| first..last + 1))
+    }
+
+    /// Finds a member of a consumer's index in the list of the group. Returns `None` if a page is not available.
+    fn index_in_group(&self, group: &GroupState, member: Member<'_>) -> Result<Option<usize>, InvalidStream> {
+        let PendingName::InIndex(id) = PendingName::decode(member.name)? else { return Err(MALFORMED) };
+        match self.look_up(&group.pending_name(None, id)) {
+            Some(Lookup { value: None, .. }) => Err(MALFORMED),
+            found => Ok(found.map(|found| found.index)),
+        }
     }
 
     // Pending entries.
 
     /// Returns the pending entry with this ID.
     pub fn pending(&self, group: &GroupState, id: StreamId) -> Result<Option<PendingEntry>, InvalidStream> {
-        self.get(&group.pending_name(None, id)).map(|value| layout::decode_pending(id, &value)).transpose()
+        let Some(value) = self.get(&group.pending_name(None, id)) else { return Ok(None) };
+        let pending = PendingValue::decode(&value)?;
+        Ok(Some(pending.to_entry(id, value.slice_ref(pending.consumer))))
     }
 
     /// Returns the indices of the pending entries of a group, or of one of its consumers, between two inclusive IDs. A
@@ -362,7 +448,7 @@ impl StoredStream {
         Ok(())
     }
 
-    /// Like [`Self::put_pending`], for an entry that is not pending in this group.
+    /// Like [`Self::put_pending`], for an entry that is pending for no other consumer of the group.
     pub fn add_pending(
         &mut self,
         group: &GroupState,
@@ -380,7 +466,7 @@ impl StoredStream {
     pub fn remove_pending(&mut self, group: &GroupState, id: StreamId) -> Result<bool, InvalidStream> {
         let name = group.pending_name(None, id);
         let Some(value) = self.get(&name) else { return Ok(false) };
-        self.changes.insert(group.pending_name(Some(layout::decode_owner(&value)?), id), None);
+        self.changes.insert(group.pending_name(Some(PendingValue::decode(&value)?.owner), id), None);
         self.changes.insert(name, None);
         Ok(true)
     }
@@ -400,10 +486,10 @@ impl StoredStream {
         };
 
         let mut edit = value.edit();
-        edit.remove(value.span(self.removed.clone()));
-        let names: Vec<&[u8]> = self.changes.keys().map(|name| &name[..]).collect();
-        let mut lookups = Vec::with_capacity(names.len());
-        self.look_up_all(value, &names, &mut lookups);
+        for indices in &self.removed {
+            edit.remove(value.span(indices.clone()));
+        }
+        let lookups: Vec<_> = self.changes.keys().map(|name| self.look_up(name)).collect();
         for ((name, new), lookup) in self.changes.iter().zip(lookups) {
             // If any pages are unavailable, all of them have been requested by now.
             let Lookup { index, value: old } = lookup?;
@@ -433,7 +519,13 @@ impl StoredStream {
     fn merge(self) -> Vec<(Bytes, Bytes)> {
         debug_assert!(self.paged.is_none());
         let Self { mut inline, changes, removed, .. } = self;
-        inline.drain(removed);
+        let mut removed = removed.into_iter().flatten().peekable();
+        let mut index = 0;
+        inline.retain(|_| {
+            let is_removed = removed.next_if_eq(&index).is_some();
+            index += 1;
+            !is_removed
+        });
         let mut merged = Vec::with_capacity(inline.len() + changes.len());
         let mut old = inline.into_iter().peekable();
         for (name, new) in changes {
@@ -455,37 +547,73 @@ fn without_prefix(name: &Bytes, prefix: &[u8]) -> Result<Bytes, InvalidStream> {
     if name.starts_with(prefix) { Ok(name.slice(prefix.len()..)) } else { Err(MALFORMED) }
 }
 
-/// Reads pending entries in growing steps, so that a search which ends early reads few pages.
+/// Divides indices into parts of similar length.
+fn divide(indices: Range<usize>, parts: usize) -> impl Iterator<Item = Range<usize>> {
+    let start = move |part: usize| indices.start + indices.len() * part / parts;
+    (0..parts).map(move |part| start(part)..start(part + 1))
+}
+
+/// Reads pending entries of the unchanged stream in growing steps, so that a search which ends early reads few pages, and
+/// a long one waits for its pages only a few times.
 #[derive(Debug)]
 pub struct PendingScan {
     unread: Range<usize>,
     step: usize,
-    members: std::vec::IntoIter<(Bytes, Bytes)>,
+    delivered_until_ms: u64,
+    found: VecDeque<PendingEntry>,
 }
 
 impl PendingScan {
     /// Starts a scan of [some indices](StoredStream::pending_between), which will probably end after `expected` entries.
     pub fn new(indices: Range<usize>, expected: usize) -> Self {
-        Self { unread: indices, step: expected.max(1), members: Vec::new().into_iter() }
+        Self { unread: indices, step: expected.max(1), delivered_until_ms: u64::MAX, found: VecDeque::new() }
+    }
+
+    /// Skips the entries that were delivered after this time.
+    #[must_use]
+    pub fn delivered_until(self, delivered_until_ms: u64) -> Self {
+        Self { delivered_until_ms, ..self }
     }
 
     /// Returns the next pending entry.
     pub fn next(&mut self, stream: &StoredStream, group: &GroupState) -> Result<Option<PendingEntry>, InvalidStream> {
-        loop {
-            if self.members.as_slice().is_empty() {
-                let end = self.unread.end.min(self.unread.start.saturating_add(self.step));
-                self.members = stream.members_at(self.unread.start..end).into_iter();
-                self.unread.start = end;
-                self.step = self.step.saturating_mul(4).min(SCAN_STEP_MAX);
-            }
-            let Some((name, value)) = self.members.next() else { return Ok(None) };
-            let entry = match PendingName::decode(&name)? {
-                PendingName::Entry(id) => Some(layout::decode_pending(id, &value)?),
-                PendingName::InIndex(id) => stream.pending(group, id)?,
-            };
-            if entry.is_some() {
-                return Ok(entry);
+        while self.found.is_empty() && !self.unread.is_empty() {
+            if !self.read_step(stream, group)? {
+                self.unread = 0..0;
             }
         }
+        Ok(self.found.pop_front())
+    }
+
+    /// Reads the next step. Returns false if the scan must end, because a page or some memory is not available.
+    fn read_step(&mut self, stream: &StoredStream, group: &GroupState) -> Result<bool, InvalidStream> {
+        let start = self.unread.start;
+        let Some(members) = stream.try_members_at(start..start + self.unread.len().min(self.step)) else {
+            return Ok(false);
+        };
+        self.step = self.step.saturating_mul(4);
+        let mut is_complete = true;
+        for member in members {
+            self.unread.start += 1;
+            let (id, value) = match PendingName::decode(member.name)? {
+                PendingName::Entry(id) => (id, member.value),
+                PendingName::InIndex(id) => match stream.look_up(&group.pending_name(None, id)) {
+                    Some(Lookup { value, .. }) => (id, value.ok_or(MALFORMED)?),
+                    None => {
+                        // Continue, so that all pages of this step are requested together.
+                        is_complete = false;
+                        continue;
+                    }
+                },
+            };
+            let pending = PendingValue::decode(value)?;
+            if pending.delivered_ms <= self.delivered_until_ms {
+                self.found.push_back(pending.to_entry(id, stream.part(pending.consumer)));
+                if self.found.len() == SCAN_BUFFER_MAX {
+                    break;
+                }
+            }
+        }
+        Ok(stream.reserve(self.found.len()) && is_complete && self.unread.start > start)
     }
 }

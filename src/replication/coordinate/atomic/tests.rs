@@ -83,7 +83,12 @@ impl Fixture {
             now_ms: 1_000,
             default_expiry: None,
         };
-        Self { batch: Batch::new(StdRng::seed_from_u64(1), environment.interpreter.clone()), environment, counters, loads: 0 }
+        Self {
+            batch: Batch::new(StdRng::seed_from_u64(1), environment.interpreter.clone()),
+            environment,
+            counters,
+            loads: 0,
+        }
     }
 
     fn push(&mut self, bundle: Bundle) -> oneshot::Receiver<Response> {
