@@ -171,7 +171,7 @@ impl<W: Write> Exporter<W> {
             self.buffer.extend(dump.take());
             return self.flush();
         }
-        let mut parts = value.encode_parts().with_context(|| format!("key {}", escape(key)))?.into_iter();
+        let mut parts = value.encode_parts().into_iter();
         sibling.value = parts.next().unwrap_or_default();
         for object in jsonl::part_objects(key, &found, parts.collect()) {
             writeln!(self.buffer, "{object}")?;

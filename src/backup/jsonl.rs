@@ -360,6 +360,17 @@ mod tests {
     }
 
     #[test]
+    fn parts_hold_a_member_above_the_size_of_a_value() {
+        let value = Value::List(vec![vec![b'x'; limits::VALUE_MAX].into(), "last".into()]);
+        let mut parts = value.encode_parts().into_iter().map(|part| to_base64(&part));
+        let mut text = json!({"key": "k", "siblings": [{"value_base64": parts.next()}], "parts": 3}).to_string();
+        for part in parts {
+            text.push_str(&format!("\n{{\"part_base64\":\"{part}\"}}"));
+        }
+        assert!(lines(text).next(NOW_MS).unwrap().unwrap().large.unwrap().value == value);
+    }
+
+    #[test]
     fn strips_the_byte_order_mark() {
         let mut lines = lines("\u{feff}{\"key\":\"a\",\"value\":\"1\"}\n\u{feff}{}\n");
         assert_eq!(&single(lines.next(NOW_MS).unwrap().unwrap()).0[..], b"a");

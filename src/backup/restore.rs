@@ -73,9 +73,17 @@ pub(crate) struct RestoreReport {
     pub(crate) broken: Vec<Corruption>,
 }
 
-/// Restores the selected keys from `reader` with the write quorum `w`, calling `on_progress` after each batch. A
-/// restore from a single file has no directory for a checkpoint, and cannot be resumed. `replace` allows atomic
-/// namespaces that are not empty.
+/// An event that a restore reports to its caller.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum RestoreEvent {
+    /// The atomic namespaces are locked, and none of them has been changed yet.
+    Locked,
+    /// A batch has been restored.
+    Progress(Progress),
+}
+
+/// Restores the selected keys from `reader` with the write quorum `w`. A restore from a single file has no directory
+/// for a checkpoint, and cannot be resumed. `replace` allows atomic namespaces that are not empty.
 pub(crate) async fn restore(
     env: &Env,
     client: &Client,
@@ -83,7 +91,7 @@ pub(crate) async fn restore(
     reader: &mut BackupReader,
     selection: &Selection,
     replace: bool,
-    on_progress: impl FnMut(Progress) -> anyhow::Result<()>,
+    on_event: impl FnMut(RestoreEvent) -> anyhow::Result<()>,
 ) -> anyhow::Result<RestoreReport> {
     let metadata = reader.metadata.clone();
     recreate::require_all(client, &metadata).await?;
@@ -110,15 +118,8 @@ pub(crate) async fn restore(
         originals,
         carried_over: None,
     };
-    let mut job = RestoreJob {
-        client,
-        w,
-        metadata: &metadata,
-        batcher,
-        checkpoint,
-        report: RestoreReport::default(),
-        on_progress,
-    };
+    let mut job =
+        RestoreJob { client, w, metadata: &metadata, batcher, checkpoint, report: RestoreReport::default(), on_event };
 
     let mut loaders = BTreeMap::new();
     let result = async {
@@ -127,6 +128,7 @@ pub(crate) async fn restore(
             let loader = Loader::acquire(client, name).await.with_context(failure)?;
             loaders.entry(name).or_insert(loader).lock(&selection.prefix, replace).await.with_context(failure)?;
         }
+        (job.on_event)(RestoreEvent::Locked)?;
         let resume = job.checkpoint.load()?;
         for name in &metadata.namespaces {
             match loaders.get(name) {
@@ -162,10 +164,10 @@ struct RestoreJob<'a, F> {
     batcher: Batcher<'a>,
     checkpoint: Checkpoint<'a>,
     report: RestoreReport,
-    on_progress: F,
+    on_event: F,
 }
 
-impl<F: FnMut(Progress) -> anyhow::Result<()>> RestoreJob<'_, F> {
+impl<F: FnMut(RestoreEvent) -> anyhow::Result<()>> RestoreJob<'_, F> {
     /// Merges the records of an ordinary namespace, except for those up to `resume`.
     async fn merge(&mut self, name: &Namespace, resume: Option<&ResumePoint>) -> anyhow::Result<()> {
         let Self { client, w, metadata, .. } = *self;
@@ -204,7 +206,8 @@ impl<F: FnMut(Progress) -> anyhow::Result<()>> RestoreJob<'_, F> {
             self.report.bytes += batch.bytes;
             self.report.deleted_since += batch.deleted_since;
             let fraction = fraction_before(metadata, &last.namespace, last.bucket.0);
-            (self.on_progress)(Progress { fraction, keys: self.report.keys, bytes: self.report.bytes })?;
+            let progress = Progress { fraction, keys: self.report.keys, bytes: self.report.bytes };
+            (self.on_event)(RestoreEvent::Progress(progress))?;
 
             self.checkpoint.last_restored = Some(last);
             if saved_at.elapsed() >= CHECKPOINT_INTERVAL {
@@ -225,7 +228,8 @@ impl<F: FnMut(Progress) -> anyhow::Result<()>> RestoreJob<'_, F> {
                 self.report.keys += u64::from(!internal_key::is_internal(&position.key));
                 self.report.bytes += record.len() as u64;
                 let fraction = fraction_before(self.metadata, &position.namespace, position.bucket.0);
-                (self.on_progress)(Progress { fraction, keys: self.report.keys, bytes: self.report.bytes })?;
+                let progress = Progress { fraction, keys: self.report.keys, bytes: self.report.bytes };
+                (self.on_event)(RestoreEvent::Progress(progress))?;
 
                 let value = live.value.clone().map(Blob);
                 return Ok(Some(LoadRecord { key: Blob(position.key), value, expires_at: live.expires_at }));

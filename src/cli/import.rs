@@ -3,14 +3,20 @@
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use parking_lot::Mutex;
 use serde_json::json;
+use tokio::time::timeout;
 
 use crate::backup::dump::DumpOmissions;
 use crate::backup::import::{ImportEntries, ImportEvent, ImportReport, ImportTarget, import};
 use crate::backup::namespaces;
 use crate::backup::source::Source;
+use crate::cli::backup::interruption;
 use crate::cli::connect::Connect;
 use crate::cli::{AlreadyReported, Context, Usage, output};
 use crate::common::escape::{escape, join};
@@ -18,6 +24,8 @@ use crate::model::types::Namespace;
 
 /// The number of keys between two updates of the progress line while a file is checked.
 const CHECK_PROGRESS_KEYS: u64 = 100_000;
+/// The time between two lines of progress if standard error is not a terminal.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Arguments of `import`.
 #[derive(Debug, clap::Args)]
@@ -73,10 +81,12 @@ impl Args {
         let mut databases = BTreeMap::new();
         let result = connect.run(context, async |client, config| {
             namespaces::require_target(client, &config.namespace)?;
+            let status = Status::start(context)?;
             if is_regular_file {
-                let others = check(open(database)?)?.other_databases.into_keys().filter(|_| all_databases);
+                let others = check(open(database)?, &status)?.other_databases.into_keys().filter(|_| all_databases);
                 databases.extend(others.map(|number| (number, Namespace::of_redis_database(number))));
             }
+            status.show_counts(&report);
             // Create the namespaces of the additional databases with the settings of database 0's namespace, as the
             // Redis listener does.
             for namespace in databases.values() {
@@ -87,7 +97,7 @@ impl Args {
             for (entries, namespace) in std::iter::once((Ok(entries), &config.namespace)).chain(others) {
                 let target =
                     ImportTarget { namespace: namespace.clone(), w: config.w, request_timeout: config.timeout };
-                let on_event = |event: ImportEvent<'_>| print_event(context, event);
+                let on_event = |event: ImportEvent<'_>| print_event(context, &status, event);
                 Box::pin(import(&context.env, client, target, entries?, &mut report, on_event)).await?;
             }
             Ok(())
@@ -115,11 +125,45 @@ impl Args {
     }
 }
 
+/// The latest line of progress.
+struct Status(Arc<Mutex<String>>);
+
+impl Status {
+    /// Starts a task that prints the line when a signal ends the program, and regularly if no terminal shows it.
+    fn start(context: &Context) -> anyhow::Result<Self> {
+        let line = Arc::new(Mutex::new("checking the input".to_owned()));
+        let status = Self(line.clone());
+        let interruption = interruption()?;
+        let is_logged = !std::io::stderr().is_terminal() && !context.output.is_json();
+        context.env.spawn("signals", async move {
+            let mut interruption = pin!(interruption);
+            while timeout(LOG_INTERVAL, &mut interruption).await.is_err() {
+                if is_logged {
+                    output::note(&line.lock());
+                }
+            }
+            show_progress("");
+            output::note(&format!("interrupted ({}); repeat the command to import all keys", line.lock()));
+            std::process::exit(1);
+        });
+        Ok(status)
+    }
+
+    fn show(&self, text: String) {
+        show_progress(&text);
+        *self.0.lock() = text;
+    }
+
+    fn show_counts(&self, report: &ImportReport) {
+        self.show(format!("{} imported, {} failed", report.written, report.failed));
+    }
+}
+
 /// Reads the whole input without importing it, to detect corruption before anything is written.
-fn check(entries: ImportEntries) -> anyhow::Result<DumpOmissions> {
+fn check(entries: ImportEntries, status: &Status) -> anyhow::Result<DumpOmissions> {
     let on_key = |keys: u64| {
         if keys.is_multiple_of(CHECK_PROGRESS_KEYS) {
-            show_progress(&format!("{keys} keys checked"));
+            status.show(format!("{keys} keys checked"));
         }
     };
     entries.check(on_key).context("nothing was imported")
@@ -131,12 +175,12 @@ fn show_progress(text: &str) {
     }
 }
 
-fn print_event(context: &Context, event: ImportEvent<'_>) -> anyhow::Result<()> {
+fn print_event(context: &Context, status: &Status, event: ImportEvent<'_>) -> anyhow::Result<()> {
     let (key, field, message) = match event {
         ImportEvent::KeyFailed { key, error } => (key, "error", error),
         ImportEvent::KeyChanged { key, warning } => (key, "warning", warning),
         ImportEvent::Progress(report) => {
-            show_progress(&format!("{} imported, {} failed", report.written, report.failed));
+            status.show_counts(report);
             return Ok(());
         }
     };

@@ -47,7 +47,7 @@ use crate::wire::catalog::upgrade_incomplete;
 use crate::wire::client_list::ClientQuery;
 use crate::wire::command::{CommandRequest, Inputs, Interpreter};
 use crate::wire::consensus::Applied;
-use crate::wire::error::ServeError;
+use crate::wire::error::{ErrorCode, ServeError};
 use crate::wire::examine::{ExamineReply, ExamineRequest};
 use crate::wire::properties::{PAGE_COST, RequestKind};
 use crate::wire::rpc::{
@@ -313,6 +313,17 @@ impl LocalClient {
     /// Checks whether the commands of a namespace must be sent with [`LocalClient::transact`], because it is atomic.
     pub fn is_atomic(&self, view: &ClusterView, namespace: &Namespace) -> bool {
         self.core().atomic.serves(view, namespace)
+    }
+
+    /// Checks whether an atomic namespace rejects clients because of a restore. Returns false if its sequencer does not
+    /// say so before the deadline.
+    pub async fn is_being_restored(&self, namespace: &Namespace, deadline: Instant) -> bool {
+        if !self.is_atomic(&self.view(), namespace) {
+            return false;
+        }
+        // No key is empty, so this read fails in any case, and loads nothing.
+        let outcome = self.core().atomic.submit(namespace, Transaction::Get(Blob::default()), deadline).await;
+        outcome.is_err_and(|error| error.code() == Some(ErrorCode::Loading))
     }
 
     /// Checks whether [`LocalClient::wait_until_current`] would return at once.

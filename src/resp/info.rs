@@ -4,8 +4,10 @@
 
 use std::fmt::Display;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use crate::commands::args::{Args, is};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
@@ -15,6 +17,9 @@ use crate::resp::scope::CommandScope;
 use crate::resp::server::Server;
 use crate::resp::session::{REDIS_VERSION, Session};
 use crate::resp::topology::{Mode, SLOTS};
+
+/// The time for which `INFO` waits to learn whether a database is being restored.
+const RESTORE_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The text of one section, without its heading.
 #[derive(Default)]
@@ -35,7 +40,7 @@ const SECTIONS: [Section; 8] = [
     ("Server", |scope| server(&scope.server)),
     ("Clients", |scope| clients(&scope.server)),
     ("Memory", memory),
-    ("Persistence", |scope| persistence(&scope.server)),
+    ("Persistence", |_| persistence()),
     ("Stats", |scope| stats(&scope.server)),
     ("Replication", |scope| replication(&scope.server)),
     ("Commandstats", |scope| command_stats(&scope.server)),
@@ -46,7 +51,8 @@ pub(super) async fn info(scope: CommandScope, args: Args) -> CommandResult {
     let mut sections = Vec::new();
     for (name, fields) in SECTIONS {
         if is_requested(name, &args[1..]) {
-            sections.push(format!("# {name}\r\n{}", fields(&scope).0));
+            let loading = if name == "Persistence" { loading(&scope).await } else { Fields::default() };
+            sections.push(format!("# {name}\r\n{}{}", loading.0, fields(&scope).0));
         }
     }
     if is_requested("Keyspace", &args[1..]) {
@@ -121,8 +127,15 @@ fn human_bytes(bytes: u64) -> String {
     format!("{}.{:02}{unit}", hundredths / 100, hundredths % 100)
 }
 
-fn persistence(_: &Server) -> Fields {
-    Fields::default().with("loading", 0).with("rdb_bgsave_in_progress", 0).with("aof_rewrite_in_progress", 0)
+/// Reports whether the connection's database answers `LOADING`. Some clients wait for the end of that when they connect.
+async fn loading(scope: &CommandScope) -> Fields {
+    let namespace = scope.server.database(scope.state.database);
+    let is_loading = scope.server.local.is_being_restored(namespace, Instant::now() + RESTORE_CHECK_TIMEOUT).await;
+    Fields::default().with("loading", u8::from(is_loading))
+}
+
+fn persistence() -> Fields {
+    Fields::default().with("rdb_bgsave_in_progress", 0).with("aof_rewrite_in_progress", 0)
 }
 
 fn stats(server: &Server) -> Fields {

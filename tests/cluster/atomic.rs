@@ -199,6 +199,10 @@ async fn interrupted_restore_is_reported_and_can_be_repeated_or_abandoned() {
     assert_eq!(run(client, "RPUSH jobs later").await, "1501");
     std::fs::write(&file, &backup).unwrap();
 
+    // A restore that is rejected has locked nothing, and must not say so.
+    let printed = stderr(&output(program(&["backup", "restore", &file, "--config", &config])).await);
+    assert!(printed.contains("empty") && !printed.contains("clients cannot use"), "{printed}");
+
     let repeat = format!("backup restore {file}");
     for (signal, remedy, length) in
         [(Signal::KILL, &repeat[..], "1500"), (Signal::INT, "backup abandon default --yes", "0")]
@@ -220,6 +224,20 @@ async fn interrupted_restore_is_reported_and_can_be_repeated_or_abandoned() {
         assert_eq!(run(client, "LLEN jobs").await, length);
         assert!(!is_reported().await);
     }
+}
+
+#[tokio::test]
+async fn interrupted_import_says_so() {
+    let cluster = start("memory", "1", &[]).await;
+    let mut command = program(&["import", "-", "--config", &cluster.client_config()]);
+    let mut import = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    // The pipe stays open, so that only the signal can end the import.
+    let mut stdin = import.stdin.take().unwrap();
+    stdin.write_all("{\"key\":\"k\",\"value\":\"v\"}\n".repeat(2 * limits::BATCH_KEYS_MAX).as_bytes()).unwrap();
+    eventually("the import has begun", async || run(&mut connect(&cluster, 0).await, "EXISTS k").await == "1").await;
+    send_signal(import.id(), Signal::INT);
+    let ended = import.wait_with_output().unwrap();
+    assert!(ended.status.code() == Some(1) && stderr(&ended).contains("imported, 0 failed"), "{}", stderr(&ended));
 }
 
 #[tokio::test]

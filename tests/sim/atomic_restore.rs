@@ -140,6 +140,7 @@ fn stalled_restore_serves_nobody_and_loses_nothing() {
                 let reply = run(&mut cluster.listeners.connection(node), command).await;
                 assert!(reply.starts_with('-') && reply.contains("LOADING"), "{command}: {reply}");
             }
+            assert!(run(&mut cluster.listeners.connection(node), "INFO persistence").await.contains("loading:1"));
         }
         assert!(!admin.set("k", "v").await.unwrap_err().may_have_applied());
         assert!(admin.get("k").await.unwrap_err().is_retryable());
@@ -151,6 +152,7 @@ fn stalled_restore_serves_nobody_and_loses_nothing() {
         loader.commit_restore().await.unwrap();
         let client = &mut cluster.listeners.connection(2);
         assert_eq!(run(client, "LRANGE list 0 -1").await.matches(&element(7)).count(), ELEMENTS);
+        assert!(run(client, "INFO persistence").await.contains("loading:0"));
     });
 }
 

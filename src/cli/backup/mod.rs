@@ -63,7 +63,7 @@ pub(super) fn warn_if_partial(path: &Path) {
 }
 
 /// Installs handlers for SIGINT and SIGTERM, and returns a future that completes at the first of these signals.
-fn interruption() -> std::io::Result<impl Future<Output = ()>> {
+pub(super) fn interruption() -> std::io::Result<impl Future<Output = ()>> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     Ok(async move {

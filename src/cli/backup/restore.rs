@@ -7,7 +7,7 @@ use anyhow::{Context as _, bail};
 use serde_json::json;
 
 use crate::backup::reader::{BackupReader, ReadOptions};
-use crate::backup::restore::{RestoreReport, Selection, atomic_targets, restore};
+use crate::backup::restore::{RestoreEvent, RestoreReport, Selection, atomic_targets, restore};
 use crate::cli::backup::progress::ProgressDisplay;
 use crate::cli::backup::{corruptions_json, describe_sources, interruption, namespaces, warn_if_partial};
 use crate::cli::connect::{Connect, KeyEncoding};
@@ -121,18 +121,23 @@ impl Args {
             }
             let locked = atomic_targets(client, &reader.metadata, &selection.prefix)?;
             explain_interruption(&context.env, &locked)?;
-            // This comes first, because a program that is killed has no chance to say it.
-            if !locked.is_empty() && !context.output.is_json() {
-                output::note(&format!(
-                    "clients cannot use {} until the restore ends; if it is interrupted, repeat this command, or run \
-                     `dynamomini backup abandon NAMESPACE`",
-                    join(&locked)
-                ));
-            }
             let mut display = ProgressDisplay::new(context, true);
-            let on_progress = |progress| display.update(progress);
+            let on_event = |event| match event {
+                RestoreEvent::Progress(progress) => display.update(progress),
+                // This comes early, because a program that is killed has no chance to say it.
+                RestoreEvent::Locked => {
+                    if !locked.is_empty() && !context.output.is_json() {
+                        output::note(&format!(
+                            "clients cannot use {} until the restore ends; if it is interrupted, repeat this command, or \
+                             run `dynamomini backup abandon NAMESPACE`",
+                            join(&locked)
+                        ));
+                    }
+                    Ok(())
+                }
+            };
             let result =
-                Box::pin(restore(&context.env, client, config.w, &mut reader, &selection, replace, on_progress)).await;
+                Box::pin(restore(&context.env, client, config.w, &mut reader, &selection, replace, on_event)).await;
             let elapsed = display.finish();
             Ok((result?, elapsed))
         })?;

@@ -120,11 +120,9 @@ impl Value {
         Ok(buffer.freeze())
     }
 
-    /// Encodes a collection of any size as consecutive parts, each of which is within the limits of one value.
-    ///
-    /// # Errors
-    /// Fails if a single member exceeds the size limit.
-    pub fn encode_parts(&self) -> Result<Vec<Bytes>, CollectionError> {
+    /// Encodes a collection of any size as consecutive parts. A part exceeds the limits of one value only if a single
+    /// member does. The first part never does, so it may be empty.
+    pub fn encode_parts(&self) -> Vec<Bytes> {
         let (kind, mut groups) = (self.kind(), Vec::<(usize, Vec<Member<'_>>)>::new());
         self.for_each_member(|member| {
             let len = member.encoded_len(kind);
@@ -139,11 +137,13 @@ impl Value {
                 _ => groups.push((len, vec![member])),
             }
         });
+        if groups.first().is_some_and(|(size, members)| encoded_size(members.len(), *size) > limits::VALUE_MAX) {
+            groups.insert(0, (0, Vec::new()));
+        }
         let encode = |(size, members): (usize, Vec<Member<'_>>)| {
-            check_limits(members.len(), encoded_size(members.len(), size))?;
             let mut buffer = start_encoding(kind, members.len(), size);
             members.iter().for_each(|member| member.encode(kind, &mut buffer));
-            Ok(buffer.freeze())
+            buffer.freeze()
         };
         groups.into_iter().map(encode).collect()
     }
