@@ -464,6 +464,7 @@ mod tests {
         assert_eq!(hex(&Request::Checkpoint(Some(checkpoint))), "1501030405");
         assert_eq!(hex(&Reply::Checkpoint(LastSeen::default())), "150000");
         assert_eq!(hex(&Request::Replace(Vec::new())), "1a00");
+        assert_eq!(hex(&Request::ServedTrees(Vec::new())), "3e00");
         let storage_key = StorageKeyRef { bucket: Bucket(1), key: Blob::copy(b"k") };
         let request = RequestId { client: 1, sequence: 2 };
         assert_eq!(hex(&Request::WasReplaced { storage_key, request }), "1b01016b0102");

@@ -214,7 +214,7 @@ async fn trees_are_reused_only_after_graceful_restart() {
 
 #[tokio::test]
 async fn repair_waits_and_reports_progress() {
-    let cluster = Cluster::start(&[]).await;
+    let mut cluster = Cluster::start(&[]).await;
     let client = cluster.client().await;
     client.put("a", "b", PutOptions::default()).await.unwrap();
     let config = cluster.client_config();
@@ -241,4 +241,14 @@ async fn repair_waits_and_reports_progress() {
     assert_eq!(report["nodes"][0]["partitions"][0]["partition"], 3);
     let output = run(&["--partition", "999999"]).await;
     assert_eq!(output.status.code(), Some(1), "repairing a partition that does not exist must fail");
+
+    // Without a time limit, the command ends once only the comparisons with the dead node remain.
+    cluster.kill(2).await;
+    let output = run(&["--wait"]).await;
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(output.status.code(), Some(1), "{report}");
+    assert_eq!(report["waits_for"], serde_json::json!(["n3 is down"]), "{report}");
+    for partition in report["nodes"][0]["partitions"].as_array().unwrap() {
+        assert_eq!(partition["done"], 1, "{partition}");
+    }
 }

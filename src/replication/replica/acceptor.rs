@@ -729,7 +729,9 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::model::types::Bucket;
+    use crate::model::types::{Bucket, Namespace, NamespacePolicy, Partitions};
+    use crate::placement::cluster_info::{ClusterInfo, MemberInfo};
+    use crate::placement::layout::Layout;
 
     const KEY: StorageKey = StorageKey { bucket: Bucket(0), key: Bytes::from_static(b"k") };
 
@@ -831,6 +833,47 @@ mod tests {
             merge(&restarted, 11);
             assert_eq!(restarted.key_lists(true).unwrap().lists.unvoted, Some(Vec::new()));
         }
+    }
+
+    #[test]
+    fn settling_a_tree_confirms_only_its_keys() {
+        let member = MemberInfo {
+            name: "n1".parse().unwrap(),
+            quic: "n1:1".to_owned(),
+            zone: "z".parse().unwrap(),
+            weight: 100,
+        };
+        let info = ClusterInfo {
+            cluster: "test".parse().unwrap(),
+            partitions: Partitions::new(16).unwrap(),
+            members: vec![member],
+            namespaces: vec![(Namespace::default(), NamespacePolicy::default())],
+            node: "n1".parse().unwrap(),
+            layout: Layout::default(),
+        };
+        let view = Arc::new(ClusterView::new(info.with_initial_layout()).unwrap());
+        let locator = KeyLocator::new(*view.hash(), view.partitions());
+        let key = |number: u8| locator.locate(view.keyspace(&Namespace::default()).unwrap(), &[number]).storage_key;
+        let tree = |number: u8| locator.tree_of(&view, &key(number)).unwrap();
+        let other = (1..=u8::MAX).find(|number| tree(*number) != tree(0)).unwrap();
+
+        let acceptor = loaded(10);
+        let is_confirmed =
+            |number: u8| acceptor.confirm(&key(number), acceptor.ticket(&key(number)), Ballot(3)).is_ok();
+        let settle = |number: u8| {
+            let scope = SettledTrees { view: view.clone(), locator, trees: BTreeSet::from([tree(number)]) };
+            acceptor.complete_recovery(&acceptor.pending_recovery(Ballot::NONE).unwrap(), Some(scope));
+        };
+        settle(0);
+        assert_eq!([0, other].map(is_confirmed), [true, false]);
+        let pending = acceptor.pending_recovery(Ballot::NONE).unwrap();
+        assert_eq!([0, other].map(|number| pending.has_forgotten_in(&view, tree(number))), [false, true]);
+        settle(other);
+        assert_eq!([0, other].map(is_confirmed), [true, true]);
+        assert_eq!(acceptor.open_promises(), None, "a new owner must still inherit the forgotten promises");
+
+        acceptor.inherit_all(Ballot(20));
+        assert_eq!([0, other].map(is_confirmed), [false, false]);
     }
 
     // A restarted node receives more hints than the list of unvoted keys can hold.
