@@ -311,6 +311,27 @@ fn script_leaves_a_sequencer_that_waits_for_its_disk() {
     });
 }
 
+// The links are fast, so small batches take as long as the large one.
+#[test]
+fn large_change_is_not_deferred_because_of_slow_owners() {
+    simulate(8, 0.0, |simulation| async move {
+        let setup = Setup { durability: Some(Durability::EveryBatch), ..atomic(3) };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let node = sequencer(&cluster).await;
+        let delay = Duration::from_millis(210);
+        for node in cluster.running() {
+            cluster.host(node).disk.set_faults(DiskFaults { slow: Some((delay, delay)), ..DiskFaults::default() });
+        }
+        coverage::take();
+        let client = &mut cluster.listeners.connection(node);
+        let bystander = cluster.listeners.connection(node % 3 + 1);
+        assert_eq!(run_beside(client, "SETRANGE large 99999 x", bystander).await.0, "100000");
+        let counts = coverage::take();
+        assert!(counts.contains(&(Branch::AtomicChangesStaged, 1)));
+        assert!(counts.contains(&(Branch::AtomicBatchDeferred, 0)));
+    });
+}
+
 // The copy is a new collection with a random ID, which its second run must get again.
 #[test]
 fn other_nodes_are_served_during_a_large_change() {

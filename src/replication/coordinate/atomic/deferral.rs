@@ -1,6 +1,6 @@
 //! Lets other clients pass while the changes of a large bundle cross a slow link.
 //!
-//! If staging takes long and other bundles are waiting, the sequencer discards the batch and *defers* its large bundles.
+//! If staging waits for a link and other bundles are waiting, the sequencer discards the batch and *defers* its large bundles.
 //! The transfer continues. When it has ended, those bundles run again on the current state, and the owners derive the new
 //! staged record from the one that they have. Only the values that have changed in between are sent again.
 
@@ -21,6 +21,8 @@ use crate::wire::error::ServeError;
 
 /// The time for which an unused staged record is kept, in case its client repeats the write.
 const KEEP_TIME: Duration = Duration::from_secs(10);
+/// A transfer that a link can carry in less time is not the cause of a delay.
+const TRANSFER_TIME_MIN: Duration = Duration::from_millis(50);
 
 /// A batch that has run, and whose changes must be staged.
 pub(super) struct LargeBatch<'a> {
@@ -33,6 +35,19 @@ pub(super) struct LargeBatch<'a> {
 }
 
 impl LargeBatch<'_> {
+    /// Checks whether the link to some owner needs long for the batch's changes. Otherwise the transfer waits for the disks
+    /// or processors of the owners. Small batches would do so too, and a deferral would only add to their load.
+    fn is_limited_by_link(&self) -> bool {
+        let Storage { coordinator, place, view, .. } = self.storage;
+        let bytes = self.draft.lock().batch.changes.bytes();
+        place.owners(view).iter().any(|node| {
+            let peer = coordinator.peer(node);
+            let (Some(window), Some(rtt)) = (peer.window(), peer.rtt()) else { return false };
+            let round_trips = u32::try_from(bytes.div_ceil(window.max(1))).unwrap_or(u32::MAX);
+            peer.has_slow_link() || rtt.saturating_mul(round_trips) >= TRANSFER_TIME_MIN
+        })
+    }
+
     /// Waits for the end of a transfer. Returns false if the batch should be deferred instead.
     async fn await_transfer(&self, record: &StagedRecord) -> Result<bool, ServeError> {
         let deadline = self.storage.scope.deadline;
@@ -46,7 +61,7 @@ impl LargeBatch<'_> {
                 let batch = self.batch.lock();
                 batch.can_defer() && (batch.holds_up_others() || !self.inbox.is_empty())
             };
-            if !is_wanted {
+            if !is_wanted || !self.is_limited_by_link() {
                 due = Instant::now() + limits::ATOMIC_HOLDUP_MAX / 4;
             } else if record.has_most_of(&self.draft.lock().batch.changes) {
                 return Ok(false);
