@@ -68,6 +68,8 @@ branches! {
     PromisesRecovered,
     /// A node settled the partitions whose owners were all up, while others had to wait.
     PromisesRecoveredInPart,
+    /// A node copied from an owner that could not list its promises.
+    ForgottenPromisesInherited,
     /// Pipelined commands that shared a proposal failed for lack of a quorum or of time.
     SeriesFailed,
 

@@ -58,7 +58,7 @@ struct State {
     /// Promises up to this ballot may have been forgotten.
     forgotten: Ballot,
     /// The trees in which the forgotten promises no longer matter.
-    settled: Option<Arc<SettledTrees>>,
+    settled: Option<Arc<TreeSet>>,
     unvoted: Unvoted,
     promises: BTreeMap<StorageKey, OpenPromise>,
     shards: Shards,
@@ -80,6 +80,8 @@ struct Unvoted {
     /// The hashes of the keys that did not fit into `keys`, or nothing if all did. After an outage, these are the keys
     /// that the hints have brought. The bitmap is not stored, so it makes the stored list incomplete.
     bitmap: Vec<u8>,
+    /// The trees for which this node has inherited unknown promises. They are not stored either.
+    inherited: Option<Arc<TreeSet>>,
     /// Whether any key with a ballot up to [`State::forgotten`] may be unvoted too.
     is_incomplete: bool,
     /// The number of changes to the stored form of the fields above, and to the [`Corrupt`] keys.
@@ -161,7 +163,7 @@ pub(crate) struct PendingRecovery {
     /// The keys with abandoned promises.
     abandoned: Vec<StorageKey>,
     has_forgotten: bool,
-    settled: Option<Arc<SettledTrees>>,
+    settled: Option<Arc<TreeSet>>,
 }
 
 impl PendingRecovery {
@@ -173,22 +175,27 @@ impl PendingRecovery {
     /// Checks whether a tree of the view may have forgotten promises that no earlier pass has cleared.
     pub(crate) fn has_forgotten_in(&self, view: &ClusterView, tree: TreeId) -> bool {
         let is_settled =
-            |settled: &Arc<SettledTrees>| settled.view.version() == view.version() && settled.trees.contains(&tree);
+            |settled: &Arc<TreeSet>| settled.view.version() == view.version() && settled.trees.contains(&tree);
         self.has_forgotten && !self.settled.as_ref().is_some_and(is_settled)
     }
 }
 
-/// The trees that a recovery pass has covered. Tree IDs depend on the layout, so the view of that pass is kept.
+/// Some hash trees. Their IDs depend on the layout, so the view in which they were chosen is kept.
 #[derive(Debug)]
-pub(crate) struct SettledTrees {
+pub(crate) struct TreeSet {
     pub(crate) view: Arc<ClusterView>,
     pub(crate) locator: KeyLocator,
     pub(crate) trees: BTreeSet<TreeId>,
 }
 
-impl SettledTrees {
+impl TreeSet {
     fn contains(&self, key: &StorageKey) -> bool {
         self.locator.tree_of(&self.view, key).is_some_and(|tree| self.trees.contains(&tree))
+    }
+
+    /// Like [`Self::contains`], but includes the keys of namespaces that the view does not know.
+    fn may_contain(&self, key: &StorageKey) -> bool {
+        self.locator.tree_of(&self.view, key).is_none_or(|tree| self.trees.contains(&tree))
     }
 }
 
@@ -276,7 +283,7 @@ impl Acceptor {
         (!if_changed || unvoted.version != unvoted.stored_version).then(|| KeyListsSnapshot {
             version: unvoted.version,
             lists: KeyLists {
-                unvoted: list(&unvoted.keys, unvoted.is_incomplete || !unvoted.bitmap.is_empty()),
+                unvoted: list(&unvoted.keys, unvoted.has_unlisted_keys()),
                 corrupt: list(&corrupt.keys, corrupt.is_incomplete),
             },
         })
@@ -424,7 +431,7 @@ impl Acceptor {
     pub(super) fn merging(&self, key: &StorageKey, ballot: Ballot) {
         let mut state = self.state();
         let breaks_promise = ballot > Ballot::NONE && ballot < state.promised(key);
-        let may_break_promise = !state.unvoted.is_incomplete && state.may_have_forgotten(key, ballot);
+        let may_break_promise = state.may_have_forgotten(key, ballot) && !state.unvoted.covers_tree_of(key);
         if breaks_promise || may_break_promise && state.unvoted.keys.len() < UNVOTED_KEYS_MAX {
             state.mark_unvoted(key);
         } else if may_break_promise {
@@ -492,14 +499,27 @@ impl Acceptor {
         self.state().forget_up_to(ballot);
     }
 
-    /// Like [`Self::forget_up_to`], for promises that may be older than the stored records.
-    pub(crate) fn inherit_all(&self, ballot: Ballot) {
-        let mut state = self.state();
-        if ballot > Ballot::NONE {
-            state.forget_up_to(ballot);
-            state.unvoted.mark_incomplete();
-            state.unvoted.required_version = state.unvoted.version;
+    /// Like [`Self::forget_up_to`], for promises that may be older than the stored records. They concern only the keys in
+    /// `scope`, or all keys if that is `None`. The votes for other keys stay valid.
+    pub(crate) fn inherit_all(&self, ballot: Ballot, scope: Option<&Arc<TreeSet>>) {
+        if ballot == Ballot::NONE {
+            return;
         }
+        let mut state = self.state();
+        state.forget_up_to(ballot);
+        let unvoted = &mut state.unvoted;
+        let includes_earlier = |scope: &&Arc<TreeSet>| {
+            unvoted.inherited.as_ref().is_none_or(|earlier| {
+                earlier.view.version() == scope.view.version() && earlier.trees.is_subset(&scope.trees)
+            })
+        };
+        if let Some(scope) = scope.filter(includes_earlier) {
+            unvoted.inherited = Some(scope.clone());
+            unvoted.version += 1;
+        } else {
+            unvoted.mark_incomplete();
+        }
+        unvoted.required_version = unvoted.version;
     }
 
     /// Returns the promises for which no proposal has been stored yet. Returns `None` if some promises may have been
@@ -541,7 +561,7 @@ impl Acceptor {
     /// Completes a recovery pass for some trees, or for all keys if `scope` is `None`. Before this is called, all
     /// owners of those keys must reject ballots up to `pending.ballot`, and must then have exchanged their records with
     /// this node.
-    pub(crate) fn complete_recovery(&self, pending: &PendingRecovery, scope: Option<SettledTrees>) {
+    pub(crate) fn complete_recovery(&self, pending: &PendingRecovery, scope: Option<TreeSet>) {
         let mut state = self.state();
         debug_assert!(state.forgotten <= state.fence, "a ballot whose promise may be forgotten is never accepted");
         let is_covered = |key: &StorageKey| scope.as_ref().is_none_or(|scope| scope.contains(key));
@@ -559,6 +579,7 @@ impl Acceptor {
                     *forgotten = Ballot::NONE;
                     *settled = None;
                     unvoted.bitmap = Vec::new();
+                    unvoted.inherited = None;
                     unvoted.is_incomplete = false;
                 }
                 Some(mut scope) if *forgotten > Ballot::NONE => {
@@ -595,7 +616,7 @@ impl State {
 
     /// Checks whether the key's proposal is known to have been stored without breaking a promise.
     fn has_voted(&self, key: &StorageKey) -> bool {
-        let may_be_unlisted = self.unvoted.is_incomplete || self.unvoted.has_bit(key);
+        let may_be_unlisted = self.unvoted.covers_tree_of(key) || self.unvoted.has_bit(key);
         (!may_be_unlisted || self.is_settled(key)) && !self.unvoted.keys.contains(key)
     }
 
@@ -681,6 +702,15 @@ impl State {
 impl Unvoted {
     fn remove(&mut self, key: &StorageKey) {
         self.version += u64::from(self.keys.remove(key));
+    }
+
+    fn has_unlisted_keys(&self) -> bool {
+        self.is_incomplete || self.inherited.is_some() || !self.bitmap.is_empty()
+    }
+
+    /// Checks whether all keys in the tree of this key count as unvoted.
+    fn covers_tree_of(&self, key: &StorageKey) -> bool {
+        self.is_incomplete || self.inherited.as_ref().is_some_and(|trees| trees.may_contain(key))
     }
 
     fn set_bit(&mut self, key: &StorageKey) {
@@ -861,7 +891,7 @@ mod tests {
         let is_confirmed =
             |number: u8| acceptor.confirm(&key(number), acceptor.ticket(&key(number)), Ballot(3)).is_ok();
         let settle = |number: u8| {
-            let scope = SettledTrees { view: view.clone(), locator, trees: BTreeSet::from([tree(number)]) };
+            let scope = TreeSet { view: view.clone(), locator, trees: BTreeSet::from([tree(number)]) };
             acceptor.complete_recovery(&acceptor.pending_recovery(Ballot::NONE).unwrap(), Some(scope));
         };
         settle(0);
@@ -872,7 +902,7 @@ mod tests {
         assert_eq!([0, other].map(is_confirmed), [true, true]);
         assert_eq!(acceptor.open_promises(), None, "a new owner must still inherit the forgotten promises");
 
-        acceptor.inherit_all(Ballot(20));
+        acceptor.inherit_all(Ballot(20), None);
         assert_eq!([0, other].map(is_confirmed), [false, false]);
     }
 

@@ -2,6 +2,7 @@
 //! because it is only a check: this replica must not have promised a ballot higher than the ballot of the stored
 //! record.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::model::record;
 use crate::model::types::{Bucket, Epoch, PartitionId, TraceId};
 use crate::model::version::{Ballot, Siblings};
 use crate::replication::limits;
-use crate::replication::replica::acceptor::{Acceptor, Ticket};
+use crate::replication::replica::acceptor::{Acceptor, Ticket, TreeSet};
 use crate::replication::replica::locator::key_ref;
 use crate::replication::replica::op::{Op, PrepareVote, Proposal};
 use crate::replication::replica::read_gate::ReadScope;
@@ -228,8 +229,9 @@ impl Replica {
         self.fence_count.load(Ordering::SeqCst)
     }
 
-    /// Takes over the promises that another owner reported, as if this node had made them.
-    pub(crate) async fn inherit(&self, fenced: Fenced) -> Result<(), ServeError> {
+    /// Takes over the promises that another owner reported, as if this node had made them. If that owner could not list
+    /// them, they are assumed for all keys in `scope`, or for all keys if that is `None`.
+    pub(crate) async fn inherit(&self, fenced: Fenced, scope: Option<&Arc<TreeSet>>) -> Result<(), ServeError> {
         // The other owner may have collected a tombstone that a third owner still holds. This node must propose above
         // that tombstone's ballot, which it learns in no other way.
         self.acceptor.observe(fenced.highest);
@@ -241,7 +243,7 @@ impl Replica {
                     highest = highest.max(ballot);
                 }
             }
-            None => self.acceptor.inherit_all(fenced.highest),
+            None => self.acceptor.inherit_all(fenced.highest, scope),
         }
         self.raise_ceiling(highest).await
     }

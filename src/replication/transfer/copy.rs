@@ -27,6 +27,7 @@ use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::replication::limits;
 use crate::replication::repair::sync::{Purpose, sync_pair};
+use crate::replication::replica::acceptor::TreeSet;
 use crate::replication::transfer::{Rebalancer, poll_interval, request_by_name, wait_for_change};
 use crate::wire::consensus::Fenced;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
@@ -119,6 +120,8 @@ async fn copy(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>, mut targets
     let version = view.version();
     let since = view.layout().next.as_ref().map_or(version, |next| next.since);
     rebalancer.ownership.copying.begin(since, (version, epoch), rebalancer.env.wall_ms());
+    let trees = targets.iter().map(|target| target.tree).collect();
+    let scope = Arc::new(TreeSet { view: view.clone(), locator: rebalancer.locator, trees });
     targets.retain(|target| !rebalancer.ownership.copying.is_done(version, target.tree));
     rebalancer.ownership.copying.set_remaining(targets.len());
 
@@ -126,7 +129,8 @@ async fn copy(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>, mut targets
     let promises = open_promises(rebalancer, &mut ready).await;
     targets.iter().for_each(|target| rebalancer.replica.forget_requests_of(target.tree.partition));
     for promises in promises {
-        if let Err(error) = rebalancer.replica.inherit(promises).await {
+        coverage::reached_if(promises.open.is_none(), Branch::ForgottenPromisesInherited);
+        if let Err(error) = rebalancer.replica.inherit(promises, Some(&scope)).await {
             tracing::warn!(%error, "failed to import the consensus state (Paxos promises) of a previous owner; will \
                 retry");
             return None;

@@ -18,6 +18,7 @@ mod roles;
 mod split;
 mod stale;
 mod unsafe_layouts;
+mod unsettled;
 
 use std::time::Duration;
 

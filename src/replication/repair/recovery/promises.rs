@@ -23,7 +23,7 @@ use crate::replication::repair::Repairer;
 use crate::replication::repair::recovery::RETRY_INTERVAL;
 use crate::replication::repair::recovery::pairs::{owned_trees, pairs};
 use crate::replication::repair::sync::{Purpose, sync_pairs};
-use crate::replication::replica::acceptor::{CEILING_MARGIN, PendingRecovery, SettledTrees};
+use crate::replication::replica::acceptor::{CEILING_MARGIN, PendingRecovery, TreeSet};
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::read_gate::ReadScope;
 use crate::wire::consensus::Fenced;
@@ -110,7 +110,7 @@ async fn recover(repairer: &Arc<Repairer>, pending: &PendingRecovery) -> Result<
         }
 
         coverage::reached(if is_whole { Branch::PromisesRecovered } else { Branch::PromisesRecoveredInPart });
-        let scope = (!is_whole).then(|| SettledTrees { view: view.clone(), locator: repairer.locator, trees });
+        let scope = (!is_whole).then(|| TreeSet { view: view.clone(), locator: repairer.locator, trees });
         repairer.replica.acceptor().complete_recovery(pending, scope);
     }
     needed.first().map_or(Ok(()), |owner| Err(format!("{} is down or catching up", view.name_of(*owner))))
@@ -134,7 +134,7 @@ pub(super) async fn fence_lost_votes(
         true => base.replica.forget_promises(highest).await,
         false => {
             base.replica.forget_requests();
-            base.replica.inherit(Fenced { highest, open: None }).await
+            base.replica.inherit(Fenced { highest, open: None }, None).await
         }
     };
     stored.map_err(|error| error.to_string())?;
