@@ -346,6 +346,14 @@ pub(crate) fn values_digest(hash: &ClusterHash, record: &[u8]) -> Option<u64> {
     read_lifetime(record).map(|(_, header_end)| hash.checksum(&[], &record[header_end..]))
 }
 
+/// Returns the header of a record if its values have this [digest](values_digest), and otherwise the whole record.
+pub(crate) fn without_known_values(hash: &ClusterHash, record: Bytes, known: u64) -> Bytes {
+    match without_values(&record) {
+        Some(header) if values_digest(hash, &record) == Some(known) => Bytes::copy_from_slice(header),
+        _ => record,
+    }
+}
+
 /// Completes the result of [`without_values`] with the values of another record. The checksum shows whether they were
 /// the right ones, so the caller must verify it.
 pub(crate) fn with_values_of(header: &[u8], other: &[u8]) -> Option<Bytes> {

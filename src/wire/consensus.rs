@@ -176,6 +176,9 @@ pub struct Submission {
     /// Present if the sender may repeat the operation at another owner.
     #[serde(skip)]
     pub forwarded: Option<Box<Forwarded>>,
+    /// For a read, the digest of large values that the sender has. A result with the same values is only a header.
+    #[serde(skip)]
+    pub known_values: Option<u64>,
 }
 
 impl Submission {

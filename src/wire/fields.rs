@@ -56,6 +56,7 @@ const DETAILS_MEMORY_LASTS: u16 = 42;
 const DETAILS_HELD_JOINS: u16 = 47;
 const PREPARE_KNOWN_VALUES: u16 = 50;
 const BUNDLE_OUTPUT_MAX: u16 = 51;
+const SUBMISSION_KNOWN_VALUES: u16 = 52;
 
 /// An optional field with a value other than its default.
 #[derive(Debug, Serialize, Deserialize)]
@@ -143,7 +144,10 @@ pub trait Message: Serialize + DeserializeOwned {
 impl Message for Traced {
     fn visit(&mut self, fields: &mut Fields) -> Result<(), postcard::Error> {
         match &mut self.request {
-            Request::Submit(submission) => fields.field(SUBMISSION_FORWARDED, 0, &mut submission.forwarded),
+            Request::Submit(submission) => {
+                fields.field(SUBMISSION_FORWARDED, 0, &mut submission.forwarded)?;
+                fields.field(SUBMISSION_KNOWN_VALUES, 0, &mut submission.known_values)
+            }
             Request::Prepare(prepare) => {
                 fields.field(PREPARE_ATTEMPTS, 0, &mut prepare.attempts)?;
                 fields.field(PREPARE_KNOWN_VALUES, 0, &mut prepare.known_values)

@@ -169,6 +169,7 @@ fn native_clients_cannot_send_scripts() {
             sloppy: false,
             age_ms: 0,
             forwarded: None,
+            known_values: None,
         });
         for request in [submit, Request::Script(ScriptRequest::Flush)] {
             let reply = cluster.request_as("admin/c1", 1, request).await.unwrap();

@@ -42,7 +42,8 @@ fn change_links(cluster: &Cluster, change: impl Fn(&mut Conditions)) {
 
 /// Starts three nodes, and gives each of them a value of 200 kB under the key `large`.
 async fn start_with_large_value(simulation: Simulation) -> Cluster {
-    let cluster = start(simulation, Setup { nodes: 3, strict: true, survives_crash: true, ..Setup::default() }).await;
+    let setup = Setup { nodes: 3, strict: true, durability: Some(Durability::EveryBatch), ..Setup::default() };
+    let cluster = start(simulation, setup).await;
     assert_eq!(run(&mut cluster.listeners.connection(1), "SETRANGE large 199999 x").await, "200000");
     sleep(DRAIN_TIME).await;
     cluster
@@ -173,9 +174,9 @@ fn hedge_does_not_fetch_a_value_that_the_coordinator_has() {
     });
 }
 
-// All owners read at once, as they do for a client that hedges. Only the results of forwarded reads contain the value.
+// All owners read at once, as they do for a client that hedges.
 #[test]
-fn reads_decide_a_large_value_without_proposing_its_bytes() {
+fn reads_decide_a_large_value_without_sending_it() {
     simulate(13, 0.0, |simulation| async move {
         let cluster = start_with_large_value(simulation).await;
         for node in 1..=3 {
@@ -185,8 +186,7 @@ fn reads_decide_a_large_value_without_proposing_its_bytes() {
         let read = async |node| run(&mut cluster.listeners.connection(node), "GETRANGE large -1 -1").await;
         assert_eq!(join_all([1, 2, 3].map(read)).await, [r#""x""#; 3]);
         sleep(DRAIN_TIME).await;
-        let copies = ((received(&cluster).await - before) / 200_000.0).floor();
-        assert!(copies <= 2.0, "{copies}");
+        assert_copies(received(&cluster).await - before, 200_000, 0);
         assert_eq!(difference(&cluster).await, None);
     });
 }
@@ -197,11 +197,17 @@ fn owner_without_the_value_is_sent_the_whole_proposal() {
         let setup = Setup { nodes: 3, strict: true, survives_crash: true, ..Setup::default() };
         let mut cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
         cluster.isolate(3, true);
-        assert_eq!(run(&mut cluster.listeners.connection(1), "SETRANGE large 49999 x").await, "50000");
-        // The majority now needs the owner that has missed the write.
+        // The keys have different preferred owners.
+        let keys = 0..8;
+        for key in keys.clone() {
+            assert_eq!(run(&mut cluster.listeners.connection(1), &format!("SETRANGE {key} 19999 x")).await, "20000");
+        }
+        // The majority now needs the owner that has missed the writes.
         cluster.crash(1);
         cluster.isolate(3, false);
-        assert_eq!(run(&mut cluster.listeners.connection(2), "GETRANGE large -1 -1").await, r#""x""#);
+        for key in keys {
+            assert_eq!(run(&mut cluster.listeners.connection(2), &format!("GETRANGE {key} -1 -1")).await, r#""x""#);
+        }
         assert!(coverage::take().iter().any(|(branch, count)| *branch == Branch::ProposalValuesResent && *count > 0));
     });
 }

@@ -159,6 +159,7 @@ impl KeyWrite {
             age_ms: millis(request.age),
             operation: Operation::Write(write),
             forwarded: attempt.map(|attempt| Box::new(Forwarded { attempt, age_ms: 0, more: Vec::new() })),
+            known_values: None,
         }
     }
 

@@ -47,6 +47,12 @@ impl Replica {
         self.engine.bytes_to_read(key) > Knob::BulkThreshold.size(limits::RESENT_BYTES_MAX)
     }
 
+    /// Reads a record that other nodes then need not send. Returns `None` if it is absent or corrupt.
+    pub(crate) async fn read_known(&self, key: StorageKey) -> Result<Option<Bytes>, ServeError> {
+        let record = self.fetch_for_peer(vec![key.clone()]).await?.pop().flatten();
+        Ok(record.filter(|record| self.verify(&key.key, record).is_ok()))
+    }
+
     /// Reads a record for a proposal. If `header_only` is set, the engine may leave out the values.
     pub(crate) async fn read_base(&self, key: &StorageKey, header_only: bool) -> Result<LocalRecord, ServeError> {
         self.gate.check_may_vote(&self.trees, key)?;
@@ -141,12 +147,9 @@ impl Replica {
         if known.is_some() && known == promise.record.as_ref().and_then(|record| record::digest(record)) {
             return Ok(Prepared::PromisedKnown(Promise { record: None, ..promise }));
         }
-        if let Some(record) = &mut promise.record
-            && known_values.is_some()
-            && known_values == record::values_digest(self.locator.hash(), record)
-            && let Some(header) = record::without_values(record).map(Blob::copy)
-        {
-            *record = header;
+        if let Some(known) = known_values {
+            let omit = |found: Blob| Blob(record::without_known_values(self.locator.hash(), found.0, known));
+            promise.record = promise.record.map(omit);
         }
         Ok(Prepared::Promised(promise))
     }

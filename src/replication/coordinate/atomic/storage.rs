@@ -177,6 +177,7 @@ impl Storage {
             sloppy: false,
             age_ms: 0,
             forwarded: None,
+            known_values: None,
         };
         let start = |scope, respond| consensus::run(&self.coordinator, submission, None, scope, respond);
         let Applied::Written { ballot, is_current, .. } = self.scope.borrow().wait_for(start).await? else {

@@ -411,7 +411,17 @@ mod tests {
 
     fn submission(operation: Operation) -> Submission {
         let (namespace, key, sites) = ("default".parse().unwrap(), Blob::copy(b"key"), SiteMajorities::None);
-        Submission { namespace, key, operation, replicas: 0, sites, sloppy: false, age_ms: 0, forwarded: None }
+        Submission {
+            namespace,
+            key,
+            operation,
+            replicas: 0,
+            sites,
+            sloppy: false,
+            age_ms: 0,
+            forwarded: None,
+            known_values: None,
+        }
     }
 
     /// Returns `count` commands that were forwarded together.

@@ -3,6 +3,7 @@
 //! Every forwarded operation has an ID, and each repetition at another owner is a numbered [`Attempt`] with that ID. A
 //! proposal has space for only a few IDs, so the commands that wait for one key are forwarded together and share one.
 
+use bytes::Bytes;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
@@ -10,6 +11,7 @@ use crate::common::env::millis;
 use crate::common::limits;
 use crate::membership::members::peer::PeerState;
 use crate::membership::members::peers::{CallOptions, unexpected};
+use crate::model::record;
 use crate::model::types::NodeId;
 use crate::model::version::RequestId;
 use crate::placement::quorum::Quorum;
@@ -18,12 +20,13 @@ use crate::replication::coordinate::consensus::owners::{can_vote, fitness};
 use crate::replication::coordinate::failover::Attempts;
 use crate::replication::coordinate::forward::{Failover, Forward, Forwarding};
 use crate::replication::coordinate::key_queue::{Key, Pending};
-use crate::replication::coordinate::machine::{Event, StateMachine, Status, Step};
+use crate::replication::coordinate::machine::{Deferred, Event, StateMachine, Status, Step};
 use crate::replication::coordinate::{policy, quorum_error, recreated};
 use crate::replication::quorum::ReplicaFailure;
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::read_gate::ReadScope;
 use crate::replication::stats::Stage;
+use crate::wire::blob::Blob;
 use crate::wire::consensus::{Applied, Attempt, Forwarded, Operation, Submission};
 use crate::wire::error::ServeError;
 use crate::wire::rpc::{Reply, Request, Verb};
@@ -34,7 +37,7 @@ const BATCH_BYTES_MAX: usize = limits::LANE_FRAME_MAX / 2;
 /// Starts forwarding an operation.
 pub(super) fn start(key: Key, pending: Pending, step: &mut Step<'_>) {
     let span = pending.span.clone();
-    step.start(Forwarder { key, operations: vec![pending], has_queue: false, started: step.now, sent: None }, span);
+    step.start(Forwarder::new(key, vec![pending], false, step.now), span);
 }
 
 /// The state of forwarding one operation, or several commands.
@@ -45,6 +48,10 @@ struct Forwarder {
     has_queue: bool,
     started: Instant,
     sent: Option<Sent>,
+    /// The read of a large local record, which precedes the forwarding of a read.
+    reading: Option<Deferred<Option<Bytes>>>,
+    /// That record, with the digest of its values. The owner leaves them out of its result.
+    known: Option<(Bytes, u64)>,
 }
 
 struct Sent {
@@ -55,7 +62,24 @@ struct Sent {
 }
 
 impl StateMachine for Forwarder {
-    fn handle(&mut self, event: Event, step: &mut Step<'_>) -> Status {
+    fn handle(&mut self, mut event: Event, step: &mut Step<'_>) -> Status {
+        if let Some(mut reading) = self.reading.take() {
+            // If the disk has been too slow, the owner sends the values.
+            if let Ok(Some(known)) = reading.take() {
+                self.known = record::values_digest(step.shared.locator.hash(), &known).map(|digest| (known, digest));
+            }
+            step.next_phase();
+            event = Event::Start;
+        } else if matches!(event, Event::Start)
+            && *self.operations[0].operation() == Operation::Read
+            && step.shared.replica.has_large_record(&self.key.location.storage_key)
+        {
+            let key = self.key.location.storage_key.clone();
+            self.reading = Some(step.defer(async move |shared| shared.replica.read_known(key).await));
+            step.set_timer(step.now + step.shared.timeouts.hedge);
+            return Status::Running;
+        }
+
         let mut sent = match self.sent.take().map_or_else(|| self.begin(step), |sent| Ok(Some(sent))) {
             Ok(Some(sent)) => sent,
             Ok(None) => return Status::Done,
@@ -68,6 +92,7 @@ impl StateMachine for Forwarder {
             Forward::Finish(reply) => {
                 step.shared.meters.record_stage(Stage::PutForward, step.since(self.started));
                 let applied = reply.and_then(|reply| match *reply {
+                    Reply::Applied(Applied::Read(Some(found))) => Ok(Applied::Read(Some(self.complete(found)))),
                     Reply::Applied(applied) => Ok(applied),
                     other => Err(ServeError::uncertain(unexpected(other).reason)),
                 });
@@ -80,6 +105,16 @@ impl StateMachine for Forwarder {
 }
 
 impl Forwarder {
+    fn new(key: Key, operations: Vec<Pending>, has_queue: bool, started: Instant) -> Self {
+        Self { key, operations, has_queue, started, sent: None, reading: None, known: None }
+    }
+
+    /// Adds the values that the owner has left out of a record. The reader verifies the result.
+    fn complete(&self, found: Blob) -> Blob {
+        let known = self.known.as_ref().filter(|_| record::is_header_only(&found));
+        known.and_then(|(known, _)| record::with_values_of(&found, known)).map_or(found, Blob)
+    }
+
     /// Chooses the owners to try. Returns `None` if the operation was queued behind an earlier batch instead.
     fn begin(&mut self, step: &mut Step<'_>) -> Result<Option<Sent>, ServeError> {
         let (shared, key, view) = (step.shared, &self.key, step.shared.view());
@@ -169,6 +204,7 @@ impl Forwarder {
 
         let trace = first.trace;
         if node != step.shared.id {
+            submission.known_values = self.known.as_ref().map(|(_, digest)| *digest);
             let call = PeerCall::Forward { sequence, request: Box::new(Request::Submit(submission)) };
             return step.call(node, call, CallOptions { trace, deadline, layout: Some(sent.layout) });
         }
@@ -203,7 +239,7 @@ impl Forwarder {
             && let Some(operations) = step.queues().to_forward.next_batch(&self.key)
         {
             let (key, span) = (self.key.clone(), operations[0].span.clone());
-            step.start(Self { key, operations, has_queue: true, started: step.now, sent: None }, span);
+            step.start(Self::new(key, operations, true, step.now), span);
         }
         Status::Done
     }

@@ -19,15 +19,17 @@ mod round;
 
 pub(super) use owners::{Fitness, extra_replicas, fitness, has_majority, majority, preferred_owner};
 
+use crate::model::record;
 use crate::model::types::NodeId;
 use crate::placement::quorum::SiteMajorities;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::coordinator::Coordinator;
-use crate::replication::coordinate::key_queue::{Key, Pending};
+use crate::replication::coordinate::key_queue::{Key, OnApplied, Pending};
 use crate::replication::coordinate::machine::Step;
 use crate::replication::coordinate::scope::{OwnedScope, RequestScope, Respond};
 use crate::replication::coordinate::{check_not_recreated, keyspace, policy, quorum};
 use crate::replication::replica::locator::Owners;
+use crate::wire::blob::Blob;
 use crate::wire::command::CommandRequest;
 use crate::wire::consensus::{Applied, KeyCommand, Operation, Submission};
 use crate::wire::error::ServeError;
@@ -45,13 +47,23 @@ pub(crate) fn command(base: &NodeHandles, request: CommandRequest) -> Result<Sub
     let replicas = extra_replicas(quorum(&view, &namespace, Verb::Write, w)?, majority[0]);
     let sites = SiteMajorities::of_level(w.unwrap_or(policy.w), view.local_site());
     let operation = Operation::Command(KeyCommand { encoded: command, watch });
-    Ok(Submission { namespace, key, operation, replicas, sites, sloppy: false, age_ms: 0, forwarded: None })
+    Ok(Submission {
+        namespace,
+        key,
+        operation,
+        replicas,
+        sites,
+        sloppy: false,
+        age_ms: 0,
+        forwarded: None,
+        known_values: None,
+    })
 }
 
 /// Validates and starts an operation. `sender` is the node that forwarded the operation, if any.
 pub(crate) fn run(
     coordinator: &Coordinator,
-    submission: Submission,
+    mut submission: Submission,
     sender: Option<NodeId>,
     scope: OwnedScope,
     respond: impl Respond<Applied>,
@@ -72,8 +84,25 @@ pub(crate) fn run(
     // A repeated attempt stays here, because the preferred owner may be the one that failed.
     let is_pinned = submission.is_repeated() || sender.is_some_and(|sender| !is_first_hop(sender));
     let own_scope = scope.clone();
-    let pending = Pending::new(submission, scope.borrow(), Box::new(move |applied| respond(applied, &own_scope)));
+    let mut respond: OnApplied = Box::new(move |applied| respond(applied, &own_scope));
+    if let Some(known) = submission.known_values.take() {
+        respond = omit_known_values(coordinator, known, respond);
+    }
+    let pending = Pending::new(submission, scope.borrow(), respond);
     start(coordinator, key, Pending { is_pinned, ..pending });
+}
+
+/// Makes the callback of a forwarded read leave out the values that its sender has.
+fn omit_known_values(base: &NodeHandles, known: u64, respond: OnApplied) -> OnApplied {
+    let hash = *base.locator.hash();
+    Box::new(move |applied| {
+        respond(match applied {
+            Ok(Applied::Read(Some(found))) => {
+                Ok(Applied::Read(Some(Blob(record::without_known_values(&hash, found.0, known)))))
+            }
+            other => other,
+        });
+    })
 }
 
 /// Validates the key of an operation and locates it.

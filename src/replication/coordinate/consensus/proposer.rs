@@ -566,10 +566,7 @@ impl Proposer {
             return self.prepare(round, ballot, None, step);
         }
         let key = round.key.clone();
-        let known = step.defer(async move |shared| {
-            let record = shared.replica.fetch_for_peer(vec![key.clone()]).await?.pop().flatten();
-            Ok(record.filter(|record| shared.replica.verify(&key.key, record).is_ok()))
-        });
+        let known = step.defer(async move |shared| shared.replica.read_known(key).await);
         round.start_grace_period(step);
         Progress::Waiting(Phase::ReadingKnownRecord(ballot, known))
     }

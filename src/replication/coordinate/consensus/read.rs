@@ -26,7 +26,17 @@ pub(in crate::replication::coordinate) fn submission(
     let majority = Quorum::any(policy(&base.view(), &namespace)?.n / 2 + 1);
     let replicas = extra_replicas(needed, majority);
     let sites = if needed.is_per_site() { SiteMajorities::Each } else { SiteMajorities::None };
-    Ok(Submission { namespace, key: Blob(key), operation, replicas, sites, sloppy: false, age_ms: 0, forwarded: None })
+    Ok(Submission {
+        namespace,
+        key: Blob(key),
+        operation,
+        replicas,
+        sites,
+        sloppy: false,
+        age_ms: 0,
+        forwarded: None,
+        known_values: None,
+    })
 }
 
 /// Returns the state that [`Operation::Read`] has found.
