@@ -92,6 +92,8 @@ pub(crate) struct ConnectionShared {
     extensions: Semaphore,
     /// The number of bytes that have arrived of each incomplete large reply, by request ID.
     partial_replies: Mutex<BTreeMap<u64, u64>>,
+    /// The number of times that a part of a large reply has arrived.
+    reply_parts: AtomicU64,
     /// Number of lanes whose reply stream the peer has not yet closed.
     lanes_open: AtomicUsize,
     /// Number of bulk requests awaiting a reply.
@@ -135,6 +137,7 @@ impl Connection {
             bulk_window: Semaphore::new(limits::FRAME_MAX),
             extensions: Semaphore::new(limits::TRANSFERS_EXTENDED_MAX),
             partial_replies: Mutex::default(),
+            reply_parts: AtomicU64::new(0),
             lanes_open: AtomicUsize::new(0),
             bulk_pending: AtomicUsize::new(0),
             silence: Silence::default(),
@@ -378,6 +381,7 @@ impl Connection {
         let received = AtomicU64::new(0);
         let read = reader.read_frame_with(|partial| {
             received.store(partial.len() as u64, Ordering::Relaxed);
+            shared.reply_parts.fetch_add(1, Ordering::Relaxed);
             true
         });
         let reply = deadline.wait(read, 0, || received.load(Ordering::Relaxed)).await;
@@ -468,6 +472,13 @@ impl Connection {
     /// Returns the number of requests awaiting a reply, excluding bulk requests.
     pub fn pending(&self) -> usize {
         self.0.shared.pending.len()
+    }
+
+    /// Returns a count that grows while the peer acknowledges data or keeps sending a large reply. Either shows that its
+    /// process is running, and that packets pass in both directions.
+    #[cfg(feature = "server")]
+    pub(crate) fn activity(&self) -> u64 {
+        congestion::acked_bytes(&self.0.shared.quic) + self.0.shared.reply_parts.load(Ordering::Relaxed)
     }
 
     /// Returns the reason why the connection no longer accepts requests, or `None` if it still does.
@@ -691,6 +702,7 @@ impl ConnectionShared {
             partial_id = frame::peek_id(partial);
             let Some(id) = partial_id else { return true };
             self.partial_replies.lock().insert(id, partial.len() as u64);
+            self.reply_parts.fetch_add(1, Ordering::Relaxed);
             self.pending.contains(id)
         };
         let reply = FrameReader::bulk(receive).read_frame_with(record_progress).await;

@@ -316,6 +316,15 @@ impl Link {
         }
     }
 
+    /// Returns the connection's [activity](Connection::activity), or zero unless the link is up.
+    #[cfg(feature = "server")]
+    pub(crate) fn activity(&self) -> u64 {
+        match &*self.0.core.phase.lock() {
+            Phase::Up(connection) => connection.activity(),
+            _ => 0,
+        }
+    }
+
     /// Returns whether the link is up and connected to `address`.
     pub fn is_at(&self, address: SocketAddr) -> bool {
         matches!(&*self.0.core.phase.lock(), Phase::Up(connection) if connection.peer().is_at(address))

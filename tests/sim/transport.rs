@@ -278,8 +278,8 @@ async fn slow_connection(simulation: &Simulation) -> (Network, [Process; 2], Con
 
 /// Echoes bodies of these sizes concurrently.
 async fn echo(connection: &Connection, sizes: &[usize]) {
-    let send = |size: &usize| connection.request_bytes(Duration::from_secs(60), vec![1; *size].into());
-    for (reply, size) in join_all(sizes.iter().map(send)).await.into_iter().zip(sizes) {
+    let send = |size: usize| connection.request(Duration::from_secs(60), move |buffer| buffer.put_bytes(1, size));
+    for (reply, size) in join_all(sizes.iter().copied().map(send)).await.into_iter().zip(sizes) {
         assert_eq!(reply.unwrap().len(), *size);
     }
 }

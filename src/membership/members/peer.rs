@@ -251,6 +251,11 @@ impl PeerSnapshot {
         self.peer.as_ref()?.link.window()
     }
 
+    /// Returns a count that grows only while the member is running and reachable.
+    pub(crate) fn activity(&self) -> u64 {
+        self.peer.as_ref().map_or(0, |peer| peer.link.activity())
+    }
+
     /// Returns whether the path to the member has turned out to carry less than a new connection assumes.
     pub(crate) fn has_slow_link(&self) -> bool {
         self.window().is_some_and(|window| (window as u64) < limits::INITIAL_WINDOW)

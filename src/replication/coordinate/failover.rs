@@ -3,7 +3,8 @@
 //!
 //! A slow response does not show whether the owner is busy or gone, and repeating the request at a busy owner would
 //! only add load. A request that can be repeated therefore probes its owner while it waits. It moves on when a probe
-//! stays unanswered, or when the owner has used half of the remaining time.
+//! stays unanswered, or when the owner has used half of the remaining time. A large transfer can delay the probes on a
+//! slow link, so the progress of the connection counts as an answer too.
 
 use std::time::Duration;
 
@@ -126,6 +127,8 @@ pub(super) struct Watchdog {
     slow_at: Option<Instant>,
     /// The time at which the request or the latest probe was sent.
     sent_at: Instant,
+    /// The activity of the owner's connection when the latest probe was sent.
+    activity: u64,
 }
 
 impl Watchdog {
@@ -141,6 +144,7 @@ impl Watchdog {
             is_probing: false,
             slow_at,
             sent_at: now,
+            activity: 0,
         }
     }
 
@@ -155,8 +159,9 @@ impl Watchdog {
         }
     }
 
-    pub(super) fn on_timer(&mut self, now: Instant) -> Action {
-        if self.is_probing {
+    /// Handles the timer, given the current activity of the owner's connection.
+    pub(super) fn on_timer(&mut self, now: Instant, activity: u64) -> Action {
+        if self.is_probing && activity <= self.activity {
             return Action::Abandon(Stall::IgnoredProbe);
         }
         if self.slow_at.is_some_and(|slow_at| slow_at <= now) {
@@ -165,6 +170,7 @@ impl Watchdog {
         debug_assert!(!self.is_local, "the only timer for the local node is its time limit");
         self.is_probing = true;
         self.sent_at = now;
+        self.activity = activity;
         Action::Probe
     }
 
@@ -190,7 +196,7 @@ pub(super) async fn watch(base: &NodeHandles, node: NodeId, limit: TimeLimit) ->
     let mut watchdog = Watchdog::new(node, base.id, limit, Instant::now());
     while let Some(timer) = watchdog.timer(probe_interval(base, node)) {
         sleep_until(timer).await;
-        if let Action::Abandon(stall) = watchdog.on_timer(Instant::now()) {
+        if let Action::Abandon(stall) = watchdog.on_timer(Instant::now(), base.peer(node).activity()) {
             return abandon(base, node, stall);
         }
         // Few requests take long enough for a probe, so its future should not enlarge all of them.
@@ -223,7 +229,7 @@ mod tests {
         let mut watchdog = Watchdog::new(node, LOCAL, limit, start);
         for _ in 0..100 {
             let now = watchdog.timer(PROBE_INTERVAL)?;
-            match watchdog.on_timer(now) {
+            match watchdog.on_timer(now, 0) {
                 Action::Probe => watchdog.on_probe_response(responder),
                 Action::Abandon(stall) => return Some((stall, now - start)),
             }
@@ -272,6 +278,14 @@ mod tests {
             let expected = (Stall::IgnoredProbe, first_probe + PROBE_INTERVAL);
             assert_eq!(run(OWNER, limit, NodeId(3), Instant::now()), Some(expected));
         }
+    }
+
+    #[test]
+    fn activity_counts_as_an_answer() {
+        let now = Instant::now();
+        let mut watchdog = Watchdog::new(OWNER, LOCAL, TimeLimit::Unlimited, now);
+        let actions = [5, 6, 6].map(|activity| watchdog.on_timer(now, activity));
+        assert_eq!(actions, [Action::Probe, Action::Probe, Action::Abandon(Stall::IgnoredProbe)]);
     }
 
     #[test]

@@ -136,7 +136,7 @@ impl Forwarding {
     fn on_timeout(&mut self, step: &mut Step<'_>) -> Forward {
         let Some(watchdog) = &mut self.current else { return Forward::Wait };
         let node = watchdog.node;
-        match watchdog.on_timer(step.now) {
+        match watchdog.on_timer(step.now, step.shared.peer(node).activity()) {
             Action::Probe => {
                 let options = CallOptions { trace: self.trace, deadline: step.replica_deadline(), layout: None };
                 step.call(node, PeerCall::Probe, options);
