@@ -10,8 +10,8 @@ use crate::model::capacity::NodeCapacity;
 use crate::model::types::NodeName;
 use crate::placement::layout::{Change, Layout};
 use crate::wire::examine::{ExamineReply, ExamineRequest};
-use crate::wire::gossip::{KeyringCommand, KeysReport, MembersReport};
-use crate::wire::layout::{ChangeRequest, LayoutReply, LayoutReport, LayoutRequest, SafetyOverride};
+use crate::wire::gossip::{KeyringCommand, KeysReport, MemberState, MemberStatus, MembersReport};
+use crate::wire::layout::{CAPACITY_PROTOCOL, ChangeRequest, LayoutReply, LayoutReport, LayoutRequest, SafetyOverride};
 use crate::wire::rpc::{Reply, Request, ServeError};
 use crate::wire::status::NodeStatus;
 use crate::wire::sync::{RepairProgress, RepairRequest};
@@ -126,11 +126,26 @@ impl Client {
     /// Measures the data and limits of the members, and of a node that is about to join. Used by the command line.
     ///
     /// # Errors
-    /// Fails without an administrator certificate, or if the node that collects the measurements is too old.
+    /// Fails without an administrator certificate, or if the pinned node or all nodes are too old.
     #[doc(hidden)]
     pub async fn capacities(&self, newcomer: Option<NodeName>) -> Result<Vec<NodeCapacity>, ClientError> {
         let request = Request::Layout(LayoutRequest::Capacities { newcomer });
-        match self.request_node(&self.responsive_node().await?, request).await? {
+        let node = match &self.inner.pinned {
+            Some(pinned) => pinned.clone(),
+            None => {
+                // During a rolling upgrade, only some members can collect the measurements.
+                let view = self.view();
+                let report = self.members().await?;
+                let is_capable = |member: &&MemberStatus| {
+                    member.state == MemberState::Alive
+                        && member.protocol >= u16::from(CAPACITY_PROTOCOL)
+                        && view.layout().current.has(&member.name)
+                };
+                let capable = report.members.iter().filter(is_capable).max_by_key(|member| member.name == report.node);
+                capable.map_or(&report.node, |member| &member.name).clone()
+            }
+        };
+        match self.request_node(&node, request).await? {
             Reply::Layout(LayoutReply::Capacities(capacities)) => Ok(capacities),
             _ => Err(unexpected()),
         }
