@@ -127,7 +127,11 @@ impl Benchmark {
                 self.connections[key % count].send(&[command]).await.unwrap();
             }
             for key in keys {
-                self.failed_writes += usize::from(self.connections[key % count].receive().await.unwrap().is_error());
+                let reply = self.connections[key % count].receive().await.unwrap();
+                if reply.is_error() {
+                    self.failed_writes += 1;
+                    println!("a write failed: {reply}");
+                }
                 self.writes += 1;
             }
             self.peak_records = self.peak_records.max(self.records().await);
