@@ -66,6 +66,30 @@ async fn acknowledged_transactions_survive_a_crash_of_all_nodes() {
     }
 }
 
+// Each key names the next one, and the node has cached none of them. One run for each key would make 12 million calls.
+#[tokio::test]
+async fn script_follows_a_chain_of_keys_in_redis() {
+    if !has_redis() {
+        return;
+    }
+    let settings = ["--set=redis.script_timeout_ms=15000", "--set=timeouts.request_ms=30000"];
+    let mut cluster = start("redis", "1", &settings).await;
+    let links: String = (0..5_000).map(|n| format!(" k{n} {}", n + 1)).collect();
+    let client = &mut connect(&cluster, 0).await;
+    assert_eq!(run(client, &format!("MSET{links}")).await, "OK");
+    // The count stores the changes as records, and the write then removes them from the register.
+    assert_eq!(run(client, "DBSIZE").await, "5000");
+    assert_eq!(run(client, "SET other 1").await, "OK");
+    cluster.stop(0).await;
+    cluster.launch(0);
+    cluster.wait_until_connected().await;
+
+    let client = &mut connect(&cluster, 0).await;
+    eventually("the namespace is available", async || !client.call("GET other").await.is_error()).await;
+    let script = "local n=0 while redis.call('get','k'..n) do n=redis.call('get','k'..n) end return n";
+    assert_eq!(run(client, &format!("EVAL {} 0", script.replace(' ', "\t"))).await, r#""5000""#);
+}
+
 #[tokio::test]
 async fn grants_apply_to_undeclared_keys() {
     let users = tempfile::NamedTempFile::new().unwrap();

@@ -1,5 +1,7 @@
 //! The replica's part of a quorum read.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use smallvec::SmallVec;
 use tokio::time::Instant;
@@ -105,6 +107,26 @@ impl Replica {
             None if may_block => self.engine.get_blocking(key)?,
             cached => cached?,
         };
+        self.decode_peeked(key, &stored)
+    }
+
+    /// Like [`Self::peek`], for a record that only a Redis server has. This blocks the thread for up to `timeout`, so it
+    /// must not be a network thread.
+    pub(crate) fn peek_at_server(&self, key: &StorageKey, timeout: Duration) -> Option<Siblings> {
+        if !self.engine.needs_round_trip(key) {
+            return None;
+        }
+        let (sender, receiver) = std::sync::mpsc::sync_channel(1);
+        let replica = self.clone();
+        let keys = vec![key.clone()];
+        self.env.spawn("peek", async move {
+            drop(sender.try_send(replica.fetch_stored(keys, Some(Instant::now() + timeout)).await));
+        });
+        let stored = receiver.recv_timeout(timeout).ok()?.ok()?.pop()?;
+        self.decode_peeked(key, &stored)
+    }
+
+    fn decode_peeked(&self, key: &StorageKey, stored: &StoredValue) -> Option<Siblings> {
         match &stored.value {
             None => Some(Siblings::new()),
             Some(record) if stored.is_checked => record::decode_checked(record).ok(),

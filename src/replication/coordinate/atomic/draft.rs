@@ -44,8 +44,6 @@ const STAMP_LEAD_MAX_MS: u64 = 60_000;
 const OVERWRITTEN_BYTES_MAX: usize = 2 * limits::ATOMIC_CHANGED_BYTES_MAX;
 /// The number of runs after which a transaction reads ahead. One command needs a run for each level of a collection.
 const RUNS_BEFORE_READ_AHEAD: usize = 8;
-/// The number of runs after which a transaction evidently follows a chain of keys, so that guesses may wait for the disk.
-const RUNS_BEFORE_DISK_GUESSES: usize = 2;
 /// The number and the size of the keys up to which `FLUSHDB` deletes their records itself.
 const FLUSHED_KEYS_MAX: usize = 2_000;
 const FLUSHED_BYTES_MAX: usize = 1024 * 1024;
@@ -55,8 +53,9 @@ const NOTIFICATIONS_KEY: &[u8] = internal_key::PREFIX;
 /// A source of the states that keys probably have. A run that has used a guess is always undone, so a wrong guess costs
 /// only another run.
 pub(super) trait Guesser: std::fmt::Debug + Send {
-    /// Returns the probable state of a key. `guessed_bytes` is the size of the earlier guesses since the last load.
-    fn guess(&self, key: &[u8], guessed_bytes: usize, wants_disk: bool) -> Option<Entry>;
+    /// Returns the probable state of a key. `guessed_bytes` is the size of the earlier guesses since the last load, and
+    /// `earlier_runs` is the number of times that the transaction has had to run again.
+    fn guess(&self, key: &[u8], guessed_bytes: usize, earlier_runs: usize) -> Option<Entry>;
 }
 
 /// The shared handle through which commands use the state.
@@ -470,8 +469,8 @@ impl DraftState {
         if let Some(earlier) = needs.guesses.get(key) {
             return earlier.clone();
         }
-        let wants_disk = transaction.earlier_runs >= RUNS_BEFORE_DISK_GUESSES;
-        let guess = guesser.as_ref().and_then(|guesser| guesser.guess(key, needs.guesses.bytes(), wants_disk));
+        let earlier_runs = transaction.earlier_runs;
+        let guess = guesser.as_ref().and_then(|guesser| guesser.guess(key, needs.guesses.bytes(), earlier_runs));
         let Some(guess) = guess.filter(|guess| is_live(key, guess, header, *now_ms)) else { return Entry::default() };
         needs.guesses.insert(Bytes::copy_from_slice(key), guess.clone());
         guess

@@ -1,5 +1,6 @@
 //! A sequencer's access to the register and the records of its namespace.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,6 +58,12 @@ const LISTED_BYTES: usize = 4 * 1024 * 1024;
 /// The size at which the guesses between two loads end, on a network thread and on a worker thread.
 const GUESSED_BYTES: usize = 1024 * 1024;
 const GUESSED_BYTES_ON_WORKER: usize = 16 * 1024 * 1024;
+/// The number of runs after which a transaction evidently follows a chain of keys, so that guesses may wait for the disk.
+const RUNS_BEFORE_DISK_GUESSES: usize = 2;
+/// The same for a Redis server, where each guess takes a round trip. Descending a few collections needs fewer runs.
+const RUNS_BEFORE_SERVER_GUESSES: usize = 16;
+/// The time for which one run may wait for that server. Keys that form no chain are loaded faster together.
+const SERVER_GUESS_TIME: Duration = Duration::from_millis(100);
 /// Stands for the request of a change that no native client has sent.
 const NO_REQUEST: RequestId = RequestId { client: 0, sequence: 0 };
 
@@ -442,11 +449,13 @@ pub(super) struct LocalRecords {
     place: Arc<Place>,
     /// Whether the transactions run on a worker thread, which may wait for the disk.
     is_on_worker: bool,
+    /// The time for which this run may still wait for a Redis server.
+    server_time: Cell<Duration>,
 }
 
 impl LocalRecords {
     pub(super) fn new(coordinator: Arc<Coordinator>, place: Arc<Place>, is_on_worker: bool) -> Self {
-        Self { coordinator, place, is_on_worker }
+        Self { coordinator, place, is_on_worker, server_time: Cell::new(SERVER_GUESS_TIME) }
     }
 }
 
@@ -457,13 +466,21 @@ impl std::fmt::Debug for LocalRecords {
 }
 
 impl Guesser for LocalRecords {
-    fn guess(&self, key: &[u8], guessed_bytes: usize, wants_disk: bool) -> Option<Entry> {
+    fn guess(&self, key: &[u8], guessed_bytes: usize, earlier_runs: usize) -> Option<Entry> {
         let limit = if self.is_on_worker { GUESSED_BYTES_ON_WORKER } else { GUESSED_BYTES };
         if guessed_bytes >= Knob::TransactionSize.size(limit) {
             return None;
         }
         let storage_key = self.coordinator.locator.locate(&self.place.keyspace, key).storage_key;
-        Some(entry_of(&self.coordinator.replica.peek(&storage_key, wants_disk && self.is_on_worker)?))
+        let replica = &self.coordinator.replica;
+        let mut state = replica.peek(&storage_key, self.is_on_worker && earlier_runs >= RUNS_BEFORE_DISK_GUESSES);
+        let time_left = self.server_time.get();
+        if state.is_none() && self.is_on_worker && earlier_runs >= RUNS_BEFORE_SERVER_GUESSES && !time_left.is_zero() {
+            let started = Instant::now();
+            state = replica.peek_at_server(&storage_key, time_left);
+            self.server_time.set(time_left.saturating_sub(started.elapsed()));
+        }
+        state.as_ref().map(entry_of)
     }
 }
 
