@@ -47,7 +47,10 @@ async fn run_round(repairer: &Arc<Repairer>, grace: Duration) -> bool {
 
     let result = round::run(&Cluster { repairer, view, grace }).await;
     repairer.gc.lock().last_error = result.as_ref().err().cloned();
-    track("complete a garbage collection round", "", &result);
+    // A member that is down has its own finding. The job would count as failing for minutes after that member's return.
+    if result.is_ok() || participants(&repairer.view()).all(|member| repairer.peer(member).is_connected()) {
+        track("complete a garbage collection round", "", &result);
+    }
     match result {
         Ok(completed) => {
             coverage::reached_if(completed.purged < completed.due, Branch::GcTreeSkipped);
