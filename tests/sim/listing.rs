@@ -9,7 +9,7 @@ use dynamomini::common::coverage::{self, Branch};
 use dynamomini::resp::{Mode, Settings};
 use dynamomini::storage::{Durability, Mutation, StorageKey};
 use dynamomini::types::Namespace;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup, address};
 use crate::listeners::settings;
@@ -222,22 +222,34 @@ async fn allocations(cluster: &Cluster, redis: &mut Connection, command: &str) -
     (1..=3).map(|node| cluster.world(node).stop_counting().allocations).sum()
 }
 
+/// The first request reads one bucket, and the second one all others.
 #[test]
-fn listing_costs_little_for_each_key_and_partition() {
-    const KEYS: u64 = 2_000;
+fn listing_of_few_keys_takes_two_round_trips() {
+    const ROUND_TRIP: Duration = Duration::from_millis(50);
+    simulate(9, 0.0, |simulation| async move {
+        let conditions = Conditions { latency: ROUND_TRIP / 2, ..Conditions::default() };
+        let cluster = Cluster::start(simulation, conditions, 3).await;
+        sleep(Duration::from_secs(10)).await;
+        let mut redis = cluster.listeners.connection(1);
+        run_all(&mut redis, std::iter::once("SET key v".to_owned())).await;
+
+        let started = Instant::now();
+        assert_eq!(redis.call("KEYS k*").await, Reply::Array(vec![Reply::bulk("key")]));
+        assert!(started.elapsed() < 3 * ROUND_TRIP, "{:?}", started.elapsed());
+    });
+}
+
+/// When a change lowers the count, lower its limit too.
+#[test]
+fn scan_stays_within_its_budget() {
     simulate(8, 0.0, |simulation| async move {
         let cluster = start(simulation, Kind::Ordinary).await;
         let mut redis = cluster.listeners.connection(1);
-        run_all(&mut redis, (0..KEYS).map(|key| format!("SET {key} v"))).await;
+        run_all(&mut redis, (0..2_000).map(|key| format!("SET {key} v"))).await;
         sleep(Duration::from_secs(10)).await;
-
-        // Only a request that a peer serves has a task.
-        (1..=3).for_each(|node| cluster.world(node).start_counting());
-        assert_eq!(redis.call("KEYS none*").await, Reply::Array(Vec::new()));
-        let tasks: u64 = (1..=3).map(|node| cluster.world(node).stop_counting().tasks).sum();
         let allocations = allocations(&cluster, &mut redis, "SCAN 0 COUNT 1000").await;
-        println!("KEYS took {tasks} tasks, and SCAN {allocations} allocations");
-        assert!(tasks <= 4 && allocations < 20_000, "KEYS took {tasks} tasks, and SCAN {allocations} allocations");
+        println!("SCAN COUNT 1000 took {allocations} allocations");
+        assert!(allocations < 18_000, "{allocations} allocations");
     });
 }
 
