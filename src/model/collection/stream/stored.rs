@@ -322,7 +322,7 @@ impl StoredStream {
     /// consumers. The work depends on the number of runs, because the pages within a range are not read.
     pub fn remove_consumer(&mut self, group: &GroupState, consumer: &ConsumerState) -> Result<usize, InvalidStream> {
         let owned = self.pending_between(group, Some(consumer), StreamId::MIN, StreamId::MAX);
-        if self.has_too_many_runs(group, owned.clone())? {
+        if self.may_exceed_runs(group, owned.clone(), limits::STREAM_COMMAND_ENTRIES_MAX)? {
             return Err(TOO_INTERLEAVED);
         }
         let mut runs = Vec::new();
@@ -340,10 +340,11 @@ impl StoredStream {
         Ok(owned.len())
     }
 
-    /// Checks whether the entries in a consumer's index may form more runs than a command should remove. This reads only
-    /// the ends of a fixed number of parts.
-    fn has_too_many_runs(&self, group: &GroupState, owned: Range<usize>) -> Result<bool, InvalidStream> {
-        if owned.len() <= limits::STREAM_COMMAND_ENTRIES_MAX {
+    /// Checks whether the entries in a consumer's index may form more than about `max` runs. This reads only the ends of
+    /// a fixed number of parts.
+    fn may_exceed_runs(&self, group: &GroupState, owned: Range<usize>, max: usize) -> Result<bool, InvalidStream> {
+        debug_assert!(max >= RUN_PARTS * RUN_PARTS, "no part is empty");
+        if owned.len() <= max {
             return Ok(false);
         }
         for count in [1, RUN_PARTS, RUN_PARTS * RUN_PARTS] {
@@ -359,7 +360,7 @@ impl StoredStream {
             if !is_complete {
                 return Ok(true);
             }
-            if gaps <= limits::STREAM_COMMAND_ENTRIES_MAX {
+            if gaps <= max {
                 return Ok(false);
             }
         }
@@ -615,5 +616,28 @@ impl PendingScan {
             }
         }
         Ok(stream.reserve(self.found.len()) && is_complete && self.unread.start > start)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_short_runs_exceed_the_limit() {
+        for (run_len, exceeds) in [(1_u64, true), (100, false), (2_000, false)] {
+            let mut stream = StoredStream::default();
+            let group = stream.create_group(&"g".into(), StreamId::MIN, None).unwrap();
+            let own = stream.touch_consumer(&group, &"own".into(), 0).unwrap();
+            let other = stream.touch_consumer(&group, &"other".into(), 0).unwrap();
+            for ms in 0..4_000_u64 {
+                let consumer = if (ms / run_len).is_multiple_of(2) { &own } else { &other };
+                stream.add_pending(&group, consumer, StreamId { ms, seq: 1 }, 0, 1);
+            }
+
+            let stream = StoredStream::of_members(stream.into_members()).unwrap();
+            let owned = stream.pending_between(&group, Some(&own), StreamId::MIN, StreamId::MAX);
+            assert_eq!(stream.may_exceed_runs(&group, owned, 1_000), Ok(exceeds), "runs of {run_len}");
+        }
     }
 }
