@@ -1,8 +1,9 @@
 //! The cost per node in a large cluster that always has a node down, and whether its upkeep continues. `benches/scale` runs
 //! the benchmark.
 //!
-//! One node fails at the start and never returns. Clients then write expiring keys, while a second node fails and returns,
-//! a new node joins and another one leaves. In the end, garbage collection must remove every record.
+//! One node fails at the start and never returns. Clients write expiring keys, and the others start to collect garbage
+//! without that node. Then a second node fails and returns, a new node joins and another one leaves. In the end,
+//! garbage collection must remove every record.
 
 use std::time::Duration;
 
@@ -24,8 +25,9 @@ const SECOND: Duration = Duration::from_secs(1);
 /// would need hours of simulated time.
 const GRACE_PERIOD: Duration = Duration::from_secs(20);
 const WRITES_PER_NODE_AND_SECOND: usize = 2;
-/// The number of seconds for which the benchmark waits for a change or for garbage collection.
-const WAIT_MAX_S: u64 = 180;
+/// The number of seconds for which the benchmark waits for a change or for garbage collection. Unchanged replicas are
+/// compared only every five minutes.
+const WAIT_MAX_S: u64 = 400;
 
 /// The traffic that the nodes have sent until some time.
 struct Traffic {
@@ -49,6 +51,7 @@ struct Benchmark {
 /// The number of seconds that each kind of upkeep took, or `None` if it did not finish.
 #[derive(Debug)]
 struct Upkeep {
+    exclusion_s: Option<u64>,
     join_s: Option<u64>,
     leave_s: Option<u64>,
     collection_s: Option<u64>,
@@ -139,16 +142,23 @@ impl Benchmark {
         }
     }
 
-    /// Writes until a node has joined or left, and returns the number of seconds that this took.
-    async fn write_until_member(&mut self, number: usize, is_member: bool) -> Option<u64> {
+    /// Writes until a condition holds, and returns the number of seconds that this took.
+    async fn write_until(&mut self, is_done: &dyn Fn(&Cluster) -> bool) -> Option<u64> {
         for seconds in 1..=WAIT_MAX_S {
             self.write_for(1).await;
-            let has_role = self.cluster.layout_of(1).layout.current.has(&node(number));
-            if has_role == is_member && instability(&self.cluster, &[]).is_none() {
+            if is_done(&self.cluster) {
                 return Some(seconds);
             }
         }
         None
+    }
+
+    /// Writes until a node has joined or left.
+    async fn write_until_member(&mut self, number: usize, is_member: bool) -> Option<u64> {
+        let is_done = |cluster: &Cluster| {
+            cluster.layout_of(1).layout.current.has(&node(number)) == is_member && instability(cluster, &[]).is_none()
+        };
+        self.write_until(&is_done).await
     }
 
     async fn wait_until_empty(&self) -> Option<u64> {
@@ -166,12 +176,14 @@ async fn run(simulation: Simulation, nodes: usize, partitions: u32) -> Upkeep {
     let mut benchmark = Benchmark::start(simulation, nodes, partitions).await;
     println!("{nodes} nodes, {partitions} partitions");
     benchmark.cluster.crash(nodes);
-    sleep(2 * GRACE_PERIOD).await;
+    sleep(GRACE_PERIOD).await;
 
     let start = benchmark.traffic();
     sleep(30 * SECOND).await;
     benchmark.report("idle", &start);
 
+    let is_excluded = |cluster: &Cluster| cluster.node(1).local().view().catalog().absent_member().is_some();
+    let exclusion_s = benchmark.write_until(&is_excluded).await;
     let start = benchmark.traffic();
     benchmark.write_for(30).await;
     benchmark.report("writes", &start);
@@ -192,7 +204,7 @@ async fn run(simulation: Simulation, nodes: usize, partitions: u32) -> Upkeep {
     };
     benchmark.report("writes, a restart, a join and a leave", &start);
 
-    let upkeep = Upkeep { join_s, leave_s, collection_s: benchmark.wait_until_empty().await };
+    let upkeep = Upkeep { exclusion_s, join_s, leave_s, collection_s: benchmark.wait_until_empty().await };
     println!(
         "{} of {} writes failed; {} records per node at the peak and {} in all at the end; {upkeep:?}",
         benchmark.failed_writes,
@@ -205,7 +217,8 @@ async fn run(simulation: Simulation, nodes: usize, partitions: u32) -> Upkeep {
 
 fn check(nodes: usize, partitions: u32) {
     let upkeep = simulate(1, 0.0, move |simulation| run(simulation, nodes, partitions));
-    assert!(upkeep.join_s.is_some() && upkeep.leave_s.is_some() && upkeep.collection_s.is_some(), "{upkeep:?}");
+    let Upkeep { exclusion_s, join_s, leave_s, collection_s } = upkeep;
+    assert!([exclusion_s, join_s, leave_s, collection_s].iter().all(Option::is_some), "{upkeep:?}");
 }
 
 #[test]
