@@ -218,9 +218,10 @@ async fn deleted_keys_stay_deleted_after_any_crash() {
         write_cold_keys(&engine).await;
         let mut expected = contents(&engine).await;
         let mut was_bypassed = false;
+        let mut earlier_files = log_files(&disk);
 
         for crash in 0..120 {
-            disk.lock().calls_until_kill = Some(rng.random_range(0..60));
+            disk.lock().calls_until_kill = Some(rng.random_range(0..100));
             let with_failed_batch = loop {
                 let mut batch = vec![put(2, [rng.random_range(0..4u8)], vec![rng.random::<u8>(); 4_000])];
                 let cold_key = [rng.random_range(0..20u8) * 10];
@@ -246,7 +247,11 @@ async fn deleted_keys_stay_deleted_after_any_crash() {
             assert!(found == expected || found == with_failed_batch, "seed {seed}, crash {crash}: wrong contents");
             assert!(!engine.has_lost_records(), "seed {seed}, crash {crash}: recovery reported a loss");
             expected = found;
-            was_bypassed |= has_bypassed_files(&disk);
+
+            let files = log_files(&disk);
+            let has_first_file = files.last().is_some_and(|(_, newest)| newest.oldest == 1);
+            was_bypassed |= has_first_file && earlier_files.iter().any(|file| !files.contains(file));
+            earlier_files = files;
         }
         assert!(was_bypassed, "seed {seed}: the files were released in order");
     }
