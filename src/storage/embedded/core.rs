@@ -494,6 +494,14 @@ impl EngineCore {
     }
 
     fn clean_step(&self, log: &mut Log, is_full: bool) -> Result<(), StoreError> {
+        // The file with the last frame cannot be cleaned, so the newest file needs a frame of its own.
+        let options = WriteOptions { synced: self.syncs_every_batch(), ..WriteOptions::SYNCED };
+        let is_newest_empty =
+            self.shared.read().files.values().next_back().is_some_and(|file| file.last_trailer.is_none());
+        if is_newest_empty {
+            self.append(log, &[], Batch::default(), options, Purpose::Maintenance, None)?;
+        }
+
         // Copy only as much as fits in the current file. If the ends of files were left unused, cleaning could use more
         // space than it frees.
         let space = log.space_in_current();
@@ -509,7 +517,6 @@ impl EngineCore {
                 .try_for_each(|name| self.disk.remove(name))
                 .map_err(|error| self.report_write_error(&error))?;
         }
-        let options = WriteOptions { synced: self.syncs_every_batch(), ..WriteOptions::SYNCED };
         // The reserve is sized for cleaning from the oldest file, so no other victim may use it.
         let purpose = if is_full { Purpose::Maintenance } else { Purpose::Records };
         self.append(log, &relocated, Batch::default(), options, purpose, None)

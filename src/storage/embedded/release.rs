@@ -63,6 +63,7 @@ impl Log {
         while let Some(first) = index.files.first_entry().filter(|first| self.cleaned.contains(first.key())) {
             self.cleaned.remove(first.key());
             self.add_to_spares(first.remove());
+            debug_assert!(index.files.values().any(|file| file.last_trailer.is_some()), "the log keeps its last frame");
         }
         drop(index);
 

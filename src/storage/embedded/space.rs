@@ -120,7 +120,10 @@ impl Log {
         let newest = self.current.as_ref().map_or(self.file_number, CurrentFile::number);
         // A survivor file must come after its victims, and the file with its placeholder must stay.
         let end = self.survivors.as_ref().map_or(newest, |survivors| survivors.opening.previous_file);
-        let candidates = || self.uncleaned(index).take_while(|(number, _)| *number < end);
+        // The last frame must stay too, because recovery takes the store's position from it.
+        let is_eligible =
+            |(number, log_file): &(u32, &LogFile)| *number < end && log_file.last_frame() < self.last_frame;
+        let candidates = || self.uncleaned(index).take_while(is_eligible);
         let (oldest, _) = candidates().next()?;
         if disk_is_full || oldest <= self.in_order_through {
             return Some(oldest);
