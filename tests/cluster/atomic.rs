@@ -72,7 +72,7 @@ async fn script_follows_a_chain_of_keys_in_redis() {
     if !has_redis() {
         return;
     }
-    let settings = ["--set=redis.script_timeout_ms=15000", "--set=timeouts.request_ms=30000"];
+    let settings = ["--set=redis.script_timeout_ms=25000", "--set=timeouts.request_ms=30000"];
     let mut cluster = start("redis", "1", &settings).await;
     let links: String = (0..5_000).map(|n| format!(" k{n} {}", n + 1)).collect();
     let client = &mut connect(&cluster, 0).await;

@@ -53,9 +53,8 @@ const NOTIFICATIONS_KEY: &[u8] = internal_key::PREFIX;
 /// A source of the states that keys probably have. A run that has used a guess is always undone, so a wrong guess costs
 /// only another run.
 pub(super) trait Guesser: std::fmt::Debug + Send {
-    /// Returns the probable state of a key. `guessed_bytes` is the size of the earlier guesses since the last load, and
-    /// `earlier_runs` is the number of times that the transaction has had to run again.
-    fn guess(&self, key: &[u8], guessed_bytes: usize, earlier_runs: usize) -> Option<Entry>;
+    /// Returns the probable state of a key. `guessed_bytes` is the size of the earlier guesses since the last load.
+    fn guess(&self, key: &[u8], guessed_bytes: usize, transaction: &TransactionState) -> Option<Entry>;
 }
 
 /// The shared handle through which commands use the state.
@@ -149,7 +148,7 @@ impl From<Entry> for PartialEntry {
 pub(super) struct TransactionState {
     pub(super) earlier_runs: usize,
     /// The total duration of the earlier runs.
-    earlier_time: Duration,
+    pub(super) earlier_time: Duration,
     readings: Vec<u64>,
     /// The number of readings that this run has used.
     readings_used: usize,
@@ -469,8 +468,7 @@ impl DraftState {
         if let Some(earlier) = needs.guesses.get(key) {
             return earlier.clone();
         }
-        let earlier_runs = transaction.earlier_runs;
-        let guess = guesser.as_ref().and_then(|guesser| guesser.guess(key, needs.guesses.bytes(), earlier_runs));
+        let guess = guesser.as_ref().and_then(|guesser| guesser.guess(key, needs.guesses.bytes(), transaction));
         let Some(guess) = guess.filter(|guess| is_live(key, guess, header, *now_ms)) else { return Entry::default() };
         needs.guesses.insert(Bytes::copy_from_slice(key), guess.clone());
         guess

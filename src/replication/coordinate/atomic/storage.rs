@@ -22,7 +22,7 @@ use crate::placement::quorum::{Quorum, SiteMajorities};
 use crate::placement::view::ClusterView;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::atomic::completeness::Completeness;
-use crate::replication::coordinate::atomic::draft::{Guesser, PartialEntry};
+use crate::replication::coordinate::atomic::draft::{Guesser, PartialEntry, TransactionState};
 use crate::replication::coordinate::atomic::flushed::Flushed;
 use crate::replication::coordinate::atomic::listing::{self, Buckets};
 use crate::replication::coordinate::read_level::{ReadLevel, ReadMode};
@@ -62,8 +62,9 @@ const GUESSED_BYTES_ON_WORKER: usize = 16 * 1024 * 1024;
 const RUNS_BEFORE_DISK_GUESSES: usize = 2;
 /// The same for a Redis server, where each guess takes a round trip. Descending a few collections needs fewer runs.
 const RUNS_BEFORE_SERVER_GUESSES: usize = 16;
-/// The time for which one run may wait for that server. Keys that form no chain are loaded faster together.
-const SERVER_GUESS_TIME: Duration = Duration::from_millis(100);
+/// A run may wait for that server as long as all earlier runs have taken, or for this time. A chain thus needs few runs,
+/// and keys that form no chain, which are loaded faster together, at most double the time.
+const SERVER_GUESS_TIME_MIN: Duration = Duration::from_millis(50);
 /// Stands for the request of a change that no native client has sent.
 const NO_REQUEST: RequestId = RequestId { client: 0, sequence: 0 };
 
@@ -449,13 +450,13 @@ pub(super) struct LocalRecords {
     place: Arc<Place>,
     /// Whether the transactions run on a worker thread, which may wait for the disk.
     is_on_worker: bool,
-    /// The time for which this run may still wait for a Redis server.
+    /// The time for which this run has waited for a Redis server.
     server_time: Cell<Duration>,
 }
 
 impl LocalRecords {
     pub(super) fn new(coordinator: Arc<Coordinator>, place: Arc<Place>, is_on_worker: bool) -> Self {
-        Self { coordinator, place, is_on_worker, server_time: Cell::new(SERVER_GUESS_TIME) }
+        Self { coordinator, place, is_on_worker, server_time: Cell::default() }
     }
 }
 
@@ -466,19 +467,20 @@ impl std::fmt::Debug for LocalRecords {
 }
 
 impl Guesser for LocalRecords {
-    fn guess(&self, key: &[u8], guessed_bytes: usize, earlier_runs: usize) -> Option<Entry> {
+    fn guess(&self, key: &[u8], guessed_bytes: usize, transaction: &TransactionState) -> Option<Entry> {
         let limit = if self.is_on_worker { GUESSED_BYTES_ON_WORKER } else { GUESSED_BYTES };
         if guessed_bytes >= Knob::TransactionSize.size(limit) {
             return None;
         }
         let storage_key = self.coordinator.locator.locate(&self.place.keyspace, key).storage_key;
         let replica = &self.coordinator.replica;
+        let earlier_runs = transaction.earlier_runs;
         let mut state = replica.peek(&storage_key, self.is_on_worker && earlier_runs >= RUNS_BEFORE_DISK_GUESSES);
-        let time_left = self.server_time.get();
+        let time_left = transaction.earlier_time.max(SERVER_GUESS_TIME_MIN).saturating_sub(self.server_time.get());
         if state.is_none() && self.is_on_worker && earlier_runs >= RUNS_BEFORE_SERVER_GUESSES && !time_left.is_zero() {
             let started = Instant::now();
             state = replica.peek_at_server(&storage_key, time_left);
-            self.server_time.set(time_left.saturating_sub(started.elapsed()));
+            self.server_time.set(self.server_time.get() + started.elapsed());
         }
         state.as_ref().map(entry_of)
     }
