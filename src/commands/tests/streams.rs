@@ -151,6 +151,22 @@ fn search_for_idle_entries_copies_none_of_the_others() {
 }
 
 #[test]
+fn search_for_idle_entries_of_a_consumer_reads_one_list() {
+    for period in [2_u64, 20] {
+        let map = paged(&shared(6_000, &|ms| ms.is_multiple_of(period)));
+        for count in [100, 6_000] {
+            let all = run_cold(&map, &format!("xpending s g 50 + {count} c")).0;
+            assert_eq!(run_cold(&map, &format!("xpending s g idle 1 50 + {count} c")).0, all);
+        }
+    }
+
+    let map = paged(&shared(6_000, &|_| true));
+    let (_, of_group) = run_cold(&map, &format!("xpending s g idle {NOW_MS} - + 100"));
+    let (reply, cost) = run_cold(&map, &format!("xpending s g idle {NOW_MS} - + 100 c"));
+    assert!(reply == "*0" && cost.loaded <= of_group.loaded + 12, "{reply} {cost:?} {of_group:?}");
+}
+
+#[test]
 fn deleting_a_consumer_reads_only_the_ends_of_its_runs() {
     let map = paged(&shared(30_000, &|ms| ms % 10_000 != 5_000));
     let (reply, cost) = run_cold(&map, "xgroup delconsumer s g c");

@@ -143,7 +143,7 @@ pub(crate) fn xpending(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
     match now_ms.checked_sub(min_idle_ms) {
         // This includes an entry that was delivered by a node whose clock is ahead.
         _ if min_idle_ms == 0 => check_reply_entries(indices.len().min(count))?,
-        Some(until_ms) => scan = scan.delivered_until(until_ms),
+        Some(until_ms) => scan = scan.delivered_until(until_ms, owner.as_ref()),
         None => return Ok(Reply::Array(Vec::new())),
     }
 

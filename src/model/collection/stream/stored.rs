@@ -15,9 +15,11 @@ use crate::model::limits;
 
 /// The number of pending entries that a [`PendingScan`] holds at most.
 const SCAN_BUFFER_MAX: usize = 16 * 1024;
-/// The number of pending entries up to which [`StoredStream::find_runs`] looks up each of them.
+/// The number of a consumer's pending entries up to which each of them is looked up in the list of the group.
 const LOOKED_UP_MAX: usize = 64;
-/// The number of parts into which it divides more entries.
+/// The number of members of that list that cost about as much to read as one lookup.
+const MEMBERS_PER_LOOKUP: usize = 8;
+/// The number of parts into which [`StoredStream::find_runs`] divides more entries.
 const RUN_PARTS: usize = 16;
 
 const _: () = assert!(limits::STREAM_COMMAND_ENTRIES_MAX == 100_000, "the error names the limit");
@@ -561,19 +563,27 @@ pub struct PendingScan {
     unread: Range<usize>,
     step: usize,
     delivered_until_ms: u64,
+    /// The number of the consumer whose index is scanned, if the list of the group may be read instead.
+    owner: Option<u64>,
     found: VecDeque<PendingEntry>,
 }
 
 impl PendingScan {
     /// Starts a scan of [some indices](StoredStream::pending_between), which will probably end after `expected` entries.
     pub fn new(indices: Range<usize>, expected: usize) -> Self {
-        Self { unread: indices, step: expected.max(1), delivered_until_ms: u64::MAX, found: VecDeque::new() }
+        Self {
+            unread: indices,
+            step: expected.max(1),
+            delivered_until_ms: u64::MAX,
+            owner: None,
+            found: VecDeque::new(),
+        }
     }
 
-    /// Skips the entries that were delivered after this time.
+    /// Skips the entries that were delivered after this time. `consumer` is the one whose entries are scanned, if any.
     #[must_use]
-    pub fn delivered_until(self, delivered_until_ms: u64) -> Self {
-        Self { delivered_until_ms, ..self }
+    pub fn delivered_until(self, delivered_until_ms: u64, consumer: Option<&ConsumerState>) -> Self {
+        Self { delivered_until_ms, owner: consumer.map(|consumer| consumer.number), ..self }
     }
 
     /// Returns the next pending entry.
@@ -589,13 +599,17 @@ impl PendingScan {
     /// Reads the next step. Returns false if the scan must end, because a page or some memory is not available.
     fn read_step(&mut self, stream: &StoredStream, group: &GroupState) -> Result<bool, InvalidStream> {
         let start = self.unread.start;
-        let Some(members) = stream.try_members_at(start..start + self.unread.len().min(self.step)) else {
-            return Ok(false);
-        };
+        let mut indices = start..start + self.unread.len().min(self.step);
+        if self.owner.is_some() && indices.len() > LOOKED_UP_MAX {
+            let Some(span) = stream.span_in_group(group, indices.clone())? else { return Ok(false) };
+            if span.len() / MEMBERS_PER_LOOKUP <= indices.len() {
+                indices = span;
+            }
+        }
+        let Some(members) = stream.try_members_at(indices) else { return Ok(false) };
         self.step = self.step.saturating_mul(4);
         let mut is_complete = true;
         for member in members {
-            self.unread.start += 1;
             let (id, value) = match PendingName::decode(member.name)? {
                 PendingName::Entry(id) => (id, member.value),
                 PendingName::InIndex(id) => match stream.look_up(&group.pending_name(None, id)) {
@@ -608,6 +622,10 @@ impl PendingScan {
                 },
             };
             let pending = PendingValue::decode(value)?;
+            if self.owner.is_some_and(|owner| owner != pending.owner) {
+                continue;
+            }
+            self.unread.start += 1;
             if pending.delivered_ms <= self.delivered_until_ms {
                 self.found.push_back(pending.to_entry(id, stream.part(pending.consumer)));
                 if self.found.len() == SCAN_BUFFER_MAX {
