@@ -111,6 +111,28 @@ fn commands_fail_at_once_behind_a_one_way_cut() {
     }
 }
 
+/// After a partition, the members probe each other rarely for a while. The silence in between is no outage.
+#[test]
+fn new_connection_is_not_late_after_a_partition() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = start(simulation, Setup { nodes: 2, ..Setup::default() }).await;
+        for _ in 0..4 {
+            cluster.partition(&[1], &[2], true);
+            sleep(Duration::from_secs(8)).await;
+            cluster.partition(&[1], &[2], false);
+            while cluster.listeners.connection(1).call("SET k v").await != Reply::ok() {
+                sleep(PROMPT).await;
+            }
+
+            let mut connection = cluster.listeners.connection(1);
+            for _ in 0..3 {
+                assert_eq!(connection.call("SET k v").await, Reply::ok());
+                sleep(Duration::from_secs(5)).await;
+            }
+        }
+    });
+}
+
 #[test]
 fn writes_fail_at_once_if_the_owners_are_full() {
     for is_disk_full in [false, true] {
