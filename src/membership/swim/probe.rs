@@ -262,6 +262,12 @@ impl Swim {
         self.effects.extend(self.probes.get(&seq).map(|probe| Effect::ProbePort { peer: probe.target }));
     }
 
+    /// Pings a member over a stream. This is no probe, so a missing ack has no consequences.
+    pub(crate) fn request_ack(&mut self, now: Duration, target: NodeId) {
+        let seq = self.next_seq();
+        self.stream_ping(now, seq, target);
+    }
+
     fn stream_ping(&mut self, now: Duration, seq: u32, target: NodeId) {
         let mut writer = Writer::new(&self.header(self.belief(target, None)), self.config.datagram_max);
         writer.push(&Part::Ping { seq, target });

@@ -115,6 +115,9 @@ struct Driver {
     unsaved: bool,
     /// Whether a message from another member has arrived since the last wakeup was recorded.
     has_heard: bool,
+    probe_interval: Duration,
+    /// The time at which another member is pinged, unless one is heard from before. See `keep_in_contact`.
+    contact_due: Instant,
     poll_scheduler: PollScheduler,
     /// Time of the last housekeeping pass, which applies new keys and credentials and saves the membership.
     last_housekeeping: Option<Instant>,
@@ -139,6 +142,7 @@ impl Driver {
         let wall_ms = gossip.env.wall_ms();
         let restored = saved.restore(gossip.views.latest().hash(), &*gossip.signer, wall_ms);
         let seed = gossip.env.rng("gossip/swim").random();
+        let probe_interval = parts.config.probe_interval;
         let swim = Swim::new(parts.config, record, restored, gossip.signer.clone(), seed, now)?;
 
         for member in swim.members() {
@@ -160,6 +164,8 @@ impl Driver {
             file,
             unsaved: true,
             has_heard: false,
+            probe_interval,
+            contact_due: Instant::now(),
             poll_scheduler: gossip.env.poll_scheduler(limits::POLL_INTERVAL, limits::POLL_SPACING),
             last_housekeeping: None,
             warnings: Warnings::default(),
@@ -183,6 +189,7 @@ impl Driver {
             let overdue = self.last_housekeeping.map_or_else(Instant::now, |at| at + self.poll_scheduler.interval())
                 + limits::POLL_INTERVAL;
             let due = self.swim.deadline().map_or(overdue, |at| (self.gossip.started + at).min(overdue));
+            let due = self.keep_in_contact().map_or(due, |at| at.min(due));
             let due = env.align_timer(due);
             self.expect_wakeup(due);
             let socket = self.socket.clone();
@@ -215,6 +222,29 @@ impl Driver {
 
         let _permit = self.save_permit.acquire().await;
         self.saved_members().save(&self.file, &env).await;
+    }
+
+    /// Pings a member after two probe intervals of silence, as long as Lifeguard spaces the probes further apart. The
+    /// outage log would otherwise take the time between two probes for an outage. Returns the time of the next ping.
+    fn keep_in_contact(&mut self) -> Option<Instant> {
+        let now = Instant::now();
+        if self.has_heard {
+            self.contact_due = now + 2 * self.probe_interval;
+        }
+        if self.swim.health_factor() == 1 {
+            return None;
+        }
+
+        if now >= self.contact_due {
+            self.contact_due = now + self.probe_interval;
+            let is_reachable =
+                |node: &NodeId| self.swim.member(*node).is_some_and(|member| health(&member).is_reachable());
+            if let Some(member) = self.gossip.peers.linked().into_iter().find(is_reachable) {
+                self.swim.request_ack(self.gossip.now(), member);
+                self.execute_effects();
+            }
+        }
+        Some(self.contact_due)
     }
 
     /// Records that the driver is awake, and that it will wake up again by `due`.
