@@ -25,9 +25,11 @@ const SECOND: Duration = Duration::from_secs(1);
 /// would need hours of simulated time.
 const GRACE_PERIOD: Duration = Duration::from_secs(20);
 const WRITES_PER_NODE_AND_SECOND: usize = 2;
-/// The number of seconds for which the benchmark waits for a change or for garbage collection. Unchanged replicas are
-/// compared only every five minutes.
+/// The number of seconds for which the benchmark waits for a change or for garbage collection.
 const WAIT_MAX_S: u64 = 400;
+/// A member is left out only after the others have compared their replicas, which they do every five minutes for those that
+/// have not changed. It is cheaper to simulate that time without writes.
+const COMPARISON_TIME: Duration = Duration::from_secs(300);
 
 /// The traffic that the nodes have sent until some time.
 struct Traffic {
@@ -172,14 +174,14 @@ impl Benchmark {
     }
 }
 
-async fn run(simulation: Simulation, nodes: usize, partitions: u32) -> Upkeep {
+async fn run(simulation: Simulation, nodes: usize, partitions: u32, idle_time: Duration) -> Upkeep {
     let mut benchmark = Benchmark::start(simulation, nodes, partitions).await;
     println!("{nodes} nodes, {partitions} partitions");
     benchmark.cluster.crash(nodes);
     sleep(GRACE_PERIOD).await;
 
     let start = benchmark.traffic();
-    sleep(30 * SECOND).await;
+    sleep(idle_time).await;
     benchmark.report("idle", &start);
 
     let is_excluded = |cluster: &Cluster| cluster.node(1).local().view().catalog().absent_member().is_some();
@@ -215,15 +217,16 @@ async fn run(simulation: Simulation, nodes: usize, partitions: u32) -> Upkeep {
     upkeep
 }
 
-fn check(nodes: usize, partitions: u32) {
-    let upkeep = simulate(1, 0.0, move |simulation| run(simulation, nodes, partitions));
+fn check(nodes: usize, partitions: u32, idle_time: Duration) {
+    let upkeep = simulate(1, 0.0, move |simulation| run(simulation, nodes, partitions, idle_time));
     let Upkeep { exclusion_s, join_s, leave_s, collection_s } = upkeep;
     assert!([exclusion_s, join_s, leave_s, collection_s].iter().all(Option::is_some), "{upkeep:?}");
 }
 
 #[test]
 fn upkeep_continues_with_a_node_down() {
-    check(6, 16);
+    // With so few partitions, the writes change all replicas.
+    check(6, 16, SECOND);
 }
 
 #[test]
@@ -231,5 +234,5 @@ fn upkeep_continues_with_a_node_down() {
 fn measure_cluster_size() {
     let nodes = usize::try_from(env_or("SCALE_NODES", 10)).unwrap();
     assert!((6..=140).contains(&nodes), "SCALE_NODES must be 6 to 140");
-    check(nodes, env_or("SCALE_PARTITIONS", 1024).try_into().unwrap());
+    check(nodes, env_or("SCALE_PARTITIONS", 1024).try_into().unwrap(), COMPARISON_TIME);
 }
