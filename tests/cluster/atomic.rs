@@ -66,13 +66,13 @@ async fn acknowledged_transactions_survive_a_crash_of_all_nodes() {
     }
 }
 
-// Each key names the next one, and the node has cached none of them. One run for each key would make 12 million calls.
+// Each key names the next one, and the node has cached none of them. One run for each key would make 25 million calls.
 #[tokio::test]
 async fn script_follows_a_chain_of_keys_in_redis() {
     if !has_redis() {
         return;
     }
-    let settings = ["--set=redis.script_timeout_ms=25000", "--set=timeouts.request_ms=30000"];
+    let settings = ["--set=redis.script_timeout_ms=50000", "--set=timeouts.request_ms=60000"];
     let mut cluster = start("redis", "1", &settings).await;
     let links: String = (0..5_000).map(|n| format!(" k{n} {}", n + 1)).collect();
     let client = &mut connect(&cluster, 0).await;
