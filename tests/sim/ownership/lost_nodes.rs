@@ -152,12 +152,13 @@ fn death_of_joining_node_can_be_resolved() {
 
 #[test]
 fn death_of_owner_during_change_can_be_resolved() {
-    for remedy in [Remedy::Cancel, Remedy::Remove, Remedy::Replace] {
-        let was_blocked = simulate(4, 0.0, move |simulation| {
-            death_scenario(simulation, Victim::OwnerInLeave, Stage::Spreading, remedy)
-        });
-        assert!(was_blocked, "the change finished although the dead node was supposed to receive new partitions");
-    }
+    let was_blocked = simulate(4, 0.0, |simulation| {
+        death_scenario(simulation, Victim::OwnerInLeave, Stage::Spreading, Remedy::Remove)
+    });
+    assert!(
+        !was_blocked,
+        "the change was blocked although the other owners of the dead node's partitions are a quorum"
+    );
     for stage in [Stage::Spreading, Stage::Reading] {
         let was_blocked =
             simulate(5, 0.0, move |simulation| death_scenario(simulation, Victim::OwnerInJoin, stage, Remedy::Remove));

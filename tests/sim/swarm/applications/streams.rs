@@ -83,8 +83,8 @@ impl Streams {
             if self.converts && (error.contains("--atomic") || error.starts_with("-EXECABORT")) {
                 return;
             }
-            // Faults cause other errors, but never this generic one.
-            if error.starts_with("-ERR") {
+            // Faults cause other errors, but never this generic one. A node that has left uses it to send clients away.
+            if error.starts_with("-ERR") && !error.contains("was removed from the cluster") {
                 round.report(Symptom::CommandRejected.with(format!("{description:.60}: {error}")));
             }
         }
