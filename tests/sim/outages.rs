@@ -111,24 +111,30 @@ fn commands_fail_at_once_behind_a_one_way_cut() {
     }
 }
 
-/// After a partition, the members probe each other rarely for a while. The silence in between is no outage.
+/// Members that have been slow probe each other rarely for a while. The silence in between is no outage.
 #[test]
-fn new_connection_is_not_late_after_a_partition() {
+fn time_between_slow_probes_makes_no_command_late() {
     simulate(1, 0.0, |simulation| async move {
-        let cluster = start(simulation, Setup { nodes: 2, ..Setup::default() }).await;
-        for _ in 0..4 {
-            cluster.partition(&[1], &[2], true);
-            sleep(Duration::from_secs(8)).await;
-            cluster.partition(&[1], &[2], false);
-            while cluster.listeners.connection(1).call("SET k v").await != Reply::ok() {
-                sleep(PROMPT).await;
-            }
+        let cluster = start(simulation, Setup { nodes: 3, ..Setup::default() }).await;
+        // Each pause makes the probes slower, and the isolation keeps them from recovering.
+        (1..=3).for_each(|number| cluster.isolate(number, true));
+        for _ in 0..10 {
+            (1..=3).for_each(|number| cluster.pause(number));
+            sleep(Duration::from_secs(15)).await;
+            (1..=3).for_each(|number| cluster.resume(number));
+            sleep(Duration::from_millis(1)).await;
+        }
+        (1..=3).for_each(|number| cluster.isolate(number, false));
+        sleep(SETTLE_TIME).await;
+        for number in 1..=3 {
+            let factor = cluster.metric(number, "dynamomini_gossip_health_factor").await;
+            assert!(factor >= 5.0, "the probes of node {number} are only {factor} times as slow");
+        }
 
-            let mut connection = cluster.listeners.connection(1);
-            for _ in 0..3 {
-                assert_eq!(connection.call("SET k v").await, Reply::ok());
-                sleep(Duration::from_secs(5)).await;
-            }
+        let mut connection = cluster.listeners.connection(1);
+        for _ in 0..20 {
+            assert_eq!(connection.call("SET k v").await, Reply::ok());
+            sleep(Duration::from_secs(3)).await;
         }
     });
 }
