@@ -58,13 +58,14 @@ pub(crate) async fn discard_records(repairer: &Repairer, entry: OutOfDate) -> Re
     // The frontiers would make the deleted records look garbage collected to an owner that catches up.
     replica.delete_frontiers(replica.epoch()).await.map_err(|error| error.to_string())?;
 
-    let began = Instant::now();
+    // The timeout starts after the first pass, which may itself take longer on a large store.
+    let mut retrying_since: Option<Instant> = None;
     let mut pending: Vec<PartitionId> = repairer.locator.buckets().iter().collect();
     while !pending.is_empty() {
         if repairer.views.catalog().out_of_date != Some(entry) {
             return Err("the catalog has changed".to_owned());
         }
-        let keeps_unreadable = began.elapsed() >= UNREADABLE_TIMEOUT;
+        let keeps_unreadable = retrying_since.is_some_and(|since| since.elapsed() >= UNREADABLE_TIMEOUT);
         let compare = move |partition: PartitionId| async move {
             let compared = compare_partition(repairer, partition, keeps_unreadable).await;
             track("compare the records of a returning member", "", &compared);
@@ -74,6 +75,7 @@ pub(crate) async fn discard_records(repairer: &Repairer, entry: OutOfDate) -> Re
             run_concurrently(pending.into_iter().map(compare), CONCURRENCY).collect().await;
         pending = failed.into_iter().flatten().collect();
         if !pending.is_empty() {
+            retrying_since.get_or_insert_with(Instant::now);
             pause(RETRY_INTERVAL).await;
         }
     }
