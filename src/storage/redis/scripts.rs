@@ -59,9 +59,10 @@ return {0, redis.call('HINCRBY', KEYS[1], 'seq', 1)}
 
 /// Scans a bucket. `ARGV[3]` onwards are the record limit, the byte limit, 1 if headers suffice, and then the lower and
 /// upper bound of each interval. The result has the keys, each followed by its header or by nil, then the records that go
-/// in place of the nils, and then 1 if more records follow.
+/// in place of the nils, and then 1 if more records follow. Headers that [`CLAIM`] has yet to drop are ignored.
 const SCAN: &str = r"
-local remaining, size_max, accepts_headers = tonumber(ARGV[3]), tonumber(ARGV[4]), ARGV[5] == '1'
+local remaining, size_max = tonumber(ARGV[3]), tonumber(ARGV[4])
+local accepts_headers = ARGV[5] == '1' and redis.call('HGET', KEYS[1], 'headers_id') == ARGV[1]
 local items, unread, size, more = {}, {}, 0, 0
 for at = 6, #ARGV, 2 do
   for _, name in ipairs(redis.call('ZRANGEBYLEX', KEYS[3], ARGV[at], ARGV[at + 1], 'LIMIT', 0, remaining + 1)) do

@@ -439,13 +439,17 @@ async fn headers_are_rebuilt_after_an_older_release() {
     let link = &inner(&engine).link;
     let mut connection = link.session().await.unwrap().connection;
     link.scripts.replace(&storage_key(1, "a"), &new).exec_async(&mut connection).await.unwrap();
+    server.command("HSET dm:meta headers_id earlier").await.unwrap();
+
+    // The outdated header is ignored even before the node has claimed the database again.
+    let digests = vec![record::digest(&new), record::digest(&old)];
+    let whole = (digests.clone(), old.len() + new.len());
+    assert_eq!(scan_digests(&engine).await, whole);
     engine.close().await.unwrap();
     server.command("HSET dm:meta headers_id earlier").await.unwrap();
 
     // A full server cannot store the headers, but serves the scan.
     let engine = server.open().await;
-    let digests = vec![record::digest(&new), record::digest(&old)];
-    let whole = (digests.clone(), old.len() + new.len());
     server.command("CONFIG SET maxmemory 1").await.unwrap();
     assert_eq!(scan_digests(&engine).await, whole);
     server.command("CONFIG SET maxmemory 0").await.unwrap();
