@@ -50,8 +50,12 @@ pub(super) async fn request_copies(
     // A node that joins has no use until it has its data. An older release would neither copy nor catch up.
     let older = rebalancer.members_older_than(view, LayoutRequest::COPY_FOR_PROTOCOL);
     let is_older = |node: &NodeId| older.contains(&view.name_of(*node));
-    if absent.iter().any(|node| !layout.current.has(&view.name_of(*node))) || absent.iter().chain(&owners).any(is_older)
-    {
+    let can_catch_up = |node: &NodeId| {
+        let protocol = rebalancer.peer(*node).known_protocol();
+        layout.current.has(&view.name_of(*node))
+            && protocol.is_some_and(|protocol| protocol >= u16::from(LayoutRequest::COPY_FOR_PROTOCOL))
+    };
+    if !absent.iter().all(can_catch_up) || owners.iter().any(is_older) {
         return None;
     }
 
