@@ -119,17 +119,18 @@ async fn burst_of_large_reads_stays_within_the_memory_limit() {
     const KEYS: usize = 8;
     for storage in ["embedded"].into_iter().chain(has_redis().then_some("redis")) {
         let limit = format!("--set=storage.memory_limit_mib={LIMIT_MIB}");
-        let cluster = Cluster::start(&["--nodes", "4", "--storage", storage, "--", &limit]).await;
+        // The reads wait for memory in turn, which takes long on a busy machine.
+        let [request, replica] = ["--set=timeouts.request_ms=120000", "--set=timeouts.replica_ms=60000"];
+        let cluster = Cluster::start(&["--nodes", "4", "--storage", storage, "--", &limit, request, replica]).await;
         let connect = async || Connection::new(TcpStream::connect(cluster.field(3, "redis")).await.unwrap());
         let mut writer = connect().await;
         for key in 0..KEYS {
             assert_eq!(writer.call(&format!("SETRANGE k{key} 3000000 x")).await, Reply::Integer(3_000_001));
         }
 
-        // A slow machine cannot serve all reads before their deadline.
         let read = async |number: usize| connect().await.call(&format!("GETRANGE k{} -1 -1", number % KEYS)).await;
         let replies = join_all((0..112).map(read)).await;
-        assert!(replies.contains(&Reply::bulk("x")));
+        assert_eq!(replies.iter().find(|reply| **reply != Reply::bulk("x")), None, "{storage} storage");
         for node in 0..4 {
             let peak_mib = peak_mib(&cluster, node);
             assert!(peak_mib <= LIMIT_MIB, "node {node} used {peak_mib} MiB with {storage} storage");
