@@ -593,8 +593,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     fn reject_late(&mut self, command: &Command) {
         let server = &self.session.server;
         server.record_disconnect(self.session.state.address, DisconnectReason::LateInput);
-        let error =
-            late::rejection(server, "this and later commands were not executed; send them again on a new connection");
+        let error = late::rejection(
+            server,
+            "this and later commands were not executed; send them again on a new connection, to another node or \
+             after a second",
+        );
         let error = self.transaction.reject(command.name.as_bytes(), error);
         self.close_with(error);
     }
