@@ -439,6 +439,7 @@ impl ClusterView {
 
     /// Checks whether the owners for which `counts` returns true are a majority of a partition's owners in `ring`, and
     /// meet the read and write levels of all namespaces with these replica counts, in every site.
+    #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only nodes change ownership"))]
     pub(crate) fn has_all_quorums(
         &self,
         copies: Copies,
