@@ -6,7 +6,7 @@
 //!    unidirectional stream instead.
 //!
 //! A request that is too large for a lane gets its own bidirectional stream, which also carries the reply. Such streams
-//! have a lower priority, so large bodies never block small ones. The limit depends on the path (see [`bulk`]).
+//! have a lower priority, so large bodies never block small ones. The limit depends on the path (see `bulk.rs`).
 //!
 //! A connection does not reconnect (see [`crate::net::pool`]).
 
