@@ -172,7 +172,7 @@ impl AtomicNamespaces {
         deadline: Instant,
     ) -> Result<BundleReply, ServeError> {
         let place = self.with_outbox(&bundle.namespace, |outbox| outbox.place.clone())?;
-        // An output that the path carries at once delays nobody.
+        // An output that the path carries at once delays no other client.
         if let Some(output_max) = &mut bundle.output_max
             && let Some(window) = self.coordinator().peer(sender).window()
         {
