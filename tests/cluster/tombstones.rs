@@ -145,7 +145,7 @@ async fn stores_level_off_while_a_node_is_down() {
     cluster.stop(VICTIM).await;
     delete(&client).await;
     eventually("the node is out of date", async || {
-        // The owners must have compared their replicas, which they do by themselves only every few minutes.
+        // The owners must have compared their replicas, which they do automatically only every few minutes.
         for index in (0..3).filter(|index| *index != VICTIM) {
             client.repair(&cluster.name(index), RepairRequest { partition: None, since_ms: None }).await.unwrap();
         }

@@ -153,7 +153,7 @@ impl StoredStream {
         self.paged.as_ref().map_or_else(|| Bytes::copy_from_slice(part), |paged| paged.part(part))
     }
 
-    /// Removes members that follow those of all earlier calls.
+    /// Removes a range of members. Ranges must be removed in ascending order.
     fn remove_range(&mut self, indices: Range<usize>) {
         debug_assert!(indices.is_empty() || self.removed.last().is_none_or(|last| last.end <= indices.start));
         match self.removed.last_mut() {
