@@ -111,10 +111,11 @@ impl EngineCore {
 
     /// Returns the log file with this number and the offset at which its last frame ends. Returns `None` while the log
     /// has gaps caused by corruption, because truncating could destroy bytes that an operator may still want to
-    /// salvage.
+    /// salvage, and while a placeholder may still be needed.
     fn file_to_trim(&self, log: &Log, number: u32) -> Option<(Arc<dyn DiskFile>, u64)> {
         let index = self.shared.read();
-        index.files.get(&number).filter(|_| log.gaps.is_empty()).map(|log_file| (log_file.file.clone(), log_file.end))
+        let can_trim = log.gaps.is_empty() && log.unconfirmed_heads.is_empty();
+        index.files.get(&number).filter(|_| can_trim).map(|log_file| (log_file.file.clone(), log_file.end))
     }
 
     /// Writes the keys that the writer has collected to their key files.

@@ -200,8 +200,7 @@ fn digest(gaps: &[Gap]) -> Option<u64> {
 fn start_session(core: &EngineCore, trailer: &BatchTrailer) -> io::Result<()> {
     let mut log = core.writer();
     log.sync_spares();
-    let confirmed = log.confirm_survivor_files(&core.shared);
-    let started = confirmed.and_then(|()| log.start_file(&core.shared, 0, Purpose::Maintenance));
+    let started = log.start_file(&core.shared, 0, Purpose::Maintenance);
     let written = started.and_then(|()| {
         log.append(&core.shared, trailer, std::iter::empty(), (WriteOptions::SYNCED, Purpose::Maintenance), None)
     });

@@ -195,6 +195,7 @@ pub(crate) fn recover(disk: Arc<dyn Disk>, options: RecoveryOptions) -> Result<R
         adoption: None,
         copied: Vec::new(),
         mixed_through: 0,
+        unconfirmed_heads: live.values().map(|live| live.head.clone()).collect(),
         sync_mark: SyncMark::default(),
         must_mark_loss: has_lost_frames,
         next_salt: rng.random(),

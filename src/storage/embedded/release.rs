@@ -148,7 +148,7 @@ impl Log {
 }
 
 /// Overwrites the two copies of a file's head one at a time, so that a crash leaves at least one of them intact.
-fn rewrite_head(file: &dyn DiskFile, head: &FileHead) -> io::Result<()> {
+pub(super) fn rewrite_head(file: &dyn DiskFile, head: &FileHead) -> io::Result<()> {
     let encoded = head.encode();
     for (offset, copy) in (0..).step_by(format::BLOCK).zip(encoded.chunks(format::BLOCK)) {
         file.write(offset, copy)?;

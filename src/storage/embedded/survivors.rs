@@ -22,6 +22,7 @@ use crate::storage::embedded::disk::DiskFile;
 use crate::storage::embedded::format::{FIRST_FRAME_OFFSET, FRAME_HEAD_LEN, FileHead, FrameHead, Framing};
 use crate::storage::embedded::index::{Index, LogFile};
 use crate::storage::embedded::log::{Cleaner, CurrentFile, Log, Purpose, SharedIndex};
+use crate::storage::embedded::release::rewrite_head;
 use crate::storage::embedded::survivor_file::{Opening, Relocated, SurvivorFile};
 use crate::storage::embedded::{format, key_file};
 use crate::storage::epoch::BatchTrailer;
@@ -261,16 +262,20 @@ impl Log {
     }
 
     /// Finishes the insertion of a survivor file that a crash has interrupted. Recovery has already adopted its records, but
-    /// its head may not be on disk yet.
-    pub(super) fn confirm_survivor_files(&self, shared: &SharedIndex) -> io::Result<()> {
+    /// its head may not be on disk yet. No file may be released or truncated until this has succeeded.
+    pub(super) fn confirm_survivor_files(&mut self, shared: &SharedIndex) -> io::Result<()> {
         let index = shared.read();
-        for (previous, next) in index.files.values().zip(index.files.values().skip(1)) {
+        for head in &self.unconfirmed_heads {
+            let Some((_, previous)) = index.files.range(..head.number).next_back() else { continue };
+            let Some(next) = index.files.get(&head.number) else { continue };
             let is_regular = previous.framing != Framing::Unsalted && previous.last_frame() == next.follows;
             if is_regular && key_file::empty_frame_at(&*previous.file, previous.framing, previous.end).is_some() {
-                next.file.sync()?;
+                // Syncing is not enough, because an earlier sync may have failed and marked the head's pages as clean.
+                rewrite_head(&*next.file, head)?;
                 erase_empty_frame(&*previous.file, previous.end)?;
             }
         }
+        self.unconfirmed_heads = Vec::new();
         Ok(())
     }
 }

@@ -22,6 +22,14 @@ enum Workload {
     Queue,
 }
 
+/// The circumstances in which a process dies and the next one starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Restart {
+    Kill,
+    PowerCut,
+    FullDisk,
+}
+
 /// Returns the bytes written to the disk per byte of values, and the peak size of all files per byte of live values.
 async fn measure_cleaning(workload: Workload) -> (f64, f64) {
     const KEYS: u32 = 5_000;
@@ -164,7 +172,7 @@ async fn survivors_do_not_share_files_with_new_records() {
 }
 
 /// The process dies after each write or sync of a burst of cleaning, during which the survivors are changed and deleted. The
-/// next process releases files, and then the power fails.
+/// next process, which may start on a full disk, releases files, and then the power fails.
 #[tokio::test(start_paused = true)]
 async fn survivor_file_is_safe_at_every_step() {
     let base = Disk::new([6; 32]);
@@ -174,7 +182,8 @@ async fn survivor_file_is_safe_at_every_step() {
     engine.close().await.unwrap();
 
     let mut has_moved = false;
-    for (calls, is_power_cut) in (0..120u8).flat_map(|calls| [(calls, false), (calls, true)]) {
+    let restarts = [Restart::Kill, Restart::PowerCut, Restart::FullDisk];
+    for (calls, restart) in (0..120u8).flat_map(|calls| restarts.map(|restart| (calls, restart))) {
         let disk = Disk::new([calls; 32]);
         disk.restore(base.snapshot());
         let engine = open(&disk, SYNCED);
@@ -190,12 +199,23 @@ async fn survivor_file_is_safe_at_every_step() {
             }
             expected = with_failed_batch.clone();
         }
-        if is_power_cut {
-            disk.power_cut();
+        match restart {
+            Restart::Kill => {}
+            Restart::PowerCut => {
+                disk.power_cut();
+            }
+            Restart::FullDisk => {
+                disk.lock().allocates_on_sync = true;
+                disk.set_faults(DiskFaults { full: true, ..DiskFaults::default() });
+            }
         }
 
-        let case = format!("{calls} calls, power cut: {is_power_cut}");
+        let case = format!("{calls} calls, {restart:?}");
         let engine = open(&disk, SYNCED);
+        if restart == Restart::FullDisk {
+            disk.set_faults(DiskFaults::default());
+            tokio::time::sleep(Duration::from_secs(3)).await;
+        }
         let found = contents(&engine).await;
         assert!(found == expected || found == with_failed_batch, "{case}: wrong contents");
         engine.write(engine.epoch(), vec![put(3, "key", vec![1; 100_000]), delete(3, "key")]).await.unwrap();

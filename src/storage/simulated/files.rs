@@ -256,6 +256,9 @@ impl DiskFile for FileHandle {
     fn sync(&self) -> io::Result<()> {
         self.with(|state, content| {
             state.count_call();
+            if state.allocates_on_sync && !content.dirty.is_empty() {
+                state.check_space().inspect_err(|_| content.dirty.clear())?;
+            }
             if state.rng.random_bool(state.faults.failing_writes) {
                 // Like Linux, mark the pages as clean even though the sync failed.
                 for sector in std::mem::take(&mut content.dirty) {

@@ -95,6 +95,8 @@ struct DiskState {
     boots: u64,
     /// Whether the disk is thinly provisioned, so that even overwrites fail when it is full.
     thin: bool,
+    /// Whether space is allocated only during a sync, which then fails on a full disk and drops its data.
+    allocates_on_sync: bool,
     /// The most bytes that all files together can hold.
     capacity: usize,
     /// The cache capacity of engines that are opened on this disk.
@@ -122,6 +124,7 @@ impl Disk {
             process: 0,
             boots: 0,
             thin: rng.random_bool(0.5),
+            allocates_on_sync: false,
             capacity: usize::MAX,
             cache_bytes: 0,
             file_min: FILE_MIN,
