@@ -9,7 +9,7 @@ use futures_util::future::{join, join_all};
 use rand::RngExt;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{Cluster, Setup};
+use crate::cluster::{Cluster, Setup, address};
 use crate::network::Conditions;
 use crate::resp_client::Reply;
 use crate::world::{Simulation, for_each_seed, seeds, simulate};
@@ -146,6 +146,34 @@ fn cut_link_fails_no_command_on_a_hot_key() {
             };
             let total: u32 = join_all([1, 2, 3].map(increment)).await.iter().sum();
             assert_eq!(cluster.listeners.connection(1).call("GET a").await, Reply::bulk(total.to_string()));
+        });
+    }
+}
+
+/// The delay of the victim's links grows gradually, so its acknowledgements never stop and no probe counts as ignored.
+#[test]
+fn delayed_owner_is_left_before_the_deadline() {
+    const STEP: Duration = Duration::from_millis(20);
+    for commands in [["INCR @", "INCR @"], ["EVAL return(redis.call('INCR',KEYS[1])) 1 @", "INCR @"]] {
+        simulate(1, 0.0, move |simulation| async move {
+            let cluster = &start(simulation, 4).await;
+            let delay = async {
+                for step in 1..=35 {
+                    for node in 2..=4 {
+                        cluster
+                            .network
+                            .set_both(address(VICTIM).ip(), address(node).ip(), |link| link.latency = STEP * step);
+                    }
+                    sleep(STEP).await;
+                }
+            };
+            let clients = (0..240_u32).map(|index| async move {
+                sleep(STEP * index / 12).await;
+                let pipeline = commands.map(|command| command.replace('@', &format!("key{index}")));
+                let replies = cluster.listeners.connection(2 + index as usize % 3).pipeline(&pipeline).await;
+                assert_eq!(replies, [Reply::Integer(1), Reply::Integer(2)], "{pipeline:?}");
+            });
+            join(join_all(clients), delay).await;
         });
     }
 }

@@ -124,6 +124,7 @@ pub(super) struct Watchdog {
     is_local: bool,
     is_long_poll: bool,
     is_probing: bool,
+    has_probed: bool,
     slow_at: Option<Instant>,
     /// The time at which the request or the latest probe was sent.
     sent_at: Instant,
@@ -142,6 +143,7 @@ impl Watchdog {
             is_local: node == local_node,
             is_long_poll: limit == TimeLimit::LongPoll,
             is_probing: false,
+            has_probed: false,
             slow_at,
             sent_at: now,
             activity: 0,
@@ -151,24 +153,35 @@ impl Watchdog {
     /// Returns the time at which [`Self::on_timer`] must be called, given the owner's [`probe_interval`].
     pub(super) fn timer(&self, interval: Duration) -> Option<Instant> {
         if self.is_local {
-            self.slow_at
-        } else if self.is_long_poll && !self.is_probing {
-            Some(self.sent_at + interval.max(POLL_PROBE_INTERVAL))
-        } else {
-            Some(self.sent_at + interval)
+            return self.slow_at;
         }
+        let is_waiting = self.is_long_poll && !self.is_probing;
+        let probe_at = self.sent_at + if is_waiting { interval.max(POLL_PROBE_INTERVAL) } else { interval };
+        // Every owner gets one interval. The interval grows with the round trip, however, so a later probe of a delayed
+        // owner may be due only after the deadline.
+        match self.slow_at {
+            Some(slow_at) if self.has_probed => Some(slow_at.min(probe_at)),
+            _ => Some(probe_at),
+        }
+    }
+
+    /// Removes the time limit if it has been reached, and returns whether it has.
+    pub(super) fn lift_expired_limit(&mut self, now: Instant) -> bool {
+        self.slow_at.take_if(|slow_at| *slow_at <= now).is_some()
     }
 
     /// Handles the timer, given the current activity of the owner's connection.
     pub(super) fn on_timer(&mut self, now: Instant, activity: u64) -> Action {
-        if self.is_probing && activity <= self.activity {
-            return Action::Abandon(Stall::IgnoredProbe);
-        }
+        // This comes first, because the latest probe may not have had its whole interval.
         if self.slow_at.is_some_and(|slow_at| slow_at <= now) {
             return Action::Abandon(Stall::OutOfTime);
         }
+        if self.is_probing && activity <= self.activity {
+            return Action::Abandon(Stall::IgnoredProbe);
+        }
         debug_assert!(!self.is_local, "the only timer for the local node is its time limit");
         self.is_probing = true;
+        self.has_probed = true;
         self.sent_at = now;
         self.activity = activity;
         Action::Probe
@@ -286,6 +299,16 @@ mod tests {
         let mut watchdog = Watchdog::new(OWNER, LOCAL, TimeLimit::Unlimited, now);
         let actions = [5, 6, 6].map(|activity| watchdog.on_timer(now, activity));
         assert_eq!(actions, [Action::Probe, Action::Probe, Action::Abandon(Stall::IgnoredProbe)]);
+    }
+
+    #[test]
+    fn long_round_trip_does_not_extend_the_time_limit() {
+        let start = Instant::now();
+        let mut watchdog = Watchdog::new(OWNER, LOCAL, TimeLimit::HalfUntil(start + 20 * PROBE_INTERVAL), start);
+        assert_eq!(watchdog.on_timer(start + PROBE_INTERVAL, 0), Action::Probe);
+        let half_time = start + 10 * PROBE_INTERVAL;
+        assert_eq!(watchdog.timer(30 * PROBE_INTERVAL), Some(half_time));
+        assert_eq!(watchdog.on_timer(half_time, 0), Action::Abandon(Stall::OutOfTime));
     }
 
     #[test]

@@ -58,11 +58,22 @@ pub(super) struct Forwarding {
     /// The watchdog of the latest send, or `None` once its owner has replied.
     current: Option<Watchdog>,
     failures: Vec<ReplicaFailure>,
+    /// Whether the request has a script. That would not finish sooner elsewhere, so only a distant owner has a time limit.
+    pub(super) has_script: bool,
 }
 
 impl Forwarding {
     pub(super) fn new(attempts: Attempts, failover: Failover, needed: Quorum, trace: TraceId) -> Self {
-        Self { attempts, failover, needed, trace, outstanding: 0, current: None, failures: Vec::new() }
+        Self {
+            attempts,
+            failover,
+            needed,
+            trace,
+            outstanding: 0,
+            current: None,
+            failures: Vec::new(),
+            has_script: false,
+        }
     }
 
     /// Returns the attempt number for the latest send.
@@ -136,6 +147,15 @@ impl Forwarding {
     fn on_timeout(&mut self, step: &mut Step<'_>) -> Forward {
         let Some(watchdog) = &mut self.current else { return Forward::Wait };
         let node = watchdog.node;
+        let has_nearer_owner = || {
+            let is_distant = |node| step.shared.peer(node).is_distant(step.shared.timeouts.replica);
+            let is_near = |other: &NodeId| step.shared.peer(*other).is_connected() && !is_distant(*other);
+            is_distant(node) && self.attempts.untried().iter().any(is_near)
+        };
+        if self.has_script && !has_nearer_owner() && watchdog.lift_expired_limit(step.now) {
+            set_timer(watchdog, step);
+            return Forward::Wait;
+        }
         match watchdog.on_timer(step.now, step.shared.peer(node).activity()) {
             Action::Probe => {
                 let options = CallOptions { trace: self.trace, deadline: step.replica_deadline(), layout: None };

@@ -181,9 +181,8 @@ impl Forwarder {
         order.retain(|node| *node != shared.id || can_vote(shared, *node, ReadScope::Tree(owners.tree)));
         order.sort_by_key(|node| (fitness(shared, *node), !is_owner && view.is_remote(*node)));
         let id = (failover == Failover::Supersede).then(|| shared.next_id());
-        let mut attempts = Attempts::new(order, deadline);
-        attempts.may_run_long = self.operations.iter().any(|pending| shared.has_script(&pending.submission));
-        let forwarding = Forwarding::new(attempts, failover, needed, trace);
+        let mut forwarding = Forwarding::new(Attempts::new(order, deadline), failover, needed, trace);
+        forwarding.has_script = self.operations.iter().any(|pending| shared.has_script(&pending.submission));
         Ok(Some(Sent { forwarding, id, layout: view.version() }))
     }
 
