@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dynamomini::common::coverage::{self, Branch};
-use dynamomini::types::Namespace;
+use dynamomini::types::{Consistency, Namespace, NamespacePolicy};
+use dynamomini::wire::gossip::MemberState;
 use futures_util::future::{join, join_all};
 use rand::RngExt;
 use tokio::time::{Instant, sleep};
@@ -176,4 +177,45 @@ fn delayed_owner_is_left_before_the_deadline() {
             join(join_all(clients), delay).await;
         });
     }
+}
+
+/// Commands that need a dead node fail at every owner. That says nothing about the owners that report it, so all nodes
+/// must keep sending their bundles to the same sequencer.
+#[test]
+fn unreachable_quorum_starts_no_second_sequencer() {
+    simulate(1, 0.0, |simulation| async move {
+        let atomic = Namespace::new("atomic").unwrap();
+        let policy = NamespacePolicy {
+            r: Consistency::Quorum,
+            w: Consistency::Quorum,
+            sloppy: false,
+            ..NamespacePolicy::default()
+        };
+        let setup = Setup {
+            nodes: 5,
+            level: Some(Consistency::All),
+            namespaces: vec![(atomic.clone(), policy)],
+            atomic: [atomic].into(),
+            ..Setup::default()
+        };
+        let mut cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        cluster.crash(VICTIM);
+        for node in 2..=5 {
+            while cluster.member_states(node).await.get("n1") != Some(&MemberState::Failed) {
+                sleep(Duration::from_secs(1)).await;
+            }
+        }
+
+        let batches = || join_all((2..=5).map(|node| cluster.metric_sum(node, "dynamomini_atomic_batches_total")));
+        let before = batches().await;
+        for node in 2..=5 {
+            let increment = async |key| cluster.listeners.connection(node).call(&format!("INCR key{key}")).await;
+            assert!(join_all((0..64).map(increment)).await.iter().any(Reply::is_error));
+            let reply = cluster.listeners.connection(node).call("INCR atomic:a").await;
+            assert!(!reply.is_error(), "{reply}");
+        }
+        let after = batches().await;
+        let sequencers = before.iter().zip(&after).filter(|(before, after)| before < after).count();
+        assert_eq!(sequencers, 1, "{before:?} {after:?}");
+    });
 }

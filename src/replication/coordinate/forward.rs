@@ -5,6 +5,7 @@ use tokio::time::Instant;
 
 use crate::common::coverage;
 use crate::common::coverage::Branch;
+use crate::membership::members::peer::PeerState;
 use crate::membership::members::peers::{CallOptions, PeerError};
 use crate::model::hash::ClusterHash;
 use crate::model::types::{NodeId, TraceId};
@@ -14,6 +15,7 @@ use crate::replication::coordinate::failover::{self, Action, Attempts, Watchdog}
 use crate::replication::coordinate::machine::{Event, Step};
 use crate::replication::coordinate::quorum_error;
 use crate::replication::quorum::ReplicaFailure;
+use crate::replication::replica::read_gate::ReadScope;
 use crate::wire::consensus::Applied;
 use crate::wire::error::{ErrorCode, QuorumFailure, ServeError};
 use crate::wire::rpc::{Reply, Verb};
@@ -118,7 +120,10 @@ impl Forwarding {
                 Some(error @ ServeError::Condition(_)) => return Forward::Finish(Err(error)),
                 Some(error) => {
                     // The owner may be the only one that is cut off, so a retry should start at another owner.
-                    if matches!(error, ServeError::Quorum(_)) && !error.is_full() {
+                    if let ServeError::Quorum(quorum) = &error
+                        && !error.is_full()
+                        && misses_working_node(quorum, step)
+                    {
                         step.shared.peers.avoid(node);
                     }
                     let is_in_doubt = self.attempts.in_doubt() > 0 || error.may_have_applied();
@@ -204,6 +209,14 @@ impl Forwarding {
         let may_appear = self.attempts.in_doubt() > 0;
         Forward::Finish(Err(quorum_error(step.shared, verb, self.needed, [], &self.failures, may_appear)))
     }
+}
+
+/// Checks whether an owner has missed its quorum for lack of a node that works as far as this node knows. Otherwise every
+/// owner would fail alike, and avoiding them would only make this node compete with their proposers and sequencers.
+fn misses_working_node(quorum: &QuorumFailure, step: &Step<'_>) -> bool {
+    let mut missing = quorum.missing.iter().map(|(name, _)| ClusterHash::node_id(name));
+    missing
+        .any(|node| step.shared.serves(node, ReadScope::All) && step.shared.peer(node).state() == PeerState::Responsive)
 }
 
 fn set_timer(watchdog: &Watchdog, step: &mut Step<'_>) {

@@ -612,6 +612,12 @@ impl Batch {
         self.reset();
     }
 
+    /// Removes the queued bundles whose senders have stopped waiting. A sender that has moved on to another owner would
+    /// otherwise make the two sequencers compete for the same bundle.
+    pub(super) fn drop_abandoned(&mut self) {
+        self.queue.retain(|request| request.respond.as_ref().is_none_or(|sender| !sender.is_closed()));
+    }
+
     /// Checks whether the batch has a large bundle that may be deferred.
     pub(super) fn can_defer(&self) -> bool {
         !self.work.deferrable.is_empty()

@@ -33,6 +33,7 @@ use crate::replication::coordinate::atomic::space::{Space, SpaceMonitor};
 use crate::replication::coordinate::atomic::staging::{StagedRecord, exceeds_register};
 use crate::replication::coordinate::atomic::storage::{CONCURRENT_READS, LocalRecords, Place, Storage};
 use crate::replication::coordinate::atomic::{before_images, leases};
+use crate::replication::coordinate::consensus::prefers_another;
 use crate::replication::coordinate::publisher::Receivers;
 use crate::replication::coordinate::{Coordinator, failover, policy};
 use crate::replication::limits;
@@ -208,8 +209,13 @@ impl Sequencer {
         }
     }
 
+    /// Checks whether to rewrite the register without its stored changes. An owner that has only stood in for the preferred
+    /// one does not, because its round would abort those of that owner's sequencer.
     fn should_shrink(&self) -> bool {
-        self.is_bloated && self.draft.lock().register.unapplied.is_empty()
+        let Self { coordinator, place, .. } = self;
+        self.is_bloated
+            && self.draft.lock().register.unapplied.is_empty()
+            && !prefers_another(coordinator, place.owners(&coordinator.view()).read)
     }
 
     /// Runs one batch, and responds to its requests or queues them again.
@@ -243,6 +249,7 @@ impl Sequencer {
                 coverage::reached(Branch::AtomicBatchRepeated);
                 meters.atomic_conflicts.increment();
                 self.batch.lock().retry(Instant::now());
+                self.batch.lock().drop_abandoned();
                 // The first conflict may only mean that another owner has been the sequencer for a while.
                 self.conflicts += 1;
                 if self.conflicts > 1 {

@@ -252,6 +252,20 @@ async fn conflict_runs_bundles_again_in_order() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn abandoned_bundle_does_not_run_again_after_a_conflict() {
+    let mut fixture = Fixture::new();
+    let abandoned = fixture.push(bundle(1, &["+k"]));
+    let awaited = fixture.push(bundle(2, &["+k"]));
+    fixture.run();
+    drop(abandoned);
+    fixture.batch.retry(Instant::now());
+    fixture.batch.drop_abandoned();
+
+    assert_eq!(fixture.send(bundle(3, &["+k"])), counts(&[2]));
+    assert_eq!(reply(awaited), counts(&[1]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn failure_is_uncertain_only_for_bundles_that_ran() {
     let mut fixture = Fixture::new();
     // The start of a snapshot ends the batch.

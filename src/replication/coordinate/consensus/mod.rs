@@ -17,7 +17,7 @@ mod proposer;
 pub(super) mod read;
 mod round;
 
-pub(super) use owners::{Fitness, extra_replicas, fitness, has_majority, majority, preferred_owner};
+pub(super) use owners::{Fitness, extra_replicas, fitness, has_majority, majority, preferred_owner, prefers_another};
 
 use crate::model::record;
 use crate::model::types::NodeId;

@@ -88,6 +88,6 @@ pub(in crate::replication::coordinate) fn preferred_owner(
 
 /// Checks whether the preferred owner is a node other than this one. When a key is contended, operations are forwarded
 /// to that owner, so that only one node proposes.
-pub(super) fn prefers_another(shared: &Shared, owners: &[NodeId]) -> bool {
+pub(in crate::replication::coordinate) fn prefers_another(shared: &Shared, owners: &[NodeId]) -> bool {
     preferred_owner(shared, owners).is_some_and(|(_, node)| node != shared.id)
 }
