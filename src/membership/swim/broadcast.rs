@@ -117,13 +117,15 @@ impl Swim {
             if writer.remaining() < UPDATE_SIZE_MIN {
                 return;
             }
-            // Skip the update about the receiver itself. The header already carries the local member's view of the
-            // receiver's state.
-            if node == to {
+            // The header already carries the local member's view of the receiver's state. That counts as a transmission
+            // only if no other member can receive the update, which would otherwise stay in the queue forever.
+            let pushed = if node != to {
+                self.update_for(now, node).map(|part| writer.push(&part))
+            } else if self.table.reachable() == [to].as_slice() {
+                Some(true)
+            } else {
                 continue;
-            }
-
-            let pushed = self.update_for(now, node).map(|part| writer.push(&part));
+            };
             match pushed {
                 Some(true) if sends + 1 < limit => {
                     self.broadcasts.sends.insert(node, sends + 1);

@@ -212,6 +212,18 @@ fn relay_nacks_before_requester_times_out() {
 }
 
 #[test]
+fn gossip_about_the_only_peer_ends() {
+    let mut swim = swim(&["bb"]);
+    swim.broadcast(Duration::ZERO, node("bb"));
+    swim.take_effects();
+    for second in 1..=20 {
+        swim.gossip(Duration::from_secs(second));
+    }
+    let sent = swim.take_effects().iter().filter(|effect| matches!(effect, Effect::Send { .. })).count();
+    assert_eq!(u32::try_from(sent), Ok(swim.config.retransmit_limit(2)));
+}
+
+#[test]
 fn other_clusters_are_ignored() {
     let mut swim = swim(&["bb"]);
     let mut bytes = datagram("bb", Belief::Unknown, &[Part::Hello]);
