@@ -104,6 +104,8 @@ pub struct ResourceUsage {
     pub used: u64,
     /// The memory limit, the available disk space or `maxmemory`.
     pub limit: u64,
+    /// Identifies the file system of a disk, if it is known. Nodes with the same ID use up the same free space.
+    pub file_system: Option<u64>,
 }
 
 /// The records of a namespace in some of its partitions.

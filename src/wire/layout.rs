@@ -195,11 +195,11 @@ mod tests {
         let namespace = Namespace::new("s").unwrap();
         let capacity = NodeCapacity {
             node: NodeName::new("a").unwrap(),
-            resources: vec![ResourceUsage { resource: Resource::Disk, used: 2, limit: 3 }],
+            resources: vec![ResourceUsage { resource: Resource::Disk, used: 2, limit: 3, file_system: Some(9) }],
             samples: vec![NamespaceSample { namespace, measured: 1, partitions: Partitions::new(16).unwrap(), size }],
             stored_keys: 7,
             is_catching_up: false,
         };
-        assert_eq!(hex(&capacity), "01610101020301017301100405060700");
+        assert_eq!(hex(&capacity), "016101010203010901017301100405060700");
     }
 }

@@ -40,7 +40,7 @@ pub struct ResourceForecast {
     pub resource: Resource,
     /// The bytes that the node needs.
     pub used: Forecast,
-    /// The node's limit in bytes.
+    /// The node's limit in bytes. It excludes the space that the change gives to other nodes on the same disk.
     pub limit: u64,
 }
 
@@ -99,6 +99,34 @@ impl<'a> Projector<'a> {
         };
         let Some(capacity) = self.capacities.iter().find(|capacity| capacity.node == *name) else { return projection };
 
+        let approved = holdings(&self.in_progress, node).gained;
+        for &ResourceUsage { resource, used, limit, file_system } in &capacity.resources {
+            // The nodes that share a disk all report its free space as their own.
+            let mut limit = limit;
+            let mut neighbors = Vec::new();
+            for other in self.capacities.iter().filter(|other| other.node != *name) {
+                if file_system.is_some() && other.resources.iter().any(|usage| usage.file_system == file_system) {
+                    limit = limit.saturating_sub(self.growth(other, resource));
+                    neighbors.push(other.node.as_str());
+                }
+            }
+
+            let used = Forecast::new(used, self.growth(capacity, resource), resource.cost(lost));
+            let forecast = ResourceForecast { resource, used, limit };
+            // A node that is already too full must not block a change that gives it nothing more.
+            if resource.cost(gained) > resource.cost(approved) {
+                projection.shortages.extend(shortage(name, forecast, &neighbors));
+            }
+            projection.resources.push(forecast);
+        }
+        projection
+    }
+
+    /// Returns the bytes of a resource that a node takes in addition to its reported usage, until the change ends.
+    fn growth(&self, capacity: &NodeCapacity, resource: Resource) -> u64 {
+        let node = ClusterHash::node_id(&capacity.node);
+        let Holdings { owned, gained, .. } = holdings(&self.planned, node);
+
         // The node's usage includes what it has already copied for the change in progress, and lacks what it has yet to
         // recover.
         let approved = holdings(&self.in_progress, node).gained;
@@ -106,17 +134,7 @@ impl<'a> Projector<'a> {
         let copied = approved.scaled(surplus_keys.min(approved.keys), approved.keys);
         let missing_keys = if capacity.is_catching_up { owned.keys.saturating_sub(capacity.stored_keys) } else { 0 };
         let incoming = gained + owned.scaled(missing_keys, owned.keys);
-
-        for &ResourceUsage { resource, used, limit } in &capacity.resources {
-            let added = resource.cost(incoming).saturating_sub(resource.cost(copied));
-            let forecast = ResourceForecast { resource, used: Forecast::new(used, added, resource.cost(lost)), limit };
-            // A node that is already too full must not block a change that gives it nothing more.
-            if resource.cost(gained) > resource.cost(approved) {
-                projection.shortages.extend(shortage(name, forecast));
-            }
-            projection.resources.push(forecast);
-        }
-        projection
+        resource.cost(incoming).saturating_sub(resource.cost(copied))
     }
 }
 
@@ -170,8 +188,8 @@ fn holdings(groups: &[Group<'_>], node: NodeId) -> Holdings {
     holdings
 }
 
-/// Describes the problem if a node's data would not fit into a resource.
-fn shortage(name: &NodeName, forecast: ResourceForecast) -> Option<String> {
+/// Describes the problem if a node's data would not fit into a resource, which it shares with `neighbors`.
+fn shortage(name: &NodeName, forecast: ResourceForecast, neighbors: &[&str]) -> Option<String> {
     let ResourceForecast { resource, used, limit } = forecast;
     let full = resource.full_percent();
     let (needed, time, percent) = if used.after > used.now && used.after > scale(limit, full - MARGIN_PERCENT, 100) {
@@ -187,9 +205,11 @@ fn shortage(name: &NodeName, forecast: ResourceForecast) -> Option<String> {
         Resource::Disk => ("disk space", "available disk space", "enlarge or clean up that disk"),
         Resource::RedisMemory => ("memory in Redis", "maxmemory", "raise maxmemory"),
     };
+    let shared =
+        if neighbors.is_empty() { String::new() } else { format!(" on a disk shared with {}", neighbors.join(", ")) };
     Some(format!(
-        "{name} would need {} of {noun} {time} the change, which is more than {percent}% of its {limit_name} of {}: \
-         {remedy}, delete data, or choose a change that gives {name} less",
+        "{name} would need {} of {noun} {time} the change, which is more than {percent}% of its {limit_name} of \
+         {}{shared}: {remedy}, delete data, or choose a change that gives {name} less",
         quantity::bytes(needed),
         quantity::bytes(limit),
     ))

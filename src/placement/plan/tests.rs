@@ -182,7 +182,7 @@ fn with_disks(view: &ClusterView, disks: &[(&str, u64)]) -> Observations {
         };
         observations.capacities.push(NodeCapacity {
             node: name(node),
-            resources: vec![ResourceUsage { resource: Resource::Disk, used, limit: disk_mib << 20 }],
+            resources: vec![ResourceUsage { resource: Resource::Disk, used, limit: disk_mib << 20, file_system: None }],
             samples: if owned > 0 { vec![sample] } else { Vec::new() },
             stored_keys: stored.keys,
             is_catching_up: false,
@@ -212,6 +212,22 @@ fn change_that_does_not_fit_is_unsafe() {
     let expected = "n1 would need 96.0 MiB of disk space after the change, which is more than 90% of its available disk \
                     space of 106.0 MiB: enlarge";
     assert!(danger.starts_with(expected), "{danger}");
+}
+
+#[test]
+fn nodes_on_one_disk_share_its_free_space() {
+    let view = view(&FOUR);
+    // Each node needs 96 MiB, of which it gains about a quarter.
+    let dangers = |file_systems: [u64; 2], disk_mib| {
+        let mut observations = with_disks(&view, &[("n1", disk_mib), ("n2", disk_mib)]);
+        for (capacity, id) in observations.capacities.iter_mut().zip(file_systems) {
+            capacity.resources[0].file_system = Some(id);
+        }
+        Plan::new(&view, &Change::Leave { name: name("n4") }, &observations).unwrap().dangers
+    };
+    assert_eq!(dangers([1, 2], 107), [""; 0]);
+    assert!(dangers([1, 1], 107)[0].contains("on a disk shared with n2"));
+    assert_eq!(dangers([1, 1], 140), [""; 0]);
 }
 
 #[test]

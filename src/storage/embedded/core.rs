@@ -333,14 +333,16 @@ impl EngineCore {
         if let Some(usage) = memory.usage {
             // The cache shrinks when the index needs its memory.
             let used = usage.used.saturating_sub(memory.cache_bytes);
-            resources.push(ResourceUsage { resource: Resource::Memory, used, limit: usage.limit });
+            resources.push(ResourceUsage { resource: Resource::Memory, used, limit: usage.limit, file_system: None });
         }
         if let Some(free) = self.disk.free_bytes() {
+            let file_system = self.disk.file_system_id();
             let log = self.writer();
             let index = self.shared.read();
             // The log may hold less garbage now than the cleaner tolerates.
             let used = index.live_bytes() + index.live_bytes() / 2;
-            resources.push(ResourceUsage { resource: Resource::Disk, used, limit: log.available_bytes(&index, free) });
+            let limit = log.available_bytes(&index, free);
+            resources.push(ResourceUsage { resource: Resource::Disk, used, limit, file_system });
         }
         resources
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use crate::storage::embedded::format::BLOCK;
+use crate::storage::embedded::format::{BLOCK, checksum};
 use crate::storage::error::EIO;
 use crate::storage::files::{create_directory, remove_file};
 use crate::storage::limits;
@@ -31,6 +31,10 @@ pub(crate) trait Disk: Send + Sync + 'static {
     fn write_position_file(&self, bytes: &[u8]) -> io::Result<()>;
     /// Returns the free space of the disk, if it is known.
     fn free_bytes(&self) -> Option<u64>;
+    /// Returns an ID that is the same for all directories on one file system of one machine, if it is known.
+    fn file_system_id(&self) -> Option<u64> {
+        None
+    }
     /// Returns the simulated latency of the next call.
     fn delay(&self) -> Duration {
         Duration::ZERO
@@ -108,6 +112,12 @@ pub(crate) fn read_salvaging(file: &dyn DiskFile, mut offset: u64, mut buffer: &
     Ok(unreadable)
 }
 
+/// Returns the kernel's boot ID, or an empty string if it is unavailable.
+pub(crate) fn boot_id() -> String {
+    let name = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    name.trim().to_owned()
+}
+
 /// A directory on the real file system.
 pub(crate) struct Directory {
     path: PathBuf,
@@ -155,6 +165,13 @@ impl Disk for Directory {
 
     fn free_bytes(&self) -> Option<u64> {
         rustix::fs::statvfs(&self.path).ok().map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize))
+    }
+
+    fn file_system_id(&self) -> Option<u64> {
+        // Unlike the host name, the boot ID is the same in all containers of a machine.
+        let machine = boot_id();
+        let device = fs::metadata(&self.path).ok()?.dev();
+        (!machine.is_empty()).then(|| checksum(format!("{machine}/{device}").as_bytes()))
     }
 }
 
@@ -231,6 +248,18 @@ fn read_direct(file: &File, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn directories_of_one_file_system_have_the_same_id() {
+        let parent = tempfile::tempdir().unwrap();
+        let id = |path: PathBuf| {
+            let position_file = PositionFile::new(parent.path());
+            Directory { path, position_file }.file_system_id().unwrap()
+        };
+        fs::create_dir(parent.path().join("log")).unwrap();
+        assert_eq!(id(parent.path().join("log")), id(parent.path().to_owned()));
+        assert_ne!(id("/proc".into()), id(parent.path().to_owned()));
+    }
 
     #[test]
     fn direct_reads_handle_unaligned_ranges() {

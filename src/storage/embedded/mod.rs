@@ -365,7 +365,7 @@ fn open_directory(
     let disk = Arc::new(Directory::open(log_dir.clone(), position_file).map_err(failed)?);
 
     let file_min = limits::STORE_FILE_MIN;
-    let run_id = open::boot_id();
+    let run_id = disk::boot_id();
     let EmbeddedOptions { durability, cache_bytes, memory_probe } = options;
     let (core, mut warnings) = OpenParams {
         disk,

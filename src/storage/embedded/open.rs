@@ -2,10 +2,10 @@
 //! opening the store until it is closed or the process dies.
 
 use std::fs::{File, TryLockError};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
-use std::{fs, io};
 
 use parking_lot::Mutex;
 
@@ -65,12 +65,6 @@ pub(crate) fn lock(directory: &Path) -> Result<File, OpenError> {
         Err(TryLockError::WouldBlock) => Err(OpenError::InUse { what: describe_store(directory) }),
         Err(TryLockError::Error(error)) => Err(failed(error)),
     }
-}
-
-/// Returns the kernel's boot ID, or an empty string if it is unavailable.
-pub(crate) fn boot_id() -> String {
-    let name = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    name.trim().to_owned()
 }
 
 impl OpenParams {

@@ -246,7 +246,12 @@ impl Redis {
 
     pub(super) async fn resources(&self) -> Result<Vec<ResourceUsage>, StoreError> {
         let server = self.measure_memory().await?;
-        let usage = |limit| ResourceUsage { resource: Resource::RedisMemory, used: server.used_memory(), limit };
+        let usage = |limit| ResourceUsage {
+            resource: Resource::RedisMemory,
+            used: server.used_memory(),
+            limit,
+            file_system: None,
+        };
         Ok(server.memory_limit().map(usage).into_iter().collect())
     }
 

@@ -25,7 +25,7 @@ fn create_fjall_store(directory: &Path, clean: bool) -> Epoch {
         position,
         clean,
         synced: true,
-        run_id: crate::storage::embedded::open::boot_id(),
+        run_id: crate::storage::embedded::disk::boot_id(),
         lineage: None,
     };
     PositionFile::new(directory.join("store.memo"))
