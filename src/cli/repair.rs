@@ -21,7 +21,7 @@ use crate::model::types::{NodeName, PartitionId};
 use crate::node::admin;
 use crate::placement::view::ClusterView;
 use crate::wire::sync::{PeerSync, RepairProgress, RepairRequest, TreeAge};
-use crate::wire::tasks::TaskOrder;
+use crate::wire::tasks::{MemberProblem, Task, TaskOrder, TasksReport};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time for which the command waits for nodes that are down, once nothing else remains.
@@ -34,7 +34,8 @@ const ABSENCE_TIMEOUT: Duration = Duration::from_secs(5);
 This command starts those comparisons now, on all nodes or only on the node given with --node. With --wait, the \
 command returns once every comparison has ended. A comparison normally ends when the replicas are equal. It also ends \
 if a node refuses to store a record from another replica. In that case the replicas still differ, and that node's log \
-gives the reason. The command does not wait for comparisons with a node that is down; it names that node instead.
+gives the reason. The command does not wait for comparisons with a node that is down, or that is catching up while \
+another node is down; it names those nodes instead.
 
 Each row describes a node and one of its peers. A shared partition is a partition that both of them store. VERIFIED \
 shows how many shared partitions have been repaired or found to be equal since the node started. Each shared \
@@ -102,16 +103,16 @@ impl Job {
         remaining == 0 && self.has_loaded_all_partitions()
     }
 
-    /// Like [`Self::has_ended`], but ignores the nodes that are down and the comparisons with them.
-    fn has_ended_without(&self, down: &[NodeName], view: &ClusterView) -> bool {
+    /// Like [`Self::has_ended`], but ignores some nodes and the comparisons with them.
+    fn has_ended_without(&self, ignored: &[NodeName], view: &ClusterView) -> bool {
         let has_ended = |age: &TreeAge| {
             let owners = view.ring(age.tree.copies).map(|ring| ring.preference_list(age.tree.partition));
             let blocked =
-                owners.unwrap_or_default().iter().filter(|owner| down.contains(&view.name_of(**owner))).count();
+                owners.unwrap_or_default().iter().filter(|owner| ignored.contains(&view.name_of(**owner))).count();
             age.peers.saturating_sub(age.done).saturating_sub(age.refused) as usize <= blocked
         };
         let mut trees = self.last.iter().flat_map(|progress| &progress.trees);
-        down.contains(&self.name) || self.has_loaded_all_partitions() && trees.all(has_ended)
+        ignored.contains(&self.name) || self.has_loaded_all_partitions() && trees.all(has_ended)
     }
 
     fn has_loaded_all_partitions(&self) -> bool {
@@ -128,7 +129,7 @@ impl Args {
     pub(crate) fn run(self, context: &Context) -> anyhow::Result<()> {
         let Self { partition, waiting: WaitFlags { wait, within }, connect } = self;
         let only = connect.node().cloned();
-        let (jobs, down, elapsed) = connect.run(context, async |client, _| {
+        let (jobs, waits_for, elapsed) = connect.run(context, async |client, _| {
             let started = Instant::now();
             let view = client.view();
             let count = view.partitions().count();
@@ -140,20 +141,20 @@ impl Args {
             let names = names.filter(|name| only.as_ref().is_none_or(|only| only == name));
             let mut jobs = join_all(names.map(|name| Job::start(client, name, partition))).await;
             let deadline = within.map(|within| started + within);
-            let down = if wait { wait_for(client, partition, &mut jobs, deadline).await } else { Vec::new() };
-            Ok((jobs, down, started.elapsed()))
+            let waits_for = if wait { wait_for(client, partition, &mut jobs, deadline).await } else { Vec::new() };
+            Ok((jobs, waits_for, started.elapsed()))
         })?;
         let done = jobs.iter().all(Job::is_done);
         let nodes: Vec<Value> = jobs.iter().map(object).collect();
-        let value = json!({"done": done, "took_ms": millis(elapsed), "nodes": nodes, "waits_for": describe(&down)});
+        let value = json!({"done": done, "took_ms": millis(elapsed), "nodes": nodes, "waits_for": waits_for});
         context.output.print(&value, |_| text(&jobs))?;
         let unreachable = jobs.iter().filter(|job| job.last.is_err()).count();
         match (unreachable, wait && !done) {
             (0, false) => Ok(()),
             _ if context.output.is_json() => Err(AlreadyReported.into()),
-            _ if !down.is_empty() => bail!(
-                "the repair is incomplete: {}; the comparisons with a node that is down run when it returns",
-                describe(&down).join(", ")
+            _ if !waits_for.is_empty() => bail!(
+                "the repair is incomplete: {}; the remaining comparisons run once those nodes have recovered",
+                waits_for.join(", ")
             ),
             (0, true) if jobs.iter().all(Job::has_ended) => bail!(
                 "{} comparisons found differences that cannot be repaired, because a node rejects its peer's \
@@ -168,48 +169,94 @@ impl Args {
     }
 }
 
-/// Waits until the comparisons among the nodes that are up have ended. Returns the nodes that the others still wait
-/// for.
+/// The members that hold up the repair.
+#[derive(Default)]
+struct Obstacles(Vec<(NodeName, MemberProblem)>);
+
+impl Obstacles {
+    /// Finds the members that are silent, and those that the repair tasks of `jobs` wait for.
+    fn find(report: &TasksReport, jobs: &[Job], view: &ClusterView) -> Self {
+        let is_awaited = |task: &&Task| task.id.starts_with("repair-") && jobs.iter().any(|job| job.name == task.node);
+        let reasons: Vec<&String> = report.tasks.iter().filter(is_awaited).flat_map(|task| &task.waits_for).collect();
+        let mut obstacles = Vec::new();
+        for member in &view.info().members {
+            let name = &member.name;
+            let problem = if report.silent.iter().any(|(silent, _)| silent == name) {
+                Some(MemberProblem::Down)
+            } else {
+                MemberProblem::ALL.into_iter().find(|problem| reasons.contains(&&problem.describe(name)))
+            };
+            obstacles.extend(problem.map(|problem| (name.clone(), problem)));
+        }
+        Self(obstacles)
+    }
+
+    fn is_down(&self, name: &NodeName) -> bool {
+        self.0.iter().any(|(member, problem)| member == name && *problem == MemberProblem::Down)
+    }
+
+    /// Returns the members that may not recover without an operator. Catching up can take as long as another member is
+    /// down, and otherwise ends soon enough to wait for it.
+    fn blocked_members(&self) -> Vec<NodeName> {
+        if self.0.iter().all(|(_, problem)| *problem == MemberProblem::CatchingUp) {
+            return Vec::new();
+        }
+        self.0.iter().map(|(member, _)| member.clone()).collect()
+    }
+
+    fn describe(&self) -> Vec<String> {
+        self.0.iter().map(|(member, problem)| problem.describe(member)).collect()
+    }
+}
+
+/// Waits until the comparisons among the nodes that are not blocked have ended. Returns the reasons why the other
+/// comparisons still wait.
 async fn wait_for(
     client: &Client,
     partition: Option<PartitionId>,
     jobs: &mut [Job],
     deadline: Option<Instant>,
-) -> Vec<NodeName> {
+) -> Vec<String> {
     let show_progress = std::io::stderr().is_terminal();
-    let mut down = Vec::new();
-    let mut stalled_since = None;
+    let mut obstacles = Obstacles::default();
+    let mut noted: Vec<String> = Vec::new();
+    let mut done_before = 0;
+    let mut advanced_at = Instant::now();
     while !jobs.iter().all(Job::has_ended) && deadline.is_none_or(|deadline| Instant::now() < deadline) {
         sleep(POLL_INTERVAL).await;
-        let polled = jobs.iter_mut().filter(|job| !job.has_ended() && !down.contains(&job.name));
+        let polled = jobs.iter_mut().filter(|job| !job.has_ended() && !obstacles.is_down(&job.name));
         join_all(polled.map(|job| job.poll(client, partition))).await;
+        let view = client.view();
         match client.tasks(TaskOrder::List).await {
-            Ok(report) => down = report.silent.into_iter().map(|(name, _)| name).collect(),
-            Err(error) => tracing::debug!(%error, "failed to find out which nodes are down"),
+            Ok(report) => obstacles = Obstacles::find(&report, jobs, &view),
+            Err(error) => tracing::debug!(%error, "failed to find out which nodes hold up the repair"),
         }
 
-        let view = client.view();
-        down.retain(|name| view.info().members.iter().any(|member| member.name == *name));
-        if down.is_empty() || !jobs.iter().all(|job| job.has_ended_without(&down, &view)) {
-            stalled_since = None;
-        } else if stalled_since.get_or_insert_with(Instant::now).elapsed() >= ABSENCE_TIMEOUT {
+        let (done, total) =
+            jobs.iter().map(Job::counts).fold((0, 0), |sum, counts| (sum.0 + counts.0, sum.1 + counts.1));
+        let blocked = obstacles.blocked_members();
+        if done != done_before || blocked.is_empty() || !jobs.iter().all(|job| job.has_ended_without(&blocked, &view)) {
+            advanced_at = Instant::now();
+        } else if advanced_at.elapsed() >= ABSENCE_TIMEOUT {
             break;
         }
+        done_before = done;
+
+        let reasons = obstacles.describe();
         if show_progress {
-            let (done, total) =
-                jobs.iter().map(Job::counts).fold((0, 0), |sum, counts| (sum.0 + counts.0, sum.1 + counts.1));
-            let reasons: String = describe(&down).into_iter().flat_map(|reason| ["; ".to_owned(), reason]).collect();
+            let reasons: String = reasons.into_iter().flat_map(|reason| ["; ".to_owned(), reason]).collect();
             output::progress(&format!("{done} of {total} comparisons completed{reasons}"));
+        } else {
+            for reason in reasons.iter().filter(|reason| !noted.contains(*reason)) {
+                output::note(&format!("waiting: {reason}"));
+            }
+            noted = reasons;
         }
     }
     if show_progress {
         output::progress("");
     }
-    if jobs.iter().all(Job::has_ended) { Vec::new() } else { down }
-}
-
-fn describe(down: &[NodeName]) -> Vec<String> {
-    down.iter().map(|name| format!("{name} is down")).collect()
+    if jobs.iter().all(Job::has_ended) { Vec::new() } else { obstacles.describe() }
 }
 
 fn text(jobs: &[Job]) -> String {

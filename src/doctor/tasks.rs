@@ -1,27 +1,34 @@
-//! Detects the tasks that wait for a member which is down.
+//! Detects the tasks that wait for a member which is down or catching up.
 
 use crate::doctor::format::list;
 use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
 use crate::model::types::NodeName;
-use crate::wire::tasks::{Task, TaskKind};
+use crate::wire::tasks::{MemberProblem, Task, TaskKind};
 
-/// Returns one finding for each member that is down according to the `other` findings, and that some task waits for.
+/// Returns one finding for each member that some task waits for, and that is either down according to the `other`
+/// findings or catching up according to its own report.
 pub(super) fn find(queries: &[QueryResult], other: &[Finding]) -> Vec<Finding> {
     let is_down = |finding: &&Finding| {
         matches!(finding.kind, Kind::MemberDown | Kind::AddressUnreachable | Kind::StorageUnhealthy)
     };
-    let members = queries.iter().map(|query| &query.node);
-    let down = members.filter(|member| other.iter().filter(is_down).any(|finding| finding.nodes.contains(member)));
-    down.filter_map(|member| waiting_for(member, queries)).collect()
+    let mut findings = Vec::new();
+    for query in queries {
+        let member = &query.node;
+        if other.iter().filter(is_down).any(|finding| finding.nodes.contains(member)) {
+            let mut prefixes = MemberProblem::ALL.map(|problem| problem.describe(member)).to_vec();
+            prefixes.push(format!("{member} has data to fetch"));
+            let remedy = format!("restore {member}, or replace or remove it if it is permanently lost");
+            findings.extend(waiting_for(member, queries, &prefixes, &remedy));
+        } else if query.report.as_ref().is_ok_and(|report| report.storage.health == "catching-up") {
+            let remedy = format!("wait until {member} has caught up, and start any members that it waits for");
+            findings.extend(waiting_for(member, queries, &[MemberProblem::CatchingUp.describe(member)], &remedy));
+        }
+    }
+    findings
 }
 
-fn waiting_for(member: &NodeName, queries: &[QueryResult]) -> Option<Finding> {
-    // Tasks report their reasons as text, in which a member that is down is followed by these words.
-    let prefixes = [
-        format!("{member} is down"),
-        format!("{member} has data to fetch"),
-        format!("the storage of {member} is down"),
-    ];
+/// Reports the tasks with a reason that begins with one of the `prefixes`.
+fn waiting_for(member: &NodeName, queries: &[QueryResult], prefixes: &[String], remedy: &str) -> Option<Finding> {
     let names_member = |reason: &String| prefixes.iter().any(|prefix| reason.starts_with(prefix));
     let tasks = responders(queries).flat_map(|(_, report)| &report.tasks);
     let tasks: Vec<&Task> = tasks.filter(|task| task.waits_for.iter().any(names_member)).collect();
@@ -41,8 +48,6 @@ fn waiting_for(member: &NodeName, queries: &[QueryResult]) -> Option<Finding> {
         nodes: vec![member.clone()],
         summary: format!("{subject} is waiting for {member}"),
         evidence: format!("waiting tasks: {}", list(tasks.iter().map(describe))),
-        remedy: format!(
-            "restore {member}, or replace or remove it if it is permanently lost; `dynamomini tasks list` has the details"
-        ),
+        remedy: format!("{remedy}; `dynamomini tasks list` has the details"),
     })
 }

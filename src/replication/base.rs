@@ -26,6 +26,7 @@ use crate::replication::served_trees::ServedTrees;
 use crate::replication::stats::Meters;
 use crate::wire::atomic::RegisterHeader;
 use crate::wire::error::ServeError;
+use crate::wire::tasks::MemberProblem;
 
 /// A cheaply cloneable bundle of a node's shared handles.
 #[derive(Clone)]
@@ -107,19 +108,28 @@ impl NodeHandles {
     }
 
     /// Describes those of `nodes` that are down, or whose storage is, as reasons for which a task waits.
-    pub(crate) fn describe_unavailable(&self, nodes: BTreeSet<NodeId>) -> Vec<String> {
+    pub(crate) fn describe_unavailable(&self, mut nodes: BTreeSet<NodeId>) -> Vec<String> {
+        nodes.retain(|node| self.problem_of(*node) != Some(MemberProblem::CatchingUp));
+        self.describe_not_serving(nodes)
+    }
+
+    /// Like [`Self::describe_unavailable`], for a task that also waits for the nodes that are catching up.
+    pub(crate) fn describe_not_serving(&self, nodes: BTreeSet<NodeId>) -> Vec<String> {
         let view = self.view();
-        let describe = |node: NodeId| {
-            let peer = self.peer(node);
-            if !peer.is_connected() {
-                Some(format!("{} is down", view.name_of(node)))
-            } else if peer.storage() == StorageHealth::Down {
-                Some(format!("the storage of {} is down", view.name_of(node)))
-            } else {
-                None
-            }
-        };
-        nodes.into_iter().filter_map(describe).collect()
+        nodes.into_iter().filter_map(|node| Some(self.problem_of(node)?.describe(&view.name_of(node)))).collect()
+    }
+
+    fn problem_of(&self, node: NodeId) -> Option<MemberProblem> {
+        let peer = self.peer(node);
+        if !peer.is_connected() {
+            return Some(MemberProblem::Down);
+        }
+        let storage = if node == self.id { self.replica.health_status() } else { peer.storage() };
+        match storage {
+            StorageHealth::Down => Some(MemberProblem::StorageDown),
+            StorageHealth::CatchingUp => Some(MemberProblem::CatchingUp),
+            _ => None,
+        }
     }
 
     pub(crate) fn own_name(&self) -> NodeName {

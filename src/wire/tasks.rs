@@ -73,6 +73,32 @@ pub struct Task {
     pub waits_for: Vec<String>,
 }
 
+/// The state of a member that holds up a task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MemberProblem {
+    /// The member is not connected.
+    Down,
+    /// The member is connected, but its store does not respond.
+    StorageDown,
+    /// The member may lack records, and does not serve all of its partitions.
+    CatchingUp,
+}
+
+impl MemberProblem {
+    /// All problems, worst first.
+    pub const ALL: [Self; 3] = [Self::Down, Self::StorageDown, Self::CatchingUp];
+
+    /// Returns the entry for [`Task::waits_for`]. `doctor` and `repair` search for these phrases, so they are part of
+    /// the protocol.
+    pub fn describe(self, member: &NodeName) -> String {
+        match self {
+            Self::Down => format!("{member} is down"),
+            Self::StorageDown => format!("the storage of {member} is down"),
+            Self::CatchingUp => format!("{member} is catching up"),
+        }
+    }
+}
+
 /// Kinds of tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TaskKind {

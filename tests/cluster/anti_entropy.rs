@@ -13,7 +13,7 @@ use dynamomini::wire::sync::RepairRequest;
 use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
-use crate::processes::{Cluster, has_redis, program};
+use crate::processes::{Cluster, eventually, has_redis, program, stderr};
 
 /// The number of concurrent requests.
 const IN_FLIGHT: usize = 64;
@@ -251,4 +251,19 @@ async fn repair_waits_and_reports_progress() {
     for partition in report["nodes"][0]["partitions"].as_array().unwrap() {
         assert_eq!(partition["done"], 1, "{partition}");
     }
+
+    // A node with a new disk cannot catch up without the dead node, so the command does not wait for it either.
+    cluster.kill(1).await;
+    std::fs::remove_dir_all(PathBuf::from(cluster.field(1, "dir")).join("data")).unwrap();
+    cluster.launch(1);
+    let is_catching_up =
+        async || client.status(&cluster.name(1)).await.is_ok_and(|status| status.health.starts_with("catching-up"));
+    eventually("n2 is catching up", is_catching_up).await;
+    let output = run(&["--wait"]).await;
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(report["waits_for"], serde_json::json!(["n2 is catching up", "n3 is down"]), "{report}");
+    assert!(stderr(&output).contains("waiting: n2 is catching up"), "{}", stderr(&output));
+    let output = crate::processes::run(&["doctor", "--config", &config]).await;
+    let findings = String::from_utf8_lossy(&output.stdout);
+    assert!(findings.contains("is waiting for n2"), "{findings}");
 }

@@ -119,7 +119,7 @@ fn copy_task(rebalancer: &Rebalancer, layout: &Layout) -> Option<Task> {
         }
     };
     let needed = rebalancer.ownership.state().copy_needs.clone();
-    let waits_for = if state == TaskState::Running { rebalancer.describe_unavailable(needed) } else { Vec::new() };
+    let waits_for = if state == TaskState::Running { rebalancer.describe_not_serving(needed) } else { Vec::new() };
     (current.total > 0).then_some(Task { state, waits_for, ..current })
 }
 

@@ -37,7 +37,7 @@ pub(crate) fn tasks(repairer: &Repairer) -> Vec<Task> {
         });
     }
     let needed = repairer.recovery.settling_needs.lock().clone();
-    let waits_for = repairer.describe_unavailable(needed);
+    let waits_for = repairer.describe_not_serving(needed);
     if !waits_for.is_empty() {
         tasks.push(task("settle", "settles its consensus promises", waits_for));
     }

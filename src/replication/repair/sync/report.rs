@@ -34,7 +34,7 @@ pub(crate) fn repair_task(repairer: &Repairer) -> Option<Task> {
     let view = repairer.view();
     let unfinished = trees.iter().filter(|(_, progress)| progress.done < progress.pairs);
     let owners = unfinished.flat_map(|(tree, _)| Owners::of(&view, *tree).read).copied();
-    let waits_for = repairer.describe_unavailable(owners.collect());
+    let waits_for = repairer.describe_not_serving(owners.collect());
 
     let name = repairer.own_name();
     let is_done = done >= total;
