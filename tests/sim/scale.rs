@@ -2,8 +2,8 @@
 //! the benchmark.
 //!
 //! One node fails at the start and never returns. Clients write expiring keys, and the others start to collect garbage
-//! without that node. Then a second node fails and returns, a new node joins and another one leaves. In the end,
-//! garbage collection must remove every record.
+//! without that node. Then a second node fails, which pauses the collection until that node returns. A new node joins,
+//! another one leaves, and a third gets an empty disk. In the end, garbage collection must remove every record.
 
 use std::time::Duration;
 
@@ -56,6 +56,7 @@ struct Upkeep {
     exclusion_s: Option<u64>,
     join_s: Option<u64>,
     leave_s: Option<u64>,
+    catch_up_s: Option<u64>,
     collection_s: Option<u64>,
 }
 
@@ -204,9 +205,12 @@ async fn run(simulation: Simulation, nodes: usize, partitions: u32, idle_time: D
             None
         }
     };
-    benchmark.report("writes, a restart, a join and a leave", &start);
+    benchmark.cluster.crash(nodes - 1);
+    benchmark.cluster.start_node(nodes - 1).await;
+    let catch_up_s = benchmark.write_until(&|cluster| cluster.is_ready(nodes - 1)).await;
+    benchmark.report("writes, a restart, a join, a leave and a new disk", &start);
 
-    let upkeep = Upkeep { exclusion_s, join_s, leave_s, collection_s: benchmark.wait_until_empty().await };
+    let upkeep = Upkeep { exclusion_s, join_s, leave_s, catch_up_s, collection_s: benchmark.wait_until_empty().await };
     println!(
         "{} of {} writes failed; {} records per node at the peak and {} in all at the end; {upkeep:?}",
         benchmark.failed_writes,
@@ -219,8 +223,8 @@ async fn run(simulation: Simulation, nodes: usize, partitions: u32, idle_time: D
 
 fn check(nodes: usize, partitions: u32, idle_time: Duration) {
     let upkeep = simulate(1, 0.0, move |simulation| run(simulation, nodes, partitions, idle_time));
-    let Upkeep { exclusion_s, join_s, leave_s, collection_s } = upkeep;
-    assert!([exclusion_s, join_s, leave_s, collection_s].iter().all(Option::is_some), "{upkeep:?}");
+    let Upkeep { exclusion_s, join_s, leave_s, catch_up_s, collection_s } = upkeep;
+    assert!([exclusion_s, join_s, leave_s, catch_up_s, collection_s].iter().all(Option::is_some), "{upkeep:?}");
 }
 
 #[test]

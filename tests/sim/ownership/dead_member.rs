@@ -6,14 +6,16 @@ use dynamomini::client::{Client, GetOptions, PutOptions};
 use dynamomini::common::coverage::{self, Branch};
 use dynamomini::doctor::{self, Kind, ProcessState, QueryResult};
 use dynamomini::model::hash::ClusterHash;
+use dynamomini::net::TransportSettings;
 use dynamomini::placement::layout::{Change, Obstacle};
 use dynamomini::placement::view::ClusterView;
 use dynamomini::storage::Durability;
-use dynamomini::types::{Consistency, Copies, Namespace};
+use dynamomini::types::{Consistency, Copies, Namespace, Partitions};
 use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, Setup};
+use crate::network::Conditions;
 use crate::ownership::checks::{converged, wait_until_stable};
 use crate::ownership::history::History;
 use crate::ownership::{KEYS, STAGE_TIMEOUT, durable_setup, join, node, start_cluster, start_cluster_with};
@@ -216,5 +218,53 @@ fn new_disk_serves_the_partitions_without_the_dead_member() {
         wait_until("n2 has caught up", async || cluster.is_ready(2)).await;
         converged(&cluster).await;
         history.verify(&client).await;
+    });
+}
+
+/// The dead member is never recorded as out of date here. `scale` makes the same changes after that has happened.
+#[test]
+fn thirty_nodes_join_leave_and_replace_a_disk_with_one_dead() {
+    simulate(1, 0.0, |simulation| async move {
+        let partitions = Some(Partitions::new(256).unwrap());
+        let setup =
+            Setup { nodes: 30, partitions, transport: Some(TransportSettings::default()), ..durable_setup(false) };
+        let mut cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let client = cluster.pinned(1, 1).await;
+        History::default().fill(&client, 0..KEYS).await;
+        cluster.crash(30);
+        sleep(Duration::from_secs(15)).await;
+
+        cluster.start_joining(31).await;
+        wait_until("n31 has joined", async || cluster.layout_of(1).layout.current.has(&node(31))).await;
+        wait_until_stable(&cluster).await;
+        cluster.change_layout_safely(1, Change::Leave { name: node(29) }).await.unwrap();
+        wait_until("n29 has left", async || !cluster.layout_of(1).layout.current.has(&node(29))).await;
+        wait_until_stable(&cluster).await;
+
+        // The node with the new disk shares some partitions with the dead member, so it catches up only in the others.
+        let view = cluster.node(1).local().view();
+        let ring = view.ring_of(&Namespace::default()).unwrap();
+        let id = |number| ClusterHash::node_id(&node(number));
+        let is_co_owner =
+            |number: &usize| ring.owned(id(30)).any(|partition| ring.preference_list(partition).contains(&id(*number)));
+        let replaced = (2..29).find(is_co_owner).unwrap();
+        cluster.crash(replaced);
+        cluster.start_node(replaced).await;
+        let is_ready = async || cluster.node(replaced).observer().not_ready_reasons().is_empty();
+        wait_until("the node with the new disk is ready", is_ready).await;
+        assert!(cluster.node(replaced).observer().is_catching_up());
+
+        let pinned = cluster.pinned(2, replaced).await;
+        let mut served = 0;
+        for key in (0..KEYS).map(|index| format!("key{index}")) {
+            let (_, partition) = view.place(&Namespace::default(), key.as_bytes());
+            let owners = ring.preference_list(partition);
+            if !owners.contains(&id(30)) {
+                let all = GetOptions { r: Some(Consistency::All), ..GetOptions::default() };
+                assert_eq!(pinned.get_with(key.clone(), all).await.unwrap().siblings.len(), 1, "{key}");
+                served += usize::from(owners.contains(&id(replaced)));
+            }
+        }
+        assert!(served > 0, "n{replaced} owns none of the keys");
     });
 }
