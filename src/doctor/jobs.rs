@@ -65,7 +65,7 @@ pub(super) fn find(queries: &[QueryResult], other: &[Finding]) -> Vec<Finding> {
                 nodes: vec![report.node.clone()],
                 summary: format!("the background job `{job}` of {} keeps failing", report.node),
                 evidence: format!("failed to {step} {attempts} times in {}: {error}", duration(*duration_ms)),
-                remedy: "correct the cause that the error names; the job retries by itself".to_owned(),
+                remedy: "correct the cause that the error names; the job retries automatically".to_owned(),
             });
         }
     }

@@ -16,8 +16,8 @@ pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
             summary: format!("{node} is waiting to join, and owns no data"),
             evidence: reason.clone(),
             remedy: format!(
-                "correct the cause, and the node joins by itself; or review `dynamomini cluster plan join {node}`, and \
-                 approve it with `dynamomini cluster join {node}`"
+                "correct the cause, and the node joins automatically; or review `dynamomini cluster plan join {node}`, \
+                 and approve it with `dynamomini cluster join {node}`"
             ),
         });
     }

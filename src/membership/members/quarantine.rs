@@ -123,7 +123,9 @@ impl Quarantine {
 }
 
 fn sender_is_out_of_date() -> ServeError {
-    ServeError::Unavailable("the sending node is out of date after a long absence; it recovers by itself".to_owned())
+    ServeError::Unavailable(
+        "the sending node is out of date after a long absence; it recovers automatically".to_owned(),
+    )
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ pub(crate) fn candidate(base: &NodeHandles, view: &ClusterView) -> Result<NodeId
         // The only owner of a key keeps its record when it returns, but a fallback node does not.
         if is_quorum_alone && (ring.replicas() > 1 || policy.sloppy) {
             return Err(format!(
-                "and may still be acknowledging writes by itself, because its site has one replica of namespace \
+                "and may still be acknowledging writes alone, because its site has one replica of namespace \
                  {namespace}"
             ));
         }
