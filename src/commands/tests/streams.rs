@@ -142,6 +142,15 @@ fn bulk_commands_work_per_page() {
 }
 
 #[test]
+fn large_claim_continues_at_its_cursor() {
+    let map = paged(&half_read(5_000));
+    let first = run(&map, "xautoclaim s g d 0 0 count 10000 justid");
+    assert!(first.starts_with("*3 $6 2001-0 *2000 "), "{first:.80}");
+    let rest = run(&map, "xautoclaim s g d 0 2001-0 count 10000 justid");
+    assert!(rest.starts_with("*3 $3 0-0 *500 "), "{rest:.80}");
+}
+
+#[test]
 fn search_for_idle_entries_copies_none_of_the_others() {
     let map = paged(&shared(20_000, &|_| true));
     let (reply, cost) = run_cold(&map, &format!("xpending s g idle {NOW_MS} - + 10"));

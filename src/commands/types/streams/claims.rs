@@ -5,8 +5,8 @@ use bytes::Bytes;
 use crate::commands::args::{is, parse_integer};
 use crate::commands::reply::{CommandError, CommandResult, Reply};
 use crate::commands::types::streams::{
-    DELIVERED_MAX, PENDING_MEMORY, check_reply_size, clamp_count, entry_reply, id_reply, increment, no_key_or_group,
-    open_group, parse_id, parse_start, save,
+    PENDING_MEMORY, check_reply_size, clamp_count, entry_reply, id_reply, increment, no_key_or_group, open_group,
+    parse_id, parse_start, save,
 };
 use crate::commands::update::Keys;
 use crate::model::collection::stream::{ConsumerState, GroupState, PendingScan, StoredStream, StreamId};
@@ -14,6 +14,8 @@ use crate::model::collection::stream::{ConsumerState, GroupState, PendingScan, S
 /// The default of `COUNT` in `XAUTOCLAIM`, and the highest value that Redis accepts.
 const DEFAULT_COUNT: usize = 100;
 const COUNT_MAX: i64 = i64::MAX / 16;
+/// The number of entries that `XAUTOCLAIM` claims at most, because other clients wait for it. Its cursor leads to the rest.
+const CLAIMED_MAX: usize = 2_000;
 /// The number of pending entries that `XAUTOCLAIM` examines for each one that it may claim.
 const ATTEMPTS_PER_CLAIM: usize = 10;
 
@@ -159,7 +161,7 @@ pub(crate) fn xautoclaim(keys: &mut dyn Keys, args: &[Bytes]) -> CommandResult {
         } else if is(option, "count") {
             let value = parse_integer(options.next().ok_or(CommandError::SYNTAX)?);
             let value = value.filter(|value| (1..=COUNT_MAX).contains(value));
-            count = clamp_count(value.ok_or(CommandError::from_static("ERR COUNT must be > 0"))?).min(DELIVERED_MAX);
+            count = clamp_count(value.ok_or(CommandError::from_static("ERR COUNT must be > 0"))?).min(CLAIMED_MAX);
         } else {
             return Err(CommandError::SYNTAX);
         }

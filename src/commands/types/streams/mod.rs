@@ -26,7 +26,7 @@ const NODE_ENTRIES: usize = 100;
 /// The memory that a command takes for each pending entry that it writes, apart from the name of the consumer.
 const PENDING_MEMORY: usize = 512;
 
-/// The number of entries that a command delivers or claims at most, whatever its `COUNT` is. Each is written, so a consumer
+/// The number of entries that `XREADGROUP` delivers at most, whatever its `COUNT` is. Each is written, so a consumer
 /// that is far behind would otherwise hold up the namespace, or exceed the size of a transaction with every attempt.
 const DELIVERED_MAX: usize = 10_000;
 
