@@ -353,6 +353,25 @@ fn before_images_count_towards_no_limit() {
     });
 }
 
+// Copying the pages could take so long that the sequencer ends the snapshot.
+#[test]
+fn large_pages_are_freed_after_a_snapshot() {
+    simulate(9, 0.0, |simulation| async move {
+        let cluster = start(simulation, 3).await;
+        let admin = cluster.client(1).await;
+        let client = &mut cluster.listeners.connection(1);
+        fill(client, "RPUSH l", &"x".repeat(400_000), 3).await;
+        let snapshot = start_snapshot(&admin, &Namespace::default()).await.unwrap();
+        assert_eq!(run(client, "DEL l").await, "1");
+        sleep(Duration::from_secs(5)).await;
+
+        // Only the header has been copied.
+        assert_eq!(stored(&cluster, 1, |key| InternalKey::of(key) == Some(InternalKey::BeforeImage)).await, 1);
+        assert_eq!(audit(&read_snapshot(&admin, &Namespace::default(), snapshot).await.unwrap()), Audit::default());
+        await_count(&cluster, is_page, 0, SWEEP_TIME).await;
+    });
+}
+
 /// The namespace is offline during a restore, so each step must be about as quick as a client's write.
 #[test]
 fn restore_is_not_throttled() {

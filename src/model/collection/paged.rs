@@ -154,6 +154,11 @@ impl Root {
         !self.backlog.detached.is_empty() || !self.backlog.tombstones.is_empty()
     }
 
+    /// Returns the size of the members in the primary tree, or zero if it is unknown.
+    pub fn member_bytes(&self) -> usize {
+        self.primary.bytes().unwrap_or(0)
+    }
+
     /// Checks whether the sizes of the trees are those of a collection with this type and number of members.
     pub(super) fn matches(&self, kind: ValueKind, count: usize) -> bool {
         let names = if kind == ValueKind::SortedSet { count } else { 0 };

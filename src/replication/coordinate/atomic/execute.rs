@@ -22,6 +22,8 @@ use crate::wire::error::ServeError;
 
 /// The number of a client's consecutive request IDs that one record covers.
 const WRITES_PER_RECORD: u64 = 1024;
+/// The size of the members that one step may free while a snapshot contains them.
+const FREED_IN_SNAPSHOT_BYTES_MAX: usize = 1024 * 1024;
 
 /// The inputs of a transaction other than the keys.
 #[derive(Clone)]
@@ -240,7 +242,7 @@ impl Environment {
         let Some(id) = id.filter(|id| !leases::protects(&self.draft.lock().batch.header, *id, self.now_ms)) else {
             return Ok(Output::Number(0));
         };
-        let root = self.draft.lock().entry(&InternalKey::Root.key(&[id])).value;
+        let Entry { value: root, version: root_version, .. } = self.draft.lock().entry(&InternalKey::Root.key(&[id]));
         if let Some((_, page)) = internal_key::page_address(key) {
             let draft = &mut *self.draft.lock();
             if draft.entry(key).value.is_none() || root.is_some_and(|root| Root::covers(&root, page)) {
@@ -256,6 +258,7 @@ impl Environment {
         if header.is_some_and(|header| header.id == id) {
             return Ok(self.clean_up(id, root));
         }
+        let member_bytes = root.member_bytes();
         let misses = self.draft.lock().misses();
         let pages = root.clone().free_some(id, &*self.draft).unwrap_or_else(|| {
             let draft = &mut *self.draft.lock();
@@ -266,6 +269,16 @@ impl Environment {
             draft.batch.failure = None;
             root.free_by_number(id)
         });
+
+        // The before-images of very large pages would take their space again, and storing them could take so long that
+        // the batch ends the snapshot. The sweep frees such pages after the snapshot instead.
+        if self.draft.lock().batch.header.snapshots.iter().any(|snapshot| root_version <= snapshot.number) {
+            let new_root = pages.last().and_then(|(_, page)| Root::decode(page.as_ref()?));
+            let kept_bytes = new_root.as_ref().map_or(0, Root::member_bytes);
+            if member_bytes.saturating_sub(kept_bytes) > FREED_IN_SNAPSHOT_BYTES_MAX {
+                return Ok(Output::Number(0));
+            }
+        }
         let count = pages.len() as u64;
         for (key, page) in pages {
             self.draft.put(key, page.map(|value| LiveValue { value, expires_at: None }));
