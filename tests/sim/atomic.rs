@@ -882,6 +882,27 @@ fn quota_rejects_a_whole_transaction() {
     });
 }
 
+#[test]
+fn quota_applies_while_flushed_keys_are_freed() {
+    simulate(12, 0.0, |simulation| async move {
+        Knob::ListingSize.shrink(100);
+        let cluster = start(simulation, 3).await;
+        let client = &mut cluster.listeners.connection(1);
+        fill(client, "MSET", "old{} v", 1_000).await;
+        let mut settings = NamespaceSettings::default();
+        settings.max_keys = Some(3);
+        cluster.client(1).await.alter_namespace(Namespace::default(), settings).await.unwrap();
+        sleep(Duration::from_secs(5)).await;
+
+        assert_eq!(run(client, "FLUSHDB").await, "OK");
+        assert_eq!(run(client, "MSET a 1 old0 1").await, "OK");
+        assert!(run(client, "MSET b 1 c 1").await.contains("quota"));
+        assert_eq!(run(client, "DEL a").await, "1");
+        assert_eq!(run(client, "MSET b 1 c 1").await, "OK");
+        assert!(stored(&cluster, 1, |key| key.starts_with(b"old")).await > 100, "the records are deleted later");
+    });
+}
+
 /// The collections are from before the conversion, so their first change divides them into pages, which are larger.
 #[test]
 fn removals_succeed_at_a_quota() {

@@ -42,6 +42,14 @@ impl QuotaCheck {
         self.usage.is_some() || self.yields_memory
     }
 
+    /// Lowers the usage to an amount that it is known not to exceed.
+    pub(crate) fn cap_usage(&mut self, max: NamespaceUsage) {
+        if let Some(usage) = &mut self.usage {
+            usage.keys = usage.keys.min(max.keys);
+            usage.bytes = usage.bytes.min(max.bytes);
+        }
+    }
+
     /// Returns the quota of bytes if the namespace is a cache.
     pub(crate) fn cache_bytes(&self) -> Option<u64> {
         self.quota.max_bytes.filter(|_| self.quota.is_cache())

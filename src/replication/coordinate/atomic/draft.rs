@@ -18,7 +18,7 @@ use crate::model::collection;
 use crate::model::event_flags::{EventFlag, EventFlags};
 use crate::model::internal_key::{self, InternalKey, PageSource};
 use crate::model::keyspace::Keyspace;
-use crate::model::types::NodeName;
+use crate::model::types::{NamespaceUsage, NodeName};
 use crate::model::version::{RequestId, Stamp};
 use crate::replication::coordinate::atomic::listing::{Buckets, Listings};
 use crate::replication::coordinate::atomic::memory::{BatchMemory, Held};
@@ -71,6 +71,8 @@ pub(super) struct DraftState {
     /// The user's keys that were written since a `FLUSHDB` that still has its lease, without their values. They are known
     /// only if this sequencer has run that command, and only while they are few.
     since_flush: Option<Entries>,
+    /// The data that this sequencer has added under a quota, since a `FLUSHDB` that still has its lease.
+    added_since_flush: NamespaceUsage,
     pub(super) batch: BatchState,
 }
 
@@ -311,8 +313,14 @@ impl DraftState {
     }
 
     /// Starts a batch.
-    pub(super) fn begin(&mut self, now_ms: u64, quota: Option<QuotaCheck>, records_reads: bool) {
+    pub(super) fn begin(&mut self, now_ms: u64, mut quota: Option<QuotaCheck>, records_reads: bool) {
         let header = self.register.header.clone();
+        // The node counts the keys that a `FLUSHDB` has deleted until their records are gone.
+        if let Some(quota) = &mut quota
+            && header.flush_number().is_some()
+        {
+            quota.cap_usage(self.added_since_flush);
+        }
         let reads = records_reads.then(Vec::new);
         self.batch = BatchState { now_ms, quota, header, reads, ..BatchState::default() };
     }
@@ -344,7 +352,13 @@ impl DraftState {
         let number = batch.header.flush_number();
         if number != self.register.header.flush_number() {
             self.since_flush = number.map(|_| Entries::default());
+            self.added_since_flush = NamespaceUsage::default();
             batch.orphans.extend(number.map(|_| InternalKey::Register.key(&[])));
+        } else if number.is_some() && batch.quota.is_some() {
+            let growth = Growth::of(&batch.undo);
+            let added = &mut self.added_since_flush;
+            added.keys = added.keys.saturating_add_signed(growth.keys);
+            added.bytes = added.bytes.saturating_add_signed(growth.bytes);
         }
         let Some(keys) = &mut self.since_flush else { return };
         for (key, entry) in batch.changes.iter().filter(|(key, _)| !internal_key::is_internal(key)) {
@@ -835,11 +849,12 @@ impl DraftState {
         }
     }
 
-    /// Returns the quota that applies to writes. A restore is exempt, and no client can write while it lasts. After a
-    /// `FLUSHDB`, the usage includes the deleted keys until their records are gone.
+    /// Returns the quota that applies to writes. A restore is exempt, and no client can write while it lasts. So is the
+    /// rest of a batch with a `FLUSHDB`, because the batch's usage includes the deleted keys.
     fn quota(&self) -> Option<&QuotaCheck> {
         let header = &self.batch.header;
-        self.batch.quota.as_ref().filter(|_| header.restore().is_none() && header.flush_number().is_none())
+        let has_flushed = header.flush_number() > self.register.header.flush_number();
+        self.batch.quota.as_ref().filter(|_| header.restore().is_none() && !has_flushed)
     }
 
     /// Checks that the namespace has room for the writes since a savepoint.
