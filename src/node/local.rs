@@ -41,6 +41,7 @@ use crate::placement::view::ClusterView;
 use crate::replication::coordinate::scope::StageTimings;
 use crate::replication::coordinate::{self, consensus};
 use crate::replication::replica::{stopped_midway, storage_error};
+use crate::replication::stats::Stage;
 use crate::wire::atomic::{Output, Transaction};
 use crate::wire::blob::Blob;
 use crate::wire::catalog::upgrade_incomplete;
@@ -344,11 +345,15 @@ impl LocalClient {
         (encoded, may_write): (Bytes, bool),
         deadline: Instant,
     ) -> Result<Bytes, ServeError> {
-        let admitted = self.0.serve.admit_transaction(principal.caller(encoded.len(), deadline), may_write)?;
+        let caller = principal.caller(encoded.len(), deadline);
+        let arrived = caller.arrived;
+        let admitted = self.0.serve.admit_transaction(caller, self.next_trace(), may_write)?;
         let transaction = Transaction::Commands { encoded: Blob(encoded), may_write };
         let result =
             self.core().atomic.submit_for(connection, namespace, transaction, deadline).await.and_then(into_reply);
-        admitted.end(&principal.label, Ok(summary(&result)), &StageTimings::default());
+        let stages = StageTimings::default();
+        stages.record(if may_write { Stage::PutQuorum } else { Stage::GetQuorum }, arrived.elapsed());
+        admitted.end(&principal.label, Ok(summary(&result)), &stages);
         result
     }
 
@@ -367,7 +372,7 @@ impl LocalClient {
         until: impl Future<Output = ()>,
     ) -> Result<Option<Bytes>, ServeError> {
         let caller = principal.caller(encoded.len(), Instant::now() + timeout);
-        let mut admitted = Some(self.0.serve.admit_transaction(caller, true)?);
+        let mut admitted = Some(self.0.serve.admit_transaction(caller, self.next_trace(), true)?);
         let stages = StageTimings::default();
 
         // The first attempt counts as a write. The wait counts as a long poll, so that it does not look like a slow write.
@@ -428,7 +433,7 @@ impl LocalClient {
     }
 
     async fn serve(&self, principal: &Principal, request: Request, bytes: usize, deadline: Instant) -> Reply {
-        let trace = TraceId(self.0.session.wrapping_add(self.0.sequence.fetch_add(1, Ordering::Relaxed)));
+        let trace = self.next_trace();
         let caller = principal.caller(bytes, deadline);
         let (serve, traced) = (&self.0.serve, Traced { trace, layout: None, request });
         let Some((admitted, scope)) = serve.admit_now(caller, &traced) else {
@@ -442,6 +447,10 @@ impl LocalClient {
             Ok((admitted, reply, stages)) => admitted.end(&principal.label, reply, &stages),
             Err(_) => Reply::Error(stopped_midway()),
         }
+    }
+
+    fn next_trace(&self) -> TraceId {
+        TraceId(self.0.session.wrapping_add(self.0.sequence.fetch_add(1, Ordering::Relaxed)))
     }
 
     /// Returns the counters of the Redis listener.

@@ -129,6 +129,12 @@ impl RequestTracker {
         Self { core: core.clone(), kind, trace_ids: TraceIds::NONE, arrived, is_long_poll, layout_guard: None }
     }
 
+    /// Sets the trace ID for the log.
+    pub(super) fn with_trace(mut self, trace: TraceId) -> Self {
+        self.trace_ids = TraceIds::single(trace);
+        self
+    }
+
     /// Starts tracking a request. `traced` is `None` if the request could not be decoded.
     pub(super) fn begin(core: &Arc<Core>, caller: &Caller<'_>, traced: Option<&Traced>) -> (Self, OwnedScope) {
         let kind = traced.map_or(RequestKind::Unreadable, Traced::kind);
@@ -160,8 +166,12 @@ impl RequestTracker {
         let outcome = RequestOutcome::of(reply);
         let took = self.arrived.elapsed();
         core.meters.record_request(*kind, outcome, took);
+        // Background work has no trace ID, and only a coordinator has stages.
+        let logged_ids = || (!trace_ids.is_empty()).then(|| tracing::field::display(trace_ids));
+        let logged_stages = || (!stages.is_empty()).then(|| tracing::field::display(stages));
         tracing::debug!(
-            request = %trace_ids, kind = kind.label(), %from, outcome = outcome.label(), ?took, "request completed"
+            request = logged_ids(), kind = kind.label(), %from, outcome = outcome.label(), ?took,
+            stages = logged_stages(), "request completed"
         );
 
         // Backup requests are throttled on purpose, so they never count as slow.
@@ -174,7 +184,13 @@ impl RequestTracker {
         if let Some(suppressed) = core.slow_log.may_log() {
             let took_ms = millis(took);
             tracing::warn!(
-                request = %trace_ids, kind = kind.label(), from, outcome = outcome.label(), took_ms, %stages, suppressed,
+                request = logged_ids(),
+                kind = kind.label(),
+                from,
+                outcome = outcome.label(),
+                took_ms,
+                stages = logged_stages(),
+                suppressed,
                 "slow request"
             );
         }

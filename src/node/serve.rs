@@ -12,7 +12,7 @@ use crate::common::{coverage, limits};
 use crate::membership::members::gossip;
 use crate::model::hash::ClusterHash;
 use crate::model::keyspace::Keyspace;
-use crate::model::types::Namespace;
+use crate::model::types::{Namespace, TraceId};
 use crate::net::{Handler, Identity, Incoming, Peer, Responder};
 use crate::node::admission::{Admission, Admitted};
 use crate::node::audit::Action;
@@ -26,6 +26,7 @@ use crate::replication::coordinate::scope::{OwnedScope, RequestScope, Respond, S
 use crate::replication::coordinate::{ClientPut, atomic, consensus};
 use crate::replication::repair::{gc, recovery, sync};
 use crate::replication::replica::fetch::{FetchOptions, is_large};
+use crate::replication::stats::Stage;
 use crate::wire::atomic::Bundle;
 use crate::wire::blob::Blob;
 use crate::wire::changes::ChangesRequest;
@@ -135,10 +136,15 @@ impl Serve {
     ///
     /// The commands wait in the queue of their namespace instead of the node's. That keeps them in order, and a slow
     /// namespace cannot take the capacity of the others.
-    pub(super) fn admit_transaction(&self, caller: Caller<'_>, may_write: bool) -> Result<AdmittedRequest, ServeError> {
+    pub(super) fn admit_transaction(
+        &self,
+        caller: Caller<'_>,
+        trace: TraceId,
+        may_write: bool,
+    ) -> Result<AdmittedRequest, ServeError> {
         let core = &self.0;
         let kind = if may_write { RequestKind::Put } else { RequestKind::Get };
-        let tracker = RequestTracker::new(core, kind, caller.arrived);
+        let tracker = RequestTracker::new(core, kind, caller.arrived).with_trace(trace);
         let checked = core.exclusion.check(kind).and_then(|()| self.check_caller(&caller, may_write, caller.deadline));
         match checked.and_then(|()| self.admission(&caller).enter_unqueued(caller.bytes)) {
             Ok(permit) => {
@@ -188,20 +194,21 @@ impl Serve {
                     client_kind,
                 };
                 match atomic(&put.request.namespace) {
-                    Some(atomic) => atomic.put(put, scope, reply_with(Reply::Put, respond)),
+                    Some(atomic) => atomic.put(put, scope, timed(Stage::PutQuorum, reply_with(Reply::Put, respond))),
                     None => coordinate::put(coordinator, put, scope, reply_with(Reply::Put, respond)),
                 }
             }
             Normalized::Other(Request::Get(get)) => match atomic(&get.namespace) {
-                Some(atomic) => atomic.get(get, scope, reply_with(Reply::Get, respond)),
+                Some(atomic) => atomic.get(get, scope, timed(Stage::GetQuorum, reply_with(Reply::Get, respond))),
                 None => coordinate::get(coordinator, get, caller.client_kind(), scope, reply_with(Reply::Get, respond)),
             },
             // An operation from another node bypasses the sequencer. It is either for the register itself, or began
             // before the namespace became atomic.
             Normalized::Other(Request::Submit(submission)) => {
+                let respond = timed(Stage::PutQuorum, reply_with(Reply::Applied, respond));
                 match atomic(&submission.namespace).filter(|_| sender.is_none()) {
-                    Some(atomic) => atomic.command(submission, scope, reply_with(Reply::Applied, respond)),
-                    None => consensus::run(coordinator, submission, sender, scope, reply_with(Reply::Applied, respond)),
+                    Some(atomic) => atomic.command(submission, scope, respond),
+                    None => consensus::run(coordinator, submission, sender, scope, respond),
                 }
             }
             _ => {
@@ -652,6 +659,15 @@ impl Serve {
 /// Adapts a callback for a reply to one for the contents of that reply.
 fn reply_with<T: 'static>(wrap: fn(T) -> Reply, respond: impl Respond<Reply>) -> impl Respond<T> {
     move |result: Result<T, ServeError>, scope: &OwnedScope| respond(result.map(wrap), scope)
+}
+
+/// Makes a callback record the time until it is called as a stage of its request.
+fn timed<T: 'static>(stage: Stage, respond: impl Respond<T>) -> impl Respond<T> {
+    let started = Instant::now();
+    move |result: Result<T, ServeError>, scope: &OwnedScope| {
+        scope.stages.record(stage, started.elapsed());
+        respond(result, scope);
+    }
 }
 
 /// Sends a reply. The frequent replies of replicas are encoded directly into the lane. Others may be far larger than their

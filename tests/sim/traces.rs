@@ -5,15 +5,17 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 
 use dynamomini::client::PutOptions;
+use dynamomini::types::Namespace;
 use futures_util::future::join_all;
 use tracing::field::{Field, Visit};
 use tracing::span::Attributes;
-use tracing::{Id, Subscriber};
+use tracing::{Event, Id, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::{Context, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 
-use crate::cluster::Cluster;
+use crate::atomic::run;
+use crate::cluster::{Cluster, Setup};
 use crate::network::Conditions;
 use crate::world::{Simulation, simulate};
 
@@ -117,4 +119,39 @@ fn batched_records_keep_their_request_ids() {
         let batched = request_ids("/request/storage_write", "op", "apply_all");
         assert!(requested.intersection(&batched).count() >= 10, "only {batched:?} were batched");
     });
+}
+
+/// The fields of the recorded log lines.
+#[derive(Clone, Default)]
+struct Events(Arc<Mutex<Vec<Fields>>>);
+
+impl<S: Subscriber> Layer<S> for Events {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let mut fields = Fields::default();
+        event.record(&mut fields);
+        self.0.lock().unwrap().push(fields);
+    }
+}
+
+#[test]
+fn redis_commands_are_logged_with_id_and_stages() {
+    for is_atomic in [false, true] {
+        simulate(5, 0.0, move |simulation: Simulation| async move {
+            let events = Events::default();
+            let _another = tracing::Dispatch::new(tracing_subscriber::registry());
+            let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(events.clone()));
+            let atomic = is_atomic.then(Namespace::default).into_iter().collect();
+            let setup = Setup { nodes: 3, atomic, ..Setup::default() };
+            let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+            assert_eq!(run(&mut cluster.listeners.connection(1), "INCR k").await, "1");
+
+            let events = events.0.lock().unwrap().clone();
+            let has = |fields: &Fields, name: &str, text: &str| fields.0.get(name).is_some_and(|it| it.contains(text));
+            let completed: Vec<&Fields> =
+                events.iter().filter(|fields| has(fields, "message", "request completed")).collect();
+            let command = completed.iter().rfind(|fields| has(fields, "from", "client")).unwrap();
+            assert!(command.0.contains_key("request") && has(command, "stages", "put_quorum"), "{:?}", command.0);
+            assert!(!completed.iter().any(|fields| fields.0.get("request").is_some_and(|id| id == "0000000000000000")));
+        });
+    }
 }

@@ -23,6 +23,15 @@ impl TraceIds {
     /// The IDs of a message that could not be decoded.
     pub(crate) const NONE: Self = Self(TraceId::NONE, Vec::new());
 
+    pub(crate) fn single(trace: TraceId) -> Self {
+        Self(trace, Vec::new())
+    }
+
+    /// Checks whether the message belongs to no client's request.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0 == TraceId::NONE && self.1.is_empty()
+    }
+
     pub(crate) fn batched(message: &Traced) -> Self {
         match &message.request {
             Request::ReplaceBatch(writes) => Self::of_items(message.trace, writes),
@@ -138,6 +147,11 @@ impl Clone for StageTimings {
 }
 
 impl StageTimings {
+    /// Checks whether no stage has a duration.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.iter().all(|micros| micros.load(Ordering::Relaxed) == 0)
+    }
+
     /// Adds the durations that were recorded for a part of the request.
     pub(crate) fn merge(&self, part: &Self) {
         for (micros, other) in self.0.iter().zip(&part.0) {
