@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tokio::time::Instant;
 use tracing::Span;
 
 use crate::model::hash::ClusterHash;
@@ -11,10 +12,10 @@ use crate::net::Identity;
 use crate::node::request::Caller;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::scope::RequestScope;
-use crate::replication::coordinate::{Coordinator, dedup};
+use crate::replication::coordinate::{Coordinator, consensus, dedup};
 use crate::replication::replica::{Apply, Merged};
 use crate::storage::StorageKey;
-use crate::wire::consensus::{Accept, Vote};
+use crate::wire::consensus::{Accept, Prepare, Prepared, Vote};
 use crate::wire::error::ServeError;
 use crate::wire::rpc::ReplicaWrite;
 
@@ -64,6 +65,19 @@ pub(crate) async fn merge(
         Ok(unseen)
     };
     prepared.into_iter().map(|prepared| prepared.and_then(&mut finish)).collect()
+}
+
+/// Votes on another node's prepare.
+pub(crate) async fn prepare(
+    coordinator: &Coordinator,
+    caller: Caller<'_>,
+    prepare: Prepare,
+    deadline: Instant,
+) -> Result<Prepared, ServeError> {
+    let (Identity::Node(name), Some(peer)) = (caller.identity, caller.peer) else {
+        return Err(ServeError::Forbidden("only nodes can propose".to_owned()));
+    };
+    consensus::promise(coordinator, ClusterHash::node_id(name), peer.protocol(), prepare, deadline).await
 }
 
 /// Votes on the consensus proposals of a peer. Returns one vote per proposal, in order.

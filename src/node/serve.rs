@@ -442,7 +442,7 @@ impl Serve {
             }
 
             Request::Prepare(prepare) => {
-                Box::pin(core.replica.prepare(prepare, scope.deadline)).await.map(Reply::Prepared)
+                Box::pin(merge::prepare(&core.coordinator, caller, prepare, scope.deadline)).await.map(Reply::Prepared)
             }
             Request::Accept(proposals) => {
                 Box::pin(merge::accept(core, caller, proposals, scope)).await.map(Reply::Votes)

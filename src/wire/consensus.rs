@@ -14,7 +14,7 @@ use crate::wire::replica::StorageKeyRef;
 
 /// The first protocol version that has consensus.
 pub const PROTOCOL: u8 = 3;
-/// The first protocol version in which an [`Accept`] may leave out the values.
+/// The first protocol version in which an [`Accept`] or a [`Promise`] may leave out values that the receiver lacks.
 pub const OMITTED_VALUES_PROTOCOL: u8 = 5;
 
 /// Phase 1: asks an owner to promise a ballot.
@@ -51,7 +51,7 @@ pub enum Prepared {
 /// An owner's state at the moment of its promise.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Promise {
-    /// The encoded record, if the owner has one.
+    /// The encoded record, if the owner has one. It is only a header if the proposer has the values or must fetch them.
     pub record: Option<Blob>,
     /// Whether the record counts as the owner's vote: it was stored while no higher ballot had been promised.
     pub confirmed: bool,

@@ -212,6 +212,37 @@ fn owner_without_the_value_is_sent_the_whole_proposal() {
     });
 }
 
+// The majority needs node 1, which lacks the value. The transfer takes longer than a read may.
+#[test]
+fn transfer_of_a_value_outlives_its_round() {
+    for readers in [&[1_usize][..], &[3], &[1, 3]] {
+        simulate(17, 0.0, |simulation| async move {
+            let setup = Setup { nodes: 3, strict: true, durability: Some(Durability::EveryBatch), ..Setup::default() };
+            let mut cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+            // Anti-entropy pauses after its first comparisons.
+            sleep(DRAIN_TIME).await;
+            cluster.partition(&[1], &[2], true);
+            assert_eq!(run(&mut cluster.listeners.connection(2), "SETRANGE large 799999 x").await, "800000");
+            cluster.crash(2);
+            change_links(&cluster, |link| link.bandwidth = Some(f64::from(BANDWIDTH)));
+
+            let before = received(&cluster).await;
+            let read = async |node: usize| {
+                for _ in 0..8 {
+                    if !cluster.listeners.connection(node).call("GETRANGE large -1 -1").await.is_error() {
+                        return;
+                    }
+                }
+                panic!("n{node} cannot read the value");
+            };
+            join_all(readers.iter().copied().map(read)).await;
+            sleep(DRAIN_TIME).await;
+            assert_copies(received(&cluster).await - before, 800_000, 1);
+            assert_eq!(difference(&cluster).await, None);
+        });
+    }
+}
+
 #[test]
 fn atomic_change_is_sent_to_each_owner_once() {
     simulate(3, 0.0, |simulation| async move {

@@ -5,7 +5,7 @@ use tokio::time::Instant;
 
 use crate::membership::members::peers::PeerError;
 use crate::model::types::NodeId;
-use crate::model::version::Context;
+use crate::model::version::{Context, Siblings};
 use crate::replication::replica::fetch::{FetchOptions, FetchedRecord};
 use crate::replication::replica::voting::LocalRecord;
 use crate::replication::replica::{Mint, MintProgress, MintReply, Proposal};
@@ -52,6 +52,14 @@ pub(super) enum LocalCall {
     Run(BoxFuture<'static, Response>),
 }
 
+/// The way in which the transfer of a record to an owner has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Push {
+    Stored,
+    /// An earlier transfer has ended. It may have failed, or have carried other values.
+    Awaited,
+}
+
 /// The result of a call, or a report from another operation.
 pub(super) enum Response {
     Fetched(Result<FetchedRecord, PeerError>),
@@ -82,6 +90,10 @@ pub(super) enum Response {
     },
     /// The responses of owners in another site, as collected by a [delivery](super::relay).
     Receipts(Vec<(NodeId, Result<Receipt, PeerError>)>),
+    /// The state behind the header in an owner's promise, or `None` if that owner has replaced the values since.
+    Pulled(NodeId, Result<Option<Siblings>, PeerError>),
+    /// The result of sending the base of a round to an owner.
+    Pushed(NodeId, Result<Push, PeerError>),
     /// A deferred step has finished.
     Finished,
 }

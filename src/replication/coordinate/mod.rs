@@ -51,6 +51,7 @@ pub(crate) mod restore;
 mod scan;
 pub(crate) mod scope;
 mod shared;
+mod transfer_locks;
 mod transit;
 mod write;
 

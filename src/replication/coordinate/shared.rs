@@ -20,6 +20,7 @@ use crate::replication::coordinate::hedge::ReadHedge;
 use crate::replication::coordinate::publisher::Publisher;
 use crate::replication::coordinate::read_memory::ReadMemory;
 use crate::replication::coordinate::scope::StageTimings;
+use crate::replication::coordinate::transfer_locks::TransferLocks;
 use crate::replication::coordinate::transit::Transit;
 use crate::replication::limits;
 use crate::replication::replica::health_status;
@@ -62,6 +63,7 @@ pub(crate) struct Shared {
     pub(super) read_hedge: ReadHedge,
     pub(super) read_memory: Arc<ReadMemory>,
     pub(super) transit: Arc<Transit>,
+    pub(super) transfers: TransferLocks,
     /// Limits the work that continues in the background after a response.
     pub(crate) background: Arc<Semaphore>,
     /// Runs commands. The Redis listener provides it.
@@ -90,6 +92,7 @@ impl Shared {
             read_hedge: ReadHedge::new(timeouts.hedge),
             read_memory: ReadMemory::new(base.replica.headroom.clone()),
             transit: Arc::default(),
+            transfers: TransferLocks::default(),
             background: Arc::new(Semaphore::new(limits::BACKGROUND_MAX)),
             interpreter: OnceLock::new(),
             publisher: OnceLock::new(),

@@ -177,7 +177,10 @@ impl Replica {
                 match Box::pin(self.complete_header(&storage_key, &encoded, deadline)).await {
                     Ok(complete) => encoded = complete,
                     Err(error) => {
-                        failures.push((index, error));
+                        // The proposer need not send the values of a proposal that would be rejected.
+                        let promised = self.acceptor.open_promise(&storage_key).map(|promise| promise.ballot);
+                        let higher = promised.filter(|promised| *promised > record::ballot(&encoded));
+                        failures.push((index, higher.map(Vote::Rejected).ok_or(error)));
                         continue;
                     }
                 }
@@ -196,8 +199,8 @@ impl Replica {
         }
 
         let mut votes = self.vote(proposals).await;
-        for (index, error) in failures {
-            votes.insert(index.min(votes.len()), Err(error));
+        for (index, failure) in failures {
+            votes.insert(index.min(votes.len()), failure);
         }
         Ok(votes)
     }

@@ -16,8 +16,10 @@ mod promises;
 mod proposer;
 pub(super) mod read;
 mod round;
+mod transfer;
 
 pub(super) use owners::{Fitness, extra_replicas, fitness, has_majority, majority, preferred_owner, prefers_another};
+pub(crate) use transfer::promise;
 
 use crate::model::record;
 use crate::model::types::NodeId;

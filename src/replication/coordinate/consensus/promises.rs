@@ -15,6 +15,7 @@ use crate::placement::layout::Stage;
 use crate::placement::quorum::Quorum;
 use crate::replication::coordinate::call::{LocalCall, PeerCall, Response};
 use crate::replication::coordinate::consensus::round::{Failure, Round};
+use crate::replication::coordinate::consensus::transfer;
 use crate::replication::coordinate::machine::{Event, Step};
 use crate::replication::quorum::{Tally, Verdict};
 use crate::replication::replica::locator::key_ref;
@@ -30,6 +31,8 @@ pub(super) struct Promises {
     pub(super) base: Siblings,
     /// Each promise with its owner and the ballot of its record.
     promises: Vec<(NodeId, Ballot, Promise)>,
+    /// The promises that count only once the values of their records have arrived.
+    incomplete: Vec<(NodeId, Promise)>,
     tally: Tally,
     /// This node's record. Owners that hold the same record, or the same large values, do not send them.
     known: Option<Bytes>,
@@ -72,17 +75,33 @@ impl Promises {
                 round.ask(&mut tally, node, PeerCall::Prepare(prepare.clone()), step);
             }
         }
-        Self { ballot, base: Siblings::new(), promises: Vec::new(), tally, known, age, started: step.now }
+        Self {
+            ballot,
+            base: Siblings::new(),
+            promises: Vec::new(),
+            incomplete: Vec::new(),
+            tally,
+            known,
+            age,
+            started: step.now,
+        }
     }
 
     /// Handles an event of the phase. Returns whether the phase has succeeded.
     pub(super) fn handle(&mut self, round: &Round, event: Event, step: &mut Step<'_>) -> Result<bool, Failure> {
         let is_timeout = matches!(event, Event::Timeout);
-        if let Event::Response(node, Response::Prepared(prepared)) = event
-            && let Err(reason) =
-                prepared.map_err(|error| error.reason).and_then(|prepared| self.add(round, node, prepared, step))
-        {
-            self.tally.fail(node, reason, false);
+        match event {
+            Event::Response(node, Response::Prepared(Ok(prepared))) => {
+                if let Err(reason) = self.add(round, node, prepared, step) {
+                    self.tally.fail(node, reason, false);
+                }
+            }
+            Event::Response(_, Response::Pulled(node, Ok(state))) => self.on_pulled(node, state),
+            Event::Response(node, Response::Prepared(Err(error)))
+            | Event::Response(_, Response::Pulled(node, Err(error))) => {
+                self.tally.fail(node, error.reason, false);
+            }
+            _ => {}
         }
 
         // Even with enough promises, it can be worth waiting for one more. The extra promise may prove that the merged
@@ -107,15 +126,9 @@ impl Promises {
         passed
     }
 
-    fn add(&mut self, round: &Round, node: NodeId, prepared: Prepared, step: &Step<'_>) -> Result<(), Reason> {
+    fn add(&mut self, round: &Round, node: NodeId, prepared: Prepared, step: &mut Step<'_>) -> Result<(), Reason> {
         let promise = match prepared {
-            Prepared::Promised(mut promise) => {
-                if let Some(header) = promise.record.take_if(|found| record::is_header_only(found)) {
-                    let complete = self.known.as_deref().and_then(|known| record::with_values_of(&header, known));
-                    promise.record = Some(Blob(complete.ok_or("omitted values that this node does not have")?));
-                }
-                promise
-            }
+            Prepared::Promised(promise) => promise,
             Prepared::PromisedKnown(promise) => {
                 let record = self.known.clone().ok_or("omitted a record that this node does not have")?;
                 Promise { record: Some(Blob(record)), ..promise }
@@ -127,13 +140,48 @@ impl Promises {
             }
         };
 
-        let decode = |record: &Blob| record::decode(step.shared.locator.hash(), &round.key.key, &record.0);
-        let state = promise.record.as_ref().map(decode).transpose();
-        let state = state.map_err(|error| format!("sent an unreadable record: {error}"))?.unwrap_or_default();
-        self.base.merge(&state);
+        let hash = step.shared.locator.hash();
+        let unreadable = |error| format!("sent an unreadable record: {error}");
+        let state = match &promise.record {
+            None => Siblings::new(),
+            Some(Blob(header)) if record::is_header_only(header) => {
+                let without_values = record::decode_header(header).map_err(unreadable)?;
+                let complete = |known| transfer::complete(hash, &round.key.key, header, known);
+                if !self.is_changed_by(&without_values) {
+                    without_values
+                } else if let Some(state) = self.known.as_deref().and_then(complete) {
+                    state
+                } else {
+                    round.transfer().pull(node, header.clone(), step);
+                    self.incomplete.push((node, promise));
+                    return Ok(());
+                }
+            }
+            Some(Blob(whole)) => record::decode(hash, &round.key.key, whole).map_err(unreadable)?,
+        };
+        self.count(node, &state, promise);
+        Ok(())
+    }
+
+    /// Checks whether merging a state would change the base. Otherwise, the values of that state are not needed.
+    fn is_changed_by(&self, state: &Siblings) -> bool {
+        let mut merged = self.base.clone();
+        merged.merge(state);
+        merged != self.base
+    }
+
+    fn on_pulled(&mut self, node: NodeId, state: Option<Siblings>) {
+        let promise = self.incomplete.extract_if(.., |(promiser, _)| *promiser == node).next();
+        match promise.zip(state) {
+            Some(((_, promise), state)) => self.count(node, &state, promise),
+            None => self.tally.disagree(node),
+        }
+    }
+
+    fn count(&mut self, node: NodeId, state: &Siblings, promise: Promise) {
+        self.base.merge(state);
         self.promises.push((node, state.ballot(), promise));
         self.tally.agree(node);
-        Ok(())
     }
 
     fn majority_has(&self, round: &Round, holds: impl Fn(Ballot, &Promise) -> bool) -> bool {

@@ -17,8 +17,9 @@ use crate::model::types::{Copies, NamespacePolicy, NodeId};
 use crate::model::version::{Ballot, RequestId, Siblings};
 use crate::placement::quorum::Quorum;
 use crate::placement::view::ClusterView;
-use crate::replication::coordinate::call::{LocalCall, PeerCall, Response};
+use crate::replication::coordinate::call::{LocalCall, PeerCall, Push, Response};
 use crate::replication::coordinate::consensus::owners::{can_vote, majority};
+use crate::replication::coordinate::consensus::transfer::{self, Transfer};
 use crate::replication::coordinate::key_queue::{Key, Pending};
 use crate::replication::coordinate::machine::Step;
 use crate::replication::coordinate::relay::SiteDelivery;
@@ -96,9 +97,23 @@ pub(super) struct Proposed {
 struct Omission {
     /// The whole proposal, for the owners that turn out to lack the values.
     accept: Accept,
-    options: CallOptions,
+    header: Blob,
+    /// The base, if it is so large that those owners get it in a separate transfer.
+    large_base: Option<Arc<Siblings>>,
+    transfer: Transfer,
+    /// The owners that have stored the base.
+    pushed: Vec<NodeId>,
     /// The owners that have been sent the whole proposal.
     resent: Vec<NodeId>,
+}
+
+impl Omission {
+    /// Sends the proposal to an owner again, as a header or as a whole record.
+    fn send(&self, node: NodeId, record: &Blob, step: &mut Step<'_>) {
+        let accept = Accept { record: record.clone(), ..self.accept.clone() };
+        let options = CallOptions { deadline: step.replica_deadline(), ..self.transfer.options };
+        step.call(node, PeerCall::Accept(accept), options);
+    }
 }
 
 impl Round {
@@ -155,6 +170,14 @@ impl Round {
 
     pub(super) fn deadline(&self) -> Instant {
         self.scope.deadline
+    }
+
+    pub(super) fn transfer(&self) -> Transfer {
+        Transfer {
+            key: self.key.clone(),
+            options: self.scope.borrow().call_options(self.deadline()),
+            _guards: [self.scope.work.clone(), self.layout_guard.clone()],
+        }
     }
 
     /// Returns the owners that can vote.
@@ -339,6 +362,7 @@ impl Round {
         }
 
         coverage::reached(Branch::ProposalWithoutValues);
+        let large_base = transfer::is_separate(&self.key.key, base.value_bytes()).then(|| Arc::new(base.clone()));
         let base = base.ballot();
         let record = record::encode(shared.locator.hash(), &self.key.key, &state);
         let header = Blob::copy(record::without_values(&record).unwrap_or(&record));
@@ -349,7 +373,8 @@ impl Round {
             self.ask(&mut votes, node, PeerCall::Accept(Accept { record: header.clone(), ..accept.clone() }), step);
         }
 
-        let options = self.scope.borrow().call_options(self.deadline());
+        let omission =
+            Omission { accept, header, large_base, transfer: self.transfer(), pushed: Vec::new(), resent: Vec::new() };
         let origin = state.proposal().map(|proposal| proposal.origin());
         let apply = Apply::new(self.key.clone(), record.clone());
         let mut proposed = Box::new(Proposed {
@@ -360,7 +385,7 @@ impl Round {
             is_relayed: false,
             urgency: None,
             local: Some(Proposal { apply, state, base, unprepared: None, forwarded: None }),
-            omission: Some(Box::new(Omission { accept, options, resent: Vec::new() })),
+            omission: Some(Box::new(omission)),
         });
         proposed.vote_locally(step);
         proposed
@@ -379,6 +404,15 @@ impl Proposed {
     pub(super) fn count(&mut self, key: &StorageKey, node: NodeId, response: Response, step: &mut Step<'_>) {
         match response {
             Response::Voted(vote) => self.count_vote(key, node, vote, step),
+            Response::Pushed(owner, Ok(push)) => {
+                if let Some(omission) = &mut self.omission {
+                    if push == Push::Stored {
+                        omission.pushed.push(owner);
+                    }
+                    omission.send(owner, &omission.header, step);
+                }
+            }
+            Response::Pushed(owner, Err(error)) => drop(self.votes.fail(owner, error.reason, error.maybe_executed)),
             Response::Receipts(receipts) => {
                 for (owner, receipt) in receipts {
                     let vote = receipt.and_then(|receipt| match receipt {
@@ -411,9 +445,13 @@ impl Proposed {
                 // The owner probably lacks the values, so its vote is still outstanding.
                 Some(omission) if !maybe_executed && node != shared.id && !omission.resent.contains(&node) => {
                     coverage::reached(Branch::ProposalValuesResent);
-                    omission.resent.push(node);
-                    let options = CallOptions { deadline: step.replica_deadline(), ..omission.options };
-                    step.call(node, PeerCall::Accept(omission.accept.clone()), options);
+                    if let Some(base) = omission.large_base.clone().filter(|_| !omission.pushed.contains(&node)) {
+                        omission.transfer.clone().push(node, base, step);
+                    } else {
+                        // The base does not help an owner that has further versions.
+                        omission.resent.push(node);
+                        omission.send(node, &omission.accept.record, step);
+                    }
                 }
                 _ => drop(self.votes.fail(node, reason, maybe_executed)),
             },
