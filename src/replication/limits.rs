@@ -143,6 +143,8 @@ pub const SYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// The comparison interval if the local tree has not changed. If the peer's tree has changed, the peer starts the
 /// comparison.
 pub const SYNC_INTERVAL_UNCHANGED: Duration = Duration::from_secs(300);
+/// The interval between the exchanges of a tree while a full store rejects its records.
+pub const SYNC_INTERVAL_FULL: Duration = Duration::from_secs(300);
 /// Maximum number of tree roots in one message.
 pub const SYNC_ROOTS_MAX: usize = 512;
 /// Maximum number of tree node hashes in one message.

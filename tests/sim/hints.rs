@@ -74,6 +74,37 @@ fn hint_is_kept_until_owner_stores_record() {
 }
 
 #[test]
+fn full_store_is_rarely_sent_a_record_that_it_has_rejected() {
+    const VALUE_BYTES: usize = 500_000;
+    simulate(2_910, 0.0, |simulation| async move {
+        let durability = Some(Durability::EveryBatch);
+        let setup = Setup { nodes: 3, durability, log_file_bytes: Some(12_288), ..Setup::default() };
+        let cluster = Cluster::start_with(simulation.clone(), Conditions::default(), setup).await;
+        let client = cluster.pinned(1, 1).await;
+        cluster.host(DOWN_NODE).disk.set_faults(DiskFaults { full: true, ..DiskFaults::default() });
+        let mut value = vec![0_u8; VALUE_BYTES];
+        simulation.rng("value").fill(&mut value[..]);
+        client.put("large", value, PutOptions::default()).await.unwrap();
+
+        // Each owner tries anti-entropy once during this time.
+        sleep(Duration::from_secs(50)).await;
+        let received = async || cluster.metric(DOWN_NODE, "dynamomini_net_received_bytes_total").await;
+        let before = received().await;
+        sleep(Duration::from_secs(60)).await;
+        let bytes = received().await - before;
+        assert!(bytes < 2.0 * VALUE_BYTES as f64, "{bytes} bytes are more than one retry of the hint");
+        assert_eq!(arrived(&cluster), 0);
+
+        cluster.host(DOWN_NODE).disk.set_faults(DiskFaults::default());
+        let deadline = simulation.elapsed() + Duration::from_secs(15);
+        while arrived(&cluster) == 0 {
+            assert!(simulation.elapsed() < deadline, "the record was not delivered");
+            sleep(Duration::from_millis(100)).await;
+        }
+    });
+}
+
+#[test]
 fn fallback_node_hands_off_record_after_losing_hint() {
     simulate(2_950, 0.1, |simulation| async move {
         let setup = Setup { nodes: 4, durability: Some(Durability::EveryBatch), ..Setup::default() };

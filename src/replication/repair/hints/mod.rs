@@ -34,6 +34,8 @@ use crate::wire::error::ServeError;
 const DELIVERY_INTERVAL: Duration = Duration::from_millis(500);
 /// The retry delay after a target failed to accept its hints.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
+/// The same delay while the target's store is full, and would reject the same records again.
+const FULL_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The interval at which a target's hints are counted again. This matters when the target appears to have no hints, or
 /// appears to have used up the storage that is allowed for its hints.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(60);
@@ -52,7 +54,8 @@ pub(crate) async fn deliver(repairer: Arc<Repairer>) {
                 track("delete the hints for an absent member", target, &delete_all(&repairer, target).await);
                 repairer.replica.hint_budget().request_recount(target);
             }
-            let is_backing_off = failed_at.get(&target).is_some_and(|at| at.elapsed() < RETRY_DELAY);
+            let retry_delay = if repairer.peer(target).is_read_only() { FULL_RETRY_DELAY } else { RETRY_DELAY };
+            let is_backing_off = failed_at.get(&target).is_some_and(|at| at.elapsed() < retry_delay);
 
             // Count every target's hints once, to find the hints stored before a restart. The running count drifts
             // upwards, because a renewed hint is counted twice. Therefore recount periodically if the target is

@@ -146,6 +146,9 @@ impl Exchange<'_> {
 
     /// Synchronizes a tree whose roots differ.
     pub(crate) async fn run(&self, tree: TreeId) -> Result<Transferred, SyncError> {
+        if self.is_futile(tree) {
+            return Err(SyncError::Local("a store is still full after rejecting records of the partition".to_owned()));
+        }
         let Some(leaves) = self.descend(tree).await? else { return Ok(Transferred::default()) };
         let mut range = LeafRange { tree, leaves, after: None, until: None };
         let mut transferred = Transferred::default();
@@ -198,8 +201,21 @@ impl Exchange<'_> {
             traffic.records_out += transferred.sent;
         });
 
+        self.repairer.sync.record_exchange(self.peer, tree, failed.count > 0);
         coverage::reached_if(failed.count > 0, Branch::ExchangeRejectedRecords);
         if failed.count > 0 { Err(SyncError::Records(failed.count, failed.first)) } else { Ok(transferred) }
+    }
+
+    /// Checks whether the exchange would send the records again that a full store has recently rejected.
+    fn is_futile(&self, tree: TreeId) -> bool {
+        let is_peer_full = self.repairer.peer(self.peer).is_read_only();
+        let is_receiver_full = match self.purpose {
+            Purpose::Repair | Purpose::Copy => is_peer_full || self.repairer.replica.is_full(),
+            Purpose::HandOver => is_peer_full,
+            // These succeed in spite of rejections, so they are not repeated.
+            Purpose::Refill | Purpose::Prefill => false,
+        };
+        is_receiver_full && self.repairer.sync.was_recently_rejected(self.peer, tree)
     }
 
     /// Adds a received page to the copy task's progress and metrics.

@@ -32,6 +32,9 @@ pub(crate) struct SyncState {
     pub(super) repair: Mutex<Option<RequestedRepair>>,
     /// The trees that still differ from a peer's copy because one side rejected records during an exchange.
     pub(super) rejected: Mutex<BTreeSet<(NodeId, TreeId)>>,
+    /// The time of each pair's latest exchange, if one side rejected records in it. Unlike `rejected`, this covers the
+    /// exchanges of all jobs.
+    rejected_at: Mutex<BTreeMap<(NodeId, TreeId), Instant>>,
     rng: Mutex<StdRng>,
 }
 
@@ -66,6 +69,7 @@ impl SyncState {
             traffic: Mutex::default(),
             repair: Mutex::default(),
             rejected: Mutex::default(),
+            rejected_at: Mutex::default(),
             rng: Mutex::new(rng),
         }
     }
@@ -94,6 +98,22 @@ impl SyncState {
     pub(super) fn clear_rejections(&self, partition: Option<PartitionId>) {
         let keep = |tree: &TreeId| partition.is_some_and(|partition| partition != tree.partition);
         self.rejected.lock().retain(|(_, tree)| keep(tree));
+        self.rejected_at.lock().retain(|(_, tree), _| keep(tree));
+    }
+
+    /// Records whether one side rejected records in an exchange that has just ended.
+    pub(super) fn record_exchange(&self, peer: NodeId, tree: TreeId, has_rejections: bool) {
+        let mut rejected_at = self.rejected_at.lock();
+        if has_rejections {
+            rejected_at.insert((peer, tree), Instant::now());
+        } else {
+            rejected_at.remove(&(peer, tree));
+        }
+    }
+
+    /// Checks whether the latest exchange had rejections, and is too recent to be repeated with a full store.
+    pub(super) fn was_recently_rejected(&self, peer: NodeId, tree: TreeId) -> bool {
+        self.rejected_at.lock().get(&(peer, tree)).is_some_and(|at| at.elapsed() < limits::SYNC_INTERVAL_FULL)
     }
 
     /// Returns the number of peers whose copy of the tree still differs from this node's because records were rejected.
@@ -117,6 +137,7 @@ impl SyncState {
     /// earlier have then arrived in some way, such as through hints.
     pub(super) fn record_equal(&self, peer: NodeId, tree: TreeId, root: Option<u128>, jitter: Duration) {
         self.rejected.lock().remove(&(peer, tree));
+        self.rejected_at.lock().remove(&(peer, tree));
         self.schedule().verified(peer, tree, root, Instant::now(), jitter);
     }
 
@@ -139,6 +160,7 @@ impl SyncState {
 
         self.schedule().set_pairs(&pairs, Instant::now());
         self.rejected.lock().retain(|pair| pairs.contains(pair));
+        self.rejected_at.lock().retain(|_, at| at.elapsed() < limits::SYNC_INTERVAL_FULL);
         self.traffic.lock().retain(|peer, _| view.members().contains_key(peer));
     }
 }
