@@ -27,8 +27,8 @@ const SAVE_WHEN_IDLE: Duration = Duration::from_secs(60);
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Runs until Ctrl-C, and continues if a node goes down. Every changed key is reported at least once \
-with its latest value. Intermediate values may be skipped, and a change may be reported twice. Nothing is reported \
-when a key expires.
+with its latest value. Intermediate values may be skipped, and a change may be reported twice. An expired key is \
+reported as deleted only if a read or command finds it.
 
 Each change is printed as set<TAB>KEY or deleted<TAB>KEY, with unprintable bytes escaped. With --values, a write is \
 printed as set<TAB>KEY<TAB>VALUE. If the key has several concurrent values (siblings), each value gets its own line. \

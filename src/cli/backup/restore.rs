@@ -26,7 +26,7 @@ In an ordinary namespace, newer data is never overwritten. \
 If a key's value in the backup and its value in the cluster were written \
 independently, the key keeps both values (siblings). If you restore into the cluster that was backed up, keys that \
 were deleted after the backup stay deleted. To recover those keys, pipe the output of `dynamomini export --backup DIR` \
-into `dynamomini import -`.
+into `dynamomini import -`. For a namespace other than the default, pass --namespace to both commands.
 
 An atomic namespace is restored as a whole, and must be empty unless you pass --replace. It serves no clients until \
 the restore has finished or `dynamomini backup abandon` has been run. A collection whose pages are missing from the \

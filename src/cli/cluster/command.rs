@@ -37,7 +37,8 @@ pub(super) enum ChangeCommand<F: clap::Args> {
     Replace {
         /// The member that is down.
         old: NodeName,
-        /// The new node. It must be running and connected to the cluster, and must not own any data yet.
+        /// The new node. It must be running and connected to the cluster, and must not own any data yet. Start it
+        /// with the setting cluster.join = "approve", so that it does not join automatically.
         new: NodeName,
         #[command(flatten)]
         flags: F,
