@@ -56,13 +56,9 @@ fn command_row(help: &str) -> [String; 2] {
 async fn commands() {
     let mut rows = Vec::new();
     for name in subcommands(&stdout(&["-h"]).await) {
-        let help = stdout(&[&name, "-h"]).await;
-        rows.push(command_row(&help));
-        for child in subcommands(&help) {
-            rows.push(command_row(&stdout(&[&name, &child, "-h"]).await));
-        }
+        rows.push(command_row(&stdout(&[&name, "-h"]).await));
     }
-    assert!(rows.iter().any(|[usage, _]| usage.starts_with("`backup create")), "{rows:?}");
+    assert!(rows.iter().any(|[usage, _]| usage.starts_with("`backup ")), "{rows:?}");
     check_section("docs/reference/command-line.md", "commands", &table(["Command", "Description"], rows));
 }
 
