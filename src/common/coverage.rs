@@ -111,6 +111,8 @@ branches! {
     LargeRecordFetchedAgain,
     /// A read waited for other reads of large records to free their memory.
     LargeReadQueued,
+    /// A consensus round waited for other rounds with large values to free their memory.
+    LargeRoundQueued,
     /// A read started to repair stale replicas in the background.
     ReadRepairInBackground,
     /// A read repaired stale replicas before it responded.

@@ -219,6 +219,12 @@ impl FrameReader {
         self.splitter.next_frame_len()
     }
 
+    /// Reads the rest of the stream without keeping it.
+    pub(crate) async fn discard(&mut self) -> Result<(), FrameError> {
+        while self.stream.read_chunk(usize::MAX, true).await?.is_some() {}
+        Ok(())
+    }
+
     /// Waits for the next complete frame.
     pub(crate) async fn read_frame(&mut self) -> Result<Bytes, FrameError> {
         self.read_frame_with(|_| true).await

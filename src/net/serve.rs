@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn::{ReadError, RecvStream, SendStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::common::env::Env;
 use crate::common::meter::Gauge;
@@ -42,6 +42,15 @@ pub trait Handler: Clone + Send + Sync + 'static {
     fn dispatch(&self, request: Incoming, responder: Responder) {
         let handler = self.clone();
         responder.run(async move { handler.handle(request).await });
+    }
+
+    /// Reserves memory for a request that is too large for a lane, before the request is received. The returned guard is
+    /// dropped once the request has arrived.
+    ///
+    /// # Errors
+    /// Returns the body of the reply if the request must be rejected.
+    fn reserve(&self, _peer: &Peer, _bytes: usize) -> Result<Option<Box<dyn Send>>, Bytes> {
+        Ok(None)
     }
 }
 
@@ -259,13 +268,25 @@ impl<H: Handler> Serving<H> {
         // Before reading the rest of the request, reserve its full size in both the connection's and the endpoint's
         // budget. For a compressed request, also reserve the largest size to which it can decompress.
         let decompressed = if is_compressed { limits::COMPRESSED_FRAME_MAX } else { 0 };
-        let size = reader.next_frame_len().unwrap_or(0).saturating_add(decompressed).min(limits::FRAME_MAX);
+        let length = reader.next_frame_len().unwrap_or(0);
+        let size = length.saturating_add(decompressed).min(limits::FRAME_MAX);
         let permit = self.reserve(size).await;
         let _bulk_permit = bulk::acquire(self.bulk_budget.for_peer(self.peer.identity()), size).await;
 
-        // No caller waits longer than `DEADLINE_MAX`.
-        let received = tokio::time::timeout(limits::DEADLINE_MAX, reader.read_frame()).await;
-        let mut frame = received.map_err(|_| FrameError::Truncated)??;
+        // A request without memory is rejected instead of delayed. Its unread bytes would use up the connection's receive
+        // window, and so block the lanes. No caller waits longer than `DEADLINE_MAX`.
+        let reserved = if length > limits::LANE_FRAME_MAX { self.handler.reserve(&self.peer, size) } else { Ok(None) };
+        let memory = match reserved {
+            Ok(memory) => memory,
+            Err(rejection) => {
+                timeout(limits::DEADLINE_MAX, reader.discard()).await.map_err(|_| FrameError::Truncated)??;
+                self.reply_in_bulk(send, 0, Status::Done, rejection, is_compressed).await;
+                return Ok(());
+            }
+        };
+        let mut frame =
+            timeout(limits::DEADLINE_MAX, reader.read_frame()).await.map_err(|_| FrameError::Truncated)??;
+        drop(memory);
         let arrived = Instant::now();
 
         self.counters.frames_received.increment();
@@ -279,21 +300,25 @@ impl<H: Handler> Serving<H> {
             false => status_and_body(self.handler.handle(request).await),
         };
         drop(permit);
-        self.counters.frames_sent.increment();
+        self.reply_in_bulk(send, head.id, status, body, is_compressed).await;
+        Ok(())
+    }
 
+    /// Sends the reply to the request of a bulk stream.
+    async fn reply_in_bulk(&self, send: SendStream, id: u64, status: Status, body: Bytes, is_compressed: bool) {
+        self.counters.frames_sent.increment();
         let (length, body) = compression::compress(body, is_compressed, &self.counters.compression_saved);
         let mut prefix = frame::bulk_prefix(frame::BULK, body.len(), |buffer| {
-            frame::put_reply_head(buffer, head.id, status);
+            frame::put_reply_head(buffer, id, status);
             compression::put_length(buffer, length);
         });
         // Omit the kind byte, which only the side that opened the stream sends.
         let prefix = prefix.split_off(1);
 
         // Only a request that its sender has put into the background has no ID.
-        let priority = if head.id == 0 { Priority::Low } else { Priority::of(body.len()) };
+        let priority = if id == 0 { Priority::Low } else { Priority::of(body.len()) };
         let _window_permit = bulk::acquire(&self.large_reply_window, body.len()).await;
         self.write_large(send, [prefix, body], priority).await;
-        Ok(())
     }
 
     /// Disconnects a misbehaving peer, unless the connection is already closed.

@@ -78,6 +78,8 @@ pub(crate) struct Admission {
     bytes: Gauge,
     /// The size of the large replies that have not been delivered yet.
     reply_bytes: AtomicUsize,
+    /// The size of the large requests that are still arriving.
+    arriving_bytes: AtomicUsize,
     headroom: Arc<Headroom>,
     is_for_nodes: bool,
     /// The moving average of a request's duration while the node is saturated, in microseconds. Zero if unknown.
@@ -122,6 +124,18 @@ impl Drop for HeldReply {
     }
 }
 
+/// A request that counts towards [`Admission::arriving_bytes`] until this value is dropped.
+pub(crate) struct ArrivingRequest {
+    admission: Arc<Admission>,
+    bytes: usize,
+}
+
+impl Drop for ArrivingRequest {
+    fn drop(&mut self) {
+        self.admission.arriving_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
 impl Admission {
     pub(crate) fn new(limits: AdmissionLimits, headroom: Arc<Headroom>) -> Arc<Self> {
         Self::create(limits, headroom, false)
@@ -141,6 +155,7 @@ impl Admission {
             waiting: Gauge::default(),
             bytes: Gauge::default(),
             reply_bytes: AtomicUsize::new(0),
+            arriving_bytes: AtomicUsize::new(0),
             mean_duration_us: AtomicU64::new(0),
             rejected: Default::default(),
         })
@@ -192,6 +207,21 @@ impl Admission {
     pub(crate) fn enter_unqueued(self: &Arc<Self>, bytes: usize) -> Result<Admitted, ServeError> {
         self.hold_bytes(bytes).ok_or_else(|| self.reject(Overload::Bytes))?.keep();
         Ok(Admitted { admission: self.clone(), units: 0, bytes, started: Instant::now() })
+    }
+
+    /// Charges a large request before it is received. A request of any size is allowed while the others that are still
+    /// arriving are within the allowance. They have a total of their own, so a slow sender cannot fail small requests.
+    ///
+    /// # Errors
+    /// Returns [`ServeError::Overloaded`] if the node has no memory for the request.
+    pub(crate) fn hold_arriving(self: &Arc<Self>, bytes: usize) -> Result<ArrivingRequest, ServeError> {
+        let others = self.arriving_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let held = ArrivingRequest { admission: self.clone(), bytes };
+        if !self.headroom.fits(others + bytes, others) {
+            return Err(self.reject(Overload::Bytes));
+        }
+        self.headroom.take(bytes, others + bytes);
+        Ok(held)
     }
 
     /// Charges a large reply for as long as the returned bytes exist. The replies that wait for the network may take half
@@ -392,6 +422,18 @@ mod tests {
         assert!(good >= 1_900, "{good} of {done} completed in time");
         assert!(done - good <= 40, "{} completed after their deadline", done - good);
         assert!(admission.rejected(Overload::Late) > 3_000, "{}", admission.rejected(Overload::Late));
+    }
+
+    #[tokio::test]
+    async fn arriving_requests_are_limited() {
+        let headroom: Arc<Headroom> = Arc::default();
+        headroom.measure_with(|| Some(0));
+        let admission = Admission::new(AdmissionLimits::CLIENTS, headroom);
+        let largest = admission.hold_arriving(limits::FRAME_MAX).unwrap();
+        assert!(admission.hold_arriving(100_000).is_err());
+        assert!(admission.try_enter(1, 100).is_some());
+        drop(largest);
+        assert!(admission.hold_arriving(100_000).is_ok());
     }
 
     #[tokio::test]

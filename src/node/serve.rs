@@ -81,6 +81,15 @@ impl Handler for Serve {
             }
         }
     }
+
+    fn reserve(&self, peer: &Peer, bytes: usize) -> Result<Option<Box<dyn Send>>, Bytes> {
+        let is_node = matches!(peer.identity(), Identity::Node(_));
+        let admission = if is_node { &self.0.node_admission } else { &self.0.client_admission };
+        match admission.hold_arriving(bytes) {
+            Ok(held) => Ok(Some(Box::new(held))),
+            Err(error) => Err(encode_reply(Reply::Error(error), peer)),
+        }
+    }
 }
 
 /// A request that [`Serve::admit_now`] has admitted.

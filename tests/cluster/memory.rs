@@ -137,3 +137,25 @@ async fn burst_of_large_reads_stays_within_the_memory_limit() {
         }
     }
 }
+
+/// Each command has a few bytes, but its round has a value of 3 MB in memory several times.
+#[tokio::test]
+async fn burst_of_large_updates_stays_within_the_memory_limit() {
+    const LIMIT_MIB: u64 = 160;
+    const KEYS: usize = 32;
+    let limit = format!("--set=storage.memory_limit_mib={LIMIT_MIB}");
+    // The rounds wait for memory in turn, which takes long on a busy machine.
+    let [request, replica] = ["--set=timeouts.request_ms=120000", "--set=timeouts.replica_ms=60000"];
+    let cluster = Cluster::start(&["--nodes", "3", "--", &limit, request, replica]).await;
+    for (command, length) in [("SETRANGE k{} 3000000 x", 3_000_001), ("APPEND k{} x", 3_000_002)] {
+        let update = async |key: usize| {
+            let mut redis = Connection::new(TcpStream::connect(cluster.field(0, "redis")).await.unwrap());
+            redis.call(&command.replace("{}", &key.to_string())).await
+        };
+        assert_eq!(join_all((0..KEYS).map(update)).await, vec![Reply::Integer(length); KEYS]);
+        for node in 0..3 {
+            let peak_mib = peak_mib(&cluster, node);
+            assert!(peak_mib <= LIMIT_MIB, "node {node} used {peak_mib} MiB for {command}");
+        }
+    }
+}

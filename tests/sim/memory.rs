@@ -129,3 +129,21 @@ fn reply_that_repeats_a_member_is_refused() {
         assert!(run(client, "SRANDMEMBER s -4000").await.contains("memory limit"));
     });
 }
+
+/// The node has memory for two of the values at a time.
+#[test]
+fn rounds_with_large_values_wait_for_memory() {
+    simulate(6, 0.0, |simulation| async move {
+        let setup = Setup { durability: Some(Durability::EveryBatch), ..Setup::default() };
+        let cluster = &start(simulation, setup).await;
+        use_up_memory(cluster).await;
+
+        for (command, expected, queued) in [("SETRANGE k{} 3000000 x", 3_000_001, 2), ("DEL k{}", 1, 0)] {
+            coverage::take();
+            let call =
+                async |key: u32| cluster.listeners.connection(1).call(&command.replace("{}", &key.to_string())).await;
+            assert_eq!(join_all((0..4).map(call)).await, vec![Reply::Integer(expected); 4]);
+            assert_eq!(times_reached(Branch::LargeRoundQueued), queued, "{command}");
+        }
+    });
+}

@@ -189,3 +189,32 @@ async fn large_batches_do_not_trigger_black_hole_detection() {
     let stats = connection.peer().stats();
     assert!(stats.path.black_holes_detected == 0 && stats.path.current_mtu > 16_000, "{stats:?}");
 }
+
+/// A handler that has no memory for large requests.
+#[derive(Clone)]
+struct WithoutMemory;
+
+impl Handler for WithoutMemory {
+    async fn handle(&self, request: Incoming) -> Bytes {
+        request.body
+    }
+
+    fn reserve(&self, _: &crate::net::Peer, _: usize) -> Result<Option<Box<dyn Send>>, Bytes> {
+        Err(Bytes::from("rejected"))
+    }
+}
+
+#[tokio::test]
+async fn large_request_without_memory_is_rejected() {
+    let server = endpoint(material(NODE));
+    server.serve(WithoutMemory);
+    let client = endpoint(material(CLIENT));
+    let connection = connect(&client, server.local_addr().unwrap()).await.unwrap();
+    // This body is too large to be compressed.
+    let large = Bytes::from(vec![1; limits::COMPRESSED_FRAME_MAX + 1]);
+    for is_compressed in [false, true] {
+        let send = |body| connection.request_on_bulk_stream(TIMEOUT, TransferTime::Counted, body, is_compressed);
+        assert_eq!(send(large.clone()).await.unwrap(), "rejected");
+        assert_eq!(send(Bytes::from("small")).await.unwrap(), "small");
+    }
+}

@@ -10,7 +10,7 @@
 //! A read of the header follows the same steps, but the replicas leave out large values while they are being compared.
 //! Merging, repair and consensus always use whole records.
 //!
-//! A read holds a large record only with a [permit](super::read_memory). If it has to wait for that, it starts again.
+//! A read holds a large record only with a [permit](super::record_memory). If it has to wait for that, it starts again.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ use crate::replication::coordinate::call::{LocalCall, PeerCall, Response};
 use crate::replication::coordinate::key_queue::Pending;
 use crate::replication::coordinate::machine::{Deferred, Event, StateMachine, Status, Step};
 use crate::replication::coordinate::read_level::{ReadLevel, ReadMode, Replicas};
-use crate::replication::coordinate::read_memory::RecordPermit;
+use crate::replication::coordinate::record_memory::RecordPermit;
 use crate::replication::coordinate::scope::{OwnedScope, Respond};
 use crate::replication::coordinate::shared::Shared;
 use crate::replication::coordinate::{consensus, dedup, failures_at_deadline, quorum_error};

@@ -18,7 +18,7 @@ use crate::model::version::RequestId;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::hedge::ReadHedge;
 use crate::replication::coordinate::publisher::Publisher;
-use crate::replication::coordinate::read_memory::ReadMemory;
+use crate::replication::coordinate::record_memory::{READ_COPIES, ROUND_COPIES, RecordMemory};
 use crate::replication::coordinate::scope::StageTimings;
 use crate::replication::coordinate::transfer_locks::TransferLocks;
 use crate::replication::coordinate::transit::Transit;
@@ -61,7 +61,8 @@ pub(crate) struct Shared {
     pub(super) timeouts: ReplicaTimeouts,
     /// Decides when a read queries an extra replica.
     pub(super) read_hedge: ReadHedge,
-    pub(super) read_memory: Arc<ReadMemory>,
+    pub(super) read_memory: Arc<RecordMemory>,
+    pub(super) round_memory: Arc<RecordMemory>,
     pub(super) transit: Arc<Transit>,
     pub(super) transfers: TransferLocks,
     /// Limits the work that continues in the background after a response.
@@ -90,7 +91,8 @@ impl Shared {
         Self {
             timeouts,
             read_hedge: ReadHedge::new(timeouts.hedge),
-            read_memory: ReadMemory::new(base.replica.headroom.clone()),
+            read_memory: RecordMemory::new(base.replica.headroom.clone(), READ_COPIES),
+            round_memory: RecordMemory::new(base.replica.headroom.clone(), ROUND_COPIES),
             transit: Arc::default(),
             transfers: TransferLocks::default(),
             background: Arc::new(Semaphore::new(limits::BACKGROUND_MAX)),

@@ -34,10 +34,12 @@ use crate::replication::coordinate::consensus::round::{Failure, Proposed, Round}
 use crate::replication::coordinate::is_hopeless;
 use crate::replication::coordinate::key_queue::{Key, Pending};
 use crate::replication::coordinate::machine::{Deferred, Event, StateMachine, Status, Step};
+use crate::replication::coordinate::record_memory::RecordPermit;
 use crate::replication::coordinate::shared::Shared;
 use crate::replication::limits;
 use crate::replication::quorum::Tally;
 use crate::replication::replica::acceptor::{Ticket, Unconfirmed};
+use crate::replication::replica::fetch::is_large;
 use crate::replication::replica::in_flight::WorkGuard;
 use crate::replication::replica::locator::Owners;
 use crate::replication::replica::quota::QuotaCheck;
@@ -92,6 +94,8 @@ pub(super) struct Proposer {
     /// Keeps an ownership change from removing this node from the key's owners while operations are in doubt, because
     /// only this proposer can find out whether they were applied.
     layout_guard: Option<WorkGuard>,
+    /// The memory for the batch's value, if that is large.
+    memory: Option<RecordPermit>,
     /// The current round, or `None` during the backoff between rounds.
     round: Option<Box<Round>>,
     phase: Option<Phase>,
@@ -101,6 +105,8 @@ pub(super) struct Proposer {
 enum Phase {
     /// The store's startup check, a higher ballot ceiling, or evictions. A new round starts afterwards.
     AwaitingStore(Deferred<()>),
+    /// The memory for a large value. A new round starts afterwards.
+    AwaitingMemory(Deferred<RecordPermit>),
     /// The end of another proposer's round. The timer starts a new round, which checks again.
     Deferring,
     ReadingBase,
@@ -200,6 +206,7 @@ impl Proposer {
             ticket,
             defer_until,
             layout_guard,
+            memory: None,
             round,
             phase,
         }
@@ -317,7 +324,31 @@ impl Proposer {
             });
             return Ok(Some(Progress::Waiting(Phase::AwaitingStore(paused))));
         }
-        Ok(None)
+
+        // A batch that has to wait for memory should do so before it reads the record.
+        let stored = if self.batch.is_overwrite() { None } else { shared.replica.large_record_bytes(&round.key) };
+        Ok(stored.filter(|_| self.batch.needs_value(shared)).and_then(|bytes| self.reserve(round, bytes, step)))
+    }
+
+    /// Ensures that the batch has memory for a value of this size. Otherwise, returns the phase that waits for the memory,
+    /// and the round must end without a proposal.
+    fn reserve(&mut self, round: &Round, bytes: usize, step: &mut Step<'_>) -> Option<Progress> {
+        let missing = bytes.saturating_sub(self.memory.as_ref().map_or(0, RecordPermit::bytes));
+        // The sequencer of an atomic namespace has reserved the changes in its register.
+        if !is_large(missing) || record::internal_kind(&round.key.key).is_some() {
+            return None;
+        }
+        // Batches that kept their permits while they waited for larger ones could block each other.
+        drop(self.memory.take());
+        self.memory = step.shared.round_memory.try_reserve(bytes);
+        if self.memory.is_some() {
+            return None;
+        }
+        coverage::reached(Branch::LargeRoundQueued);
+        step.next_phase();
+        let deadline = round.deadline();
+        let permit = step.defer(async move |shared| shared.round_memory.reserve(bytes, deadline).await);
+        Some(Progress::Waiting(Phase::AwaitingMemory(permit)))
     }
 
     /// Handles a round that has failed. Returns the backoff before the next round, which is needed unless the batch is
@@ -392,6 +423,10 @@ impl Proposer {
         match (phase, event) {
             (Phase::AwaitingStore(mut ready), _) => {
                 Ok(ready.take().map(|()| Progress::NextRound { is_fast: self.is_fast })?)
+            }
+            (Phase::AwaitingMemory(mut permit), _) => {
+                self.memory = Some(permit.take()?);
+                Ok(Progress::NextRound { is_fast: self.is_fast })
             }
             (Phase::Deferring, _) => NEEDS_FULL_ROUND,
             (Phase::ReadingBase, Event::Response(_, Response::Base(Ok(local)))) => {
@@ -699,6 +734,18 @@ impl Proposer {
         evaluation: Evaluation,
         step: &mut Step<'_>,
     ) -> Result<Progress, Failure> {
+        // A short command can create a large value. A delete needs neither the old value nor a new one, so it never waits.
+        let old_bytes = match &base {
+            Base::Local(local) => local.state.value_bytes(),
+            Base::Promised(promises) => promises.base.value_bytes(),
+            Base::Lost(..) => 0,
+        };
+        let uses_old = is_large(old_bytes) && !self.batch.is_overwrite() && self.batch.needs_value(step.shared);
+        let new_bytes = evaluation.new.as_ref().and_then(|new| new.value.as_ref()).map_or(0, Bytes::len);
+        if let Some(waiting) = self.reserve(round, if uses_old { old_bytes.max(new_bytes) } else { new_bytes }, step) {
+            return Ok(waiting);
+        }
+
         match (base, evaluation) {
             (Base::Local(local), evaluation) => self.finish_fast_round(round, local, evaluation, step),
             (Base::Promised(promises), evaluation) => self.finish_full_round(round, &promises, evaluation, step),

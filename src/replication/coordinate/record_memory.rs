@@ -1,10 +1,11 @@
-//! The memory of the large records that the [reads](super::read) of a coordinator hold.
+//! The memory of the large records that the [reads](super::read) and the consensus rounds of a coordinator hold.
 //!
 //! A read does not know the size of its record in advance. Without a permit, it therefore asks the replicas only for a
 //! small record, and otherwise learns the size. It then takes a permit of that size and asks again. One read at a time
 //! gets a permit of any size at once, which saves a lone read the second request.
 //!
-//! A read needs only one permit, and releases it by its deadline. Waiting for a permit therefore cannot deadlock.
+//! An operation has at most one permit, never waits for another while it has one, and releases it by its deadline. A read
+//! may wait for a round, so rounds have permits of their own. Waiting for a permit therefore cannot deadlock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -17,31 +18,35 @@ use crate::common::headroom::Headroom;
 use crate::common::limits;
 use crate::wire::error::ServeError;
 
-/// The number of times that a record can be in memory: from two replicas if the read is hedged, and in the reply.
-const COPIES: usize = 3;
+/// The number of times that a read has its record in memory: from two replicas if the read is hedged, and in the reply.
+pub(super) const READ_COPIES: usize = 3;
+/// The same for a round: the old and the new value, the record, the store's buffer, and the messages to two owners.
+pub(super) const ROUND_COPIES: usize = 6;
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The permits of one node.
-pub(super) struct ReadMemory {
+/// The permits for one kind of operation.
+pub(super) struct RecordMemory {
     headroom: Arc<Headroom>,
+    copies: usize,
     /// The total of the permits that have a size.
     bytes: AtomicUsize,
     is_unsized_taken: AtomicBool,
-    /// Held by the oldest read that waits for a permit.
+    /// Held by the oldest operation that waits for a permit.
     first_waiter: Mutex<()>,
 }
 
 /// The right to hold a large record, until this value is dropped.
 pub(super) struct RecordPermit {
-    memory: Arc<ReadMemory>,
+    memory: Arc<RecordMemory>,
     /// `None` for the permit of any size.
     bytes: Option<usize>,
 }
 
-impl ReadMemory {
-    pub(super) fn new(headroom: Arc<Headroom>) -> Arc<Self> {
+impl RecordMemory {
+    pub(super) fn new(headroom: Arc<Headroom>, copies: usize) -> Arc<Self> {
         Arc::new(Self {
             headroom,
+            copies,
             bytes: AtomicUsize::new(0),
             is_unsized_taken: AtomicBool::new(false),
             first_waiter: Mutex::new(()),
@@ -55,7 +60,7 @@ impl ReadMemory {
         (!is_taken).then(|| RecordPermit { memory: self.clone(), bytes: None })
     }
 
-    /// Returns a permit, unless the read would have to wait for it.
+    /// Returns a permit, unless the caller would have to wait for it.
     pub(super) fn try_reserve(self: &Arc<Self>, bytes: usize) -> Option<RecordPermit> {
         let first = self.first_waiter.try_lock().ok()?;
         self.grant(&first, bytes)
@@ -72,7 +77,7 @@ impl ReadMemory {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        let text = "this node has reached its memory limit for reads of large values";
+        let text = "this node has reached its memory limit for large values";
         timeout_at(deadline, wait).await.map_err(|_| ServeError::Overloaded(text.to_owned()))
     }
 
@@ -82,11 +87,18 @@ impl ReadMemory {
         let bytes = bytes.min(limits::RECORD_MAX);
         let others = self.bytes.load(Ordering::Relaxed);
         let total = others.saturating_add(bytes);
-        if others > 0 && !self.headroom.fits(total.saturating_mul(COPIES), total) {
+        if others > 0 && !self.headroom.fits(total.saturating_mul(self.copies), total) {
             return None;
         }
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         Some(RecordPermit { memory: self.clone(), bytes: Some(bytes) })
+    }
+}
+
+impl RecordPermit {
+    /// Returns the size of the record that the permit covers.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes.unwrap_or(usize::MAX)
     }
 }
 
@@ -110,10 +122,10 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    fn with_free(bytes: usize) -> Arc<ReadMemory> {
+    fn with_free(bytes: usize) -> Arc<RecordMemory> {
         let headroom: Arc<Headroom> = Arc::default();
         headroom.measure_with(move || Some(bytes as u64));
-        ReadMemory::new(headroom)
+        RecordMemory::new(headroom, READ_COPIES)
     }
 
     #[tokio::test(start_paused = true)]
