@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use dynamomini::client::{Client, ErrorKind};
 use dynamomini::cluster::NamespaceSettings;
+use dynamomini::common::knobs::Knob;
 use dynamomini::model::internal_key::InternalKey;
 use dynamomini::resp::Settings;
 use dynamomini::storage::{DiskFaults, Durability, Health};
@@ -294,6 +295,45 @@ fn expired_collection_displaces_no_live_keys() {
         for key in 0..80 {
             assert_eq!(redis.call(&format!("SET limited:{key} {}", "x".repeat(1_000))).await, Reply::ok());
         }
+        sleep(SETTLE_TIME).await;
+        assert_eq!(evicted_keys(&cluster).await, 0.0);
+    });
+}
+
+/// The expired keys took most of the quota, and the new ones follow at once. Only a scan finds the longer TTL.
+#[test]
+fn expired_keys_neither_reject_writes_nor_evict() {
+    for (policy, ttl) in [("noeviction", 2), ("allkeys-lru", 2), ("noeviction", 100)] {
+        simulate(1, 0.0, move |simulation| async move {
+            let (cluster, _, mut redis) = start(simulation, 3, settings(Some(20), None, policy)).await;
+            set_all(&mut redis, "limited:old", 15, &format!(" EX {ttl}")).await;
+            sleep(Duration::from_secs(ttl)).await;
+
+            // Some of these writes replace an expired key.
+            set_all(&mut redis, "limited:new", 15, "").await;
+            set_all(&mut redis, "limited:old", 5, "").await;
+            sleep(PROMPT).await;
+            assert_eq!(evicted_keys(&cluster).await, 0.0);
+            assert_eq!(cluster.metric_sum(1, "dynamomini_namespace_keys").await, 20.0);
+        });
+    }
+}
+
+#[test]
+fn flushed_keys_displace_no_live_keys() {
+    simulate(1, 0.0, |simulation| async move {
+        Knob::ListingSize.shrink(100);
+        let cluster = crate::atomic::start(simulation, 3).await;
+        let mut redis = cluster.listeners.connection(1);
+        let pairs: Vec<String> = (0..1_000).map(|key| format!("old{key} v")).collect();
+        assert_eq!(redis.call(&format!("MSET {}", pairs.join(" "))).await, Reply::ok());
+        let quota = settings(Some(1_000), None, "volatile-ttl");
+        cluster.client(1).await.alter_namespace(Namespace::default(), quota).await.unwrap();
+        sleep(SETTLE_TIME).await;
+
+        assert_eq!(redis.call("FLUSHDB").await, Reply::ok());
+        let commands: Vec<String> = (0..500).map(|key| format!("SET new{key} v EX 1000")).collect();
+        assert_eq!(redis.pipeline(&commands).await, vec![Reply::ok(); 500]);
         sleep(SETTLE_TIME).await;
         assert_eq!(evicted_keys(&cluster).await, 0.0);
     });

@@ -1,5 +1,5 @@
 //! Counts the live keys and bytes of each tracked partition by scanning its record headers. A partition is scanned when
-//! tracking begins, and again when some of its keys have expired.
+//! tracking begins, and again before some of its keys expire.
 
 use std::time::Duration;
 

@@ -268,6 +268,7 @@ impl Evictor {
         let coordinator = atomic.coordinator();
         let (usage, keyspace) = (coordinator.replica.usage(), &cache.keyspace);
         let ring = Namespace::new(keyspace.namespace()).ok().and_then(|namespace| view.ring_of(&namespace));
+        usage.expire(keyspace, coordinator.env.wall_ms());
         let Some((ring, total)) = ring.zip(usage.estimate(keyspace)) else { return 0 };
         let register =
             atomic_namespace(view, keyspace).map(|namespace| view.place(&namespace, &InternalKey::Register.key(&[])).1);
@@ -295,8 +296,12 @@ impl Evictor {
             return 0;
         }
 
-        // The sequencer rejects all other transactions during a restore.
-        if register.is_some() && coordinator.register_header(keyspace).await.is_ok_and(|it| it.restore().is_some()) {
+        // The sequencer rejects all other transactions during a restore. After a `FLUSHDB`, the usage includes the deleted
+        // keys until their records are gone.
+        if register.is_some()
+            && let Ok(header) = coordinator.register_header(keyspace).await
+            && (header.restore().is_some() || header.flush_number().is_some() && shortage == none)
+        {
             return 0;
         }
 

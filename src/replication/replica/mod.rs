@@ -18,6 +18,7 @@ pub(crate) mod dedup;
 mod dedup_store;
 mod dropped;
 mod errors;
+mod expiries;
 pub(crate) mod expiry_queue;
 pub(crate) mod fetch;
 pub(crate) mod floor;

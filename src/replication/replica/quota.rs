@@ -29,8 +29,13 @@ pub(crate) struct QuotaCheck {
 
 impl QuotaCheck {
     /// Returns the check for a namespaced key, or `None` if every write of the key fits.
-    pub(crate) fn new(table: &Arc<UsageTable>, memory: impl FnOnce() -> MemoryState, key: &[u8]) -> Option<Self> {
-        let QuotaState { keyspace, quota, enforced } = table.quota_state(key)?;
+    pub(crate) fn new(
+        table: &Arc<UsageTable>,
+        memory: impl FnOnce() -> MemoryState,
+        wall_ms: impl FnOnce() -> u64,
+        key: &[u8],
+    ) -> Option<Self> {
+        let QuotaState { keyspace, quota, enforced } = table.quota_state(key, wall_ms)?;
         let yields_memory = quota.is_cache() && memory().pressure >= MemoryPressure::High;
         let key_len = usage::user_key_len(key);
         let check = Self { table: table.clone(), keyspace, key_len, quota, usage: enforced, yields_memory };
@@ -130,7 +135,7 @@ impl Replica {
 
     /// See [`QuotaCheck::new`].
     pub(crate) fn quota_check(&self, key: &[u8]) -> Option<QuotaCheck> {
-        QuotaCheck::new(&self.usage, || self.engine.memory_state(), key)
+        QuotaCheck::new(&self.usage, || self.engine.memory_state(), || self.env.wall_ms(), key)
     }
 
     /// Records that a client has read a key.

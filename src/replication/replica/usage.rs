@@ -1,8 +1,8 @@
 //! The live keys and bytes of the namespaces that have a quota or an eviction policy.
 //!
-//! Each owned partition is counted by a scan (see `replication::quota`), and the write loops keep the count current. A
-//! count includes the records that were live at the time of its scan, so an expired key counts until the next scan. Keys
-//! are spread evenly, so the owned partitions are a fair sample of the whole namespace.
+//! Each owned partition is counted by a scan (see `replication::quota`), and the write loops keep the count current.
+//! Its [`Expiries`] are subtracted before the count is used to reject a write or to evict. Keys are spread evenly,
+//! so the owned partitions are a fair sample of the whole namespace.
 //!
 //! The pages of an atomic namespace are counted separately, as parts of their [`collections`].
 
@@ -20,9 +20,8 @@ use crate::model::record::{self, Lifetime};
 use crate::model::types::{NamespaceUsage, PartitionId, Partitions, Quota};
 use crate::replication::replica::access_times::{self, AccessTimes};
 use crate::replication::replica::collections::{self, Collections, Parts, Reference};
+use crate::replication::replica::expiries::Expiries;
 
-/// The longest time for which expired keys count towards a namespace that is far from its quota.
-const RECOUNT_AFTER_MS: u64 = 30_000;
 const TYPICAL_PAGE_BYTES: u64 = 1536;
 /// A cache may exceed its quota by a twentieth, or by these amounts, before its writes wait.
 const BACKLOG_MIN: NamespaceUsage = NamespaceUsage { keys: 256, bytes: 64 * 1024 };
@@ -94,15 +93,16 @@ struct KeyspaceUsage {
     throttle: Throttle,
     /// The wall-clock times at which no partition needs a scan. Any change of a partition empties the range.
     current_during: Range<u64>,
+    /// A time before which no partition has a listed expiry.
+    next_expiry: u64,
 }
 
-#[derive(Debug, Default, Clone, Copy)]
+#[derive(Debug, Default)]
 struct PartitionUsage {
     usage: NamespaceUsage,
     /// The time at which the counted records were live, or `None` before the first scan.
     counted_at: Option<u64>,
-    /// The earliest time at which a counted record expires.
-    next_expiry: u64,
+    expiries: Expiries,
     /// The number of changes that have begun, and of those that have ended.
     begun: u64,
     ended: u64,
@@ -114,10 +114,11 @@ struct PartitionUsage {
 /// A scan of one partition in progress.
 #[derive(Debug)]
 pub(crate) struct Count {
-    before: PartitionUsage,
+    /// The number of the partition's changes that had ended before the scan.
+    ended_before: u64,
     wall_ms: u64,
     usage: NamespaceUsage,
-    next_expiry: u64,
+    expiries: Expiries,
     parts: Parts,
 }
 
@@ -165,8 +166,9 @@ impl Count {
     pub(crate) fn add(&mut self, key: &[u8], header: &[u8]) {
         let lifetime = record::lifetime(header).filter(|lifetime| lifetime.is_live(self.wall_ms));
         let Some(lifetime) = lifetime else { return };
-        self.usage = replaced(self.usage, NamespaceUsage::default(), usage_of(key, Some(lifetime), self.wall_ms));
-        self.next_expiry = self.next_expiry.min(lifetime.live_until);
+        let usage = usage_of(key, Some(lifetime), self.wall_ms);
+        self.usage = replaced(self.usage, NamespaceUsage::default(), usage);
+        self.expiries.add(lifetime.live_until, usage, self.wall_ms);
         if let Some(id) = collections::page_owner(key) {
             self.parts.add_page(id, live_bytes(key, Some(lifetime), self.wall_ms));
         }
@@ -223,6 +225,27 @@ impl KeyspaceUsage {
             || is_far_above(usage.bytes, self.quota.max_bytes, BACKLOG_MIN.bytes)
     }
 
+    /// Subtracts the keys that have expired.
+    fn expire(&mut self, wall_ms: u64) {
+        if wall_ms < self.next_expiry {
+            return;
+        }
+        self.next_expiry = u64::MAX;
+        let none = NamespaceUsage::default();
+        for partition in self.owned.values_mut() {
+            let old = partition.usage;
+            while let Some((at, expired)) = partition.expiries.pop(wall_ms) {
+                partition.usage = replaced(partition.usage, expired, none);
+                // A later write of such a key must not subtract it again.
+                partition.counted_at = partition.counted_at.max(Some(at));
+                self.current_during = 0..0;
+            }
+            self.total = replaced(self.total, old, partition.usage);
+            self.next_expiry = self.next_expiry.min(partition.expiries.first());
+        }
+        self.collections.expire(wall_ms);
+    }
+
     fn add_up(&mut self) {
         self.current_during = 0..0;
         let counted = || self.owned.values().filter(|partition| partition.counted_at.is_some());
@@ -263,12 +286,13 @@ impl UsageTable {
         let mut keyspaces = self.keyspaces.lock();
         let mut previous = std::mem::take(&mut *keyspaces);
         for Tracked { keyspace, quota, partitions, owned } in tracked {
-            let old = previous.remove(&keyspace).filter(|old| old.partitions == partitions);
-            let kept = |partition| old.as_ref().and_then(|old| old.owned.get(&partition).copied()).unwrap_or_default();
+            let mut old = previous.remove(&keyspace).filter(|old| old.partitions == partitions);
+            let mut kept = |id: PartitionId| old.as_mut().and_then(|old| old.owned.remove(&id)).unwrap_or_default();
+            let owned = owned.into_iter().map(|partition| (partition, kept(partition))).collect();
             let mut usage = KeyspaceUsage {
                 quota,
                 partitions,
-                owned: owned.into_iter().map(|partition| (partition, kept(partition))).collect(),
+                owned,
                 total: NamespaceUsage::default(),
                 counted: 0,
                 collections: Collections::default(),
@@ -277,6 +301,7 @@ impl UsageTable {
                 is_stuck: false,
                 throttle: Throttle::Never,
                 current_during: 0..0,
+                next_expiry: 0,
             };
             if let Some(old) = old {
                 usage.collections = old.collections;
@@ -306,6 +331,13 @@ impl UsageTable {
             usage.is_known = false;
             usage.is_stuck = false;
             usage.throttle = Throttle::Never;
+        }
+    }
+
+    /// Subtracts the keys of a keyspace that have expired.
+    pub(crate) fn expire(&self, keyspace: &Keyspace, wall_ms: u64) {
+        if let Some(usage) = self.keyspaces.lock().get_mut(keyspace) {
+            usage.expire(wall_ms);
         }
     }
 
@@ -371,12 +403,16 @@ impl UsageTable {
     }
 
     /// Returns the state of a key's keyspace, or `None` if the keyspace is not tracked.
-    pub(super) fn quota_state(&self, key: &[u8]) -> Option<QuotaState> {
+    pub(super) fn quota_state(&self, key: &[u8], wall_ms: impl FnOnce() -> u64) -> Option<QuotaState> {
         if !self.is_active() {
             return None;
         }
-        let keyspaces = self.keyspaces.lock();
-        let (keyspace, usage) = keyspaces.get_key_value(record::keyspace_of(key)?)?;
+        let name = record::keyspace_of(key)?;
+        let mut keyspaces = self.keyspaces.lock();
+        if let Some(usage) = keyspaces.get_mut(name).filter(|usage| usage.enforced().is_some()) {
+            usage.expire(wall_ms());
+        }
+        let (keyspace, usage) = keyspaces.get_key_value(name)?;
         Some(QuotaState { keyspace: keyspace.clone(), quota: usage.quota, enforced: usage.enforced() })
     }
 
@@ -410,7 +446,7 @@ impl UsageTable {
     }
 
     /// Ends the changes that [`Self::begin`] has kept. A batch that has failed may have been stored anyway.
-    pub(super) fn end(&self, changes: &[UsageChange], is_stored: bool) {
+    pub(super) fn end(&self, changes: &[UsageChange], is_stored: bool, wall_ms: u64) {
         let mut keyspaces = self.keyspaces.lock();
         for UsageChange { key, before, after, collection } in changes {
             let Some((usage, id)) = self.locate(&mut keyspaces, key) else { continue };
@@ -421,11 +457,19 @@ impl UsageTable {
                 partition.inexact_since = Some(partition.begun);
             } else if let Some(counted_at) = partition.counted_at {
                 let old = partition.usage;
-                partition.usage = replaced(old, usage_of(key, *before, counted_at), usage_of(key, *after, counted_at));
-                let live = after.filter(|after| after.is_live(counted_at));
-                partition.next_expiry =
-                    live.map_or(partition.next_expiry, |after| after.live_until.min(partition.next_expiry));
+                let removed = usage_of(key, *before, counted_at);
+                let added = usage_of(key, *after, counted_at);
+                partition.usage = replaced(old, removed, added);
                 usage.total = replaced(usage.total, old, partition.usage);
+
+                if let Some(before) = before {
+                    partition.expiries.remove(before.live_until, removed);
+                }
+                let live = after.filter(|after| after.is_live(counted_at));
+                if let Some(after) = live {
+                    partition.expiries.add(after.live_until, added, wall_ms);
+                }
+                usage.next_expiry = usage.next_expiry.min(partition.expiries.first());
 
                 if let Some(owner) = collections::page_owner(key) {
                     let old_bytes = live_bytes(key, *before, counted_at);
@@ -459,26 +503,23 @@ impl UsageTable {
     pub(crate) fn due(&self, wall_ms: u64) -> Vec<(Keyspace, PartitionId)> {
         let mut due = Vec::new();
         for (keyspace, usage) in self.keyspaces.lock().iter_mut() {
+            usage.expire(wall_ms);
             if usage.current_during.contains(&wall_ms) {
                 continue;
             }
-            usage.collections.expire(wall_ms);
-            let is_urgent = usage.is_near_quota();
             let mut current_during = 0..u64::MAX;
             for (id, partition) in &mut usage.owned {
                 let exact_at = partition.counted_at.filter(|_| partition.inexact_since.is_none());
                 current_during.start = current_during.start.max(exact_at.unwrap_or(u64::MAX));
-                current_during.end = current_during.end.min(partition.next_expiry);
+                let scan_due_at = partition.expiries.scan_due_at();
+                current_during.end = current_during.end.min(scan_due_at);
 
                 let is_quiet = partition
                     .inexact_since
                     .as_mut()
                     .is_some_and(|seen| std::mem::replace(seen, partition.begun) == partition.begun);
-                let is_outdated = |counted_at: u64| {
-                    let has_expired_keys = partition.next_expiry <= wall_ms;
-                    // A clock that was set back brings expired keys back to life.
-                    wall_ms < counted_at || has_expired_keys && (is_urgent || wall_ms - counted_at >= RECOUNT_AFTER_MS)
-                };
+                // A clock that was set back brings expired keys back to life.
+                let is_outdated = |counted_at: u64| wall_ms < counted_at || scan_due_at <= wall_ms;
                 if is_quiet || partition.counted_at.is_none_or(is_outdated) {
                     due.push((keyspace.clone(), *id));
                 }
@@ -495,10 +536,10 @@ impl UsageTable {
         let partition = usage.owned.get(&id)?;
         usage.counting = Some(id);
         Some(Count {
-            before: *partition,
+            ended_before: partition.ended,
             wall_ms,
             usage: NamespaceUsage::default(),
-            next_expiry: u64::MAX,
+            expiries: Expiries::default(),
             parts: Parts::default(),
         })
     }
@@ -512,11 +553,14 @@ impl UsageTable {
         }
         let Some(partition) = usage.owned.get_mut(&id) else { return };
         // The scan may or may not have seen the concurrent changes, so the next quiet moment corrects the count.
-        let is_exact = count.before.ended == partition.begun;
+        let is_exact = count.ended_before == partition.begun;
         let old = std::mem::replace(&mut partition.usage, count.usage);
         usage.counted += u64::from(partition.counted_at.replace(count.wall_ms).is_none());
-        partition.next_expiry =
-            if is_exact { count.next_expiry } else { count.next_expiry.min(count.wall_ms + RECOUNT_AFTER_MS) };
+        partition.expiries = count.expiries;
+        if !is_exact {
+            partition.expiries.set_incomplete(count.wall_ms);
+        }
+        usage.next_expiry = usage.next_expiry.min(partition.expiries.first());
         partition.inexact_since = (!is_exact).then_some(partition.begun);
         usage.total = replaced(usage.total, old, count.usage);
         usage.collections.replace(id, count.parts);

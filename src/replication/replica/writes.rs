@@ -252,7 +252,9 @@ impl Writer {
         };
         let memory = engine.memory_state();
         let is_tracked = self.usage.tracks_any(storage_keys.iter().map(|key| &key.key[..]));
-        let quota_check = |key: &StorageKey| is_tracked.then(|| QuotaCheck::new(&self.usage, || memory, &key.key))?;
+        let wall_ms = batch.wall_ms;
+        let quota_check =
+            |key: &StorageKey| is_tracked.then(|| QuotaCheck::new(&self.usage, || memory, || wall_ms, &key.key))?;
         let lifetimes = (is_tracked || is_separate).then(|| lifetimes(&storage_keys, &stored));
         let mut context = PlanContext {
             hash,
@@ -263,7 +265,7 @@ impl Writer {
             memory,
             quota_check: &quota_check,
             clock: &mut clock,
-            wall_ms: batch.wall_ms,
+            wall_ms,
             start_floor,
             send_times: &mut self.send_times,
             floor: &mut self.floor,
@@ -302,7 +304,7 @@ impl Writer {
         let tree_update =
             (!commit.mutations.is_empty()).then(|| trees.begin(epoch, take(&mut plan.changed), batch.wall_ms));
         let written = committer.commit(commit).await;
-        usage_changes.iter().for_each(|changes| self.usage.end(changes, written.is_ok()));
+        usage_changes.iter().for_each(|changes| self.usage.end(changes, written.is_ok(), wall_ms));
         if changes_counts {
             self.counts.end(self.shard, epoch, &written);
         }
