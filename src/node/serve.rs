@@ -21,12 +21,12 @@ use crate::node::examine::ExplainGuard;
 use crate::node::rate_limit::{Receipt, Usage};
 use crate::node::request::{Caller, RequestTracker};
 use crate::node::{backup, catalog, examine, merge, rights, status, tasks, watch};
-use crate::replication::coordinate;
 use crate::replication::coordinate::scope::{OwnedScope, RequestScope, Respond, StageTimings};
 use crate::replication::coordinate::{ClientPut, atomic, consensus};
 use crate::replication::repair::{gc, recovery, sync};
 use crate::replication::replica::fetch::{FetchOptions, is_large};
 use crate::replication::stats::Stage;
+use crate::replication::{coordinate, quota};
 use crate::wire::atomic::Bundle;
 use crate::wire::blob::Blob;
 use crate::wire::changes::ChangesRequest;
@@ -487,6 +487,7 @@ impl Serve {
             Request::IsProgressing(bundle) => Ok(Reply::IsProgressing(core.atomic.is_progressing(&bundle))),
             Request::IsFull => Ok(Reply::IsFull(core.replica.is_full())),
             Request::OpenStoreReserve(name) => Box::pin(core.open_reserve(&name)).await.map(Reply::StoreReserve),
+            Request::MemoryLow => quota::on_memory_low(core, from).map(|()| Reply::Done),
             Request::Clock => Ok(Reply::Clock(core.env.wall_ms())),
             Request::Drain => Box::pin(core.in_flight.drained()).map(|()| Ok(Reply::Done)).await,
             Request::IdleTimes(hashes) => core.replica.idle_times(&hashes).map(Reply::IdleTimes),

@@ -216,7 +216,7 @@ impl Request {
             Self::Bundle(bundle) => (bundle.protocol(), RequestKind::Put, Nothing, Members, 0),
             Self::Staged(_) => (5, RequestKind::Apply, OwnershipChanges, Members, PAGE_COST),
             Self::IdleTimes(_) | Self::IsFull => (4, RequestKind::Upkeep, Nothing, Members, 0),
-            Self::OpenStoreReserve(_) => (5, RequestKind::Upkeep, Nothing, Members, 0),
+            Self::OpenStoreReserve(_) | Self::MemoryLow => (5, RequestKind::Upkeep, Nothing, Members, 0),
             Self::IsProgressing(_) | Self::PartitionRoots(..) => (5, RequestKind::Upkeep, Nothing, Members, 0),
             Self::Clock => (3, RequestKind::Reap, Nothing, Members, 0),
             Self::FetchLivePage(_) => (3, RequestKind::FetchPage, GarbageCollection, Members, PAGE_COST),

@@ -255,6 +255,9 @@ pub enum Request {
     /// Protocol 5, peers only: the sender is catching up, but serves these trees, which are sorted. The reply is
     /// [`Reply::Done`].
     ServedTrees(Vec<TreeId>),
+    /// Protocol 5, peers only: the sender is short of memory, so caches must add no keys to its partitions for the next
+    /// seconds. The reply is [`Reply::Done`].
+    MemoryLow,
 }
 
 impl Request {
@@ -465,6 +468,7 @@ mod tests {
         assert_eq!(hex(&Reply::Checkpoint(LastSeen::default())), "150000");
         assert_eq!(hex(&Request::Replace(Vec::new())), "1a00");
         assert_eq!(hex(&Request::ServedTrees(Vec::new())), "3e00");
+        assert_eq!(hex(&Request::MemoryLow), "3f");
         let storage_key = StorageKeyRef { bucket: Bucket(1), key: Blob::copy(b"k") };
         let request = RequestId { client: 1, sequence: 2 };
         assert_eq!(hex(&Request::WasReplaced { storage_key, request }), "1b01016b0102");

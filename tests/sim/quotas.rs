@@ -1,5 +1,7 @@
 //! Quotas and eviction. The swarm checks them under faults.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use dynamomini::client::{Client, ErrorKind};
@@ -7,7 +9,7 @@ use dynamomini::cluster::NamespaceSettings;
 use dynamomini::common::knobs::Knob;
 use dynamomini::model::internal_key::InternalKey;
 use dynamomini::resp::Settings;
-use dynamomini::storage::{DiskFaults, Durability, Health};
+use dynamomini::storage::{DiskFaults, Durability, Health, MemoryProbe, MemoryUsage};
 use dynamomini::types::{EvictionPolicy, Namespace};
 use dynamomini::wire::examine::{ExamineReply, ExamineRequest};
 use tokio::time::{sleep, timeout};
@@ -435,6 +437,41 @@ fn eviction_stops_when_it_frees_nothing() {
         assert_eq!(evicted_keys(&cluster).await, 20.0);
         assert_eq!(count_live(&mut redis, "limited:small", 20).await, 20);
     });
+}
+
+/// The node that is short of memory coordinates none of the writes.
+#[test]
+fn cache_leaves_the_memory_of_any_owner_to_other_namespaces() {
+    for is_atomic in [false, true] {
+        simulate(1, 0.0, move |simulation| async move {
+            let mut settings = settings(None, None, "allkeys-lru");
+            settings.atomic = Some(is_atomic);
+            let (mut cluster, _, mut redis) = start(simulation, 3, settings).await;
+            if is_atomic {
+                cluster.wait_until_atomic(&[limited()]).await;
+            }
+            let used_mib = Arc::new(AtomicU64::new(100));
+            let measured = used_mib.clone();
+            let measure =
+                move || Some(MemoryUsage { used: measured.load(Ordering::Relaxed) << 20, limit: 1_000 << 20 });
+            cluster.stop(3).await;
+            cluster.host(3).disk.set_memory_probe(MemoryProbe::new(measure));
+            cluster.restart_node(3).await;
+            sleep(SETTLE_TIME).await;
+
+            used_mib.store(850, Ordering::Relaxed);
+            assert_eq!(redis.call("SET limited:old v").await, Reply::ok());
+            sleep(SETTLE_TIME).await;
+            assert_over_quota(&mut redis, "SET limited:new v", "close to its memory limit").await;
+            for command in ["SET durable v", "SET limited:old w"] {
+                assert_eq!(redis.call(command).await, Reply::ok());
+            }
+
+            used_mib.store(100, Ordering::Relaxed);
+            sleep(2 * SETTLE_TIME).await;
+            assert_eq!(redis.call("SET limited:new v").await, Reply::ok());
+        });
+    }
 }
 
 /// Writes new keys until most stores stay full. A full disk accepts writes until its preallocated files are used up, and

@@ -29,6 +29,7 @@ use crate::replication::coordinate::scope::{RequestScope, StageTimings};
 use crate::replication::coordinate::{Coordinator, delete_unchanged};
 use crate::replication::limits;
 use crate::replication::quota::candidates::{Candidate, Source, Sweep};
+use crate::replication::quota::pressure::Announcer;
 use crate::replication::quota::{revision, tracked};
 use crate::replication::replica::storage_error;
 use crate::replication::replica::usage::{Throttle, Tracked};
@@ -89,6 +90,7 @@ pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
     let mut evictors: BTreeMap<Keyspace, Evictor> = BTreeMap::new();
     let mut shortage = Shortage::default();
     let mut measured = Instant::now();
+    let mut announcer = Announcer::default();
     // The caches to examine next, and those to examine at `retry_at` unless they are written first.
     let mut due: BTreeSet<Keyspace> = caches.keys().cloned().collect();
     let mut deferred: BTreeSet<Keyspace> = BTreeSet::new();
@@ -123,6 +125,7 @@ pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
             track("measure the free space of the store", "", &result);
             shortage = result.unwrap_or_default();
             measured = Instant::now();
+            announcer.poll(coordinator);
         }
         let shares = shares(coordinator, &caches, shortage);
         let is_available = |keyspace: &&Keyspace| !running.contains(*keyspace) && !deferred.contains(*keyspace);

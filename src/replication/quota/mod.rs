@@ -3,12 +3,16 @@
 //! - `count` scans the namespaces that have a quota or an eviction policy, to establish their usage.
 //! - `evict` decides how many keys a cache must lose, and deletes them.
 //! - `candidates` chooses those keys.
+//! - `pressure` stops the new keys of caches on the other nodes while this node is short of memory.
 //!
 //! The replica keeps the counts current, and rejects the writes that do not fit.
 
 mod candidates;
 mod count;
 mod evict;
+mod pressure;
+
+pub(crate) use pressure::on_memory_low;
 
 use std::sync::Arc;
 

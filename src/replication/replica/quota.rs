@@ -35,8 +35,8 @@ impl QuotaCheck {
         wall_ms: impl FnOnce() -> u64,
         key: &[u8],
     ) -> Option<Self> {
-        let QuotaState { keyspace, quota, enforced } = table.quota_state(key, wall_ms)?;
-        let yields_memory = quota.is_cache() && memory().pressure >= MemoryPressure::High;
+        let QuotaState { keyspace, quota, enforced, has_short_owner } = table.quota_state(key, wall_ms)?;
+        let yields_memory = has_short_owner || quota.is_cache() && memory().pressure >= MemoryPressure::High;
         let key_len = usage::user_key_len(key);
         let check = Self { table: table.clone(), keyspace, key_len, quota, usage: enforced, yields_memory };
         (check.limits_growth() || check.cache_bytes().is_some()).then_some(check)
@@ -103,7 +103,7 @@ impl QuotaCheck {
         let namespace = self.keyspace.namespace();
         let quota = self.quota;
         if added_keys > 0 && self.yields_memory {
-            let text = format!("this node is close to its memory limit, and the cache {namespace} takes no new keys");
+            let text = format!("an owner is close to its memory limit, and the cache {namespace} takes no new keys");
             return Err(storage_error(&StoreError::Full(text)));
         }
         let Some(usage) = self.usage else { return Ok(()) };
@@ -138,6 +138,11 @@ impl Replica {
         QuotaCheck::new(&self.usage, || self.engine.memory_state(), || self.env.wall_ms(), key)
     }
 
+    /// Checks whether the store is so close to its memory limit that caches take no new keys.
+    pub(crate) fn is_memory_low(&self) -> bool {
+        self.engine.memory_state().pressure >= MemoryPressure::High
+    }
+
     /// Records that a client has read a key.
     pub(crate) fn record_read(&self, key: &[u8]) {
         self.usage.record_read(key, || self.env.wall_ms());
@@ -145,7 +150,7 @@ impl Replica {
 
     /// Enlarges the table of reads if the caches have outgrown it, and the node has the memory.
     pub(crate) fn grow_access_times(&self) {
-        if self.engine.memory_state().pressure == MemoryPressure::Normal {
+        if !self.is_memory_low() {
             self.usage.grow_access_times();
         }
     }

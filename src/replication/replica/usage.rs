@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::model::hash::ClusterHash;
 use crate::model::keyspace::Keyspace;
@@ -109,6 +110,8 @@ struct PartitionUsage {
     /// If the count may be off because a change raced with the scan or had an unknown outcome, the value of `begun` at
     /// the last look. The partition is counted again once it is quiet.
     inexact_since: Option<u64>,
+    /// The time until which another owner counts as short of memory.
+    owner_short_until: Option<Instant>,
 }
 
 /// A scan of one partition in progress.
@@ -129,6 +132,8 @@ pub(super) struct QuotaState {
     pub(super) quota: Quota,
     /// The usage, if a write that would exceed the quota must fail.
     pub(super) enforced: Option<NamespaceUsage>,
+    /// Whether the keyspace is a cache, and another owner of the key is short of memory.
+    pub(super) has_short_owner: bool,
 }
 
 /// Returns the amount that a record counts for by itself, if it was live at `wall_ms`.
@@ -413,7 +418,21 @@ impl UsageTable {
             usage.expire(wall_ms());
         }
         let (keyspace, usage) = keyspaces.get_key_value(name)?;
-        Some(QuotaState { keyspace: keyspace.clone(), quota: usage.quota, enforced: usage.enforced() })
+        let short_until =
+            || usage.owned.get(&usage.partitions.of(record::position(&self.hash, key)?))?.owner_short_until;
+        let has_short_owner = usage.quota.is_cache() && short_until().is_some_and(|until| Instant::now() < until);
+        Some(QuotaState { keyspace: keyspace.clone(), quota: usage.quota, enforced: usage.enforced(), has_short_owner })
+    }
+
+    /// Records that the node that owns the partitions of `tracked` is short of memory.
+    pub(crate) fn set_owner_short(&self, tracked: &Tracked, until: Instant) {
+        let mut keyspaces = self.keyspaces.lock();
+        let Some(usage) = keyspaces.get_mut(&tracked.keyspace) else { return };
+        for id in &tracked.owned {
+            if let Some(partition) = usage.owned.get_mut(id) {
+                partition.owner_short_until = Some(until);
+            }
+        }
     }
 
     /// Records whether a cache is unable to evict keys.

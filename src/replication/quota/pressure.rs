@@ -1,0 +1,57 @@
+//! Stops the new keys of caches while any of their owners is short of memory.
+//!
+//! A replica stores the keys that other nodes have admitted, and evicting them leaves tombstones. The other nodes must
+//! therefore stop, or the caches would take the memory that the replica has left for the other namespaces.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::common::env::track;
+use crate::membership::members::peers::CallOptions;
+use crate::model::hash::ClusterHash;
+use crate::net::Identity;
+use crate::replication::base::NodeHandles;
+use crate::replication::quota::tracked;
+use crate::wire::error::ServeError;
+use crate::wire::rpc::Request;
+
+/// The shortest time between two announcements, and their timeout.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The time for which an announcement applies. It outlasts a late one.
+const LIFETIME: Duration = Duration::from_secs(4);
+
+/// The announcements of this node.
+#[derive(Default)]
+pub(super) struct Announcer {
+    sent_at: Option<Instant>,
+}
+
+impl Announcer {
+    /// Notifies the connected members if this node is short of memory. Release 0.3.0 considers only its own memory.
+    pub(super) fn poll(&mut self, base: &NodeHandles) {
+        if !base.replica.is_memory_low() || self.sent_at.is_some_and(|at| at.elapsed() < INTERVAL) {
+            return;
+        }
+        self.sent_at = Some(Instant::now());
+        for member in base.view().others() {
+            if base.peer(member).protocol() >= Some(Request::MemoryLow.protocol()) {
+                let peers = base.peers.clone();
+                base.env.spawn("quota/memory-low", async move {
+                    let reply = peers.request(member, Request::MemoryLow, CallOptions::internal(INTERVAL)).await;
+                    track("announce that memory is low", member, &reply);
+                });
+            }
+        }
+    }
+}
+
+/// Records that a peer is short of memory.
+pub(crate) fn on_memory_low(base: &NodeHandles, from: &Identity) -> Result<(), ServeError> {
+    let Identity::Node(name) = from else { return Err(ServeError::Forbidden(format!("{from} is not a node"))) };
+    let until = Instant::now() + LIFETIME;
+    for owned in tracked(ClusterHash::node_id(name), &base.view()) {
+        base.replica.usage().set_owner_short(&owned, until);
+    }
+    Ok(())
+}
