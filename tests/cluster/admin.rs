@@ -166,6 +166,7 @@ async fn alerts_and_dashboard_use_existing_metrics() {
             );
         }
     }
+    assert!(DASHBOARD.contains("dynamomini_namespace_bytes") && ALERTS.contains("dynamomini_findings"));
     let dashboard: Value = serde_json::from_str(DASHBOARD).unwrap();
     assert!(dashboard["panels"].as_array().unwrap().iter().all(|panel| panel["targets"][0]["expr"].is_string()));
     for name in ALERTS.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {

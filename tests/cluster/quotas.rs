@@ -1,8 +1,10 @@
 //! Quotas and eviction on both storage engines, through the command line and the Redis listener.
 
+use dynamomini::wire::status::NodeStatus;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
+use crate::doctor::doctor;
 use crate::ownership::cli;
 use crate::processes::{Cluster, eventually, has_redis};
 use crate::resp_client::{Connection, Reply};
@@ -65,6 +67,8 @@ async fn full_namespace_rejects_writes_until_it_becomes_a_cache() {
         assert_eq!(reply, Reply::ok());
         let reply = redis.call("SET new v").await;
         assert!(reply.is_error_with("OOM") && reply.to_string().contains("100 keys"), "{reply}");
+        let is_reported = async || doctor(&cluster).await.iter().any(|finding| finding["finding"] == "quota_full");
+        eventually("doctor reports the quota", is_reported).await;
 
         let changed = cli(&cluster, "namespace set limited --eviction allkeys-lru").await;
         assert_eq!((&changed["max_keys"], &changed["eviction"]), (&json!(100), &json!("allkeys-lru")));
@@ -88,6 +92,54 @@ async fn cache_without_quota_stays_below_the_maxmemory_of_a_redis_engine() {
     cli(&cluster, "namespace create limited --eviction allkeys-lru").await;
     fill(&mut redis, 15_000, 5, 8_000).await;
     assert_evicted_only_from_the_cache(&mut redis).await;
+}
+
+/// The servers stay short of memory because of another namespace. The small keys are the oldest, but their tombstones would
+/// be larger than their values.
+#[tokio::test]
+async fn eviction_from_redis_engines_stops_when_it_frees_nothing() {
+    if !has_redis() {
+        return;
+    }
+    let (mut cluster, mut redis) = start("redis", "3", &[]).await;
+    cli(&cluster, "namespace create limited --eviction allkeys-lru").await;
+    fill(&mut redis, 200, 3, 1).await;
+    fill(&mut redis, 50, 4, 1_000).await;
+    assert_eq!(redis.call("SELECT 0").await, Reply::ok());
+    for key in 0..40 {
+        assert_eq!(redis.call(&format!("SETRANGE durable{key} 100000 x")).await, Reply::Integer(100_001));
+    }
+
+    cluster.kill(2).await;
+    for node in 0..2 {
+        let client = cluster.pinned(node).await;
+        let misses_peer = |status: NodeStatus| status.peers.iter().any(|peer| peer.state != "up");
+        eventually("the outage is noticed", async || client.status(&cluster.name(node)).await.is_ok_and(misses_peer))
+            .await;
+    }
+
+    assert_eq!(redis.call("SELECT 1").await, Reply::ok());
+    let exists = |keys: usize, len: usize| {
+        let keys: Vec<String> = (0..keys).map(|key| format!("{key:0len$}")).collect();
+        format!("EXISTS {}", keys.join(" "))
+    };
+    eventually("the large values are evicted", async || {
+        for node in 0..2 {
+            set_redis_usage(&cluster, node, 82);
+        }
+        redis.call(&exists(50, 4)).await == Reply::Integer(0)
+    })
+    .await;
+    assert_eq!(redis.call(&exists(200, 3)).await, Reply::Integer(200));
+    assert_eq!(redis.pipeline(&["SELECT 0", "SET new v"]).await, [Reply::ok(), Reply::ok()]);
+}
+
+/// Sets the `maxmemory` of a node's Redis server, so that the server uses this percentage of it.
+fn set_redis_usage(cluster: &Cluster, node: usize, percent: u64) {
+    let info = redis_command(cluster, node, "INFO memory").unwrap();
+    let used: u64 = info.lines().find_map(|line| line.strip_prefix("used_memory:")).unwrap().parse().unwrap();
+    let set = format!("CONFIG SET maxmemory {}", used * 100 / percent);
+    assert!(redis_command(cluster, node, &set).unwrap().starts_with("+OK"));
 }
 
 #[tokio::test]
