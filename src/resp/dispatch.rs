@@ -207,7 +207,7 @@ async fn put_large(scope: &CommandScope, parse: ParsePut, args: &[Bytes]) -> Com
         let parsed = parse(&owned_args, now_ms, &mut |bytes| reservation.set(bytes));
         (parsed, reservation)
     };
-    let decoded = scope.server.env.blocking(job).await;
+    let decoded = scope.server.decoders.run(job).await;
     let (parsed, _reservation) = decoded.ok_or_else(|| CommandError::unavailable("the node is shutting down"))?;
     write_put(&scope, &args[1], parsed?).await
 }

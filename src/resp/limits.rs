@@ -12,6 +12,8 @@ pub const REDIS_RELEASE_GRACE: Duration = Duration::from_secs(2);
 
 /// Maximum size of the commands in a series. Further commands on the key wait for the next series.
 pub const REDIS_SERIES_BYTES_MAX: usize = 1024 * 1024;
+/// Number of threads that decode the large payloads of `RESTORE`.
+pub(crate) const REDIS_DECODER_THREADS: usize = 2;
 /// Maximum length of an inline command.
 pub const REDIS_INLINE_MAX: usize = 64 * 1024;
 /// Maximum number of arguments of a command before authentication.

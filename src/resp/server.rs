@@ -10,7 +10,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use crate::commands::lua::ScriptLimits;
-use crate::common::env::Env;
+use crate::common::env::{Env, IoPool};
 use crate::common::log_limiter::LogLimiter;
 use crate::common::meter::Gauge;
 use crate::model::types::Namespace;
@@ -27,7 +27,7 @@ use crate::resp::stats::Stats;
 use crate::resp::subscriptions::{EventChannels, Registry};
 use crate::resp::topology::{Mode, Topology};
 use crate::resp::users::Users;
-use crate::resp::{databases, limitation};
+use crate::resp::{databases, limitation, limits};
 use crate::wire::error::ServeError;
 
 /// Minimum interval between two warnings about HTTP requests.
@@ -99,6 +99,8 @@ pub(super) struct Server {
     pub(super) local: LocalClient,
     /// The task scope of the connections.
     pub(super) env: Env,
+    /// The threads that decode large payloads.
+    pub(super) decoders: IoPool,
     pub(super) settings: Settings,
     pub(super) scripts: Arc<ScriptState>,
     pub(super) access: Arc<AccessControl>,
@@ -173,6 +175,7 @@ impl Server {
             local,
             access,
             env: env.clone(),
+            decoders: IoPool::new(env, limits::REDIS_DECODER_THREADS),
             settings,
             scripts,
             port,

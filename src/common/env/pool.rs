@@ -4,6 +4,7 @@
 //! after another before it ends. A burst therefore needs neither a thread nor a wakeup for each job.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -27,6 +28,12 @@ struct Shared {
 struct State {
     queue: VecDeque<Job>,
     threads: usize,
+}
+
+impl fmt::Debug for IoPool {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("IoPool").finish_non_exhaustive()
+    }
 }
 
 impl IoPool {

@@ -20,7 +20,7 @@ use crate::wire::error::ServeError;
 
 /// The number of times that a read has its record in memory: from two replicas if the read is hedged, and in the reply.
 pub(super) const READ_COPIES: usize = 3;
-/// The same for a round: the old and the new value, the record, the store's buffer, and the messages to two owners.
+/// The copies in a round: the old and the new value, the record, the buffer of the store, and the messages to two owners.
 pub(super) const ROUND_COPIES: usize = 6;
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
