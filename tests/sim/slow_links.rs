@@ -216,7 +216,7 @@ fn owner_without_the_value_is_sent_the_whole_proposal() {
 #[test]
 fn transfer_of_a_value_outlives_its_round() {
     for readers in [&[1_usize][..], &[3], &[1, 3]] {
-        simulate(17, 0.0, |simulation| async move {
+        simulate(17, 0.0, move |simulation| async move {
             let setup = Setup { nodes: 3, strict: true, durability: Some(Durability::EveryBatch), ..Setup::default() };
             let mut cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
             // Anti-entropy pauses after its first comparisons.
