@@ -342,6 +342,7 @@ impl Node {
             .spawn("gate", async move { gate_core.client_gate.run(&gate_core.rebalancer, &gate_core.exclusion).await });
         core.exclusion.refresh(&core.rebalancer);
         core.env.job("exclusion", core.exclusion.clone().run(core.rebalancer.clone()));
+        transfer::restrict(&core.rebalancer);
         repair::start(&core.repairer);
         quota::start(&core.atomic);
         core.env.job("activity", examine::record_activity(core.clone()));

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use dynamomini::client::PutOptions;
+use dynamomini::model::hash::ClusterHash;
 use dynamomini::placement::layout::Change;
 use dynamomini::storage::Durability;
 use dynamomini::types::{Consistency, Namespace, NamespacePolicy};
@@ -13,7 +14,7 @@ use crate::cluster::{Cluster, Setup};
 use crate::network::Conditions;
 use crate::ownership::checks::instability;
 use crate::ownership::node;
-use crate::replicas::difference_for_view;
+use crate::replicas::{difference_for_view, records};
 use crate::resp_client::Reply;
 use crate::tombstones::read;
 use crate::world::{Simulation, simulate};
@@ -145,6 +146,122 @@ fn member_returns_during_an_ownership_change() {
         cluster.restart_node(4).await;
         wait_until("the change has finished", async || instability(&cluster, &[]).is_none()).await;
         assert_returns(&cluster, 4).await;
+    });
+}
+
+/// The member does not know that it is out of date, and meets an owner that no longer knows either.
+#[test]
+fn owner_without_catalog_accepts_no_old_records() {
+    simulate(8, 0.0, |simulation| async move {
+        let mut cluster =
+            start_filled(simulation, Setup { durability: Some(Durability::EveryBatch), ..setup(3) }).await;
+        cluster.isolate(3, true);
+        delete_and_collect(&cluster, &[1, 2]).await;
+        cluster.crash(1);
+        cluster.crash(2);
+        cluster.lose_disk(2);
+        cluster.lose_directory(2);
+        cluster.isolate(3, false);
+
+        // The second process finds the old layout that the first has received from the member.
+        cluster.restart_node(2).await;
+        sleep(GRACE).await;
+        cluster.crash(2);
+        cluster.restart_node(2).await;
+        sleep(GRACE).await;
+        let reasons = cluster.node(2).observer().not_ready_reasons();
+        assert!(reasons.iter().any(|reason| reason.contains("waiting for n1")), "{reasons:?}");
+        assert!(records(&cluster.engines()[&2], cluster.info.partitions.buckets()).await.is_empty());
+
+        cluster.restart_node(1).await;
+        assert_returns(&cluster, 3).await;
+    });
+}
+
+/// The owners have lost only their latest writes, which the member cannot have.
+#[test]
+fn owners_recover_from_a_power_cut_without_the_member() {
+    simulate(9, 0.0, |simulation| async move {
+        let durability = Some(Durability::Interval(Duration::from_millis(100)));
+        let mut cluster = start_filled(simulation, Setup { durability, ..setup(3) }).await;
+        cluster.stop(3).await;
+        delete_and_collect(&cluster, &[1, 2]).await;
+        for number in [1, 2] {
+            cluster.power_cut(number);
+        }
+        for number in [1, 2] {
+            cluster.restart_node(number).await;
+        }
+        wait_until("the owners have caught up", async || cluster.is_ready(1) && cluster.is_ready(2)).await;
+
+        cluster.restart_node(3).await;
+        assert_returns(&cluster, 3).await;
+    });
+}
+
+/// No node can tell the deleted keys from those of which the member has the last copy.
+#[test]
+fn operator_decides_if_all_other_owners_have_lost_their_stores() {
+    simulate(10, 0.0, |simulation| async move {
+        let mut cluster =
+            start_filled(simulation, Setup { durability: Some(Durability::EveryBatch), ..setup(3) }).await;
+        cluster.crash(3);
+        delete_and_collect(&cluster, &[1, 2]).await;
+        for number in [1, 2] {
+            cluster.crash(number);
+            cluster.lose_disk(number);
+        }
+        for number in 1..=3 {
+            cluster.restart_node(number).await;
+        }
+        sleep(5 * GRACE).await;
+        assert!(cluster.has_out_of_date_member());
+
+        assert_eq!(cluster.abandon_awaited(3), [node(1), node(2)]);
+        wait_until("all members have caught up", async || (1..=3).all(|number| cluster.is_ready(number))).await;
+        sleep(GRACE / 2).await;
+        assert_each(&cluster, 1, "GET $keykept", &Reply::bulk("value")).await;
+    });
+}
+
+#[test]
+fn removed_member_does_not_block_the_next_exclusion() {
+    simulate(11, 0.0, |simulation| async move {
+        let mut cluster = start_filled(simulation, setup(4)).await;
+        cluster.crash(4);
+        delete_and_collect(&cluster, &[1, 2, 3]).await;
+        cluster.change_layout(1, Change::Remove { name: node(4) }).await.unwrap();
+        wait_until("the change has finished", async || instability(&cluster, &[]).is_none()).await;
+        wait_until("the entry is gone", async || !cluster.has_out_of_date_member()).await;
+
+        cluster.crash(3);
+        sleep(GRACE / 2).await;
+        assert_each(&cluster, 1, "DEL $keykept", &Reply::Integer(1)).await;
+        let absent = || cluster.node(1).local().view().catalog().absent_member();
+        wait_until("n3 is out of date", async || absent() == Some(ClusterHash::node_id(&node(3)))).await;
+    });
+}
+
+/// The member may have the only copy of a write that it has acknowledged together with the lost disk.
+#[test]
+fn member_is_not_left_out_until_a_loss_is_accepted() {
+    simulate(12, 0.0, |simulation| async move {
+        let mut cluster =
+            start_filled(simulation, Setup { durability: Some(Durability::EveryBatch), ..setup(3) }).await;
+        cluster.crash(3);
+        sleep(GRACE / 4).await;
+        assert_each(&cluster, 1, "DEL $keydeleted", &Reply::Integer(1)).await;
+        cluster.crash(2);
+        cluster.lose_disk(2);
+        cluster.lose_directory(2);
+        cluster.restart_node(2).await;
+        sleep(5 * GRACE).await;
+        assert!(!cluster.has_out_of_date_member());
+        let reason = blocked_reason(&cluster, 1).await;
+        assert!(reason.contains("`dynamomini accept-loss` on the host of n2"), "{reason}");
+
+        assert_eq!(cluster.abandon_awaited(2), [node(3)]);
+        wait_until("tombstones are collected", async || cluster.counter(2, "reaped").await > 0).await;
     });
 }
 

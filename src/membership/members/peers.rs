@@ -314,6 +314,11 @@ impl Peers {
         table.peers.get(&node).cloned().ok_or_else(not_a_member)
     }
 
+    /// Stops or resumes the exchange of records with all members, any of which a lost catalog may list as out of date.
+    pub(crate) fn set_catalog_lost(&self, is_lost: bool) {
+        self.table_mut().quarantine.is_catalog_lost = is_lost;
+    }
+
     /// Rejects a request that a member may not send while it is out of date. `sent` is the estimated time of sending.
     pub(crate) fn check_sender(
         &self,

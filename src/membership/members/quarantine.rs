@@ -18,6 +18,8 @@ const PROTOCOL: u8 = 5;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RecordUse {
     None,
+    /// The request compares no trees. Its sender only wants to know whether the receiver has lost its catalog.
+    Probe,
     /// The request reads records, or makes its receiver coordinate an operation.
     Reads,
     /// The request carries records or ballots, or is a step of catching up.
@@ -27,6 +29,7 @@ enum RecordUse {
 impl RecordUse {
     fn of(request: &Request) -> Self {
         match request.properties().kind {
+            _ if matches!(request, Request::SyncRoots(roots) if roots.is_empty()) => Self::Probe,
             RequestKind::Apply
             | RequestKind::Prepare
             | RequestKind::Fence
@@ -54,6 +57,8 @@ pub(super) struct Quarantine {
     entry: Option<OutOfDate>,
     /// The member that was last readmitted, and the time at which this node learned of that.
     readmitted: Option<(NodeId, Instant)>,
+    /// Whether this node may have lost the entry with its data directory, so that any member may be out of date.
+    pub(super) is_catalog_lost: bool,
 }
 
 impl Quarantine {
@@ -77,12 +82,16 @@ impl Quarantine {
 
     /// Checks whether no member has been out of date since this node started, so that no request needs a check.
     pub(super) fn is_unused(&self) -> bool {
-        self.entry.is_none() && self.readmitted.is_none()
+        self.entry.is_none() && self.readmitted.is_none() && !self.is_catalog_lost
     }
 
     /// Checks a request that `local_node` is about to send.
     pub(super) fn check_outgoing(&self, local_node: NodeId, to: NodeId, request: &Request) -> Result<(), ServeError> {
-        if self.holds(to) && RecordUse::of(request) != RecordUse::None {
+        let uses_records = || matches!(RecordUse::of(request), RecordUse::Reads | RecordUse::Replicates);
+        if self.is_catalog_lost && uses_records() {
+            return Err(catalog_is_lost());
+        }
+        if self.holds(to) && uses_records() {
             return Err(ServeError::Unavailable("is out of date after a long absence".to_owned()));
         }
         // A member that has missed the entry would otherwise let this node catch up before it has discarded its records.
@@ -106,9 +115,13 @@ impl Quarantine {
             return Err(ServeError::Unavailable(text.to_owned()));
         }
 
+        if self.is_catalog_lost && matches!(RecordUse::of(request), RecordUse::Probe | RecordUse::Replicates) {
+            return Err(catalog_is_lost());
+        }
+
         let is_allowed = match self.entry.filter(|entry| entry.member == from) {
             Some(entry) => match RecordUse::of(request) {
-                RecordUse::None => true,
+                RecordUse::None | RecordUse::Probe => true,
                 // Until the member has stopped serving reads, it would merge the results with its own records.
                 RecordUse::Reads => entry.is_returning,
                 RecordUse::Replicates => false,
@@ -126,6 +139,11 @@ fn sender_is_out_of_date() -> ServeError {
     ServeError::Unavailable(
         "the sending node is out of date after a long absence; it recovers automatically".to_owned(),
     )
+}
+
+fn catalog_is_lost() -> ServeError {
+    let text = "a node with a new data directory exchanges no records until it has reached two other members";
+    ServeError::Unavailable(text.to_owned())
 }
 
 #[cfg(test)]
@@ -182,6 +200,22 @@ mod tests {
         assert_eq!(accepted(&quarantine, ABSENT, PROTOCOL, now), [true; 4]);
         assert_eq!(accepted(&quarantine, ABSENT, PROTOCOL, before), [true, true, false, false]);
         assert_eq!(accepted(&quarantine, OTHER, PROTOCOL, before), [true; 4]);
+    }
+
+    #[test]
+    fn node_without_catalog_exchanges_no_records() {
+        let now = Instant::now();
+        let probe = Request::SyncRoots(Vec::new());
+        let mut quarantine = Quarantine { is_catalog_lost: true, ..Quarantine::default() };
+        assert_eq!(accepted(&quarantine, ABSENT, PROTOCOL, now), [true, true, false, false]);
+        let sendable = requests().map(|request| quarantine.check_outgoing(OTHER, ABSENT, &request).is_ok());
+        assert_eq!(sendable, [true, false, false, false]);
+        quarantine.check_outgoing(OTHER, ABSENT, &probe).unwrap();
+        quarantine.check_incoming(ABSENT, PROTOCOL, now, &probe).unwrap_err();
+
+        quarantine.is_catalog_lost = false;
+        quarantine.apply(&catalog(1, Some(false)), now);
+        quarantine.check_incoming(ABSENT, PROTOCOL, now, &probe).unwrap();
     }
 
     #[test]

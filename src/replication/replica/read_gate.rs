@@ -218,10 +218,18 @@ impl ReadGate {
     pub(crate) fn request_catch_up(&self, reason: &'static str) {
         let mut state = self.state();
         state.requested = Some(reason);
-        if state.phase == RecoveryPhase::Serving {
-            let (epoch, checkpoint) = (state.epoch, state.checkpoint);
-            self.enter_locked(state, RecoveryPhase::Serving, epoch, checkpoint);
-        }
+        let phase = match state.phase {
+            RecoveryPhase::Serving => RecoveryPhase::Serving,
+            RecoveryPhase::StartNotRecorded => RecoveryPhase::Checking,
+            RecoveryPhase::Checking | RecoveryPhase::AwaitingMembers | RecoveryPhase::CatchingUp(_) => return,
+        };
+        let (epoch, checkpoint) = (state.epoch, state.checkpoint);
+        self.enter_locked(state, phase, epoch, checkpoint);
+    }
+
+    /// Checks whether a request to catch up has yet to take effect.
+    pub(crate) fn has_request(&self) -> bool {
+        self.state().requested.is_some()
     }
 
     /// Drops a request to catch up, because the caller is about to fulfil it.

@@ -11,12 +11,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use crate::common::env::track;
+use crate::common::env::{pause, track, wait_idle};
 use crate::model::types::{Copies, NodeId, NodeName};
 use crate::placement::layout::{Layout, Stage};
 use crate::placement::view::ClusterView;
 use crate::replication::replica::locator::Owners;
+use crate::replication::replica::read_gate::{ReadGate, RecoveryPhase};
 use crate::replication::transfer::copy::{self, CopyFor};
+use crate::replication::transfer::state_file::save;
 use crate::replication::transfer::{Rebalancer, request_node};
 use crate::wire::error::ServeError;
 use crate::wire::layout::{LayoutReply, LayoutRequest};
@@ -24,6 +26,8 @@ use crate::wire::sync::TreeId;
 
 /// The timeout for asking an owner about its copy.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The delay before a failed write of the file is repeated.
+const SAVE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Asks the other next owners to copy the trees that the `absent` members gain, and returns the owners that have not
 /// finished. Returns `None` if the change has to wait for those members. `down` has all members that are down.
@@ -72,6 +76,27 @@ pub(super) async fn request_copies(
         (reply != Ok(LayoutReply::CopiedFor { is_complete: true })).then(|| view.name_of(owner))
     };
     Some(join_all(owners.into_iter().map(ask)).await.into_iter().flatten().collect())
+}
+
+/// Runs the loop that records that this node has caught up on a missed copy, so that the next start does not repeat that.
+pub(super) async fn clear_missed_copy(rebalancer: Arc<Rebalancer>) {
+    let ownership = &rebalancer.ownership;
+    let gate = rebalancer.replica.gate();
+    let has_caught_up = |gate: &ReadGate| gate.phase() == RecoveryPhase::Serving && ownership.state().has_missed_copy;
+    loop {
+        wait_idle(gate.wait_until(has_caught_up)).await;
+        let guard = ownership.write_lock.clone().lock_owned().await;
+        // The node may have adopted another layout meanwhile.
+        if !has_caught_up(gate) {
+            continue;
+        }
+        let saved = save(&ownership.files.missed_copy, &false, guard, &rebalancer.env).await;
+        let saved = saved.map(|_guard| ownership.state().has_missed_copy = false);
+        track("record the end of catching up", "", &saved);
+        if saved.is_err() {
+            pause(SAVE_RETRY_DELAY).await;
+        }
+    }
 }
 
 impl Rebalancer {

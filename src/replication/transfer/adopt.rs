@@ -37,7 +37,11 @@ impl Rebalancer {
         };
         let has_missed_copy = self.has_missed_copy(&previous_view, &layout);
         let saved = async {
+            let mut guard = guard;
             if has_missed_copy {
+                // The end of an earlier catch-up must not clear the file.
+                self.ownership.state().has_missed_copy = false;
+                guard = save(&self.ownership.files.missed_copy, &true, guard, &self.env).await?;
                 // This node may have owned a gained partition long ago. Its frontier would make the partition's
                 // records, which this node lacks, look garbage-collected.
                 self.replica.delete_frontiers(self.replica.epoch()).await.map_err(|error| storage_error(&error))?;
@@ -71,6 +75,7 @@ impl Rebalancer {
         if has_missed_copy {
             coverage::reached(Branch::CopyMissed);
             self.replica.gate().request_catch_up(MISSED_COPY);
+            self.ownership.state().has_missed_copy = true;
         }
         if catalog_version == version && version == previous_view.version() + 1 {
             // Only the catalog has changed, so this node has nothing new to hand over.

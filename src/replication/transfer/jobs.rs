@@ -2,7 +2,23 @@
 
 use std::sync::Arc;
 
-use crate::replication::transfer::{JoinRole, Rebalancer, cleanup, copy, discard, exchange, join, lead, out_of_date};
+use crate::replication::repair::recovery::MISSED_COPY;
+use crate::replication::transfer::{
+    JoinRole, Rebalancer, absent, cleanup, copy, discard, exchange, join, lead, lost_catalog, out_of_date,
+};
+
+/// Applies the restrictions that follow from the data directory. This must precede all requests and jobs that use records.
+pub(crate) fn restrict(rebalancer: &Rebalancer) {
+    rebalancer.peers.set_catalog_lost(may_have_lost_catalog(rebalancer));
+    if rebalancer.ownership.state().has_missed_copy {
+        rebalancer.replica.gate().request_catch_up(MISSED_COPY);
+    }
+}
+
+/// Checks whether this node may have started without the catalog's entry for a member that is out of date.
+fn may_have_lost_catalog(rebalancer: &Rebalancer) -> bool {
+    rebalancer.out_of_date_after.is_some() && !rebalancer.ownership.was_informed
+}
 
 /// Starts the jobs. The join job runs only if `joining` is given.
 pub(crate) fn start(rebalancer: &Arc<Rebalancer>, joining: Option<JoinRole>) {
@@ -12,6 +28,10 @@ pub(crate) fn start(rebalancer: &Arc<Rebalancer>, joining: Option<JoinRole>) {
     rebalancer.env.job("catalog", exchange::spread(rebalancer.clone()));
     rebalancer.env.job("discard", discard::run(rebalancer.clone()));
     rebalancer.env.job("absence", out_of_date::run(rebalancer.clone()));
+    rebalancer.env.job("absence", absent::clear_missed_copy(rebalancer.clone()));
+    if may_have_lost_catalog(rebalancer) {
+        rebalancer.env.job("absence", lost_catalog::recover(rebalancer.clone()));
+    }
     if let Some(joining) = joining {
         rebalancer.env.job("join", join::run(rebalancer.clone(), joining));
     }

@@ -11,7 +11,8 @@
 //!
 //! A change of the catalog starts in `catalog` and takes the same path through `propose` and `adopt`. `exchange`
 //! carries decided layouts and catalogs between nodes, and `discard` deletes the data of dropped namespaces.
-//! `out_of_date` records the member that garbage collection does without.
+//! `out_of_date` records the member that garbage collection does without, and `lost_catalog` finds that member again
+//! after the loss of the data directory.
 //!
 //! [`crate::placement::layout`] defines layouts and the conditions for advancing a change.
 
@@ -28,6 +29,7 @@ mod impose;
 mod jobs;
 mod join;
 mod lead;
+mod lost_catalog;
 mod orphans;
 mod out_of_date;
 mod progress;
@@ -44,7 +46,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use jobs::start;
+pub(crate) use jobs::{restrict, start};
 pub use join::JoinRole;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -270,6 +272,8 @@ fn check_soundness(layout: Option<&Layout>, catalog: Option<&Catalog>) -> Result
 pub(crate) struct Ownership {
     state: Mutex<OwnershipState>,
     files: Files,
+    /// Whether the data directory had a complete catalog when this process started.
+    was_informed: bool,
     /// Serializes writes of the vote and layout files, so that they reach the disk in order.
     write_lock: Arc<tokio::sync::Mutex<()>>,
     /// Rate-limits the warnings about failures to save a layout. The failures repeat because peers keep sending the
@@ -302,6 +306,8 @@ struct OwnershipState {
     /// epoch.
     copy_for: Option<copy::CopyFor>,
     copied_for: Option<(copy::CopyFor, Epoch)>,
+    /// Whether the node has been told to catch up on a copy that it has missed, and has not recorded the end of that.
+    has_missed_copy: bool,
     /// The owners of the trees that remain to be copied, and of those that remain to be handed over.
     copy_needs: BTreeSet<NodeId>,
     cleanup_needs: BTreeSet<NodeId>,
@@ -352,10 +358,13 @@ impl Ownership {
             state.abstains_until = Some(Instant::now() + ABSTAIN_PERIOD);
         }
         state.vote = vote.unwrap_or_default();
+        state.has_missed_copy = files.missed_copy.load_value()? == Some(true);
+        let was_informed = files.informed.load_value()? == Some(true);
 
         let ownership = Self {
             state: Mutex::new(state),
             files,
+            was_informed,
             write_lock: Arc::default(),
             save_failures: LogLimiter::new(1, SAVE_WARNING_INTERVAL),
             learning: tokio::sync::Mutex::default(),

@@ -18,6 +18,7 @@ use crate::placement::catalog::{Catalog, CatalogError, OutOfDate, Proposal};
 use crate::placement::layout::Layout;
 use crate::placement::view::ClusterView;
 use crate::replication::repair::gc;
+use crate::replication::repair::recovery::mark_absent;
 use crate::replication::repair::recovery::out_of_date::{discard_records, stop_serving};
 use crate::replication::transfer::{Rebalancer, poll_interval, propose, wait_for_change};
 
@@ -51,6 +52,14 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
         }
 
         progress = Progress::default();
+        if let Some(entry) = view.catalog().out_of_date.filter(|entry| !view.members().contains_key(&entry.member)) {
+            let is_connected = |member: &NodeId| rebalancer.peer(*member).is_connected();
+            if view.members().keys().copied().find(is_connected) == Some(rebalancer.id) {
+                track("remove the entry of a former member", "", &remove_entry(rebalancer, &view, entry).await);
+            }
+        } else if let Some(member) = view.catalog().absent_member() {
+            track("mark the absent member in the store", "", &mark_absent(&rebalancer.repairer, member).await);
+        }
         let Some(out_of_date_after) = rebalancer.out_of_date_after else {
             wait_idle(
                 rebalancer
@@ -81,6 +90,13 @@ async fn record_absence(rebalancer: &Arc<Rebalancer>, agreed: &ClusterView, memb
         "a member is out of date; garbage collection continues without it, and it catches up when it returns"
     );
     Ok(())
+}
+
+/// Removes the entry of a node that is no longer a member in `view`. It is then treated like any other former member.
+async fn remove_entry(rebalancer: &Arc<Rebalancer>, view: &ClusterView, entry: OutOfDate) -> Result<(), String> {
+    let is_current =
+        |latest: &ClusterView| latest.version() == view.version() && latest.catalog().out_of_date == Some(entry);
+    change(rebalancer, &is_current, &|_| None).await
 }
 
 /// Takes this node's next step towards removing its entry.

@@ -1,6 +1,6 @@
 //! Persistence of the layout, the catalog and this node's vote.
 //!
-//! There are two files, one for the layout and one for the vote. The catalog is the last field of both, so it is
+//! The layout and the vote each have a file. The catalog is the last field of both, so it is
 //! written atomically with the layout that it belongs to. Older releases that do not support the catalog ignore this
 //! trailing field when they read a file, and omit it when they write a file. The catalog's quotas, keyspace
 //! events and out-of-date member follow in the same way.
@@ -99,6 +99,11 @@ pub(super) type WriteGuard = tokio::sync::OwnedMutexGuard<()>;
 pub(super) struct Files {
     pub(super) layout: StateFile,
     pub(super) vote: StateFile,
+    /// Holds `true` once the node knows which member is out of date. A missing layout file does not show a loss, because
+    /// the initial layout is never saved.
+    pub(super) informed: StateFile,
+    /// Holds `true` from before the node saves a layout whose copy it has missed until it has caught up.
+    pub(super) missed_copy: StateFile,
 }
 
 impl Files {
@@ -109,7 +114,9 @@ impl Files {
         let vote = StateFile::secret(data_dir, "vote", b"DMVOTE02");
         let last_layout = layout.load_as(SavedLayout::decode)?;
         let last_vote = vote.load_as(SavedVote::decode)?;
-        Ok((Self { layout, vote }, last_layout, last_vote))
+        let informed = StateFile::new(data_dir, "informed", b"DMINFOR1");
+        let missed_copy = StateFile::new(data_dir, "missed-copy", b"DMMISSE1");
+        Ok((Self { layout, vote, informed, missed_copy }, last_layout, last_vote))
     }
 }
 

@@ -81,8 +81,9 @@ fn has_reached(branches: &[(Branch, u64)], branch: Branch) -> bool {
     branches.iter().any(|(reached, count)| *reached == branch && *count > 0)
 }
 
-/// Makes a change under load while a member that gains partitions is down, and then lets that member return.
-async fn change_without_gaining_member(simulation: Simulation, founders: usize, change: Change) {
+/// Makes a change under load while a member that gains partitions is down, and then lets that member return. With
+/// `crashes`, the member crashes as soon as it has adopted the layout.
+async fn change_without_gaining_member(simulation: Simulation, founders: usize, change: Change, crashes: bool) {
     let mut cluster = start_cluster(&simulation, founders, false).await;
     let dead = gaining_member(&cluster, &change);
     let via = if dead == 2 { 3 } else { 2 };
@@ -113,30 +114,41 @@ async fn change_without_gaining_member(simulation: Simulation, founders: usize, 
         wait_until("n1 has handed over its data", is_empty).await;
     }
 
+    let version = cluster.layout_of(via).layout.version;
+    if crashes {
+        // An unreachable member delays the startup check, so that the crash precedes catching up.
+        cluster.partition(&[dead], &[via], true);
+        cluster.restart_node(dead).await;
+        wait_until("the member has the layout", async || cluster.layout_of(dead).layout.version == version).await;
+        cluster.crash(dead);
+        cluster.partition(&[dead], &[via], false);
+    }
+
     // The returning member must not answer for the partitions that it has yet to copy, even at R = 1.
     cluster.restart_node(dead).await;
-    let version = cluster.layout_of(via).layout.version;
     wait_until("the member has the layout", async || cluster.layout_of(dead).layout.version == version).await;
     let pinned = cluster.pinned(2, dead).await;
     for key in KEYS / 2..KEYS {
         let one = GetOptions { r: Some(Consistency::One), ..GetOptions::default() };
         assert_eq!(pinned.get_with(format!("key{key}"), one).await.unwrap().siblings.len(), 1, "key{key}");
     }
+    wait_until("the member has caught up", async || cluster.is_ready(dead)).await;
     converged(&cluster).await;
     history.verify(&client).await;
     let branches = coverage::take();
     assert!(has_reached(&branches, Branch::CopiedForAbsentOwner) && has_reached(&branches, Branch::CopyMissed));
+    assert!(has_reached(&branches, Branch::CaughtUp));
 }
 
 #[test]
 fn leave_finishes_while_a_gaining_member_is_down() {
-    simulate(1, 0.0, |simulation| change_without_gaining_member(simulation, 5, Change::Leave { name: node(1) }));
+    simulate(1, 0.0, |simulation| change_without_gaining_member(simulation, 5, Change::Leave { name: node(1) }, true));
 }
 
 /// A join also moves a few partitions between the existing members.
 #[test]
 fn join_finishes_while_a_gaining_member_is_down() {
-    simulate(1, 0.0, |simulation| change_without_gaining_member(simulation, 7, join(8)));
+    simulate(1, 0.0, |simulation| change_without_gaining_member(simulation, 7, join(8), false));
 }
 
 /// With W = N, the other owners form no write quorum.

@@ -8,6 +8,7 @@ use crate::common::env::track;
 use crate::common::meter::labels;
 use crate::membership::members::peer::PeerSnapshot;
 use crate::membership::swim::StorageHealth;
+use crate::model::types::NodeId;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::gc::{absence, other_participants};
 use crate::wire::gc::GcReport;
@@ -91,11 +92,27 @@ fn down_problem(repairer: &Repairer) -> String {
     if repairer.out_of_date_after.is_none() {
         return "is down".to_owned();
     }
-    match absence::candidate(repairer, &repairer.view()) {
-        Ok(_) => "is down; if all other members are healthy, collection continues without it after \
-                  storage.out_of_date_after_ms, or when memory runs low"
+    let view = repairer.view();
+    if let Err(reason) = absence::candidate(repairer, &view) {
+        return format!("is down, {reason}");
+    }
+
+    let is_catching_up = |member: &NodeId| {
+        let peer = repairer.peer(*member);
+        match *member == repairer.id {
+            true => repairer.replica.gate().catching_up().is_some(),
+            false => peer.is_connected() && peer.is_long_behind(),
+        }
+    };
+    match view.members().keys().copied().find(is_catching_up) {
+        Some(member) => format!(
+            "is down, and may have the only copy of writes that {name} has lost; it is not left out until {name} has \
+             caught up, so start it, remove it, or run `dynamomini accept-loss` on the host of {name}",
+            name = view.name_of(member)
+        ),
+        None => "is down; if all other members are healthy, collection continues without it after \
+                 storage.out_of_date_after_ms, or when memory runs low"
             .to_owned(),
-        Err(reason) => format!("is down, {reason}"),
     }
 }
 

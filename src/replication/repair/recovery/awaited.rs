@@ -27,7 +27,7 @@ use crate::wire::status::STARTUP_CHECK_PENDING;
 use crate::wire::sync::TreeId;
 
 /// Checks whether the layout has declared a member dead, or an operator has abandoned it.
-pub(super) fn is_given_up(repairer: &Repairer, member: NodeId) -> bool {
+pub(crate) fn is_given_up(repairer: &Repairer, member: NodeId) -> bool {
     repairer.recovery.abandoned.lock().contains(&member)
         || repairer.view().layout().dead().any(|name| ClusterHash::node_id(name) == member)
 }
@@ -43,9 +43,11 @@ fn awaited(repairer: &Repairer) -> BTreeSet<NodeName> {
     let members = match repairer.replica.gate().phase() {
         RecoveryPhase::Checking | RecoveryPhase::AwaitingMembers => unreported(repairer),
         RecoveryPhase::CatchingUp(_) => {
-            let is_missing = |owner: &NodeId| !repairer.peer(*owner).is_connected() && !is_given_up(repairer, *owner);
             let needed = repairer.recovery.progress.lock().as_ref().map(|progress| progress.needed.clone());
-            needed.unwrap_or_else(|| layout_sources(repairer)).into_iter().filter(is_missing).collect()
+            let mut missing = needed.unwrap_or_else(|| layout_sources(repairer));
+            missing.retain(|owner| !repairer.peer(*owner).is_connected());
+            missing.extend(repairer.recovery.comparison_needs.lock().iter().copied());
+            missing.into_iter().filter(|owner| !is_given_up(repairer, *owner)).collect()
         }
         RecoveryPhase::StartNotRecorded | RecoveryPhase::Serving => Vec::new(),
     };

@@ -129,8 +129,6 @@ impl<'a> CatchUp<'a> {
         let mut progress = Progress { began_ms: repairer.env.wall_ms(), ..Progress::default() };
         if gate.catching_up() == Some(MISSED_COPY) {
             tracing::warn!(reason = MISSED_COPY, "catching up; this node serves no reads until it is done");
-            // This stores the phase, so that it survives a restart.
-            track("write a checkpoint", "", &checkpoints::store_phase(repairer).await);
         }
 
         loop {
@@ -144,7 +142,8 @@ impl<'a> CatchUp<'a> {
             let owned = owned_trees(repairer);
             let mut pending: Vec<TreeId> = owned.iter().filter(|tree| !self.complete.contains(tree)).copied().collect();
 
-            *repairer.recovery.dispensable.lock() = dispensable_member(repairer, &owned);
+            let dispensable = dispensable_member(repairer, &owned).await;
+            *repairer.recovery.dispensable.lock() = dispensable;
             let steps = self.step_count();
             self.discard_all_removed().await;
             let knows_layout = self.fence(&pending, version, owned.is_empty()).await;
@@ -352,8 +351,9 @@ impl<'a> CatchUp<'a> {
         let exchanged = self.exchanged_trees();
         let mut pairs = pairs(repairer);
         pairs.retain(|&(tree, owner)| {
+            let peer = repairer.peer(owner);
             let is_wanted = is_needed(repairer, owner, self.began)
-                || !exchanged.contains(&tree) && repairer.peer(owner).is_connected();
+                || !exchanged.contains(&tree) && peer.is_connected() && !peer.is_out_of_date;
             trees.contains(&tree) && is_wanted && !self.filled.contains(&(tree, owner))
         });
         pairs
@@ -393,10 +393,18 @@ fn is_needed(repairer: &Repairer, owner: NodeId, began: Instant) -> bool {
     peer.is_connected() || !awaited::is_given_up(repairer, owner)
 }
 
-/// Returns the member that is out of date, if each tree that it shares with this node has a third owner that serves it. The
-/// member was left out only after the other owners had received its writes, and it discards its own copies when it returns.
-fn dispensable_member(base: &NodeHandles, owned: &[TreeId]) -> Option<NodeId> {
-    let member = base.views.catalog().absent_member()?;
+/// Returns the member that is out of date, if its writes are available without it. The member was left out only after the
+/// other owners had received them, and it discards its own copies when it returns.
+///
+/// Either this store still has those writes, or each tree that the two share has a third owner that serves it.
+async fn dispensable_member(base: &NodeHandles, owned: &[TreeId]) -> Option<NodeId> {
+    let member = base.views.catalog().out_of_date.filter(|entry| entry.member != base.id)?.member;
+    let has_mark = checkpoints::has_absent_mark(base, member).await;
+    track("read the mark of the absent member", "", &has_mark);
+    if matches!(has_mark, Ok(true)) && !base.replica.has_lost_records() {
+        return Some(member);
+    }
+
     let has_source = |tree: &TreeId| {
         let owners = co_owners(base, *tree);
         let is_source = |owner: &NodeId| *owner != member && base.serves(*owner, ReadScope::Tree(*tree));

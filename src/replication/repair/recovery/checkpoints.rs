@@ -22,7 +22,7 @@ use crate::replication::limits;
 use crate::replication::repair::Repairer;
 use crate::replication::repair::recovery::pairs::{co_owners, owned_trees};
 use crate::replication::repair::recovery::{MACHINE_CRASHED, RETRY_INTERVAL, awaited, last_seen_writes};
-use crate::replication::replica::read_gate::{GateSnapshot, RecoveryPhase};
+use crate::replication::replica::read_gate::{GateSnapshot, ReadScope, RecoveryPhase};
 use crate::replication::replica::storage_error;
 use crate::replication::replica::system::OwnCheckpoint;
 use crate::storage::{EpochLineage, StoreError};
@@ -354,7 +354,7 @@ pub(super) async fn recover_from_rollback(
 async fn store_startup_checkpoint(base: &NodeHandles, own: OwnCheckpoint, is_trusted: bool) -> Result<(), StoreError> {
     base.replica.write_own_checkpoint(own).await.inspect_err(|error| {
         let is_full = matches!(error, StoreError::Full(_) | StoreError::ReadOnly(_));
-        if is_trusted && is_full {
+        if is_trusted && is_full && !base.replica.gate().has_request() {
             if !base.replica.gate().is_blocked_by_full_disk() {
                 tracing::warn!(
                     %error,
@@ -391,13 +391,6 @@ async fn start_catching_up(repairer: &Repairer, reason: &'static str, starts: u6
         repairer.meters.catch_ups.increment();
         repairer.replica.gate().enter(RecoveryPhase::CatchingUp(reason), epoch, own);
     }
-}
-
-/// Stores the gate's phase with the current checkpoint.
-pub(super) async fn store_phase(repairer: &Repairer) -> Result<(), StoreError> {
-    let _guard = repairer.recovery.checkpoint_lock.lock().await;
-    let gate = repairer.replica.gate().snapshot();
-    repairer.replica.write_own_checkpoint(own_checkpoint(repairer, gate.checkpoint, gate)).await
 }
 
 /// Records that this node has caught up, and serves reads again. Returns `false` if the store has lost writes again.
@@ -513,6 +506,8 @@ pub(crate) async fn serve_checkpoint(
         let _guard = repairer.recovery.checkpoint_lock.lock().await;
         let epoch = repairer.replica.epoch();
         let known = repairer.replica.checkpoint_of(peer).await?;
+        // The mark of `mark_absent` must last until the member has been readmitted.
+        let reported = reported.filter(|_| !repairer.peer(peer).is_out_of_date);
         if let Some(reported) = reported
             .filter(|reported| known.is_none_or(|known| reported.is_ahead_of(&known) && !known.is_ahead_of(reported)))
         {
@@ -521,6 +516,31 @@ pub(crate) async fn serve_checkpoint(
         Ok(LastSeen { checkpoint: known, writes: last_seen_writes::last_seen_at(repairer, peer).await? })
     };
     response.await.map_err(|error: StoreError| storage_error(&error))
+}
+
+/// Marks the absent member in a store that has caught up. The owners have received that member's writes before it was left
+/// out, so any later state of the store that has the mark also has those writes.
+pub(crate) async fn mark_absent(repairer: &Repairer, member: NodeId) -> Result<(), StoreError> {
+    let replica = &repairer.replica;
+    let Ok(epoch) = replica.check_readable(ReadScope::All) else { return Ok(()) };
+    if has_absent_mark(repairer, member).await? {
+        return Ok(());
+    }
+
+    replica.flush().await?;
+    let guard = repairer.recovery.checkpoint_lock.lock().await;
+    if repairer.views.catalog().absent_member() != Some(member) {
+        return Ok(());
+    }
+    let known = replica.checkpoint_of(member).await?.unwrap_or_default();
+    replica.write_checkpoints(epoch, &[(member, Checkpoint { sequence: MISSED_PURGE, ..known })]).await?;
+    drop(guard);
+    replica.flush().await
+}
+
+/// Checks whether the store has the mark of [`mark_absent`], or that of a later purge.
+pub(super) async fn has_absent_mark(base: &NodeHandles, member: NodeId) -> Result<bool, StoreError> {
+    Ok(base.replica.checkpoint_of(member).await?.is_some_and(|known| known.sequence == MISSED_PURGE))
 }
 
 /// Stores the members' checkpoints before a purge. Former members and the absent member are marked as having missed

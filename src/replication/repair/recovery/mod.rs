@@ -30,8 +30,10 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub(crate) use awaited::{not_ready_reason, store_served_trees};
-pub(crate) use checkpoints::{send_final_checkpoint, serve_checkpoint, store_checkpoints, write_checkpoint};
+pub(crate) use awaited::{is_given_up, not_ready_reason, store_served_trees};
+pub(crate) use checkpoints::{
+    mark_absent, send_final_checkpoint, serve_checkpoint, store_checkpoints, write_checkpoint,
+};
 use parking_lot::Mutex;
 pub(crate) use tasks::tasks;
 
@@ -72,6 +74,8 @@ pub(crate) struct Recovery {
     progress: Mutex<Option<catch_up::Progress>>,
     /// The member that is out of date, if catching up can do without it.
     dispensable: Mutex<Option<NodeId>>,
+    /// The owners that have long kept this node from comparing its records, while it is out of date itself.
+    comparison_needs: Mutex<BTreeSet<NodeId>>,
     /// The owners that keep this node from settling the promises of some trees.
     settling_needs: Mutex<BTreeSet<NodeId>>,
 }
@@ -86,6 +90,7 @@ impl Recovery {
             file_errors: LogLimiter::new(1, FILE_WARNING_INTERVAL),
             progress: Mutex::default(),
             dispensable: Mutex::default(),
+            comparison_needs: Mutex::default(),
             settling_needs: Mutex::default(),
         }
     }

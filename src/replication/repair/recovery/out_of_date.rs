@@ -34,9 +34,8 @@ const OUT_OF_DATE: &str = "the node was absent for so long that the other member
 const CONCURRENCY: usize = 8;
 /// The timeout for another owner's digests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time after which a record is kept if all other owners respond, but none can read its own copy. They may be
-/// waiting for this node's copy.
-const UNREADABLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time after which the owners that hold up the comparison are reported, so that an operator can give them up.
+const REPORT_DELAY: Duration = Duration::from_secs(60);
 
 /// Starts a new epoch, and stops serving reads until the node has caught up. That cannot succeed before the node is
 /// readmitted.
@@ -58,16 +57,17 @@ pub(crate) async fn discard_records(repairer: &Repairer, entry: OutOfDate) -> Re
     // The frontiers would make the deleted records look garbage collected to an owner that catches up.
     replica.delete_frontiers(replica.epoch()).await.map_err(|error| error.to_string())?;
 
-    // The timeout starts after the first pass, which may itself take longer on a large store.
+    // The delay starts after the first pass, which may itself take longer on a large store.
     let mut retrying_since: Option<Instant> = None;
     let mut pending: Vec<PartitionId> = repairer.locator.buckets().iter().collect();
     while !pending.is_empty() {
         if repairer.views.catalog().out_of_date != Some(entry) {
+            repairer.recovery.comparison_needs.lock().clear();
             return Err("the catalog has changed".to_owned());
         }
-        let keeps_unreadable = retrying_since.is_some_and(|since| since.elapsed() >= UNREADABLE_TIMEOUT);
+        let is_overdue = retrying_since.is_some_and(|since| since.elapsed() >= REPORT_DELAY);
         let compare = move |partition: PartitionId| async move {
-            let compared = compare_partition(repairer, partition, keeps_unreadable).await;
+            let compared = compare_partition(repairer, partition, is_overdue).await;
             track("compare the records of a returning member", "", &compared);
             compared.is_err().then_some(partition)
         };
@@ -79,6 +79,8 @@ pub(crate) async fn discard_records(repairer: &Repairer, entry: OutOfDate) -> Re
             pause(RETRY_INTERVAL).await;
         }
     }
+
+    repairer.recovery.comparison_needs.lock().clear();
 
     // Work that has read a record before its deletion could send that record after the readmission.
     drain(repairer).await?;
@@ -98,7 +100,7 @@ struct LocalRecord {
     digest: Option<u64>,
 }
 
-async fn compare_partition(repairer: &Repairer, partition: PartitionId, keeps_unreadable: bool) -> Result<(), String> {
+async fn compare_partition(repairer: &Repairer, partition: PartitionId, is_overdue: bool) -> Result<(), String> {
     let mut after: Option<Bytes> = None;
     loop {
         let page = repairer.replica.scan_headers(partition, &[], after.as_deref()).await;
@@ -118,7 +120,7 @@ async fn compare_partition(repairer: &Repairer, partition: PartitionId, keeps_un
             }
         }
         for (tree, records) in trees {
-            let outdated = find_outdated(repairer, &view, tree, records, keeps_unreadable).await?;
+            let outdated = find_outdated(repairer, &view, tree, records, is_overdue).await?;
             delete(repairer, outdated).await?;
         }
 
@@ -130,52 +132,58 @@ async fn compare_partition(repairer: &Repairer, partition: PartitionId, keeps_un
 
 /// Compares each record with the first other owner that can read its own, and returns those that differ. One owner is
 /// enough, because a purge removes a tombstone only after every participating owner has stored it.
+///
+/// If no owner can, a record may be deleted or may be the last copy. It is kept only once all owners have been given up.
 async fn find_outdated(
     repairer: &Repairer,
     view: &ClusterView,
     tree: TreeId,
     mut pending: Vec<LocalRecord>,
-    keeps_unreadable: bool,
+    is_overdue: bool,
 ) -> Result<Vec<LocalRecord>, String> {
     let owners = Owners::of(view, tree).read.iter().copied().filter(|owner| *owner != repairer.id);
     let (local, remote): (Vec<NodeId>, Vec<NodeId>) = owners.partition(|owner| !view.is_remote(*owner));
     let mut outdated = Vec::new();
-    // The reason why the records that remain pending must be compared again, instead of being kept.
-    let mut obstacle = None;
+    // The owners that must be asked again, each with the reason.
+    let mut obstacles: Vec<(NodeId, String)> = Vec::new();
 
     for owner in local.into_iter().chain(remote) {
         let peer = repairer.peer(owner);
-        if !peer.is_connected() || peer.storage() == StorageHealth::Down {
-            if !awaited::is_given_up(repairer, owner) {
-                obstacle = Some(format!("{} is down", view.name_of(owner)));
-            }
-            continue;
-        }
-
-        let keys = pending.iter().map(|local| key_ref(&local.storage_key)).collect();
-        let options = CallOptions { layout: Some(view.version()), ..CallOptions::internal(REQUEST_TIMEOUT) };
-        match repairer.peers.fetch(owner, keys, true, options).await {
-            Ok(outcomes) if outcomes.len() == pending.len() => {
-                for (local, outcome) in std::mem::take(&mut pending).into_iter().zip(outcomes) {
-                    match outcome {
-                        Ok(Fetched::Digest(digest)) if Some(digest) == local.digest => {}
-                        Ok(Fetched::Digest(_) | Fetched::Missing) => outdated.push(local),
-                        _ => pending.push(local),
+        let problem = if !peer.is_connected() || peer.storage() == StorageHealth::Down {
+            "is down".to_owned()
+        } else {
+            let keys = pending.iter().map(|local| key_ref(&local.storage_key)).collect();
+            let options = CallOptions { layout: Some(view.version()), ..CallOptions::internal(REQUEST_TIMEOUT) };
+            match repairer.peers.fetch(owner, keys, true, options).await {
+                Ok(outcomes) if outcomes.len() == pending.len() => {
+                    for (local, outcome) in std::mem::take(&mut pending).into_iter().zip(outcomes) {
+                        match outcome {
+                            Ok(Fetched::Digest(digest)) if Some(digest) == local.digest => {}
+                            Ok(Fetched::Digest(_) | Fetched::Missing) => outdated.push(local),
+                            _ => pending.push(local),
+                        }
                     }
+                    "cannot read some records".to_owned()
                 }
-                if !keeps_unreadable {
-                    obstacle = Some(format!("{} cannot read some records", view.name_of(owner)));
-                }
+                Ok(_) => "sent the wrong number of digests".to_owned(),
+                Err(error) => error.to_string(),
             }
-            Err(_) if keeps_unreadable && peer.is_long_behind() => {}
-            Err(error) => obstacle = Some(format!("{}: {error}", view.name_of(owner))),
-            Ok(_) => obstacle = Some(format!("{} sent the wrong number of digests", view.name_of(owner))),
-        }
+        };
         if pending.is_empty() {
             return Ok(outdated);
         }
+        if !awaited::is_given_up(repairer, owner) {
+            obstacles.push((owner, problem));
+        }
     }
-    obstacle.map_or(Ok(outdated), Err)
+
+    if is_overdue {
+        repairer.recovery.comparison_needs.lock().extend(obstacles.iter().map(|(owner, _)| *owner));
+    }
+    match obstacles.pop() {
+        Some((owner, problem)) => Err(format!("{}: {problem}", view.name_of(owner))),
+        None => Ok(outdated),
+    }
 }
 
 async fn delete(repairer: &Repairer, records: Vec<LocalRecord>) -> Result<(), String> {

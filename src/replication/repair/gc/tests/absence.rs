@@ -34,6 +34,8 @@ enum Bug {
     NoSyncBefore,
     /// The others still accept the member's records.
     NoQuarantine,
+    /// An owner that has lost its catalog accepts the member's records.
+    LostCatalogIsTrusted,
     /// Rounds continue without the member after it has compared its records.
     RoundsDuringReturn,
     /// The member keeps the records that differ.
@@ -88,10 +90,16 @@ impl World {
         }
     }
 
-    fn lose_disk(&mut self) {
+    /// Empties an owner, which meets the member before the other owner.
+    fn lose_disk(&mut self, bug: Bug) {
         self.restart(FRAGILE);
         let wall_ms = self.nodes[STABLE].wall_ms;
         self.nodes[FRAGILE] = TestReplica { wall_ms, deduplicates: false, ..TestReplica::new(id(FRAGILE).0) };
+        if bug == Bug::LostCatalogIsTrusted {
+            let quarantined = std::mem::take(&mut self.quarantined);
+            self.compare(FRAGILE, ABSENT);
+            self.quarantined = quarantined;
+        }
         self.compare(FRAGILE, STABLE);
     }
 }
@@ -185,8 +193,10 @@ fn run_history(seed: u64, bug: Bug) -> (bool, usize) {
     leave(&model, bug);
     if !model.0.borrow().absent.is_empty() {
         let mut world = model.0.borrow_mut();
-        if world.rng.random_bool(0.3) {
-            world.lose_disk();
+        let loses_disk = world.rng.random_bool(0.5);
+        let loses_it_early = world.rng.random_bool(0.6);
+        if loses_disk && loses_it_early {
+            world.lose_disk(bug);
         }
         for key in [storage_key(), other_key()] {
             if bug != Bug::NoQuarantine && world.rng.random_bool(0.3) {
@@ -197,6 +207,9 @@ fn run_history(seed: u64, bug: Bug) -> (bool, usize) {
         drop(world);
         if deletes {
             delete_and_collect(&model);
+        }
+        if loses_disk && !loses_it_early {
+            model.0.borrow_mut().lose_disk(bug);
         }
         model.0.borrow_mut().run_events(6);
         come_back(&model, bug);
@@ -223,6 +236,7 @@ fn every_rule_of_an_absence_is_necessary() {
         Bug::QuorumIsLeftOut,
         Bug::NoSyncBefore,
         Bug::NoQuarantine,
+        Bug::LostCatalogIsTrusted,
         Bug::RoundsDuringReturn,
         Bug::NoDiscard,
         Bug::FrontiersAreKept,

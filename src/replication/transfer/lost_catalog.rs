@@ -1,0 +1,92 @@
+//! Recovers the catalog of a node that may have lost its data directory. Such a node does not know which member is out of
+//! date, and that member may not know either. The node therefore exchanges no records until it has the catalog of another
+//! member. See `docs/design/absent-members.md`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use crate::common::env::{pause, track, wait_idle};
+use crate::membership::members::peers::CallOptions;
+use crate::model::types::NodeId;
+use crate::replication::repair::recovery::is_given_up;
+use crate::replication::replica::read_gate::RecoveryPhase;
+use crate::replication::transfer::Rebalancer;
+use crate::replication::transfer::exchange::EXCHANGE_TIMEOUT;
+use crate::replication::transfer::state_file::save;
+use crate::wire::rpc::{Reply, Request};
+
+/// The number of members with a catalog of their own that include one which is not out of date.
+const SOURCES_MIN: usize = 2;
+/// The delay before the members are asked again.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The delay before a failed write of the file is repeated.
+const SAVE_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Waits until this node knows which member is out of date, and then lets it exchange records.
+pub(super) async fn recover(rebalancer: Arc<Rebalancer>) {
+    let gate = rebalancer.replica.gate();
+    wait_idle(
+        gate.wait_until(|gate| !matches!(gate.phase(), RecoveryPhase::Checking | RecoveryPhase::AwaitingMembers)),
+    )
+    .await;
+    // Otherwise this is the node's first start, or an earlier release has left an intact directory.
+    if gate.catching_up().is_some() {
+        fetch_catalog(&rebalancer).await;
+    }
+    rebalancer.peers.set_catalog_lost(false);
+
+    loop {
+        let guard = rebalancer.ownership.write_lock.clone().lock_owned().await;
+        let saved = save(&rebalancer.ownership.files.informed, &true, guard, &rebalancer.env).await.map(drop);
+        track("record that this node has the catalog", "", &saved);
+        if saved.is_ok() {
+            return;
+        }
+        pause(SAVE_RETRY_DELAY).await;
+    }
+}
+
+/// Adopts the catalogs of two members that have not lost theirs, or else of all members that were not given up.
+async fn fetch_catalog(rebalancer: &Rebalancer) {
+    let mut responded: Vec<NodeId> = Vec::new();
+    let mut sources: Vec<NodeId> = Vec::new();
+    loop {
+        let is_pending = |member: &NodeId| !sources.contains(member) && rebalancer.peer(*member).is_connected();
+        let pending: Vec<NodeId> = rebalancer.view().others().filter(is_pending).collect();
+        let responses = join_all(pending.iter().map(|member| pull_from(rebalancer, *member))).await;
+        for (member, response) in pending.into_iter().zip(responses) {
+            let Some(is_source) = response else { continue };
+            if is_source {
+                sources.push(member);
+            }
+            if !responded.contains(&member) {
+                responded.push(member);
+            }
+        }
+
+        // The responses may have brought a layout with more members.
+        let is_accounted_for =
+            |member: NodeId| responded.contains(&member) || is_given_up(&rebalancer.repairer, member);
+        if sources.len() >= SOURCES_MIN || rebalancer.view().others().all(is_accounted_for) {
+            return;
+        }
+        pause(RETRY_DELAY).await;
+    }
+}
+
+/// Adopts a member's catalog. Returns whether that member has not lost its own, or `None` if a request has failed.
+async fn pull_from(rebalancer: &Rebalancer, member: NodeId) -> Option<bool> {
+    // Only a node that has lost its catalog rejects an empty comparison.
+    let probe = Request::SyncRoots(Vec::new());
+    let reply = rebalancer.peers.request(member, probe, CallOptions::internal(EXCHANGE_TIMEOUT)).await;
+    let pulled = match reply {
+        Ok(reply) => rebalancer.pull(member).await.map(|_| matches!(reply, Reply::SyncRoots(_))),
+        Err(error) => Err(error),
+    };
+    if let Err(error) = &pulled {
+        tracing::debug!(%member, %error, "failed to fetch a member's catalog; will retry");
+    }
+    pulled.ok()
+}
