@@ -45,6 +45,7 @@ use crate::replication::replica::locator::Owners;
 use crate::replication::replica::quota::QuotaCheck;
 use crate::replication::replica::read_gate::{ReadScope, RecoveryPhase};
 use crate::replication::replica::voting::LocalRecord;
+use crate::storage::Health;
 use crate::wire::consensus::{Operation, Unprepared};
 use crate::wire::error::ServeError;
 use crate::wire::rpc::{Fetched, Verb};
@@ -85,6 +86,8 @@ pub(super) struct Proposer {
     is_fast: bool,
     fast_retries: u32,
     failures: u32,
+    /// The duration of the latest full round that has ended in a conflict.
+    lost_round_time: Duration,
     /// The ballot of this batch's latest round.
     ballot: Ballot,
     /// The ticket of the base of this batch's latest fast round.
@@ -202,6 +205,7 @@ impl Proposer {
             is_fast: true,
             fast_retries,
             failures,
+            lost_round_time: Duration::ZERO,
             ballot: Ballot::NONE,
             ticket,
             defer_until,
@@ -291,7 +295,13 @@ impl Proposer {
         let has_fitter_owner = || preferred_owner(shared, owners).is_some_and(|(best, _)| best < own);
         // The key may have become contended while this batch was waiting in the queue or for another proposer.
         let should_yield = || shared.is_contended(&self.batch.key.location) && prefers_another(shared, owners);
-        if self.batch.in_doubt == 0 && (own != Fitness::Healthy && has_fitter_owner() || should_yield()) {
+        // The other owners send no prepare to a node whose store is down, so it would keep aborting rounds that it cannot see.
+        let is_left_out = own == Fitness::Unhealthy
+            && self.batch.in_doubt == 0
+            && matches!(shared.replica.health(), Health::Down { .. })
+            && round.has_quorum(round.majority, |node| node != shared.id && round.voters().any(|voter| voter == node));
+        let is_unfit = is_left_out || own != Fitness::Healthy && has_fitter_owner();
+        if self.batch.in_doubt == 0 && (is_unfit || should_yield()) {
             self.batch.forward(step);
             if self.batch.operations.is_empty() {
                 return Ok(Some(Progress::Finished));
@@ -302,6 +312,9 @@ impl Proposer {
             return Err(ServeError::Unavailable("this node does not own the key".to_owned()));
         }
         readable?;
+        if is_left_out {
+            return Err(ServeError::Unavailable("the store of this node is down".to_owned()));
+        }
 
         // Writes must not outpace eviction. An eviction is a delete, and never waits.
         let may_add = |pending: &Pending| match pending.operation() {
@@ -374,6 +387,7 @@ impl Proposer {
                 if was_fast {
                     return gap.min(remaining / 4);
                 }
+                self.lost_round_time = step.since(round.scope.arrived);
                 let text = "timed out because of contention: other nodes are writing the same key";
                 (ServeError::Overloaded(text.to_owned()), true)
             }
@@ -573,7 +587,8 @@ impl Proposer {
         // A recent promise on this node belongs to a round in progress. A prepare would abort that round, which would
         // then abort this one. As in Ethernet's carrier sense, wait for a gap and check at random intervals.
         let rtt = round.longest_rtt(step).max(BACKOFF_MIN);
-        let round_time = rtt * (PROMISE_ROUND_TRIPS.start() + self.failures).min(*PROMISE_ROUND_TRIPS.end());
+        let remaining = round.deadline().saturating_duration_since(step.now);
+        let round_time = promise_lifetime(rtt, self.failures, self.lost_round_time, remaining);
         let promise = shared.replica.acceptor().open_promise(&round.key);
         let is_open =
             promise.is_some_and(|promise| promise.ballot > self.ballot && step.since(promise.made) < round_time);
@@ -841,6 +856,15 @@ impl Proposer {
     }
 }
 
+/// Returns the age up to which another proposer's promise counts as a round in progress.
+///
+/// On a slow link, a proposal takes much longer than a round trip. The batch's own lost round has measured that time.
+fn promise_lifetime(rtt: Duration, failures: u32, lost_round_time: Duration, remaining: Duration) -> Duration {
+    let round_trips = (PROMISE_ROUND_TRIPS.start() + failures).min(*PROMISE_ROUND_TRIPS.end());
+    let measured = (2 * lost_round_time).min(remaining / (DEFERRAL_ROUNDS + 1));
+    measured.max(rtt * round_trips)
+}
+
 /// Raises this node's ballot *ceiling* if `ballot` exceeds it, and returns the phase that waits for that. The ceiling is
 /// a persisted upper bound on the ballots that the node has used, which keeps the node from reusing a ballot after a
 /// restart.
@@ -869,4 +893,21 @@ fn environment<'a>(
 ) -> Environment<'a> {
     let interpreter = shared.interpreter.get().map(|interpreter| &**interpreter);
     Environment { policy, interpreter, quota, now_ms: shared.env.wall_ms(), id: shared.next_id(), has_time }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn promise_outlasts_a_slow_proposal() {
+        let lifetime = |lost_round_ms, remaining_ms| {
+            let lost_round_time = Duration::from_millis(lost_round_ms);
+            millis(promise_lifetime(Duration::from_millis(10), 1, lost_round_time, Duration::from_millis(remaining_ms)))
+        };
+        assert_eq!(lifetime(10, 2_000), 30);
+        assert_eq!(lifetime(200, 2_000), 400);
+        // The batch keeps time for a round of its own.
+        assert_eq!(lifetime(200, 400), 100);
+    }
 }
