@@ -394,6 +394,25 @@ fn other_nodes_are_served_during_a_large_change() {
     });
 }
 
+// The reply of a write is recorded on all owners. This one contains the counter, so it differs in each run.
+#[test]
+fn write_with_a_large_reply_is_deferred_once() {
+    simulate(18, 0.0, |simulation| async move {
+        let cluster = start(simulation, atomic(3)).await;
+        let node = sequencer(&cluster).await;
+        let client = &mut cluster.listeners.connection(node);
+        assert_eq!(run(client, "SETRANGE large 99999 x").await, "100000");
+        sleep(DRAIN_TIME).await;
+
+        let before = received(&cluster).await;
+        let script = "EVAL redis.call('incr','runs')return(redis.call('get','large')..redis.call('get','small')) 0";
+        let (reply, _) = run_beside(client, script, cluster.listeners.connection(node % 3 + 1)).await;
+        assert!(reply.len() > 100_000, "{reply}");
+        sleep(DRAIN_TIME).await;
+        assert_copies(received(&cluster).await - before, 100_000, 4);
+    });
+}
+
 #[test]
 fn repeated_write_continues_the_transfer_of_its_first_attempt() {
     simulate(10, 0.0, |simulation| async move {

@@ -327,6 +327,7 @@ impl Batch {
             self.finished.push((request, Err(Space::error())));
             return;
         }
+        let mut record_bytes = 0;
         if is_repeated || changing > 0 && request.bundle.may_write() {
             let recorded = |outcome: &Outcome| match outcome {
                 Ok(output) if output.size() > RECORDED_OUTPUT_MAX => Err(ServeError::Uncertain(
@@ -336,6 +337,7 @@ impl Batch {
             };
             let record = SessionRecord { sequence, outcomes: outcomes[..changing].iter().map(recorded).collect() };
             let value = LiveValue { value: blob::encode(&record).0, expires_at: None };
+            record_bytes = value.value.len();
             let draft = &mut *draft.lock();
             draft.put(InternalKey::Session.key(&[session]), Some(value), None);
             // The register has room for this record beyond the limit of a transaction.
@@ -344,7 +346,9 @@ impl Batch {
 
         let total_bytes = draft.lock().batch.changes.bytes();
         let own_bytes = total_bytes.saturating_sub(std::mem::replace(&mut self.work.changed_bytes, total_bytes));
-        if own_bytes > DEFERRED_BYTES_MIN && request.deferrals < DEFERRALS_MAX && request.bundle.wait.is_none() {
+        // The replies are one value, which is sent again in full if a bundle that has passed changes any part of it.
+        let deferrals_max = if record_bytes > own_bytes / 2 { 1 } else { DEFERRALS_MAX };
+        if own_bytes > DEFERRED_BYTES_MIN && request.deferrals < deferrals_max && request.bundle.wait.is_none() {
             self.work.deferrable.insert(session);
         }
         self.finished.push((request, Ok(BundleReply::Done(outcomes))));
