@@ -11,7 +11,8 @@ use dynamomini::model::version::{Actor, Context, Dot, Siblings};
 use dynamomini::placement::view::ClusterView;
 use dynamomini::storage::{Durability, Engine, Mutation, StorageKey};
 use dynamomini::types::{Bucket, Consistency, Copies, Epoch, NodeId, NodeName};
-use dynamomini::wire::sync::RepairRequest;
+use dynamomini::wire::rpc::{Reply, Request};
+use dynamomini::wire::sync::{RepairRequest, SumsRequest, TreeId};
 use futures_util::future::join_all;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -443,5 +444,21 @@ fn repair_reports_unmergeable_trees() {
             rejected > 0 && done + rejected == total,
             "of {total} comparisons, {done} completed and {rejected} were rejected"
         );
+    });
+}
+
+/// Nodes that catch up at the same time would otherwise each wait for the lease of the previous one.
+#[test]
+fn comparing_sums_does_not_reserve_the_partition() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = Cluster::start(simulation, Conditions::default(), 3).await;
+        let tree = TreeId { partition: cluster.info.partitions.of(0), copies: Copies::settled(3) };
+        let request = || Request::SyncSums(SumsRequest { tree, level: 1, nodes: vec![0] });
+        while !matches!(cluster.request_as("node/n2", 1, request()).await, Ok(Reply::SyncSums(_))) {
+            assert!(cluster.simulation.elapsed() < Duration::from_secs(60), "n1 has not built its trees");
+            tokio::time::sleep(Duration::from_secs(5)).await;
+        }
+        let reply = cluster.request_as("node/n3", 1, request()).await;
+        assert!(matches!(reply, Ok(Reply::SyncSums(_))), "{reply:?}");
     });
 }

@@ -2,8 +2,8 @@
 //! because two peers would send the same records.
 //!
 //! If this node starts the exchange, it locks the partition until the exchange ends. If a peer starts the exchange, the
-//! peer gets a lease on the partition. The lease ends when the peer compares root hashes again, or sends no request for
-//! too long.
+//! peer gets a lease on the partition when it requests records. The lease ends when the peer compares root hashes again,
+//! or sends no request for too long. That of a peer that is catching up also ends with the last page.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -54,9 +54,11 @@ fn verdict(repairer: &Repairer, peer: NodeId, root: &TreeRoot) -> RootVerdict {
     }
 }
 
-/// Returns the requested sums from one of this node's trees.
+/// Returns the requested sums from one of this node's trees. This needs no lease, because it moves no records, and a
+/// peer that is catching up compares sums without starting an exchange.
 pub(crate) fn sums(repairer: &Repairer, from: &Identity, request: &SumsRequest) -> Result<Vec<u128>, ServeError> {
-    begin(repairer, peer_id(from)?, request.tree)?;
+    peer_id(from)?;
+    check_owned(repairer, request.tree)?;
     check_limit(request.nodes.len(), limits::SYNC_SUMS_MAX)?;
     if repairer.replica.current_root(request.tree).is_none() {
         return Err(ServeError::Unavailable("this node has not built the partition's hash tree yet".to_owned()));
@@ -106,6 +108,11 @@ pub(crate) async fn records(
 
     if repairer.replica.epoch_if_sendable(request.tree) != Some(epoch) {
         return Err(catching_up());
+    }
+
+    // A peer that is catching up does not compare the roots again, and other such peers may be waiting for the partition.
+    if covered.is_none() && range.until.is_none() && repairer.peer(peer).storage() == StorageHealth::CatchingUp {
+        repairer.sync.locks.end_lease(request.tree.partition, peer);
     }
 
     drop(permit);
