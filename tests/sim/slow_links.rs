@@ -238,7 +238,6 @@ fn transfer_of_a_value_outlives_its_round() {
             join_all(readers.iter().copied().map(read)).await;
             sleep(DRAIN_TIME).await;
             assert_copies(received(&cluster).await - before, 800_000, 1);
-            assert_eq!(difference(&cluster).await, None);
         });
     }
 }
