@@ -219,3 +219,36 @@ fn unreachable_quorum_starts_no_second_sequencer() {
         assert_eq!(sequencers, 1, "{before:?} {after:?}");
     });
 }
+
+/// Each round needs all three remaining owners, and the links are so long that a bundle which waits for an earlier batch
+/// takes more than half of its time.
+#[test]
+fn bare_majority_keeps_its_sequencer() {
+    simulate(1, 0.0, |simulation| async move {
+        let setup = Setup { nodes: 5, copies: Some(5), atomic: [Namespace::default()].into(), ..Setup::default() };
+        let mut cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        for (one, other) in [(3, 4), (3, 5), (4, 5)] {
+            cluster
+                .network
+                .set_both(address(one).ip(), address(other).ip(), |link| link.latency = Duration::from_millis(90));
+        }
+        cluster.crash(1);
+        cluster.crash(2);
+        for node in 3..=5 {
+            while cluster.member_states(node).await.values().filter(|state| **state == MemberState::Failed).count() < 2
+            {
+                sleep(Duration::from_secs(1)).await;
+            }
+        }
+
+        let batches = || join_all((3..=5).map(|node| cluster.metric_sum(node, "dynamomini_atomic_batches_total")));
+        let before = batches().await;
+        let started = Instant::now();
+        let increment = async |node| cluster.listeners.connection(node).call(&format!("INCR key{node}")).await;
+        assert_eq!(join_all((3..=5).map(increment)).await, vec![Reply::Integer(1); 3]);
+        assert!(started.elapsed() > crate::listeners::COMMAND_TIMEOUT / 2, "{:?}", started.elapsed());
+        let after = batches().await;
+        let sequencers = before.iter().zip(&after).filter(|(before, after)| before < after).count();
+        assert_eq!(sequencers, 1, "{before:?} {after:?}");
+    });
+}

@@ -11,9 +11,11 @@ use std::time::Duration;
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep_until};
 
+use crate::membership::members::peer::PeerState;
 use crate::membership::members::peers::{CallOptions, PeerError};
 use crate::model::types::NodeId;
 use crate::replication::base::NodeHandles;
+use crate::replication::replica::read_gate::ReadScope;
 use crate::wire::rpc::Request;
 
 /// The time between probes, in addition to two round trips. An owner that stops is left within two intervals.
@@ -48,6 +50,10 @@ impl Attempts {
 
     pub(super) fn in_doubt(&self) -> u8 {
         self.in_doubt
+    }
+
+    pub(super) fn owners(&self) -> &[NodeId] {
+        &self.owners
     }
 
     /// Returns the owners that have had no attempt.
@@ -193,6 +199,14 @@ impl Watchdog {
             self.is_probing = false;
         }
     }
+}
+
+/// Checks whether the other working owners lack exactly one vote for a majority. Each of them would then wait for this
+/// owner's disk and links too, so moving a slow request there would only add a competitor.
+pub(super) fn is_indispensable(base: &NodeHandles, node: NodeId, owners: &[NodeId], majority: u8) -> bool {
+    let works = |other: NodeId| base.serves(other, ReadScope::Any) && base.peer(other).state() == PeerState::Responsive;
+    let others = owners.iter().filter(|other| **other != node && works(**other)).count();
+    base.serves(node, ReadScope::Any) && others + 1 == usize::from(majority)
 }
 
 /// Makes later requests prefer other owners, and returns the error of the abandoned attempt.

@@ -157,7 +157,9 @@ impl Forwarding {
             let is_near = |other: &NodeId| step.shared.peer(*other).is_connected() && !is_distant(*other);
             is_distant(node) && self.attempts.untried().iter().any(is_near)
         };
-        if self.has_script && !has_nearer_owner() && watchdog.lift_expired_limit(step.now) {
+        let is_best = self.has_script && !has_nearer_owner()
+            || failover::is_indispensable(step.shared, node, self.attempts.owners(), self.needed.size());
+        if is_best && watchdog.lift_expired_limit(step.now) {
             set_timer(watchdog, step);
             return Forward::Wait;
         }

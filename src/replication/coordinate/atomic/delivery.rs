@@ -149,7 +149,8 @@ impl Delivery {
         }
     }
 
-    /// Like [`failover::watch`], but the time limit does not apply while the owner makes progress.
+    /// Like [`failover::watch`], but the time limit does not apply while the owner makes progress, or while every
+    /// majority needs it.
     async fn watch(&self, node: NodeId, bundle: &Bundle, limit: TimeLimit) -> PeerError {
         let coordinator = &self.coordinator;
         let TimeLimit::HalfUntil(deadline) = limit else { return failover::watch(coordinator, node, limit).await };
@@ -162,7 +163,7 @@ impl Delivery {
             while due + coordinator.timeouts.replica / 2 < deadline {
                 sleep_until(due).await;
                 // Few bundles take this long, so the future should not enlarge all of them.
-                if !Box::pin(self.is_progressing(node, bundle)).await {
+                if !self.is_indispensable(node, bundle) && !Box::pin(self.is_progressing(node, bundle)).await {
                     return failover::abandon(coordinator, node, Stall::OutOfTime);
                 }
                 coverage::reached(Branch::AtomicBundleAwaited);
@@ -175,6 +176,14 @@ impl Delivery {
             error = failover::watch(coordinator, node, TimeLimit::Unlimited) => error,
             error = out_of_time => error,
         }
+    }
+
+    fn is_indispensable(&self, node: NodeId, bundle: &Bundle) -> bool {
+        let coordinator = &self.coordinator;
+        let view = coordinator.view();
+        let Ok(place) = Place::new(coordinator, &view, &bundle.namespace) else { return false };
+        let Some(policy) = view.policy(&bundle.namespace) else { return false };
+        failover::is_indispensable(coordinator, node, place.owners(&view).read, policy.n / 2 + 1)
     }
 
     async fn is_progressing(&self, node: NodeId, bundle: &Bundle) -> bool {
