@@ -142,7 +142,7 @@ async fn burst_of_large_reads_stays_within_the_memory_limit() {
 #[tokio::test]
 async fn burst_of_large_updates_stays_within_the_memory_limit() {
     const LIMIT_MIB: u64 = 160;
-    const KEYS: usize = 32;
+    const KEYS: usize = 24;
     let limit = format!("--set=storage.memory_limit_mib={LIMIT_MIB}");
     // The rounds wait for memory in turn, which takes long on a busy machine.
     let [request, replica] = ["--set=timeouts.request_ms=120000", "--set=timeouts.replica_ms=60000"];

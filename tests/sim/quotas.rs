@@ -462,7 +462,8 @@ fn cache_leaves_the_memory_of_any_owner_to_other_namespaces() {
             used_mib.store(850, Ordering::Relaxed);
             assert_eq!(redis.call("SET limited:old v").await, Reply::ok());
             sleep(SETTLE_TIME).await;
-            assert_over_quota(&mut redis, "SET limited:new v", "close to its memory limit").await;
+            let reply = redis.call("SET limited:new v").await;
+            assert!(reply.is_error_with("OOM") && reply.to_string().contains("close to its memory limit"), "{reply}");
             for command in ["SET durable v", "SET limited:old w"] {
                 assert_eq!(redis.call(command).await, Reply::ok());
             }
