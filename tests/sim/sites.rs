@@ -441,14 +441,8 @@ fn one_of_two_sites_is_removed_without_a_majority() {
 
         sleep(Duration::from_secs(60)).await;
         sites.cluster.change_layout_without_majority(1, Change::Remove { name: node(4) }).await.unwrap();
-        // The members do not vote immediately after a forced change.
         for number in [5, 6] {
-            let start = Instant::now();
-            while let Err(error) = sites.cluster.change_layout(1, Change::Remove { name: node(number) }).await {
-                assert!(start.elapsed() < Duration::from_secs(60), "{error}");
-
-                sleep(Duration::from_secs(5)).await;
-            }
+            sites.cluster.change_layout(1, Change::Remove { name: node(number) }).await.unwrap();
         }
         wait_until_stable(&sites.cluster).await;
         verify(&client, "k").await;

@@ -202,6 +202,11 @@ impl Layout {
         self
     }
 
+    /// Checks whether the version is one that [`Self::imposed_by`] assigns.
+    pub fn is_imposed(&self) -> bool {
+        self.version >= ERA_VERSIONS && self.version.is_multiple_of(VERSIONS_PER_NODE)
+    }
+
     /// Returns the next version, with `next` as its change in progress.
     fn followed_by(&self, next: Option<Next>) -> Self {
         Self { version: self.version + 1, current: self.current.clone(), next }

@@ -133,7 +133,10 @@ impl Rebalancer {
             let is_late = layout.version > 1 || self.repairer.started.elapsed() < ABSTAIN_PERIOD;
             let may_have_voted = layout.current.has(&own_name);
             if previous_view.version() == 0 && state.vote == SavedVote::default() && is_late && may_have_voted {
-                state.abstains_until = Some(Instant::now() + ABSTAIN_PERIOD);
+                // An imposed layout skips versions, so even a node that has missed nothing receives it as its first.
+                // Any lost vote is older than this process, and the few survivors are all needed for the next change.
+                let since = if layout.is_imposed() { self.repairer.started } else { Instant::now() };
+                state.abstains_until = state.abstains_until.max(Some(since + ABSTAIN_PERIOD));
             }
             (state.was_member, state.copied, state.copied_in)
         };
