@@ -476,7 +476,7 @@ impl Paged {
             Sort::Index | Sort::Lexical => {}
             Sort::Name => changes.inserted = self.place_by_name(&changes.inserted)?,
             // A tree without inner pages is as cheap to rewrite as one step of its cleanup.
-            Sort::Score if is_deferred && root.by_name.height > 0 && !backlog.tombstones.is_full() => {
+            Sort::Score if is_deferred && root.by_name.height > 0 && backlog.tombstones.has_room_for(trimmed) => {
                 by_name = Some(root.by_name.clone());
                 for &Range { start, end } in &changes.removed {
                     match self.members_at(start.saturating_sub(1)..start).zip(self.members_at(end..end + 1)) {

@@ -321,6 +321,23 @@ fn repeated_trims_of_one_end_share_a_tombstone() {
 }
 
 #[test]
+fn large_removal_is_deferred_despite_many_tombstones() {
+    let members = (0..40_000_u32).map(|number| (f64::from(number), Bytes::from(number.to_string())));
+    let (memory, mut paged) = Memory::create_deferring(&Value::SortedSet(members.collect()));
+    for start in 1..=256 {
+        paged = memory.store(&without(&paged, start..start + 128));
+    }
+    let tombstones = memory.root().unwrap().backlog.tombstones;
+    assert!(!tombstones.has_room_for(128));
+
+    let trimmed = without(&paged, 1_000..3_000);
+    assert!(trimmed.unsaved_pages().len() < 40, "the removal has changed {} pages", trimmed.unsaved_pages().len());
+    paged = memory.store(&trimmed);
+    assert!(paged.member(b"35000").is_none() && paged.member(b"39999").is_some());
+    memory.assert_complete(&paged);
+}
+
+#[test]
 fn backlog_is_freed_with_or_without_its_collection() {
     for kind in [ValueKind::List, ValueKind::SortedSet] {
         for is_deleted in [false, true] {

@@ -11,10 +11,14 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::common::knobs::Knob;
 use crate::model::collection::Member;
 
-/// The number of tombstones at which a removal must rewrite the tree by name itself.
+/// The number of tombstones from which a small removal must rewrite the tree by name itself.
 const TOMBSTONES_MAX: usize = 256;
+/// The size of the smallest removal that gets a tombstone even then, because its leaves might not fit into a transaction.
+/// The root page thus grows by at most one further tombstone for this many members that the cleanup has yet to remove.
+const LARGE_REMOVAL_MIN: usize = 1024;
 /// The number of tombstones above which the cleanup is urgent, because every change of the set rewrites them.
 const TOMBSTONES_RELAXED_MAX: usize = 8;
 
@@ -80,8 +84,9 @@ impl RangeTombstones {
         self.tombstones.is_empty()
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.tombstones.len() >= TOMBSTONES_MAX
+    /// Checks whether the removal of this many members may add tombstones.
+    pub(super) fn has_room_for(&self, removed: usize) -> bool {
+        self.tombstones.len() < TOMBSTONES_MAX || removed >= Knob::TransactionSize.size(LARGE_REMOVAL_MIN)
     }
 
     pub(super) fn are_many(&self) -> bool {
