@@ -88,11 +88,13 @@ fn sorted_set_of_the_size_of_a_command_is_created() {
         Knob::TransactionSize.shrink(DIVISOR);
         // A command has up to 17 MiB, of which each member takes at least 13 bytes more than its name.
         let command_bytes = (17 << 20) / DIVISOR as usize;
-        for width in [8, 36, 300] {
+        for width in [8, 36, 300, 400, 4_000] {
             let count = command_bytes / (width + 13);
             let members: String = (0..count).map(|number| format!(" 1 {number:0width$}")).collect();
             assert_eq!(run(client, &format!("ZADD z{width}{members}")).await, count.to_string());
         }
+        assert_eq!(run(client, "ZREMRANGEBYRANK z4000 3 4").await, "2");
+        assert_eq!(run(client, &format!("ZRANK z4000 {:04000}", 20)).await, "18");
         let reply = run(client, "MULTI; COPY z36 a; COPY z36 b; EXEC").await;
         assert!(reply.contains("the transaction would change more"), "{reply}");
     });

@@ -456,6 +456,17 @@ fn corrupt_page_is_reported_or_harmless() {
     assert_eq!(memory.unusable.load(Ordering::Relaxed), 1);
 }
 
+// A command has up to 17 MiB, and its transaction may then change 40 MiB.
+#[test]
+fn new_sorted_set_of_long_names_fits_into_a_transaction() {
+    const WIDTH: usize = 64 * 1024;
+    let member = |number: u32| (f64::from(number), Bytes::from(number.to_be_bytes().repeat(WIDTH / 4)));
+    let value = Value::SortedSet((0..17 * 16).map(member).collect());
+    let paged = EncodedValue::paged(&value, 7, KEY, Arc::new(Memory::default()));
+    let bytes: usize = paged.unsaved_pages().iter().filter_map(|(_, page)| page.as_ref()).map(Bytes::len).sum();
+    assert!((34 << 20..38 << 20).contains(&bytes), "the pages have {bytes} bytes");
+}
+
 // Only a few long names fit into an inner page, and every insertion splits the leftmost pages.
 #[test]
 fn tree_of_long_names_stays_shallow() {

@@ -24,6 +24,12 @@ use crate::model::internal_key::{InternalKey, PageSource};
 
 /// The size above which a leaf is split.
 const LEAF_BYTES: usize = 2048;
+/// The size above which a new sorted set starts with *wide* leaves by score. Inner pages repeat the first name of each
+/// leaf, which for long names would take more than a transaction may change. A change splits a wide leaf like any other.
+const WIDE_TREE_BYTES: usize = 8 * 1024 * 1024;
+/// A wide leaf has this many times the size of its first member, up to a limit.
+const WIDE_LEAF_RATIO: usize = 8;
+const WIDE_LEAF_BYTES_MAX: usize = 512 * 1024;
 /// The size above which an inner page is split. Every change rewrites one inner page per level.
 const INNER_BYTES: usize = 1536;
 /// The number of children that an inner page may have regardless of their size.
@@ -602,7 +608,8 @@ impl<'a> Editor<'a> {
     fn write_leaves(&mut self, page: Option<u64>, members: &[Member<'_>]) -> Vec<Child> {
         let shape = self.shape;
         let size = |member: &Member<'_>| member.encoded_len(shape.kind);
-        let pages = split_leaf(members, size).into_iter().map(|members| {
+        let may_be_wide = self.len == 0 && shape.sort == Sort::Score;
+        let pages = split_leaf(members, size, may_be_wide).into_iter().map(|members| {
             let mut bytes = BytesMut::with_capacity(members.iter().map(size).sum());
             members.iter().for_each(|member| member.encode(shape.kind, &mut bytes));
             let has_name = matches!(shape.sort, Sort::Score | Sort::Lexical);
@@ -646,14 +653,16 @@ impl<'a> Editor<'a> {
     }
 }
 
-/// Divides members into leaves of similar size, which is about [`LEAF_BYTES`] at most.
-fn split_leaf<T>(members: &[T], size: impl Fn(&T) -> usize) -> Vec<&[T]> {
+/// Divides members into leaves of similar size, which is about [`LEAF_BYTES`] at most unless they are wide.
+fn split_leaf<T>(members: &[T], size: impl Fn(&T) -> usize, may_be_wide: bool) -> Vec<&[T]> {
     let total: usize = members.iter().map(&size).sum();
     let target = total.div_ceil(total.div_ceil(Knob::PageSize.size(LEAF_BYTES)).max(1));
+    let is_wide = may_be_wide && total > Knob::TransactionSize.size(WIDE_TREE_BYTES);
     let (mut pages, mut start, mut bytes) = (Vec::new(), 0, 0);
     for (end, member) in (1..).zip(members) {
         bytes += size(member);
-        if bytes >= target || end == members.len() {
+        let bytes_min = if is_wide { WIDE_LEAF_BYTES_MAX.min(WIDE_LEAF_RATIO * size(&members[start])) } else { 0 };
+        if bytes >= target.max(bytes_min) || end == members.len() {
             pages.push(&members[start..end]);
             (start, bytes) = (end, 0);
         }
