@@ -3,7 +3,6 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -128,10 +127,8 @@ impl ScriptRunner {
             other_key: None,
         }));
 
-        // The runs that were undone share one limit. Until they reach it, a run is not charged for repeating their work.
-        let limit = self.runtime.limits().timeout;
-        let is_exhausted = executor.storage.time_in_earlier_runs() >= limit;
-        let timeout = if is_exhausted { Duration::ZERO } else { limit.saturating_sub(self.stopwatch.elapsed()) };
+        let limit = executor.storage.script_timeout(self.runtime.limits().timeout);
+        let timeout = limit.saturating_sub(self.stopwatch.elapsed());
         let outcome = lua::run(Invocation {
             source,
             keys,

@@ -80,7 +80,7 @@ struct Map {
     exempt_writes: Mutex<usize>,
     /// The total of all reservations of memory.
     reserved_bytes: Mutex<usize>,
-    time_in_earlier_runs: Duration,
+    script_timeout: Option<Duration>,
 }
 
 #[derive(Debug, Default)]
@@ -148,8 +148,8 @@ impl Store for Map {
         self.cache.lock().as_ref().map_or(0, |cache| cache.missed.len())
     }
 
-    fn time_in_earlier_runs(&self) -> Duration {
-        self.time_in_earlier_runs
+    fn script_timeout(&self, limit: Duration) -> Duration {
+        self.script_timeout.unwrap_or(limit)
     }
 
     fn has_failed(&self) -> bool {
@@ -238,9 +238,9 @@ fn aborted_transaction_changes_nothing() {
 }
 
 #[test]
-fn earlier_runs_count_towards_the_time_limit() {
-    for (seconds, expected) in [(59, ":1000"), (60, "time limit")] {
-        let map = Arc::new(Map { time_in_earlier_runs: Duration::from_secs(seconds), ..Map::default() });
+fn store_can_shorten_the_time_limit() {
+    for (script_timeout, expected) in [(None, ":1000"), (Some(Duration::ZERO), "time limit")] {
+        let map = Arc::new(Map { script_timeout, ..Map::default() });
         let reply = run(&map, "eval local\tn=0\tfor\t_=1,1000\tdo\tn=n+1\tend\treturn\tn 0");
         assert!(reply.contains(expected), "{reply}");
     }

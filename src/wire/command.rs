@@ -168,9 +168,9 @@ pub trait Store: PageSource {
     /// Returns the number of misses in this run. Missing the same key again need not count.
     fn misses(&self) -> usize;
 
-    /// Returns the total duration of the transaction's runs that were undone.
-    fn time_in_earlier_runs(&self) -> Duration {
-        Duration::ZERO
+    /// Returns the part of their time limit that the scripts of this run may use.
+    fn script_timeout(&self, limit: Duration) -> Duration {
+        limit
     }
 
     /// Checks whether the transaction has failed, because it has exceeded a limit or has found a corrupt page.

@@ -159,8 +159,8 @@ impl Storage for AllKeys {
         self.store.misses()
     }
 
-    fn time_in_earlier_runs(&self) -> Duration {
-        self.store.time_in_earlier_runs()
+    fn script_timeout(&self, limit: Duration) -> Duration {
+        self.store.script_timeout(limit)
     }
 
     fn has_failed(&self) -> bool {

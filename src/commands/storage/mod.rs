@@ -95,8 +95,8 @@ pub(super) trait Storage: Clone + 'static {
         0
     }
 
-    fn time_in_earlier_runs(&self) -> Duration {
-        Duration::ZERO
+    fn script_timeout(&self, limit: Duration) -> Duration {
+        limit
     }
 
     fn has_failed(&self) -> bool {

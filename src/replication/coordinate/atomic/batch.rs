@@ -543,6 +543,7 @@ impl Batch {
         let until = started + limits::SCRIPT_BATCH_TIME.saturating_sub(self.work.look_ahead_time);
         let baseline = Baseline::of(&draft.lock());
         let paused = std::mem::take(&mut draft.lock().batch.transaction);
+        draft.lock().batch.transaction.is_look_ahead = true;
 
         // The record of a waiter that has been parked for long may have left the cache.
         for waiter in self.waiters.woken().take(WOKEN_LOADED_MAX) {

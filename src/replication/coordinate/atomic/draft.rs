@@ -151,6 +151,8 @@ pub(super) struct TransactionState {
     pub(super) earlier_runs: usize,
     /// The total duration of the earlier runs.
     pub(super) earlier_time: Duration,
+    /// Whether this run only looks for the keys of a transaction whose turn has not come.
+    pub(super) is_look_ahead: bool,
     readings: Vec<u64>,
     /// The number of readings that this run has used.
     readings_used: usize,
@@ -996,8 +998,14 @@ impl Store for Draft {
         self.lock().misses()
     }
 
-    fn time_in_earlier_runs(&self) -> Duration {
-        self.lock().batch.transaction.earlier_time
+    fn script_timeout(&self, limit: Duration) -> Duration {
+        let transaction = &self.lock().batch.transaction;
+        if transaction.is_look_ahead {
+            return limit.min(limits::SCRIPT_BATCH_TIME);
+        }
+        // The runs that were undone share one limit. Until they reach it, a run is not charged for repeating their work,
+        // because a script would otherwise fail or succeed depending on the cache.
+        if transaction.earlier_time >= limit { Duration::ZERO } else { limit }
     }
 
     fn has_failed(&self) -> bool {
@@ -1069,6 +1077,17 @@ mod tests {
         assert!(!draft.lock().grows_since(1));
         put("after");
         assert!(draft.lock().grows_since(1));
+    }
+
+    #[test]
+    fn undone_runs_share_one_time_limit() {
+        let limit = Duration::from_secs(2);
+        let draft = Draft::default();
+        for expected in [limit, Duration::ZERO] {
+            let state = std::mem::take(&mut draft.lock().batch.transaction);
+            draft.lock().batch.transaction = state.for_next_run(limit / 2);
+            assert_eq!(draft.script_timeout(limit), expected);
+        }
     }
 
     #[test]

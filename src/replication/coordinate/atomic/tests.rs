@@ -31,11 +31,16 @@ const STOPPED_NODE: NodeId = NodeId(2);
 #[derive(Default)]
 struct Counters {
     runs: AtomicUsize,
+    /// The number of runs in which a script would have had its whole time limit.
+    full_time_runs: AtomicUsize,
 }
 
 impl Interpreter for Counters {
     fn transact(&self, inputs: TransactionInputs<'_>) -> Option<Bytes> {
         self.runs.fetch_add(1, Ordering::Relaxed);
+        if inputs.store.script_timeout(Duration::MAX) == Duration::MAX {
+            self.full_time_runs.fetch_add(1, Ordering::Relaxed);
+        }
         let key = inputs.commands.slice(1..);
         let old = inputs.store.get(&key).map_or(0, |live| live.value[0]);
         let new = match inputs.commands[0] {
@@ -420,4 +425,13 @@ async fn only_an_unserved_waiter_can_be_withdrawn() {
     assert_eq!(fixture.send(bundle(3, &["+k", "+k", "?k"])), counts(&[1, 1, 1]));
     assert_eq!(reply(fixture.step(2, WaitStep::Withdraw)), Ok(BundleReply::Unknown));
     assert_eq!(fixture.send(repeated(bundle(2, &[]))), counts(&[0]));
+}
+
+// The first read misses its key and runs twice. The second one runs once in the look-ahead, and once in its turn.
+#[tokio::test(start_paused = true)]
+async fn look_ahead_shortens_the_time_limit_of_scripts() {
+    let mut fixture = Fixture::new();
+    fixture.send(bundle(1, &["?a", "?b"])).unwrap();
+    assert_eq!(fixture.counters.runs.load(Ordering::Relaxed), 4);
+    assert_eq!(fixture.counters.full_time_runs.load(Ordering::Relaxed), 3);
 }
