@@ -14,7 +14,7 @@ use crate::common::limits;
 use crate::model::types::NodeName;
 pub use crate::wire::error_code::{ErrorCode, Reason};
 use crate::wire::public_error::{
-    LOADING, OVER_QUOTA, QuorumError, RATE_LIMITED, RECOVERY_DELAYED, RETRY_AFTER, STORE_FULL,
+    LOADING, OLD_LAYOUT, OVER_QUOTA, QuorumError, RATE_LIMITED, RECOVERY_DELAYED, RETRY_AFTER, STORE_FULL,
     ServeError as PublicError, TRANSACTION_LIMIT, Verb, replica_code,
 };
 
@@ -191,6 +191,12 @@ impl ServeError {
             Self::Quorum(quorum) => quorum.nodes_with(ErrorCode::StoreFull).next().is_some(),
             _ => self.is_full(),
         }
+    }
+
+    /// Checks whether the request, or one that it has caused, was rejected for its old layout. Only the text shows that,
+    /// because this cause has no code.
+    pub fn has_old_layout(&self) -> bool {
+        self.to_string().contains(OLD_LAYOUT)
     }
 
     /// Checks whether a write was rejected because its namespace has reached its quota.
@@ -395,6 +401,13 @@ mod tests {
             missing,
             may_appear: false,
         }))
+    }
+
+    #[test]
+    fn old_layout_is_found_among_the_reasons() {
+        let error = quorum(vec!["is down".into(), ServeError::OldLayout(2).reason()]);
+        assert!(error.has_old_layout() && ServeError::uncertain(error.bare_reason()).has_old_layout());
+        assert!(!quorum(vec!["is down".into()]).has_old_layout());
     }
 
     #[test]

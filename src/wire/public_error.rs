@@ -15,6 +15,7 @@ use crate::wire::error_code::ErrorCode;
 pub(super) const RATE_LIMITED: &str = "rate limit exceeded: ";
 pub(super) const RETRY_AFTER: &str = "; retry after ";
 pub(super) const STORE_FULL: &str = "the store is full";
+pub(super) const OLD_LAYOUT: &str = "the coordinator's layout is older than version";
 pub(super) const RECOVERY_DELAYED: &str = "its recovery is delayed";
 pub(super) const OVER_QUOTA: &str = "quota exceeded";
 pub(super) const TRANSACTION_LIMIT: &str = "the transaction would";

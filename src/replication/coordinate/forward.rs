@@ -122,6 +122,7 @@ impl Forwarding {
                     // The owner may be the only one that is cut off, so a retry should start at another owner.
                     if let ServeError::Quorum(quorum) = &error
                         && !error.is_full()
+                        && !error.has_old_layout()
                         && misses_working_node(quorum, step)
                     {
                         step.shared.peers.avoid(node);

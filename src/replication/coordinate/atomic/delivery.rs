@@ -38,6 +38,8 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_
 /// The time after which a bundle is no longer repeated, in replica timeouts. A request with a much longer deadline, such as
 /// one of a backup, would otherwise keep the owners busy long after its client has gone.
 const RETRY_TIMEOUTS: u32 = 10;
+/// The number of times that a bundle returns to the preferred owner after it has failed because of an old layout.
+const LAYOUT_RETRIES: u32 = 3;
 /// The time for which a sequencer holds the request of a command that keeps waiting.
 pub(super) const POLL_TIME: Duration = Duration::from_secs(1);
 
@@ -73,6 +75,7 @@ impl Delivery {
         let retry_until = deadline.min(Instant::now() + RETRY_TIMEOUTS * coordinator.timeouts.replica);
         let verb = if bundle.may_write() { Verb::Write } else { Verb::Read };
         let mut attempts = self.plan_attempts(place, bundle, deadline);
+        let mut layout_retries = 0;
         loop {
             let view = coordinator.view();
             place.check(&view)?;
@@ -99,9 +102,14 @@ impl Delivery {
                 return Err(error);
             }
 
-            // Try the next owner at once. After the last one, back off and start another pass.
+            // A new layout fails the running batch, but its sequencer adopts that layout and goes on with other bundles.
+            // The next owner would have to compete with it.
+            let starts_over = layout_retries < LAYOUT_RETRIES && error.has_old_layout();
+            layout_retries += u32::from(starts_over);
+
+            // Otherwise, try the next owner at once. After the last one, back off and start another pass.
             let is_candidate = |node: &NodeId| !coordinator.peer(*node).state().has_failed();
-            let has_candidate = attempts.started() > 0 && attempts.untried().iter().any(is_candidate);
+            let has_candidate = !starts_over && attempts.started() > 0 && attempts.untried().iter().any(is_candidate);
             let delay = if has_candidate { Duration::ZERO } else { backoff.next(&mut coordinator.env.rng("backoff")) };
             if Instant::now() + delay + BACKOFF.0 >= retry_until || coordinator.env.is_stopping() {
                 return Err(error);
