@@ -102,7 +102,7 @@ impl Delivery {
                 return Err(error);
             }
 
-            // A new layout fails the running batch, but its sequencer adopts that layout and goes on with other bundles.
+            // A new layout fails the running batch, but its sequencer adopts that layout and continues with other bundles.
             // The next owner would have to compete with it.
             let starts_over = layout_retries < LAYOUT_RETRIES && error.has_old_layout();
             layout_retries += u32::from(starts_over);
