@@ -14,7 +14,7 @@ use crate::common::limits;
 use crate::model::types::NodeName;
 pub use crate::wire::error_code::{ErrorCode, Reason};
 use crate::wire::public_error::{
-    LOADING, OLD_LAYOUT, OVER_QUOTA, QuorumError, RATE_LIMITED, RECOVERY_DELAYED, RETRY_AFTER, STORE_FULL,
+    LOADING, OVER_QUOTA, QuorumError, RATE_LIMITED, RECOVERY_DELAYED, RETRY_AFTER, STORE_FULL,
     ServeError as PublicError, TRANSACTION_LIMIT, Verb, replica_code,
 };
 
@@ -148,9 +148,10 @@ impl ServeError {
     /// Describes this error as the reason for another failure.
     pub fn reason(&self) -> Reason {
         let code = match self {
-            Self::Quorum(quorum) => [ErrorCode::StoreFull, ErrorCode::RecoveryDelayed]
+            Self::Quorum(quorum) => [ErrorCode::StoreFull, ErrorCode::RecoveryDelayed, ErrorCode::OldLayout]
                 .into_iter()
                 .find(|code| quorum.nodes_with(*code).next().is_some()),
+            Self::OldLayout(_) => Some(ErrorCode::OldLayout),
             _ => self.code().filter(|code| code.describes_replica()),
         };
         Reason { text: self.to_string(), code }
@@ -193,10 +194,13 @@ impl ServeError {
         }
     }
 
-    /// Checks whether the request, or one that it has caused, was rejected for its old layout. Only the text shows that,
-    /// because this cause has no code.
+    /// Checks whether the request, or one that it has caused, was rejected for its old layout.
     pub fn has_old_layout(&self) -> bool {
-        self.to_string().contains(OLD_LAYOUT)
+        match self {
+            Self::OldLayout(_) => true,
+            Self::Quorum(quorum) => quorum.nodes_with(ErrorCode::OldLayout).next().is_some(),
+            _ => self.code() == Some(ErrorCode::OldLayout),
+        }
     }
 
     /// Checks whether a write was rejected because its namespace has reached its quota.
@@ -251,7 +255,10 @@ impl ServeError {
             (Self::Uncertain(message), _) if code.describes_replica() => {
                 Self::Coded(Box::new(CodedError { code, message, may_have_applied: true }))
             }
-            (Self::Unavailable(message), ErrorCode::StoreFull | ErrorCode::RecoveryDelayed | ErrorCode::Loading)
+            (
+                Self::Unavailable(message),
+                ErrorCode::StoreFull | ErrorCode::RecoveryDelayed | ErrorCode::Loading | ErrorCode::OldLayout,
+            )
             | (Self::Limit(message), ErrorCode::OverQuota | ErrorCode::TransactionTooLarge)
             | (Self::Overloaded(message), ErrorCode::RateLimited { .. }) => Self::coded(code, message),
             (error, _) => error,
@@ -263,7 +270,9 @@ impl ServeError {
         let Self::Coded(coded) = self else { return self };
         match coded.code {
             _ if coded.may_have_applied => Self::Uncertain(coded.message),
-            ErrorCode::StoreFull | ErrorCode::RecoveryDelayed | ErrorCode::Loading => Self::Unavailable(coded.message),
+            ErrorCode::StoreFull | ErrorCode::RecoveryDelayed | ErrorCode::Loading | ErrorCode::OldLayout => {
+                Self::Unavailable(coded.message)
+            }
             ErrorCode::OverQuota | ErrorCode::TransactionTooLarge => Self::Limit(coded.message),
             ErrorCode::RateLimited { .. } => Self::Overloaded(coded.message),
         }
@@ -406,8 +415,12 @@ mod tests {
     #[test]
     fn old_layout_is_found_among_the_reasons() {
         let error = quorum(vec!["is down".into(), ServeError::OldLayout(2).reason()]);
-        assert!(error.has_old_layout() && ServeError::uncertain(error.bare_reason()).has_old_layout());
-        assert!(!quorum(vec!["is down".into()]).has_old_layout());
+        for error in [ServeError::uncertain(error.bare_reason()), ServeError::unavailable(error.reason()), error] {
+            assert!(error.has_old_layout() && error.is_retryable(), "{error}");
+            // Release 0.3.0 sends only the public form.
+            assert_eq!(ServeError::from_public(error.clone().into_public()), error);
+        }
+        assert!(!quorum(vec![ServeError::OldLayout(2).to_string().into()]).has_old_layout());
     }
 
     #[test]

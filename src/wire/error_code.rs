@@ -26,6 +26,8 @@ pub enum ErrorCode {
         /// The time to wait before a retry.
         delay_ms: u32,
     },
+    /// A replica has rejected a request, because it has a newer layout than the sender.
+    OldLayout,
 }
 
 impl ErrorCode {
@@ -39,7 +41,7 @@ impl ErrorCode {
 
     /// Checks whether the code describes a replica, and therefore also applies to the failures that this replica causes.
     pub(super) fn describes_replica(self) -> bool {
-        matches!(self, Self::StoreFull | Self::RecoveryDelayed)
+        matches!(self, Self::StoreFull | Self::RecoveryDelayed | Self::OldLayout)
     }
 }
 

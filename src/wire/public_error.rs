@@ -15,11 +15,11 @@ use crate::wire::error_code::ErrorCode;
 pub(super) const RATE_LIMITED: &str = "rate limit exceeded: ";
 pub(super) const RETRY_AFTER: &str = "; retry after ";
 pub(super) const STORE_FULL: &str = "the store is full";
-pub(super) const OLD_LAYOUT: &str = "the coordinator's layout is older than version";
 pub(super) const RECOVERY_DELAYED: &str = "its recovery is delayed";
 pub(super) const OVER_QUOTA: &str = "quota exceeded";
 pub(super) const TRANSACTION_LIMIT: &str = "the transaction would";
 pub(super) const LOADING: &str = "the namespace is being restored from a backup";
+const OLD_LAYOUT: &str = "the coordinator's layout is older than version";
 
 /// The error of a request, or of one key in a request. The variants differ in how the client can react.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, thiserror::Error)]
@@ -148,6 +148,8 @@ pub(super) fn replica_code(reason: &str) -> Option<ErrorCode> {
         Some(ErrorCode::StoreFull)
     } else if reason.contains(RECOVERY_DELAYED) {
         Some(ErrorCode::RecoveryDelayed)
+    } else if reason.contains(OLD_LAYOUT) {
+        Some(ErrorCode::OldLayout)
     } else {
         None
     }

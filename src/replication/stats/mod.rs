@@ -69,7 +69,9 @@ impl RequestOutcome {
             Some(ServeError::Limit(_)) => Self::Limit,
             Some(error @ ServeError::Coded(coded)) => match coded.code {
                 _ if error.may_have_applied() => Self::Uncertain,
-                ErrorCode::StoreFull | ErrorCode::RecoveryDelayed | ErrorCode::Loading => Self::Unavailable,
+                ErrorCode::StoreFull | ErrorCode::RecoveryDelayed | ErrorCode::Loading | ErrorCode::OldLayout => {
+                    Self::Unavailable
+                }
                 ErrorCode::OverQuota | ErrorCode::TransactionTooLarge => Self::Limit,
                 ErrorCode::RateLimited { .. } => Self::RateLimited,
             },
