@@ -2,6 +2,7 @@
 //! usable.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -29,17 +30,25 @@ pub(super) struct Peer {
     pub(super) link: Link,
     /// Set while the peer is deprioritized because of an unanswered request.
     avoided: ExpiringFlag,
+    /// The activity of the link when `avoided` was last set.
+    activity_when_avoided: AtomicU64,
     /// Set from an ignored probe until the next response.
     pub(super) silent: ExpiringFlag,
 }
 
 impl Peer {
     pub(super) fn new(link: Link) -> Self {
-        Self { link, avoided: ExpiringFlag::unset(), silent: ExpiringFlag::unset() }
+        Self {
+            link,
+            avoided: ExpiringFlag::unset(),
+            activity_when_avoided: AtomicU64::new(0),
+            silent: ExpiringFlag::unset(),
+        }
     }
 
     /// Deprioritizes the peer briefly after an unanswered request.
     pub(super) fn avoid(&self) {
+        self.activity_when_avoided.store(self.link.activity(), Ordering::Relaxed);
         self.avoided.set_for(AVOID_DURATION);
     }
 
@@ -171,9 +180,20 @@ impl PeerSnapshot {
         if !self.is_connected() {
             return PeerState::disconnected(self.health, self.peer.as_ref().and_then(|peer| peer.down_for()));
         }
-        let is_suspect = self.health.is_some_and(|health| health.liveness == Liveness::Suspect);
         let is_avoided = self.peer.as_ref().is_some_and(|peer| peer.avoided.is_set());
-        if is_suspect || is_avoided { PeerState::Unresponsive } else { PeerState::Responsive }
+        if self.is_suspect() || is_avoided { PeerState::Unresponsive } else { PeerState::Responsive }
+    }
+
+    fn is_suspect(&self) -> bool {
+        self.health.is_some_and(|health| health.liveness == Liveness::Suspect)
+    }
+
+    /// Returns whether the member is suspect, or has acknowledged no packet since it recently left a request unanswered.
+    pub(crate) fn seems_stopped(&self) -> bool {
+        let is_inactive = |peer: &Peer| {
+            peer.avoided.is_set() && peer.link.activity() == peer.activity_when_avoided.load(Ordering::Relaxed)
+        };
+        self.is_suspect() || self.peer.as_deref().is_some_and(is_inactive)
     }
 
     /// Returns whether the member is connected, and its store serves this kind of request.

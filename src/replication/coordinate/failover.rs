@@ -11,7 +11,6 @@ use std::time::Duration;
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep_until};
 
-use crate::membership::members::peer::PeerState;
 use crate::membership::members::peers::{CallOptions, PeerError};
 use crate::model::types::NodeId;
 use crate::replication::base::NodeHandles;
@@ -204,7 +203,7 @@ impl Watchdog {
 /// Checks whether the other working owners lack exactly one vote for a majority. Each of them would then wait for this
 /// owner's disk and links too, so moving a slow request there would only add a competitor.
 pub(super) fn is_indispensable(base: &NodeHandles, node: NodeId, owners: &[NodeId], majority: u8) -> bool {
-    let works = |other: NodeId| base.serves(other, ReadScope::Any) && base.peer(other).state() == PeerState::Responsive;
+    let works = |other: NodeId| base.serves(other, ReadScope::Any) && !base.peer(other).seems_stopped();
     let others = owners.iter().filter(|other| **other != node && works(**other)).count();
     base.serves(node, ReadScope::Any) && others + 1 == usize::from(majority)
 }
