@@ -130,23 +130,67 @@ fn cut_link_fails_no_command_on_a_hot_key() {
             };
             let cluster = Cluster::start_with(simulation, conditions, setup).await;
             cluster.partition(&[one], &[other], true);
-            let until = Instant::now() + Duration::from_secs(8);
-            let increment = async |node| {
-                let (client, mut count) = (&mut cluster.listeners.connection(node), 0);
-                while Instant::now() < until {
-                    let started = Instant::now();
-                    let (reply, latency) = (client.call("INCR a").await, started.elapsed());
-                    let context = format!("atomic: {is_atomic}, link: n{one}-n{other}, client: n{node}");
-                    assert!(
-                        !reply.is_error() && latency < Duration::from_secs(1),
-                        "{context}: {reply} after {latency:?}"
-                    );
-                    count += 1;
+            let context = format!("atomic: {is_atomic}, link: n{one}-n{other}");
+            increment_hot_key(&cluster, &[1, 2, 3], Duration::from_secs(8), &context).await;
+        });
+    }
+}
+
+/// Increments a new key through all `nodes` at once, and checks that every command succeeds within a second.
+async fn increment_hot_key(cluster: &Cluster, nodes: &[usize], duration: Duration, context: &str) {
+    let until = Instant::now() + duration;
+    let increment = async |node| {
+        let client = &mut cluster.listeners.connection(node);
+        let mut count = 0;
+        while Instant::now() < until {
+            let started = Instant::now();
+            let reply = client.call("INCR a").await;
+            let latency = started.elapsed();
+            assert!(
+                !reply.is_error() && latency < Duration::from_secs(1),
+                "{context}, client: n{node}: {reply} after {latency:?}"
+            );
+            count += 1;
+        }
+        count
+    };
+    let total: u32 = join_all(nodes.iter().copied().map(increment)).await.iter().sum();
+    assert_eq!(cluster.listeners.connection(nodes[0]).call("GET a").await, Reply::bulk(total.to_string()));
+}
+
+/// Removes the node that runs the sequencer from `nodes`, and returns it.
+async fn take_sequencer(cluster: &Cluster, nodes: &mut Vec<usize>) -> usize {
+    let batches = || join_all(nodes.iter().map(|node| cluster.metric_sum(*node, "dynamomini_atomic_batches_total")));
+    let before = batches().await;
+    assert!(!cluster.listeners.connection(nodes[0]).call("INCR b").await.is_error());
+    let after = batches().await;
+    nodes.remove(before.iter().zip(&after).position(|(before, after)| before < after).unwrap())
+}
+
+/// The first of five owners is down. In one of the runs, the cut link is between the second and the third owner, which
+/// then both prefer themselves.
+#[test]
+fn cut_link_to_the_second_owner_fails_no_command() {
+    for index in 0..3 {
+        simulate(22, 0.0, move |simulation| async move {
+            let conditions = Conditions { latency: Duration::from_millis(5), ..Conditions::default() };
+            let setup = Setup { nodes: 5, copies: Some(5), atomic: [Namespace::default()].into(), ..Setup::default() };
+            let mut cluster = Cluster::start_with(simulation, conditions, setup).await;
+            let mut nodes: Vec<usize> = (1..=5).collect();
+            let first = take_sequencer(&cluster, &mut nodes).await;
+            cluster.crash(first);
+            let name = format!("n{first}");
+            for node in &nodes {
+                while cluster.member_states(*node).await.get(name.as_str()) != Some(&MemberState::Failed) {
+                    sleep(Duration::from_secs(1)).await;
                 }
-                count
-            };
-            let total: u32 = join_all([1, 2, 3].map(increment)).await.iter().sum();
-            assert_eq!(cluster.listeners.connection(1).call("GET a").await, Reply::bulk(total.to_string()));
+            }
+
+            let second = take_sequencer(&cluster, &mut nodes).await;
+            cluster.partition(&[second], &[nodes[index]], true);
+            let context = format!("link: n{second}-n{}", nodes[index]);
+            nodes.push(second);
+            increment_hot_key(&cluster, &nodes, Duration::from_secs(3), &context).await;
         });
     }
 }

@@ -314,11 +314,11 @@ impl Delivery {
                 .then_some((preferred, Relay::Never));
         }
 
-        // This node may prefer itself only because its link to the first owner is cut. Its sequencer would compete with
+        // This node may prefer itself only because its link to an earlier owner is cut. Its sequencer would compete with
         // that owner's for as long as the cut lasts, so a third owner decides. An owner that is merely unresponsive may
         // be paused, so the detour then needs a conflict as evidence.
-        let first = coordinator.peer(owners[0]);
-        let is_cut = first.may_be_cut_off() && (is_contended || !first.is_connected());
+        let mut earlier = owners.iter().take_while(|node| **node != coordinator.id).map(|node| coordinator.peer(*node));
+        let is_cut = earlier.any(|peer| peer.may_be_cut_off() && (is_contended || !peer.is_connected()));
         if !is_cut || relay != Relay::IfContended {
             return None;
         }
