@@ -23,6 +23,8 @@ use crate::replication::transfer::Rebalancer;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// The maximum wait for a majority of the voters.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum wait of a node with an empty data directory. It covers a startup check during which a member is down.
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval at which the connections are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The value of `open_for` before the first catch-up. It is not a possible pause count.
@@ -95,6 +97,10 @@ async fn catch_up(rebalancer: &Rebalancer) {
     let started = Instant::now();
     let is_current = rebalancer.catch_up(started + CATCH_UP_TIMEOUT).await;
     while rebalancer.peers.is_connecting() && started.elapsed() < CONNECT_TIMEOUT {
+        sleep(POLL_INTERVAL).await;
+    }
+    // A node with an empty data directory sends no request for records until it knows which member is out of date.
+    while rebalancer.peers.is_catalog_lost() && started.elapsed() < CATALOG_TIMEOUT {
         sleep(POLL_INTERVAL).await;
     }
 

@@ -337,12 +337,12 @@ impl Node {
         let rate_limiter = core.rate_limiter.clone();
         core.views.on_catalog(move |catalog| rate_limiter.set_catalog_limits(catalog.rate_limits()));
         catalog::enforce_revocations(&core);
+        transfer::restrict(&core.rebalancer).await;
         let gate_core = core.clone();
         core.env
             .spawn("gate", async move { gate_core.client_gate.run(&gate_core.rebalancer, &gate_core.exclusion).await });
         core.exclusion.refresh(&core.rebalancer);
         core.env.job("exclusion", core.exclusion.clone().run(core.rebalancer.clone()));
-        transfer::restrict(&core.rebalancer);
         repair::start(&core.repairer);
         quota::start(&core.atomic);
         core.env.job("activity", examine::record_activity(core.clone()));

@@ -107,6 +107,16 @@ impl NodeHandles {
         names
     }
 
+    /// Checks whether a member is connected, but exchanges no records because it has lost its catalog.
+    pub(crate) async fn rejects_records(&self, node: NodeId, timeout: Duration) -> bool {
+        let is_catching_up = self.problem_of(node) == Some(MemberProblem::CatchingUp);
+        if self.out_of_date_after.is_none() || !is_catching_up {
+            return false;
+        }
+        // A member that does not respond is treated like any other.
+        matches!(self.peers.has_catalog(node, timeout).await, Ok(false))
+    }
+
     /// Describes those of `nodes` that are down, or whose storage is, as reasons for which a task waits.
     pub(crate) fn describe_unavailable(&self, mut nodes: BTreeSet<NodeId>) -> Vec<String> {
         nodes.retain(|node| self.problem_of(*node) != Some(MemberProblem::CatchingUp));

@@ -178,6 +178,59 @@ fn owner_without_catalog_accepts_no_old_records() {
     });
 }
 
+/// The only peer's catalog names the third member, so that peer cannot be out of date itself.
+#[test]
+fn new_disk_catches_up_while_the_member_is_absent() {
+    simulate(13, 0.0, |simulation| async move {
+        let mut cluster =
+            start_filled(simulation, Setup { durability: Some(Durability::EveryBatch), ..setup(3) }).await;
+        cluster.crash(3);
+        delete_and_collect(&cluster, &[1, 2]).await;
+        cluster.crash(2);
+        cluster.lose_disk(2);
+        cluster.lose_directory(2);
+        cluster.restart_node(2).await;
+        wait_until("n2 has caught up", async || cluster.is_ready(2)).await;
+
+        cluster.restart_node(3).await;
+        assert_returns(&cluster, 3).await;
+    });
+}
+
+/// Release 0.3.0 does not write the file `informed`.
+#[test]
+fn upgraded_node_needs_only_one_peer() {
+    simulate(14, 0.0, |simulation| async move {
+        let mut cluster =
+            start_filled(simulation, Setup { durability: Some(Durability::EveryBatch), ..setup(3) }).await;
+        cluster.crash(3);
+        cluster.power_cut(2);
+        cluster.remove_state_file(2, "informed");
+        cluster.restart_node(2).await;
+        wait_until("n2 has caught up", async || cluster.is_ready(2)).await;
+    });
+}
+
+/// The node with the new disk reaches only n1, so it exchanges no records. The other two are a quorum.
+#[test]
+fn precaution_does_not_wait_for_an_owner_without_catalog() {
+    simulate(15, 0.0, |simulation| async move {
+        let mut cluster =
+            start_filled(simulation, Setup { durability: Some(Durability::EveryBatch), ..setup(3) }).await;
+        cluster.crash(2);
+        cluster.lose_disk(2);
+        cluster.lose_directory(2);
+        cluster.partition(&[2], &[3], true);
+        cluster.restart_node(2).await;
+        sleep(GRACE / 2).await;
+
+        cluster.power_cut(1);
+        cluster.restart_node(1).await;
+        wait_until("n1 has caught up", async || cluster.is_ready(1)).await;
+        assert!(!cluster.is_ready(2));
+    });
+}
+
 /// The owners have lost only their latest writes, which the member cannot have.
 #[test]
 fn owners_recover_from_a_power_cut_without_the_member() {

@@ -377,6 +377,11 @@ impl Cluster {
         self.surviving.get_mut(&number).unwrap().directory = TempDir::new().unwrap();
     }
 
+    /// Deletes one file from the data directory of a node that is down.
+    pub(crate) fn remove_state_file(&self, number: usize, name: &str) {
+        std::fs::remove_file(self.surviving[&number].directory.path().join(name)).unwrap();
+    }
+
     /// Does what `dynamomini accept-loss` does on a node that waits for other members, and returns their names.
     pub(crate) fn abandon_awaited(&self, number: usize) -> Vec<NodeName> {
         let data_dir = self.surviving[&number].directory.path();

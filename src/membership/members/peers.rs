@@ -319,6 +319,17 @@ impl Peers {
         self.table_mut().quarantine.is_catalog_lost = is_lost;
     }
 
+    /// Checks whether this node exchanges no records, because it may have lost its catalog.
+    pub(crate) fn is_catalog_lost(&self) -> bool {
+        self.table().quarantine.is_catalog_lost
+    }
+
+    /// Asks a member whether it has its catalog. Only a node that has lost it rejects an empty comparison.
+    pub(crate) async fn has_catalog(&self, node: NodeId, timeout: Duration) -> Result<bool, PeerError> {
+        let reply = self.request(node, Request::SyncRoots(Vec::new()), CallOptions::internal(timeout)).await?;
+        Ok(matches!(reply, Reply::SyncRoots(_)))
+    }
+
     /// Rejects a request that a member may not send while it is out of date. `sent` is the estimated time of sending.
     pub(crate) fn check_sender(
         &self,

@@ -2,14 +2,20 @@
 
 use std::sync::Arc;
 
-use crate::replication::repair::recovery::MISSED_COPY;
+use crate::common::env::track;
+use crate::replication::repair::recovery::{MISSED_COPY, looks_intact};
 use crate::replication::transfer::{
     JoinRole, Rebalancer, absent, cleanup, copy, discard, exchange, join, lead, lost_catalog, out_of_date,
 };
 
 /// Applies the restrictions that follow from the data directory. This must precede all requests and jobs that use records.
-pub(crate) fn restrict(rebalancer: &Rebalancer) {
-    rebalancer.peers.set_catalog_lost(may_have_lost_catalog(rebalancer));
+pub(crate) async fn restrict(rebalancer: &Rebalancer) {
+    if may_have_lost_catalog(rebalancer) {
+        // The directory of an earlier release lacks the file too. If the store cannot be read, the startup check decides.
+        let is_intact = looks_intact(rebalancer).await;
+        track("read the store's checkpoint", "", &is_intact);
+        rebalancer.peers.set_catalog_lost(!matches!(is_intact, Ok(true)));
+    }
     if rebalancer.ownership.state().has_missed_copy {
         rebalancer.replica.gate().request_catch_up(MISSED_COPY);
     }

@@ -8,14 +8,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::common::env::{pause, track, wait_idle};
-use crate::membership::members::peers::CallOptions;
 use crate::model::types::NodeId;
 use crate::replication::repair::recovery::is_given_up;
 use crate::replication::replica::read_gate::RecoveryPhase;
 use crate::replication::transfer::Rebalancer;
 use crate::replication::transfer::exchange::EXCHANGE_TIMEOUT;
 use crate::replication::transfer::state_file::save;
-use crate::wire::rpc::{Reply, Request};
 
 /// The number of members with a catalog of their own that include one which is not out of date.
 const SOURCES_MIN: usize = 2;
@@ -32,10 +30,10 @@ pub(super) async fn recover(rebalancer: Arc<Rebalancer>) {
     )
     .await;
     // Otherwise this is the node's first start, or an earlier release has left an intact directory.
-    if gate.catching_up().is_some() {
+    if rebalancer.peers.is_catalog_lost() {
         fetch_catalog(&rebalancer).await;
+        rebalancer.peers.set_catalog_lost(false);
     }
-    rebalancer.peers.set_catalog_lost(false);
 
     loop {
         let guard = rebalancer.ownership.write_lock.clone().lock_owned().await;
@@ -48,11 +46,13 @@ pub(super) async fn recover(rebalancer: Arc<Rebalancer>) {
     }
 }
 
-/// Adopts the catalogs of two members that have not lost theirs, or else of all members that were not given up.
+/// Adopts the catalogs of two members that have not lost theirs, or else of all members that are neither given up nor
+/// out of date.
 async fn fetch_catalog(rebalancer: &Rebalancer) {
     let mut responded: Vec<NodeId> = Vec::new();
     let mut sources: Vec<NodeId> = Vec::new();
-    loop {
+    // A node catches up without any exchange only if no member that is left shares a partition with it.
+    while rebalancer.replica.gate().catching_up().is_some() {
         let is_pending = |member: &NodeId| !sources.contains(member) && rebalancer.peer(*member).is_connected();
         let pending: Vec<NodeId> = rebalancer.view().others().filter(is_pending).collect();
         let responses = join_all(pending.iter().map(|member| pull_from(rebalancer, *member))).await;
@@ -67,9 +67,14 @@ async fn fetch_catalog(rebalancer: &Rebalancer) {
         }
 
         // The responses may have brought a layout with more members.
-        let is_accounted_for =
-            |member: NodeId| responded.contains(&member) || is_given_up(&rebalancer.repairer, member);
-        if sources.len() >= SOURCES_MIN || rebalancer.view().others().all(is_accounted_for) {
+        let view = rebalancer.view();
+        // A peer that has an entry has not been left out since. The member in the entry would have had to catch up first,
+        // and the peer rejects its requests for as long as it has the entry.
+        let out_of_date = view.catalog().out_of_date.map(|entry| entry.member);
+        let is_accounted_for = |member: NodeId| {
+            responded.contains(&member) || Some(member) == out_of_date || is_given_up(&rebalancer.repairer, member)
+        };
+        if sources.len() >= SOURCES_MIN || view.others().all(is_accounted_for) {
             return;
         }
         pause(RETRY_DELAY).await;
@@ -78,11 +83,8 @@ async fn fetch_catalog(rebalancer: &Rebalancer) {
 
 /// Adopts a member's catalog. Returns whether that member has not lost its own, or `None` if a request has failed.
 async fn pull_from(rebalancer: &Rebalancer, member: NodeId) -> Option<bool> {
-    // Only a node that has lost its catalog rejects an empty comparison.
-    let probe = Request::SyncRoots(Vec::new());
-    let reply = rebalancer.peers.request(member, probe, CallOptions::internal(EXCHANGE_TIMEOUT)).await;
-    let pulled = match reply {
-        Ok(reply) => rebalancer.pull(member).await.map(|_| matches!(reply, Reply::SyncRoots(_))),
+    let pulled = match rebalancer.peers.has_catalog(member, EXCHANGE_TIMEOUT).await {
+        Ok(has_catalog) => rebalancer.pull(member).await.map(|_| has_catalog),
         Err(error) => Err(error),
     };
     if let Err(error) = &pulled {

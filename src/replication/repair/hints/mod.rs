@@ -70,6 +70,12 @@ pub(crate) async fn deliver(repairer: Arc<Repairer>) {
             let due = repairer.replica.hint_budget().take_recount_request(target) || due;
 
             if due || (has_hints && can_deliver(&repairer, target) && !is_backing_off) {
+                // A target that has lost its catalog may reject the same records for days.
+                let is_retry = !due && failed_at.contains_key(&target);
+                if is_retry && repairer.rejects_records(target, repairer.replica_timeout).await {
+                    failed_at.insert(target, Instant::now());
+                    continue;
+                }
                 if deliver_to(&repairer, target).await {
                     failed_at.remove(&target);
                 } else {

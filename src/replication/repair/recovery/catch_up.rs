@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use rand::Rng;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -144,6 +144,8 @@ impl<'a> CatchUp<'a> {
 
             let dispensable = dispensable_member(repairer, &owned).await;
             *repairer.recovery.dispensable.lock() = dispensable;
+            let rejecting = rejecting_owners(repairer, self.began).await;
+            *repairer.recovery.rejecting.lock() = rejecting;
             let steps = self.step_count();
             self.discard_all_removed().await;
             let knows_layout = self.fence(&pending, version, owned.is_empty()).await;
@@ -351,9 +353,8 @@ impl<'a> CatchUp<'a> {
         let exchanged = self.exchanged_trees();
         let mut pairs = pairs(repairer);
         pairs.retain(|&(tree, owner)| {
-            let peer = repairer.peer(owner);
-            let is_wanted = is_needed(repairer, owner, self.began)
-                || !exchanged.contains(&tree) && peer.is_connected() && !peer.is_out_of_date;
+            let is_wanted =
+                is_needed(repairer, owner, self.began) || !exchanged.contains(&tree) && can_exchange(repairer, owner);
             trees.contains(&tree) && is_wanted && !self.filled.contains(&(tree, owner))
         });
         pairs
@@ -386,11 +387,27 @@ fn is_needed(repairer: &Repairer, owner: NodeId, began: Instant) -> bool {
     }
     let peer = repairer.peer(owner);
     if is_overdue_precaution(repairer, began) {
-        return peer.is_connected()
+        return can_exchange(repairer, owner)
             && peer.storage() != StorageHealth::Down
             && !peer.is_distant(repairer.replica_timeout);
     }
     peer.is_connected() || !awaited::is_given_up(repairer, owner)
+}
+
+/// Checks whether an owner is connected, and is not known to reject every exchange.
+fn can_exchange(repairer: &Repairer, owner: NodeId) -> bool {
+    let peer = repairer.peer(owner);
+    peer.is_connected() && !peer.is_out_of_date && !repairer.recovery.rejecting.lock().contains(&owner)
+}
+
+/// Returns the owners that have lost their catalog, if catching up is a precaution that no longer waits for them.
+async fn rejecting_owners(repairer: &Repairer, began: Instant) -> Vec<NodeId> {
+    if !is_overdue_precaution(repairer, began) {
+        return Vec::new();
+    }
+    let probe =
+        |owner: NodeId| async move { repairer.rejects_records(owner, repairer.replica_timeout).await.then_some(owner) };
+    join_all(layout_sources(repairer).into_iter().map(probe)).await.into_iter().flatten().collect()
 }
 
 /// Returns the member that is out of date, if its writes are available without it. The member was left out only after the

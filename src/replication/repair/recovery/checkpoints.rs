@@ -167,6 +167,14 @@ fn catch_up_reason(
     }
 }
 
+/// Checks, without asking any member, whether the store has been serving reads and has lost nothing since. This needs the
+/// position file, so the data directory has not been lost either.
+pub(crate) async fn looks_intact(base: &NodeHandles) -> Result<bool, StoreError> {
+    let Some(stored) = base.replica.own_checkpoint().await? else { return Ok(false) };
+    let reason = catch_up_reason(Some(&stored), base.replica.epoch_lineage(), &[], false);
+    Ok(stored.epoch <= base.replica.epoch() && matches!(reason, None | Some(MACHINE_CRASHED)))
+}
+
 /// Returns the stored form of a checkpoint in the gate's current phase.
 fn own_checkpoint(repairer: &Repairer, checkpoint: Checkpoint, gate: GateSnapshot) -> OwnCheckpoint {
     let is_precaution = super::is_precaution(repairer) && !gate.serves;
@@ -287,7 +295,11 @@ async fn try_assess_store(base: &Repairer, seen: &Observations, may_be_new: bool
     )
     .await?;
     match reason {
-        None => base.replica.gate().enter(RecoveryPhase::Serving, epoch, own),
+        None => {
+            // The requests that are waiting at the gate must be able to reach the other owners.
+            base.peers.set_catalog_lost(false);
+            base.replica.gate().enter(RecoveryPhase::Serving, epoch, own);
+        }
         Some(reason) => {
             tracing::warn!(reason, "catching up; this node accepts writes but serves no reads until it is done");
             coverage::reached_if(reason == ROLLED_BACK, Branch::RollbackFoundAtStartup);

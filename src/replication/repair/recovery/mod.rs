@@ -32,7 +32,7 @@ use std::time::Duration;
 
 pub(crate) use awaited::{is_given_up, not_ready_reason, store_served_trees};
 pub(crate) use checkpoints::{
-    mark_absent, send_final_checkpoint, serve_checkpoint, store_checkpoints, write_checkpoint,
+    looks_intact, mark_absent, send_final_checkpoint, serve_checkpoint, store_checkpoints, write_checkpoint,
 };
 use parking_lot::Mutex;
 pub(crate) use tasks::tasks;
@@ -74,6 +74,8 @@ pub(crate) struct Recovery {
     progress: Mutex<Option<catch_up::Progress>>,
     /// The member that is out of date, if catching up can do without it.
     dispensable: Mutex<Option<NodeId>>,
+    /// The owners that a precaution does without, because they have lost their catalog and exchange no records.
+    rejecting: Mutex<Vec<NodeId>>,
     /// The owners that have long kept this node from comparing its records, while it is out of date itself.
     comparison_needs: Mutex<BTreeSet<NodeId>>,
     /// The owners that keep this node from settling the promises of some trees.
@@ -90,6 +92,7 @@ impl Recovery {
             file_errors: LogLimiter::new(1, FILE_WARNING_INTERVAL),
             progress: Mutex::default(),
             dispensable: Mutex::default(),
+            rejecting: Mutex::default(),
             comparison_needs: Mutex::default(),
             settling_needs: Mutex::default(),
         }
