@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::common::headroom::Headroom;
 use crate::common::meter::{Counter, Gauge, GaugeGuard};
 use crate::node::limits;
+use crate::replication::coordinate::record_memory::RecordMemory;
 use crate::wire::error::ServeError;
 
 /// The size up to which a request from another node needs no headroom. It covers a read or a delete of a typical key.
@@ -81,7 +82,8 @@ pub(crate) struct Admission {
     /// The size of the large requests that are still arriving.
     arriving_bytes: AtomicUsize,
     headroom: Arc<Headroom>,
-    is_for_nodes: bool,
+    /// The permits of the consensus rounds, if the requests come from other nodes.
+    round_memory: Option<Arc<RecordMemory>>,
     /// The moving average of a request's duration while the node is saturated, in microseconds. Zero if unknown.
     mean_duration_us: AtomicU64,
     rejected: [Counter; Overload::ALL.len()],
@@ -138,19 +140,19 @@ impl Drop for ArrivingRequest {
 
 impl Admission {
     pub(crate) fn new(limits: AdmissionLimits, headroom: Arc<Headroom>) -> Arc<Self> {
-        Self::create(limits, headroom, false)
+        Self::create(limits, headroom, None)
     }
 
     /// Creates the admission control for requests from other nodes.
-    pub(crate) fn for_nodes(headroom: Arc<Headroom>) -> Arc<Self> {
-        Self::create(AdmissionLimits::NODES, headroom, true)
+    pub(crate) fn for_nodes(headroom: Arc<Headroom>, round_memory: Arc<RecordMemory>) -> Arc<Self> {
+        Self::create(AdmissionLimits::NODES, headroom, Some(round_memory))
     }
 
-    fn create(limits: AdmissionLimits, headroom: Arc<Headroom>, is_for_nodes: bool) -> Arc<Self> {
+    fn create(limits: AdmissionLimits, headroom: Arc<Headroom>, round_memory: Option<Arc<RecordMemory>>) -> Arc<Self> {
         Arc::new(Self {
             limits,
             headroom,
-            is_for_nodes,
+            round_memory,
             work: Semaphore::new(limits.work),
             waiting: Gauge::default(),
             bytes: Gauge::default(),
@@ -241,10 +243,18 @@ impl Admission {
         Ok(Bytes::from_owner(held))
     }
 
+    /// Charges the large reply to a forwarded command. The command has run, so later rounds wait for the memory instead.
+    pub(crate) fn hold_command_reply(&self, frame: Bytes) -> Bytes {
+        match &self.round_memory {
+            Some(memory) => memory.hold_reply(frame),
+            None => frame,
+        }
+    }
+
     fn hold_bytes(&self, bytes: usize) -> Option<GaugeGuard<'_>> {
         let guard = self.bytes.hold_within(self.limits.bytes, bytes)?;
         let total = self.bytes.get();
-        let counted = if !self.is_for_nodes {
+        let counted = if self.round_memory.is_none() {
             total
         } else if bytes <= UNRESERVED_NODE_REQUEST_MAX {
             0
@@ -382,7 +392,7 @@ mod tests {
     async fn node_without_memory_takes_large_records_one_at_a_time() {
         let headroom: Arc<Headroom> = Arc::default();
         headroom.measure_with(|| Some(0));
-        let admission = Admission::for_nodes(headroom);
+        let admission = Admission::for_nodes(headroom.clone(), RecordMemory::for_rounds(headroom));
         let largest = admission.enter(1, limits::RECORD_MAX, soon()).await.unwrap();
         assert!(admission.enter(1, 100_000, soon()).await.is_err());
         assert!(admission.enter(1, 100, soon()).await.is_ok());
@@ -440,7 +450,7 @@ mod tests {
     async fn undelivered_replies_are_limited() {
         let headroom: Arc<Headroom> = Arc::default();
         headroom.measure_with(|| Some(0));
-        let admission = Admission::for_nodes(headroom);
+        let admission = Admission::for_nodes(headroom.clone(), RecordMemory::for_rounds(headroom));
         let frame = Bytes::from(vec![0; limits::VALUE_MAX]);
         let mut held: Vec<Bytes> = std::iter::from_fn(|| admission.hold_reply(frame.clone()).ok()).take(9).collect();
         assert_eq!(held.len(), 2);

@@ -305,6 +305,7 @@ impl Node {
         let replica_timeouts = ReplicaTimeouts { replica: timeouts.replica, hedge: timeouts.hedge };
         let coordinator = Coordinator::new(base.clone(), replica_timeouts);
         let headroom = base.replica.headroom.clone();
+        let round_memory = coordinator.round_memory.clone();
         let redis_meters: Arc<RedisMeters> = Arc::default();
         let core = Arc::new(Core {
             pubsub: Relay::start(&coordinator, redis_meters.clone()),
@@ -319,7 +320,7 @@ impl Node {
             audit: AuditLog::default(),
             rate_limiter: RateLimiter::new(parts.rate_limits),
             client_admission: Admission::new(admission_limits, headroom.clone()),
-            node_admission: Admission::for_nodes(headroom.clone()),
+            node_admission: Admission::for_nodes(headroom.clone(), round_memory),
             headroom,
             process,
             slow_log: LogLimiter::new(limits::SLOW_LOGGED_PER_SECOND, Duration::from_secs(1)),

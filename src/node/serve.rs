@@ -66,7 +66,7 @@ impl Handler for Serve {
                 self.coordinate(caller, traced, scope, move |reply, stages| {
                     let reply = admitted.end(peer.label(), reply, stages);
                     let size = estimated_size(&reply);
-                    if size > UNRESERVED_REPLY_MAX {
+                    if size > UNRESERVED_REPLY_MAX || is_large_command_reply(&reply) {
                         return responder.send(encode_within_memory(reply, &peer, &admission));
                     }
                     responder.send_with(size, |frame| blob::append(&reply, frame));
@@ -696,12 +696,25 @@ fn send_reply(responder: Responder, mut reply: Reply, peer: &Peer, admission: &A
 
 /// Encodes a reply. The large result of a read is replaced by an error if the node has no memory to queue it.
 fn encode_within_memory(reply: Reply, peer: &Peer, admission: &Arc<Admission>) -> Bytes {
+    if is_large_command_reply(&reply) {
+        return admission.hold_command_reply(encode_reply(reply, peer));
+    }
     let is_read_result = reply.is_read_result();
     let frame = encode_reply(reply, peer);
     if !is_read_result || frame.len() <= UNRESERVED_REPLY_MAX {
         return frame;
     }
     admission.hold_reply(frame).unwrap_or_else(|error| encode_reply(Reply::Error(error), peer))
+}
+
+/// Checks whether a reply holds the results of commands, and is too large for a lane.
+fn is_large_command_reply(reply: &Reply) -> bool {
+    let bytes: usize = match reply {
+        Reply::Applied(Applied::Replied(result)) => result.len(),
+        Reply::Applied(Applied::Replies { replies, .. }) => replies.iter().flatten().map(|result| result.len()).sum(),
+        _ => 0,
+    };
+    bytes > limits::LANE_FRAME_MAX
 }
 
 fn encode_reply(mut reply: Reply, peer: &Peer) -> Bytes {

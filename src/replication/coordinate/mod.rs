@@ -44,7 +44,7 @@ mod put;
 mod put_context;
 mod read;
 mod read_level;
-mod record_memory;
+pub(crate) mod record_memory;
 pub(crate) mod records;
 mod relay;
 pub(crate) mod restore;

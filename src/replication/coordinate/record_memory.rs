@@ -6,11 +6,15 @@
 //!
 //! An operation has at most one permit, never waits for another while it has one, and releases it by its deadline. A read
 //! may wait for a round, so rounds have permits of their own. Waiting for a permit therefore cannot deadlock.
+//!
+//! The reply to a forwarded command cannot be refused once the command has run. A large one therefore counts like a permit
+//! until it is delivered, which slows the rounds down to the speed of the network.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -21,11 +25,14 @@ use crate::wire::error::ServeError;
 /// The number of times that a read has its record in memory: from two replicas if the read is hedged, and in the reply.
 pub(super) const READ_COPIES: usize = 3;
 /// The copies in a round: the old and the new value, the record, the buffer of the store, and the messages to two owners.
-pub(super) const ROUND_COPIES: usize = 6;
+const ROUND_COPIES: usize = 6;
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The longest time for which a reply counts. The transport keeps the replies to a failed node for much longer.
+const REPLY_COUNTED_MAX: Duration = Duration::from_secs(1);
 
 /// The permits for one kind of operation.
-pub(super) struct RecordMemory {
+#[derive(Debug)]
+pub(crate) struct RecordMemory {
     headroom: Arc<Headroom>,
     copies: usize,
     /// The total of the permits that have a size.
@@ -33,6 +40,17 @@ pub(super) struct RecordMemory {
     is_unsized_taken: AtomicBool,
     /// Held by the oldest operation that waits for a permit.
     first_waiter: Mutex<()>,
+    /// The large replies that may still wait for the network, each with the time until which it counts.
+    replies: parking_lot::Mutex<Vec<(Weak<Bytes>, Instant)>>,
+}
+
+/// An encoded reply that the transport has not dropped yet.
+struct UndeliveredReply(Arc<Bytes>);
+
+impl AsRef<[u8]> for UndeliveredReply {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
 }
 
 /// The right to hold a large record, until this value is dropped.
@@ -50,7 +68,27 @@ impl RecordMemory {
             bytes: AtomicUsize::new(0),
             is_unsized_taken: AtomicBool::new(false),
             first_waiter: Mutex::new(()),
+            replies: parking_lot::Mutex::default(),
         })
+    }
+
+    /// Creates the permits for consensus rounds.
+    pub(crate) fn for_rounds(headroom: Arc<Headroom>) -> Arc<Self> {
+        Self::new(headroom, ROUND_COPIES)
+    }
+
+    /// Counts a reply like a permit while the returned bytes exist, but at most for [`REPLY_COUNTED_MAX`].
+    pub(crate) fn hold_reply(&self, frame: Bytes) -> Bytes {
+        let frame = Arc::new(frame);
+        self.undelivered_replies().push((Arc::downgrade(&frame), Instant::now() + REPLY_COUNTED_MAX));
+        Bytes::from_owner(UndeliveredReply(frame))
+    }
+
+    /// Returns the replies that still count.
+    fn undelivered_replies(&self) -> parking_lot::MutexGuard<'_, Vec<(Weak<Bytes>, Instant)>> {
+        let mut replies = self.replies.lock();
+        replies.retain(|(frame, until)| frame.strong_count() > 0 && Instant::now() < *until);
+        replies
     }
 
     /// Returns the permit of any size, unless another read has it.
@@ -85,7 +123,9 @@ impl RecordMemory {
     /// permit is always granted.
     fn grant(self: &Arc<Self>, _first: &MutexGuard<'_, ()>, bytes: usize) -> Option<RecordPermit> {
         let bytes = bytes.min(limits::RECORD_MAX);
-        let others = self.bytes.load(Ordering::Relaxed);
+        let replies: usize =
+            self.undelivered_replies().iter().filter_map(|(frame, _)| frame.upgrade()).map(|frame| frame.len()).sum();
+        let others = self.bytes.load(Ordering::Relaxed) + replies;
         let total = others.saturating_add(bytes);
         if others > 0 && !self.headroom.fits(total.saturating_mul(self.copies), total) {
             return None;
@@ -141,6 +181,20 @@ mod tests {
         assert!(any_size.is_some() && memory.try_unsized().is_none());
         drop(any_size);
         assert!(memory.try_unsized().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn undelivered_reply_delays_permits_for_a_limited_time() {
+        let memory = with_free(0);
+        let frame = Bytes::from(vec![0; 5 * MIB]);
+        let reply = memory.hold_reply(frame.clone());
+        assert!(memory.try_reserve(5 * MIB).is_none());
+        drop(reply);
+        assert!(memory.try_reserve(5 * MIB).is_some());
+
+        let _never_delivered = memory.hold_reply(frame);
+        tokio::time::advance(REPLY_COUNTED_MAX).await;
+        assert!(memory.try_reserve(5 * MIB).is_some());
     }
 
     #[tokio::test(start_paused = true)]

@@ -18,7 +18,7 @@ use crate::model::version::RequestId;
 use crate::replication::base::NodeHandles;
 use crate::replication::coordinate::hedge::ReadHedge;
 use crate::replication::coordinate::publisher::Publisher;
-use crate::replication::coordinate::record_memory::{READ_COPIES, ROUND_COPIES, RecordMemory};
+use crate::replication::coordinate::record_memory::{READ_COPIES, RecordMemory};
 use crate::replication::coordinate::scope::StageTimings;
 use crate::replication::coordinate::transfer_locks::TransferLocks;
 use crate::replication::coordinate::transit::Transit;
@@ -62,7 +62,7 @@ pub(crate) struct Shared {
     /// Decides when a read queries an extra replica.
     pub(super) read_hedge: ReadHedge,
     pub(super) read_memory: Arc<RecordMemory>,
-    pub(super) round_memory: Arc<RecordMemory>,
+    pub(crate) round_memory: Arc<RecordMemory>,
     pub(super) transit: Arc<Transit>,
     pub(super) transfers: TransferLocks,
     /// Limits the work that continues in the background after a response.
@@ -92,7 +92,7 @@ impl Shared {
             timeouts,
             read_hedge: ReadHedge::new(timeouts.hedge),
             read_memory: RecordMemory::new(base.replica.headroom.clone(), READ_COPIES),
-            round_memory: RecordMemory::new(base.replica.headroom.clone(), ROUND_COPIES),
+            round_memory: RecordMemory::for_rounds(base.replica.headroom.clone()),
             transit: Arc::default(),
             transfers: TransferLocks::default(),
             background: Arc::new(Semaphore::new(limits::BACKGROUND_MAX)),

@@ -338,9 +338,14 @@ impl Proposer {
             return Ok(Some(Progress::Waiting(Phase::AwaitingStore(paused))));
         }
 
-        // A batch that has to wait for memory should do so before it reads the record.
-        let stored = if self.batch.is_overwrite() { None } else { shared.replica.large_record_bytes(&round.key) };
-        Ok(stored.filter(|_| self.batch.needs_value(shared)).and_then(|bytes| self.reserve(round, bytes, step)))
+        // A batch that has to wait for memory should do so before it reads the record. Phase 1 reads the whole record
+        // even for a delete.
+        if self.is_fast && self.batch.is_overwrite() {
+            return Ok(None);
+        }
+        let stored = shared.replica.large_record_bytes(&round.key);
+        let needed = stored.filter(|_| !self.is_fast || self.batch.needs_value(shared));
+        Ok(needed.and_then(|bytes| self.reserve(round, bytes, step)))
     }
 
     /// Ensures that the batch has memory for a value of this size. Otherwise, returns the phase that waits for the memory,
@@ -749,7 +754,7 @@ impl Proposer {
         evaluation: Evaluation,
         step: &mut Step<'_>,
     ) -> Result<Progress, Failure> {
-        // A short command can create a large value. A delete needs neither the old value nor a new one, so it never waits.
+        // A short command can create a large value. A delete needs neither the old value nor a new one.
         let old_bytes = match &base {
             Base::Local(local) => local.state.value_bytes(),
             Base::Promised(promises) => promises.base.value_bytes(),
@@ -795,6 +800,10 @@ impl Proposer {
             (Ok(true), Purpose::Change(Undecided { outcomes, .. }) | Purpose::Decide(outcomes)) => {
                 let operations = self.take_decided(outcomes.len(), step);
                 let decision = Decision::proposed(outcomes, &proposed);
+                // The old value is gone, so other rounds need not wait until a slow owner has voted.
+                if round.needed == round.majority && !is_large(proposed.record.len()) {
+                    self.memory = None;
+                }
                 step.set_timer(round.deadline());
                 Ok(self.complete(round, Completion::new(round, proposed, decision, operations, step), None, step))
             }
