@@ -113,6 +113,8 @@ branches! {
     LargeReadQueued,
     /// A consensus round waited for other rounds with large values to free their memory.
     LargeRoundQueued,
+    /// A write batch was divided, because the node had no memory for its stored records.
+    WriteBatchDivided,
     /// A read started to repair stale replicas in the background.
     ReadRepairInBackground,
     /// A read repaired stale replicas before it responded.

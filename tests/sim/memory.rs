@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use dynamomini::client::ScanOptions;
+use dynamomini::client::{BatchPut, CausalContext, PutOptions, ScanOptions};
 use dynamomini::common::coverage::{self, Branch};
 use dynamomini::storage::{Durability, MemoryProbe, MemoryUsage};
 use dynamomini::types::Namespace;
@@ -145,5 +145,53 @@ fn rounds_with_large_values_wait_for_memory() {
             assert_eq!(join_all((0..4).map(call)).await, vec![Reply::Integer(expected); 4]);
             assert_eq!(times_reached(Branch::LargeRoundQueued), queued, "{command}");
         }
+    });
+}
+
+/// With four owners, every round has a phase 1, which reads the value. The node has memory for two of the values.
+#[test]
+fn deletes_that_read_large_values_wait_for_memory() {
+    simulate(7, 0.0, |simulation| async move {
+        let setup = Setup { nodes: 4, copies: Some(4), durability: Some(Durability::EveryBatch), ..Setup::default() };
+        let cluster = &Cluster::start_with(simulation, Conditions::default(), setup).await;
+        for key in 0..3 {
+            let command = format!("SETRANGE k{key} 3000000 x");
+            assert_eq!(run(&mut cluster.listeners.connection(1), &command).await, "3000001");
+        }
+        use_up_memory(cluster).await;
+
+        coverage::take();
+        let delete = async |key: u32| cluster.listeners.connection(1).call(&format!("DEL k{key}")).await;
+        assert_eq!(join_all((0..3).map(delete)).await, vec![Reply::Integer(1); 3]);
+        assert!(times_reached(Branch::LargeRoundQueued) > 0);
+    });
+}
+
+/// Each small put becomes a sibling of a large value, which its write batch must read.
+#[test]
+fn write_batch_with_large_stored_records_is_divided() {
+    const KEYS: usize = 12;
+    simulate(8, 0.0, |simulation| async move {
+        let setup = Setup { durability: Some(Durability::EveryBatch), cache_bytes: 0, ..Setup::default() };
+        let cluster = &start(simulation, setup).await;
+        let client = &mut cluster.listeners.connection(1);
+        for key in 0..KEYS {
+            assert_eq!(run(client, &format!("SETRANGE k{key} 600000 x")).await, "600001");
+        }
+        use_up_memory(cluster).await;
+
+        coverage::take();
+        let native = cluster.client(1).await;
+        let put = |key: usize| BatchPut {
+            key: format!("k{key}").into(),
+            value: Some("y".into()),
+            context: CausalContext::default(),
+            ttl: None,
+            condition: None,
+        };
+        let puts = (0..KEYS).map(put).collect();
+        assert!(native.multi_put(puts, PutOptions::default()).await.iter().all(Result::is_ok));
+        assert!(times_reached(Branch::WriteBatchDivided) > 0);
+        assert_eq!(native.get("k0").await.unwrap().siblings.len(), 2);
     });
 }

@@ -16,6 +16,7 @@ mod commit;
 pub(crate) mod counts;
 pub(crate) mod dedup;
 mod dedup_store;
+mod divide;
 mod dropped;
 mod errors;
 mod expiries;

@@ -13,11 +13,36 @@ use crate::storage::{Engine, StorageKey, StoreError, StoredValue};
 
 /// The size after which a step takes no further record.
 const STEP_BYTES: usize = 1024 * 1024;
+/// The copies of a record in a write batch: the stored record, the new one, and the buffer of the store.
+const BATCH_COPIES: usize = 3;
 
 /// Checks whether the sizes of `count` records must be found out before they are read together. That takes a round trip,
 /// so it is skipped if the node has memory for values of any size.
 pub(super) fn must_measure(engine: &Engine, headroom: &Headroom, count: usize) -> bool {
     engine.has_unknown_sizes() && count > 1 && count.saturating_mul(2 * limits::VALUE_MAX) > headroom.spare()
+}
+
+/// Returns the sizes of records, as far as they are needed to keep a read within the node's memory.
+pub(super) async fn record_sizes(
+    engine: &Engine,
+    headroom: &Headroom,
+    storage_keys: &[StorageKey],
+) -> Result<Vec<usize>, StoreError> {
+    if must_measure(engine, headroom, storage_keys.len()) && storage_keys.iter().any(|key| engine.needs_round_trip(key))
+    {
+        return engine.measure(storage_keys).await;
+    }
+    Ok(storage_keys.iter().map(|key| engine.bytes_to_read(key)).collect())
+}
+
+/// Checks whether a write batch may hold these records, even if every write loop has such a batch.
+pub(super) async fn fit_one_batch(
+    engine: &Engine,
+    headroom: &Headroom,
+    storage_keys: &[StorageKey],
+) -> Result<bool, StoreError> {
+    let bytes: usize = record_sizes(engine, headroom, storage_keys).await?.iter().sum();
+    Ok(bytes <= STEP_BYTES || bytes.saturating_mul(BATCH_COPIES * limits::WRITE_LOOPS_MAX) <= headroom.spare())
 }
 
 /// Returns the number of leading records with these sizes that may be read together. It is zero only if there are none.

@@ -12,6 +12,7 @@ use tokio::sync::{RwLockReadGuard, mpsc};
 use tokio::time::{Instant, sleep};
 use tracing::Instrument;
 
+use crate::common::coverage::{self, Branch};
 use crate::common::env::Env;
 use crate::common::limits;
 use crate::model::record;
@@ -34,7 +35,7 @@ use crate::replication::replica::send_times::SendTimes;
 use crate::replication::replica::stored::{HeaderOnlyRecords, StoredRecord};
 use crate::replication::replica::usage::{UsageChange, UsageTable};
 use crate::replication::replica::write_queues::QueuedWrite;
-use crate::replication::replica::{collections, hint_record, read_steps, stored};
+use crate::replication::replica::{collections, divide, hint_record, read_steps, stored};
 use crate::replication::stats::{Stage, StorageCall};
 use crate::storage::{Health, Mutation, StorageKey, StoreError};
 use crate::wire::error::ServeError;
@@ -78,6 +79,8 @@ enum AttemptError {
     EpochChanged,
     /// Nothing was written because the disk failed to read one of the batch's records.
     ReadFailed(ServeError),
+    /// Nothing was written because the node has no memory for the batch's stored records. The batch can be divided.
+    TooLarge,
     Failed(ServeError),
 }
 
@@ -132,16 +135,25 @@ impl Writer {
 
             ops.extend(gathered.drain(..).map(|write| write.op));
             let span = tracing::debug_span!("write_batch", operations = ops.len());
-            // A full store accepts only batches that consist of removals. Write each operation separately, so that the
-            // removals do not fail together with other writes.
-            let is_full = matches!(committer.engine.health(), Health::ReadOnly { .. });
-            if !is_full {
-                self.write(&committer, &mut ops, false).instrument(span.clone()).await;
-            }
-            for op in ops.drain(..) {
-                let mut separate = vec![op];
-                self.write(&committer, &mut separate, true).instrument(span.clone()).await;
-                debug_assert!(separate.is_empty(), "a separate operation is always answered");
+            // The later parts of a divided batch. The last one is next, which keeps the operations in order.
+            let mut postponed = Vec::new();
+            loop {
+                // A full store accepts only batches that consist of removals. Write each operation separately, so that
+                // the removals do not fail together with other writes.
+                let is_full = matches!(committer.engine.health(), Health::ReadOnly { .. });
+                let is_too_large = !is_full && self.write(&committer, &mut ops, false).instrument(span.clone()).await;
+                if is_too_large {
+                    coverage::reached(Branch::WriteBatchDivided);
+                    postponed.push(divide::split_off_half(&env, &mut ops));
+                    continue;
+                }
+                for op in ops.drain(..) {
+                    let mut separate = vec![op];
+                    self.write(&committer, &mut separate, true).instrument(span.clone()).await;
+                    debug_assert!(separate.is_empty(), "a separate operation is always answered");
+                }
+                let Some(part) = postponed.pop() else { break };
+                ops.extend(part);
             }
         }
     }
@@ -156,7 +168,9 @@ impl Writer {
 
     /// Plans and stores one batch, then replies to every operation. If the store turns out to be full, or if an unreadable
     /// record fails a batch of several operations, they stay in `ops`, so that the caller can write them separately.
-    async fn write(&mut self, committer: &Committer, ops: &mut Vec<Op>, is_separate: bool) {
+    ///
+    /// Returns `true` if they stay in `ops` because the batch must be divided.
+    async fn write(&mut self, committer: &Committer, ops: &mut Vec<Op>, is_separate: bool) -> bool {
         // A put whose coordinator has given up would create a version that is never replicated.
         ops.retain(|op| !op.is_abandoned());
         committer.meters.store_batches.increment();
@@ -179,22 +193,29 @@ impl Writer {
         committer.acceptor.end_batch(self.shard, batch_result);
         let is_full = matches!(&result, Err(AttemptError::Failed(error)) if error.is_full());
         if is_full && !is_separate || matches!(result, Err(AttemptError::ReadFailed(_))) && ops.len() > 1 {
-            return;
+            return false;
         }
 
         // Count the hints even after a failure, because they may have been stored.
-        let hints = ops.iter().flat_map(Op::records_with_hints).flat_map(|(_, hints)| hints);
-        let targets: Vec<NodeId> = hints.filter_map(|hint| hint_record::target(&hint.key)).collect();
-        self.hint_budget.stored(&targets);
+        if !matches!(result, Err(AttemptError::TooLarge)) {
+            let hints = ops.iter().flat_map(Op::records_with_hints).flat_map(|(_, hints)| hints);
+            let targets: Vec<NodeId> = hints.filter_map(|hint| hint_record::target(&hint.key)).collect();
+            self.hint_budget.stored(&targets);
+        }
 
         let error = match result {
-            Ok(plan) => return send_outcomes(ops, plan),
+            Ok(plan) => {
+                send_outcomes(ops, plan);
+                return false;
+            }
+            Err(AttemptError::TooLarge) => return true,
             Err(AttemptError::EpochChanged) => storage_error(&StoreError::EpochChanged),
             Err(AttemptError::ReadFailed(error) | AttemptError::Failed(error)) => error,
         };
         for op in ops.drain(..) {
             send_error(op, &error);
         }
+        false
     }
 
     /// Plans and stores a batch in one storage epoch.
@@ -205,6 +226,15 @@ impl Writer {
         is_separate: bool,
     ) -> Result<BatchPlan, AttemptError> {
         self.load_floor_and_ceiling(committer).await?;
+        let Committer { engine, headroom, .. } = committer;
+        let may_divide = !is_separate && divide::is_divisible(ops);
+        if may_divide
+            && !HeaderOnlyRecords::is_allowed(ops)
+            && !read_steps::fit_one_batch(engine, headroom, &stored::storage_keys(ops)).await?
+        {
+            return Err(AttemptError::TooLarge);
+        }
+
         let mut full_records = Vec::new();
         loop {
             let plan = self.try_write(committer, ops, is_separate, &full_records).await?;
@@ -212,6 +242,9 @@ impl Writer {
                 return Ok(plan);
             }
             full_records.extend(plan.needs_full_records);
+            if may_divide && !read_steps::fit_one_batch(engine, headroom, &full_records).await? {
+                return Err(AttemptError::TooLarge);
+            }
         }
     }
 
