@@ -309,6 +309,7 @@ impl Reply {
                 | Self::FetchPage { .. }
                 | Self::LivePage(_)
                 | Self::KeyPages(_)
+                | Self::SyncRecords(_)
                 | Self::Applied(Applied::Read(_))
         )
     }

@@ -14,7 +14,7 @@ use crate::model::types::PartitionId;
 use crate::replication::replica::Replica;
 use crate::replication::replica::errors::{shutting_down, storage_error};
 use crate::replication::replica::op::ReplyTo;
-use crate::replication::replica::read_steps::{must_measure, step_len};
+use crate::replication::replica::read_steps::{must_measure, record_sizes, step_len};
 use crate::replication::replica::writes::{EPOCH_ATTEMPTS, next};
 use crate::replication::stats::{Meters, Stage, StorageCall};
 use crate::storage::{Engine, ScanKeys, StorageKey, StoreError, StoredValue};
@@ -59,7 +59,7 @@ impl Replica {
 
     /// Reads the first of these records, and as many of the following ones as fit into one step. A caller that needs only
     /// digests can then drop each step's values before it reads the next.
-    pub(super) async fn fetch_some(
+    pub(crate) async fn fetch_some(
         &self,
         keys: &[StorageKey],
         deadline: Instant,
@@ -128,8 +128,15 @@ impl Replica {
     }
 
     /// Returns the number of leading records that may be read together. It is zero only if there are no keys.
-    pub(crate) fn read_step_len<'a>(&self, keys: impl Iterator<Item = &'a StorageKey>) -> usize {
+    fn read_step_len<'a>(&self, keys: impl Iterator<Item = &'a StorageKey>) -> usize {
         step_len(keys.map(|key| self.engine.bytes_to_read(key)))
+    }
+
+    /// Returns the number of leading records that may be read together, and asks a Redis server for their sizes if
+    /// necessary. It is zero only if there are no keys.
+    pub(crate) async fn measure_step_len(&self, keys: &[StorageKey]) -> Result<usize, ServeError> {
+        let sizes = record_sizes(&self.engine, &self.headroom, keys).await.map_err(|error| storage_error(&error))?;
+        Ok(step_len(sizes.into_iter()).max(1).min(keys.len()))
     }
 }
 

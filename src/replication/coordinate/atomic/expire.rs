@@ -134,25 +134,41 @@ async fn scan_some(coordinator: &Coordinator, watched: &mut Watched) -> Result<b
     Ok(true)
 }
 
+/// Returns the keys whose local records have expired. Large records are read one at a time.
+async fn expired_keys(
+    coordinator: &Coordinator,
+    mut keys: &[StorageKey],
+    now_ms: u64,
+) -> Result<Vec<StorageKey>, ServeError> {
+    let deadline = Instant::now() + STEP_TIMEOUT;
+    let mut expired = Vec::new();
+    while !keys.is_empty() {
+        let records = coordinator.replica.fetch_some(keys, deadline).await?;
+        for (key, stored) in keys.iter().zip(&records) {
+            let expiry = stored.value.as_deref().and_then(record::lifetime).and_then(expiry_of);
+            if expiry.is_some_and(|at| at <= now_ms) {
+                expired.push(key.clone());
+            }
+        }
+        keys = &keys[records.len()..];
+    }
+    Ok(expired)
+}
+
 /// Deletes some of the keys that are due. Returns whether further keys may be due.
 async fn delete_some(atomic: &AtomicNamespaces, place: &Place) -> Result<bool, ServeError> {
     let coordinator = atomic.coordinator();
     let now_ms = coordinator.env.wall_ms();
-    let mut keys = with_queue(coordinator, place, |queue| queue.take_due(now_ms, STEP_KEYS)).unwrap_or_default();
+    let keys = with_queue(coordinator, place, |queue| queue.take_due(now_ms, STEP_KEYS)).unwrap_or_default();
     if keys.is_empty() {
         return Ok(false);
     }
     let has_more = keys.len() == STEP_KEYS;
 
     // Most entries belong to keys that have been renewed or deleted since. If the read fails, the sequencer checks all.
-    let fetched = coordinator.replica.fetch(keys.clone()).await;
-    track("read the keys that expire", &place.namespace, &fetched);
-    let mut records = fetched.unwrap_or_default().into_iter();
-    keys.retain(|_| {
-        records.next().is_none_or(|stored| {
-            stored.and_then(|stored| record::lifetime(&stored)).and_then(expiry_of).is_some_and(|at| at <= now_ms)
-        })
-    });
+    let expired = expired_keys(coordinator, &keys, now_ms).await;
+    track("read the keys that expire", &place.namespace, &expired);
+    let keys = expired.unwrap_or(keys);
 
     let user_keys = keys.iter().filter_map(|key| record::split_namespaced_key(&key.key));
     let transactions: Vec<Transaction> = user_keys.map(|(_, key)| Transaction::Expire(Blob(key))).collect();

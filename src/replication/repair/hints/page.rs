@@ -64,9 +64,14 @@ pub(super) async fn deliver_page(
 
     // The records of a page can have gigabytes in total, so they are read in steps.
     'page: while !entries.is_empty() {
-        let len = repairer.replica.read_step_len(entries.iter().map(|(storage_key, _)| storage_key));
-        let step = entries.drain(..len).collect();
-        let hints = load_deliveries(repairer, target, step, may_delete).await;
+        let keys: Vec<StorageKey> = entries.iter().map(|(storage_key, _)| storage_key.clone()).collect();
+        let hints = match repairer.replica.measure_step_len(&keys).await {
+            Ok(len) => {
+                let step = entries.drain(..len).collect();
+                load_deliveries(repairer, target, step, may_delete).await
+            }
+            Err(error) => Err(error),
+        };
         track("read hinted records", target, &hints);
         let Ok(hints) = hints else {
             counts.failed += 1;

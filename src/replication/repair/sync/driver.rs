@@ -21,9 +21,11 @@ use crate::replication::repair::Repairer;
 use crate::replication::repair::sync::exchange::{Exchange, Purpose, SyncError};
 use crate::wire::sync::{RootVerdict, TreeId, TreeRoot};
 
-/// The number of concurrent exchanges for [`Purpose::Refill`] and [`Purpose::Prefill`]. Other passes run one exchange
+/// The maximum number of concurrent exchanges for [`Purpose::Refill`] and [`Purpose::Prefill`]. Other passes run one exchange
 /// at a time.
 const REFILL_CONCURRENCY: usize = 16;
+/// The headroom that each of those exchanges needs. Any page may end with a value of the maximum size.
+const REFILL_EXCHANGE_BYTES: usize = 4 * limits::VALUE_MAX;
 /// The random delay after a peer was busy, in round trips.
 const BUSY_BACKOFF: Range<f64> = 0.0..2.0;
 
@@ -103,7 +105,12 @@ pub(crate) async fn sync_pairs(
         let exchange = async move { sync_pair(repairer, purpose, pair).await.ok().map(|()| pair) };
         select(pair, has_verdict(pair, RootVerdict::Differs)).then_some(exchange)
     });
-    let concurrency = if matches!(purpose, Purpose::Refill | Purpose::Prefill) { REFILL_CONCURRENCY } else { 1 };
+    let concurrency = if matches!(purpose, Purpose::Refill | Purpose::Prefill) {
+        let fitting = repairer.replica.headroom.spare() / REFILL_EXCHANGE_BYTES;
+        fitting.clamp(limits::CONCURRENT_COPIES_MAX, REFILL_CONCURRENCY)
+    } else {
+        1
+    };
     let exchanged: Vec<Option<Pair>> = run_concurrently(exchanges, concurrency).collect().await;
     equal.into_iter().chain(exchanged.into_iter().flatten()).collect()
 }

@@ -115,7 +115,8 @@ pub(crate) async fn records(
         repairer.sync.locks.end_lease(request.tree.partition, peer);
     }
 
-    drop(permit);
+    // A large page keeps its permit during the pause, because it stays in memory.
+    let _permit = permit.ok().filter(|_| size > limits::SCAN_PAGE_BYTES);
     repairer.pace.throttle_with(super::exchange::priority(repairer, peer), &repairer.meters, began.elapsed()).await;
     Ok(RecordsPage { records, covered: covered.map(Blob), wanted: peer_digests.wanted() })
 }
