@@ -29,6 +29,8 @@ pub(super) struct MemoryBudget {
     input_bytes: AtomicUsize,
     /// The size of the output, which is part of `buffered_bytes`.
     output_bytes: AtomicUsize,
+    /// This connection's part of the server's overdraft.
+    overdraft_bytes: AtomicUsize,
     /// The sequence number of the next command to be answered.
     next_sequence: AtomicU64,
     advanced: Notify,
@@ -43,6 +45,7 @@ impl MemoryBudget {
             buffered_bytes: AtomicUsize::new(0),
             input_bytes: AtomicUsize::new(0),
             output_bytes: AtomicUsize::new(0),
+            overdraft_bytes: AtomicUsize::new(0),
             next_sequence: AtomicU64::new(0),
             advanced: Notify::new(),
             first_authorized: AtomicU64::new(0),
@@ -69,6 +72,11 @@ impl MemoryBudget {
             self.output_bytes.store(output, Ordering::Relaxed);
             self.remove(old_output);
             self.charge(output, output.saturating_sub(old_output));
+        }
+        if self.has_overdraft() {
+            let buffered = self.buffered_bytes.load(Ordering::Relaxed);
+            let repaid = self.overdraft_bytes.fetch_min(buffered, Ordering::Relaxed).saturating_sub(buffered);
+            self.server.overdraft_bytes.fetch_sub(repaid, Ordering::Relaxed);
         }
 
         let old_input = self.input_bytes.load(Ordering::Relaxed);
@@ -159,6 +167,31 @@ impl MemoryBudget {
         }
         Err(CommandError::unavailable(format!("a reply of {bytes} bytes would exceed this node's memory limit")))
     }
+
+    /// Checks that the node can hold the reply to a command that has taken effect.
+    ///
+    /// The reply may be the only copy of a value that the command has removed. If it does not fit within the node's
+    /// memory limit, it is therefore charged to an overdraft, and is discarded only if that is used up too.
+    pub(super) fn admit_write_reply(&self, bytes: usize) -> Result<(), CommandError> {
+        if bytes <= limits::REDIS_FLUSH_BYTES || self.check_memory_limit(bytes).is_ok() {
+            return Ok(());
+        }
+        let limit = limits::REDIS_OVERDRAFT_MAX;
+        let add = |others| (others < limit).then_some(others + bytes);
+        if self.server.overdraft_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_err() {
+            return Err(CommandError::uncertain(format!(
+                "the command was executed, but its reply of {bytes} bytes was discarded: this node has reached its \
+                 memory limit, and holds {limit} further bytes of replies that its clients have not read"
+            )));
+        }
+        self.overdraft_bytes.fetch_add(bytes, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Checks whether the connection holds replies beyond the node's memory limit.
+    pub(super) fn has_overdraft(&self) -> bool {
+        self.overdraft_bytes.load(Ordering::Relaxed) > 0
+    }
 }
 
 /// Memory that a running command holds in addition to its arguments. Dropping the reservation releases it.
@@ -189,5 +222,6 @@ impl Drop for MemoryBudget {
     fn drop(&mut self) {
         let bytes = *self.buffered_bytes.get_mut() + *self.input_bytes.get_mut();
         self.server.buffered_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.server.overdraft_bytes.fetch_sub(*self.overdraft_bytes.get_mut(), Ordering::Relaxed);
     }
 }

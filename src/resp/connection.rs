@@ -82,6 +82,8 @@ enum Timeout {
     UnreadReplies,
     /// The connection is closing, and the client reads nothing.
     Close,
+    /// The connection holds replies beyond the node's memory limit, and the client reads nothing.
+    Overdraft,
     /// A subscription cannot be confirmed, because most nodes are unreachable.
     Subscribe,
 }
@@ -90,10 +92,15 @@ impl Timeout {
     fn duration(self) -> Duration {
         match self {
             Self::Login => limits::REDIS_LOGIN_TIMEOUT,
-            Self::UnreadReplies => limits::REDIS_UNREAD_TIMEOUT,
+            Self::UnreadReplies | Self::Overdraft => limits::REDIS_UNREAD_TIMEOUT,
             Self::Subscribe => limits::PUBSUB_SUBSCRIBE_TIMEOUT,
             Self::Close => limits::REDIS_CLOSE_TIMEOUT,
         }
+    }
+
+    /// Checks whether the timeout waits for the client to read its replies.
+    fn awaits_reading(self) -> bool {
+        matches!(self, Self::UnreadReplies | Self::Close | Self::Overdraft)
     }
 }
 
@@ -202,7 +209,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                         }
                         // The client is reading its replies, however slowly, so cancel any timeout that waits for it to
                         // read.
-                        self.timer.take_if(|(timeout, _)| matches!(timeout, Timeout::UnreadReplies | Timeout::Close));
+                        self.timer.take_if(|(timeout, _)| timeout.awaits_reading());
                     }
                 }
                 completed = window.next_reply() => {
@@ -415,6 +422,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             _ if may_read_ahead() => (ReadMode::Ahead, None),
             _ => (ReadMode::Paused, Some(Timeout::UnreadReplies)),
         };
+        let holds_overdraft = self.budget.has_overdraft() && !self.output.is_flushed();
+        let timeout = if holds_overdraft { Some(Timeout::Overdraft) } else { timeout };
 
         if self.timer.map(|(running, _)| running) != timeout {
             self.timer = timeout.map(|timeout| (timeout, Instant::now() + timeout.duration()));
@@ -432,6 +441,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             Timeout::Close => {
                 Err(io::Error::other(format!("the client did not read its remaining replies within {seconds} s")))
+            }
+            Timeout::Overdraft => {
+                server.record_disconnect(self.session.state.address, DisconnectReason::UnreadReplies);
+                Err(io::Error::other(format!("the node is out of memory, and the client read nothing for {seconds} s")))
             }
             Timeout::Subscribe => {
                 // Closing makes the client try again, possibly on another node.

@@ -35,6 +35,8 @@ pub const REDIS_CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Buffer budget of all connections together. When this budget is used up, large values are rejected, and a connection
 /// that keeps sending is closed.
 pub const REDIS_BUFFERS_MAX: usize = 256 * 1024 * 1024;
+/// Total size of the replies to writes that a node holds although its memory is used up. One further reply is allowed.
+pub const REDIS_OVERDRAFT_MAX: usize = 16 * 1024 * 1024;
 /// Size up to which replies are coalesced before they are sent.
 pub const REDIS_FLUSH_BYTES: usize = 64 * 1024;
 /// Maximum number of commands in a transaction.

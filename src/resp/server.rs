@@ -128,6 +128,8 @@ pub(super) struct Server {
     pub(super) commands: AtomicU64,
     /// The bytes of commands and replies that all connections currently buffer.
     pub(super) buffered_bytes: AtomicUsize,
+    /// The part of `buffered_bytes` that replies to writes have taken although the node's memory was used up.
+    pub(super) overdraft_bytes: AtomicUsize,
     pub(super) subscriptions: Arc<Registry>,
     http_warnings: LogLimiter,
     handshake_warnings: LogLimiter,
@@ -185,6 +187,7 @@ impl Server {
             accepted: AtomicU64::new(0),
             commands: AtomicU64::new(0),
             buffered_bytes: AtomicUsize::new(0),
+            overdraft_bytes: AtomicUsize::new(0),
             subscriptions,
             http_warnings: LogLimiter::new(1, HTTP_WARNING_INTERVAL),
             handshake_warnings: LogLimiter::new(1, CLIENT_WARNING_INTERVAL),

@@ -56,10 +56,13 @@ impl Admission {
     /// Ends the command's measurement, and charges its reply to the rate limits and the memory budget.
     fn complete(self, server: &Server, budget: &MemoryBudget, result: CommandResult) -> CompletedReply {
         let (mut reply, mut bytes) = Reply::from(result).enforce_size_limit();
-        // A reply can be much larger than the values that it was computed from. The reply to a write cannot be refused.
-        if self.call.command.access == KeyAccess::Read
-            && let Err(error) = budget.check_memory_limit(bytes)
-        {
+        // A reply can be much larger than the values that it was computed from.
+        let admitted = if self.call.command.access == KeyAccess::Read {
+            budget.check_memory_limit(bytes)
+        } else {
+            budget.admit_write_reply(bytes)
+        };
+        if let Err(error) = admitted {
             reply = Reply::Error(error);
             bytes = 0;
         }

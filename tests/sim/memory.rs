@@ -77,6 +77,41 @@ fn atomic_removals_run_without_memory() {
 }
 
 #[test]
+fn unread_replies_to_writes_are_limited() {
+    simulate(9, 0.0, |simulation| async move {
+        let cluster = start(simulation, Setup::default()).await;
+        let client = &mut cluster.listeners.connection(1);
+        let value = "x".repeat(6 << 20);
+        for key in 0..6 {
+            assert_eq!(run(client, &format!("SET k{key} {value}")).await, "OK");
+        }
+        assert_eq!(run(client, "SET small 1").await, "OK");
+        use_up_memory(&cluster).await;
+
+        // The first reply is within the allowance, and the next three use up the overdraft.
+        let mut stalled = Vec::new();
+        for key in 0..4 {
+            let mut connection = cluster.listeners.connection(1);
+            connection.send(&[format!("GETDEL k{key}")]).await.unwrap();
+            sleep(Duration::from_millis(500)).await;
+            stalled.push(connection);
+        }
+        let reply = run(client, "GETDEL k4").await;
+        assert!(reply.contains("UNCERTAIN the command was executed"), "{reply:.100}");
+        assert_eq!(run(client, "EXISTS k4").await, "0");
+        assert_eq!(client.call("GETDEL small").await, Reply::bulk("1"));
+
+        // Only the clients that hold the overdraft are disconnected, which makes it available again.
+        sleep(Duration::from_secs(6)).await;
+        assert!(client.call("GETDEL k5").await == Reply::bulk(&value));
+        assert!(stalled[0].receive().await.unwrap() == Reply::bulk(&value));
+        for connection in &mut stalled[1..] {
+            assert!(connection.receive().await.is_err());
+        }
+    });
+}
+
+#[test]
 fn large_reads_from_disk_take_turns() {
     simulate(3, 0.0, |simulation| async move {
         let setup = Setup { durability: Some(Durability::EveryBatch), cache_bytes: 0, ..Setup::default() };

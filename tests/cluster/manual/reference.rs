@@ -231,6 +231,7 @@ fn limit_tables() {
             ("Unread replies per Redis connection; further commands wait", size(limits::REDIS_CONNECTION_BYTES)),
             ("Commands that wait for a Redis client to read its replies", size(limits::REDIS_BACKLOG_MAX)),
             ("Buffers of all Redis connections of a node", size(limits::REDIS_BUFFERS_MAX)),
+            ("Unread replies to writes on a node whose memory is used up", size(limits::REDIS_OVERDRAFT_MAX)),
             ("`CLIENT LIST` commands in flight per node; further ones wait", count(limits::CLIENT_LISTS_MAX)),
             ("Watches per node", count(limits::KEY_WATCHERS_MAX)),
         ],
