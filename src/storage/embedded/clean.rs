@@ -86,7 +86,9 @@ impl Log {
                     self.cleaned.insert(file);
                     shared.read_errors.forget_file(file);
                 }
-                if disk_is_full || self.needs_cleaning(&index) {
+                // On a full disk, a step ends with its file. The records that it would copy from the next file count as
+                // garbage there, which could keep the cleaner running forever.
+                if !disk_is_full && self.needs_cleaning(&index) {
                     continue;
                 }
                 break;

@@ -75,6 +75,27 @@ async fn deletes_free_a_full_disk() {
     }
 }
 
+// One step of the cleaner copies more than the amount of garbage that makes cleaning worthwhile.
+#[tokio::test(start_paused = true)]
+async fn cleaning_of_a_full_disk_ends() {
+    let disk = Disk::new([1; 32]);
+    disk.set_file_length(1 << 20);
+    disk.limit_capacity(12 << 20);
+    let engine = open(&disk, SYNCED);
+    let mut count = 0;
+    while engine.write(engine.epoch(), vec![record(count, 100_000)]).await.is_ok() {
+        count += 1;
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+
+    write_tombstones(&engine, &[0, 1]).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let bytes_read = disk.bytes_read();
+    assert!(bytes_read > 0, "the cleaner has not run");
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(disk.bytes_read(), bytes_read);
+}
+
 #[tokio::test(start_paused = true)]
 async fn full_disk_rejects_everything_but_deletes() {
     let (_disk, engine, count) = full_store(SYNCED, 1_000).await;
