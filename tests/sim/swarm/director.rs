@@ -410,9 +410,10 @@ impl Director {
     pub(super) async fn inspect_healthy(&mut self, round: &Round, registers: &Registers) {
         let nodes = self.cluster.running();
         self.violations.extend(resources::check_activity(&self.cluster, &nodes).await);
-        for node in nodes {
+        let task_counts: Vec<usize> = nodes.iter().map(|node| self.cluster.world(*node).tasks()).collect();
+        for (node, tasks) in nodes.into_iter().zip(task_counts) {
             self.violations.extend(resources::check_limits(&self.cluster, node).await);
-            self.violations.extend(resources::check_leaks(&self.cluster, node).await);
+            self.violations.extend(resources::check_leaks(&self.cluster, node, tasks).await);
         }
 
         let mut inspection = Inspection::new(&self.plan, &self.cluster, &self.injector);

@@ -80,8 +80,11 @@ pub(super) async fn check_activity(cluster: &Cluster, nodes: &[usize]) -> Vec<Vi
 }
 
 /// Checks that an idle node of a healthy cluster holds nothing on behalf of earlier requests or faults.
-pub(super) async fn check_leaks(cluster: &Cluster, node: usize) -> Vec<Violation> {
-    let tasks = cluster.world(node).tasks();
+///
+/// `earlier_tasks` is the node's number of tasks before any metrics were read. Reading them can start an examination,
+/// which has tasks on every node. A leaked task is part of both counts.
+pub(super) async fn check_leaks(cluster: &Cluster, node: usize, earlier_tasks: usize) -> Vec<Violation> {
+    let tasks = cluster.world(node).tasks().min(earlier_tasks);
     let families = cluster.node(node).observer().metrics().await;
     let mut leaks = Vec::new();
     let [connections, lanes] =
