@@ -12,9 +12,9 @@ mod count;
 mod evict;
 mod pressure;
 
-pub(crate) use pressure::on_memory_low;
-
 use std::sync::Arc;
+
+pub(crate) use pressure::on_memory_low;
 
 use crate::model::types::{NodeId, PartitionId};
 use crate::placement::view::ClusterView;
