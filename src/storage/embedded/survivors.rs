@@ -275,6 +275,16 @@ impl Log {
                 erase_empty_frame(&*previous.file, previous.end)?;
             }
         }
+
+        // The same applies to the newest file if the crash came before its first frame. Later heads may name it as the
+        // oldest file, so losing its head would look like a loss of records.
+        if let Some(head) = self.unconfirmed_heads.last()
+            && let Some(newest) = index.files.get(&head.number)
+            && newest.framing != Framing::Unsalted
+            && newest.last_trailer.is_none()
+        {
+            rewrite_head(&*newest.file, head)?;
+        }
         self.unconfirmed_heads = Vec::new();
         Ok(())
     }
