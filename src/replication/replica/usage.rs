@@ -1,8 +1,8 @@
 //! The live keys and bytes of the namespaces that have a quota or an eviction policy.
 //!
 //! Each owned partition is counted by a scan (see `replication::quota`), and the write loops keep the count current.
-//! Its [`Expiries`] are subtracted before the count is used to reject a write or to evict. Keys are spread evenly,
-//! so the owned partitions are a fair sample of the whole namespace.
+//! The partition's [`Expiries`] are subtracted before the count is used to reject a write or to evict. Keys are spread
+//! evenly, so the owned partitions are a fair sample of the whole namespace.
 //!
 //! The pages of an atomic namespace are counted separately, as parts of their [`collections`].
 

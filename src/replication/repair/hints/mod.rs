@@ -34,7 +34,7 @@ use crate::wire::error::ServeError;
 const DELIVERY_INTERVAL: Duration = Duration::from_millis(500);
 /// The retry delay after a target failed to accept its hints.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
-/// The same delay while the target's store is full, and would reject the same records again.
+/// The retry delay while the target's store is full. It is longer, because that store would reject the hints again.
 const FULL_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The interval at which a target's hints are counted again. This matters when the target appears to have no hints, or
 /// appears to have used up the storage that is allowed for its hints.
