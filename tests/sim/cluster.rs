@@ -42,6 +42,8 @@ use crate::world::{SimWorld, Simulation};
 
 /// The highest node number in tests that isolate nodes.
 pub(crate) const NODES_MAX: usize = 9;
+/// The most write loops that a simulated node has.
+pub(crate) const SHARDS_MAX: usize = 4;
 /// The time within which the founding members must have connected to each other, even on a bad network.
 const FOUNDING_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -450,7 +452,7 @@ impl Cluster {
                 .unwrap_or(AdmissionLimits::CLIENTS),
             rate_limits: self.setup.rate_limits.clone(),
             hints_max: self.setup.hints_max.unwrap_or(limits::HINTS_PER_TARGET_MAX),
-            write_loops: world.env().rng("write loops").random_range(1..=4),
+            write_loops: world.env().rng("write loops").random_range(1..=SHARDS_MAX),
             clock_drift: Duration::from_secs(60),
             process: ProcessHost::default(),
             trees: None,

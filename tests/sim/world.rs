@@ -164,13 +164,19 @@ pub(crate) struct SimWorld {
     /// For each label, the number of random seeds that the process has requested so far.
     draws: Mutex<BTreeMap<String, u64>>,
     /// The tasks to abort when the process crashes, or `None` if it has already crashed.
-    tasks: Mutex<Option<Vec<AbortHandle>>>,
+    tasks: Mutex<Option<Vec<SpawnedTask>>>,
     skew_ms: AtomicI64,
     is_cpu_bound: AtomicBool,
     scheduling: Arc<Mutex<StdRng>>,
     suspended: Suspended,
     polls: Arc<AtomicU64>,
     cost: CostMeter,
+}
+
+struct SpawnedTask {
+    name: &'static str,
+    spawned_at: Instant,
+    handle: AbortHandle,
 }
 
 /// The resources that a process has used.
@@ -201,7 +207,7 @@ impl SimWorld {
     /// Aborts every task and prevents new ones from starting. Close the process's sockets first.
     pub(crate) fn crash(&self) {
         for task in self.tasks.lock().unwrap().take().into_iter().flatten() {
-            task.abort();
+            task.handle.abort();
         }
     }
 
@@ -216,9 +222,15 @@ impl SimWorld {
         suspended.into_iter().flatten().for_each(Waker::wake);
     }
 
-    /// Returns the number of tasks that have not finished.
-    pub(crate) fn tasks(&self) -> usize {
-        self.tasks.lock().unwrap().iter().flatten().filter(|task| !task.is_finished()).count()
+    /// Counts the unfinished tasks that were spawned no later than `instant`, by name.
+    pub(crate) fn tasks_alive_since(&self, instant: Instant) -> BTreeMap<&'static str, usize> {
+        let mut counts = BTreeMap::new();
+        for task in self.tasks.lock().unwrap().iter().flatten() {
+            if task.spawned_at <= instant && !task.handle.is_finished() {
+                *counts.entry(task.name).or_default() += 1;
+            }
+        }
+        counts
     }
 
     /// Starts counting the allocations and tasks of this process.
@@ -249,12 +261,12 @@ impl SimWorld {
 
 impl World for SimWorld {
     #[expect(clippy::disallowed_methods, reason = "this is the implementation of task spawning")]
-    fn spawn(&self, task: BoxTask) {
+    fn spawn(&self, name: &'static str, task: BoxTask) {
         let mut tasks = self.tasks.lock().unwrap();
         // After a crash, new tasks are dropped.
         let Some(tasks) = tasks.as_mut() else { return };
         if tasks.len() >= 1024 && tasks.len().is_power_of_two() {
-            tasks.retain(|task| !task.is_finished());
+            tasks.retain(|task| !task.handle.is_finished());
         }
         self.cost.lock().unwrap().iter_mut().for_each(|cost| cost.tasks += 1);
         let wrapped = SimTask {
@@ -266,7 +278,9 @@ impl World for SimWorld {
             polls: self.polls.clone(),
             cost: self.cost.clone(),
         };
-        tasks.push(tokio::spawn(wrapped).abort_handle());
+        let handle = tokio::spawn(wrapped).abort_handle();
+        // The growth of this list is not a cost of the simulated process.
+        allocation_counter::opt_out(|| tasks.push(SpawnedTask { name, spawned_at: Instant::now(), handle }));
     }
 
     fn wall_ms(&self) -> u64 {

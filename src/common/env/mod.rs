@@ -73,9 +73,9 @@ pub type BoxTask = Pin<Box<dyn Future<Output = ()> + Send + 'static>>;
 /// The services behind an `Env`. The default methods use tokio's scheduler and blocking pool, and the system's clock
 /// and entropy. Simulations override them.
 pub trait World: Send + Sync + 'static {
-    /// Spawns a task.
+    /// Spawns a task. The name identifies its kind.
     #[expect(clippy::disallowed_methods, reason = "the one place where tasks are started")]
-    fn spawn(&self, task: BoxTask) {
+    fn spawn(&self, _name: &'static str, task: BoxTask) {
         tokio::spawn(task);
     }
 
@@ -174,7 +174,7 @@ impl Env {
     }
 
     /// Spawns a task in this scope. The task should finish soon after [`Env::stopped`] completes, and is aborted if the
-    /// scope's shutdown times out. `name` is used for tracing.
+    /// scope's shutdown times out. `name` is used for tracing, and to find leaks in simulations.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         // Box the future first. Without the box, the wrappers in `spawn_boxed` would reserve space for three copies of
         // it.
@@ -188,7 +188,7 @@ impl Env {
                 tracing::debug!(task = name, "task aborted at shutdown");
             }
         });
-        self.world.spawn(Box::pin(self.tasks.track_future(killed)));
+        self.world.spawn(name, Box::pin(self.tasks.track_future(killed)));
     }
 
     /// Spawns a background job, which is cancelled as soon as the scope stops. The module documentation of

@@ -124,7 +124,7 @@ impl KillableWorld {
 
 impl World for KillableWorld {
     #[expect(clippy::disallowed_methods, reason = "a `World` implementation must spawn tasks")]
-    fn spawn(&self, task: BoxTask) {
+    fn spawn(&self, _name: &'static str, task: BoxTask) {
         self.0.lock().push(tokio::spawn(task).abort_handle());
     }
 }

@@ -409,11 +409,11 @@ impl Director {
     /// Checks the reports and the resources of a healthy cluster without clients.
     pub(super) async fn inspect_healthy(&mut self, round: &Round, registers: &Registers) {
         let nodes = self.cluster.running();
+        let idle_since = Instant::now();
         self.violations.extend(resources::check_activity(&self.cluster, &nodes).await);
-        let task_counts: Vec<usize> = nodes.iter().map(|node| self.cluster.world(*node).tasks()).collect();
-        for (node, tasks) in nodes.into_iter().zip(task_counts) {
+        for node in nodes {
             self.violations.extend(resources::check_limits(&self.cluster, node).await);
-            self.violations.extend(resources::check_leaks(&self.cluster, node, tasks).await);
+            self.violations.extend(resources::check_leaks(&self.cluster, node, idle_since).await);
         }
 
         let mut inspection = Inspection::new(&self.plan, &self.cluster, &self.injector);

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use dynamomini::common::limits;
 use dynamomini::common::meter::{Family, Value};
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{Cluster, address};
+use crate::cluster::{Cluster, SHARDS_MAX, address};
 use crate::swarm::violation::{Symptom, Violation};
 
 /// The time over which the activity of a node without clients is measured.
@@ -19,8 +20,8 @@ const SWEEP_TIME_MAX: Duration = Duration::from_secs(10);
 /// The most that a node without clients may do per second and peer. A retry loop without a backoff does far more.
 const POLLS_MAX: u64 = 1_500;
 const BYTES_MAX: u64 = 40_000;
-/// The most tasks that an idle node may have for its own jobs. It has three more for each connection, and two for each lane.
-const OWN_TASKS_MAX: f64 = 60.0;
+/// The longest time for which a task may outlive the client that caused it. A watch runs until its timeout.
+const LINGER_MAX: Duration = limits::WATCH_MAX;
 /// Gauges that must return to zero on an idle, healthy node.
 const IDLE_GAUGES: [&str; 4] =
     ["dynamomini_request_bytes", "dynamomini_hints_bytes", "dynamomini_hints_marked", "dynamomini_pubsub_subscribers"];
@@ -80,23 +81,69 @@ pub(super) async fn check_activity(cluster: &Cluster, nodes: &[usize]) -> Vec<Vi
 }
 
 /// Checks that an idle node of a healthy cluster holds nothing on behalf of earlier requests or faults.
-///
-/// `earlier_tasks` is the node's number of tasks before any metrics were read. Reading them can start an examination,
-/// which has tasks on every node. A leaked task is part of both counts.
-pub(super) async fn check_leaks(cluster: &Cluster, node: usize, earlier_tasks: usize) -> Vec<Violation> {
-    let tasks = cluster.world(node).tasks().min(earlier_tasks);
-    let families = cluster.node(node).observer().metrics().await;
-    let mut leaks = Vec::new();
-    let [connections, lanes] =
-        ["dynamomini_connections", "dynamomini_lanes"].map(|name| gauges(&families, name).sum::<f64>());
-    if tasks as f64 > OWN_TASKS_MAX + 3.0 * connections + 2.0 * lanes {
-        leaks.push(format!("{tasks} tasks for {connections} connections and {lanes} lanes"));
+pub(super) async fn check_leaks(cluster: &Cluster, node: usize, idle_since: Instant) -> Vec<Violation> {
+    let mut leaks = excess_tasks(cluster, node, idle_since).await;
+    // Unlike a leaked task, one that is finishing a request or closing a connection ends by itself.
+    while !leaks.is_empty() && idle_since.elapsed() <= LINGER_MAX {
+        sleep(QUIET_TIME).await;
+        leaks = excess_tasks(cluster, node, idle_since).await;
     }
     for name in IDLE_GAUGES {
         let total = idle_value(cluster, node, name).await;
         leaks.extend((total > 0.0).then(|| format!("{name} = {total}")));
     }
     leaks.into_iter().map(|leak| Symptom::Leak.with(format!("n{node} is idle, but has {leak}"))).collect()
+}
+
+/// Describes the kinds of task of which a node has more than it needs. Tasks that started after `idle_since` do not
+/// count, because probes, polls and the inspection itself keep starting short ones.
+async fn excess_tasks(cluster: &Cluster, node: usize, idle_since: Instant) -> Vec<String> {
+    let families = cluster.node(node).observer().metrics().await;
+    let mut tasks = cluster.world(node).tasks_alive_since(idle_since);
+    let connections = gauges(&families, "dynamomini_connections").sum::<f64>();
+    let lanes = gauges(&families, "dynamomini_lanes").sum::<f64>();
+    tracing::debug!(node, connections, lanes, ?tasks, "tasks of an idle node");
+
+    // One node may have joined the founding members, and the setup does not list the default namespace.
+    let peers = cluster.setup().nodes as f64;
+    let namespaces = cluster.setup().namespaces.len() as f64 + 1.0;
+    // The gauge counts the connections on which the node serves requests. Each link can have another one.
+    let all_connections = connections + peers;
+    let allowances: [(&[&str], f64); 15] = [
+        (&["net/lane-reader", "net/lane-writer", "net/reply-writer", "net/serve-stream"], 2.0 * lanes),
+        (&["net/connection"], connections),
+        // A caller may keep a long poll open.
+        (&["net/request"], connections),
+        (&["net/large-replies"], all_connections),
+        // The endpoint has a driver too.
+        (&["net/quic"], all_connections + 1.0),
+        (&["net/link"], peers),
+        (&["coordinator"], SHARDS_MAX as f64),
+        (&["replica-writes"], SHARDS_MAX as f64),
+        (&["sequencer"], namespaces),
+        (&["atomic-compare"], namespaces),
+        (&["atomic-lease"], namespaces),
+        (&["atomic-send"], namespaces),
+        (&["clear_flushed"], namespaces),
+        // A node that joins has two seeds.
+        (&["seek"], 2.0),
+        // Three jobs share this name.
+        (&["absence"], 3.0),
+    ];
+    let mut excesses = Vec::new();
+    for (names, max) in allowances {
+        let count: usize = names.iter().filter_map(|name| tasks.remove(*name)).sum();
+        if count as f64 > max {
+            excesses.push(format!("{count} tasks named {}, of {max}", names.join(" or ")));
+        }
+    }
+    // Every other kind is a job or a service, of which a node has one.
+    for (name, count) in tasks {
+        if count > 1 {
+            excesses.push(format!("{count} tasks named {name}, of 1"));
+        }
+    }
+    excesses
 }
 
 /// Reads a gauge that is zero on an idle node. The sweep of an atomic namespace runs transactions without any client,
