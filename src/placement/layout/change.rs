@@ -227,6 +227,9 @@ impl Change {
             Self::Remove { name } if !roles.contains_key(name) && layout.current.has(name) => {
                 dead.insert(name.clone());
             }
+            Self::Leave { name } if !roles.contains_key(name) && layout.current.has(name) => {
+                return Err(ChangeError::Nothing(format!("{name} is already leaving; see `dynamomini tasks list`")));
+            }
             Self::Leave { name } | Self::Remove { name } => {
                 roles.remove(name).ok_or_else(|| ChangeError::NotAMember(name.clone()))?;
                 if matches!(self, Self::Remove { .. }) {

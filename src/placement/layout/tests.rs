@@ -87,6 +87,9 @@ fn impossible_changes_are_rejected() {
     assert_eq!(rejected(Change::Leave { name: name("x") }), ChangeError::NotAMember(name("x")));
     assert!(matches!(rejected(Change::Weight { name: name("a"), weight: 100 }), ChangeError::Nothing(_)));
     assert!(matches!(rejected(Change::Weight { name: name("a"), weight: 1_000_000 }), ChangeError::Limit(_)));
+    let leave = Change::Leave { name: name("b") };
+    let repeated = leave.apply(&leave.apply(&layout).unwrap()).unwrap_err();
+    assert!(repeated.to_string().contains("b is already leaving"), "{repeated}");
     let one = founded(&["a"]);
     assert_eq!(Change::Remove { name: name("a") }.apply(&one), Err(ChangeError::Last(name("a"))));
     assert_eq!(Change::Weight { name: name("a"), weight: 0 }.apply(&one), Err(ChangeError::Last(name("a"))));
