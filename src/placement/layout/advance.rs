@@ -51,9 +51,9 @@ pub enum Obstacle {
     Down(NodeName),
     /// A node that becomes an owner in this change is down and cannot fetch its data.
     #[error(
-        "{0} has data to fetch but is down. The change continues without an existing member if the other owners of \
-         that data form a quorum. Otherwise restart it. If it is permanently lost, run `dynamomini cluster remove {0}` \
-         or `dynamomini cluster replace {0} NEW`, or `dynamomini cluster cancel` to abandon the change"
+        "{0} has data to fetch but is down. The change cannot finish without it, so restart it. If it is \
+         permanently lost, run `dynamomini cluster remove {0}` or `dynamomini cluster replace {0} NEW`, or \
+         `dynamomini cluster cancel` to abandon the change"
     )]
     OwnerDown(NodeName),
     /// An owner in the next placement has not finished fetching its data.

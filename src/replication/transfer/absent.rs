@@ -29,21 +29,21 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before a failed write of the file is repeated.
 const SAVE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Asks the other next owners to copy the trees that the `absent` members gain, and returns the owners that have not
-/// finished. Returns `None` if the change has to wait for those members. `down` has all members that are down.
-pub(super) async fn request_copies(
-    rebalancer: &Arc<Rebalancer>,
+/// Returns the other next owners of the trees that the `absent` members gain, or `None` if the change has to wait for
+/// those members. `down` has all members that are down.
+pub(super) fn other_owners(
+    rebalancer: &Rebalancer,
     view: &ClusterView,
-    absent: Vec<NodeId>,
+    absent: &[NodeId],
     down: &[NodeName],
-) -> Option<Vec<NodeName>> {
+) -> Option<BTreeSet<NodeId>> {
     let layout = view.layout();
     let is_up = |node: &NodeId| {
         let name = view.name_of(*node);
         !down.contains(&name) && !layout.is_dead(&name)
     };
     let mut owners = BTreeSet::new();
-    for tree in copy::gained_by_any(view, &absent) {
+    for tree in copy::gained_by_any(view, absent) {
         let next = view.other_ring(tree.copies)?;
         if !view.has_all_quorums(tree.copies, next, tree.partition, &is_up) {
             return None;
@@ -62,7 +62,16 @@ pub(super) async fn request_copies(
     if !absent.iter().all(can_catch_up) || owners.iter().any(is_older) {
         return None;
     }
+    Some(owners)
+}
 
+/// Asks the `owners` to copy the trees that the `absent` members gain, and returns the owners that have not finished.
+pub(super) async fn request_copies(
+    rebalancer: &Arc<Rebalancer>,
+    view: &ClusterView,
+    absent: Vec<NodeId>,
+    owners: BTreeSet<NodeId>,
+) -> Vec<NodeName> {
     let request = &LayoutRequest::CopyFor { version: view.version(), absent: absent.clone() };
     let absent = &absent;
     let ask = |owner: NodeId| async move {
@@ -75,7 +84,7 @@ pub(super) async fn request_copies(
         track("make an owner copy for an absent member", owner, &reply);
         (reply != Ok(LayoutReply::CopiedFor { is_complete: true })).then(|| view.name_of(owner))
     };
-    Some(join_all(owners.into_iter().map(ask)).await.into_iter().flatten().collect())
+    join_all(owners.into_iter().map(ask)).await.into_iter().flatten().collect()
 }
 
 /// Runs the loop that records that this node has caught up on a missed copy, so that the next start does not repeat that.

@@ -90,8 +90,10 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>) {
 async fn round(rebalancer: &Arc<Rebalancer>, view: &ClusterView) -> bool {
     let version = view.version();
     let trees = remaining_trees(rebalancer, view);
-    let owners = trees.iter().flat_map(|tree| Owners::of(view, *tree).read).copied();
-    rebalancer.ownership.state().cleanup_needs = owners.collect();
+    let needed =
+        |tree: &TreeId| recipients(rebalancer, view, *tree).unwrap_or_else(|| Owners::of(view, *tree).read.to_vec());
+    let needs = trees.iter().flat_map(needed).collect();
+    rebalancer.ownership.state().cleanup_needs = needs;
     let cleanup = &rebalancer.ownership.cleanup;
     // A catalog change moves no data. If cleanup had already finished before the change, any trees that are left hold
     // only records that this node keeps for other nodes. Those trees are not reported as a cleanup task.
@@ -160,18 +162,24 @@ fn remaining_trees(base: &Rebalancer, view: &ClusterView) -> Vec<TreeId> {
     trees
 }
 
+/// Returns the available owners of a tree, or `None` if the handover has to wait for the others.
+fn recipients(base: &NodeHandles, view: &ClusterView, tree: TreeId) -> Option<Vec<NodeId>> {
+    let ring = view.ring(tree.copies)?;
+    let mut owners = ring.preference_list(tree.partition).to_vec();
+    let count = owners.len();
+    owners.retain(|owner| !is_unavailable(base, *owner));
+    let has_quorums = || view.has_all_quorums(tree.copies, ring, tree.partition, &|owner| owners.contains(owner));
+    if owners.is_empty() || owners.len() < count && !has_quorums() {
+        return None;
+    }
+    Some(owners)
+}
+
 /// Hands a tree over to its owners and then deletes its records. Returns whether the tree is now empty, apart from
 /// records that are kept for a member that is unavailable.
 async fn clean_up(rebalancer: &Arc<Rebalancer>, view: &ClusterView, tree: TreeId) -> bool {
-    let Some(ring) = view.ring(tree.copies) else { return false };
-    let mut owners = ring.preference_list(tree.partition).to_vec();
-    let count = owners.len();
-    owners.retain(|owner| !is_unavailable(rebalancer, *owner));
-    let has_quorums = || view.has_all_quorums(tree.copies, ring, tree.partition, &|owner| owners.contains(owner));
-    if owners.is_empty() || owners.len() < count && !has_quorums() {
-        return false;
-    }
-    coverage::reached_if(owners.len() < count, Branch::HandoverWithoutAllOwners);
+    let Some(owners) = recipients(rebalancer, view, tree) else { return false };
+    coverage::reached_if(owners.len() < Owners::of(view, tree).read.len(), Branch::HandoverWithoutAllOwners);
 
     let root_before = rebalancer.replica.current_root(tree);
     for owner in owners {

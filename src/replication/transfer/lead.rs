@@ -134,9 +134,8 @@ impl Leader {
         let gains = |name: &&NodeName| !copy::gained(ClusterHash::node_id(name), &view).is_empty();
         let gaining = down_members.iter().filter(gains).cloned().collect();
         let mut leader_view = LeaderView { reports: self.reports.clone(), failed: down_members, gaining };
-        if layout.stage() == Some(Stage::Copying) {
-            self.continue_without_absent(rebalancer, &view, &mut leader_view).await;
-        }
+        let can_continue = layout.stage() == Some(Stage::Copying)
+            && self.continue_without_absent(rebalancer, &view, &mut leader_view).await;
 
         match layout::advance(layout, &leader_view, |down| forms_quorum(&view, down)) {
             Progress::Settled => {
@@ -145,36 +144,42 @@ impl Leader {
             }
             Progress::Enforce(_) if self.enforce_after.is_some_and(|after| Instant::now() < after) => {}
             Progress::Enforce(members) => self.request_enforcement(rebalancer, layout.version, members).await,
-            Progress::Wait(obstacles) => rebalancer.ownership.set_obstacles(obstacles),
+            Progress::Wait(mut obstacles) => {
+                // The grace period ends without an operator, who must not be advised to remove the member.
+                obstacles.retain(|obstacle| !(can_continue && matches!(obstacle, Obstacle::OwnerDown(_))));
+                rebalancer.ownership.set_obstacles(obstacles);
+            }
             Progress::Advance(next) => advance(rebalancer, layout, *next).await,
         }
         self.is_complete
     }
 
     /// Makes the change wait for the other next owners instead of the gaining members that are down, if that is safe.
+    /// Returns whether the change can finish without those members, also during the grace period.
     async fn continue_without_absent(
         &mut self,
         rebalancer: &Arc<Rebalancer>,
         view: &ClusterView,
         leader_view: &mut LeaderView,
-    ) {
+    ) -> bool {
         let absent: Vec<NodeId> = leader_view.gaining.iter().map(ClusterHash::node_id).collect();
         if absent.is_empty() {
             self.absent_since = None;
-            return;
+            return true;
         }
-        if self.absent_since.get_or_insert_with(Instant::now).elapsed() < ABSENCE_GRACE_PERIOD {
-            return;
+        let absent_for = self.absent_since.get_or_insert_with(Instant::now).elapsed();
+        let Some(owners) = absent::other_owners(rebalancer, view, &absent, &leader_view.failed) else { return false };
+        if absent_for < ABSENCE_GRACE_PERIOD {
+            return true;
         }
-        let Some(unfinished) = absent::request_copies(rebalancer, view, absent, &leader_view.failed).await else {
-            return;
-        };
+
         leader_view.gaining.clear();
-        for owner in unfinished {
+        for owner in absent::request_copies(rebalancer, view, absent, owners).await {
             if let Some(report) = leader_view.reports.get_mut(&owner) {
                 report.copied = 0;
             }
         }
+        true
     }
 
     async fn collect_reports(&mut self, rebalancer: &Arc<Rebalancer>, layout: &Layout) {

@@ -104,6 +104,14 @@ async fn change_without_gaining_member(simulation: Simulation, founders: usize, 
     };
     let events = async {
         cluster.change_layout_safely(via, change.clone()).await.unwrap();
+        // The change needs no operator, so no node may report that it waits for the member.
+        let has_finished = async || {
+            for number in cluster.running() {
+                assert!(!cluster.layout_of(number).obstacles.contains(&Obstacle::OwnerDown(node(dead))));
+            }
+            cluster.layout_of(via).layout.next.is_none()
+        };
+        wait_until("the change has finished", has_finished).await;
         wait_until_stable(&cluster).await;
         history.stop();
     };
