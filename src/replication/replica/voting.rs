@@ -259,7 +259,7 @@ impl Replica {
         self.dedup.lock().restart_dedup_window();
     }
 
-    /// Like [`Self::forget_requests`], for a partition whose requests were applied by other owners.
+    /// Like [`Self::forget_requests`], for a partition whose owners are changing.
     pub(crate) fn forget_requests_of(&self, partition: PartitionId) {
         match self.locator.bucket_containing(partition) {
             Ok(bucket) => self.dedup.lock().restart_bucket_window(bucket),

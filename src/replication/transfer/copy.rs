@@ -92,7 +92,13 @@ async fn copy_gained(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>) -> b
 async fn copy_for_absent(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>, request: CopyFor) -> bool {
     let trees = gained_by_any(view, &request.absent);
     let targets = next_trees(rebalancer.id, view, &|tree| trees.contains(&tree));
-    let Some(epoch) = copy(rebalancer, view, targets).await else { return false };
+    let Some(epoch) = copy(rebalancer, view, targets.clone()).await else { return false };
+
+    // An absent member still claims a history for the partitions that it gains. Every next majority includes another
+    // owner, which must therefore not claim one.
+    for target in targets.iter().filter(|target| target.keeps_history) {
+        rebalancer.replica.forget_requests_of(target.tree.partition);
+    }
 
     // The absent members have not learned the ballots of the previous owners, and must not succeed with a lower one.
     if let Err(error) = rebalancer.replica.fence(rebalancer.replica.acceptor().highest()).await {
@@ -127,7 +133,9 @@ async fn copy(rebalancer: &Arc<Rebalancer>, view: &Arc<ClusterView>, mut targets
 
     let mut ready = enforcing_owners(rebalancer, view, &targets).await;
     let promises = open_promises(rebalancer, &mut ready).await;
-    targets.iter().for_each(|target| rebalancer.replica.forget_requests_of(target.tree.partition));
+    for target in targets.iter().filter(|target| !target.keeps_history) {
+        rebalancer.replica.forget_requests_of(target.tree.partition);
+    }
     for promises in promises {
         coverage::reached_if(promises.open.is_none(), Branch::ForgottenPromisesInherited);
         if let Err(error) = rebalancer.replica.inherit(promises, Some(&scope)).await {
@@ -180,6 +188,9 @@ pub(super) struct GainedTree {
     /// The number of owners to synchronize with. It is large enough that every write quorum includes either this node
     /// or one of the synchronized owners.
     sources_needed: usize,
+    /// Whether this node's history of applied requests stays valid. A majority of the current owners remembers each
+    /// request. Unless the number of owners shrinks, a next majority that consists of current owners overlaps it.
+    keeps_history: bool,
 }
 
 /// Returns the number of trees that this node gains, or 0 outside the `Spreading` and `Copying` stages.
@@ -228,7 +239,8 @@ fn next_trees(node_id: NodeId, view: &ClusterView, is_selected: &dyn Fn(TreeId) 
             owners.sort_by_key(|owner| view.is_remote(*owner));
             let sources_needed = needed.min(owners.len());
             if sources_needed > 0 || !owns {
-                gained.push(GainedTree { tree: TreeId { partition, copies }, owners, sources_needed });
+                let keeps_history = owns && next.preference_list(partition).len() >= current_owners.len();
+                gained.push(GainedTree { tree: TreeId { partition, copies }, owners, sources_needed, keeps_history });
             }
         }
     }

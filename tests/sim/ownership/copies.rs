@@ -1,10 +1,18 @@
 //! The replication factor of one namespace changes, while the replication factor of a second namespace stays the same.
 
+use std::time::Duration;
+
 use dynamomini::client::Client;
+use dynamomini::model::version::RequestId;
 use dynamomini::placement::layout::Change;
 use dynamomini::types::Namespace;
+use dynamomini::wire::blob::Blob;
+use dynamomini::wire::error::ServeError;
+use dynamomini::wire::rpc::{KeyContext, PutItem, PutRequest, Reply, Request};
+use tokio::time::{Instant, sleep};
 
-use crate::cluster::{Setup, second_namespace};
+use crate::cluster::{Cluster, Setup, second_namespace};
+use crate::network::Conditions;
 use crate::ownership::checks::{converged, wait_until_stable};
 use crate::ownership::history::History;
 use crate::ownership::{
@@ -82,5 +90,67 @@ fn replication_factor_grows_and_shrinks_under_load() {
         };
         tokio::join!(load, events);
         history.verify(&one).await;
+    });
+}
+
+/// Overwrites the key `k` with the sequence number of the request. The request is a retry if `first_sent` is given.
+async fn overwrite(cluster: &Cluster, sequence: u64, first_sent: Option<Instant>) -> Result<(), ServeError> {
+    let item = PutItem {
+        key: Blob::copy(b"k"),
+        value: Some(Blob::copy(sequence.to_string().as_bytes())),
+        context: KeyContext::default(),
+        request: RequestId { client: 42, sequence },
+        ttl: None,
+        condition: None,
+    };
+    let mut request = Request::Set(PutRequest {
+        namespace: Namespace::default(),
+        items: vec![item],
+        w: None,
+        sloppy: None,
+        retry: first_sent.is_some(),
+        attempt: None,
+    });
+    if let Some(first_sent) = first_sent {
+        request = request.into_retry(u64::try_from(first_sent.elapsed().as_millis()).unwrap());
+    }
+    match cluster.request_as("admin/writer", 1, request).await.unwrap() {
+        Reply::Put(mut outcomes) => outcomes.remove(0).map(drop),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Three writes are retried after the replication factor has changed. Only the first attempt of write 1 has arrived.
+#[test]
+fn owners_remember_requests_unless_copies_are_removed() {
+    simulate(1, 0.0, |simulation| async move {
+        let setup = Setup { nodes: 4, ..durable_setup(false) };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
+        let client = cluster.client(1).await;
+        let value = async || client.get("k").await.unwrap().siblings[0].value.clone();
+        // A node's history begins when its startup check has ended.
+        sleep(Duration::from_secs(10)).await;
+
+        let first_sent = Some(Instant::now());
+        overwrite(&cluster, 1, None).await.unwrap();
+        // These writes displace the first one from the list of requests in the record.
+        for _ in 0..12 {
+            client.set("k", "later").await.unwrap();
+        }
+
+        commit_change(&cluster, 1, set_copies(4)).await;
+        wait_until_stable(&cluster).await;
+        overwrite(&cluster, 1, first_sent).await.unwrap();
+        assert_eq!(value().await, "later");
+        overwrite(&cluster, 2, first_sent).await.unwrap();
+        assert_eq!(value().await, "2");
+
+        // The remaining owner may have missed a write that the others have applied.
+        let first_sent = Some(Instant::now());
+        commit_change(&cluster, 1, set_copies(1)).await;
+        wait_until_stable(&cluster).await;
+        let outcome = overwrite(&cluster, 3, first_sent).await;
+        assert!(outcome.is_err(), "{outcome:?}");
+        assert_eq!(value().await, "2");
     });
 }
