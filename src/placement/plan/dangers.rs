@@ -27,6 +27,7 @@ pub(super) fn assess(
     }
     let mut dangers = check_liveness(change, observations);
     dangers.extend(check_quorums(view, observations));
+    dangers.extend(check_sources(view, observations));
     dangers.extend(check_node_counts(plan, view));
     dangers.extend(check_members(plan, view, observations, current));
     if let Change::Copies { namespace, .. } = change {
@@ -146,6 +147,38 @@ fn check_quorums(view: &ClusterView, observations: &Observations) -> Vec<String>
             .find_map(|ring| shortfall(name, policy, ring))
     });
     shortfalls.collect()
+}
+
+/// Checks that no partition moves whose current owners lack a quorum because one is down and another is catching up.
+/// A copy needs either all current owners or enough intact ones.
+fn check_sources(view: &ClusterView, observations: &Observations) -> Option<String> {
+    let is_catching_up = |node: &NodeId| {
+        let name = view.name_of(*node);
+        observations.capacities.iter().any(|capacity| capacity.is_catching_up && capacity.node == name)
+    };
+    let is_alive = |node: &NodeId| observations.alive.contains(&view.name_of(*node));
+    let is_down = |node: &NodeId| !is_alive(node) && !view.layout().is_dead(&view.name_of(*node));
+    let is_intact = |node: &NodeId| is_alive(node) && !is_catching_up(node);
+
+    for copies in view.all_copies() {
+        let (Some(current), Some(next)) = (view.ring(copies), view.other_ring(copies)) else { continue };
+        for partition in current.partitions().iter() {
+            let owners = current.preference_list(partition);
+            if next.preference_list(partition).iter().any(|owner| !owners.contains(owner))
+                && let Some(down) = owners.iter().copied().find(is_down)
+                && let Some(behind) = owners.iter().copied().find(is_catching_up)
+                && !view.has_all_quorums(copies, current, partition, &is_intact)
+            {
+                let down = view.name_of(down);
+                return Some(format!(
+                    "{} is catching up and {down} is down, so some partitions have too few owners to be copied, and the \
+                     change would wait; start {down}, or remove it if it is permanently lost",
+                    view.name_of(behind)
+                ));
+            }
+        }
+    }
+    None
 }
 
 /// Returns the read and write quorum sizes for `n` replicas.

@@ -196,6 +196,22 @@ fn projection<'a>(plan: &'a Plan, node: &str) -> &'a Projection {
 }
 
 #[test]
+fn change_without_intact_sources_is_unsafe() {
+    let view = view(&FOUR);
+    let mut observations = with_disks(&view, &[("n1", 1_000), ("n2", 1_000)]);
+    observations.capacities[0].is_catching_up = true;
+    let is_flagged = |change: &Change, observations: &Observations| {
+        let dangers = Plan::new(&view, change, observations).unwrap().dangers;
+        dangers.iter().any(|danger| danger.starts_with("n1 is catching up and n4 is down"))
+    };
+    assert!(!is_flagged(&join("n5"), &observations));
+
+    observations.alive.remove(&name("n4"));
+    assert!(is_flagged(&join("n5"), &observations));
+    assert!(!is_flagged(&Change::Remove { name: name("n4") }, &observations));
+}
+
+#[test]
 fn change_that_does_not_fit_is_unsafe() {
     let view = view(&FOUR);
     let leave = Change::Leave { name: name("n4") };
