@@ -16,7 +16,7 @@ use crate::common::meter::quantity::span;
 use crate::model::types::NodeName;
 use crate::placement::layout::{Change, ChangeError, Layout, Obstacle};
 use crate::wire::layout::LayoutReport;
-use crate::wire::tasks::TaskOrder;
+use crate::wire::tasks::{TaskKind, TaskOrder};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -71,7 +71,7 @@ pub(super) struct LayoutSurvey {
     pub(super) layout: Layout,
     pub(super) confirmed: bool,
     pub(super) obstacles: Vec<String>,
-    /// The obstacles that are members which are down.
+    /// The obstacles that are members which are down or catching up.
     absences: Vec<String>,
     pub(super) responses: Vec<(NodeName, Result<LayoutReport, String>)>,
 }
@@ -93,13 +93,33 @@ pub(super) async fn survey_layout(client: &Client) -> anyhow::Result<LayoutSurve
     let latest = responses().map(|status| &status.layout).max_by_key(|layout| layout.version);
     let layout = latest.unwrap_or_else(|| view.layout()).clone();
     let is_latest = |status: &&LayoutReport| status.layout.version == layout.version;
-    let obstacles: BTreeSet<String> =
+    let mut obstacles: BTreeSet<String> =
         responses().filter(is_latest).flat_map(|status| status.obstacles.iter().map(ToString::to_string)).collect();
     let is_absence = |obstacle: &&Obstacle| matches!(obstacle, Obstacle::Down(_) | Obstacle::OwnerDown(_));
     let absences = responses().filter(is_latest).flat_map(|status| &status.obstacles).filter(is_absence);
-    let absences = absences.map(ToString::to_string).collect();
+    let mut absences: Vec<String> = absences.map(ToString::to_string).collect();
+    let is_copying = |obstacle: &Obstacle| matches!(obstacle, Obstacle::Copying(_));
+    if responses().filter(is_latest).flat_map(|status| &status.obstacles).any(is_copying) {
+        let sources = missing_sources(client).await;
+        obstacles.extend(sources.iter().cloned());
+        absences.extend(sources);
+    }
     let confirmed = layout.version == 0 || responses().all(|status| status.report.confirmed >= layout.version);
     Ok(LayoutSurvey { confirmed, obstacles: obstacles.into_iter().collect(), absences, layout, responses: results })
+}
+
+/// Describes the members that the copies wait for. Only the nodes that copy know them.
+async fn missing_sources(client: &Client) -> BTreeSet<String> {
+    match client.tasks(TaskOrder::List).await {
+        Ok(report) => {
+            let copies = report.tasks.into_iter().filter(|task| task.kind == TaskKind::Copy);
+            copies.flat_map(|task| task.waits_for).collect()
+        }
+        Err(error) => {
+            tracing::debug!(%error, "failed to list the tasks");
+            BTreeSet::new()
+        }
+    }
 }
 
 /// Waits until the change that started at layout `version` has completed or was cancelled, and every responding member

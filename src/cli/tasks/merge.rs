@@ -56,7 +56,9 @@ fn summarize(parts: Vec<Task>) -> TaskSummary {
     let described_by = parts.iter().find(|task| !task.waits_for.is_empty()).or(parts.first());
     let first = &parts[0];
     let description = described_by.map_or_else(String::new, |task| task.what.clone());
-    let remaining = parts.iter().filter_map(estimate_remaining).max().filter(|_| state == TaskState::Running);
+    // An ownership change also waits for its own copies.
+    let is_advancing = state == TaskState::Running && (waits_for.is_empty() || first.kind == TaskKind::Rebalance);
+    let remaining = parts.iter().filter_map(estimate_remaining).max().filter(|_| is_advancing);
     TaskSummary {
         id: first.id.clone(),
         kind: first.kind,

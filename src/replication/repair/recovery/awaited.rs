@@ -124,8 +124,9 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
             if awaited != logged && !awaited.is_empty() {
                 tracing::warn!(
                     members = list(&awaited),
-                    "waiting for members that may hold data which this node lacks; start them, or run `dynamomini \
-                     accept-loss` on this host if they are permanently lost"
+                    "waiting for members that may hold data which this node lacks; start them, or replace or remove \
+                     them if they are permanently lost; if this node's startup check cannot finish without them, first \
+                     run `dynamomini accept-loss` on this host"
                 );
             }
             logged.clone_from(&awaited);

@@ -128,7 +128,7 @@ impl<'a> CatchUp<'a> {
         let gate = repairer.replica.gate();
         let mut progress = Progress { began_ms: repairer.env.wall_ms(), ..Progress::default() };
         if gate.catching_up() == Some(MISSED_COPY) {
-            tracing::warn!(reason = MISSED_COPY, "catching up; this node serves no reads until it is done");
+            tracing::warn!(reason = MISSED_COPY, "catching up; this node serves each partition once it is complete");
         }
 
         loop {

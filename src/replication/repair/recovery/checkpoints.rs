@@ -301,7 +301,10 @@ async fn try_assess_store(base: &Repairer, seen: &Observations, may_be_new: bool
             base.replica.gate().enter(RecoveryPhase::Serving, epoch, own);
         }
         Some(reason) => {
-            tracing::warn!(reason, "catching up; this node accepts writes but serves no reads until it is done");
+            tracing::warn!(
+                reason,
+                "catching up; this node accepts writes, and serves each partition once it is complete"
+            );
             coverage::reached_if(reason == ROLLED_BACK, Branch::RollbackFoundAtStartup);
             base.meters.catch_ups.increment();
             // Count the loss as corruption, so that `doctor` still reports the failing disk after the records have been
@@ -399,7 +402,7 @@ async fn start_catching_up(repairer: &Repairer, reason: &'static str, starts: u6
     let written = repairer.replica.write_own_checkpoint(state).await;
     track("store the catching-up state", "", &written);
     if written.is_ok() {
-        tracing::warn!(reason, "catching up; this node accepts writes but serves no reads until it is done");
+        tracing::warn!(reason, "catching up; this node accepts writes, and serves each partition once it is complete");
         repairer.meters.catch_ups.increment();
         repairer.replica.gate().enter(RecoveryPhase::CatchingUp(reason), epoch, own);
     }

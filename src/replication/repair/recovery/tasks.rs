@@ -36,7 +36,8 @@ pub(crate) fn tasks(repairer: &Repairer) -> Vec<Task> {
             ..task("catch-up", "catches up with the other owners", repairer.describe_unavailable(progress.needed))
         });
     }
-    let needed = repairer.recovery.settling_needs.lock().clone();
+    let mut needed = repairer.recovery.settling_needs.lock().clone();
+    needed.remove(&repairer.id);
     let waits_for = repairer.describe_not_serving(needed);
     if !waits_for.is_empty() {
         tasks.push(task("settle", "settles its consensus promises", waits_for));
