@@ -76,6 +76,10 @@ const DEFERRAL_ROUNDS: u32 = 3;
 const HIDDEN_ROUND_TRIPS: u32 = 2;
 /// The number of consecutive conflicts with unseen rounds that indicates such a proposer. Lost packets cause single ones.
 const HIDDEN_CONFLICTS: u8 = 4;
+/// The number of failed rounds from which two proposers are assumed to keep aborting each other.
+const DUEL_FAILURES: u32 = 2;
+/// The round trips of a full round that waits for neither a link nor a disk.
+const FULL_ROUND_TRIPS: u32 = 2;
 
 /// The state of one batch.
 pub(super) struct Proposer {
@@ -417,6 +421,8 @@ impl Proposer {
             // The operations of all nodes are queued at the preferred owner, so it pauses only briefly.
             let max = if is_conflict && is_preferred { max.min(rtt + gap) } else { max };
             let backoff = max.mul_f64(shared.env.rng("backoff").random_range(0.0..1.0));
+            let min = if is_conflict { duel_pause(rtt, self.failures, duration, remaining) } else { Duration::ZERO };
+            let backoff = backoff.max(min);
             if step.now + backoff < round.deadline() {
                 return backoff;
             }
@@ -874,6 +880,17 @@ fn promise_lifetime(rtt: Duration, failures: u32, lost_round_time: Duration, rem
     measured.max(rtt * round_trips)
 }
 
+/// Returns the minimum backoff after a conflict, which lets the winning round finish if rounds are slow.
+///
+/// That round may still be sending its proposal to another owner after this node has voted, which leaves no open promise
+/// to wait for. Both proposers may also consider themselves preferred, so that neither of them backs off for long.
+fn duel_pause(rtt: Duration, failures: u32, lost_round_time: Duration, remaining: Duration) -> Duration {
+    if failures < DUEL_FAILURES {
+        return Duration::ZERO;
+    }
+    lost_round_time.saturating_sub(FULL_ROUND_TRIPS * rtt).min(remaining / 4).min(BACKOFF_MAX)
+}
+
 /// Raises this node's ballot *ceiling* if `ballot` exceeds it, and returns the phase that waits for that. The ceiling is
 /// a persisted upper bound on the ballots that the node has used, which keeps the node from reusing a ballot after a
 /// restart.
@@ -918,5 +935,19 @@ mod tests {
         assert_eq!(lifetime(200, 2_000), 400);
         // The batch keeps time for a round of its own.
         assert_eq!(lifetime(200, 400), 100);
+    }
+
+    #[test]
+    fn repeated_loser_waits_for_a_slow_round() {
+        let pause = |failures, lost_round_ms, remaining_ms| {
+            let lost_round_time = Duration::from_millis(lost_round_ms);
+            let remaining = Duration::from_millis(remaining_ms);
+            millis(duel_pause(Duration::from_millis(10), failures, lost_round_time, remaining))
+        };
+        assert_eq!(pause(2, 220, 2_000), 200);
+        assert_eq!(pause(1, 220, 2_000), 0);
+        assert_eq!(pause(5, 20, 2_000), 0);
+        // The batch keeps time for a round of its own.
+        assert_eq!(pause(2, 220, 400), 100);
     }
 }
