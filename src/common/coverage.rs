@@ -139,6 +139,8 @@ branches! {
     AtomicReserveUsed,
     /// A bundle stayed with its owner for more than half of its time, because that owner was making progress.
     AtomicBundleAwaited,
+    /// A bundle got its reply from an owner that its sender had abandoned.
+    AtomicLateReplyUsed,
     /// The other clients of a node passed a slow bundle in another session.
     AtomicBundlePassed,
     /// A large output was left out of a reply that other clients were waiting for.

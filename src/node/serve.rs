@@ -27,7 +27,7 @@ use crate::replication::repair::{gc, recovery, sync};
 use crate::replication::replica::fetch::{FetchOptions, is_large};
 use crate::replication::stats::Stage;
 use crate::replication::{coordinate, quota};
-use crate::wire::atomic::Bundle;
+use crate::wire::atomic::{Bundle, BundleReply};
 use crate::wire::blob::Blob;
 use crate::wire::changes::ChangesRequest;
 use crate::wire::consensus::Applied;
@@ -538,7 +538,9 @@ impl Serve {
         // records on which the bundles of other sequencers depend.
         let is_large = caller.bytes > limits::LANE_FRAME_MAX;
         let _admitted = if is_large { Some(self.0.client_admission.enter_unqueued(caller.bytes)?) } else { None };
-        self.0.atomic.serve(bundle, ClusterHash::node_id(name), deadline).await.map(Reply::Bundle)
+        let reply = self.0.atomic.serve(bundle, ClusterHash::node_id(name), deadline).await?;
+        let knows_recorded = caller.peer.is_some_and(|peer| peer.protocol() >= BundleReply::RECORDED_PROTOCOL);
+        Ok(Reply::Bundle(if knows_recorded { reply } else { reply.into_plain() }))
     }
 
     async fn scan(&self, mut scan: ScanRequest, scope: RequestScope<'_>) -> Result<Reply, ServeError> {

@@ -325,6 +325,23 @@ pub enum BundleReply {
     Unknown,
     /// The commands of a lease that have ended.
     Ended(Vec<EndedWait>),
+    /// Like `Done`, and the session's record keeps every other attempt of the bundle from running. A blocking command
+    /// never gets this reply.
+    Recorded(Vec<Outcome>),
+}
+
+impl BundleReply {
+    /// The first protocol version that has [`Self::Recorded`].
+    pub const RECORDED_PROTOCOL: u8 = 5;
+
+    /// Replaces [`Self::Recorded`] with [`Self::Done`].
+    #[must_use]
+    pub fn into_plain(self) -> Self {
+        match self {
+            Self::Recorded(outcomes) => Self::Done(outcomes),
+            other => other,
+        }
+    }
 }
 
 /// A register's reference to the staged record that holds the changes of one batch.

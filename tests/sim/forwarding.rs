@@ -296,3 +296,65 @@ fn bare_majority_keeps_its_sequencer() {
         assert_eq!(sequencers, 1, "{before:?} {after:?}");
     });
 }
+
+/// Starts three nodes with round trips of 100 ms, and returns the node of the sequencer and the two others. The sequencer
+/// has the key `b` and the sessions of all nodes in its cache, which another sequencer would have to load.
+async fn start_warm_sequencer(simulation: Simulation) -> (Cluster, usize, Vec<usize>) {
+    let conditions = Conditions { latency: Duration::from_millis(50), ..Conditions::default() };
+    let setup = Setup { nodes: 3, atomic: [Namespace::default()].into(), ..Setup::default() };
+    let cluster = Cluster::start_with(simulation, conditions, setup).await;
+    // The nodes need this long to connect to each other.
+    sleep(Duration::from_secs(10)).await;
+    let mut others = vec![1, 2, 3];
+    let sequencer = take_sequencer(&cluster, &mut others).await;
+    for node in 1..=3 {
+        assert!(!cluster.listeners.connection(node).call("SET b 1").await.is_error());
+    }
+    coverage::take();
+    (cluster, sequencer, others)
+}
+
+/// The sequencer misses a probe, and then responds before the next owner does. The `SETNX` changes nothing, so only its
+/// repetition may decide it.
+#[test]
+fn late_reply_of_an_abandoned_sequencer_is_used() {
+    for (command, expected, late_replies, value) in [
+        ("INCR b", Reply::Integer(2), 1, "2"),
+        ("GET b", Reply::bulk("1"), 1, "1"),
+        ("SETNX b 5", Reply::Integer(0), 0, "1"),
+    ] {
+        simulate(1, 0.0, move |simulation| async move {
+            let (cluster, sequencer, others) = start_warm_sequencer(simulation).await;
+            let client = &mut cluster.listeners.connection(others[0]);
+            cluster.pause(sequencer);
+            let resume = async {
+                sleep(Duration::from_millis(560)).await;
+                cluster.resume(sequencer);
+            };
+            assert_eq!(join(client.call(command), resume).await.0, expected);
+            assert!(coverage::take().contains(&(Branch::AtomicLateReplyUsed, late_replies)), "{command}");
+
+            // The other attempt ends by its deadline.
+            sleep(crate::listeners::COMMAND_TIMEOUT).await;
+            assert_eq!(client.call("GET b").await, Reply::bulk(value), "{command}");
+        });
+    }
+}
+
+/// A new sequencer reads the register, the key, and the register again. That takes more than half of the time, so a second
+/// attempt would miss the deadline.
+#[test]
+fn late_reply_of_the_local_sequencer_is_used() {
+    simulate(1, 0.0, |simulation| async move {
+        let (cluster, sequencer, others) = start_warm_sequencer(simulation).await;
+        // An idle sequencer stops.
+        sleep(Duration::from_secs(22)).await;
+        for node in others {
+            let latency = Duration::from_millis(190);
+            cluster.network.set_both(address(sequencer).ip(), address(node).ip(), |link| link.latency = latency);
+        }
+        let started = Instant::now();
+        assert_eq!(cluster.listeners.connection(sequencer).call("GET b").await, Reply::bulk("1"));
+        assert!(coverage::take().contains(&(Branch::AtomicLateReplyUsed, 1)), "{:?}", started.elapsed());
+    });
+}

@@ -331,7 +331,7 @@ impl Batch {
         if is_repeated || changing > 0 && request.bundle.may_write() {
             let recorded = |outcome: &Outcome| match outcome {
                 Ok(output) if output.size() > RECORDED_OUTPUT_MAX => Err(ServeError::Uncertain(
-                    "the node that ran the command has failed, and its reply is lost".to_owned(),
+                    "the command was applied, but its reply did not arrive and was too large to be recorded".to_owned(),
                 )),
                 outcome => outcome.clone(),
             };
@@ -351,7 +351,12 @@ impl Batch {
         if own_bytes > DEFERRED_BYTES_MIN && request.deferrals < deferrals_max && request.bundle.wait.is_none() {
             self.work.deferrable.insert(session);
         }
-        self.finished.push((request, Ok(BundleReply::Done(outcomes))));
+        let reply = if record_bytes > 0 && request.bundle.wait.is_none() {
+            BundleReply::Recorded(outcomes)
+        } else {
+            BundleReply::Done(outcomes)
+        };
+        self.finished.push((request, Ok(reply)));
     }
 
     /// Tries a blocking command, which either completes or keeps waiting.
@@ -585,7 +590,7 @@ impl Batch {
         // Any further attempt of the bundle has got the recorded outcomes.
         let is_source = |bundle: &Bundle| bundle.session == source.session && bundle.sequence == source.sequence;
         let (request, response) = self.finished.iter_mut().find(|(request, _)| is_source(&request.bundle))?;
-        let Ok(BundleReply::Done(outcomes)) = response else { return None };
+        let Ok(BundleReply::Done(outcomes) | BundleReply::Recorded(outcomes)) = response else { return None };
         Some((request.respond.take()?, std::mem::take(outcomes)))
     }
 

@@ -1,17 +1,19 @@
 //! Delivers a bundle to a sequencer, and repeats it at another owner if that one fails.
 //!
 //! Owners are ranked by [`fitness`], and tried and abandoned by [`failover`], as for the operations on a single key.
+//! An abandoned owner may only be slow, so the repetition is a hedged request: the first valid reply counts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::Backoff;
@@ -25,7 +27,7 @@ use crate::replication::coordinate::atomic::request::{Request, Response};
 use crate::replication::coordinate::atomic::sequencer::Sequencer;
 use crate::replication::coordinate::atomic::space::wait_for_evictions;
 use crate::replication::coordinate::atomic::storage::Place;
-use crate::replication::coordinate::consensus::{Fitness, fitness};
+use crate::replication::coordinate::consensus::{Fitness, fitness, prefers_another};
 use crate::replication::coordinate::failover::{self, Attempts, Stall, TimeLimit};
 use crate::replication::coordinate::{Coordinator, is_hopeless};
 use crate::replication::limits;
@@ -48,6 +50,9 @@ const BYTE_DELAY: Duration = Duration::from_micros(4);
 /// The first protocol version in which an owner reports its progress.
 const PROGRESS_PROTOCOL: u8 = 5;
 
+/// The response to one attempt of a bundle.
+type PendingReply<'a> = BoxFuture<'a, Result<BundleReply, ServeError>>;
+
 /// The sequencers of this node, and the way to those of the other nodes.
 pub(super) struct Delivery {
     pub(super) coordinator: Arc<Coordinator>,
@@ -63,7 +68,7 @@ impl Delivery {
     }
 
     /// Sends a bundle to one owner after another until a sequencer responds. After a failure, `bundle.is_repeated`
-    /// tells whether the bundle may have had an effect.
+    /// tells whether the bundle may have had an effect. The reply is never [`BundleReply::Recorded`].
     pub(super) async fn deliver(
         &self,
         place: &Arc<Place>,
@@ -76,6 +81,7 @@ impl Delivery {
         let verb = if bundle.may_write() { Verb::Write } else { Verb::Read };
         let mut attempts = self.plan_attempts(place, bundle, deadline);
         let mut layout_retries = 0;
+        let mut abandoned: Option<PendingReply<'_>> = None;
         loop {
             let view = coordinator.view();
             place.check(&view)?;
@@ -85,7 +91,20 @@ impl Delivery {
             attempts.reorder(&owners);
             let next = if view.is_atomic(&place.namespace) { attempts.start_next(Instant::now()) } else { None };
             let result = match next {
-                Some((node, limit)) => self.attempt(place, &view, node, limit, bundle, deadline).await,
+                Some((node, limit)) => {
+                    let mut response = Box::pin(self.attempt(place, view.clone(), node, bundle.clone(), deadline));
+                    tokio::select! {
+                        biased;
+                        reply = late_reply(&mut abandoned, verb) => Ok(reply),
+                        result = &mut response => result.map(BundleReply::into_plain),
+                        error = self.watch(node, bundle, limit) => {
+                            if self.may_continue(place, node, bundle) {
+                                abandoned = Some(response);
+                            }
+                            Err(sequencer_error(&view, node, error))
+                        }
+                    }
+                }
                 None => Err(ServeError::Unavailable(format!("namespace {} is becoming atomic", place.namespace))),
             };
             let error = match result {
@@ -115,7 +134,9 @@ impl Delivery {
                 return Err(error);
             }
             if !has_candidate {
-                sleep(delay).await;
+                if let Ok(reply) = timeout(delay, late_reply(&mut abandoned, verb)).await {
+                    return Ok(reply);
+                }
                 attempts = self.plan_attempts(place, bundle, deadline);
             }
         }
@@ -131,36 +152,40 @@ impl Delivery {
         let hides_progress = self.has_script(bundle) && owners.iter().any(is_outdated);
         let mut attempts = Attempts::new(owners, deadline);
         attempts.may_run_long = has_one_owner || bundle.wait.is_some() || hides_progress;
-        // The response to an abandoned attempt is discarded, so moving on must leave another owner enough time.
+        // An attempt that has too little time to finish would only compete with the previous one.
         attempts.time_min = coordinator.timeouts.replica;
         attempts
     }
 
-    /// Sends a bundle to one owner, which may be this node.
+    /// Sends a bundle to one owner, which may be this node, and returns its response.
     async fn attempt(
         &self,
         place: &Arc<Place>,
-        view: &ClusterView,
+        view: Arc<ClusterView>,
         node: NodeId,
-        limit: TimeLimit,
-        bundle: &Bundle,
+        bundle: Bundle,
         deadline: Instant,
     ) -> Result<BundleReply, ServeError> {
+        if node == self.coordinator.id {
+            self.serve(place, bundle, node, deadline).await
+        } else {
+            self.call(&view, node, bundle, deadline).await
+        }
+    }
+
+    /// Checks whether an attempt should continue after its owner has been abandoned. A blocking command must wait at the
+    /// sequencer that has sent the last reply. A local sequencer that only stands in for the preferred one must give way.
+    fn may_continue(&self, place: &Place, node: NodeId, bundle: &Bundle) -> bool {
         let coordinator = &self.coordinator;
-        if node != coordinator.id {
-            return self.call(view, node, bundle, limit, deadline).await;
-        }
-        tokio::select! {
-            biased;
-            response = self.serve(place, bundle.clone(), node, deadline) => response,
-            error = self.watch(node, bundle, limit) => Err(sequencer_error(view, node, error)),
-        }
+        let stands_in = node == coordinator.id && prefers_another(coordinator, place.owners(&coordinator.view()).read);
+        bundle.wait.is_none() && !stands_in
     }
 
     /// Like [`failover::watch`], but the time limit does not apply while the owner makes progress, or while every
     /// majority needs it.
     async fn watch(&self, node: NodeId, bundle: &Bundle, limit: TimeLimit) -> PeerError {
         let coordinator = &self.coordinator;
+        let limit = if bundle.is_poll() { TimeLimit::LongPoll } else { limit };
         let TimeLimit::HalfUntil(deadline) = limit else { return failover::watch(coordinator, node, limit).await };
         let out_of_time = async {
             let bytes: usize = bundle.transactions.iter().map(|(transaction, _)| transaction.size()).sum();
@@ -199,7 +224,9 @@ impl Delivery {
         if node == coordinator.id {
             return self.progress.includes(&bundle.id());
         }
-        let options = CallOptions::internal(failover::probe_interval(coordinator, node));
+        // The probes notice an owner that has stopped. A busy one may need longer for this reply than for an acknowledgement.
+        let time = failover::probe_interval(coordinator, node).max(coordinator.timeouts.replica / 4);
+        let options = CallOptions::internal(time);
         let reply = coordinator.peers.send(node, rpc::Request::IsProgressing(bundle.id()), options).await;
         matches!(reply, Ok(Reply::IsProgressing(true)))
     }
@@ -212,26 +239,19 @@ impl Delivery {
         })
     }
 
-    /// Sends a bundle to another node, and waits until that node responds or is abandoned.
+    /// Sends a bundle to another node, and returns its response.
     async fn call(
         &self,
         view: &ClusterView,
         node: NodeId,
-        bundle: &Bundle,
-        limit: TimeLimit,
+        bundle: Bundle,
         deadline: Instant,
     ) -> Result<BundleReply, ServeError> {
         let coordinator = &self.coordinator;
         debug_assert_ne!(node, coordinator.id, "a node does not send messages to itself");
-        let limit = if bundle.is_poll() { TimeLimit::LongPoll } else { limit };
         let trace = TraceId(bundle.session.wrapping_add(bundle.sequence));
         let options = CallOptions { trace, deadline, layout: Some(view.version()) };
-        let response = tokio::select! {
-            biased;
-            response = coordinator.peers.request(node, rpc::Request::Bundle(bundle.clone()), options) => response,
-            error = self.watch(node, bundle, limit) => Err(error),
-        };
-        match response {
+        match coordinator.peers.request(node, rpc::Request::Bundle(bundle), options).await {
             Ok(Reply::Bundle(reply)) => Ok(reply),
             Ok(Reply::Error(error)) => Err(error),
             Ok(other) => Err(sequencer_error(view, node, unexpected(other))),
@@ -265,7 +285,11 @@ impl Delivery {
                 let limit = attempt.map_or(TimeLimit::Unlimited, |(_, limit)| limit);
                 let relayed = Bundle { relay, ..bundle };
                 self.progress.exempt(relayed.id(), deadline);
-                let reply = self.call(&view, node, &relayed, limit, deadline).await;
+                let reply = tokio::select! {
+                    biased;
+                    reply = self.call(&view, node, relayed.clone(), deadline) => reply,
+                    error = self.watch(node, &relayed, limit) => Err(sequencer_error(&view, node, error)),
+                };
                 if reply.is_err() {
                     // The sender may repeat the bundle at this node's own sequencer.
                     self.progress.exempt(relayed.id(), Instant::now());
@@ -285,7 +309,7 @@ impl Delivery {
             };
             match response.ok_or_else(|| no_response(&view, coordinator.id))? {
                 Response::Reply(reply) => {
-                    if let Ok(BundleReply::Done(outcomes)) = &reply
+                    if let Ok(BundleReply::Done(outcomes) | BundleReply::Recorded(outcomes)) = &reply
                         && outcomes.iter().flatten().map(Output::size).sum::<usize>() > limits::LANE_FRAME_MAX
                     {
                         // The reply may take long to arrive, and another owner would have to send it too.
@@ -352,6 +376,22 @@ impl Delivery {
         self.coordinator.env.spawn("sequencer", sequencer.run(requests));
         Ok(())
     }
+}
+
+/// Completes only if the abandoned attempt gets a reply that no later attempt can contradict. This is cancel safe.
+async fn late_reply(abandoned: &mut Option<PendingReply<'_>>, verb: Verb) -> BundleReply {
+    if let Some(response) = abandoned {
+        let result = response.await;
+        *abandoned = None;
+        // A write that has changed nothing leaves no record, so a later attempt may yet change a key.
+        if let Ok(reply) = result
+            && (verb == Verb::Read || matches!(reply, BundleReply::Recorded(_)))
+        {
+            coverage::reached(Branch::AtomicLateReplyUsed);
+            return reply.into_plain();
+        }
+    }
+    std::future::pending().await
 }
 
 fn sequencer_error(view: &ClusterView, node: NodeId, error: PeerError) -> ServeError {

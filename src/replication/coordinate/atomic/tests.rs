@@ -199,7 +199,7 @@ fn ended(session: u64, count: Option<u8>) -> Result<BundleReply, ServeError> {
 
 fn reply(mut response: oneshot::Receiver<Response>) -> Result<BundleReply, ServeError> {
     match response.try_recv().unwrap() {
-        Response::Reply(reply) => reply,
+        Response::Reply(reply) => reply.map(BundleReply::into_plain),
         Response::Returned(_) => panic!("the bundle was handed back"),
     }
 }
@@ -233,6 +233,17 @@ async fn repeated_bundle_gets_recorded_outcomes() {
     // The read after the last change is not recorded, so its sender sends it again.
     assert_eq!(fixture.send(repeated(bundle(1, &["+k", "?k"]))), counts(&[1]));
     assert_eq!(fixture.send(bundle(2, &["?k"])), counts(&[1]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn reply_says_whether_it_is_recorded() {
+    let mut fixture = Fixture::new();
+    let responses = [bundle(1, &["+k"]), bundle(2, &["?k"]), repeated(bundle(3, &["?k"]))].map(|it| fixture.push(it));
+    fixture.run();
+    fixture.commit();
+    let recorded =
+        responses.map(|mut response| matches!(response.try_recv(), Ok(Response::Reply(Ok(BundleReply::Recorded(_))))));
+    assert_eq!(recorded, [true, false, true]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -116,9 +116,9 @@ pub(super) fn evaluate<'a>(
                 }
             }
             (Operation::Command(_), History::Replied(replies)) => Outcome::Replies { replies, is_recorded: true },
-            (Operation::Command(_), History::Applied) => Outcome::Failed(ServeError::Uncertain(
-                "the owner that ran the command has failed, and its reply is lost".to_owned(),
-            )),
+            (Operation::Command(_), History::Applied) => {
+                Outcome::Failed(ServeError::Uncertain("the command was applied, but its reply is lost".to_owned()))
+            }
             (Operation::Command(_), History::Unknown) => {
                 let text = "the owners have restarted and cannot tell whether the command was applied";
                 Outcome::Failed(ServeError::Uncertain(text.to_owned()))
