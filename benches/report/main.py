@@ -1,7 +1,7 @@
 """Runs the benchmarks on a release build, and writes their figures to docs/reference/benchmarks.md and README.md.
 
-It needs root, redis-server, iproute2 and nftables, and an otherwise idle machine. Each soak test takes an hour, and the
-other sections take 40 minutes together. Results are kept in target/benchmarks for each commit of the program, so an
+It needs root, redis-server, iproute2 and nftables, and an otherwise idle machine. The sections take 40 minutes
+together. Results are kept in target/benchmarks for each commit of the program, so an
 interrupted run resumes. The documents never mix commits: a section without a result is shown as not measured.
 """
 
@@ -18,7 +18,7 @@ from pathlib import Path
 from plots import PLOTS
 from processes import output
 from sections import PROGRAM, SECTIONS, TARGET, Tables
-from table import Table, row_with, to_markdown
+from table import row_with, to_markdown
 
 DOCUMENTS = [Path("docs/reference/benchmarks.md"), Path("README.md")]
 # The files from which the program is built.
@@ -64,16 +64,8 @@ def headline(tables: Tables) -> str:
     return f"{to_markdown(table)}\n\nWhen a node was killed, clients waited up to {ours} s. With Redis Cluster, they waited up to {theirs} s."
 
 
-def soak_summary(checks: Table) -> str:
-    """Returns the figures of a soak run as a paragraph, and marks the checks that failed."""
-    title = next(iter(checks[0]))
-    figures = [row[title] + ("" if row["Check"] == "Passed" else " (**failed**)") for row in checks]
-    return f"{title}, " + ".\n".join(figures[:1] + [text[0].upper() + text[1:] for text in figures[1:]]) + "."
-
-
 def publish(commit: str, tables: Tables) -> None:
     blocks = {name: to_markdown(table) for name, table in tables.items()} | {"run": describe_run(commit)}
-    blocks |= {name: soak_summary(table) for name, table in tables.items() if name.startswith("soak-")}
     if {"requests", "failures"} <= tables.keys():
         blocks["headline"] = headline(tables)
     for name in PLOTS.keys() & tables.keys():

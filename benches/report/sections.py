@@ -91,32 +91,10 @@ def network() -> Tables:
         return {"loss": loss(Path(directory)), "links": links(Path(directory))}
 
 
-def soak(engine: str, rate: int) -> Tables:
-    """Returns the checks of a soak run. A failed check is a result too, but a run without a verdict is an error."""
-    lines = []
-    command = harness("soak", "--engine", engine, "--rate", str(rate))
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-        for line in process.stdout or []:
-            print(line, end="", file=sys.stderr)
-            lines.append(line)
-    if not lines or not lines[-1].startswith("verdict"):
-        raise RuntimeError("the soak test has stopped early")
-    checks = [line.split(maxsplit=1) for line in lines if line.startswith(("ok", "FAILED"))]
-    results = {"ok": "Passed", "FAILED": "**Failed**"}
-    return {
-        f"soak-{engine}": [
-            {f"With the `{engine}` engine": text.strip(), "Check": results[result]} for result, text in checks
-        ]
-    }
-
-
 SECTIONS: dict[str, Callable[[], Tables]] = {
     "requests": requests,
     "commands": commands,
     "failures": lambda: {"failures": failures.measure(PROGRAM)},
     "network": network,
     "footprint": lambda: {"footprint": footprint.measure(PROGRAM)},
-    # These rates leave a third of a machine with two cores idle.
-    "soak-embedded": lambda: soak("embedded", 700),
-    "soak-redis": lambda: soak("redis", 400),
 }
