@@ -17,7 +17,7 @@ pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
             evidence: reason.clone(),
             remedy: format!(
                 "correct the cause, and the node joins automatically; or review `dynamomini cluster plan join {node}`, \
-                 and approve it with `dynamomini cluster join {node}`"
+                 and approve it with `dynamomini cluster join {node}`, adding --force if the plan is unsafe"
             ),
         });
     }

@@ -48,7 +48,7 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>, JoinRole { quic, zone, is_s
     let change = Change::Join { name: name.clone(), quic, zone, weight };
     let mut backoff = Backoff::new(BACKOFF.0, BACKOFF.1);
     let mut hold_backoff = Backoff::new(HOLD_BACKOFF.0, HOLD_BACKOFF.1);
-    let mut logged_reason = String::new();
+    let mut logged_cause = String::new();
     let mut rng = rebalancer.env.rng("ownership/join");
 
     loop {
@@ -77,14 +77,17 @@ pub(super) async fn run(rebalancer: Arc<Rebalancer>, JoinRole { quic, zone, is_s
         let joined = if rebalancer.catch_up(Instant::now() + JOIN_TIMEOUT).await {
             let view = rebalancer.view();
             if let Some(reason) = reason_to_hold(&rebalancer, &change).await {
-                if reason != logged_reason {
+                // The estimates in the reason vary from one check to the next.
+                let cause = reason.replace(|character: char| character.is_ascii_digit(), "");
+                if cause != logged_cause {
                     tracing::warn!(
                         reason,
-                        "holding the automatic join; correct the cause, or approve it with `dynamomini cluster join {name}`"
+                        "holding the automatic join; correct the cause, or approve it with `dynamomini cluster join \
+                         {name}`, adding --force if the data does not fit"
                     );
                 }
                 report_hold(&rebalancer, &reason).await;
-                logged_reason = reason;
+                logged_cause = cause;
                 wait_for_change(&rebalancer, &view, hold_backoff.next(&mut rng)).await;
                 continue;
             }
