@@ -207,6 +207,37 @@ fn writes_without_consensus_wait_for_eviction() {
     });
 }
 
+/// The third node looks healthy, but its evictions are late, and after its pause it lacks the keys that it has missed.
+#[test]
+fn cache_keeps_its_quota_while_an_owner_lags() {
+    const QUOTA: u32 = 600_000;
+    simulate(1, 0.0, |simulation| async move {
+        let (cluster, _, mut redis) = start(simulation, 3, settings(None, Some(QUOTA.into()), "allkeys-lru")).await;
+        for other in [1, 2] {
+            let latency = Duration::from_millis(100);
+            cluster.network.set_both(address(3).ip(), address(other).ip(), |link| link.latency = latency);
+        }
+
+        let value = "x".repeat(4_000);
+        for round in 0..140 {
+            match round {
+                50 => cluster.pause(3),
+                90 => cluster.resume(3),
+                _ => {}
+            }
+            let commands: Vec<String> = (0..5).map(|key| format!("SET limited:{round}/{key} {value}")).collect();
+            assert_eq!(redis.pipeline(&commands).await, vec![Reply::ok(); 5]);
+            // The limit is the quota, its margin of 64 KiB, and the writes in flight.
+            let used = used_bytes(&cluster, 1).await / f64::from(QUOTA);
+            assert!(used < 1.15, "the cache holds {used} times its quota in round {round}");
+        }
+
+        sleep(2 * SETTLE_TIME).await;
+        let used = used_bytes(&cluster, 1).await / f64::from(QUOTA);
+        assert!((0.7..=1.0).contains(&used), "the cache holds {used} times its quota");
+    });
+}
+
 #[test]
 fn value_that_can_never_fit_evicts_nothing() {
     for is_atomic in [false, true] {

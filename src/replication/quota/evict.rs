@@ -32,7 +32,7 @@ use crate::replication::quota::candidates::{Candidate, Source, Sweep};
 use crate::replication::quota::pressure::Announcer;
 use crate::replication::quota::{revision, tracked};
 use crate::replication::replica::storage_error;
-use crate::replication::replica::usage::{Throttle, Tracked};
+use crate::replication::replica::usage::{Throttle, Tracked, is_far_above};
 use crate::storage::{Shortage, StorageKey};
 use crate::wire::blob::Blob;
 use crate::wire::error::ServeError;
@@ -49,6 +49,8 @@ const SHORTAGE_INTERVAL: Duration = Duration::from_millis(50);
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time for which evictions must keep failing before a cache rejects writes. It outlasts a failover.
 const STUCK_AFTER: Duration = Duration::from_secs(5);
+/// The time for which the other owners may leave a cache far above its quota before this node evicts in their place.
+const TAKEOVER_DELAY: Duration = Duration::from_millis(250);
 /// The number of caches that evict at the same time.
 const CONCURRENT_PASSES: usize = 8;
 /// A batch takes no further key once its values have this size. The sequencer of an atomic namespace reads them.
@@ -67,13 +69,42 @@ struct Evictor {
     failing_since: Option<Instant>,
     /// The time before which a cache that could not evict is left alone.
     resume_at: Option<Instant>,
+    takeover: Takeover,
+}
+
+/// Decides when this node evicts from the partitions that other owners lead.
+///
+/// An owner can look healthy and still evict too little. It may be slow, or have missed keys whose hints are still on their
+/// way. Only the usage reveals that.
+#[derive(Default)]
+struct Takeover {
+    /// The time since which the partitions of the other owners have kept the cache far above its quota.
+    lagging_since: Option<Instant>,
+    /// The time of the latest takeover.
+    latest: Option<Instant>,
+}
+
+impl Takeover {
+    /// Records whether the other owners lag, and returns whether to evict in their place. Writes wait for the delay, so
+    /// it does not apply again soon after a takeover.
+    fn is_due(&mut self, is_lagging: bool) -> bool {
+        let now = Instant::now();
+        self.lagging_since = is_lagging.then(|| self.lagging_since.unwrap_or(now));
+        let is_recent = self.latest.is_some_and(|at| now < at + INTERVAL);
+        let is_due = self.lagging_since.is_some_and(|since| is_recent || now >= since + TAKEOVER_DELAY);
+        if is_due {
+            self.latest = Some(now);
+        }
+        is_due
+    }
 }
 
 /// A pass that has ended.
 struct Finished {
     keyspace: Keyspace,
     evictor: Evictor,
-    evicted: usize,
+    /// Whether the next pass must follow without waiting for a write.
+    is_due: bool,
 }
 
 /// Runs the eviction loop. Without a shortage, it examines only the caches that exceed their quotas. The passes through
@@ -159,13 +190,14 @@ pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
         if ended.is_empty() && !shares.is_empty() {
             due.append(&mut deferred);
         }
-        for Finished { keyspace, mut evictor, evicted } in ended.drain(..) {
-            if evicted > 0 {
+        for Finished { keyspace, mut evictor, is_due } in ended.drain(..) {
+            if is_due {
                 due.insert(keyspace.clone());
             } else if shares.contains_key(&keyspace) || usage.is_pressed(&keyspace) {
                 deferred.insert(keyspace.clone());
             } else {
                 evictor.failing_since = None;
+                evictor.takeover.lagging_since = None;
             }
             running.remove(&keyspace);
             evictors.insert(keyspace, evictor);
@@ -235,6 +267,16 @@ fn excess(
     }
 }
 
+/// Returns the amount that a node evicts in a [`Takeover`]. Each of the `copies` owners of a partition may take over, so
+/// each evicts only its part of the excess.
+fn takeover_share(cache: &Tracked, total: NamespaceUsage, copies: usize) -> NamespaceUsage {
+    let replicas = u64::from(cache.partitions.count()) * copies.max(1) as u64;
+    let share = |max: Option<u64>, total: u64| {
+        max.map_or(0, |max| total.saturating_sub(max).saturating_mul(cache.owned.len() as u64).div_ceil(replicas))
+    };
+    NamespaceUsage { keys: share(cache.quota.max_keys, total.keys), bytes: share(cache.quota.max_bytes, total.bytes) }
+}
+
 impl Evictor {
     /// Runs one [pass](Self::pass) as soon as a permit is free.
     async fn run_pass(
@@ -250,14 +292,12 @@ impl Evictor {
         let evicted = self.pass(atomic, &view, &cache, shortage).await;
         drop(permit);
 
-        // Writes wait only while evictions make progress.
-        if evicted == 0 {
-            usage.set_throttle(&cache.keyspace, Throttle::Never);
-        }
-        if evicted < limits::EVICTION_BATCH_MAX / 8 && !usage.is_behind(&cache.keyspace.key(b"")) {
+        // While writes wait, none of them would cause the next pass.
+        let is_behind = usage.is_behind(&cache.keyspace.key(b""));
+        if evicted == 0 || evicted < limits::EVICTION_BATCH_MAX / 8 && !is_behind {
             sleep(BATCH_DELAY).await;
         }
-        Finished { keyspace: cache.keyspace, evictor: self, evicted }
+        Finished { keyspace: cache.keyspace, evictor: self, is_due: evicted > 0 || is_behind }
     }
 
     /// Evicts one batch from a cache if it exceeds its quota, or must free `shortage`. Returns the number of keys.
@@ -275,7 +315,11 @@ impl Evictor {
         let Some((ring, total)) = ring.zip(usage.estimate(keyspace)) else { return 0 };
         let register =
             atomic_namespace(view, keyspace).map(|namespace| view.place(&namespace, &InternalKey::Register.key(&[])).1);
-        if !coordinator.replica.is_caught_up() || self.resume_at.is_some_and(|at| Instant::now() < at) {
+        if !coordinator.replica.is_caught_up() {
+            usage.set_throttle(keyspace, Throttle::Never);
+            return 0;
+        }
+        if self.resume_at.is_some_and(|at| Instant::now() < at) {
             return 0;
         }
 
@@ -291,20 +335,35 @@ impl Evictor {
         let led: Vec<PartitionId> = cache.owned.iter().copied().filter(leads).collect();
         let led_usage = if led.len() == cache.owned.len() { usage.local(keyspace) } else { usage.sum(keyspace, &led) };
         let over_quota = excess(cache.quota, total, led_usage, led.len() as u64, cache.partitions.count().into());
+        let remaining = NamespaceUsage { keys: total.keys - over_quota.keys, bytes: total.bytes - over_quota.bytes };
+        let is_lagging = is_far_above(cache.quota, remaining);
+        let must_take_over = self.takeover.is_due(is_lagging);
         let none = NamespaceUsage::default();
-        let (wanted, partitions) = if shortage == none { (over_quota, &led) } else { (shortage, &cache.owned) };
-        if wanted == none {
-            self.failing_since = None;
-            usage.set_stuck(keyspace, false);
-            return 0;
-        }
+        let (wanted, partitions) = if shortage != none {
+            (shortage, &cache.owned)
+        } else if must_take_over {
+            let copies = cache.owned.first().map_or(1, |partition| ring.preference_list(*partition).len());
+            (takeover_share(cache, total, copies), &cache.owned)
+        } else {
+            (over_quota, &led)
+        };
 
         // The sequencer rejects all other transactions during a restore. After a `FLUSHDB`, the usage includes the deleted
         // keys until their records are gone.
         if register.is_some()
+            && (wanted != none || is_lagging)
             && let Ok(header) = coordinator.register_header(keyspace).await
             && (header.restore().is_some() || header.flush_number().is_some() && shortage == none)
         {
+            self.takeover = Takeover::default();
+            usage.set_throttle(keyspace, Throttle::Never);
+            return 0;
+        }
+        if wanted == none {
+            self.failing_since = None;
+            usage.set_stuck(keyspace, false);
+            // Writes must not outpace the evictions of the other owners either.
+            usage.set_throttle(keyspace, Throttle::FarAboveQuota);
             return 0;
         }
 
@@ -326,8 +385,11 @@ impl Evictor {
             Err(_) => Some(if is_stuck { INTERVAL } else { SHORTAGE_INTERVAL }),
         };
         self.resume_at = delay.map(|delay| Instant::now() + delay);
-        if delay.is_some() {
-            usage.set_throttle(keyspace, Throttle::Never);
+        match &result {
+            // If all candidates have changed, then this node's records are outdated, and so is its count.
+            Ok(0) => usage.set_throttle(keyspace, Throttle::Never),
+            Ok(_) => {}
+            Err(_) => usage.set_throttle(keyspace, Throttle::FarAboveQuota),
         }
         result.unwrap_or(0)
     }
@@ -455,6 +517,18 @@ mod tests {
         let quota = Quota { max_keys: Some(90), ..Quota::default() };
         let excess = |total, led| excess(quota, keys(total), keys(led), 1, 3).keys;
         assert_eq!([excess(90, 50), excess(95, 50), excess(120, 35), excess(120, 30)], [0, 5, 5, 0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_first_takeover_is_delayed() {
+        let mut takeover = Takeover::default();
+        for _ in 0..2 {
+            assert!(!takeover.is_due(true));
+            sleep(TAKEOVER_DELAY).await;
+            assert!(takeover.is_due(true) && !takeover.is_due(false) && takeover.is_due(true));
+            assert!(!takeover.is_due(false));
+            sleep(INTERVAL).await;
+        }
     }
 
     #[test]

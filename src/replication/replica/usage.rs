@@ -47,7 +47,7 @@ pub(super) struct UsageChange {
     pub(super) collection: Option<u64>,
 }
 
-/// The condition under which the writes to a cache wait for this node's evictions.
+/// The condition under which the writes to a cache wait for evictions. They never wait while the cache is stuck.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Throttle {
     Never,
@@ -155,6 +155,14 @@ pub(crate) fn user_key_len(key: &[u8]) -> usize {
     key.len() - record::keyspace_of(key).map_or(0, |keyspace| keyspace.len() + 1)
 }
 
+/// Checks whether the usage of a cache exceeds its quota by so much that writes must wait.
+pub(crate) fn is_far_above(quota: Quota, usage: NamespaceUsage) -> bool {
+    let exceeds = |amount: u64, max: Option<u64>, backlog_min: u64| {
+        max.is_some_and(|max| amount.saturating_sub(max) > backlog_min.max(max / 20))
+    };
+    exceeds(usage.keys, quota.max_keys, BACKLOG_MIN.keys) || exceeds(usage.bytes, quota.max_bytes, BACKLOG_MIN.bytes)
+}
+
 /// Returns `usage` with `old` replaced by `new`.
 fn replaced(usage: NamespaceUsage, old: NamespaceUsage, new: NamespaceUsage) -> NamespaceUsage {
     NamespaceUsage {
@@ -219,15 +227,14 @@ impl KeyspaceUsage {
     }
 
     fn is_behind(&self) -> bool {
-        if self.throttle != Throttle::FarAboveQuota {
-            return self.throttle == Throttle::Always;
+        if self.is_stuck || !self.quota.is_cache() {
+            return false;
         }
-        let usage = self.estimate().unwrap_or_default();
-        let is_far_above = |amount: u64, max: Option<u64>, backlog_min: u64| {
-            max.is_some_and(|max| amount.saturating_sub(max) > backlog_min.max(max / 20))
-        };
-        is_far_above(usage.keys, self.quota.max_keys, BACKLOG_MIN.keys)
-            || is_far_above(usage.bytes, self.quota.max_bytes, BACKLOG_MIN.bytes)
+        match self.throttle {
+            Throttle::Never => false,
+            Throttle::FarAboveQuota => self.estimate().is_some_and(|usage| is_far_above(self.quota, usage)),
+            Throttle::Always => true,
+        }
     }
 
     /// Subtracts the keys that have expired.
