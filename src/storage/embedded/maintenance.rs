@@ -8,7 +8,8 @@ use parking_lot::MutexGuard;
 
 use crate::storage::embedded::core::EngineCore;
 use crate::storage::embedded::disk::{Disk, DiskFile};
-use crate::storage::embedded::index::Index;
+use crate::storage::embedded::format::FIRST_FRAME_OFFSET;
+use crate::storage::embedded::index::{Index, LogFile};
 use crate::storage::embedded::key_file;
 use crate::storage::embedded::log::{Log, SpareFile};
 use crate::storage::embedded::walk::{Evidence, ExpectedFrames};
@@ -19,6 +20,9 @@ use crate::storage::limits;
 /// folio is as large as the write that created it, and the kernel processes a whole folio for every later write to the
 /// log. With 1 MiB chunks, writing a batch takes a sixth more CPU time.
 const ZERO_FILL_CHUNK: usize = 128 * 1024;
+/// The minimum length of a spare file that takes the last free space of a disk. The same amount stays free for the node's
+/// other files.
+const LAST_SPARE_MIN: u64 = 4 * FIRST_FRAME_OFFSET;
 
 impl EngineCore {
     /// Preallocates spare files until their total size reaches `Log::spare_target`, and removes surplus spare files.
@@ -57,15 +61,36 @@ impl EngineCore {
             match self.add_spare(length) {
                 Ok(()) => {}
                 Err(error) if is_full(&error) && length > file_min => length = (length / 2).max(file_min),
-                Err(error) => {
-                    if is_full(&error) && self.monitor.fault().is_none() {
+                Err(error) if is_full(&error) => {
+                    if self.monitor.fault().is_none() {
                         self.report_write_error(&error);
                     }
-                    return Err(error);
+                    return self.add_last_spare(file_min).and(Err(error));
                 }
+                Err(error) => return Err(error),
             }
         }
         Ok(())
+    }
+
+    /// Turns the last free space into a spare file of up to `length_max` bytes.
+    ///
+    /// Each session starts a new file, which on a full disk comes out of the reserve. The unused end of the previous
+    /// session's file must therefore return to the reserve, although it is shorter than a regular file.
+    fn add_last_spare(&self, length_max: u64) -> io::Result<()> {
+        let is_inherited = |(_, log_file): &(&u32, &LogFile)| {
+            log_file.last_trailer.is_some_and(|trailer| trailer.position.opens < self.opens)
+        };
+        let inherited = self.shared.read().files.iter().nth_back(1).filter(is_inherited).map(|(number, _)| *number);
+        if let Some(number) = inherited {
+            self.trim_file(number, |end| end + 2 * LAST_SPARE_MIN)?;
+        }
+
+        let length = self.disk.free_bytes().unwrap_or(0).saturating_sub(LAST_SPARE_MIN).min(length_max);
+        if length < LAST_SPARE_MIN {
+            return Ok(());
+        }
+        self.add_spare(length - length % FIRST_FRAME_OFFSET)
     }
 
     fn has_spares(&self, wanted_bytes: fn(&Log, &Index) -> u64) -> bool {
@@ -88,23 +113,27 @@ impl EngineCore {
     /// a file. Without truncation, the file would keep its full size until it is cleaned.
     pub(super) fn trim(&self) -> io::Result<()> {
         let sealed: Vec<u32> = self.shared.read().files.keys().rev().skip(1).copied().collect();
-        for number in sealed {
-            let Some((file, mut end)) = self.file_to_trim(&self.writer(), number) else { continue };
-            let mut length = file.length()?;
-            if length <= 2 * end {
-                continue;
-            }
+        sealed.into_iter().try_for_each(|number| self.trim_file(number, |end| 2 * end))
+    }
 
-            while length > end {
-                // The lock keeps the file from being reused. Truncating in steps limits how long writes wait.
-                let log = self.writer();
-                let Some((_, current_end)) = self.file_to_trim(&log, number) else { break };
-                // The file may have got a bridge in the meantime.
-                end = current_end;
-                length = length.saturating_sub(limits::STORE_TRIM_PIECE).max(end);
-                file.truncate(length)?;
-                MutexGuard::unlock_fair(log);
-            }
+    /// Truncates a sealed file after its last frame. `tolerated` maps the end of that frame to the length up to which the
+    /// file is left alone.
+    fn trim_file(&self, number: u32, tolerated: fn(u64) -> u64) -> io::Result<()> {
+        let Some((file, mut end)) = self.file_to_trim(&self.writer(), number) else { return Ok(()) };
+        let mut length = file.length()?;
+        if length <= tolerated(end) {
+            return Ok(());
+        }
+
+        while length > end {
+            // The lock keeps the file from being reused. Truncating in steps limits how long writes wait.
+            let log = self.writer();
+            let Some((_, current_end)) = self.file_to_trim(&log, number) else { break };
+            // The file may have got a bridge in the meantime.
+            end = current_end;
+            length = length.saturating_sub(limits::STORE_TRIM_PIECE).max(end);
+            file.truncate(length)?;
+            MutexGuard::unlock_fair(log);
         }
         Ok(())
     }

@@ -150,6 +150,30 @@ async fn restarts_on_a_full_disk_keep_the_reserve() {
     eventually("the store accepts writes", async || engine.health() == Health::Ok).await;
 }
 
+// Each session takes a spare file, and the unused end of the previous session's file is too short for a regular one.
+#[tokio::test(start_paused = true)]
+async fn restarts_on_a_full_disk_leave_room_for_removals() {
+    let disk = Disk::new([1; 32]);
+    disk.set_file_length(1 << 20);
+    disk.limit_capacity(6 << 20);
+    let mut engine = open(&disk, SYNCED);
+    let mut count = 0;
+    while engine.write(engine.epoch(), vec![record(count, 50_000)]).await.is_ok() {
+        count += 1;
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+
+    disk.limit_capacity(0);
+    for restart in 1..=6 {
+        disk.kill();
+        engine = open(&disk, SYNCED);
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        assert!(matches!(engine.health(), Health::ReadOnly { .. }), "restart {restart}");
+        let removal = engine.write_removal(engine.epoch(), vec![record(count, 1_000 - restart)], vec![60]).await;
+        assert!(removal.is_ok(), "restart {restart}: {removal:?}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn files_are_sealed_without_being_read() {
     let disk = Disk::new([3; 32]);
