@@ -99,7 +99,7 @@ pub(crate) struct Log {
     pub(super) copied: Vec<u32>,
     /// The files up to this number take survivors together with new records, because a survivor file has failed.
     pub(super) mixed_through: u32,
-    /// The heads that recovery has read, until [`Self::confirm_survivor_files`] has succeeded.
+    /// The heads that recovery has read, until [`Self::confirm_recovered_heads`] has succeeded.
     pub(super) unconfirmed_heads: Vec<FileHead>,
     pub(super) sync_mark: SyncMark,
     /// Whether the [loss marker](super::loss) has yet to be created.
@@ -282,7 +282,7 @@ impl Log {
     /// Starts a new file with a copy of the unsynced frames and space for another `bytes`.
     pub(super) fn start_file(&mut self, shared: &SharedIndex, bytes: u64, purpose: Purpose) -> io::Result<()> {
         // A session appends no frame and releases no file before it has started a file.
-        self.confirm_survivor_files(shared)?;
+        self.confirm_recovered_heads(shared)?;
 
         // Create the loss marker before the new file. The head of the new file lists the ranges of missing frames, and
         // recovery does not report a loss for a range that is already listed there.

@@ -261,9 +261,10 @@ impl Log {
         }
     }
 
-    /// Finishes the insertion of a survivor file that a crash has interrupted. Recovery has already adopted its records, but
-    /// its head may not be on disk yet. No file may be released or truncated until this has succeeded.
-    pub(super) fn confirm_survivor_files(&mut self, shared: &SharedIndex) -> io::Result<()> {
+    /// Rewrites the heads that recovery has relied on, but that may not be on disk yet: that of a survivor file whose
+    /// insertion a crash has interrupted, and that of an empty newest file. No file may be released or truncated until this
+    /// has succeeded.
+    pub(super) fn confirm_recovered_heads(&mut self, shared: &SharedIndex) -> io::Result<()> {
         let index = shared.read();
         for head in &self.unconfirmed_heads {
             let Some((_, previous)) = index.files.range(..head.number).next_back() else { continue };
