@@ -372,6 +372,31 @@ fn flushed_keys_displace_no_live_keys() {
     });
 }
 
+/// The records of a removal are stored only after its reply.
+#[test]
+fn removal_makes_room_for_the_next_command() {
+    simulate(1, 0.0, |simulation| async move {
+        let cluster = crate::atomic::start(simulation, 3).await;
+        let quota = settings(Some(3), None, "noeviction");
+        cluster.client(1).await.alter_namespace(Namespace::default(), quota).await.unwrap();
+        sleep(SETTLE_TIME).await;
+
+        for number in 1..=3 {
+            let slow = Some((Duration::from_millis(5), Duration::from_millis(10)));
+            cluster.host(number).disk.set_faults(DiskFaults { slow, ..DiskFaults::default() });
+        }
+        let mut redis = cluster.listeners.connection(1);
+        for removal in ["DEL a b c", "FLUSHDB"] {
+            assert_eq!(redis.call("MSET a v b v c v").await, Reply::ok());
+            sleep(PROMPT).await;
+            assert!(redis.call("SET new v").await.is_error_with("OOM"));
+            assert!(!redis.call(removal).await.is_error());
+            assert_eq!(redis.call("SET new v").await, Reply::ok(), "{removal}");
+            assert_eq!(redis.call("DEL new").await, Reply::Integer(1));
+        }
+    });
+}
+
 #[test]
 fn collection_counts_for_as_long_as_a_key_refers_to_it() {
     simulate(1, 0.0, |simulation| async move {

@@ -54,6 +54,8 @@ pub(super) enum Pause {
     Load { required: usize },
     /// A waiter is about to be served. The sequencer must first check that the waiter's node still responds.
     Probe(NodeId),
+    /// A transaction exceeds the quota, but the usage may include data that earlier batches have removed.
+    RefreshUsage,
 }
 
 /// The result of trying a transaction.
@@ -239,7 +241,7 @@ impl Batch {
                     self.end_bundle(draft);
                     return Pause::Done;
                 }
-                Some(pause @ Pause::Probe(_)) => return pause,
+                Some(pause @ (Pause::Probe(_) | Pause::RefreshUsage)) => return pause,
                 Some(pause @ Pause::Load { .. }) => {
                     self.work.loads += 1;
                     self.look_ahead(environment);
@@ -536,8 +538,11 @@ impl Batch {
         if let Some(quota) = &self.quota {
             check_value_sizes(quota, draft, baseline.savepoint).map_err(Attempt::failed)?;
         }
-        draft.check_quota(baseline.savepoint).map_err(Attempt::failed)?;
-        Ok(outcome)
+        match draft.check_quota(baseline.savepoint) {
+            Ok(()) => Ok(outcome),
+            Err(error) if error.is_over_quota() && draft.is_usage_stale => Err(Attempt::Paused(Pause::RefreshUsage)),
+            Err(error) => Err(Attempt::failed(error)),
+        }
     }
 
     /// Runs the later transactions too, only to find the keys that they need, so that one load serves them all. All

@@ -73,6 +73,8 @@ pub(super) struct DraftState {
     since_flush: Option<Entries>,
     /// The data that this sequencer has added under a quota, since a `FLUSHDB` that still has its lease.
     added_since_flush: NamespaceUsage,
+    /// Whether the node's count may still include data that a chosen batch has removed.
+    pub(super) is_usage_stale: bool,
     pub(super) batch: BatchState,
 }
 
@@ -311,20 +313,26 @@ impl Draft {
 impl DraftState {
     /// Creates the state of a sequencer that knows nothing but the register.
     pub(super) fn new(register: Register) -> Self {
-        Self { register, ..Self::default() }
+        Self { is_usage_stale: !register.unapplied.is_empty(), register, ..Self::default() }
     }
 
     /// Starts a batch.
-    pub(super) fn begin(&mut self, now_ms: u64, mut quota: Option<QuotaCheck>, records_reads: bool) {
+    pub(super) fn begin(&mut self, now_ms: u64, quota: Option<QuotaCheck>, records_reads: bool) {
         let header = self.register.header.clone();
+        let reads = records_reads.then(Vec::new);
+        self.batch = BatchState { now_ms, header, reads, ..BatchState::default() };
+        self.set_quota(quota);
+    }
+
+    /// Sets the quota of the batch, with the usage from before the batch.
+    pub(super) fn set_quota(&mut self, mut quota: Option<QuotaCheck>) {
         // The node counts the keys that a `FLUSHDB` has deleted until their records are gone.
         if let Some(quota) = &mut quota
-            && header.flush_number().is_some()
+            && self.register.header.flush_number().is_some()
         {
             quota.cap_usage(self.added_since_flush);
         }
-        let reads = records_reads.then(Vec::new);
-        self.batch = BatchState { now_ms, quota, header, reads, ..BatchState::default() };
+        self.batch.quota = quota;
     }
 
     /// Checks whether the batch has changed the namespace.
@@ -338,6 +346,8 @@ impl DraftState {
         debug_assert!(self.register.header.number <= self.batch.header.number, "the batch builds on this register");
         let is_changed = self.is_changed();
         let mut batch = std::mem::take(&mut self.batch);
+        self.is_usage_stale |= batch.header.flush_number() < self.register.header.flush_number()
+            || batch.undo.iter().any(|undo| undo.growth.keys < 0 || undo.growth.bytes < 0);
         self.track_flush(&mut batch);
         if is_changed {
             self.register.header = std::mem::take(&mut batch.header);

@@ -12,7 +12,7 @@ use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use rand::RngExt;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::common::coverage::{self, Branch};
 use crate::common::env::millis;
@@ -313,6 +313,7 @@ impl Sequencer {
                 Pause::Done => break,
                 Pause::Load { required } => self.load(&storage, required).await?,
                 Pause::Probe(node) => self.probe(node).await,
+                Pause::RefreshUsage => Box::pin(self.refresh_usage(&storage)).await?,
             }
             if self.draft.lock().batch.loaded_bytes > LONG_LOAD_BYTES {
                 self.progress.record(&self.place.namespace);
@@ -582,6 +583,23 @@ impl Sequencer {
         let environment = environment.clone();
         let run = self.coordinator.run_scripts(deadline, move || batch.lock().run(&environment));
         self.progress.during(&self.place.namespace, run).await
+    }
+
+    /// Waits until the node has counted the changes of the earlier batches, and gives the batch the new usage.
+    async fn refresh_usage(&mut self, storage: &Storage) -> Result<(), ServeError> {
+        self.flush(storage).await?;
+        // This node need not be among the majority that has stored the changes.
+        let replica = &self.coordinator.replica;
+        let stored = timeout(self.coordinator.timeouts.replica, replica.barrier()).await;
+        if !matches!(stored, Ok(Ok(()))) {
+            tracing::debug!(?stored, "failed to wait for the local store; checking the quota against an older count");
+        }
+
+        let quota = replica.quota_check(&self.place.register.storage_key.key);
+        let mut draft = self.draft.lock();
+        draft.set_quota(quota.filter(QuotaCheck::limits_growth));
+        draft.is_usage_stale = false;
+        Ok(())
     }
 
     /// Provides what the draft needs. Only the first `required` keys are certain to be used.

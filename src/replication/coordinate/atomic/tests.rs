@@ -110,6 +110,7 @@ impl Fixture {
         loop {
             match self.batch.run(&self.environment) {
                 Pause::Done => return,
+                Pause::RefreshUsage => unreachable!("these batches have no quota"),
                 Pause::Probe(node) => {
                     self.batch.responsive.insert(node, node == LIVE_NODE);
                 }
