@@ -37,7 +37,7 @@ pub enum ServeError {
     #[error(transparent)]
     Quorum(#[from] Box<QuorumError>),
     /// The node cannot serve the request now, but another node may.
-    #[error("{0}; try another node")]
+    #[error("{}", describe_unavailable(.0))]
     Unavailable(String),
     /// The deadline passed; a write may have been applied.
     #[error("deadline exceeded: {0}")]
@@ -134,6 +134,11 @@ impl ServeError {
     }
 }
 
+fn describe_unavailable(message: &str) -> String {
+    // Any other node would send the write to the same full owners.
+    if message.contains(STORE_FULL) { message.to_owned() } else { format!("{message}; try another node") }
+}
+
 fn describe_overload(message: &str) -> String {
     if message.starts_with(RATE_LIMITED) {
         message.to_owned()
@@ -226,6 +231,13 @@ mod tests {
         for other in ["busy; retry after 2 ms", "rate limit exceeded: ; retry after 99999999999999999999 ms"] {
             assert_eq!(ServeError::Overloaded(other.to_owned()).retry_after(), None);
         }
+    }
+
+    #[test]
+    fn full_store_does_not_advise_another_node() {
+        let describe = |message: &str| ServeError::Unavailable(message.to_owned()).to_string();
+        assert_eq!(describe("storage: the store is full: x"), "storage: the store is full: x");
+        assert_eq!(describe("the node is stopping"), "the node is stopping; try another node");
     }
 
     #[test]
