@@ -1,11 +1,12 @@
-//! Reports the namespaces that reject new data because of their quotas, or that soon will.
+//! Reports the namespaces that reject new data because of their quotas, or that soon will, and the caches that lose their
+//! memory to tombstones.
 
 use std::collections::BTreeMap;
 
 use crate::common::meter::quantity;
 use crate::doctor::{Finding, Kind, QueryResult, Severity, responders};
 use crate::model::types::Namespace;
-use crate::wire::examine::QuotaUsage;
+use crate::wire::examine::{NodeReport, QuotaUsage};
 
 /// The percentage from which a quota counts as used up. Writes fail before the last byte is used.
 const FULL_PERCENT: u64 = 99;
@@ -18,8 +19,40 @@ struct TightestLimit {
     is_cache: bool,
 }
 
-/// Returns one finding for each such namespace. Every node enforces its own estimate, so the highest one counts.
 pub(super) fn find(queries: &[QueryResult]) -> Vec<Finding> {
+    let mut findings = tight_quotas(queries);
+    findings.extend(responders(queries).filter_map(|(_, report)| displaced_caches(report)));
+    findings
+}
+
+/// Reports a node whose caches shrink because of tombstones. Eviction keeps its memory below the level of a warning.
+fn displaced_caches(report: &NodeReport) -> Option<Finding> {
+    let NodeReport { node, gc, storage, details, .. } = report;
+    let cache_keys = details.cache_keys_in_shortage?;
+    let tombstones = gc.tombstones;
+    // If tombstones are a small part of all records, then the live keys of other namespaces have taken the memory.
+    if tombstones <= cache_keys || tombstones < storage.keys / 4 {
+        return None;
+    }
+    Some(Finding {
+        kind: Kind::MemoryLow,
+        severity: Severity::Warning,
+        nodes: vec![node.clone()],
+        summary: format!("the caches on {node} are shrinking, because tombstones take their memory"),
+        evidence: format!(
+            "it evicts keys for lack of memory, and holds {cache_keys} cached keys and {tombstones} tombstones; an evicted \
+             or deleted key uses memory until its tombstone is collected, by default after 10 to 16 minutes"
+        ),
+        remedy:
+            "raise the memory limit (the cgroup limit and storage.memory_limit_mib) or add nodes, so that the keys \
+                 written in 16 minutes fit too, or write fewer new keys"
+                .to_owned(),
+    })
+}
+
+/// Returns one finding for each namespace that is near its quota. Every node enforces its own estimate, so the highest
+/// one counts.
+fn tight_quotas(queries: &[QueryResult]) -> Vec<Finding> {
     let mut limits: BTreeMap<&Namespace, TightestLimit> = BTreeMap::new();
     for reported in responders(queries).flat_map(|(_, report)| &report.details.tight_quotas) {
         let Some(limit) = tightest_limit(reported) else { continue };

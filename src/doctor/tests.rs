@@ -834,6 +834,25 @@ fn highest_usage_of_a_quota_is_reported() {
 }
 
 #[test]
+fn tombstones_that_displace_a_cache_are_reported() {
+    let examine_node = |cache_keys: Option<u64>, records: u64| {
+        examine_with(|queries| {
+            let first = report(&mut queries[0]);
+            first.gc.tombstones = 500_000;
+            first.storage.keys = records;
+            first.details.cache_keys_in_shortage = cache_keys;
+        })
+    };
+    let finding = only(examine_node(Some(46_000), 546_000));
+    assert_eq!((finding.kind, &finding.nodes[..]), (Kind::MemoryLow, &[name("n1")][..]));
+    assert!(finding.evidence.contains("46000 cached keys and 500000 tombstones"), "{finding:?}");
+
+    for (cache_keys, records) in [(None, 546_000), (Some(600_000), 1_100_000), (Some(46_000), 9_000_000)] {
+        assert!(examine_node(cache_keys, records).is_empty(), "{cache_keys:?} of {records}");
+    }
+}
+
+#[test]
 fn held_join_is_reported_once() {
     let finding = only(examine_with(|queries| {
         for query in queries {

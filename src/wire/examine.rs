@@ -107,6 +107,10 @@ pub struct NodeDetails {
     /// The nodes that have put off their automatic join, each with the reason. This is an optional field too.
     #[serde(skip)]
     pub held_joins: Vec<(NodeName, String)>,
+    /// While the node evicts keys for lack of memory, the number of live keys that it holds in caches. This is an
+    /// optional field too.
+    #[serde(skip)]
+    pub cache_keys_in_shortage: Option<u64>,
 }
 
 /// The quota of a namespace, and one node's estimate of its usage.

@@ -54,6 +54,7 @@ const CATALOG_OUT_OF_DATE: u16 = 40;
 const DETAILS_OUT_OF_DATE: u16 = 41;
 const DETAILS_MEMORY_LASTS: u16 = 42;
 const DETAILS_HELD_JOINS: u16 = 47;
+const DETAILS_CACHE_KEYS: u16 = 48;
 const PREPARE_KNOWN_VALUES: u16 = 50;
 const BUNDLE_OUTPUT_MAX: u16 = 51;
 const SUBMISSION_KNOWN_VALUES: u16 = 52;
@@ -214,6 +215,7 @@ impl Message for Reply {
                 fields.field(DETAILS_RESTORES, 0, &mut details.restores)?;
                 fields.field(DETAILS_OUT_OF_DATE, 0, &mut details.out_of_date)?;
                 fields.field(DETAILS_MEMORY_LASTS, 0, &mut details.memory_lasts_ms)?;
+                fields.field(DETAILS_CACHE_KEYS, 0, &mut details.cache_keys_in_shortage)?;
                 fields.field(DETAILS_HELD_JOINS, 0, &mut details.held_joins)?;
                 fields.field(DETAILS_TIGHT_QUOTAS, 0, &mut details.tight_quotas)
             }

@@ -155,6 +155,9 @@ pub(super) async fn run(atomic: Arc<AtomicNamespaces>) {
             };
             track("measure the free space of the store", "", &result);
             shortage = result.unwrap_or_default();
+            if shortage.index_bytes > 0 {
+                usage.record_memory_shortage();
+            }
             measured = Instant::now();
             announcer.poll(coordinator);
         }

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -26,6 +27,8 @@ use crate::replication::replica::expiries::Expiries;
 const TYPICAL_PAGE_BYTES: u64 = 1536;
 /// A cache may exceed its quota by a twentieth, or by these amounts, before its writes wait.
 const BACKLOG_MIN: NamespaceUsage = NamespaceUsage { keys: 256, bytes: 64 * 1024 };
+/// The time for which a memory shortage is reported. Each round of evictions ends the shortage for a moment.
+const SHORTAGE_REPORT_TIME: Duration = Duration::from_secs(60);
 
 /// A keyspace whose usage is counted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,6 +68,8 @@ pub(crate) struct UsageTable {
     recency: RwLock<Recency>,
     /// The caches that have changed since the eviction loop last asked, and were then under pressure.
     pressed: Mutex<BTreeSet<Keyspace>>,
+    /// The last time at which the caches had to free memory.
+    memory_short_at: Mutex<Option<Instant>>,
     /// Notified when the usage of a cache has changed.
     pub(crate) cache_written: Notify,
 }
@@ -275,6 +280,7 @@ impl UsageTable {
             keyspaces: Mutex::default(),
             recency: RwLock::default(),
             pressed: Mutex::default(),
+            memory_short_at: Mutex::default(),
             cache_written: Notify::new(),
         }
     }
@@ -387,6 +393,19 @@ impl UsageTable {
     /// Returns the caches that were [pressed](Self::is_pressed) after a change since the last call.
     pub(crate) fn take_pressed(&self) -> BTreeSet<Keyspace> {
         std::mem::take(&mut self.pressed.lock())
+    }
+
+    /// Records that the caches must free memory.
+    pub(crate) fn record_memory_shortage(&self) {
+        *self.memory_short_at.lock() = Some(Instant::now());
+    }
+
+    /// Returns the number of live keys that this node holds in caches, if those have recently had to free memory.
+    pub(crate) fn cache_keys_in_shortage(&self) -> Option<u64> {
+        if self.memory_short_at.lock().is_none_or(|at| at.elapsed() >= SHORTAGE_REPORT_TIME) {
+            return None;
+        }
+        Some(self.keyspaces.lock().values().filter(|usage| usage.quota.is_cache()).map(|usage| usage.total.keys).sum())
     }
 
     /// Reports a change in the usage of a keyspace to the eviction loop.
