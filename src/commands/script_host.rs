@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -37,6 +38,8 @@ const CALLS_AFTER_MISS: usize = 256;
 pub(super) struct ScriptRunner {
     runtime: Arc<dyn ScriptRuntime>,
     stopwatch: Stopwatch,
+    /// The time that the scripts had used when `stopwatch` started.
+    earlier_time: Duration,
     resp3: bool,
     channels: Rc<[ChannelRule]>,
     report: ScriptReport,
@@ -51,6 +54,7 @@ impl ScriptRunner {
         Self {
             runtime,
             stopwatch: Stopwatch::start(),
+            earlier_time: Duration::ZERO,
             resp3,
             channels: channels.into(),
             report: ScriptReport::default(),
@@ -76,12 +80,15 @@ impl ScriptRunner {
         let seed = executor.next_seed();
         let runtime = self.runtime.clone();
         let mut result = Err(NODE_OUT_OF_MEMORY);
+        let mut used_time = self.earlier_time;
         runtime.with_memory(&mut |memory| {
-            // An aborted attempt has had no effect, and its time does not count.
+            // An aborted attempt has had no effect. Its time counts, but the wait for more memory does not.
             if self.report.abort.take().is_some() {
+                self.earlier_time = used_time;
                 self.stopwatch = Stopwatch::start();
             }
             result = self.attempt(executor, index, &parsed, seed, memory);
+            used_time = self.earlier_time + self.stopwatch.elapsed();
             if self.report.abort == Some(Abort::Memory) && memory < runtime.limits().memory {
                 result = Err(NODE_OUT_OF_MEMORY);
             }
@@ -128,7 +135,7 @@ impl ScriptRunner {
         }));
 
         let limit = executor.storage.script_timeout(self.runtime.limits().timeout);
-        let timeout = limit.saturating_sub(self.stopwatch.elapsed());
+        let timeout = limit.saturating_sub(self.earlier_time + self.stopwatch.elapsed());
         let outcome = lua::run(Invocation {
             source,
             keys,

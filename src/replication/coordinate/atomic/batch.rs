@@ -36,7 +36,7 @@ const BATCH_BYTES: usize = 1024 * 1024;
 const OUTPUT_BYTES: usize = 256 * 1024;
 /// The size of the largest output that a session's record keeps for a repeated bundle.
 const RECORDED_OUTPUT_MAX: usize = 1024 * 1024;
-/// The number of loads after which a batch that has completed a transaction ends.
+/// The number of loads after which a batch that has completed a transaction ends, unless the current one has run long.
 const LOADS_MAX: usize = 8;
 /// The number of woken waiters whose session records are loaded together.
 const WOKEN_LOADED_MAX: usize = 32;
@@ -225,7 +225,7 @@ impl Batch {
         loop {
             let now = Instant::now();
             let is_full = now >= slice_end
-                || self.work.loads > LOADS_MAX
+                || self.work.loads > LOADS_MAX && !draft.lock().batch.transaction.has_run_long()
                 || draft.lock().batch.bytes() >= Knob::TransactionSize.size(BATCH_BYTES);
             let may_exist = |key: &[u8]| draft.lock().peek(key).is_none_or(|entry| entry.value.is_some());
             let pause = if self.is_closed || is_full && self.work.completed > 0 {

@@ -178,6 +178,12 @@ impl TransactionState {
         }
     }
 
+    /// Checks whether the earlier runs have taken so long that the transaction should not start anew in another batch,
+    /// where its scripts would get their time limit again.
+    pub(super) fn has_run_long(&self) -> bool {
+        self.earlier_time >= limits::SCRIPT_BATCH_TIME
+    }
+
     /// Returns the size that the changes of the batch may have. A sorted set stores each member in two leaves, and may
     /// repeat it in inner pages. Those copies may take the size of the limit once more.
     fn changed_bytes_max(&self) -> usize {
@@ -1013,9 +1019,7 @@ impl Store for Draft {
         if transaction.is_look_ahead {
             return limit.min(limits::SCRIPT_BATCH_TIME);
         }
-        // The runs that were undone share one limit. Until they reach it, a run is not charged for repeating their work,
-        // because a script would otherwise fail or succeed depending on the cache.
-        if transaction.earlier_time >= limit { Duration::ZERO } else { limit }
+        limit.saturating_sub(transaction.earlier_time)
     }
 
     fn has_failed(&self) -> bool {
@@ -1090,10 +1094,10 @@ mod tests {
     }
 
     #[test]
-    fn undone_runs_share_one_time_limit() {
+    fn all_runs_share_one_time_limit() {
         let limit = Duration::from_secs(2);
         let draft = Draft::default();
-        for expected in [limit, Duration::ZERO] {
+        for expected in [limit / 2, Duration::ZERO, Duration::ZERO] {
             let state = std::mem::take(&mut draft.lock().batch.transaction);
             draft.lock().batch.transaction = state.for_next_run(limit / 2);
             assert_eq!(draft.script_timeout(limit), expected);

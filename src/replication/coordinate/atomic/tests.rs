@@ -27,7 +27,8 @@ const LIVE_NODE: NodeId = NodeId(1);
 const STOPPED_NODE: NodeId = NodeId(2);
 
 /// Interprets commands on counters, and replies with the new count. `+k` increments the key `k`, `?k` reads it, and
-/// `-k` decrements it or blocks. `=k` is like `-k`, with a wait condition.
+/// `-k` decrements it or blocks. `=k` is like `-k`, with a wait condition. `*k` is like `?k`, but first misses many other
+/// keys, one in each run.
 #[derive(Default)]
 struct Counters {
     runs: AtomicUsize,
@@ -42,6 +43,14 @@ impl Interpreter for Counters {
             self.full_time_runs.fetch_add(1, Ordering::Relaxed);
         }
         let key = inputs.commands.slice(1..);
+        if inputs.commands[0] == b'*' {
+            let misses = inputs.store.misses();
+            for link in 0..20 {
+                if inputs.store.misses() == misses {
+                    inputs.store.get(&[link]);
+                }
+            }
+        }
         let old = inputs.store.get(&key).map_or(0, |live| live.value[0]);
         let new = match inputs.commands[0] {
             b'+' => old + 1,
@@ -77,6 +86,8 @@ struct Fixture {
     environment: Environment,
     counters: Arc<Counters>,
     loads: usize,
+    /// The time that a transaction appears to have used when it has missed a key.
+    run_time: Duration,
 }
 
 impl Fixture {
@@ -93,6 +104,7 @@ impl Fixture {
             environment,
             counters,
             loads: 0,
+            run_time: Duration::ZERO,
         }
     }
 
@@ -117,6 +129,7 @@ impl Fixture {
                 Pause::Load { .. } => {
                     self.loads += 1;
                     let mut draft = self.environment.draft.lock();
+                    draft.batch.transaction.earlier_time = self.run_time;
                     for key in std::mem::take(&mut draft.batch.needs).take_keys() {
                         draft.load(key, Entry::default(), false);
                     }
@@ -437,6 +450,18 @@ async fn only_an_unserved_waiter_can_be_withdrawn() {
     assert_eq!(fixture.send(bundle(3, &["+k", "+k", "?k"])), counts(&[1, 1, 1]));
     assert_eq!(reply(fixture.step(2, WaitStep::Withdraw)), Ok(BundleReply::Unknown));
     assert_eq!(fixture.send(repeated(bundle(2, &[]))), counts(&[0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_transaction_is_not_moved_to_the_next_batch() {
+    for (earlier_time, expected) in [(Duration::ZERO, &[1][..]), (Duration::from_secs(1), &[1, 0])] {
+        let mut fixture = Fixture::new();
+        let response = fixture.push(bundle(1, &["+a", "*k"]));
+        fixture.run_time = earlier_time;
+        fixture.run();
+        fixture.commit();
+        assert_eq!(reply(response), counts(expected));
+    }
 }
 
 // The first read misses its key and runs twice. The second one runs once in the look-ahead, and once in its turn.
