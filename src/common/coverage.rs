@@ -143,8 +143,10 @@ branches! {
     AtomicLateReplyUsed,
     /// The other clients of a node passed a slow bundle in another session.
     AtomicBundlePassed,
-    /// A large output was left out of a reply that other clients were waiting for.
+    /// A large transaction was left out of a bundle that other clients were waiting for.
     AtomicOutputWithheld,
+    /// A transaction with a large reply waited until earlier replies had been delivered.
+    AtomicReplyQueued,
     /// The changes of a batch were stored as a staged record.
     AtomicChangesStaged,
     /// A batch was discarded, so that other bundles could run while its changes were being transferred.

@@ -53,7 +53,7 @@ impl Handler for Serve {
         let decoded = fields::decode::<Traced>(&incoming.body);
         let caller = Caller::of(&incoming);
         let reply = self.answer(caller, decoded).await;
-        encode_within_memory(reply, &incoming.peer, self.admission(&caller))
+        self.encode(reply, &incoming)
     }
 
     fn dispatch(&self, incoming: Incoming, responder: Responder) {
@@ -76,7 +76,7 @@ impl Handler for Serve {
                 let serve = self.clone();
                 responder.run_with(|responder| async move {
                     let reply = serve.answer(Caller::of(&incoming), decoded).await;
-                    send_reply(responder, reply, &incoming.peer, serve.admission(&Caller::of(&incoming)));
+                    serve.send_reply(responder, reply, &incoming);
                 });
             }
         }
@@ -652,6 +652,28 @@ impl Serve {
         Ok(Reply::FetchPage { items, more })
     }
 
+    /// Sends a reply. The frequent replies of replicas are encoded directly into the lane. Others may be far larger than their
+    /// estimated size, and would then be encoded twice.
+    fn send_reply(&self, responder: Responder, mut reply: Reply, incoming: &Incoming) {
+        let size = estimated_size(&reply);
+        if size > UNRESERVED_REPLY_MAX || !matches!(reply, Reply::Votes(_) | Reply::Replaced(_) | Reply::Fetch(_)) {
+            return responder.send(self.encode(reply, incoming));
+        }
+        let trailer = fields::trailer(&mut reply, incoming.peer.protocol());
+        responder.send_with(size, |frame| {
+            blob::append(&reply, frame);
+            frame.extend_from_slice(&trailer);
+        });
+    }
+
+    /// Like [`encode_within_memory`], but also charges the large reply to a bundle.
+    fn encode(&self, reply: Reply, incoming: &Incoming) -> Bytes {
+        if matches!(&reply, Reply::Bundle(reply) if reply.size() > limits::LANE_FRAME_MAX) {
+            return self.0.coordinator.reply_memory.hold_reply(encode_reply(reply, &incoming.peer));
+        }
+        encode_within_memory(reply, &incoming.peer, self.admission(&Caller::of(incoming)))
+    }
+
     /// Sets the log filters if any are given, and returns the current ones.
     fn log(&self, filters: Option<&str>) -> Result<String, ServeError> {
         let host = &self.0.process.host;
@@ -680,20 +702,6 @@ fn timed<T: 'static>(stage: Stage, respond: impl Respond<T>) -> impl Respond<T> 
         scope.stages.record(stage, started.elapsed());
         respond(result, scope);
     }
-}
-
-/// Sends a reply. The frequent replies of replicas are encoded directly into the lane. Others may be far larger than their
-/// estimated size, and would then be encoded twice.
-fn send_reply(responder: Responder, mut reply: Reply, peer: &Peer, admission: &Arc<Admission>) {
-    let size = estimated_size(&reply);
-    if size > UNRESERVED_REPLY_MAX || !matches!(reply, Reply::Votes(_) | Reply::Replaced(_) | Reply::Fetch(_)) {
-        return responder.send(encode_within_memory(reply, peer, admission));
-    }
-    let trailer = fields::trailer(&mut reply, peer.protocol());
-    responder.send_with(size, |frame| {
-        blob::append(&reply, frame);
-        frame.extend_from_slice(&trailer);
-    });
 }
 
 /// Encodes a reply. The large result of a read is replaced by an error if the node has no memory to queue it.
@@ -745,6 +753,7 @@ fn estimated_size(reply: &Reply) -> usize {
             outcomes.iter().flatten().map(size).sum()
         }
         Reply::Applied(Applied::Read(Some(record))) => record.len(),
+        Reply::Bundle(reply) => reply.size(),
         _ => 0,
     };
     OVERHEAD + values

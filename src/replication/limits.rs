@@ -201,6 +201,8 @@ pub const ATOMIC_KEY_OVERHEAD: usize = 64;
 pub const ATOMIC_QUEUED_MAX: usize = 64 * 1024;
 /// The time for which a large transaction may hold up those of other clients before they pass it.
 pub const ATOMIC_HOLDUP_MAX: Duration = Duration::from_millis(200);
+/// The size above which a transaction is a *bulk* transaction. A node sends one bundle with those at a time.
+pub const ATOMIC_BULK_BYTES: usize = 256 * 1024;
 /// Maximum number of blocking commands that wait in one atomic namespace.
 pub const ATOMIC_WAITERS_MAX: usize = 32 * 1024;
 /// The time for which a snapshot outlives the last request of its backup.

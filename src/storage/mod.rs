@@ -518,6 +518,13 @@ impl Engine {
         }
     }
 
+    /// Returns the size of a record without reading it, or zero if the engine does not know it.
+    pub(crate) fn known_bytes(&self, storage_key: &StorageKey) -> usize {
+        let Self::Memory(engine) = self else { return self.bytes_to_read(storage_key) };
+        let record = engine.get_cached(std::slice::from_ref(storage_key)).and_then(|mut found| found.pop()?.value);
+        record.map_or(0, |record| record.len())
+    }
+
     /// Checks whether a read can take more memory than [`Self::bytes_to_read`] predicts.
     pub(crate) fn has_unknown_sizes(&self) -> bool {
         !matches!(self, Self::Memory(_) | Self::Embedded(_))

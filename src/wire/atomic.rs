@@ -32,7 +32,8 @@ pub struct Bundle {
     /// The transactions, each with the milliseconds by which its deadline precedes that of the request. A repeated
     /// bundle without transactions cancels the earlier attempts.
     pub transactions: Vec<(Transaction, u64)>,
-    /// The size above which the output of a read is [withheld](Output::Withheld), if it would delay other clients.
+    /// Present if the sequencer may [withhold](Output::Withheld) transactions that would delay other clients. It is the
+    /// size above which the output of a read is withheld.
     #[serde(skip)]
     pub output_max: Option<usize>,
 }
@@ -291,9 +292,9 @@ pub enum Output {
     Number(u64),
     /// The transaction has no result.
     Done,
-    /// The transaction has changed nothing, and its output exceeds [`Bundle::output_max`]. It ends the bundle, and must be
-    /// sent again.
-    Withheld,
+    /// The transaction has had no effect, and must be sent again. It reads, changes or returns about this many bytes.
+    /// Only further outputs of this kind follow, and only a bundle with [`Bundle::output_max`] gets any.
+    Withheld(usize),
 }
 
 impl Output {
@@ -301,7 +302,7 @@ impl Output {
     pub fn size(&self) -> usize {
         match self {
             Self::Reply(bytes) | Self::Entry(Entry { value: Some(bytes), .. }) => bytes.len(),
-            Self::Entry(_) | Self::Number(_) | Self::Done | Self::Withheld => 0,
+            Self::Entry(_) | Self::Number(_) | Self::Done | Self::Withheld(_) => 0,
         }
     }
 }
@@ -333,6 +334,15 @@ pub enum BundleReply {
 impl BundleReply {
     /// The first protocol version that has [`Self::Recorded`].
     pub const RECORDED_PROTOCOL: u8 = 5;
+
+    /// Returns the approximate size of the outputs.
+    pub fn size(&self) -> usize {
+        match self {
+            Self::Done(outcomes) | Self::Recorded(outcomes) => outcomes.iter().flatten().map(Output::size).sum(),
+            Self::Ended(waits) => waits.iter().map(EndedWait::size).sum(),
+            Self::Waiting | Self::Leased(_) | Self::Accepted | Self::Unknown => 0,
+        }
+    }
 
     /// Replaces [`Self::Recorded`] with [`Self::Done`].
     #[must_use]

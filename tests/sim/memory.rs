@@ -76,6 +76,37 @@ fn atomic_removals_run_without_memory() {
     });
 }
 
+/// Each node has memory for one of the replies. The link needs a while for the first, which the owner holds meanwhile.
+#[test]
+fn atomic_replies_wait_for_undelivered_ones() {
+    simulate(10, 0.0, |simulation| async move {
+        let conditions = Conditions { bandwidth: Some(8e6), ..Conditions::default() };
+        let setup = Setup { nodes: 2, copies: Some(1), ..atomic() };
+        let cluster = &Cluster::start_with(simulation, conditions, setup).await;
+        for key in 0..5 {
+            let command = format!("SETRANGE k{key} 4299999 x");
+            assert_eq!(run(&mut cluster.listeners.connection(1), &command).await, "4300000");
+        }
+        let owner = if cluster.counter(1, "atomic_batches").await > 0 { 1 } else { 2 };
+        use_up_memory(cluster).await;
+
+        let take = async |node: usize, key: usize, delay_ms: u64| {
+            sleep(Duration::from_millis(delay_ms)).await;
+            let reply = cluster.listeners.connection(node).call(&format!("GETDEL k{key}")).await;
+            assert!(!reply.is_error(), "{reply}");
+        };
+        coverage::take();
+        take(owner, 0, 0).await;
+        assert_eq!(times_reached(Branch::AtomicReplyQueued), 0);
+        tokio::join!(take(3 - owner, 1, 0), take(owner, 2, 200));
+        assert_eq!(times_reached(Branch::AtomicReplyQueued), 1);
+
+        // Removals wait for memory instead of failing.
+        tokio::join!(take(owner, 3, 0), take(owner, 4, 0));
+        assert_eq!(run(&mut cluster.listeners.connection(owner), "DBSIZE").await, "0");
+    });
+}
+
 #[test]
 fn unread_replies_to_writes_are_limited() {
     simulate(9, 0.0, |simulation| async move {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use dynamomini::common::coverage::{self, Branch};
+use dynamomini::common::knobs::Knob;
 use dynamomini::model::internal_key::InternalKey;
 use dynamomini::model::record;
 use dynamomini::model::version::Ballot;
@@ -470,6 +471,47 @@ fn small_transaction_does_not_wait_for_a_large_request_or_reply() {
             sleep(DRAIN_TIME).await;
         }
         assert_eq!(run(&mut cluster.listeners.connection(node), "GET small").await, r#""4""#);
+    });
+}
+
+// The links cannot carry all changes in time, and only the sequencer can tell the small commands from the others.
+#[test]
+fn burst_of_large_changes_is_shed_and_spares_small_commands() {
+    const KEYS: usize = 24;
+    simulate(19, 0.0, |simulation| async move {
+        // Each value fills a batch.
+        Knob::TransactionSize.shrink(4);
+        let cluster = &Cluster::start_with(simulation, Conditions::default(), atomic(3)).await;
+        let node = sequencer(cluster).await;
+        let client = &mut cluster.listeners.connection(node);
+        for key in 0..KEYS {
+            assert_eq!(run(client, &format!("SETRANGE k{key} 269999 x")).await, "270000");
+        }
+        // The sequencer forgets its cache.
+        sleep(Duration::from_secs(30)).await;
+        change_links(cluster, |link| link.bandwidth = Some(1.5e6));
+
+        let append =
+            async |key: usize| run(&mut cluster.listeners.connection(key % 3 + 1), &format!("APPEND k{key} x")).await;
+        let count = async |node: usize| {
+            let mut bystander = cluster.listeners.connection(node);
+            for count in 1..=10 {
+                assert_eq!(run(&mut bystander, &format!("INCR small{node}")).await, count.to_string());
+            }
+        };
+        let (replies, _) = tokio::join!(join_all((0..KEYS).map(append)), join_all([1, 2, 3].map(count)));
+
+        let mut applied = 0;
+        for (key, reply) in replies.iter().enumerate() {
+            let is_applied = reply == "270001";
+            assert!(is_applied || reply.contains("(timeouts.request_ms), so this one was not applied"), "{reply}");
+            assert_eq!(run(client, &format!("STRLEN k{key}")).await, if is_applied { "270001" } else { "270000" });
+            applied += usize::from(is_applied);
+        }
+        assert!((3..KEYS).contains(&applied), "{applied}");
+        for other in cluster.running().into_iter().filter(|other| *other != node) {
+            assert_eq!(cluster.counter(other, "atomic_batches").await, 0, "n{other} has replaced the sequencer");
+        }
     });
 }
 

@@ -8,7 +8,8 @@
 //! may wait for a round, so rounds have permits of their own. Waiting for a permit therefore cannot deadlock.
 //!
 //! The reply to a forwarded command cannot be refused once the command has run. A large one therefore counts like a permit
-//! until it is delivered, which slows the rounds down to the speed of the network.
+//! until it is delivered, which slows the rounds down to the speed of the network. The replies to the bundles of
+//! [atomic namespaces](super::atomic) are counted in the same way, with permits of their own.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};

@@ -63,6 +63,8 @@ pub(crate) struct Shared {
     pub(super) read_hedge: ReadHedge,
     pub(super) read_memory: Arc<RecordMemory>,
     pub(crate) round_memory: Arc<RecordMemory>,
+    /// The large replies to the bundles of atomic namespaces. A batch needs reads and rounds, so they must not wait for these.
+    pub(crate) reply_memory: Arc<RecordMemory>,
     pub(super) transit: Arc<Transit>,
     pub(super) transfers: TransferLocks,
     /// Limits the work that continues in the background after a response.
@@ -93,6 +95,7 @@ impl Shared {
             read_hedge: ReadHedge::new(timeouts.hedge),
             read_memory: RecordMemory::new(base.replica.headroom.clone(), READ_COPIES),
             round_memory: RecordMemory::for_rounds(base.replica.headroom.clone()),
+            reply_memory: RecordMemory::new(base.replica.headroom.clone(), READ_COPIES),
             transit: Arc::default(),
             transfers: TransferLocks::default(),
             background: Arc::new(Semaphore::new(limits::BACKGROUND_MAX)),

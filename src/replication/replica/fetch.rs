@@ -100,6 +100,11 @@ impl Replica {
         Some(self.engine.bytes_to_read(key)).filter(|bytes| is_large(*bytes))
     }
 
+    /// Returns the size of a record without reading it, or zero if the engine does not know it.
+    pub(crate) fn known_bytes(&self, key: &StorageKey) -> usize {
+        self.engine.known_bytes(key)
+    }
+
     /// Returns the probable state of a key at once, or `None` if the read would fail or wait. With `may_block`, the thread
     /// waits for a local disk. The state may be outdated, and counts towards no quorum.
     pub(crate) fn peek(&self, key: &StorageKey, may_block: bool) -> Option<Siblings> {

@@ -17,12 +17,14 @@ use crate::common::meter::quantity;
 use crate::model::hash::ClusterHash;
 use crate::model::internal_key::{self, InternalKey};
 use crate::model::types::NodeId;
-use crate::replication::coordinate::atomic::draft::{Draft, DraftState, Failure};
+use crate::replication::coordinate::atomic::draft::{Draft, DraftState, Failure, Needs, TransactionState};
 use crate::replication::coordinate::atomic::execute::Environment;
+use crate::replication::coordinate::atomic::memory::{charge_outcome, charge_reply};
 use crate::replication::coordinate::atomic::notifications::Source;
 use crate::replication::coordinate::atomic::request::{Request, Response, SessionRecord};
 use crate::replication::coordinate::atomic::space::Space;
 use crate::replication::coordinate::atomic::waiters::{Ticket, Waiters};
+use crate::replication::coordinate::record_memory::RecordMemory;
 use crate::replication::limits;
 use crate::replication::replica::quota::QuotaCheck;
 use crate::wire::atomic::{Bundle, BundleReply, Outcome, Output, RegisterHeader, Transaction, Wait, WaitStep};
@@ -45,6 +47,9 @@ const WOKEN_LOADED_MAX: usize = 32;
 const DEFERRED_BYTES_MIN: usize = 32 * 1024;
 const DEFERRALS_MAX: u8 = 3;
 
+/// Returns the size of a key's record in the local store, or zero if that is unknown. It is only an estimate.
+pub(super) type StoredBytes = Box<dyn Fn(&[u8]) -> usize + Send>;
+
 /// The reason why [`Batch::run`] has returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pause {
@@ -63,7 +68,11 @@ enum Attempt {
     Ran {
         outcome: Outcome,
         is_change: bool,
+        /// See [`Baseline::changed_bytes`].
+        changed_bytes: usize,
     },
+    /// The node has no memory for an output of this size, so the transaction was undone.
+    LacksMemory(usize),
     /// The blocking command must wait.
     Blocks,
     Paused(Pause),
@@ -71,7 +80,7 @@ enum Attempt {
 
 impl Attempt {
     fn failed(error: ServeError) -> Self {
-        Self::Ran { outcome: Err(error), is_change: false }
+        Self::Ran { outcome: Err(error), is_change: false, changed_bytes: 0 }
     }
 }
 
@@ -80,7 +89,7 @@ struct Baseline {
     savepoint: usize,
     misses: usize,
     header: RegisterHeader,
-    has_changes: bool,
+    batch_bytes: usize,
 }
 
 impl Baseline {
@@ -89,13 +98,23 @@ impl Baseline {
             savepoint: draft.savepoint(),
             misses: draft.misses(),
             header: draft.batch.header.clone(),
-            has_changes: draft.batch.bytes() > 0,
+            batch_bytes: draft.batch.bytes(),
         }
     }
 
     /// Checks whether a key or the header has been written since.
     fn differs_from(&self, draft: &DraftState) -> bool {
         draft.savepoint() > self.savepoint || draft.batch.header.differs_from(&self.header)
+    }
+
+    /// Estimates the size of the later writes. The result is zero if the whole batch is smaller than a bulk transaction.
+    fn changed_bytes(&self, draft: &DraftState) -> usize {
+        if draft.batch.bytes() <= limits::ATOMIC_BULK_BYTES {
+            return 0;
+        }
+        // A value that replaces an earlier change of the batch adds nothing to its size.
+        let values = draft.written_since(self.savepoint).filter_map(|key| draft.batch.changes.get(key)?.value.as_ref());
+        values.map(|value| value.len()).fold(draft.batch.bytes().saturating_sub(self.batch_bytes), usize::max)
     }
 
     /// Undoes all later writes. Their numbers are not reused, because an expiry among them is not undone.
@@ -136,6 +155,8 @@ pub(super) struct Batch {
     /// Whether the batch takes no further transactions.
     pub(super) is_closed: bool,
     work: Work,
+    stored_bytes: StoredBytes,
+    reply_memory: Arc<RecordMemory>,
 }
 
 /// The work that the current batch has done.
@@ -152,7 +173,12 @@ struct Work {
 }
 
 impl Batch {
-    pub(super) fn new(mut rng: StdRng, interpreter: Option<Arc<dyn Interpreter>>) -> Self {
+    pub(super) fn new(
+        mut rng: StdRng,
+        interpreter: Option<Arc<dyn Interpreter>>,
+        stored_bytes: StoredBytes,
+        reply_memory: Arc<RecordMemory>,
+    ) -> Self {
         let salt = rng.next_u64();
         Self {
             queue: VecDeque::new(),
@@ -168,6 +194,8 @@ impl Batch {
             quota: None,
             is_closed: false,
             work: Work::default(),
+            stored_bytes,
+            reply_memory,
         }
     }
 
@@ -242,9 +270,10 @@ impl Batch {
                     return Pause::Done;
                 }
                 Some(pause @ (Pause::Probe(_) | Pause::RefreshUsage)) => return pause,
-                Some(pause @ Pause::Load { .. }) => {
+                Some(pause @ Pause::Load { required }) => {
                     self.work.loads += 1;
                     self.look_ahead(environment);
+                    draft.lock().batch.needs.omit_later_bulk(required, &*self.stored_bytes);
                     return pause;
                 }
             }
@@ -261,7 +290,9 @@ impl Batch {
             };
             let request = self.queue.pop_front()?;
             match earlier {
-                Some(response) => self.finished.push((request, response)),
+                Some(response) => {
+                    self.finished.push((request, response.map(|reply| charge_reply(&self.reply_memory, reply))));
+                }
                 None => self.current = Some(Running { request, outcomes: Vec::new(), output_bytes: 0, changing: 0 }),
             }
             return None;
@@ -281,22 +312,40 @@ impl Batch {
             let Bundle { session, sequence, .. } = running.request.bundle;
             environment.draft.lock().batch.notifications.source = Source { session, sequence, index };
             let seed = self.seed(&running.request.bundle, index);
-            self.attempt(environment, &transactions[index].0, seed, false, None)
+            self.attempt(environment, &transactions[index].0, seed, false, None, running.request.permit.is_none())
         };
-        let may_withhold = !transactions[index].0.may_write();
-        let output_max = running.request.bundle.output_max.filter(|_| may_withhold).unwrap_or(usize::MAX);
-        match attempt {
-            Attempt::Ran { outcome: Ok(output), is_change: false } if output.size() > output_max => {
-                running.outcomes.push(Ok(Output::Withheld));
-                self.finish(running, &environment.draft);
-                return None;
+        if let Some(bytes) = self.size_to_withhold(&running, &attempt, &environment.draft) {
+            running.outcomes.push(Ok(Output::Withheld(bytes)));
+            if bytes > limits::ATOMIC_BULK_BYTES {
+                self.withhold_rest_if_bulk(&mut running, environment);
             }
-            Attempt::Ran { outcome, is_change } => {
-                running.output_bytes += outcome.as_ref().map_or(0, Output::size);
+            self.finish(running, &environment.draft);
+            return None;
+        }
+        match attempt {
+            Attempt::Ran { outcome, is_change, changed_bytes } => {
+                let output_bytes = outcome.as_ref().map_or(0, Output::size);
+                running.request.permit = None;
+                running.output_bytes += output_bytes;
                 running.outcomes.push(outcome);
                 if is_change {
                     running.changing = index + 1;
                 }
+                if running.request.bundle.output_max.is_some()
+                    && output_bytes.max(changed_bytes) > limits::ATOMIC_BULK_BYTES
+                    && self.withhold_rest_if_bulk(&mut running, environment)
+                {
+                    self.finish(running, &environment.draft);
+                    return None;
+                }
+            }
+            Attempt::LacksMemory(bytes) => {
+                if index == 0 {
+                    running.request.return_for_memory(bytes);
+                } else {
+                    self.finish(running, &environment.draft);
+                }
+                return None;
             }
             Attempt::Blocks => {
                 running.outcomes.push(Err(ServeError::Invalid("the command cannot block here".to_owned())));
@@ -308,6 +357,66 @@ impl Batch {
         }
         self.current = Some(running);
         None
+    }
+
+    /// Returns the size of a transaction that has had no effect, if it would delay the other clients of its bundle. Its
+    /// sender then sends it again as a large transaction, which is never withheld.
+    fn size_to_withhold(&self, running: &Running, attempt: &Attempt, draft: &Draft) -> Option<usize> {
+        let bundle = &running.request.bundle;
+        let output_max = bundle.output_max?;
+        match attempt {
+            Attempt::Ran { outcome: Ok(output), is_change: false, .. } => {
+                let is_read = !bundle.transactions[running.outcomes.len()].0.may_write();
+                (is_read && output.size() > output_max).then_some(output.size())
+            }
+            Attempt::LacksMemory(bytes) => Some(*bytes),
+            Attempt::Paused(Pause::Load { .. }) => {
+                let batch = &draft.lock().batch;
+                let bytes = batch.needs.largest_record(&*self.stored_bytes);
+                (bytes > limits::ATOMIC_BULK_BYTES && !batch.transaction.has_run_long()).then_some(bytes)
+            }
+            Attempt::Ran { .. } | Attempt::Blocks | Attempt::Paused(_) => None,
+        }
+    }
+
+    /// Estimates the sizes of a bundle's remaining transactions, by running and undoing each one. If any is a bulk
+    /// transaction, withholds them all and returns true. The sender can then let the small ones go first.
+    ///
+    /// This discards the needs and the state of the current transaction.
+    fn withhold_rest_if_bulk(&self, running: &mut Running, environment: &Environment) -> bool {
+        let draft = &environment.draft;
+        // A key that stayed among the needs would not count as a miss of the next transaction.
+        let reset = |draft: &mut DraftState| {
+            draft.batch.needs = Needs::default();
+            draft.batch.transaction = TransactionState::default();
+            draft.batch.failure = None;
+        };
+        reset(&mut draft.lock());
+        let guesser = draft.lock().batch.guesser.take();
+        let until = Instant::now() + limits::SCRIPT_BATCH_TIME;
+        let mut sizes = Vec::new();
+        for (transaction, _) in &running.request.bundle.transactions[running.outcomes.len()..] {
+            if Instant::now() >= until {
+                break;
+            }
+            let baseline = Baseline::of(&draft.lock());
+            draft.lock().batch.transaction.is_look_ahead = true;
+            let outcome = environment.execute(transaction, 0, false);
+            let output_bytes = outcome.and_then(Result::ok).as_ref().map_or(0, Output::size);
+
+            let draft = &mut *draft.lock();
+            let missed_bytes = draft.batch.needs.largest_record(&*self.stored_bytes);
+            sizes.push(output_bytes.max(missed_bytes).max(baseline.changed_bytes(draft)));
+            baseline.restore(draft);
+            reset(draft);
+        }
+        draft.lock().batch.guesser = guesser;
+
+        let has_bulk = sizes.iter().any(|bytes| *bytes > limits::ATOMIC_BULK_BYTES);
+        if has_bulk {
+            running.outcomes.extend(sizes.into_iter().map(|bytes| Ok(Output::Withheld(bytes))));
+        }
+        has_bulk
     }
 
     /// Ends the current bundle where it is. A bundle without any outcome waits for the next batch.
@@ -358,6 +467,9 @@ impl Batch {
         } else {
             BundleReply::Done(outcomes)
         };
+        let batch = &mut draft.lock().batch;
+        let held = batch.held();
+        self.is_closed |= !batch.memory.count_reply(held, reply.size());
         self.finished.push((request, Ok(reply)));
     }
 
@@ -384,8 +496,9 @@ impl Batch {
 
         // An element that is handed to a node that has stopped would be lost.
         let unverified = (has_blocked && !self.responsive.contains_key(&sender)).then_some(sender);
-        match self.attempt(environment, &transaction, seed, has_blocked, unverified) {
+        match self.attempt(environment, &transaction, seed, has_blocked, unverified, false) {
             Attempt::Paused(pause) => return Some(pause),
+            Attempt::LacksMemory(_) => return Some(Pause::Done),
             Attempt::Blocks => {
                 self.waiters.mark_tried(ticket, &mut draft.lock(), now);
                 if !has_blocked {
@@ -410,7 +523,7 @@ impl Batch {
     }
 
     /// Runs a transaction, and undoes it unless it has completed. If `unverified` is given, the transaction must not
-    /// complete before that node has been probed.
+    /// complete before that node has been probed. With `needs_permit`, a large output must fit into the node's memory.
     fn attempt(
         &mut self,
         environment: &Environment,
@@ -418,6 +531,7 @@ impl Batch {
         seed: u64,
         has_blocked: bool,
         unverified: Option<NodeId>,
+        needs_permit: bool,
     ) -> Attempt {
         let draft = environment.draft.lock();
         debug_assert_eq!(draft.batch.failure, None, "a failure ends with its transaction");
@@ -429,9 +543,11 @@ impl Batch {
 
         let draft = &mut *environment.draft.lock();
         let state = std::mem::take(&mut draft.batch.transaction);
-        match self.validate(draft, &baseline, outcome, unverified) {
+        let validated = self.validate(draft, &baseline, outcome, unverified);
+        match validated.and_then(|outcome| self.admit_output(outcome, needs_permit)) {
             Ok(outcome) => {
                 let is_change = baseline.differs_from(draft);
+                let changed_bytes = baseline.changed_bytes(draft);
                 if !self.waiters.is_empty() {
                     for key in draft.written_since(baseline.savepoint) {
                         self.waiters.wake(key);
@@ -449,18 +565,28 @@ impl Batch {
                 }
                 draft.release_after(0);
                 self.work.completed += 1;
-                Attempt::Ran { outcome, is_change }
+                Attempt::Ran { outcome, is_change, changed_bytes }
             }
             Err(undone) => {
                 baseline.restore(draft);
                 match undone {
                     Attempt::Ran { .. } => self.work.completed += 1,
                     Attempt::Paused(_) => draft.batch.transaction = state.for_next_run(started.elapsed()),
-                    Attempt::Blocks => {}
+                    Attempt::Blocks | Attempt::LacksMemory(_) => {}
                 }
                 undone
             }
         }
+    }
+
+    /// Charges a large output to the node's memory until it has been delivered.
+    fn admit_output(&self, mut outcome: Outcome, needs_permit: bool) -> Result<Outcome, Attempt> {
+        let bytes = outcome.as_ref().map_or(0, Output::size);
+        if needs_permit && bytes > limits::LANE_FRAME_MAX && self.reply_memory.try_reserve(bytes).is_none() {
+            return Err(Attempt::LacksMemory(bytes));
+        }
+        charge_outcome(&self.reply_memory, &mut outcome);
+        Ok(outcome)
     }
 
     /// Returns the outcome of a transaction whose writes may stay in the draft. If the writes must be undone, fails with
@@ -487,7 +613,7 @@ impl Batch {
         // A transaction that reaches a limit gets the next batch to itself, and fails only if it reaches the limit there.
         let shares_read_limit = has_miss && self.work.completed > 0;
         let shares_write_limit =
-            matches!(failure, Some(Failure::TooLarge | Failure::TooManyNotifications)) && baseline.has_changes;
+            matches!(failure, Some(Failure::TooLarge | Failure::TooManyNotifications)) && baseline.batch_bytes > 0;
         let lacks_memory = !has_memory || failure == Some(Failure::OutOfMemory);
         if shares_read_limit || shares_write_limit || lacks_memory && self.work.completed > 0 {
             return Err(Attempt::Paused(Pause::Done));
@@ -528,7 +654,7 @@ impl Batch {
             && draft.batch.changes.bytes() > bytes
             && baseline.differs_from(draft)
         {
-            let may_fit_alone = baseline.has_changes;
+            let may_fit_alone = baseline.batch_bytes > 0;
             return Err(if may_fit_alone {
                 Attempt::Paused(Pause::Done)
             } else {

@@ -22,6 +22,7 @@ use crate::model::internal_key::InternalKey;
 use crate::model::keyspace::Keyspace;
 use crate::model::types::{Consistency, NodeId, TraceId};
 use crate::placement::view::ClusterView;
+use crate::replication::coordinate::atomic::memory::charge_reply;
 use crate::replication::coordinate::atomic::progress::Progress;
 use crate::replication::coordinate::atomic::request::{Request, Response};
 use crate::replication::coordinate::atomic::sequencer::Sequencer;
@@ -252,7 +253,7 @@ impl Delivery {
         let trace = TraceId(bundle.session.wrapping_add(bundle.sequence));
         let options = CallOptions { trace, deadline, layout: Some(view.version()) };
         match coordinator.peers.request(node, rpc::Request::Bundle(bundle), options).await {
-            Ok(Reply::Bundle(reply)) => Ok(reply),
+            Ok(Reply::Bundle(reply)) => Ok(charge_reply(&coordinator.reply_memory, reply)),
             Ok(Reply::Error(error)) => Err(error),
             Ok(other) => Err(sequencer_error(view, node, unexpected(other))),
             Err(error) => Err(sequencer_error(view, node, error)),
@@ -278,6 +279,7 @@ impl Delivery {
         let lease = if bundle.wait.is_some() { deadline.min(Instant::now() + 3 * POLL_TIME) } else { deadline };
         // A repeated bundle has probably failed at the preferred owner, so it first gets a chance here.
         let mut is_contended = !bundle.is_repeated && coordinator.is_contended(&place.register);
+        let mut permit = None;
         loop {
             if let Some((node, relay)) = self.next_hop(place.owners(&view).read, bundle.relay, sender, is_contended) {
                 // Only that owner knows whether the bundle makes progress, so this node watches it for the sender.
@@ -300,7 +302,8 @@ impl Delivery {
             wait_for_evictions(coordinator, place, &bundle, deadline).await;
             let id = bundle.id();
             let (respond, response) = oneshot::channel();
-            self.enqueue(place, Request { bundle, deadline: lease, respond: Some(respond), deferrals: 0 })?;
+            let respond = Some(respond);
+            self.enqueue(place, Request { bundle, deadline: lease, respond, deferrals: 0, permit: permit.take() })?;
             let response = tokio::select! {
                 biased;
                 response = response => response.ok(),
@@ -320,6 +323,11 @@ impl Delivery {
                 Response::Returned(returned) => {
                     bundle = returned;
                     is_contended = true;
+                }
+                Response::LacksMemory(returned, bytes) => {
+                    coverage::reached(Branch::AtomicReplyQueued);
+                    bundle = returned;
+                    permit = Some(Box::pin(coordinator.reply_memory.reserve(bytes, deadline)).await?);
                 }
             }
         }

@@ -232,6 +232,19 @@ impl Needs {
         }
     }
 
+    /// Returns the size of the largest record that is needed with its value, given the sizes of the stored records.
+    pub(super) fn largest_record(&self, stored_bytes: &dyn Fn(&[u8]) -> usize) -> usize {
+        self.keys.iter().filter(|key| !self.headers.contains(*key)).map(|key| stored_bytes(key)).max().unwrap_or(0)
+    }
+
+    /// Leaves out the bulk records that only later transactions need, for which the batch would rarely have room. The
+    /// first `required` keys stay.
+    pub(super) fn omit_later_bulk(&mut self, required: usize, stored_bytes: &dyn Fn(&[u8]) -> usize) {
+        let mut later = self.keys.split_off(required);
+        later.retain(|key| self.headers.contains(key) || stored_bytes(key) <= limits::ATOMIC_BULK_BYTES);
+        self.keys.append(&mut later);
+    }
+
     /// Returns the keys to load, followed by those that may be needed later.
     pub(super) fn take_keys(&mut self) -> Vec<Bytes> {
         let mut keys = std::mem::take(&mut self.keys);

@@ -2,11 +2,16 @@
 //!
 //! A transaction that does not fit fails as a whole. A removal is the only way to make room, so a transaction that only
 //! removes data may load and change as much as the fixed limits allow.
+//!
+//! A large reply outlives its batch. It is [charged](charge_outcome) to each node that holds it, and further transactions
+//! with large replies wait while those take too much memory.
 
 use std::sync::Arc;
 
 use crate::common::headroom::{Headroom, Reservation};
+use crate::replication::coordinate::record_memory::RecordMemory;
 use crate::replication::limits;
+use crate::wire::atomic::{BundleReply, Entry, Outcome, Output};
 
 /// A batch of this size needs no reservation.
 const UNRESERVED_BYTES: usize = 1024 * 1024;
@@ -21,7 +26,7 @@ const COPIES_OF_CHANGE: usize = 4;
 pub(super) struct BatchMemory {
     /// The most that the batch has needed so far. Without a reservation, memory is unlimited.
     reservation: Option<Reservation>,
-    /// The memory of the records that were loaded because a transaction had missed them.
+    /// The memory of the records that were loaded because a transaction had missed them, and of the finished replies.
     required_bytes: usize,
     /// The memory of the records that were read ahead. It is never a reason to refuse a transaction.
     ahead_bytes: usize,
@@ -67,6 +72,12 @@ impl BatchMemory {
         self.grow_to(Held::default(), self.ahead_bytes)
     }
 
+    /// Counts the reply to a finished bundle. Returns whether the node has memory for it, and for its record in `held`.
+    pub(super) fn count_reply(&mut self, held: Held, bytes: usize) -> bool {
+        self.required_bytes += bytes;
+        self.grow_to(held, 0)
+    }
+
     /// Checks whether the current transaction may keep its changes, or load the records that it has requested.
     pub(super) fn admit_transaction(&mut self, held: Held) -> bool {
         self.grow_to(held, 0) || !self.is_refusable
@@ -90,4 +101,31 @@ impl BatchMemory {
         let bytes = (self.required_bytes + held_bytes).saturating_add(further_bytes);
         bytes <= UNRESERVED_BYTES || self.reservation.as_mut().is_none_or(|reservation| reservation.grow_to(bytes))
     }
+}
+
+/// Charges a large output for as long as its bytes exist.
+pub(super) fn charge_outcome(memory: &RecordMemory, outcome: &mut Outcome) {
+    if let Ok(Output::Reply(value) | Output::Entry(Entry { value: Some(value), .. })) = outcome
+        && value.len() > limits::LANE_FRAME_MAX
+    {
+        value.0 = memory.hold_reply(std::mem::take(&mut value.0));
+    }
+}
+
+/// Like [`charge_outcome`], for all outputs of a reply.
+pub(super) fn charge_reply(memory: &RecordMemory, mut reply: BundleReply) -> BundleReply {
+    match &mut reply {
+        BundleReply::Done(outcomes) | BundleReply::Recorded(outcomes) => {
+            for outcome in outcomes {
+                charge_outcome(memory, outcome);
+            }
+        }
+        BundleReply::Ended(waits) => {
+            for outcome in waits.iter_mut().filter_map(|wait| wait.outcome.as_mut()) {
+                charge_outcome(memory, outcome);
+            }
+        }
+        BundleReply::Waiting | BundleReply::Leased(_) | BundleReply::Accepted | BundleReply::Unknown => {}
+    }
+    reply
 }

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::replication::coordinate::record_memory::RecordPermit;
 use crate::wire::atomic::{Bundle, BundleReply, Outcome};
 use crate::wire::error::ServeError;
 
@@ -15,12 +16,16 @@ pub(super) struct Request {
     pub(super) respond: Option<oneshot::Sender<Response>>,
     /// The number of times that the bundle has been deferred.
     pub(super) deferrals: u8,
+    /// The memory for the reply of the first transaction, if the bundle has waited for it.
+    pub(super) permit: Option<RecordPermit>,
 }
 
 pub(super) enum Response {
     Reply(Result<BundleReply, ServeError>),
     /// The sequencer keeps losing to another one, and has not run the bundle.
     Returned(Bundle),
+    /// The node has no memory for the reply of the first transaction, which has this size. The bundle has had no effect.
+    LacksMemory(Bundle, usize),
 }
 
 impl Request {
@@ -35,6 +40,13 @@ impl Request {
     pub(super) fn hand_back(self) {
         if let Some(sender) = self.respond {
             drop(sender.send(Response::Returned(self.bundle)));
+        }
+    }
+
+    /// Returns the bundle, so that it can wait for memory outside of the sequencer.
+    pub(super) fn return_for_memory(self, bytes: usize) {
+        if let Some(sender) = self.respond {
+            drop(sender.send(Response::LacksMemory(self.bundle, bytes)));
         }
     }
 

@@ -134,7 +134,14 @@ impl Sequencer {
         progress: Arc<Progress>,
     ) -> Self {
         let interpreter = coordinator.interpreter.get().cloned();
-        let batch = Arc::new(Mutex::new(Batch::new(coordinator.env.rng("sequencer"), interpreter)));
+        let stored_bytes = {
+            let coordinator = coordinator.clone();
+            let keyspace = place.keyspace.clone();
+            move |key: &[u8]| coordinator.replica.known_bytes(&coordinator.locator.locate(&keyspace, key).storage_key)
+        };
+        let rng = coordinator.env.rng("sequencer");
+        let batch = Batch::new(rng, interpreter, Box::new(stored_bytes), coordinator.reply_memory.clone());
+        let batch = Arc::new(Mutex::new(batch));
         let Place { namespace, keyspace, register } = &*place;
         let completeness =
             Completeness::new(coordinator.clone(), namespace.clone(), keyspace.clone(), register.position);

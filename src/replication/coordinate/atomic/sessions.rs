@@ -4,8 +4,11 @@
 //! If a bundle takes long, the clients that have no part in it pass it in another session. The transactions of one client
 //! always run in the order of their submission. A blocking command has a session of its own.
 //!
-//! A large transaction shares no bundle with the small ones of other clients. Only the sequencer knows the size of an
-//! output, so it withholds a large one, and the transaction is sent again as a large transaction.
+//! A large transaction shares no bundle with the small ones of other clients. Only the sequencer knows the size of
+//! the values and the output, so it withholds a transaction that turns out to be large, which is then sent again.
+//!
+//! The largest ones are *bulk* transactions, of which one bundle is in flight at a time. The others wait here, where small
+//! transactions pass them, and where those that would miss their deadlines can be rejected without doubt.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock};
@@ -75,6 +78,9 @@ struct Outbox {
     /// The number of slow bundles that have been passed, and their clients, whose further transactions must wait.
     passed_bundles: usize,
     held: BTreeSet<u64>,
+    /// The number of bundles in flight that have bulk transactions, and the time that the latest one has taken.
+    bulk_bundles: usize,
+    bulk_time: Duration,
 }
 
 impl Outbox {
@@ -94,19 +100,45 @@ impl Outbox {
             let client = queued.client;
             let is_large = queued.is_large();
             let is_free = only.map_or_else(|| !self.held.contains(&client), |only| only.contains(&client));
+            // The held clients never wait for other bulk transactions, because they must continue in their own session.
+            let must_wait = queued.is_bulk() && self.bulk_bundles > 0 && only.is_none();
             let conflicts = |other: &Queued| other.client != client && other.is_large() != is_large;
             if !is_free || postponed.contains(&client) {
                 skipped.push(queued);
-            } else if (is_large || has_large) && taken.iter().any(conflicts) {
+            } else if must_wait || (is_large || has_large) && taken.iter().any(conflicts) {
                 postponed.insert(client);
                 skipped.push(queued);
             } else {
-                bytes += queued.transaction.size();
+                bytes += if queued.is_bulk() { queued.size() } else { queued.transaction.size() };
                 has_large |= is_large;
                 taken.push_back(queued);
             }
         }
         self.put_back(skipped.into_iter());
+    }
+
+    /// Rejects the queued bulk transactions that would miss their deadlines, given that a bundle with `bytes` of bulk
+    /// transactions has needed `elapsed` so far.
+    fn reject_late(&mut self, bytes: usize, elapsed: Duration) {
+        let bundle_bytes = bytes.max(Knob::TransactionSize.size(BUNDLE_BYTES));
+        // A transaction needs time for its own bundle and a margin. One slow bundle says little about all those before it.
+        let first_end = Instant::now() + 2 * elapsed;
+        let bundle_time = elapsed.min(self.bulk_time);
+        let mut bytes_before = 0;
+        for _ in 0..self.queue.len() {
+            let Some(queued) = self.queue.pop_front() else { break };
+            if queued.is_bulk() {
+                let bundles_before = u32::try_from(bytes_before / bundle_bytes).unwrap_or(u32::MAX);
+                if first_end + bundle_time * bundles_before > queued.deadline {
+                    let text = "the atomic namespace has more commands on large values than it can run within their \
+                                timeout (timeouts.request_ms), so this one was not applied";
+                    drop(queued.respond.send(Err(ServeError::Overloaded(text.to_owned()))));
+                    continue;
+                }
+                bytes_before += queued.size().min(bundle_bytes);
+            }
+            self.queue.push_back(queued);
+        }
     }
 
     /// Returns transactions to the front of the queue, in their order.
@@ -122,13 +154,21 @@ struct Queued {
     transaction: Transaction,
     deadline: Instant,
     respond: oneshot::Sender<Outcome>,
-    /// Whether a sequencer has withheld the output.
-    has_large_output: bool,
+    /// The size that a sequencer has reported when it withheld the transaction.
+    withheld_bytes: usize,
 }
 
 impl Queued {
+    fn size(&self) -> usize {
+        self.withheld_bytes.max(self.transaction.size())
+    }
+
     fn is_large(&self) -> bool {
-        self.has_large_output || self.transaction.size() > SMALL_BYTES_MAX
+        self.size() > SMALL_BYTES_MAX
+    }
+
+    fn is_bulk(&self) -> bool {
+        self.size() > limits::ATOMIC_BULK_BYTES
     }
 }
 
@@ -202,6 +242,8 @@ impl AtomicNamespaces {
             spare_sessions: Vec::new(),
             passed_bundles: 0,
             held: BTreeSet::new(),
+            bulk_bundles: 0,
+            bulk_time: Duration::ZERO,
         };
         Ok(f(outboxes.entry(outbox.place.keyspace.clone()).or_insert(outbox)))
     }
@@ -235,7 +277,7 @@ impl AtomicNamespaces {
                 let text = format!("{} transactions are waiting for namespace {namespace}", limits::ATOMIC_QUEUED_MAX);
                 return Err(ServeError::Overloaded(text));
             }
-            outbox.queue.push_back(Queued { client, transaction, deadline, respond, has_large_output: false });
+            outbox.queue.push_back(Queued { client, transaction, deadline, respond, withheld_bytes: 0 });
             self.start_sending(outbox);
             Ok(())
         });
@@ -312,15 +354,23 @@ impl AtomicNamespaces {
         // The clients that this task holds, once the others have passed its bundle.
         let mut held: Option<BTreeSet<u64>> = None;
         let mut has_failed = false;
+        // The size of the bulk transactions in the latest bundle, and the time at which it was taken.
+        let mut bulk_bytes = 0;
+        let mut started = Instant::now();
         loop {
             // The replies that have just been sent often lead to more transactions, which can share this bundle.
             tokio::task::yield_now().await;
             let now = Instant::now();
-            {
+            let is_behind_bulk = {
                 let mut outboxes = self.outboxes.lock();
                 let Some(outbox) = outboxes.get_mut(&place.keyspace) else { return };
                 debug_assert!(held.is_some() || outbox.session.is_none(), "one task at a time takes any client");
                 outbox.put_back(taken.drain(..));
+                if bulk_bytes > 0 {
+                    outbox.reject_late(bulk_bytes, now - started);
+                    outbox.bulk_time = now - started;
+                    outbox.bulk_bundles = outbox.bulk_bundles.saturating_sub(1);
+                }
                 // Only a later bundle of the same session stops a failed one that is still in flight.
                 if held.is_none() || has_failed {
                     outbox.take(&mut taken, held.as_ref(), now);
@@ -336,21 +386,38 @@ impl AtomicNamespaces {
                     outbox.session = Some(session);
                     return;
                 }
-            }
+                bulk_bytes = taken.iter().filter(|queued| queued.is_bulk()).map(Queued::size).sum();
+                started = now;
+                outbox.bulk_bundles += usize::from(bulk_bytes > 0);
+                outbox.bulk_bundles > 0
+            };
             let Some(deadline) = taken.iter().map(|queued| queued.deadline).max() else { continue };
 
             let transactions =
                 taken.iter().map(|queued| (queued.transaction.clone(), millis(deadline - queued.deadline)));
             let mut bundle = next_bundle(&place, &mut session, transactions.collect());
             let is_shared = taken.iter().any(|queued| queued.client != taken[0].client);
-            bundle.output_max = (is_shared && !taken.iter().any(Queued::is_large)).then_some(limits::FRAME_MAX);
+            let may_withhold = (is_shared || is_behind_bulk) && !taken.iter().any(Queued::is_large);
+            bundle.output_max = may_withhold.then_some(limits::FRAME_MAX);
+            let withheld_bytes = taken.iter().map(|queued| queued.withheld_bytes).max().unwrap_or(0);
             let result = {
-                let mut delivery = std::pin::pin!(self.delivery.deliver(&place, &mut bundle, deadline));
-                let is_slow = taken.iter().any(|queued| queued.has_large_output);
+                let mut delivery = std::pin::pin!(async {
+                    // The reply is charged when it arrives. A sequencer on this node may need the permit meanwhile.
+                    if withheld_bytes > limits::LANE_FRAME_MAX {
+                        drop(Box::pin(self.coordinator().reply_memory.reserve(withheld_bytes, deadline)).await?);
+                    }
+                    self.delivery.deliver(&place, &mut bundle, deadline).await
+                });
+                let is_slow = bulk_bytes > 0 || withheld_bytes > SMALL_BYTES_MAX;
                 let mut interval = if is_slow { Duration::ZERO } else { limits::ATOMIC_HOLDUP_MAX };
                 loop {
                     if let Ok(result) = timeout(interval, &mut delivery).await {
                         break result;
+                    }
+                    if bulk_bytes > 0
+                        && let Some(outbox) = self.outboxes.lock().get_mut(&place.keyspace)
+                    {
+                        outbox.reject_late(bulk_bytes, started.elapsed());
                     }
                     held = held.or_else(|| self.let_others_pass(&place, &taken));
                     interval = limits::ATOMIC_HOLDUP_MAX / 4;
@@ -358,18 +425,7 @@ impl AtomicNamespaces {
             };
             has_failed = result.is_err();
             match result {
-                Ok(BundleReply::Done(mut outcomes)) => {
-                    if outcomes.pop_if(|last| matches!(last, Ok(Output::Withheld))).is_some()
-                        && let Some(withheld) = taken.get_mut(outcomes.len())
-                    {
-                        coverage::reached(Branch::AtomicOutputWithheld);
-                        withheld.has_large_output = true;
-                    }
-                    let done = taken.drain(..outcomes.len().min(taken.len()));
-                    for (queued, outcome) in done.zip(outcomes) {
-                        drop(queued.respond.send(outcome));
-                    }
-                }
+                Ok(BundleReply::Done(outcomes)) => hand_out(&mut taken, outcomes),
                 result => {
                     let error = result.err().unwrap_or_else(|| ServeError::Internal("a bundle is waiting".to_owned()));
                     for Queued { transaction, respond, .. } in taken.drain(..) {
@@ -460,6 +516,21 @@ impl AtomicNamespaces {
                 Some(Err(final_error(&error, bundle.is_repeated && place.check(&self.coordinator().view()).is_ok())))
             }
         }
+    }
+}
+
+/// Responds to the transactions of a bundle that have run. The others stay in `taken`.
+fn hand_out(taken: &mut VecDeque<Queued>, mut outcomes: Vec<Outcome>) {
+    while let Some(&Ok(Output::Withheld(bytes))) = outcomes.last() {
+        coverage::reached(Branch::AtomicOutputWithheld);
+        outcomes.pop();
+        if let Some(withheld) = taken.get_mut(outcomes.len()) {
+            withheld.withheld_bytes = bytes;
+        }
+    }
+    let done = taken.drain(..outcomes.len().min(taken.len()));
+    for (queued, outcome) in done.zip(outcomes) {
+        drop(queued.respond.send(outcome));
     }
 }
 

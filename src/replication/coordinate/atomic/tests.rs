@@ -17,6 +17,7 @@ use crate::replication::coordinate::atomic::execute::Environment;
 use crate::replication::coordinate::atomic::register::Register;
 use crate::replication::coordinate::atomic::request::{Request, Response};
 use crate::replication::coordinate::atomic::space::Space;
+use crate::replication::coordinate::record_memory::RecordMemory;
 use crate::wire::atomic::{Bundle, BundleReply, EndedWait, Entry, Output, Relay, Transaction, Wait, WaitStep};
 use crate::wire::blob::Blob;
 use crate::wire::command::{Effect, Inputs, Interpreter, LiveValue, TransactionInputs};
@@ -25,6 +26,8 @@ use crate::wire::script::ScriptRequest;
 
 const LIVE_NODE: NodeId = NodeId(1);
 const STOPPED_NODE: NodeId = NodeId(2);
+/// The size that the records of the keys with the prefix `bulk` appear to have.
+const BULK_BYTES: usize = 3_000_000;
 
 /// Interprets commands on counters, and replies with the new count. `+k` increments the key `k`, `?k` reads it, and
 /// `-k` decrements it or blocks. `=k` is like `-k`, with a wait condition. `*k` is like `?k`, but first misses many other
@@ -99,8 +102,10 @@ impl Fixture {
             now_ms: 1_000,
             default_expiry: None,
         };
+        let stored_bytes = Box::new(|key: &[u8]| if key.starts_with(b"bulk") { BULK_BYTES } else { 0 });
+        let memory = RecordMemory::for_rounds(Arc::default());
         Self {
-            batch: Batch::new(StdRng::seed_from_u64(1), environment.interpreter.clone()),
+            batch: Batch::new(StdRng::seed_from_u64(1), environment.interpreter.clone(), stored_bytes, memory),
             environment,
             counters,
             loads: 0,
@@ -111,8 +116,8 @@ impl Fixture {
     fn push(&mut self, bundle: Bundle) -> oneshot::Receiver<Response> {
         let (sender, response) = oneshot::channel();
         let now = Instant::now();
-        self.batch
-            .push(Request { bundle, deadline: now + Duration::from_secs(1), respond: Some(sender), deferrals: 0 }, now);
+        let deadline = now + Duration::from_secs(1);
+        self.batch.push(Request { bundle, deadline, respond: Some(sender), deferrals: 0, permit: None }, now);
         response
     }
 
@@ -214,7 +219,7 @@ fn ended(session: u64, count: Option<u8>) -> Result<BundleReply, ServeError> {
 fn reply(mut response: oneshot::Receiver<Response>) -> Result<BundleReply, ServeError> {
     match response.try_recv().unwrap() {
         Response::Reply(reply) => reply.map(BundleReply::into_plain),
-        Response::Returned(_) => panic!("the bundle was handed back"),
+        Response::Returned(_) | Response::LacksMemory(..) => panic!("the bundle was handed back"),
     }
 }
 
@@ -229,6 +234,29 @@ async fn one_load_serves_the_whole_batch() {
     assert_eq!(fixture.send(bundle(2, &["?a", "+c"])), counts(&[2, 1]));
     assert_eq!(reply(first), counts(&[1, 1, 2]));
     assert_eq!(fixture.loads, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn bulk_records_are_not_read_ahead() {
+    let mut fixture = Fixture::new();
+    drop(fixture.push(bundle(1, &["?bulk1", "?bulk2", "?small"])));
+    assert_eq!(fixture.batch.run(&fixture.environment), Pause::Load { required: 1 });
+    assert_eq!(fixture.environment.draft.lock().batch.needs.take_keys(), ["bulk1", "small"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn shared_bundle_ends_with_the_sizes_of_its_bulk_transactions() {
+    let mut fixture = Fixture::new();
+    let commands = ["+a", "+bulk1", "+a", "+bulk2"];
+    let shared = fixture.push(Bundle { output_max: Some(usize::MAX), ..bundle(1, &commands) });
+    // The withheld transactions have left neither their changes nor their misses behind.
+    assert_eq!(fixture.send(bundle(2, &["?bulk2", "?bulk1", "?a"])), counts(&[0, 0, 1]));
+    assert_eq!(fixture.loads, 3);
+
+    let withheld = [BULK_BYTES, 1, BULK_BYTES].map(Output::Withheld);
+    let outcomes = [Output::Reply(Blob::copy(&[1]))].into_iter().chain(withheld).map(Ok).collect();
+    assert_eq!(reply(shared), Ok(BundleReply::Done(outcomes)));
+    assert_eq!(fixture.send(repeated(bundle(1, &commands))), counts(&[1]));
 }
 
 #[tokio::test(start_paused = true)]
