@@ -150,7 +150,7 @@ fn owners_remember_requests_unless_copies_are_removed() {
         commit_change(&cluster, 1, set_copies(1)).await;
         wait_until_stable(&cluster).await;
         let outcome = overwrite(&cluster, 3, first_sent).await;
-        assert!(outcome.is_err(), "{outcome:?}");
+        assert!(matches!(outcome, Err(ServeError::Uncertain(_))), "{outcome:?}");
         assert_eq!(value().await, "2");
     });
 }
