@@ -74,11 +74,45 @@ impl Progress {
     }
 }
 
+/// The consecutive loads of one batch. Each level of a tree takes a round trip, and another owner would start with an empty
+/// cache. Many quick loads therefore count as progress, whereas slow ones may be due to this owner's disk or links.
+pub(super) struct LoadChain {
+    replica_timeout: Duration,
+    /// The total duration of the quick loads.
+    time: Duration,
+}
+
+impl LoadChain {
+    pub(super) fn new(replica_timeout: Duration) -> Self {
+        Self { replica_timeout, time: Duration::ZERO }
+    }
+
+    /// Adds a load that has finished, and returns whether it counts as progress.
+    pub(super) fn add(&mut self, duration: Duration) -> bool {
+        if duration > self.replica_timeout / 6 {
+            return false;
+        }
+        self.time += duration;
+        self.time >= self.replica_timeout / 2
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use tokio::time::sleep;
 
     use super::*;
+
+    #[test]
+    fn only_many_quick_loads_count() {
+        let first_progress = |load_ms| {
+            let mut chain = LoadChain::new(Duration::from_millis(500));
+            (1..=20).find(|_| chain.add(Duration::from_millis(load_ms)))
+        };
+        assert_eq!(first_progress(50), Some(5));
+        assert_eq!(first_progress(1), None);
+        assert_eq!(first_progress(200), None);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn only_long_and_recent_work_counts() {

@@ -26,14 +26,14 @@ use crate::replication::coordinate::atomic::execute::Environment;
 use crate::replication::coordinate::atomic::flushed::Flushed;
 use crate::replication::coordinate::atomic::memory::BatchMemory;
 use crate::replication::coordinate::atomic::notifications::{self, Awaited, Publication};
-use crate::replication::coordinate::atomic::progress::Progress;
+use crate::replication::coordinate::atomic::progress::{LoadChain, Progress};
 use crate::replication::coordinate::atomic::register::{self, Register};
 use crate::replication::coordinate::atomic::request::{Request, Response};
 use crate::replication::coordinate::atomic::space::{Space, SpaceMonitor};
 use crate::replication::coordinate::atomic::staging::{StagedRecord, exceeds_register};
 use crate::replication::coordinate::atomic::storage::{CONCURRENT_READS, LocalRecords, Place, Storage};
 use crate::replication::coordinate::atomic::{before_images, leases};
-use crate::replication::coordinate::consensus::prefers_another;
+use crate::replication::coordinate::consensus::{Fitness, fitness, prefers_another};
 use crate::replication::coordinate::publisher::Receivers;
 use crate::replication::coordinate::{Coordinator, failover, policy};
 use crate::replication::limits;
@@ -315,10 +315,17 @@ impl Sequencer {
         if space != Space::Full {
             leases::expire(&mut self.draft.lock().batch.header, environment.now_ms);
         }
+        let mut chain = LoadChain::new(coordinator.timeouts.replica);
         loop {
             match self.run_transactions(&environment, deadline).await? {
                 Pause::Done => break,
-                Pause::Load { required } => self.load(&storage, required).await?,
+                Pause::Load { required } => {
+                    let started = Instant::now();
+                    self.load(&storage, required).await?;
+                    if chain.add(started.elapsed()) && fitness(&coordinator, coordinator.id) == Fitness::Healthy {
+                        self.progress.record(&self.place.namespace);
+                    }
+                }
                 Pause::Probe(node) => self.probe(node).await,
                 Pause::RefreshUsage => Box::pin(self.refresh_usage(&storage)).await?,
             }
