@@ -187,7 +187,7 @@ impl Director {
         let node = *self.cluster.running().choose(&mut rng).unwrap();
         let faults =
             [Fault::Kill, Fault::Stop, Fault::Pause, Fault::Pause, Fault::Stall, Fault::Isolate, Fault::Isolate];
-        let fault = if rng.random_bool(0.1) { Fault::Partition } else { *faults.choose(&mut rng).unwrap() };
+        let fault = if self.plan.has_long_partition() { Fault::Partition } else { *faults.choose(&mut rng).unwrap() };
         self.bursts(round, 4, FAST).await;
         round.begin_burst();
         sleep(round.width.mul_f64(1.5 * rng.random::<f64>())).await;

@@ -261,6 +261,11 @@ impl Plan {
         self.has(Feature::GarbageCollection) || self.has(Feature::Absence)
     }
 
+    /// Checks whether the long absence is a partition, which the plan's faults need not include.
+    pub(super) fn has_long_partition(&self) -> bool {
+        self.has(Feature::Absence) && self.rng("long partition").random_bool(0.1)
+    }
+
     pub(super) fn rng(&self, label: &str) -> StdRng {
         rng(self.seed, label)
     }

@@ -11,7 +11,7 @@ use rand::RngExt;
 
 use crate::swarm::applications::{Application, Round, Verdict, ensure, tolerate};
 use crate::swarm::faults::Fault;
-use crate::swarm::plan::{Feature, Plan, namespace};
+use crate::swarm::plan::{Plan, namespace};
 
 const NAME: &str = "orders";
 const KEYS: usize = 3;
@@ -20,13 +20,14 @@ const INCARNATIONS_PER_ROUND: usize = 4;
 pub(super) struct Namespaces {
     client: Client,
     incarnations: usize,
-    /// Whether a minority of the members can have a quorum for all keys, because the namespace is atomic.
+    /// Whether a minority of the members can be cut off together, and have a quorum for some keys.
     may_outlive_drop: bool,
 }
 
 impl Namespaces {
     pub(super) fn new(plan: &Plan, client: &Client) -> Self {
-        let may_outlive_drop = plan.has(Feature::Atomic) && plan.faults.contains(&Fault::Partition) && plan.nodes() > 3;
+        let has_partition = plan.faults.contains(&Fault::Partition) || plan.has_long_partition();
+        let may_outlive_drop = has_partition && plan.nodes() > 3;
         Self { client: client.in_namespace(namespace(NAME)), incarnations: 0, may_outlive_drop }
     }
 }
