@@ -45,7 +45,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The reason for catching up when the store holds less than other members have seen in it.
-const ROLLED_BACK: &str = "the store was rolled back to an older copy";
+const ROLLED_BACK: &str = "the store was rolled back to an older copy, or the node has been absent for long";
 /// The reason for catching up after the storage engine has detected missing records.
 const LOST_RECORDS: &str = "the store has lost records; if no other replica has them, run `dynamomini accept-loss`";
 /// A special checkpoint sequence number. It marks a former or absent member that missed a purge of tombstones. If that
