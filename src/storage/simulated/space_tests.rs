@@ -164,11 +164,14 @@ async fn restarts_on_a_full_disk_leave_room_for_removals() {
     }
 
     disk.limit_capacity(0);
+    let reserve = engine.reserve_bytes().await.unwrap();
     for restart in 1..=6 {
         disk.kill();
         engine = open(&disk, SYNCED);
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert!(matches!(engine.health(), Health::ReadOnly { .. }), "restart {restart}");
+        let left = engine.reserve_bytes().await.unwrap();
+        assert!(left + (256 << 10) > reserve, "restart {restart} leaves {left} of {reserve} bytes");
         let removal = engine.write_removal(engine.epoch(), vec![record(count, 1_000 - restart)], vec![60]).await;
         assert!(removal.is_ok(), "restart {restart}: {removal:?}");
     }
