@@ -16,6 +16,7 @@ use crate::cluster::Cluster;
 use crate::listeners::Listeners;
 use crate::resp_client::Reply;
 use crate::swarm::applications::{Application, Round, RoundResult, Verdict, call, ensure, heavy_tailed};
+use crate::swarm::change::LEAVING_NODE;
 use crate::swarm::plan::{COLLECTIONS, Feature, Plan, namespace};
 use crate::swarm::summary::{Situation, encountered};
 use crate::swarm::violation::{Symptom, Violation};
@@ -184,6 +185,8 @@ impl Writer {
                     adds_data && !self.is_atomic
                 } else if error.contains("quota") || error.contains("the transaction would") {
                     adds_data
+                } else if error.contains("was removed from the cluster") {
+                    node == LEAVING_NODE
                 } else {
                     // Faults cause other errors, but never this generic one.
                     !error.starts_with("ERR")
