@@ -341,20 +341,23 @@ fn late_reply_of_an_abandoned_sequencer_is_used() {
     }
 }
 
-/// A new sequencer reads the register, the key, and the register again. That takes more than half of the time, so a second
-/// attempt would miss the deadline.
+/// The second command waits for the two round trips of the first one's batch. Its own batch therefore ends after half of its
+/// time, and another attempt would miss the deadline.
 #[test]
 fn late_reply_of_the_local_sequencer_is_used() {
     simulate(1, 0.0, |simulation| async move {
         let (cluster, sequencer, others) = start_warm_sequencer(simulation).await;
-        // An idle sequencer stops.
+        // An idle sequencer forgets its cache.
         sleep(Duration::from_secs(22)).await;
         for node in others {
-            let latency = Duration::from_millis(190);
+            let latency = Duration::from_millis(220);
             cluster.network.set_both(address(sequencer).ip(), address(node).ip(), |link| link.latency = latency);
         }
-        let started = Instant::now();
-        assert_eq!(cluster.listeners.connection(sequencer).call("GET b").await, Reply::bulk("1"));
-        assert!(coverage::take().contains(&(Branch::AtomicLateReplyUsed, 1)), "{:?}", started.elapsed());
+        let get = async |delay_ms| {
+            sleep(Duration::from_millis(delay_ms)).await;
+            cluster.listeners.connection(sequencer).call("GET b").await
+        };
+        assert_eq!(join_all([0, 10].map(get)).await, vec![Reply::bulk("1"); 2]);
+        assert!(coverage::take().contains(&(Branch::AtomicLateReplyUsed, 1)));
     });
 }
