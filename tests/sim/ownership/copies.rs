@@ -149,8 +149,8 @@ fn owners_remember_requests_unless_copies_are_removed() {
         let first_sent = Some(Instant::now());
         commit_change(&cluster, 1, set_copies(1)).await;
         wait_until_stable(&cluster).await;
-        let outcome = overwrite(&cluster, 3, first_sent).await;
-        assert!(matches!(outcome, Err(ServeError::Uncertain(_))), "{outcome:?}");
+        let error = overwrite(&cluster, 3, first_sent).await.unwrap_err();
+        assert!(format!("{error:?}").contains("cannot tell whether an earlier attempt"), "{error}");
         assert_eq!(value().await, "2");
     });
 }
