@@ -51,6 +51,9 @@ pub(crate) async fn stop_serving(repairer: &Repairer) -> Result<(), String> {
 /// Deletes the records that differ from those of the other owners. Fails if the catalog no longer has `entry`.
 pub(crate) async fn discard_records(repairer: &Repairer, entry: OutOfDate) -> Result<(), String> {
     debug_assert!(entry.is_returning, "no round may start after a record has been compared");
+    tracing::info!(
+        "comparing all records with those of the other owners, and discarding the ones that are out of date"
+    );
     let replica = &repairer.replica;
     // Work from before the absence could store an old record after the comparison.
     drain(repairer).await?;

@@ -44,6 +44,8 @@ pub(crate) async fn run(repairer: Arc<Repairer>) {
         }
 
         match acceptor.pending_recovery(abandoned) {
+            // Catching up comes first, and reports its own problems.
+            Some(_) if !repairer.replica.serves(ReadScope::Any) => {}
             Some(pending) => track("recover forgotten consensus promises", "", &recover(&repairer, &pending).await),
             None => repairer.recovery.settling_needs.lock().clear(),
         }
