@@ -178,7 +178,7 @@ impl TransactionState {
         }
     }
 
-    /// Checks whether the earlier runs have taken so long that the transaction should not start anew in another batch,
+    /// Checks whether the earlier runs have taken so long that the transaction should not start again in another batch,
     /// where its scripts would get their time limit again.
     pub(super) fn has_run_long(&self) -> bool {
         self.earlier_time >= limits::SCRIPT_BATCH_TIME
