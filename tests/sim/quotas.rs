@@ -227,9 +227,9 @@ fn cache_keeps_its_quota_while_an_owner_lags() {
             }
             let commands: Vec<String> = (0..5).map(|key| format!("SET limited:{round}/{key} {value}")).collect();
             assert_eq!(redis.pipeline(&commands).await, vec![Reply::ok(); 5]);
-            // The limit is the quota, its margin of 64 KiB, and the writes in flight.
+            // The margin is 11%, and a round adds 3%. A few rounds pass while the pause is undetected, after waiting a second.
             let used = used_bytes(&cluster, 1).await / f64::from(QUOTA);
-            assert!(used < 1.15, "the cache holds {used} times its quota in round {round}");
+            assert!(used < 1.25, "the cache holds {used} times its quota in round {round}");
         }
 
         sleep(2 * SETTLE_TIME).await;
@@ -376,7 +376,9 @@ fn flushed_keys_displace_no_live_keys() {
 #[test]
 fn removal_makes_room_for_the_next_command() {
     simulate(1, 0.0, |simulation| async move {
-        let cluster = crate::atomic::start(simulation, 3).await;
+        let durability = Some(Durability::EveryBatch);
+        let setup = Setup { nodes: 3, atomic: [Namespace::default()].into(), durability, ..Setup::default() };
+        let cluster = Cluster::start_with(simulation, Conditions::default(), setup).await;
         let quota = settings(Some(3), None, "noeviction");
         cluster.client(1).await.alter_namespace(Namespace::default(), quota).await.unwrap();
         sleep(SETTLE_TIME).await;

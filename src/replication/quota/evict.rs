@@ -389,10 +389,11 @@ impl Evictor {
         };
         self.resume_at = delay.map(|delay| Instant::now() + delay);
         match &result {
-            // If all candidates have changed, then this node's records are outdated, and so is its count.
-            Ok(0) => usage.set_throttle(keyspace, Throttle::Never),
-            Ok(_) => {}
-            Err(_) => usage.set_throttle(keyspace, Throttle::FarAboveQuota),
+            // If all candidates have changed, then this node's records are outdated, and so is its count. In an ordinary
+            // namespace, the failed deletes have repaired those records.
+            Ok(0) if register.is_some() => usage.set_throttle(keyspace, Throttle::Never),
+            Ok(1..) => {}
+            Ok(_) | Err(_) => usage.set_throttle(keyspace, Throttle::FarAboveQuota),
         }
         result.unwrap_or(0)
     }
