@@ -27,7 +27,9 @@ pub(crate) fn tasks(repairer: &Repairer) -> Vec<Task> {
 
     let mut tasks = Vec::new();
     let progress = repairer.recovery.progress.lock().clone();
-    if let Some(mut progress) = progress {
+    if progress.is_some() || repairer.replica.gate().catching_up().is_some() {
+        // There is no progress until the first pass ends, which can take minutes.
+        let mut progress = progress.unwrap_or_default();
         progress.needed.retain(|member| !is_given_up(repairer, *member));
         tasks.push(Task {
             done: progress.done as u64,
